@@ -3,7 +3,7 @@
 //!
 //! To close an epoch and to drain it is one step here. The server does one thing at a time: when
 //! the transaction has been done, each registration below has lost its writes, and whoever was
-//! blocked in one has been unblocked. Only what modules write [`late`] has to be ended before.
+//! blocked in one has been unblocked. Only what modules write [`late`] needs a second step.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -150,7 +150,8 @@ impl Admin {
             return Err(mismatched());
         };
         let mark = state.marks.into_iter().flatten().next();
-        Ok(mark.is_some_and(|mark| mark.token < shown.token))
+        let has_lower = |mark: &Mark| mark.registered.iter().any(|one| one.token < shown.token);
+        Ok(mark.is_some_and(|mark| mark.token < shown.token || has_lower(&mark)))
     }
 
     /// The marks, in order of lock.
@@ -343,6 +344,7 @@ impl Registering<'_> {
                 .into_iter()
                 .filter(|lock| !locks(set).contains(lock)),
         );
+        let (mut advances, mut drained) = (false, Vec::new());
         loop {
             let state = c.look(&all).await?;
             let installed = state.rules.user.as_ref();
@@ -363,17 +365,26 @@ impl Registering<'_> {
             }
             let known = set.tickets().iter().zip(&state.marks);
             let mut known = known.filter_map(|(ticket, mark)| Some((ticket, mark.as_ref()?)));
-            let advances = known.any(|(ticket, mark)| mark.token < ticket.token);
-            let change = self.change(set, &all, state.marks, era)?;
-            let closing = self.admin.closing(&mut c.link, &change.below).await?;
-            if self.admin.unusual().writes_late {
-                late::end(&mut c.link, closing.clone(), &change.below).await?;
+            let raises = known.any(|(ticket, mark)| mark.token < ticket.token);
+            let mut change = self.change(set, &all, state.marks.clone(), era)?;
+            change.below.retain(|one| !drained.contains(one));
+            let mut closing = self.admin.closing(&mut c.link, &change.below).await?;
+            if self.admin.unusual().writes_late && !change.below.is_empty() {
+                // In one transaction: only the marks tell a refused client that it is stale.
+                raise_in(&mut closing, set, state.marks);
+                seal(&mut closing, &state.rules);
+                if c.transact(&closing).await? {
+                    late::end(&mut c.link, &change.below).await?;
+                    drained.extend(change.below);
+                    advances |= raises;
+                }
+                continue;
             }
             let mut transaction = self.transaction(set, closing, change.marks)?;
             seal(&mut transaction, &state.rules);
             if c.transact(&transaction).await? {
                 c.admitted();
-                return Ok(if advances {
+                return Ok(if advances || raises {
                     Admitted::Advanced
                 } else {
                     Admitted::Done
@@ -457,6 +468,16 @@ struct Change<'l> {
     marks: Vec<(&'l LockName, Mark)>,
     /// Registrations of lower tokens, which may write nothing afterwards.
     below: Vec<Registered>,
+}
+
+/// Raises the marks, and keeps the lower registrations in them until these are drained.
+fn raise_in(batch: &mut Batch, set: &TicketSet, marks: Vec<Option<Mark>>) {
+    for (ticket, mark) in set.tickets().iter().zip(marks) {
+        if let Some(mut mark) = mark {
+            mark.token = ticket.token;
+            batch.add(&["HSET", FENCE_KEY, &mark_field(&ticket.lock), &mark.text()]);
+        }
+    }
 }
 
 /// Why this set cannot be admitted as things stand.

@@ -10,16 +10,12 @@ use super::mark::Registered;
 use super::resp::Value;
 use crate::upstream::CallError;
 
-/// Ends the connections of these registrations that would still write. `closing` takes their rights
-/// away and unblocks them: a connection that is blocked after that waits for a module.
+/// Ends the connections of these registrations that would still write, though their rights are
+/// gone: a connection that cannot be unblocked waits for a module.
 ///
-/// This is done before the marks are raised. If it breaks off, the next attempt finds the same
-/// registrations again.
-pub(super) async fn end(
-    link: &mut Link,
-    mut closing: Batch,
-    below: &[Registered],
-) -> Result<(), CallError> {
+/// The marks list the registrations until this is done. If it breaks off, the next admission finds
+/// them again.
+pub(super) async fn end(link: &mut Link, below: &[Registered]) -> Result<(), CallError> {
     let numbers = below.iter().filter_map(|one| connection_of(&one.name));
     let numbers: Vec<String> = numbers.map(|number| number.to_string()).collect();
     if numbers.is_empty() {
@@ -27,8 +23,12 @@ pub(super) async fn end(
     }
     let list = ["CLIENT", "LIST", "ID"].into_iter();
     let list: Vec<&str> = list.chain(numbers.iter().map(String::as_str)).collect();
-    closing.add(&list);
-    let clients = link.send(&closing).await?.pop().unwrap_or(Value::Nil);
+    let mut asking = Batch::default();
+    for number in &numbers {
+        asking.add(&["CLIENT", "UNBLOCK", number, "ERROR"]);
+    }
+    asking.add(&list);
+    let clients = link.send(&asking).await?.pop().unwrap_or(Value::Nil);
     refused(&clients)?;
     let writing = blocked(clients.text().unwrap_or_default());
     let mut batch = Batch::default();

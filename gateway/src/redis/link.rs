@@ -46,7 +46,7 @@ pub(super) struct Link {
 }
 
 /// Commands to be sent together.
-#[derive(Clone, Default)]
+#[derive(Default)]
 pub(super) struct Batch {
     bytes: Vec<u8>,
     count: usize,

@@ -16,7 +16,7 @@ pub(super) struct Mark {
     pub(super) token: Token,
     /// The era in which it was.
     pub(super) era: Era,
-    /// Who was registered under this token, and in this era.
+    /// Registrations of this era: under this token, and under lower ones until they are drained.
     pub(super) registered: Vec<Registered>,
 }
 

@@ -159,6 +159,27 @@ async fn a_newer_holder_takes_the_writes_of_an_older_one_and_leaves_its_connecti
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_write_that_is_refused_in_the_middle_of_an_admission_is_called_stale() {
+    let bed = RedisBed::new().await;
+    let (one, two) = (bed.gateway().await, bed.gateway().await);
+    let (mut old, mut new) = (bed.app(one.address).await, bed.app(two.address).await);
+    for token in (5..205).step_by(2) {
+        assert_eq!(old.show(&[("orders/1", token)]).await, "+OK");
+        let first_refusal = async {
+            loop {
+                let said = old.ask(&["SET", "orders:1", "old"]).await;
+                if said != "+OK" {
+                    return said;
+                }
+            }
+        };
+        let admission = async { assert_eq!(new.show(&[("orders/1", token + 1)]).await, "+OK") };
+        let (said, ()) = tokio::join!(first_refusal, admission);
+        assert_code(&said, "FN001");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_older_holder_keeps_its_free_keys_when_another_application_takes_the_lock() {
     let bed = RedisBed::new().await;
     let text = bed.config_text().replace("\"app\"", "\"web\"");
