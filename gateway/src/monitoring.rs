@@ -84,7 +84,7 @@ pub(crate) async fn serve(
             }
         }
     };
-    let answering = monitoring::serve(&listener, PATHS, page);
+    let answering = monitoring::serve(&listener, PATHS, page, None);
     tokio::join!(watch(watched.as_ref(), cell.as_ref(), &seen), answering);
 }
 

@@ -114,8 +114,14 @@ pub const CONSOLE_ITEMS_MAX: u32 = 200;
 /// Bytes of what the page asks.
 pub const CONSOLE_REQUEST_BYTES_MAX: usize = 64 * 1024;
 
-/// How long a browser may take to send it.
-pub const CONSOLE_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the console waits for the cell, or for all gateways.
+pub const CONSOLE_ANSWER_TIME_MAX: Duration = Duration::from_secs(8);
+
+/// Questions that it works on at once. The other connections stay free for health checks.
+pub const CONSOLE_QUESTIONS_MAX: usize = MONITORING_CONNECTIONS_MAX * 3 / 4;
+
+/// Fewest characters of its key.
+pub const CONSOLE_KEY_CHARS_MIN: usize = 16;
 
 /// Longest answer that is taken of a program for monitoring, bytes, and how long it may take.
 pub const MONITORING_ANSWER_BYTES_MAX: usize = 16 << 20;
@@ -150,6 +156,8 @@ pub const AGENT_PROBE_TIME_MAX: Duration = Duration::from_secs(8);
 /// How soon it asks again if the node that answered does not lead.
 pub const AGENT_PROBE_RETRY: Duration = Duration::from_millis(200);
 
+const _: () =
+    assert!(CONSOLE_ANSWER_TIME_MAX.as_millis() < MONITORING_CONNECTION_TIME_MAX.as_millis());
 const _: () = assert!(FRAME_BYTES_MAX < PEER_OUTBOX_BYTES_MAX);
 const _: () =
     assert!(LOOP_ANSWER_TIME_MAX.as_millis() < MONITORING_CONNECTION_TIME_MAX.as_millis());

@@ -5,6 +5,7 @@
 
 use std::convert::Infallible;
 use std::error::Error;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,6 +33,8 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// Most headers of a request.
 const HEADERS_MAX: usize = 64;
+
+const ONLY_LOCAL: &str = "only from this machine\n";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
@@ -92,20 +95,30 @@ impl Page {
     }
 }
 
+/// Pages for a browser, beside those for monitoring systems.
+pub trait Site: Send + Sync {
+    fn has(&self, path: &str) -> bool;
+
+    fn answer(&self, request: Request<Incoming>) -> Answering<'_>;
+}
+
+pub type Answering<'a> = Pin<Box<dyn Future<Output = Response<Full<Bytes>>> + Send + 'a>>;
+
 /// Answers requests for these paths with what `page` makes, until the future is dropped.
 ///
 /// A path like `PUT /drain` changes something. Only programs of this machine are answered there,
-/// and no page of a browser, which says where it is from.
+/// and no page of a browser, which says where it is from. A `site` is for this machine only, too.
 pub async fn serve<F, Making>(
     listener: &Listener,
     paths: &'static [&'static str],
     page: F,
+    site: Option<Arc<dyn Site>>,
 ) -> Infallible
 where
     F: Fn(&'static str) -> Making + Clone + Send + Sync + 'static,
     Making: Future<Output = Page> + Send + 'static,
 {
-    serve_within(MONITORING_CONNECTION_TIME_MAX, listener, paths, page).await
+    serve_within(MONITORING_CONNECTION_TIME_MAX, listener, paths, page, site).await
 }
 
 /// The same, with this much time for each connection.
@@ -114,6 +127,7 @@ async fn serve_within<F, Making>(
     listener: &Listener,
     paths: &'static [&'static str],
     page: F,
+    site: Option<Arc<dyn Site>>,
 ) -> Infallible
 where
     F: Fn(&'static str) -> Making + Clone + Send + Sync + 'static,
@@ -135,12 +149,12 @@ where
                     }
                     Accepted::Unix(stream) => (Box::new(stream), true),
                 };
-                let page = page.clone();
+                let (page, site) = (page.clone(), site.clone());
                 tokio::spawn(async move {
                     let _place = place;
+                    let conversing = converse(stream, is_local, paths, page, site.as_deref());
                     // A connection that takes too long is closed.
-                    let _ =
-                        tokio::time::timeout(time, converse(stream, is_local, paths, page)).await;
+                    let _ = tokio::time::timeout(time, conversing).await;
                 });
             }
             Err(error) => {
@@ -198,6 +212,7 @@ async fn converse<F, Making>(
     is_local: bool,
     paths: &'static [&'static str],
     page: F,
+    site: Option<&dyn Site>,
 ) where
     F: Fn(&'static str) -> Making,
     Making: Future<Output = Page>,
@@ -205,9 +220,11 @@ async fn converse<F, Making>(
     let service = service_fn(|request: Request<Incoming>| {
         let found = find(&request, is_local, paths).map(&page);
         async move {
-            let page = match found {
-                Ok(making) => making.await,
-                Err(refusal) => refusal,
+            let page = match (site.filter(|site| site.has(request.uri().path())), found) {
+                (Some(site), _) if is_local => return Ok(site.answer(request).await),
+                (Some(_), _) => Page::plain(StatusCode::FORBIDDEN, ONLY_LOCAL.to_owned()),
+                (None, Ok(making)) => making.await,
+                (None, Err(refusal)) => refusal,
             };
             Ok::<_, Infallible>(page.into_response())
         }
@@ -241,7 +258,7 @@ fn find<B>(
     let (status, text) = match found {
         Some(path) if path.starts_with('/') => return Ok(path),
         Some(path) if is_local && !request.headers().contains_key(ORIGIN) => return Ok(path),
-        Some(_) => (StatusCode::FORBIDDEN, "only from this machine\n".to_owned()),
+        Some(_) => (StatusCode::FORBIDDEN, ONLY_LOCAL.to_owned()),
         None if paths.contains(&asked) => (StatusCode::METHOD_NOT_ALLOWED, "only GET\n".to_owned()),
         None => (
             StatusCode::NOT_FOUND,
@@ -267,7 +284,8 @@ mod tests {
         let address = Address::Unix(dir.path().join("s"));
         let listener = Listener::bind(&address, 0o600).await.unwrap();
         let page = |path: &'static str| async move { Page::state(path == "/healthz", path.into()) };
-        let served = tokio::spawn(async move { serve_within(time, &listener, PATHS, page).await });
+        let served =
+            tokio::spawn(async move { serve_within(time, &listener, PATHS, page, None).await });
         (dir, served)
     }
 
@@ -318,6 +336,27 @@ mod tests {
         for (order, is_local) in [(order, false), (of_page, true)] {
             let refused = find(&order, is_local, PATHS).unwrap_err();
             assert_eq!(refused.status, StatusCode::FORBIDDEN);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_site_is_not_shown_to_other_machines() {
+        struct Root;
+        impl Site for Root {
+            fn has(&self, path: &str) -> bool {
+                path == "/"
+            }
+            fn answer(&self, _: Request<Incoming>) -> Answering<'_> {
+                Box::pin(async { Response::default() })
+            }
+        }
+        for (is_local, status) in [(true, "HTTP/1.1 200"), (false, "HTTP/1.1 403")] {
+            let (mut browser, stream) = UnixStream::pair().unwrap();
+            browser.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
+            let page = |_| async { Page::state(false, String::new()) };
+            converse(Box::new(stream), is_local, PATHS, page, Some(&Root)).await;
+            let answer = rest(browser).await;
+            assert!(answer.starts_with(status), "{answer}");
         }
     }
 

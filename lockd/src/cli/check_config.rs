@@ -96,6 +96,7 @@ fn check_identity(
 fn explain_node(path: &Path) -> Result<Table, Failure> {
     let config = NodeConfig::load(path).map_err(Failure::usage)?;
     server::check(&config).map_err(Failure::usage)?;
+    super::console::of_node(path, &config)?;
     let chain = tls::certificates(&config.certificate).map_err(Failure::usage)?;
     let mut table = head(path, Kind::Node);
     table.row(["cell".to_owned(), config.cell().to_string()]);

@@ -37,6 +37,10 @@ pub(super) enum About<'a> {
 }
 
 impl ConfigArgs {
+    pub(super) fn of(path: PathBuf) -> ConfigArgs {
+        ConfigArgs { config: Some(path) }
+    }
+
     /// Reads the configuration of the file's own cell, whatever others it names.
     pub(super) fn load(&self) -> Result<ClientConfig, Failure> {
         Cells::load_own(self.path()?).map_err(Failure::usage)

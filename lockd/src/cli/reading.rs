@@ -68,9 +68,11 @@ impl Reader {
         after: Option<LockName>,
         limit: Option<u32>,
     ) -> Result<Page<LockSummary>, Failure> {
-        let page = async |after, limit| match self {
-            Reader::Cell(cell) => cell.locks_page(prefix, after, limit).await,
-            Reader::Node(node) => node.locks_page(prefix, after, limit).await,
+        let page = |after, limit| async move {
+            match self {
+                Reader::Cell(cell) => cell.locks_page(prefix, after, limit).await,
+                Reader::Node(node) => node.locks_page(prefix, after, limit).await,
+            }
         };
         let name = |lock: &LockSummary| lock.lock.clone();
         let locks = collect(after, limit, name, page).await;
@@ -84,9 +86,11 @@ impl Reader {
         after: Option<SessionId>,
         limit: Option<u32>,
     ) -> Result<Page<SessionSummary>, Failure> {
-        let page = async |after, limit| match self {
-            Reader::Cell(cell) => cell.sessions_page(labels, after, limit).await,
-            Reader::Node(node) => node.sessions_page(labels, after, limit).await,
+        let page = |after, limit| async move {
+            match self {
+                Reader::Cell(cell) => cell.sessions_page(labels, after, limit).await,
+                Reader::Node(node) => node.sessions_page(labels, after, limit).await,
+            }
         };
         let id = |session: &SessionSummary| session.session;
         let sessions = collect(after, limit, id, page).await;
@@ -123,11 +127,11 @@ impl Reader {
 }
 
 /// Puts pages together until there are enough.
-async fn collect<T, K>(
+async fn collect<T, K, F: Future<Output = Result<Page<T>, QueryError>>>(
     mut after: Option<K>,
     limit: Option<u32>,
     key: impl Fn(&T) -> K,
-    page: impl AsyncFn(Option<K>, u32) -> Result<Page<T>, QueryError>,
+    page: impl Fn(Option<K>, u32) -> F,
 ) -> Result<Page<T>, QueryError> {
     let limit = limit.unwrap_or(u32::MAX);
     let (mut items, mut more) = (Vec::new(), true);

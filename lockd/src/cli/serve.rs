@@ -7,6 +7,7 @@ use lockd_client::files::{self, Kind};
 use lockd_core::node::Fatal;
 use paxos::store::StoreError;
 
+use super::console;
 use super::exit::{self, Failure};
 use crate::logging::{self, LogFormat, Traced};
 use crate::server::config::NodeConfig;
@@ -24,6 +25,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let failed = |error| Failure::new(exit_code(&error), error);
     let config = NodeConfig::load(&args.config)
         .map_err(|error| of_another(&args.config).unwrap_or_else(|| failed(error.into())))?;
+    let console = console::of_node(&args.config, &config)?;
     let traced = Traced {
         service: "lockd-node",
         cell: config.cell(),
@@ -34,7 +36,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         // The log says so as well.
         LogFormat::Json => {}
     };
-    server::serve_config(&config, ready).map_err(failed)?;
+    server::serve_config(&config, console, ready).map_err(failed)?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -61,6 +61,21 @@ pub struct NodeConfig {
     /// What one client may take at most.
     #[serde(default, skip_serializing_if = "Quotas::is_default")]
     pub quota: Quotas,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub console: Option<ConsoleConfig>,
+}
+
+/// The console that the node serves at its `metrics` address.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ConsoleConfig {
+    /// The client whose rights the console has.
+    pub client_config: PathBuf,
+    /// File with the key that a browser has to show.
+    pub key: PathBuf,
+    /// The `metrics` addresses of the gateways that it shows.
+    #[serde(default)]
+    pub gateways: Vec<Address>,
 }
 
 /// After how much log a node makes a snapshot, if that is also longer than the snapshot before.
@@ -200,6 +215,7 @@ impl NodeConfig {
             snapshot: SnapshotConfig::default(),
             scrub: ScrubConfig::default(),
             quota: Quotas::default(),
+            console: None,
         }
     }
 
@@ -225,18 +241,23 @@ impl NodeConfig {
                 message,
             })?;
         let base = path.parent().unwrap_or(Path::new("."));
-        let files = [
+        let mut files = vec![
             &mut config.data,
             &mut config.ca,
             &mut config.certificate,
             &mut config.key,
             &mut config.ticket_key,
         ];
-        let socket = match &mut config.metrics {
-            Some(Address::Unix(path)) => Some(path),
-            _ => None,
-        };
-        for file in files.into_iter().chain(&mut config.crl).chain(socket) {
+        let mut addresses = Vec::from_iter(&mut config.metrics);
+        if let Some(console) = &mut config.console {
+            files.extend([&mut console.client_config, &mut console.key]);
+            addresses.extend(&mut console.gateways);
+        }
+        let sockets = addresses.into_iter().filter_map(|address| match address {
+            Address::Unix(path) => Some(path),
+            Address::Tcp(_) => None,
+        });
+        for file in files.into_iter().chain(&mut config.crl).chain(sockets) {
             *file = base.join(&*file);
         }
         Ok(config)
@@ -264,6 +285,11 @@ impl NodeConfig {
                 "snapshot",
                 "`entries` and `bytes` must be above 0".to_owned(),
             ));
+        }
+        if self.console.is_some() && self.metrics.is_none() {
+            let message =
+                "it needs an address: write metrics = \"127.0.0.1:9188\" above the tables";
+            return Err(("console", message.to_owned()));
         }
         self.scrub.check().map_err(|message| ("scrub", message))?;
         self.quota.check().map_err(|message| ("quota", message))?;

@@ -57,6 +57,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{Notify, watch};
 use tokio::task::{LocalSet, spawn_local};
 
+use crate::monitoring::Site;
 use acquaintance::Acquaintances;
 use compactor::Compactor;
 use config::{ConfigError, NodeConfig};
@@ -156,17 +157,26 @@ pub(crate) fn check(config: &NodeConfig) -> Result<(), ServeError> {
 /// # Errors
 /// [`ServeError`] says what is in the way, or what ended the node.
 pub fn serve(config: &Path, ready: impl FnOnce(SocketAddr)) -> Result<(), ServeError> {
-    serve_config(&NodeConfig::load(config)?, ready)
+    serve_config(&NodeConfig::load(config)?, None, ready)
 }
 
-/// The same, from a configuration that is read already.
+/// The same, from a configuration that is read already. `console` is served beside the metrics.
 ///
 /// # Errors
 /// Those of [`serve`].
-pub fn serve_config(config: &NodeConfig, ready: impl FnOnce(SocketAddr)) -> Result<(), ServeError> {
+pub fn serve_config(
+    config: &NodeConfig,
+    console: Option<Arc<dyn Site>>,
+    ready: impl FnOnce(SocketAddr),
+) -> Result<(), ServeError> {
     // At a terminal the signal says that it was closed, and ends the node with it.
     let renews = !std::io::stdin().is_terminal();
-    run_with(config, renews, Arc::new(TokioRuntime), ready, async {
+    let edges = Edges {
+        renews,
+        console,
+        ..Edges::default()
+    };
+    run_with(config, edges, ready, async {
         let (Ok(mut term), Ok(mut int)) = (
             signal(SignalKind::terminate()),
             signal(SignalKind::interrupt()),
@@ -189,7 +199,7 @@ pub fn run(
     ready: impl FnOnce(SocketAddr),
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), ServeError> {
-    run_with(config, false, Arc::new(TokioRuntime), ready, shutdown)
+    run_with(config, Edges::default(), ready, shutdown)
 }
 
 /// The store of a node, and the core that was recovered from it.
@@ -198,11 +208,28 @@ struct Opened {
     core: Core,
 }
 
-/// The same; `renews`: on SIGHUP it reads its certificates again. `driver` drives its socket.
+/// What differs between a node in a process of its own, and one inside a program or a test.
+struct Edges {
+    /// On SIGHUP it reads its certificates again.
+    renews: bool,
+    /// Drives its socket.
+    driver: Arc<dyn quinn::Runtime>,
+    console: Option<Arc<dyn Site>>,
+}
+
+impl Default for Edges {
+    fn default() -> Edges {
+        Edges {
+            renews: false,
+            driver: Arc::new(TokioRuntime),
+            console: None,
+        }
+    }
+}
+
 fn run_with(
     config: &NodeConfig,
-    renews: bool,
-    driver: Arc<dyn quinn::Runtime>,
+    edges: Edges,
     ready: impl FnOnce(SocketAddr),
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), ServeError> {
@@ -212,7 +239,10 @@ fn run_with(
     // Received from the start: the log may take long to read, and the signal would end the node.
     let hangups = {
         let _inside = runtime.enter();
-        renews.then(|| signal(SignalKind::hangup())).transpose()?
+        edges
+            .renews
+            .then(|| signal(SignalKind::hangup()))
+            .transpose()?
     };
     let tls = NodeTls::load(config)?;
     let signer = load_signer(config)?;
@@ -220,7 +250,7 @@ fn run_with(
     let core = make_core(config, &store, signer)?;
     let opened = Opened { store, core };
     let tasks = LocalSet::new();
-    let node = run_node(config, tls, hangups, driver, opened, ready, shutdown);
+    let node = run_node(config, tls, hangups, edges, opened, ready, shutdown);
     let ended = tasks.block_on(&runtime, node);
     // The names of peers may still be looked up, which can take long.
     drop(tasks);
@@ -276,14 +306,14 @@ async fn run_node(
     config: &NodeConfig,
     tls: NodeTls,
     hangups: Option<Signal>,
-    driver: Arc<dyn quinn::Runtime>,
+    edges: Edges,
     opened: Opened,
     ready: impl FnOnce(SocketAddr),
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), ServeError> {
     let addresses = config.listens_at();
     let Opened { store, core } = opened;
-    let endpoint = transport::bind(&addresses, tls.server, driver).map_err(|source| {
+    let endpoint = transport::bind(&addresses, tls.server, edges.driver).map_err(|source| {
         let address = addresses[0];
         ServeError::Listen { address, source }
     })?;
@@ -310,7 +340,7 @@ async fn run_node(
         _marker: marker::start(store, reports.clone(), told_writes)?,
         reports,
     };
-    let _endpoint = watch(config, &monitoring)?;
+    let _endpoint = watch(config, &monitoring, edges.console)?;
     let met = Acquaintances::new(peers);
     let shell = Shell::new(core, wake, threads, links, met, tls.revoked, monitoring);
     let shell = Rc::new(shell);
@@ -331,11 +361,15 @@ async fn run_node(
 }
 
 /// Starts the endpoint for monitoring, if one is configured.
-fn watch(config: &NodeConfig, monitoring: &Monitoring) -> Result<Option<Endpoint>, ServeError> {
+fn watch(
+    config: &NodeConfig,
+    monitoring: &Monitoring,
+    console: Option<Arc<dyn Site>>,
+) -> Result<Option<Endpoint>, ServeError> {
     let Some(address) = config.metrics.clone() else {
         return Ok(None);
     };
-    let endpoint = Endpoint::start(address.clone(), monitoring.clone());
+    let endpoint = Endpoint::start(address.clone(), monitoring.clone(), console);
     let endpoint = endpoint.map_err(|source| ServeError::Metrics { address, source })?;
     Ok(Some(endpoint))
 }
@@ -423,7 +457,11 @@ mod tests {
         let cell = init(&directory.path().join("cell"), &InitOptions::default()).unwrap();
         let config = NodeConfig::load(&cell.nodes[0]).unwrap();
         let never = std::future::pending();
-        let ended = run_with(&config, false, Arc::new(WithoutDriver), |_| (), never);
+        let edges = Edges {
+            driver: Arc::new(WithoutDriver),
+            ..Edges::default()
+        };
+        let ended = run_with(&config, edges, |_| (), never);
         let error = ended.unwrap_err();
         assert!(matches!(error, ServeError::Socket), "{error}");
     }

@@ -1,15 +1,17 @@
-//! `lockd console` as a browser sees it: a page, and the answers to what it asks.
+//! The console as a browser sees it: a page, and the answers to what it asks.
 
+use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
 use serde_json::{Value, json};
 
 use crate::cli_support::{Cell, Process, with_config};
+use crate::nodes::Nodes;
 
 /// The console of a cell, by an operator.
 struct Console {
-    _process: Process,
+    _process: Option<Process>,
     address: String,
     key: String,
 }
@@ -22,7 +24,7 @@ impl Console {
         let (address, key) = url.split_once("/#").expect(&line);
         let (address, key) = (address.to_owned(), key.to_owned());
         Console {
-            _process: process,
+            _process: Some(process),
             address,
             key,
         }
@@ -102,4 +104,49 @@ fn the_console_answers_only_who_has_its_key_and_says_what_is_wrong() {
         "{error}"
     );
     assert_eq!(console.request("GET /etc HTTP/1.1", "").0, 404);
+}
+
+#[test]
+fn a_node_serves_the_console_beside_its_metrics_once_it_has_an_address_and_a_key() {
+    const KEY: &str = "0123456789abcdef";
+    let mut nodes = Nodes::new();
+    let home = nodes.home(1);
+    let add = |line: &str| {
+        let text = fs::read_to_string(home.join("node.toml")).unwrap();
+        fs::write(home.join("node.toml"), format!("{line}\n{text}")).unwrap();
+    };
+    let mut is_refused = |why: &str| {
+        assert_ne!(nodes.run_to_end(&home, 1), 0);
+        assert!(nodes.log(1).contains(why), "{}", nodes.log(1));
+    };
+    add(r#"console = { client_config = "../operator/client.toml", key = "console.key" }"#);
+    is_refused("`console`: it needs an address");
+    add(r#"metrics = "127.0.0.1:0""#);
+    fs::write(home.join("console.key"), "short\n").unwrap();
+    is_refused("console.key: a key is 16 or more");
+    fs::write(home.join("console.key"), format!("{KEY}\n")).unwrap();
+    (1..=3).for_each(|node| nodes.start(node));
+    nodes.wait_for_leader();
+
+    let log = nodes.log(1);
+    let (_, address) = log.split_once("/metrics address=").expect(&log);
+    let console = Console {
+        _process: None,
+        address: address.lines().next().unwrap().to_owned(),
+        key: KEY.to_owned(),
+    };
+    assert!(console.request("GET / HTTP/1.1", "").1.contains("<title>"));
+    assert_eq!(console.request("GET /metrics HTTP/1.1", "").0, 200);
+    let take = json!({ "ask": "break", "name": "a", "reason": "test", "now": true });
+    let hold = ["lock", "a", "--", "sh", "-c", "echo held; exec sleep 60"];
+    let mut holder = Process::start(with_config(&nodes.layout.clients[0], &hold));
+    assert_eq!(holder.line(), "held");
+    assert_eq!(
+        console.request("POST /ask HTTP/1.1", &take.to_string()).0,
+        403
+    );
+    let locks = console.told(&json!({ "ask": "locks", "prefix": "" }));
+    assert_eq!(locks["locks"][0]["lock"], "a", "{locks}");
+    assert_eq!(console.told(&take), json!({ "moved": true }));
+    assert!(!nodes.log(1).contains(KEY));
 }

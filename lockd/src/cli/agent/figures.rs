@@ -137,7 +137,7 @@ impl Figures {
             }
         };
         tokio::select! {
-            never = monitoring::serve(&listener, PATHS, page) => never,
+            never = monitoring::serve(&listener, PATHS, page, None) => never,
             never = looking => never,
         }
     }

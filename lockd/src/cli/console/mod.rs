@@ -1,27 +1,26 @@
-//! `lockd console`: the cell in a browser.
+//! The cell in a browser, served by `lockd console` or at a node's address for monitoring.
 //!
-//! A page, and the answers to what it asks. It is a client like others: it shows what its identity
-//! may see, and breaks locks only with an operator's. Only who has the key in the page's address is
-//! answered, so neither other users of the machine nor pages of other sites are.
+//! The console is a client like others: it shows what its identity may see, and breaks locks only
+//! with an operator's. Each question needs the key in the page's address, which other users of the
+//! machine and pages of other sites do not have.
 
-use std::convert::Infallible;
 use std::path::Path;
 use std::process::ExitCode;
-use std::rc::Rc;
+use std::sync::Arc;
 
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE};
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use lockd_client::files;
 use lockd_client::protocol::client::Labels;
+use ring::digest::{Digest, SHA256, digest};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::task::{LocalSet, spawn_local};
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
 
 use super::agent::local;
 use super::config::ConfigArgs;
@@ -29,9 +28,13 @@ use super::exit::{self, Failure};
 use super::reading::Reader;
 use super::{ls, output, run_async, sessions, status, who};
 use crate::authority::hex;
-use crate::limits::{CONSOLE_ITEMS_MAX, CONSOLE_REQUEST_BYTES_MAX, CONSOLE_REQUEST_TIMEOUT};
-use crate::listen::{Address, Listener, Stream};
-use crate::monitoring;
+use crate::limits::{
+    CONSOLE_ANSWER_TIME_MAX, CONSOLE_ITEMS_MAX, CONSOLE_KEY_CHARS_MIN, CONSOLE_QUESTIONS_MAX,
+    CONSOLE_REQUEST_BYTES_MAX,
+};
+use crate::listen::{Address, Listener};
+use crate::monitoring::{self, Answering, Page, Site};
+use crate::server::config::NodeConfig;
 
 const PAGE: &str = include_str!("page.html");
 
@@ -64,19 +67,17 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         let mut random = [0; 16];
         let drawn = SystemRandom::new().fill(&mut random);
         drawn.map_err(|_| Failure::other("this machine gives no randomness"))?;
-        let console = Console {
-            reader: Rc::new(Reader::Cell(args.config.observer().await?)),
-            config: args.config.clone(),
-            gateways: args.gateways.clone().into(),
-            key: hex(&random).into(),
-        };
+        args.config.observer().await?.close().await;
+        let key = hex(&random);
+        let console = Console::site(args.config.clone(), &args.gateways, &key);
         let cannot = |error| Failure::other(format!("cannot listen on {}: {error}", args.listen));
         let listener = Listener::bind(&args.listen, 0o600).await.map_err(cannot)?;
         let bound = listener.address().map_err(cannot)?;
-        output::print(&format!("open http://{bound}/#{}\n", console.key))?;
-        let tasks = LocalSet::new();
+        output::print(&format!("open http://{bound}/#{key}\n"))?;
+        let health = |_| async { Page::state(true, "ok\n".to_owned()) };
+        let serving = monitoring::serve(&listener, &["/healthz"], health, Some(console));
         tokio::select! {
-            never = tasks.run_until(console.serve(&listener)) => match never {},
+            never = serving => match never {},
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }
@@ -84,12 +85,48 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     })
 }
 
-#[derive(Clone)]
+/// The console that the node's configuration at `path` asks for.
+pub(super) fn of_node(path: &Path, node: &NodeConfig) -> Result<Option<Arc<dyn Site>>, Failure> {
+    let Some(console) = &node.console else {
+        return Ok(None);
+    };
+    let wrong = |field: &str, message: String| {
+        Failure::usage(format!(
+            "{}: `{field}` in [console]: {message}",
+            path.display()
+        ))
+    };
+    let config = ConfigArgs::of(console.client_config.clone());
+    config
+        .load_cells()
+        .map_err(|failure| wrong("client_config", failure.message))?;
+    let key = read_key(&console.key).map_err(|problem| {
+        let file = console.key.display();
+        wrong(
+            "key",
+            format!("{file}: {problem}; make it with `openssl rand -hex 16`"),
+        )
+    })?;
+    Ok(Some(Console::site(config, &console.gateways, &key)))
+}
+
+fn read_key(path: &Path) -> Result<String, String> {
+    let text = files::read(path).map_err(|error| error.to_string())?;
+    let key = text.trim();
+    if key.len() < CONSOLE_KEY_CHARS_MIN || !key.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
+        return Err(format!(
+            "a key is {CONSOLE_KEY_CHARS_MIN} or more letters and digits"
+        ));
+    }
+    Ok(key.to_owned())
+}
+
 struct Console {
-    reader: Rc<Reader>,
     config: ConfigArgs,
-    gateways: Rc<[Address]>,
-    key: Rc<str>,
+    gateways: Vec<Address>,
+    /// Digest of the right header, so that the time of a comparison tells nothing of the key.
+    authorization: Digest,
+    questions: Semaphore,
 }
 
 /// What the page asks.
@@ -114,58 +151,63 @@ enum Question {
 
 type Answer = Response<Full<Bytes>>;
 
+impl Site for Console {
+    fn has(&self, path: &str) -> bool {
+        ["/", "/ask"].contains(&path)
+    }
+
+    fn answer(&self, request: Request<Incoming>) -> Answering<'_> {
+        Box::pin(async move {
+            match (request.method(), request.uri().path()) {
+                (&Method::GET, "/") => respond(StatusCode::OK, "text/html", PAGE.into()),
+                (&Method::POST, "/ask") => self.ask(request).await,
+                _ => refuse(StatusCode::METHOD_NOT_ALLOWED, "open / in a browser"),
+            }
+        })
+    }
+}
+
 impl Console {
-    async fn serve(&self, listener: &Listener) -> Infallible {
-        loop {
-            match listener.accept_stream().await {
-                Ok(stream) => drop(spawn_local(self.clone().converse(stream))),
-                // There are too many files open.
-                Err(_) => tokio::time::sleep(CONSOLE_REQUEST_TIMEOUT / 100).await,
-            }
+    fn site(config: ConfigArgs, gateways: &[Address], key: &str) -> Arc<dyn Site> {
+        Arc::new(Console {
+            config,
+            gateways: gateways.to_vec(),
+            authorization: digest(&SHA256, format!("Bearer {key}").as_bytes()),
+            questions: Semaphore::new(CONSOLE_QUESTIONS_MAX),
+        })
+    }
+
+    async fn ask(&self, request: Request<Incoming>) -> Answer {
+        let shown = request.headers().get(AUTHORIZATION);
+        let shown = shown.map(|shown| digest(&SHA256, shown.as_bytes()));
+        // Also before a refusal: a connection that is closed with unread bytes loses its answer.
+        let body = Limited::new(request.into_body(), CONSOLE_REQUEST_BYTES_MAX).collect();
+        let body = body.await.map_err(|error| error.to_string());
+        if shown.is_none_or(|shown| shown.as_ref() != self.authorization.as_ref()) {
+            let error = "the address has to end with # and the key: as `lockd console` printed it, \
+                         or from the file that [console] in node.toml names";
+            return refuse(StatusCode::FORBIDDEN, error);
+        }
+        let Ok(_place) = self.questions.try_acquire() else {
+            let error = "too many questions wait for the cell: close other windows of the console";
+            return refuse(StatusCode::SERVICE_UNAVAILABLE, error);
+        };
+        let parse = |body: Bytes| serde_json::from_slice(&body).map_err(|error| error.to_string());
+        let question = match body.and_then(|body| parse(body.to_bytes())) {
+            Ok(question) => question,
+            Err(error) => return refuse(StatusCode::BAD_REQUEST, &error),
+        };
+        match timeout(CONSOLE_ANSWER_TIME_MAX, self.find_out(question)).await {
+            Ok(Ok(value)) => respond(StatusCode::OK, "application/json", value.to_string().into()),
+            Ok(Err(failure)) => refuse(StatusCode::BAD_GATEWAY, &failure.message),
+            Err(_) => refuse(StatusCode::GATEWAY_TIMEOUT, "the cell does not answer"),
         }
     }
 
-    async fn converse(self, stream: Box<dyn Stream>) {
-        let service = service_fn(|request| {
-            let console = self.clone();
-            async move { Ok::<_, Infallible>(console.answer(request).await) }
-        });
-        // An error is a browser that went away, which it may do at any time.
-        let _ = http1::Builder::new()
-            .timer(TokioTimer::new())
-            .header_read_timeout(CONSOLE_REQUEST_TIMEOUT)
-            .serve_connection(TokioIo::new(stream), service)
-            .await;
-    }
-
-    async fn answer(&self, request: Request<Incoming>) -> Answer {
-        match (request.method(), request.uri().path()) {
-            (&Method::GET, "/") => respond(StatusCode::OK, "text/html", PAGE.into()),
-            (&Method::POST, "/ask") => {
-                let known = request.headers().get(AUTHORIZATION);
-                let key = format!("Bearer {}", self.key);
-                if known.is_none_or(|known| known.as_bytes() != key.as_bytes()) {
-                    let error = "open the address that `lockd console` has printed, with its key";
-                    return refuse(StatusCode::FORBIDDEN, error);
-                }
-                let body = Limited::new(request.into_body(), CONSOLE_REQUEST_BYTES_MAX).collect();
-                let body = match tokio::time::timeout(CONSOLE_REQUEST_TIMEOUT, body).await {
-                    Ok(Ok(body)) => body.to_bytes(),
-                    Ok(Err(error)) => return refuse(StatusCode::BAD_REQUEST, &error.to_string()),
-                    Err(_) => return refuse(StatusCode::REQUEST_TIMEOUT, "the request is late"),
-                };
-                match serde_json::from_slice(&body) {
-                    Ok(question) => match self.find_out(question).await {
-                        Ok(value) => {
-                            respond(StatusCode::OK, "application/json", value.to_string().into())
-                        }
-                        Err(failure) => refuse(StatusCode::BAD_GATEWAY, &failure.message),
-                    },
-                    Err(error) => refuse(StatusCode::BAD_REQUEST, &error.to_string()),
-                }
-            }
-            _ => refuse(StatusCode::NOT_FOUND, "there is / only"),
-        }
+    /// Connects for one question. So a console without a visitor costs nothing, and a renewed
+    /// certificate is used at once.
+    async fn reader(&self) -> Result<Reader, Failure> {
+        Ok(Reader::Cell(self.config.observer().await?))
     }
 
     async fn find_out(&self, question: Question) -> Result<Value, Failure> {
@@ -173,43 +215,29 @@ impl Console {
         match question {
             Question::Nodes => Ok(Value::Array(status::all(&self.config.load()?).await)),
             Question::Locks { prefix } => {
-                let page = self.reader.locks(&prefix, None, most).await?;
+                let page = self.reader().await?.locks(&prefix, None, most).await?;
                 let locks: Vec<Value> = page.items.iter().map(ls::to_json).collect();
                 Ok(json!({ "locks": locks, "more": page.more }))
             }
             Question::Lock { name } => {
                 let page = Some((0, CONSOLE_ITEMS_MAX));
-                let detail = self.reader.who(&name, page).await?;
+                let detail = self.reader().await?.who(&name, page).await?;
                 Ok(detail.as_ref().map_or(Value::Null, who::to_json))
             }
             Question::Sessions => {
-                let page = self.reader.sessions(&Labels::new(), None, most).await?;
+                let page = self
+                    .reader()
+                    .await?
+                    .sessions(&Labels::new(), None, most)
+                    .await?;
                 let sessions: Vec<Value> = page.items.iter().map(sessions::to_json).collect();
                 Ok(json!({ "sessions": sessions, "more": page.more }))
             }
             Question::Gateways => {
+                let asking = self.gateways.iter().cloned().map(of_gateway);
                 let mut told = Vec::new();
-                for gateway in self.gateways.iter() {
-                    let (clients, fences) = tokio::join!(
-                        monitoring::get::<Value>(gateway, "/clients"),
-                        monitoring::get::<Value>(gateway, "/fences"),
-                    );
-                    let (name, mut errors) = (gateway.to_string(), Vec::new());
-                    let mut part = |said: Result<Value, String>, key: &str| match said {
-                        Ok(said) => said[key].clone(),
-                        Err(error) => {
-                            errors.push(error);
-                            json!([])
-                        }
-                    };
-                    let refusals = part(clients, "refusals");
-                    let fences = part(fences, "fences");
-                    told.push(json!({
-                        "gateway": name,
-                        "refusals": refusals,
-                        "fences": fences,
-                        "error": errors.first(),
-                    }));
+                for asked in Vec::from_iter(asking.map(tokio::spawn)) {
+                    told.push(asked.await.map_err(Failure::other)?);
                 }
                 Ok(Value::Array(told))
             }
@@ -228,6 +256,22 @@ impl Console {
             }
         }
     }
+}
+
+/// The marks and refusals of a gateway, as far as it tells them in time.
+async fn of_gateway(gateway: Address) -> Value {
+    let get = |path| timeout(CONSOLE_ANSWER_TIME_MAX / 2, monitoring::get(&gateway, path));
+    let (clients, fences) = tokio::join!(get("/clients"), get("/fences"));
+    let mut told =
+        json!({ "gateway": gateway.to_string(), "refusals": [], "fences": [], "error": null });
+    for (said, key) in [(fences, "fences"), (clients, "refusals")] {
+        let late = |_| Err(format!("the gateway does not answer at {gateway}"));
+        match said.unwrap_or_else(late) {
+            Ok::<Value, _>(said) => told[key] = said[key].clone(),
+            Err(error) => told["error"] = error.into(),
+        }
+    }
+    told
 }
 
 fn refuse(status: StatusCode, error: &str) -> Answer {

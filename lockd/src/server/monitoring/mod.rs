@@ -27,7 +27,7 @@ use super::config::NodeConfig;
 use super::tls;
 use crate::limits::{FIGURES_PAUSE, LOOP_ANSWER_TIME_MAX, READY_MISSING_ENTRIES_MAX};
 use crate::listen::{Address, Listener};
-use crate::monitoring::{Page, serve};
+use crate::monitoring::{Page, Site, serve};
 use on_request::OnRequest;
 
 const PATHS: &[&str] = &["/metrics", "/healthz", "/readyz"];
@@ -134,12 +134,16 @@ pub(super) struct Endpoint {
 }
 
 impl Endpoint {
-    pub(super) fn start(address: Address, monitoring: Monitoring) -> io::Result<Endpoint> {
+    pub(super) fn start(
+        address: Address,
+        monitoring: Monitoring,
+        console: Option<Arc<dyn Site>>,
+    ) -> io::Result<Endpoint> {
         let (stop, stopped) = oneshot::channel();
         let (tell, begun) = mpsc::channel();
         let thread = thread::Builder::new().name("lockd-metrics".to_owned());
         let thread = thread.spawn(move || {
-            if let Err(error) = listen(&address, monitoring, stopped, &tell) {
+            if let Err(error) = listen(&address, monitoring, console, stopped, &tell) {
                 let _ = tell.send(Err(error));
             }
         })?;
@@ -164,21 +168,25 @@ impl Drop for Endpoint {
 fn listen(
     address: &Address,
     monitoring: Monitoring,
+    console: Option<Arc<dyn Site>>,
     stopped: oneshot::Receiver<()>,
     tell: &mpsc::Sender<io::Result<()>>,
 ) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    runtime.block_on(async {
+    let listened = runtime.block_on(async {
         let listener = Listener::bind(address, SOCKET_MODE).await?;
         let address = listener.address()?;
         tracing::info!(%address, "figures can be read at /metrics");
         let _ = tell.send(Ok(()));
         let page = move |path: &'static str| monitoring.clone().page(path);
         tokio::select! {
-            never = serve(&listener, PATHS, page) => match never {},
+            never = serve(&listener, PATHS, page, console) => match never {},
             _ = stopped => Ok(()),
         }
-    })
+    });
+    // The console may still be looking up a name.
+    runtime.shutdown_background();
+    listened
 }
