@@ -1,7 +1,7 @@
 //! The row fence through the gateway, as applications see it.
 
 use crate::common::raw::query;
-use crate::common::{Bed, connect, granted, refused, show, try_connect};
+use crate::common::{Bed, connect, granted, refused, show, start_server_with, try_connect};
 
 #[tokio::test]
 async fn a_holder_writes_and_its_predecessor_is_refused_with_all_the_facts() {
@@ -487,4 +487,33 @@ async fn an_unseeded_server_asks_the_cell_and_believes_only_what_it_grants_now()
         refused(app.batch_execute(&show(&[("orders/2", 20)])).await).0,
         "FN001"
     );
+}
+
+/// Planning would be most of the time that an admission takes.
+#[tokio::test]
+async fn admissions_do_not_plan_their_statements_again() {
+    let settings = [
+        "shared_preload_libraries = pg_stat_statements",
+        "pg_stat_statements.track = all",
+        "pg_stat_statements.track_planning = on",
+        "autovacuum = off",
+    ];
+    let server = start_server_with(|options| options.settings.extend(settings.map(String::from)));
+    let bed = Bed::on(server.into()).await;
+    let (gateway, admin) = (bed.gateway().await, bed.admin().await);
+    let holders = [bed.app(&gateway).await, bed.app(&gateway).await];
+    for (token, holder) in (1..=100).zip(holders.iter().cycle()) {
+        holder
+            .batch_execute(&show(&[("orders/1", token)]))
+            .await
+            .unwrap();
+    }
+    admin
+        .batch_execute("create extension pg_stat_statements")
+        .await
+        .unwrap();
+    let most = "select plans, query from pg_stat_statements
+                 where not toplevel and calls >= 99 order by plans desc limit 1";
+    let most = admin.query_one(most, &[]).await.unwrap();
+    assert!(most.get::<_, i64>(0) < 20, "{}", most.get::<_, &str>(1));
 }

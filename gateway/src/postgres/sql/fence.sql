@@ -173,19 +173,28 @@ end $$;
 -- FOR UPDATE. One that waits for the caller does not count: it will find itself refused. Asked of the
 -- locks, because a role may have track_activities off.
 create or replace function fence.in_the_way(locks text[], tokens bigint[], own int) returns int[]
-language sql volatile as $$
-  with holding as materialized (
-    select distinct s.pid
-      from fence.session s
-      join unnest(locks, tokens) w (lock, token) on s.lock = w.lock and s.token < w.token
-      join pg_stat_get_activity(s.pid) a on a.backend_start = s.started
-      join pg_locks l on l.pid = s.pid and l.locktype = 'relation' and l.granted
-       and l.database = a.datid and l.mode not in ('AccessShareLock', 'SIReadLock')
-     where s.pid is distinct from own and (l.relation = 'fence.session'::regclass or exists (
-       select from pg_trigger g where g.tgrelid = l.relation and g.tgname = 'fence_guard')))
-  select array_agg(h.pid) from holding h
-   where pg_backend_pid() <> all (pg_blocking_pids(h.pid))
-$$;
+language plpgsql as $$
+declare
+  pids int[];
+  starts timestamptz[];
+begin
+  select array_agg(s.pid), array_agg(s.started) into pids, starts from fence.session s
+   where s.lock = any (locks) and s.token < tokens[array_position(locks, s.lock)]
+     and s.pid is distinct from own;
+  -- Reading pg_locks holds up every backend of the server for a moment.
+  if pids is null then return null; end if;
+  return (
+    with holding as materialized (
+      select distinct s.pid
+        from unnest(pids, starts) s (pid, started)
+        join pg_stat_get_activity(s.pid) a on a.backend_start = s.started
+        join pg_locks l on l.pid = s.pid and l.locktype = 'relation' and l.granted
+         and l.database = a.datid and l.mode not in ('AccessShareLock', 'SIReadLock')
+       where l.relation = 'fence.session'::regclass or exists (
+         select from pg_trigger g where g.tgrelid = l.relation and g.tgname = 'fence_guard'))
+    select array_agg(h.pid) from holding h
+     where pg_backend_pid() <> all (pg_blocking_pids(h.pid)));
+end $$;
 
 -- Close, drain what can be drained within wait_ms, and register, for a whole set of tickets in
 -- order of lock. One transaction; may be repeated; any gateway may do it. Without a session's
@@ -195,7 +204,11 @@ create or replace function fence.admit(
   registration bigint, wait_ms int,
   out status text, out at_lock text, out at_shown bigint, out at_needed bigint, out era bigint,
   out told text)
-language plpgsql security definer set search_path = pg_catalog, fence, pg_temp as $$
+language plpgsql security definer set search_path = pg_catalog, fence, pg_temp
+-- Planning takes longer than the statements do, so it is done once. The plans have to use indexes,
+-- also if they are made while the tables are still small.
+set plan_cache_mode = force_generic_plan set enable_seqscan = off set enable_bitmapscan = off
+set jit = off as $$
 declare
   n int := cardinality(locks);
   horizon bigint;
