@@ -92,9 +92,9 @@ impl Bench {
 
     async fn drive(&mut self, setup: &Setup) -> Result<Report, String> {
         let (peer, plan, connections) = (setup.peer, &setup.plan, setup.connections);
-        let paper = match plan.workload {
-            Workload::FencedWrites => Some(self.paper().await?),
-            _ => None,
+        let paper = match plan.workload.writes() {
+            true => Some(self.paper().await?),
+            false => None,
         };
         let (program, directory) = (self.program.clone(), self.directory.clone());
         let gateway = self.gateway.iter().filter(|_| paper.is_some());
@@ -160,7 +160,7 @@ impl Bench {
             return Ok(paper.clone());
         }
         let Running::Started(cell) = self.running(Service::Cell).await? else {
-            return Err("fenced-writes needs a cell that is started here".to_owned());
+            return Err("a workload that writes needs a cell that is started here".to_owned());
         };
         let locks = cell.locks();
         let gateway = Upstream::start(&self.upstream, &self.program, &self.directory, locks);

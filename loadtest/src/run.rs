@@ -126,7 +126,7 @@ pub enum RunError {
     #[error("--duration is zero: give at least 1ms")]
     NoDuration,
     /// There is nothing to write to.
-    #[error("fenced-writes starts a cell and a gateway of its own: give no --config")]
+    #[error("fenced-writes and unfenced-writes start a cell of their own: give no --config")]
     NotOurCell,
     /// A file could not be written.
     #[error(transparent)]
@@ -155,7 +155,7 @@ impl RunArgs {
         if self.kill_leader_at.is_some_and(|at| at >= self.duration) {
             return Err(RunError::KillTooLate);
         }
-        if self.workload == Workload::FencedWrites && self.config.is_some() {
+        if self.workload.writes() && self.config.is_some() {
             return Err(RunError::NotOurCell);
         }
         Ok(())

@@ -32,6 +32,8 @@ pub enum Workload {
     MultiLock,
     /// Every client its own lock, in which the row is written through the gateway each time.
     FencedWrites,
+    /// The same without gateway and ticket, as any lock service can; needs --upstream postgres.
+    UnfencedWrites,
     /// Every client its own lock, held all the time: sessions are renewed, and nothing else.
     SessionSoak,
     /// Every client the lock of a session that dies at the same time as all others.
@@ -90,13 +92,22 @@ impl Workload {
     #[must_use]
     pub fn needs(self) -> Needs {
         match self {
-            Workload::Uncontended | Workload::Contended | Workload::Zipf => Needs::Locks,
+            Workload::Uncontended
+            | Workload::Contended
+            | Workload::Zipf
+            | Workload::UnfencedWrites => Needs::Locks,
             Workload::SessionSoak | Workload::MassExpiry | Workload::WatchFanOut => Needs::Sessions,
             Workload::ReadersWriters
             | Workload::Semaphore
             | Workload::MultiLock
             | Workload::FencedWrites => Needs::Lockd,
         }
+    }
+
+    /// Whether clients write while they hold their locks.
+    #[must_use]
+    pub fn writes(self) -> bool {
+        matches!(self, Workload::FencedWrites | Workload::UnfencedWrites)
     }
 
     /// Whether clients want what others have.
@@ -129,6 +140,7 @@ impl Workload {
         match self {
             Workload::Uncontended
             | Workload::FencedWrites
+            | Workload::UnfencedWrites
             | Workload::SessionSoak
             | Workload::MassExpiry => clients + self.others(),
             Workload::Contended | Workload::ReadersWriters | Workload::WatchFanOut => 1,
@@ -232,6 +244,7 @@ impl Chooser {
         match self.workload {
             Workload::Uncontended
             | Workload::FencedWrites
+            | Workload::UnfencedWrites
             | Workload::SessionSoak
             | Workload::MassExpiry => one(client.0, Kind::Exclusive),
             Workload::Contended | Workload::WatchFanOut => one(0, Kind::Exclusive),

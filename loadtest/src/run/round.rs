@@ -102,6 +102,10 @@ pub async fn measure(
             let (pens, drivers) = Box::pin(Pens::prepare(paper, drivers, &names, phases)).await?;
             (Scene::Writes(pens), drivers)
         }
+        Workload::UnfencedWrites => {
+            let pens = Pens::unfenced(stage.paper.as_ref(), clients).await?;
+            (Scene::Writes(pens), drivers)
+        }
         _ => (Scene::Cycles, drivers),
     };
     let shared = Shared::in_scene(plan.clone(), scene);
@@ -217,7 +221,7 @@ fn special(
     let measure = shared.measure.borrow();
     match &shared.scene {
         Scene::Cycles => None,
-        Scene::Writes(pens) => Some(Special::FencedWrites(pens.outcome())),
+        Scene::Writes(pens) => pens.outcome().map(Special::FencedWrites),
         Scene::Soak(soak) => {
             let per_session = renewals_per_ttl / setup.ttl.as_secs_f64();
             let renewals = per_session * setup.plan.clients as f64;

@@ -178,6 +178,18 @@ fn each_write_through_the_gateway_has_the_ticket_of_its_own_cycle() {
 }
 
 #[test]
+fn unfenced_writes_need_no_tickets() {
+    let writes = [
+        "--workload=unfenced-writes",
+        "--clients=3",
+        "--upstream=postgres",
+    ];
+    let json = measured_for("500ms", &writes);
+    assert_measured(&json);
+    assert_eq!(json["tickets"], false);
+}
+
+#[test]
 fn an_open_loop_sends_what_is_due_and_says_what_became_of_it() {
     for arrivals in ["poisson", "uniform"] {
         let rate = ["--clients", "4", "--rate", "100", "--arrivals", arrivals];

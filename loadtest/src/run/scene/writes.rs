@@ -39,12 +39,10 @@ pub struct Paper {
 
 /// The connections by which clients write, and how long writing took.
 pub struct Pens {
-    upstream: &'static str,
     pens: Vec<RefCell<Option<Writer>>>,
     wrote: RefCell<Histogram<u64>>,
-    lock_kept: Rate,
-    plain: Option<Rate>,
-    stale: u64,
+    /// What was measured before the cycles. None if the clients write past the gateway.
+    fenced: Option<FencedWrites>,
 }
 
 /// What writing cost.
@@ -136,20 +134,39 @@ impl Pens {
             let mut pen = connect(&paper.guarded, client, lock).await?;
             stale += u64::from(writes_late(late, &mut pen, &mut driver, lock).await?);
             drivers.push(driver);
-            pens.push(RefCell::new(Some(pen)));
+            pens.push(pen);
         }
-        let pens = Pens {
-            upstream: match paper.plain {
-                Some(_) => "postgres",
-                None => "embedded",
-            },
-            pens,
-            wrote: RefCell::new(latencies()),
+        let fenced = FencedWrites {
+            upstream: plain.map_or("embedded", |_| "postgres").to_owned(),
+            write_us: latency::summary(&latencies()),
             lock_kept,
             plain,
             stale,
         };
-        Ok((pens, drivers))
+        Ok((Pens::new(pens, Some(fenced)), drivers))
+    }
+
+    /// Connects so many clients to the table without a guard.
+    ///
+    /// # Errors
+    /// [`Trouble`] if there is none, or of the first client that failed.
+    pub async fn unfenced(paper: Option<&Paper>, clients: usize) -> Result<Pens, Trouble> {
+        let plain = paper.and_then(|paper| paper.plain.as_ref());
+        let plain =
+            plain.ok_or_else(|| Trouble::new("unfenced-writes needs --upstream postgres"))?;
+        let mut pens = Vec::new();
+        for client in 0..clients {
+            pens.push(connect(plain, client, "").await?);
+        }
+        Ok(Pens::new(pens, None))
+    }
+
+    fn new(pens: Vec<Writer>, fenced: Option<FencedWrites>) -> Pens {
+        Pens {
+            pens: pens.into_iter().map(Some).map(RefCell::new).collect(),
+            wrote: RefCell::new(latencies()),
+            fenced,
+        }
     }
 
     /// Has a client write under what it holds.
@@ -159,11 +176,14 @@ impl Pens {
         guard: &G,
         shared: &Shared,
     ) -> Result<(), Trouble> {
-        let ticket = ticket_of(guard)?;
+        let ticket = self.fenced.as_ref().map(|_| ticket_of(guard)).transpose()?;
         let begun = Instant::now();
         let pen = self.pens.get(client.0).and_then(|pen| pen.take());
         let mut pen = pen.ok_or_else(|| Trouble::new("a client has nothing to write with"))?;
-        let written = pen.write_under(&ticket, VALUE).await;
+        let written = match ticket {
+            Some(ticket) => pen.write_under(&ticket, VALUE).await,
+            None => pen.write(VALUE).await,
+        };
         if written.is_ok() && shared.measure.borrow().counts() {
             let took = nanoseconds(begun.elapsed());
             self.wrote.borrow_mut().saturating_record(took);
@@ -172,16 +192,13 @@ impl Pens {
         written.map_err(Trouble::new)
     }
 
-    /// What came of it.
+    /// What writing through the gateway cost.
     #[must_use]
-    pub fn outcome(&self) -> FencedWrites {
-        FencedWrites {
-            upstream: self.upstream.to_owned(),
+    pub fn outcome(&self) -> Option<FencedWrites> {
+        Some(FencedWrites {
             write_us: latency::summary(&self.wrote.borrow()),
-            lock_kept: self.lock_kept,
-            plain: self.plain,
-            stale: self.stale,
-        }
+            ..self.fenced.clone()?
+        })
     }
 }
 
