@@ -40,6 +40,10 @@ pub struct Timing {
     pub jitter_micros: u64,
     /// A write that takes longer than this makes a leader step down.
     pub disk_timeout_micros: u64,
+    /// How long work may wait to be done together with more; 0 for not at all. A follower that the
+    /// quorum does not need gets entries only this often. So if another one stalls, a decision is
+    /// late by this much.
+    pub batch_micros: u64,
 }
 
 impl Default for Timing {
@@ -50,6 +54,7 @@ impl Default for Timing {
             round_micros: 100_000,
             jitter_micros: 100_000,
             disk_timeout_micros: 3_000_000,
+            batch_micros: 0,
         }
     }
 }

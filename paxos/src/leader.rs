@@ -17,8 +17,8 @@ use crate::limits::{LEARNER_LAG_MAX, PAYLOAD_BYTES_MAX, WINDOW_BYTES_MAX};
 use crate::membership::Membership;
 use crate::message::{Accept, Accepted, Body, Promise, Standing, Sync};
 use crate::progress::Progress;
-use crate::serve;
 use crate::types::{Ballot, ConfirmNumber, Entry, EntryKind, NodeId, Slot, Time};
+use crate::{serve, spare};
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Leader {
@@ -30,6 +30,8 @@ pub(crate) struct Leader {
     peers: BTreeMap<NodeId, Progress>,
     confirm: Confirm,
     next_heartbeat: Time,
+    /// When entries are due that wait for a spare follower.
+    next_spare: Option<Time>,
 }
 
 #[cfg_attr(feature = "sim", planted::bugs)]
@@ -59,6 +61,7 @@ impl Leader {
                 .collect(),
             confirm: Confirm::default(),
             next_heartbeat: core.now,
+            next_spare: None,
         }
     }
 
@@ -78,7 +81,9 @@ impl Leader {
     }
 
     pub(crate) fn next_timer(&self) -> Time {
-        self.next_heartbeat
+        self.next_spare
+            .into_iter()
+            .fold(self.next_heartbeat, Time::min)
     }
 
     pub(crate) fn peers(&self, now: Time) -> Vec<PeerStatus> {
@@ -211,6 +216,8 @@ impl Leader {
     /// Heartbeats, and whether this leadership can go on.
     #[must_use]
     pub(crate) fn tick(&mut self, core: &mut Core) -> bool {
+        // They leave with the next outputs.
+        self.next_spare.take_if(|due| *due <= core.now);
         if core.now < self.next_heartbeat {
             return true;
         }
@@ -278,7 +285,9 @@ impl Leader {
                 }
             }
             Standing::Synced { persisted, .. } => {
-                progress.persisted = progress.persisted.max(persisted);
+                if persisted > progress.persisted {
+                    (progress.persisted, progress.persisted_at) = (persisted, core.now);
+                }
                 if !progress.synced {
                     progress.came_under(received);
                 }
@@ -323,8 +332,13 @@ impl Leader {
     /// Sends what can be sent: entries to who has room for them, a confirm round to everyone.
     pub(crate) fn replicate(&mut self, core: &mut Core) {
         let round = self.confirm.begin();
+        self.next_spare = None;
         for index in 0..core.peers.len() {
             let peer = core.peers[index];
+            if !round && let Some(due) = spare::waits_until(core, &self.peers, peer) {
+                self.next_spare = Some(self.next_spare.map_or(due, |other| other.min(due)));
+                continue;
+            }
             let sent = self.send_entries(core, peer);
             if round && !sent {
                 self.send_heartbeat(core, peer);
@@ -402,6 +416,7 @@ impl Leader {
             core.send(peer, body);
             progress.sent(sent);
             progress.sent_lately = true;
+            progress.sent_at = core.now;
             any = true;
         }
         any

@@ -84,6 +84,7 @@ mod replica;
 mod serve;
 #[cfg(feature = "sim")]
 pub mod sim;
+mod spare;
 mod stage;
 pub mod store;
 mod stored;

@@ -13,6 +13,10 @@ pub(crate) struct Progress {
     pub(crate) synced: bool,
     /// Its last slot known to be durable under the leader's ballot.
     pub(crate) persisted: Slot,
+    /// When `persisted` rose last.
+    pub(crate) persisted_at: Time,
+    /// When entries were sent to it last.
+    pub(crate) sent_at: Time,
     /// The next slot to be sent.
     pub(crate) next: Slot,
     /// While not synced: where the part of the log that is exchanged at once ends, once chosen.
@@ -38,6 +42,8 @@ impl Progress {
         Progress {
             synced: false,
             persisted: Slot::NONE,
+            persisted_at: now,
+            sent_at: now,
             next,
             sync_end: None,
             echoed: ConfirmNumber(0),
@@ -118,7 +124,6 @@ impl Progress {
     }
 
     /// Whether it is being sent what it lacks one message at a time.
-    #[cfg(test)]
     pub(crate) fn is_probing(&self) -> bool {
         matches!(self.mode, Mode::Probe { .. })
     }

@@ -9,7 +9,9 @@ use bytes::Bytes;
 use crate::candidate::Candidate;
 use crate::core::Core;
 use crate::election::Election;
-use crate::interface::{Config, ConfigError, Input, NotLeader, Output, ProposeError, Role, Status};
+use crate::interface::{
+    Config, ConfigError, Input, NotLeader, Output, ProposeError, Role, Status, Timing,
+};
 use crate::leader::Leader;
 use crate::learn::Learning;
 use crate::message::{Body, Entries, Fetch, Message, Ping, Pong, Prepare, Reject};
@@ -231,6 +233,18 @@ impl Replica {
     #[must_use]
     pub fn idle_for_proposals(&self) -> bool {
         !self.core.acceptor.durable().is_writing()
+    }
+
+    /// Whether the log has entries that are not known to be decided.
+    #[must_use]
+    pub fn has_undecided(&self) -> bool {
+        self.core.acceptor.log().open_slots() > 0
+    }
+
+    /// The times that this replica was configured with.
+    #[must_use]
+    pub fn timing(&self) -> Timing {
+        self.core.timing
     }
 
     pub(crate) fn pass_time(&mut self, now: Time) {

@@ -117,6 +117,7 @@ impl Plan {
                 round_micros: 100 * MS,
                 jitter_micros: 100 * MS,
                 disk_timeout_micros: dice.pick(&[500, 3_000]) * MS,
+                batch_micros: 0,
             },
             faulty: (ttl * 10).clamp(12_000 * MS, 45_000 * MS),
             fault_every: if calm {
@@ -207,6 +208,13 @@ impl Plan {
         self.notices_ends = seed % 16 == 12;
         if self.notices_ends {
             self.weights[Kind::HandOver as usize] = 10;
+        }
+    }
+
+    /// In some runs leaders gather commands and keep spare followers waiting.
+    pub(super) fn draw_batches(&mut self, seed: u64) {
+        if seed % 4 == 3 {
+            self.timing.batch_micros = (1 + seed % 19) * MS;
         }
     }
 

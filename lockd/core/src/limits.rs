@@ -24,6 +24,12 @@ pub const PENDING_COMMANDS_BYTES_MAX: usize = 16 << 20;
 /// Bytes of commands that a connection may have in the next entry before it has to take turns.
 pub const ENTRY_SHARE_BYTES: usize = 8 * 1024;
 
+/// Commands of so many bytes do not wait for more: they cost more than their entry does.
+pub const GATHER_BYTES_MAX: usize = 4 * 1024;
+
+/// Decided entries that may wait unsent for a follower which still counts as caught up.
+pub const SPARE_ENTRIES_MAX: u64 = 128;
+
 /// Linearizable questions that may wait for their confirmation. More are refused as busy.
 pub const PENDING_QUERIES_MAX: usize = 64 * 1024;
 

@@ -1,6 +1,8 @@
 //! A leadership by itself: what counts as decided and confirmed, what is sent to whom, and when it
 //! ends.
 
+mod spare;
+
 use super::*;
 
 use crate::limits::Bounds;

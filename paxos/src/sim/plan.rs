@@ -120,9 +120,12 @@ impl Plan {
 
     /// Some runs have markers, and old files that are copied over newer ones; some have nodes that
     /// remember each other's disks, and disks that are set back; some have leaders that
-    /// hand over, or are taken for dead.
+    /// hand over, are taken for dead, or keep spare followers waiting.
     /// The others draw what they drew before there was any of this.
     pub(super) fn draw_marks(&mut self, seed: u64) {
+        if seed % 4 == 3 {
+            self.timing.batch_micros = self.timing.heartbeat_micros / (2 + seed % 9);
+        }
         self.marks = seed % 7 == 6;
         if self.marks {
             self.weights[Fault::RestoredDisk as usize] = 4;
@@ -145,6 +148,7 @@ impl Plan {
             round_micros: 40_000,
             jitter_micros: 40_000,
             disk_timeout_micros: 200_000,
+            batch_micros: 0,
         };
         Plan {
             nodes,
@@ -208,6 +212,7 @@ fn draw_timing(dice: &mut Dice) -> Timing {
         round_micros: heartbeat_micros * dice.between(1, 4),
         jitter_micros: heartbeat_micros * dice.between(1, 4),
         disk_timeout_micros: dice.pick(&[200_000, 1_000_000]),
+        batch_micros: 0,
     }
 }
 

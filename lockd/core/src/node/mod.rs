@@ -14,7 +14,7 @@
 //! * [`succession`]: who leads after a leader that stops.
 //! * [`leases`]: session timers and renewals.
 //! * [`timers`]: ends of waits and breaks.
-//! * [`proposals`]: commands on their way into the log.
+//! * [`proposals`]: commands on their way into the log. [`gathering`]: how long they wait.
 //! * [`watching`]: who is told which change, and [`history`]: what is remembered for them.
 //! * [`members`]: who the members are, and how that is changed. [`whereabouts`]: where they are.
 //! * [`compaction`]: when a new snapshot is due.
@@ -29,6 +29,7 @@ pub mod clients;
 pub mod compaction;
 pub mod figures;
 mod frames;
+mod gathering;
 pub mod history;
 mod leading;
 mod leases;
@@ -154,6 +155,8 @@ pub struct Core {
     log_first: Option<Slot>,
     clients: Clients,
     proposals: Proposals,
+    /// Until when the proposals wait for more.
+    gathers_until: Option<Time>,
     /// Questions that this node answers by itself, in its turns.
     own_questions: VecDeque<OwnQuestion>,
     leading: Option<Leading>,
@@ -198,6 +201,7 @@ impl Core {
             log_first: None,
             clients: Clients::default(),
             proposals: Proposals::default(),
+            gathers_until: None,
             own_questions: VecDeque::new(),
             leading: None,
             watching,
@@ -376,6 +380,7 @@ impl Core {
             return Time(0);
         }
         let mut next = self.replica.next_timer();
+        next = self.gathers_until.map_or(next, |until| next.min(until));
         if let Some(leading) = self.leading.as_ref().filter(|leading| leading.established) {
             let own = [leading.leases.next_deadline(), leading.timers.next()];
             next = own.into_iter().flatten().fold(next, Time::min);
@@ -404,6 +409,9 @@ impl Core {
     }
 
     fn propose(&mut self, now: Time) {
+        if self.gathers(now) {
+            return;
+        }
         while self.replica.idle_for_proposals() {
             let Some(payload) = self.proposals.take() else {
                 return;

@@ -130,6 +130,11 @@ impl Proposals {
         Some(payload)
     }
 
+    /// The next entry's payload, if nothing waits behind it.
+    pub(super) fn only_payload(&self) -> Option<&[u8]> {
+        (self.open.len() == self.bytes).then(|| self.open.as_bytes())
+    }
+
     /// Takes back a payload that could not be proposed yet.
     pub(super) fn put_back(&mut self, payload: Bytes) {
         self.bytes += payload.len();

@@ -4,6 +4,7 @@ use lockd_protocol::NodeId;
 use paxos::{Input, PeerStatus, Time};
 
 use super::{Core, DOUBT_MICROS};
+use crate::limits::SPARE_ENTRIES_MAX;
 
 impl Core {
     /// If this node leads and is about to stop: the reachable node that can lead soonest in its
@@ -20,7 +21,9 @@ impl Core {
     pub fn is_indispensable(&self) -> bool {
         let status = self.replica.status();
         let keeps_up = |peer: &&PeerStatus| {
-            peer.synced && peer.persisted >= status.decided && peer.silent_micros <= DOUBT_MICROS
+            let lacks = status.decided.0.saturating_sub(peer.persisted.0);
+            let is_spare = peer.persisted.next() == peer.next && lacks <= SPARE_ENTRIES_MAX;
+            peer.synced && (lacks == 0 || is_spare) && peer.silent_micros <= DOUBT_MICROS
         };
         let others = status.peers.iter().filter(keeps_up).count();
         let quorums = status.membership.quorums;

@@ -4,6 +4,7 @@ mod cell;
 mod contract;
 mod fairness;
 mod figures;
+mod gathering;
 mod identity;
 mod listings;
 mod repairs;

@@ -64,6 +64,17 @@ impl State {
         }
     }
 
+    /// Whether an acquisition would have to wait now. One that may be a re-entry does not count.
+    pub(crate) fn would_queue(&self, session: SessionId, acquire: &Acquire) -> bool {
+        let (owner, session) = (acquire.owner.as_ref(), self.sessions.get(&session));
+        let owned = owner.and_then(|owner| session?.owned(&owner.name));
+        acquire.wait != Wait::Try
+            && owned.is_none()
+            && self
+                .choose(&acquire.wants, LAST_PLACE, acquire.barge)
+                .is_err()
+    }
+
     fn holder_of(&self, want: &Want) -> Option<SessionId> {
         let hold = self.locks.get(&want.lock)?.holds.first()?;
         Some(hold.session)

@@ -86,6 +86,10 @@ pub struct Batch {
 }
 
 impl Batch {
+    pub(crate) fn as_bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
     /// Whether there is nothing in it.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -121,14 +125,21 @@ impl Batch {
 ///
 /// # Errors
 /// The payload is not what any node of this version would have written.
-pub fn decode(mut payload: &[u8]) -> Result<Vec<Command>, postcard::Error> {
-    let mut commands = Vec::new();
-    while !payload.is_empty() {
-        let (command, rest) = postcard::take_from_bytes(payload)?;
-        commands.push(command);
-        payload = rest;
-    }
-    Ok(commands)
+pub fn decode(payload: &[u8]) -> Result<Vec<Command>, postcard::Error> {
+    decode_each(payload).collect()
+}
+
+/// The same, one by one. Nothing follows an error.
+pub(crate) fn decode_each(
+    mut payload: &[u8],
+) -> impl Iterator<Item = Result<Command, postcard::Error>> {
+    std::iter::from_fn(move || {
+        (!payload.is_empty()).then(|| {
+            let (command, rest) = postcard::take_from_bytes(std::mem::take(&mut payload))?;
+            payload = rest;
+            Ok(command)
+        })
+    })
 }
 
 impl From<Vec<u8>> for Batch {
