@@ -8,6 +8,10 @@ use lockd_protocol::limits::FRAME_BYTES_MAX;
 /// Frames of one connection after which others are read from.
 pub const FRAMES_PER_TURN_MAX: u32 = 256;
 
+/// How long commands wait at most to share an entry, and entries to share a message to a follower
+/// that the quorum does not need.
+pub const BATCH_WAIT: Duration = Duration::from_millis(4);
+
 /// Bytes that may wait to be written to one peer. What does not fit is lost, as on any network.
 pub const PEER_OUTBOX_BYTES_MAX: usize = 16 << 20;
 

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::ops::RangeInclusive;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -12,7 +13,8 @@ use lockd_protocol::client::{ClientFrame, NodeFrame};
 use lockd_protocol::limits::CLIENT_PROTOCOL_VERSION;
 use lockd_protocol::{CellId, frame, roles};
 use quinn::congestion::CubicConfig;
-use quinn::{IdleTimeout, TransportConfig, VarInt};
+use quinn::{EndpointConfig, IdleTimeout, TransportConfig, VarInt};
+use socket2::{Domain, Socket, Type};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
@@ -23,8 +25,8 @@ use crate::dial_error::{DialError, DialErrors, classify, classify_gone, classify
 use crate::error::ConnectError;
 use crate::identity::Identity;
 use crate::link::{Link, Received};
-use crate::reach;
 use crate::sightings::Sightings;
+use crate::{quic, reach};
 
 /// How long one node gets to answer with its Welcome. After a failover it has many to welcome, and
 /// to begin anew costs both sides more than to wait. Others are tried meanwhile.
@@ -82,10 +84,7 @@ impl Dialer {
     /// Opens the socket.
     pub(crate) fn new(config: &ClientConfig) -> Result<Dialer, ConnectError> {
         let identity = Identity::new(config, transport())?;
-        // The first serves IPv4 too; a machine without IPv6 has only the second.
-        let endpoint = quinn::Endpoint::client((Ipv6Addr::UNSPECIFIED, 0).into())
-            .or_else(|_| quinn::Endpoint::client((Ipv4Addr::UNSPECIFIED, 0).into()))
-            .map_err(ConnectError::Socket)?;
+        let endpoint = endpoint().map_err(ConnectError::Socket)?;
         Ok(Dialer {
             network: Network::Quic(endpoint, Arc::new(identity)),
             cell: config.cell,
@@ -328,6 +327,25 @@ impl Dialer {
         // After that the peers find out by themselves.
         let _ = tokio::time::timeout(LAST_PACKETS, endpoint.wait_idle()).await;
     }
+}
+
+fn endpoint() -> io::Result<quinn::Endpoint> {
+    // A machine without IPv6 has only the second.
+    let socket = dual_stack().or_else(|_| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))?;
+    quinn::Endpoint::new(
+        EndpointConfig::default(),
+        None,
+        socket,
+        Arc::new(quic::Runtime),
+    )
+}
+
+/// A socket for IPv6 and IPv4, whatever the machine's default is.
+fn dual_stack() -> io::Result<UdpSocket> {
+    let socket = Socket::new(Domain::IPV6, Type::DGRAM, None)?;
+    socket.set_only_v6(false)?;
+    socket.bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)).into())?;
+    Ok(socket.into())
 }
 
 /// quinn's defaults are made for file transfer; this is for small frames on one stream.

@@ -110,6 +110,8 @@ mod node_reader;
 mod owners;
 mod query;
 #[doc(hidden)]
+pub mod quic;
+#[doc(hidden)]
 pub mod reach;
 mod routes;
 mod session_builder;

@@ -279,10 +279,11 @@ async fn read_frames(
     id: ConnectionId,
 ) {
     let mut decoder = Decoder::default();
+    let mut frames = 0;
     while let Ok(Some(chunk)) = stream.read_chunk(transport::READ_BYTES, true).await {
         decoder.feed(&chunk.bytes);
         let mut now = clock::now();
-        for number in 1u32.. {
+        loop {
             match decoder.next::<ClientFrame>() {
                 Ok(Some(frame)) => shell.core().client_frame(now, id, frame),
                 Ok(None) => break,
@@ -296,7 +297,8 @@ async fn read_frames(
                 }
             }
             // Frames that one connection has buffered must not delay the others.
-            if number % FRAMES_PER_TURN_MAX == 0 {
+            frames = (frames + 1) % FRAMES_PER_TURN_MAX;
+            if frames == 0 {
                 shell.wake();
                 tokio::task::yield_now().await;
                 now = clock::now();
@@ -304,9 +306,8 @@ async fn read_frames(
         }
         shell.wake();
         let pause = shell.core().take_pause(id);
-        match pause.is_zero() {
-            true => tokio::task::yield_now().await,
-            false => sleep(pause).await,
+        if !pause.is_zero() {
+            sleep(pause).await;
         }
     }
 }

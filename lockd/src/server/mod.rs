@@ -43,6 +43,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 
+use lockd_client::quic;
 use lockd_core::node::history::HistoryBounds;
 use lockd_core::node::{Core, Fatal, Settings};
 use lockd_protocol::NodeId;
@@ -51,12 +52,12 @@ use lockd_protocol::peer::PeerHello;
 use lockd_protocol::ticket::Signer;
 use paxos::store::{FileStore, StoreError};
 use paxos::{Config, Replica, Timing};
-use quinn::TokioRuntime;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{Notify, watch};
 use tokio::task::{LocalSet, spawn_local};
 
+use crate::limits::BATCH_WAIT;
 use crate::monitoring::Site;
 use acquaintance::Acquaintances;
 use compactor::Compactor;
@@ -221,7 +222,7 @@ impl Default for Edges {
     fn default() -> Edges {
         Edges {
             renews: false,
-            driver: Arc::new(TokioRuntime),
+            driver: Arc::new(quic::Runtime),
             console: None,
         }
     }
@@ -267,7 +268,10 @@ fn make_core(config: &NodeConfig, store: &FileStore, signer: Signer) -> Result<C
     let paxos_config = Config {
         node: paxos::NodeId(config.node),
         seeds: others.map(|member| paxos::NodeId(member.id)).collect(),
-        timing: Timing::default(),
+        timing: Timing {
+            batch_micros: BATCH_WAIT.as_micros() as u64,
+            ..Timing::default()
+        },
         seed: clock::now().0 ^ config.node.rotate_left(48),
     };
     let replica = Replica::new(paxos_config, recovered, clock::now())?;
@@ -425,7 +429,7 @@ pub(crate) fn decode_hex(text: &str) -> Option<Vec<u8>> {
 mod tests {
     use std::pin::Pin;
 
-    use quinn::{AsyncTimer, AsyncUdpSocket, Runtime};
+    use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime};
 
     use super::*;
     use crate::init::{InitOptions, init};

@@ -12,6 +12,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockd_client::quic::Timer;
 use lockd_client::reach;
 use lockd_core::limits::LEADER_DOUBT;
 use lockd_core::node::clients::ConnectionId;
@@ -263,18 +264,24 @@ impl Shell {
         is_enough: impl Fn() -> bool,
     ) -> Result<(), ServeError> {
         tokio::pin!(end);
+        let (mut timer, mut armed) = (Timer::new(Instant::now()), None);
         loop {
             let due = self.turn()?;
             if is_enough() {
                 return Ok(());
             }
+            if armed.replace(due) != Some(due) {
+                timer.move_to(instant_of(due));
+            }
             tokio::select! {
                 () = self.wake.notified() => {}
-                () = tokio::time::sleep_until(instant_of(due)) => {}
+                () = &mut timer => {
+                    armed = None;
+                    // Turns that follow each other at once must not keep the readers waiting.
+                    tokio::task::yield_now().await;
+                }
                 () = &mut end => return Ok(()),
             }
-            // Turns that follow each other at once must not keep the readers waiting.
-            tokio::task::yield_now().await;
         }
     }
 

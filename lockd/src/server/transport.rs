@@ -9,8 +9,8 @@ use lockd_protocol::limits::PEER_ALPN_WITH_ADDRESSES;
 use lockd_protocol::roles;
 use quinn::crypto::rustls::{HandshakeData, QuicServerConfig};
 use quinn::{
-    Connection, Endpoint, EndpointConfig, IdleTimeout, MtuDiscoveryConfig, Runtime, ServerConfig,
-    TransportConfig, VarInt,
+    AckFrequencyConfig, Connection, Endpoint, EndpointConfig, IdleTimeout, MtuDiscoveryConfig,
+    Runtime, ServerConfig, TransportConfig, VarInt,
 };
 
 use crate::limits::{IDLE_TIMEOUT, PEER_KEEP_ALIVE};
@@ -49,6 +49,10 @@ pub(super) const CLOSE_OTHER_DISK: VarInt = VarInt::from_u32(roles::CLOSE_OTHER_
 
 /// Streams that a peer speaks on at once: see `peers`.
 const PEER_STREAMS: VarInt = VarInt::from_u32(3);
+
+/// Packets that a peer may take before it acknowledges them. It answers on another connection, so
+/// each acknowledgement is a packet of its own. Fewer than the first congestion window holds.
+const PEER_PACKETS_UNACKNOWLEDGED: VarInt = VarInt::from_u32(7);
 
 /// What both kinds of connections have in common.
 fn base_transport() -> TransportConfig {
@@ -91,6 +95,9 @@ pub(super) fn peer_transport() -> TransportConfig {
     let mut discovery = MtuDiscoveryConfig::default();
     discovery.upper_bound(MTU_UPPER_BOUND);
     transport.mtu_discovery_config(Some(discovery));
+    let mut acks = AckFrequencyConfig::default();
+    acks.ack_eliciting_threshold(PEER_PACKETS_UNACKNOWLEDGED);
+    transport.ack_frequency_config(Some(acks));
     transport.keep_alive_interval(Some(PEER_KEEP_ALIVE));
     transport.max_concurrent_bidi_streams(VarInt::from_u32(0));
     transport.max_concurrent_uni_streams(PEER_STREAMS);
