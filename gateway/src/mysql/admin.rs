@@ -348,9 +348,14 @@ impl Admin {
                 done = &mut call => return Ok((done, ended)),
                 () = tokio::time::sleep(pause) => {}
             }
-            tokio::select! {
+            let found = tokio::select! {
                 done = &mut call => return Ok((done, ended)),
-                round = self.evict_round(waiter, set) => ended += round?,
+                round = self.evict_round(waiter, set) => round?,
+            };
+            ended += found;
+            if found > 0 {
+                // The call waits for one writer at a time, and the next may be in its way now.
+                next = EVICT_PAUSE;
             }
             (pause, next) = (next, EVICT_PAUSE_MAX.min(next * 2));
         }

@@ -330,3 +330,23 @@ async fn a_new_holder_does_not_wait_behind_all_statements_that_wait_for_locks() 
         written.unwrap().unwrap();
     }
 }
+
+#[tokio::test]
+async fn a_newer_holder_is_admitted_past_a_whole_pool_of_paused_writers() {
+    let bed = MysqlBed::new().await;
+    let gateway = bed.gateway().await;
+    let mut pool = Vec::new();
+    for id in 100..116 {
+        let mut old = bed.app(&gateway).await;
+        let insert = format!("insert into orders (id) values ({id})");
+        for sql in [&bed.show(&[("orders/1", 5)]), "begin", &insert] {
+            run(&mut old, sql).await.unwrap();
+        }
+        pool.push(old);
+    }
+    let mut new = bed.app(&gateway).await;
+    run(&mut new, &bed.show(&[("orders/1", 6)])).await.unwrap();
+    for mut old in pool {
+        assert!(run(&mut old, "commit").await.is_err());
+    }
+}
