@@ -7,10 +7,11 @@ use lockd_protocol::client::{
     self as protocol, Acquire, MetadataTooLong, Operation, Owner, Value, Want, Wants,
 };
 use lockd_protocol::{InvalidName, LockName, Millis, Mode};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tracing::{Instrument as _, field};
 
 use crate::check::{self, check};
+use crate::clock::Clock;
 use crate::core::RequestId;
 use crate::error::AcquireError;
 use crate::handle::command::{Command, Queued, Waiter};
@@ -23,7 +24,7 @@ use crate::trace::{self, Asked, Names};
 pub enum Wait {
     /// Not at all.
     Try,
-    /// At most this long, counted by the cell.
+    /// At most this long: counted by the cell, and after a change of leader by the client.
     For(Duration),
     /// Until it is free.
     #[default]
@@ -299,6 +300,13 @@ async fn submit(
 ) -> Result<LockGuard, AcquireError> {
     check(&acquire)?;
     let (reply, mut answer) = oneshot::channel();
+    let (queued, limited) = match wait {
+        Wait::For(span) => {
+            let (queued, times) = counting(queued);
+            (Some(queued), Some((span, times)))
+        }
+        Wait::Try | Wait::Forever => (queued, None),
+    };
     let request = session.shared.next_request();
     let command = Command::Submit {
         slot: session.slot(),
@@ -322,13 +330,40 @@ async fn submit(
     };
     let answered = match limit {
         None => (&mut answer).await,
-        Some(within) => match shared.clock.timeout(within, &mut answer).await {
-            Some(answered) => answered,
-            None => return Err(AcquireError::Unavailable { within }),
+        Some(within) => tokio::select! {
+            biased;
+            answered = shared.clock.timeout(within, &mut answer) => {
+                answered.ok_or(AcquireError::Unavailable { within })?
+            }
+            () = overdue(&shared.clock, limited) => return Err(AcquireError::TimedOut),
         },
     };
     pending.answered();
     answered.unwrap_or(Err(AcquireError::Closed))
+}
+
+/// Calls `queued`, and counts how often the cell has said that the acquisition waits.
+fn counting(queued: Option<Queued>) -> (Queued, watch::Receiver<u64>) {
+    let (count, times) = watch::channel(0);
+    let tell = move |ahead| {
+        count.send_modify(|times| *times += 1);
+        if let Some(Queued(tell)) = &queued {
+            tell(ahead);
+        }
+    };
+    (Queued(Arc::new(tell)), times)
+}
+
+/// Ends when the limit of a wait is over and the cell has queued it again: a new leader counts the
+/// limit from its beginning.
+async fn overdue(clock: &Clock, limited: Option<(Duration, watch::Receiver<u64>)>) {
+    if let Some((span, mut times)) = limited {
+        clock.sleep(span).await;
+        if times.wait_for(|times| *times > 1).await.is_ok() {
+            return;
+        }
+    }
+    std::future::pending().await
 }
 
 fn millis(span: Duration) -> Millis {

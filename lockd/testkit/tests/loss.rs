@@ -140,6 +140,26 @@ async fn a_leader_that_is_paused_costs_time_and_no_lock() {
 }
 
 #[tokio::test]
+async fn a_change_of_leader_does_not_make_a_wait_longer() {
+    let cell = TestCell::start().await.expect("a cell");
+    let holder = cell.client().await.expect("connected");
+    let waiter = cell.client().await.expect("connected");
+    let guard = holder.lock("job").acquire().await.expect("free");
+    let waiting = tokio::spawn(waiter.lock("job").wait(Wait::For(10 * TTL)).acquire());
+    cell.advance(5 * TTL).await;
+    cell.pause_leader().expect("led");
+    cell.advance(5 * TTL - TTL / 10).await;
+    assert!(!waiting.is_finished());
+    cell.advance(TTL / 5).await;
+    assert!(waiting.is_finished());
+    let late = waiting.await.expect("no panic").unwrap_err();
+    assert_eq!(late, AcquireError::TimedOut);
+    guard.release().await.expect("held");
+    let again = holder.lock("job").wait(Wait::Try).acquire().await;
+    assert!(again.is_ok(), "the waiter has left the queue");
+}
+
+#[tokio::test]
 async fn a_wait_with_a_limit_ends_when_the_clock_says_so() {
     let cell = TestCell::start().await.expect("a cell");
     let (a, b) = (
