@@ -36,18 +36,18 @@ pub trait Driver {
     /// Takes the lock, waiting for it as long as it takes.
     ///
     /// # Errors
-    /// [`Trouble`], when it was not acquired. The caller may ask again.
-    fn acquire(&mut self, lock: &str) -> impl Future<Output = Result<Self::Guard, Trouble>>;
+    /// [`DriverError`], when it was not acquired. The caller may ask again.
+    fn acquire(&mut self, lock: &str) -> impl Future<Output = Result<Self::Guard, DriverError>>;
 
     /// The same of what not every lock service has.
     ///
     /// # Errors
-    /// [`Trouble`], also when this one does not have it.
-    fn take(&mut self, want: Want<'_>) -> impl Future<Output = Result<Self::Guard, Trouble>> {
+    /// [`DriverError`], also when this one does not have it.
+    fn take(&mut self, want: Want<'_>) -> impl Future<Output = Result<Self::Guard, DriverError>> {
         async move {
             match want {
                 Want::Exclusive(lock) => self.acquire(lock).await,
-                other => Err(Trouble::new(format!("cannot acquire {other:?} here"))),
+                other => Err(DriverError::new(format!("cannot acquire {other:?} here"))),
             }
         }
     }
@@ -55,8 +55,11 @@ pub trait Driver {
     /// Gives the lock back.
     ///
     /// # Errors
-    /// [`Trouble`], when it is not known whether it was given back.
-    fn release(&mut self, guard: Self::Guard) -> impl Future<Output = Result<Released, Trouble>>;
+    /// [`DriverError`], when it is not known whether it was given back.
+    fn release(
+        &mut self,
+        guard: Self::Guard,
+    ) -> impl Future<Output = Result<Released, DriverError>>;
 
     /// Watches a lock, or all whose names begin so, and tells what happens to them until that
     /// fails.
@@ -65,8 +68,8 @@ pub trait Driver {
         _scope: Scope,
         _name: &str,
         _told: impl FnMut(Told),
-    ) -> impl Future<Output = Trouble> {
-        async { Trouble::new("cannot watch locks here") }
+    ) -> impl Future<Output = DriverError> {
+        async { DriverError::new("cannot watch locks here") }
     }
 
     /// Ends the session.
@@ -176,12 +179,12 @@ pub enum Released {
 /// An operation that did not come to its end, as counted in the report.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct Trouble(pub String);
+pub struct DriverError(pub String);
 
-impl Trouble {
-    /// Trouble of this description.
-    pub fn new(what: impl fmt::Display) -> Trouble {
-        Trouble(what.to_string())
+impl DriverError {
+    /// DriverError of this description.
+    pub fn new(what: impl fmt::Display) -> DriverError {
+        DriverError(what.to_string())
     }
 }
 

@@ -11,7 +11,7 @@ use crate::driver::postgres::{self, PostgresDriver};
 use crate::driver::redis::{self, RedisDriver};
 use crate::driver::redlock::RedlockDriver;
 use crate::driver::zookeeper::{self, ZookeeperDriver};
-use crate::driver::{AnyDriver, Start, Trouble};
+use crate::driver::{AnyDriver, DriverError, Start};
 
 /// Which clients are wanted.
 #[derive(Clone, Copy, Debug)]
@@ -34,8 +34,8 @@ impl Clients<'_> {
     /// Connects them.
     ///
     /// # Errors
-    /// [`Trouble`] of the first that cannot.
-    pub async fn connect(self) -> Result<Vec<AnyDriver>, Trouble> {
+    /// [`DriverError`] of the first that cannot.
+    pub async fn connect(self) -> Result<Vec<AnyDriver>, DriverError> {
         let Clients {
             peer,
             urls,
@@ -55,7 +55,8 @@ impl Clients<'_> {
                     tickets: self.tickets,
                 };
                 let clients = LockdDriver::connect_all(Path::new(first), options).await;
-                any(clients.map_err(|e| Trouble::new(format!("cannot connect to the cell: {e}"))))
+                any(clients
+                    .map_err(|e| DriverError::new(format!("cannot connect to the cell: {e}"))))
             }
             Peer::Etcd => any(EtcdDriver::connect_all(urls, start, count, connections, ttl).await),
             Peer::ZookeeperHerd | Peer::ZookeeperCurator => {
@@ -99,6 +100,8 @@ impl Clients<'_> {
     }
 }
 
-fn any<D: Into<AnyDriver>>(clients: Result<Vec<D>, Trouble>) -> Result<Vec<AnyDriver>, Trouble> {
+fn any<D: Into<AnyDriver>>(
+    clients: Result<Vec<D>, DriverError>,
+) -> Result<Vec<AnyDriver>, DriverError> {
     Ok(clients?.into_iter().map(Into::into).collect())
 }

@@ -15,7 +15,7 @@ use super::breaking::break_locks;
 use super::disk::SyncFault;
 use super::freezer::{Frozen, is_frozen};
 use super::joining::{Joined, Joining};
-use super::network::links::{Effect, Host, Hosts, Trouble};
+use super::network::links::{Effect, Host, Hosts, LinkFault};
 use super::plan::{Fault, Kind, Plan, Victim};
 use super::stage::Stage;
 
@@ -59,7 +59,7 @@ enum Ongoing {
     Sync(NodeId, SyncFault),
     Backup(NodeId, Backup),
     Frozen(Frozen),
-    Network(Trouble),
+    Network(LinkFault),
     Other,
 }
 
@@ -345,7 +345,7 @@ impl<'a> Director<'a> {
             Kind::MtuHole => Effect::Hole(1240 + strength as usize / 5),
             _ => Effect::Loss(10 + strength / 5),
         };
-        Ok(self.trouble(Trouble {
+        Ok(self.trouble(LinkFault {
             from: Hosts::everybody(),
             to: Hosts::everybody(),
             both_ways: false,
@@ -363,7 +363,7 @@ impl<'a> Director<'a> {
     }
 
     fn cut(&self, host: Host, from: Hosts, both_ways: bool) -> Ongoing {
-        self.trouble(Trouble {
+        self.trouble(LinkFault {
             from: host.into(),
             to: from,
             both_ways,
@@ -371,7 +371,7 @@ impl<'a> Director<'a> {
         })
     }
 
-    fn trouble(&self, trouble: Trouble) -> Ongoing {
+    fn trouble(&self, trouble: LinkFault) -> Ongoing {
         self.stage.network.begin(trouble);
         Ongoing::Network(trouble)
     }

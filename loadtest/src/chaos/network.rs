@@ -25,7 +25,7 @@ use nix::sched::{CloneFlags, unshare};
 use tokio::sync::oneshot;
 use tokio::task::{LocalSet, spawn_local};
 
-use links::{Copies, Host, Links, Trouble};
+use links::{Copies, Host, LinkFault, Links};
 use relays::{Ports, Relay};
 
 /// Port at which nodes and gateway listen in namespaces of their own.
@@ -254,12 +254,12 @@ impl Network {
     }
 
     /// Has this trouble begin.
-    pub fn begin(&self, trouble: Trouble) {
+    pub fn begin(&self, trouble: LinkFault) {
         self.links.lock().begin(trouble);
     }
 
     /// Ends it; how many packets it met.
-    pub fn end(&self, trouble: Trouble) -> u64 {
+    pub fn end(&self, trouble: LinkFault) -> u64 {
         self.links.lock().end(trouble)
     }
 }
@@ -325,7 +325,7 @@ mod tests {
         let (cut_off, other) = (client().await, client().await);
         let port = cut_off.local_addr().unwrap().port();
         network.belongs(vec![port], Host::Client(1));
-        let cut = Trouble {
+        let cut = LinkFault {
             from: Host::Client(1).into(),
             to: Hosts::nodes(),
             both_ways: true,

@@ -10,7 +10,7 @@ use super::postgres::PostgresDriver;
 use super::redis::RedisDriver;
 use super::redlock::RedlockDriver;
 use super::zookeeper::ZookeeperDriver;
-use super::{Driver, Guard, Released, Scope, Told, Trouble, Want};
+use super::{Driver, DriverError, Guard, Released, Scope, Told, Want};
 
 macro_rules! any_of {
     ($($service:ident($driver:ty)),* $(,)?) => {
@@ -42,7 +42,7 @@ macro_rules! any_of {
                 }
             }
 
-            async fn acquire(&mut self, lock: &str) -> Result<AnyGuard, Trouble> {
+            async fn acquire(&mut self, lock: &str) -> Result<AnyGuard, DriverError> {
                 match self {
                     $(AnyDriver::$service(driver) => {
                         driver.acquire(lock).await.map(AnyGuard::$service)
@@ -50,7 +50,7 @@ macro_rules! any_of {
                 }
             }
 
-            async fn take(&mut self, want: Want<'_>) -> Result<AnyGuard, Trouble> {
+            async fn take(&mut self, want: Want<'_>) -> Result<AnyGuard, DriverError> {
                 match self {
                     $(AnyDriver::$service(driver) => {
                         driver.take(want).await.map(AnyGuard::$service)
@@ -58,16 +58,16 @@ macro_rules! any_of {
                 }
             }
 
-            async fn release(&mut self, guard: AnyGuard) -> Result<Released, Trouble> {
+            async fn release(&mut self, guard: AnyGuard) -> Result<Released, DriverError> {
                 match (self, guard) {
                     $((AnyDriver::$service(driver), AnyGuard::$service(guard)) => {
                         driver.release(guard).await
                     })*
-                    _ => Err(Trouble::new("the lock is another service's")),
+                    _ => Err(DriverError::new("the lock is another service's")),
                 }
             }
 
-            async fn watch(&mut self, scope: Scope, name: &str, told: impl FnMut(Told)) -> Trouble {
+            async fn watch(&mut self, scope: Scope, name: &str, told: impl FnMut(Told)) -> DriverError {
                 match self {
                     $(AnyDriver::$service(driver) => driver.watch(scope, name, told).await,)*
                 }

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 use tonic::Status;
 
-use super::{Driver, Guard, Released, Scope, Start, Told, Trouble};
+use super::{Driver, DriverError, Guard, Released, Scope, Start, Told};
 use link::{Link, REQUEST_TIMEOUT, pause};
 use messages::{
     ASCENDING, BY_CREATION, CREATION, Compare, DELETE, DESCENDING, DeleteRangeRequest,
@@ -76,7 +76,7 @@ enum Failure {
     SessionEnded,
     /// Something was in the way that is not any more.
     LeftBehind,
-    Other(Trouble),
+    Other(DriverError),
 }
 
 impl From<Status> for Failure {
@@ -90,14 +90,14 @@ impl EtcdDriver {
     /// (or of the shortest that the cluster permits).
     ///
     /// # Errors
-    /// [`Trouble`] of the first that cannot connect.
+    /// [`DriverError`] of the first that cannot connect.
     pub async fn connect_all(
         urls: &[String],
         start: Start,
         clients: usize,
         connections: usize,
         ttl: Duration,
-    ) -> Result<Vec<EtcdDriver>, Trouble> {
+    ) -> Result<Vec<EtcdDriver>, DriverError> {
         let mut drivers: Vec<EtcdDriver> = Vec::new();
         for client in 0..clients {
             let link = match drivers.get(client % connections.max(1)) {
@@ -223,14 +223,14 @@ impl Driver for EtcdDriver {
         f64::from(RENEWALS_PER_TTL)
     }
 
-    async fn acquire(&mut self, lock: &str) -> Result<EtcdGuard, Trouble> {
+    async fn acquire(&mut self, lock: &str) -> Result<EtcdGuard, DriverError> {
         let begun = Instant::now();
         loop {
             match self.try_acquire(lock).await {
                 Ok(guard) => return Ok(guard),
                 Err(Failure::Other(trouble)) => return Err(trouble),
                 Err(_) if begun.elapsed() > REQUEST_TIMEOUT => {
-                    return Err(Trouble::new("etcd: the session ended again and again"));
+                    return Err(DriverError::new("etcd: the session ended again and again"));
                 }
                 Err(Failure::LeftBehind) => {}
                 Err(Failure::SessionEnded) => {
@@ -241,7 +241,7 @@ impl Driver for EtcdDriver {
         }
     }
 
-    async fn release(&mut self, guard: EtcdGuard) -> Result<Released, Trouble> {
+    async fn release(&mut self, guard: EtcdGuard) -> Result<Released, DriverError> {
         let deleted = self.delete(&guard.key, guard.create_revision).await;
         match deleted.map_err(|status| describe(&status))? {
             true => Ok(Released::Yes),
@@ -249,7 +249,7 @@ impl Driver for EtcdDriver {
         }
     }
 
-    async fn watch(&mut self, scope: Scope, name: &str, mut told: impl FnMut(Told)) -> Trouble {
+    async fn watch(&mut self, scope: Scope, name: &str, mut told: impl FnMut(Told)) -> DriverError {
         let keys = match scope {
             Scope::Lock => format!("{PREFIX}{name}/"),
             Scope::Prefix => format!("{PREFIX}{name}"),
@@ -267,7 +267,7 @@ impl Driver for EtcdDriver {
         };
         loop {
             let answer = match watch.next().await {
-                Ok(answer) if answer.canceled => return Trouble::new(answer.cancel_reason),
+                Ok(answer) if answer.canceled => return DriverError::new(answer.cancel_reason),
                 Ok(answer) => answer,
                 Err(status) => return describe(&status),
             };
@@ -426,8 +426,8 @@ async fn statuses(urls: &[String]) -> Vec<Option<StatusResponse>> {
 /// Removes what the drivers have made at a cluster.
 ///
 /// # Errors
-/// [`Trouble`], if something may be left behind.
-pub async fn clean(urls: &[String]) -> Result<(), Trouble> {
+/// [`DriverError`], if something may be left behind.
+pub async fn clean(urls: &[String]) -> Result<(), DriverError> {
     let link = Link::new(urls, Start::First, 0)?;
     let RangeRequest { key, range_end, .. } = all_keys(PREFIX.as_bytes());
     let request = DeleteRangeRequest { key, range_end };
@@ -438,11 +438,11 @@ pub async fn clean(urls: &[String]) -> Result<(), Trouble> {
 }
 
 /// The first client says quickly that nobody is there: all later requests are patient.
-async fn check(urls: &[String], client: usize) -> Result<(), Trouble> {
+async fn check(urls: &[String], client: usize) -> Result<(), DriverError> {
     if client > 0 || statuses(urls).await.iter().any(Option::is_some) {
         return Ok(());
     }
-    Err(Trouble::new(format!(
+    Err(DriverError::new(format!(
         "cannot connect: no member of etcd answers at {}",
         urls.join(", ")
     )))
@@ -516,6 +516,6 @@ fn lease_or_other(status: Status) -> Failure {
     }
 }
 
-fn describe(status: &Status) -> Trouble {
-    Trouble::new(format!("etcd: {}", status.message()))
+fn describe(status: &Status) -> DriverError {
+    DriverError::new(format!("etcd: {}", status.message()))
 }

@@ -8,7 +8,7 @@ use lockd_client::{
 };
 use tokio::task::{JoinError, JoinSet};
 
-use super::{Driver, Guard, Released, Scope, Told, Trouble, Want};
+use super::{Driver, DriverError, Guard, Released, Scope, Told, Want};
 
 /// Sessions that are opened at the same time.
 const OPENING_MAX: usize = 64;
@@ -105,11 +105,11 @@ impl Driver for LockdDriver {
         3.0
     }
 
-    async fn acquire(&mut self, lock: &str) -> Result<LockGuard, Trouble> {
+    async fn acquire(&mut self, lock: &str) -> Result<LockGuard, DriverError> {
         self.take(Want::Exclusive(lock)).await
     }
 
-    async fn take(&mut self, want: Want<'_>) -> Result<LockGuard, Trouble> {
+    async fn take(&mut self, want: Want<'_>) -> Result<LockGuard, DriverError> {
         let client = &self.client;
         let lock = match want {
             Want::Exclusive(lock) => client.lock(lock),
@@ -127,17 +127,17 @@ impl Driver for LockdDriver {
         if let Err(AcquireError::SessionLost(_)) = result {
             self.reopen().await;
         }
-        result.map_err(Trouble::new)
+        result.map_err(DriverError::new)
     }
 
-    async fn release(&mut self, guard: LockGuard) -> Result<Released, Trouble> {
-        match guard.release().await.map_err(Trouble::new)? {
+    async fn release(&mut self, guard: LockGuard) -> Result<Released, DriverError> {
+        match guard.release().await.map_err(DriverError::new)? {
             ReleaseOutcome::Released => Ok(Released::Yes),
             ReleaseOutcome::NotHeld => Ok(Released::NotHeld),
         }
     }
 
-    async fn watch(&mut self, scope: Scope, name: &str, mut told: impl FnMut(Told)) -> Trouble {
+    async fn watch(&mut self, scope: Scope, name: &str, mut told: impl FnMut(Told)) -> DriverError {
         let mut watch = match scope {
             Scope::Lock => self.client.watch(name),
             Scope::Prefix => self.client.watch_prefix(name),
@@ -148,7 +148,7 @@ impl Driver for LockdDriver {
                 Ok(Update::Event(event)) if event.change.is_end() => told(Told::Ended),
                 Ok(Update::Event(_)) => told(Told::Granted),
                 Ok(_) => told(Told::Missed),
-                Err(error) => return Trouble::new(error),
+                Err(error) => return DriverError::new(error),
             }
         }
     }

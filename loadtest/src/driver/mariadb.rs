@@ -6,7 +6,7 @@ use std::time::Duration;
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Error, Opts, OptsBuilder, Statement};
 
-use super::{Driver, Guard, Released, Trouble, WHILE_CONNECTED, polling, random_owner};
+use super::{Driver, DriverError, Guard, Released, WHILE_CONNECTED, polling, random_owner};
 
 /// The database that holds the rows that are locked.
 const DATABASE: &str = "lockd_loadtest";
@@ -52,17 +52,17 @@ impl MariadbDriver {
     /// So many clients of the server at `url`. Makes a database for their rows there.
     ///
     /// # Errors
-    /// [`Trouble`] of the first that cannot connect, or may not do what it has to.
+    /// [`DriverError`] of the first that cannot connect, or may not do what it has to.
     pub async fn connect_all(
         url: &str,
         scheme: Scheme,
         clients: usize,
-    ) -> Result<Vec<MariadbDriver>, Trouble> {
+    ) -> Result<Vec<MariadbDriver>, DriverError> {
         let mut drivers = Vec::new();
         for _ in 0..clients {
             let connection = connect(url).await?;
             let driver = MariadbDriver::prepare(connection, scheme).await;
-            drivers.push(driver.map_err(Trouble::new)?);
+            drivers.push(driver.map_err(DriverError::new)?);
         }
         Ok(drivers)
     }
@@ -98,22 +98,22 @@ impl MariadbDriver {
         })
     }
 
-    async fn get_lock(&mut self, name: &str) -> Result<(), Trouble> {
+    async fn get_lock(&mut self, name: &str) -> Result<(), DriverError> {
         let answer = self.connection.exec_first(&self.acquire, (name,)).await;
         // 1: granted. 0: it took too long. NULL: the server could not.
-        match answer.map_err(Trouble::new)? {
+        match answer.map_err(DriverError::new)? {
             Some(Some(1)) => Ok(()),
-            other => Err(Trouble::new(format!("GET_LOCK answered {other:?}"))),
+            other => Err(DriverError::new(format!("GET_LOCK answered {other:?}"))),
         }
     }
 
-    async fn insert(&mut self, name: &str, owner: &str) -> Result<(), Trouble> {
+    async fn insert(&mut self, name: &str, owner: &str) -> Result<(), DriverError> {
         loop {
             let inserted = self.connection.exec_drop(&self.acquire, (name, owner));
             match inserted.await {
                 Ok(()) => return Ok(()),
                 Err(error) if is(&error, DUPLICATE) || is(&error, DEADLOCK) => {}
-                Err(error) => return Err(Trouble::new(error)),
+                Err(error) => return Err(DriverError::new(error)),
             }
             polling::pause().await;
         }
@@ -162,18 +162,21 @@ impl MariadbDriver {
 /// Removes what the drivers have made at a server.
 ///
 /// # Errors
-/// [`Trouble`], if something was left behind.
-pub async fn clean(url: &str) -> Result<(), Trouble> {
+/// [`DriverError`], if something was left behind.
+pub async fn clean(url: &str) -> Result<(), DriverError> {
     let mut connection = connect(url).await?;
     let drop = format!("DROP DATABASE IF EXISTS {DATABASE}");
-    connection.query_drop(drop).await.map_err(Trouble::new)?;
-    connection.disconnect().await.map_err(Trouble::new)
+    connection
+        .query_drop(drop)
+        .await
+        .map_err(DriverError::new)?;
+    connection.disconnect().await.map_err(DriverError::new)
 }
 
 impl Driver for MariadbDriver {
     type Guard = MariadbGuard;
 
-    async fn acquire(&mut self, lock: &str) -> Result<MariadbGuard, Trouble> {
+    async fn acquire(&mut self, lock: &str) -> Result<MariadbGuard, DriverError> {
         let guard = MariadbGuard {
             name: lock.to_owned(),
             owner: random_owner(),
@@ -181,18 +184,18 @@ impl Driver for MariadbDriver {
         match self.scheme {
             Scheme::GetLock => self.get_lock(lock).await?,
             Scheme::Insert => self.insert(lock, &guard.owner).await?,
-            Scheme::ForUpdate => self.lock_row(lock).await.map_err(Trouble::new)?,
+            Scheme::ForUpdate => self.lock_row(lock).await.map_err(DriverError::new)?,
         }
         Ok(guard)
     }
 
-    async fn release(&mut self, guard: MariadbGuard) -> Result<Released, Trouble> {
+    async fn release(&mut self, guard: MariadbGuard) -> Result<Released, DriverError> {
         let was_held = match self.scheme {
             Scheme::GetLock => self.release_lock(&guard.name).await,
             Scheme::Insert => self.delete(&guard.name, &guard.owner).await,
             Scheme::ForUpdate => self.connection.query_drop("COMMIT").await.map(|()| true),
         };
-        match was_held.map_err(Trouble::new)? {
+        match was_held.map_err(DriverError::new)? {
             true => Ok(Released::Yes),
             false => Ok(Released::NotHeld),
         }
@@ -214,8 +217,8 @@ impl Guard for MariadbGuard {
     }
 }
 
-async fn connect(url: &str) -> Result<Conn, Trouble> {
-    let failed = |why: String| Trouble::new(format!("cannot connect: {why}"));
+async fn connect(url: &str) -> Result<Conn, DriverError> {
+    let failed = |why: String| DriverError::new(format!("cannot connect: {why}"));
     let server = Opts::from_url(url).map_err(|error| failed(error.to_string()))?;
     // Over TCP as every other driver, not over the server's Unix socket.
     let opts = OptsBuilder::from_opts(server).prefer_socket(false);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio_postgres::{Client, Error, NoTls, Statement};
 
-use super::{Driver, Guard, Released, Trouble, WHILE_CONNECTED};
+use super::{Driver, DriverError, Guard, Released, WHILE_CONNECTED};
 
 /// The schema that holds the rows that are locked.
 const SCHEMA: &str = "lockd_loadtest";
@@ -39,12 +39,12 @@ impl PostgresDriver {
     /// So many clients of the server at `url`. Makes a schema for their rows there.
     ///
     /// # Errors
-    /// [`Trouble`] of the first that cannot connect, or may not do what it has to.
+    /// [`DriverError`] of the first that cannot connect, or may not do what it has to.
     pub async fn connect_all(
         url: &str,
         scheme: Scheme,
         clients: usize,
-    ) -> Result<Vec<PostgresDriver>, Trouble> {
+    ) -> Result<Vec<PostgresDriver>, DriverError> {
         let mut drivers = Vec::new();
         for _ in 0..clients {
             let (client, connection) = connect(url).await?;
@@ -109,8 +109,8 @@ impl Statements {
 /// Removes what the drivers have made at a server.
 ///
 /// # Errors
-/// [`Trouble`], if something was left behind.
-pub async fn clean(url: &str) -> Result<(), Trouble> {
+/// [`DriverError`], if something was left behind.
+pub async fn clean(url: &str) -> Result<(), DriverError> {
     let (client, _connection) = connect(url).await?;
     let drop = format!("SET client_min_messages = warning; DROP SCHEMA IF EXISTS {SCHEMA} CASCADE");
     client.batch_execute(&drop).await.map_err(describe)
@@ -119,7 +119,7 @@ pub async fn clean(url: &str) -> Result<(), Trouble> {
 impl Driver for PostgresDriver {
     type Guard = PostgresGuard;
 
-    async fn acquire(&mut self, name: &str) -> Result<PostgresGuard, Trouble> {
+    async fn acquire(&mut self, name: &str) -> Result<PostgresGuard, DriverError> {
         let locked = match &self.statements {
             Statements::Advisory { lock, .. } => {
                 self.client.execute(lock, &[&name]).await.map(|_| ())
@@ -130,7 +130,7 @@ impl Driver for PostgresDriver {
         Ok(PostgresGuard(name.to_owned()))
     }
 
-    async fn release(&mut self, guard: PostgresGuard) -> Result<Released, Trouble> {
+    async fn release(&mut self, guard: PostgresGuard) -> Result<Released, DriverError> {
         let was_held = match &self.statements {
             Statements::Advisory { unlock, .. } => {
                 let row = self.client.query_one(unlock, &[&guard.0]).await;
@@ -163,15 +163,15 @@ impl Guard for PostgresGuard {
     }
 }
 
-async fn connect(url: &str) -> Result<(Client, JoinHandle<Result<(), Error>>), Trouble> {
+async fn connect(url: &str) -> Result<(Client, JoinHandle<Result<(), Error>>), DriverError> {
     let connected = tokio_postgres::connect(url, NoTls).await;
-    let (client, connection) =
-        connected.map_err(|error| Trouble::new(format!("cannot connect: {}", describe(error))))?;
+    let (client, connection) = connected
+        .map_err(|error| DriverError::new(format!("cannot connect: {}", describe(error))))?;
     Ok((client, tokio::spawn(connection)))
 }
 
 /// The library tells apart what failed and why it did.
-fn describe(error: Error) -> Trouble {
+fn describe(error: Error) -> DriverError {
     let why = std::error::Error::source(&error).map(|source| format!(": {source}"));
-    Trouble::new(format!("{error}{}", why.unwrap_or_default()))
+    DriverError::new(format!("{error}{}", why.unwrap_or_default()))
 }

@@ -9,7 +9,7 @@ use redis::aio::MultiplexedConnection;
 use redis::io::tcp::TcpSettings;
 use redis::{AsyncConnectionConfig, Client, IntoConnectionInfo, RedisResult, Script};
 
-use super::{Driver, Guard, Released, Trouble, polling, random_owner};
+use super::{Driver, DriverError, Guard, Released, polling, random_owner};
 
 /// How long a command may stay unanswered.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -58,14 +58,14 @@ impl RedisDriver {
     /// `ttl`.
     ///
     /// # Errors
-    /// [`Trouble`] of the first that cannot connect.
+    /// [`DriverError`] of the first that cannot connect.
     pub async fn connect_all(
         url: &str,
         scheme: Scheme,
         clients: usize,
         connections: usize,
         ttl: Duration,
-    ) -> Result<Vec<RedisDriver>, Trouble> {
+    ) -> Result<Vec<RedisDriver>, DriverError> {
         let mut drivers: Vec<RedisDriver> = Vec::new();
         for client in 0..clients {
             let connection = match drivers.get(client % connections.max(1)) {
@@ -113,11 +113,11 @@ impl RedisDriver {
 impl Driver for RedisDriver {
     type Guard = RedisGuard;
 
-    async fn acquire(&mut self, lock: &str) -> Result<RedisGuard, Trouble> {
+    async fn acquire(&mut self, lock: &str) -> Result<RedisGuard, DriverError> {
         self.requests += 1;
         loop {
             let until = Instant::now() + self.ttl;
-            if let Some(value) = self.ask(lock).await.map_err(Trouble::new)? {
+            if let Some(value) = self.ask(lock).await.map_err(DriverError::new)? {
                 let key = lock.to_owned();
                 return Ok(RedisGuard { key, value, until });
             }
@@ -125,7 +125,7 @@ impl Driver for RedisDriver {
         }
     }
 
-    async fn release(&mut self, guard: RedisGuard) -> Result<Released, Trouble> {
+    async fn release(&mut self, guard: RedisGuard) -> Result<Released, DriverError> {
         let connection = &mut self.connection;
         let deleted: RedisResult<bool> = match self.scheme {
             Scheme::SetNxPx | Scheme::Liar => {
@@ -137,7 +137,7 @@ impl Driver for RedisDriver {
             Scheme::Getset if Instant::now() >= guard.until => Ok(false),
             Scheme::Getset => delete(connection, &guard.key).await,
         };
-        match deleted.map_err(Trouble::new)? {
+        match deleted.map_err(DriverError::new)? {
             true => Ok(Released::Yes),
             false => Ok(Released::NotHeld),
         }
@@ -157,8 +157,8 @@ impl Guard for RedisGuard {
 }
 
 /// A connection that waits long for answers, and sends each command at once.
-pub(super) async fn connect(url: &str) -> Result<MultiplexedConnection, Trouble> {
-    let failed = |error| Trouble::new(format!("cannot connect to {url}: {error}"));
+pub(super) async fn connect(url: &str) -> Result<MultiplexedConnection, DriverError> {
+    let failed = |error| DriverError::new(format!("cannot connect to {url}: {error}"));
     let at_once = TcpSettings::default().set_nodelay(true);
     let server = url.into_connection_info().map_err(failed)?;
     let client = Client::open(server.set_tcp_settings(at_once)).map_err(failed)?;

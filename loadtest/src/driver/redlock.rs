@@ -7,7 +7,7 @@ use redis::aio::MultiplexedConnection;
 use redis::{RedisResult, Script};
 
 use super::redis::{compare_and_delete, connect, set_nx_px};
-use super::{Driver, Guard, Released, Trouble, polling, random_owner};
+use super::{Driver, DriverError, Guard, Released, polling, random_owner};
 use crate::keeper::REDLOCK_INSTANCES;
 
 /// Instances that have to agree.
@@ -38,13 +38,13 @@ impl RedlockDriver {
     /// after `ttl`.
     ///
     /// # Errors
-    /// [`Trouble`], if there are not five URLs, or of the first that cannot connect.
+    /// [`DriverError`], if there are not five URLs, or of the first that cannot connect.
     pub async fn connect_all(
         urls: &[String],
         clients: usize,
         connections: usize,
         ttl: Duration,
-    ) -> Result<Vec<RedlockDriver>, Trouble> {
+    ) -> Result<Vec<RedlockDriver>, DriverError> {
         let mut drivers: Vec<RedlockDriver> = Vec::new();
         for client in 0..clients {
             let instances = match drivers.get(client % connections.max(1)) {
@@ -62,7 +62,7 @@ impl RedlockDriver {
     }
 
     /// Asks all instances at once. Returns how many granted the lock, and the first trouble.
-    async fn ask(&mut self, key: &str, owner: &str) -> (usize, Option<Trouble>) {
+    async fn ask(&mut self, key: &str, owner: &str) -> (usize, Option<DriverError>) {
         let ttl = self.ttl;
         let [a, b, c, d, e] = &mut self.instances;
         let (a, b, c, d, e) = tokio::join!(
@@ -77,7 +77,7 @@ impl RedlockDriver {
 
     /// Gives the lock back at all instances at once. Returns how many had it, and the first
     /// trouble.
-    async fn give_back(&mut self, key: &str, owner: &str) -> (usize, Option<Trouble>) {
+    async fn give_back(&mut self, key: &str, owner: &str) -> (usize, Option<DriverError>) {
         let mut release = self.release.key(key);
         let release = &*release.arg(owner);
         let [a, b, c, d, e] = &mut self.instances;
@@ -94,14 +94,14 @@ impl RedlockDriver {
 
 async fn connect_to_each(
     urls: &[String],
-) -> Result<[MultiplexedConnection; REDLOCK_INSTANCES], Trouble> {
+) -> Result<[MultiplexedConnection; REDLOCK_INSTANCES], DriverError> {
     let mut instances = Vec::new();
     for url in urls {
         instances.push(connect(url).await?);
     }
     let found = instances.len();
     instances.try_into().map_err(|_| {
-        Trouble::new(format!(
+        DriverError::new(format!(
             "Redlock runs over {REDLOCK_INSTANCES} servers, and has {found}: give --endpoint \
              redlock=URL {REDLOCK_INSTANCES} times"
         ))
@@ -111,7 +111,7 @@ async fn connect_to_each(
 impl Driver for RedlockDriver {
     type Guard = RedlockGuard;
 
-    async fn acquire(&mut self, lock: &str) -> Result<RedlockGuard, Trouble> {
+    async fn acquire(&mut self, lock: &str) -> Result<RedlockGuard, DriverError> {
         loop {
             let owner = random_owner();
             let drift = self.ttl * DRIFT_PERCENT / 100 + DRIFT_MORE;
@@ -130,7 +130,7 @@ impl Driver for RedlockDriver {
         }
     }
 
-    async fn release(&mut self, guard: RedlockGuard) -> Result<Released, Trouble> {
+    async fn release(&mut self, guard: RedlockGuard) -> Result<Released, DriverError> {
         match self.give_back(&guard.key, &guard.owner).await {
             (had, _) if had >= QUORUM => Ok(Released::Yes),
             (_, Some(trouble)) => Err(trouble),
@@ -151,14 +151,14 @@ impl Guard for RedlockGuard {
     }
 }
 
-fn count(answers: [RedisResult<bool>; REDLOCK_INSTANCES]) -> (usize, Option<Trouble>) {
+fn count(answers: [RedisResult<bool>; REDLOCK_INSTANCES]) -> (usize, Option<DriverError>) {
     let mut trouble = None;
     let mut yes = 0;
     for answer in answers {
         match answer {
             Ok(true) => yes += 1,
             Ok(false) => {}
-            Err(error) => trouble = trouble.or(Some(Trouble::new(error))),
+            Err(error) => trouble = trouble.or(Some(DriverError::new(error))),
         }
     }
     (yes, trouble)

@@ -12,7 +12,7 @@ use zookeeper_client::{
     SessionInfo, SessionState, Stat,
 };
 
-use super::{Driver, Guard, Released, Scope, Start, Told, Trouble, random_owner};
+use super::{Driver, DriverError, Guard, Released, Scope, Start, Told, random_owner};
 
 /// What all nodes are under.
 const ROOT: &str = "/lockd_loadtest";
@@ -82,16 +82,16 @@ impl ZookeeperDriver {
     /// within what the ensemble permits).
     ///
     /// # Errors
-    /// [`Trouble`] of the first that cannot connect.
+    /// [`DriverError`] of the first that cannot connect.
     pub async fn connect_all(
         addresses: &[String],
         start: Start,
         scheme: Scheme,
         clients: usize,
         ttl: Duration,
-    ) -> Result<Vec<ZookeeperDriver>, Trouble> {
+    ) -> Result<Vec<ZookeeperDriver>, DriverError> {
         if statuses(addresses).await.iter().all(Option::is_none) {
-            return Err(Trouble::new(format!(
+            return Err(DriverError::new(format!(
                 "cannot connect: no server of ZooKeeper serves at {}",
                 addresses.join(", ")
             )));
@@ -239,7 +239,7 @@ impl ZookeeperDriver {
     }
 
     /// Goes on after a failure, with another session if that one is over.
-    async fn recover(&mut self, error: Error, begun: Instant) -> Result<(), Trouble> {
+    async fn recover(&mut self, error: Error, begun: Instant) -> Result<(), DriverError> {
         if begun.elapsed() > REQUEST_TIMEOUT {
             return Err(describe(&error));
         }
@@ -265,7 +265,7 @@ impl Driver for ZookeeperDriver {
         8.0 / 3.0 * 5.0 / f64::from(SILENCE_FIFTHS)
     }
 
-    async fn acquire(&mut self, lock: &str) -> Result<ZookeeperGuard, Trouble> {
+    async fn acquire(&mut self, lock: &str) -> Result<ZookeeperGuard, DriverError> {
         let begun = Instant::now();
         let name = random_owner();
         for attempts in 0.. {
@@ -278,10 +278,10 @@ impl Driver for ZookeeperDriver {
                 Err(error) => self.recover(error, begun).await?,
             }
         }
-        Err(Trouble::new("there were too many attempts"))
+        Err(DriverError::new("there were too many attempts"))
     }
 
-    async fn release(&mut self, guard: ZookeeperGuard) -> Result<Released, Trouble> {
+    async fn release(&mut self, guard: ZookeeperGuard) -> Result<Released, DriverError> {
         let begun = Instant::now();
         let session = guard.client.session_id();
         for attempts in 0.. {
@@ -296,10 +296,10 @@ impl Driver for ZookeeperDriver {
                 Err(error) => self.recover(error, begun).await?,
             }
         }
-        Err(Trouble::new("there were too many attempts"))
+        Err(DriverError::new("there were too many attempts"))
     }
 
-    async fn watch(&mut self, scope: Scope, name: &str, mut told: impl FnMut(Told)) -> Trouble {
+    async fn watch(&mut self, scope: Scope, name: &str, mut told: impl FnMut(Told)) -> DriverError {
         let below = format!("{ROOT}/{}", node_name(name));
         let root = match scope {
             Scope::Lock => below.as_str(),
@@ -320,7 +320,7 @@ impl Driver for ZookeeperDriver {
             };
             match event.event_type {
                 EventType::Session if event.session_state != SessionState::SyncConnected => {
-                    return Trouble::new("ZooKeeper: the connection of a watch was lost");
+                    return DriverError::new("ZooKeeper: the connection of a watch was lost");
                 }
                 EventType::NodeCreated if is_node && event.path.starts_with(&below) => {
                     told(Told::Granted);
@@ -408,8 +408,8 @@ async fn srvr(address: &str) -> std::io::Result<String> {
 /// Removes what the drivers have made at an ensemble.
 ///
 /// # Errors
-/// [`Trouble`], if something may be left behind.
-pub async fn clean(addresses: &[String]) -> Result<(), Trouble> {
+/// [`DriverError`], if something may be left behind.
+pub async fn clean(addresses: &[String]) -> Result<(), DriverError> {
     let client = connect(&addresses.join(","), REQUEST_TIMEOUT).await;
     let client = client.map_err(|error| refused(&error))?;
     // Directories of locks are the only ones, and have no more than one level.
@@ -428,7 +428,7 @@ pub async fn clean(addresses: &[String]) -> Result<(), Trouble> {
     delete(&client, ROOT).await
 }
 
-async fn delete(client: &Client, path: &str) -> Result<(), Trouble> {
+async fn delete(client: &Client, path: &str) -> Result<(), DriverError> {
     match client.delete(path, None).await {
         Ok(()) | Err(Error::NoNode) => Ok(()),
         Err(error) => Err(describe(&error)),
@@ -455,8 +455,8 @@ async fn connect_as(
     connector.connect(cluster).await
 }
 
-fn refused(error: &Error) -> Trouble {
-    Trouble::new(format!("cannot connect: {error}"))
+fn refused(error: &Error) -> DriverError {
+    DriverError::new(format!("cannot connect: {error}"))
 }
 
 /// Waits a moment, so that an ensemble that is down is not hammered.
@@ -499,8 +499,8 @@ fn sequence(node: &str) -> &str {
     node.get(at..).unwrap_or_default()
 }
 
-fn describe(error: &Error) -> Trouble {
-    Trouble::new(format!("ZooKeeper: {error}"))
+fn describe(error: &Error) -> DriverError {
+    DriverError::new(format!("ZooKeeper: {error}"))
 }
 
 #[cfg(test)]

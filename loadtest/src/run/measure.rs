@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::interval::{Interval, Intervals};
 use super::latency::{self, Latency, Quantile};
-use crate::driver::Trouble;
+use crate::driver::DriverError;
 use crate::machine::{latencies, nanoseconds};
 use crate::oracle::{ClientIndex, LockIndex};
 
@@ -259,7 +259,7 @@ impl Measure {
     }
 
     /// An operation failed. Counted at all times: trouble in the warm-up is worth knowing too.
-    pub fn trouble(&mut self, trouble: Trouble, now: Instant) {
+    pub fn trouble(&mut self, trouble: DriverError, now: Instant) {
         if let Some(window) = self.open_window(now) {
             window.intervals.failed();
         }

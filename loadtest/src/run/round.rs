@@ -25,7 +25,7 @@ use super::surge::{self, Span};
 use super::workload::{self, Phases, Plan, Shared, Workload};
 use crate::bench::peer::Peer;
 use crate::cell::{CellError, OwnCell};
-use crate::driver::{AnyDriver, Driver as _, Trouble};
+use crate::driver::{AnyDriver, Driver as _, DriverError};
 use crate::machine::{Machine, SyncLatency};
 use crate::names::Named as _;
 
@@ -75,7 +75,7 @@ pub enum RoundError {
     Cell(#[from] CellError),
     /// The clients could not be made ready.
     #[error(transparent)]
-    Trouble(#[from] Trouble),
+    DriverError(#[from] DriverError),
 }
 
 /// Runs one client for each of the drivers, of which there are as many as were asked for and the
@@ -97,7 +97,7 @@ pub async fn measure(
         Workload::WatchFanOut => (Scene::FanOut(FanOut::new(clients)), drivers),
         Workload::FencedWrites => {
             let paper = stage.paper.as_ref();
-            let paper = paper.ok_or_else(|| Trouble::new("there is no gateway"))?;
+            let paper = paper.ok_or_else(|| DriverError::new("there is no gateway"))?;
             let (names, phases) = (plan.names(), setup.phases);
             let (pens, drivers) = Box::pin(Pens::prepare(paper, drivers, &names, phases)).await?;
             (Scene::Writes(pens), drivers)
@@ -171,7 +171,7 @@ async fn conduct(
         shared
             .measure
             .borrow_mut()
-            .trouble(Trouble(what), Instant::now());
+            .trouble(DriverError(what), Instant::now());
     }
     tokio::time::sleep(setup.phases.warmup).await;
     let begin = Instant::now();

@@ -15,7 +15,7 @@ use super::choice::{Choice, Chooser, Kind};
 use super::histories::Histories;
 use super::measure::Measure;
 use super::scene::Scene;
-use crate::driver::{Driver, Guard, Released, Trouble};
+use crate::driver::{Driver, DriverError, Guard, Released};
 use crate::oracle::{ClientIndex, Hold, LockIndex, Oracle};
 
 pub use super::choice::{Shape, Workload};
@@ -163,7 +163,7 @@ impl Shared {
     }
 
     /// An operation of this client failed: it goes on after a pause, perhaps with another session.
-    pub async fn trouble(&self, client: ClientIndex, trouble: Trouble) {
+    pub async fn trouble(&self, client: ClientIndex, trouble: DriverError) {
         self.oracle.borrow_mut().gives_up(client);
         self.measure.borrow_mut().trouble(trouble, Instant::now());
         tokio::time::sleep(AFTER_TROUBLE).await;
@@ -233,7 +233,7 @@ async fn schedule(shared: Rc<Shared>) {
     if let Some(arrivals) = &shared.arrivals
         && let Err(error) = arrivals::schedule(arrivals, shared.plan.seed, &shared.measure).await
     {
-        let trouble = Trouble::new(format!("the open loop has no timer: {error}"));
+        let trouble = DriverError::new(format!("the open loop has no timer: {error}"));
         shared.measure.borrow_mut().trouble(trouble, Instant::now());
     }
 }
@@ -267,7 +267,7 @@ async fn cycle<D: Driver>(
     driver: &mut D,
     mut due: Instant,
     shared: &Shared,
-) -> Result<(), Trouble> {
+) -> Result<(), DriverError> {
     let (choice, think) = shared.next_choice(client);
     if !think.is_zero() {
         tokio::time::sleep(think).await;
@@ -299,7 +299,7 @@ pub(super) async fn acquire<D: Driver>(
     driver: &mut D,
     choice: &Choice,
     shared: &Shared,
-) -> Result<Held<D::Guard>, Trouble> {
+) -> Result<Held<D::Guard>, DriverError> {
     shared.oracle.borrow_mut().asks(client);
     let asked = Instant::now();
     let is_shared = choice.kind == Kind::Shared;
@@ -374,7 +374,7 @@ pub(super) async fn release<D: Driver>(
     held: Held<D::Guard>,
     choice: &Choice,
     shared: &Shared,
-) -> Result<Answer, Trouble> {
+) -> Result<Answer, DriverError> {
     let sent = Instant::now();
     let until = held.until.max(sent + held.guard.valid_for());
     for hold in &held.holds {
@@ -418,7 +418,11 @@ fn gives_up(client: ClientIndex, choice: &Choice, from: Instant, shared: &Shared
 
 /// Holds the lock, and does what it is held for. At the least it lets the other clients see what
 /// has arrived meanwhile, or no overlap of holders could ever show.
-async fn hold<G: Guard>(client: ClientIndex, guard: &G, shared: &Shared) -> Result<(), Trouble> {
+async fn hold<G: Guard>(
+    client: ClientIndex,
+    guard: &G,
+    shared: &Shared,
+) -> Result<(), DriverError> {
     if let Scene::Writes(pens) = &shared.scene {
         pens.write(client, guard, shared).await?;
     }

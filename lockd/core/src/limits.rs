@@ -66,13 +66,13 @@ pub const RENEWALS_PER_SESSION_MAX: usize = 4;
 
 /// How long a connection is not read from after something that it asked was refused because there
 /// is too much of it. So a client that floods costs little.
-pub const PRESSED_PAUSE: Duration = Duration::from_millis(20);
+pub const PENALTY_PAUSE: Duration = Duration::from_millis(20);
 
 /// So much longer for each so many things that were refused at once.
-pub const PRESSED_PART: u32 = 64;
+pub const PENALTY_PART: u32 = 64;
 
 /// Longest such pause: what renews sessions is behind the rest on the same connection.
-pub const PRESSED_PAUSE_MAX: Duration = Duration::from_millis(200);
+pub const PENALTY_PAUSE_MAX: Duration = Duration::from_millis(200);
 
 /// Bytes that may wait to be written to one client. A client that does not read is cut off.
 pub const CLIENT_OUTBOX_BYTES_MAX: usize = 8 << 20;

@@ -20,9 +20,9 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::task::{JoinSet, spawn_local, yield_now};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::acquaintance::Refusal;
 use super::crowd::{Crowd, Guests};
 use super::dial::{expired, is_of_tls};
+use super::incarnations::Refusal;
 use super::revoked::close_when_revoked;
 use super::shell::Shell;
 use super::subject::Subject;

@@ -22,7 +22,7 @@ use super::worker::Worker;
 const DECODE_BYTES: usize = 256 * 1024;
 
 /// What the thread is asked to do.
-pub(super) enum FileOrder {
+pub(super) enum FileJob {
     /// Read entries of the log.
     Load(Load),
     /// Read a part of a snapshot.
@@ -33,7 +33,7 @@ pub(super) enum FileOrder {
     Free(Box<State>),
 }
 
-pub(super) fn start(store: Arc<FileStore>, reports: Reports) -> std::io::Result<Worker<FileOrder>> {
+pub(super) fn start(store: Arc<FileStore>, reports: Reports) -> std::io::Result<Worker<FileJob>> {
     let mut files = FileWork {
         store,
         reports,
@@ -52,13 +52,13 @@ struct FileWork {
 }
 
 impl FileWork {
-    fn work(&mut self, inbox: &Receiver<FileOrder>) {
+    fn work(&mut self, inbox: &Receiver<FileJob>) {
         for order in inbox {
             let worked = match order {
-                FileOrder::Load(load) => self.load(load),
-                FileOrder::LoadChunk(load) => self.load_chunk(load),
-                FileOrder::StoreChunk(chunk) => self.store_chunk(chunk),
-                FileOrder::Free(state) => {
+                FileJob::Load(load) => self.load(load),
+                FileJob::LoadChunk(load) => self.load_chunk(load),
+                FileJob::StoreChunk(chunk) => self.store_chunk(chunk),
+                FileJob::Free(state) => {
                     drop(state);
                     Ok(())
                 }

@@ -2,7 +2,7 @@
 //!
 //! * [`config`]: reading `node.toml`.
 //! * `shell`: the one loop. `accept`, `peers`, `dial`, `tls`, `transport`, `clock`: its edges;
-//!   `acquaintance`: which nodes it speaks with; `expiry`: which certificates end soon.
+//!   `incarnations`: which nodes it speaks with; `expiry`: which certificates end soon.
 //! * `disk`, `files`, `compactor`, `scrubber`, `marker`: the threads for the log's writes, for all
 //!   other file work, for making snapshots, for reading everything again, and for the store's
 //!   marker; `memory` for what is remembered of the peers' disks. Each is a `worker`, and `report`
@@ -11,7 +11,6 @@
 //! * `monitoring`: what monitoring systems are told.
 
 mod accept;
-mod acquaintance;
 mod clock;
 mod compactor;
 pub mod config;
@@ -20,6 +19,7 @@ mod dial;
 mod disk;
 mod expiry;
 mod files;
+mod incarnations;
 mod marker;
 mod memory;
 mod monitoring;
@@ -59,10 +59,10 @@ use tokio::task::{LocalSet, spawn_local};
 
 use crate::limits::BATCH_WAIT;
 use crate::monitoring::Site;
-use acquaintance::Acquaintances;
 use compactor::Compactor;
 use config::{ConfigError, NodeConfig};
 use dial::Dialler;
+use incarnations::PeerIncarnations;
 use monitoring::{Endpoint, Monitoring};
 use peers::Links;
 use report::Reports;
@@ -345,7 +345,7 @@ async fn run_node(
         reports,
     };
     let _endpoint = watch(config, &monitoring, edges.console)?;
-    let met = Acquaintances::new(peers);
+    let met = PeerIncarnations::new(peers);
     let shell = Shell::new(core, wake, threads, links, met, tls.revoked, monitoring);
     let shell = Rc::new(shell);
     if let Some(hangups) = hangups {

@@ -28,10 +28,10 @@ use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::ServeError;
-use super::acquaintance::{Acquaintances, Refusal};
 use super::clock;
 use super::compactor::Compactor;
-use super::files::FileOrder;
+use super::files::FileJob;
+use super::incarnations::{PeerIncarnations, Refusal};
 use super::monitoring::Monitoring;
 use super::peers::Links;
 use super::report::{Done, Reports};
@@ -43,7 +43,7 @@ use crate::limits::{CATCH_UP_MAX, HAND_OVER_MAX, HAND_OVER_RETRY, LAST_REDIRECTS
 /// The threads that do the node's file work.
 pub(super) struct Threads {
     pub(super) disk: Worker<WriteBatch>,
-    pub(super) files: Worker<FileOrder>,
+    pub(super) files: Worker<FileJob>,
     pub(super) compactor: Compactor,
     pub(super) memory: Worker<PeerMemory>,
     pub(super) _scrubber: Worker<Infallible>,
@@ -58,7 +58,7 @@ pub(super) struct Shell {
     wake: Arc<Notify>,
     threads: Threads,
     links: Links,
-    acquaintances: RefCell<Acquaintances>,
+    incarnations: RefCell<PeerIncarnations>,
     writers: RefCell<HashMap<ConnectionId, Rc<Notify>>>,
     refused: RefCell<Option<ServeError>>,
     revoked: watch::Sender<Revoked>,
@@ -71,7 +71,7 @@ impl Shell {
         wake: Arc<Notify>,
         threads: Threads,
         links: Links,
-        acquaintances: Acquaintances,
+        incarnations: PeerIncarnations,
         revoked: Revoked,
         monitoring: Monitoring,
     ) -> Shell {
@@ -80,7 +80,7 @@ impl Shell {
             wake,
             threads,
             links,
-            acquaintances: RefCell::new(acquaintances),
+            incarnations: RefCell::new(incarnations),
             writers: RefCell::default(),
             refused: RefCell::default(),
             revoked: watch::Sender::new(revoked),
@@ -156,12 +156,12 @@ impl Shell {
             take_over,
         } = introduction;
         let mut core = self.core();
-        let mut acquaintances = self.acquaintances.borrow_mut();
+        let mut incarnations = self.incarnations.borrow_mut();
         let this = self.links.hello();
-        let started_again = acquaintances.admit(this, core.members(), peer, &hello, log)?;
+        let started_again = incarnations.admit(this, core.members(), peer, &hello, log)?;
         self.threads
             .memory
-            .order(acquaintances.memory_of(core.members()));
+            .order(incarnations.memory_of(core.members()));
         core.peer_seen(peer, hello.incarnation);
         if started_again {
             core.out_of_reach(peer);
@@ -317,10 +317,10 @@ impl Shell {
         for (to, message) in &work.messages {
             self.links.send(*to, message);
         }
-        let loads = work.loads.into_iter().map(FileOrder::Load);
-        let chunk_loads = work.chunk_loads.into_iter().map(FileOrder::LoadChunk);
-        let chunks = work.chunks.into_iter().map(FileOrder::StoreChunk);
-        let free = work.discarded.into_iter().map(FileOrder::Free);
+        let loads = work.loads.into_iter().map(FileJob::Load);
+        let chunk_loads = work.chunk_loads.into_iter().map(FileJob::LoadChunk);
+        let chunks = work.chunks.into_iter().map(FileJob::StoreChunk);
+        let free = work.discarded.into_iter().map(FileJob::Free);
         let orders = loads.chain(chunk_loads).chain(chunks).chain(free);
         orders.for_each(|order| files.order(order));
         if let Some(order) = work.compact {

@@ -102,7 +102,7 @@ pub enum Effect {
 
 /// An effect on packets from some hosts to others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Trouble {
+pub struct LinkFault {
     pub from: Hosts,
     pub to: Hosts,
     /// Whether those in the other direction, too.
@@ -117,7 +117,7 @@ pub type Copies = [Option<Duration>; 2];
 #[derive(Debug)]
 pub struct Links {
     dice: StdRng,
-    troubles: Vec<(Trouble, u64)>,
+    troubles: Vec<(LinkFault, u64)>,
 }
 
 impl Links {
@@ -130,12 +130,12 @@ impl Links {
     }
 
     /// Has this trouble begin.
-    pub fn begin(&mut self, trouble: Trouble) {
+    pub fn begin(&mut self, trouble: LinkFault) {
         self.troubles.push((trouble, 0));
     }
 
     /// Ends it; how many packets it met.
-    pub fn end(&mut self, trouble: Trouble) -> u64 {
+    pub fn end(&mut self, trouble: LinkFault) -> u64 {
         let at = self
             .troubles
             .iter()
@@ -174,7 +174,7 @@ impl Links {
     }
 }
 
-impl Trouble {
+impl LinkFault {
     fn is_between(&self, from: Host, to: Host) -> bool {
         let there = self.from.has(from) && self.to.has(to);
         there || (self.both_ways && self.from.has(to) && self.to.has(from))
@@ -188,8 +188,8 @@ mod tests {
     const ONCE: Copies = [Some(Duration::ZERO), None];
     const LOST: Copies = [None, None];
 
-    fn trouble(from: impl Into<Hosts>, both_ways: bool, effect: Effect) -> Trouble {
-        Trouble {
+    fn trouble(from: impl Into<Hosts>, both_ways: bool, effect: Effect) -> LinkFault {
+        LinkFault {
             from: from.into(),
             to: Hosts::nodes(),
             both_ways,

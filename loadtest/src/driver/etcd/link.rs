@@ -13,7 +13,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 
-use crate::driver::{Start, Trouble};
+use crate::driver::{DriverError, Start};
 
 /// How long all attempts of one request may take together. Longer than any failover: a client that
 /// gave up early would hide how long one takes.
@@ -73,12 +73,12 @@ pub(super) struct Stream<Q, A> {
 
 impl Link {
     /// A connection of this client to the cluster at these URLs.
-    pub(super) fn new(urls: &[String], start: Start, client: usize) -> Result<Link, Trouble> {
+    pub(super) fn new(urls: &[String], start: Start, client: usize) -> Result<Link, DriverError> {
         let mut members = Vec::new();
         for url in urls {
             let endpoint = Endpoint::from_shared(url.clone());
             let endpoint = endpoint
-                .map_err(|error| Trouble::new(format!("cannot connect: {url}: {error}")))?;
+                .map_err(|error| DriverError::new(format!("cannot connect: {url}: {error}")))?;
             let endpoint = endpoint
                 .tcp_nodelay(true)
                 .connect_timeout(CONNECT_TIMEOUT)
@@ -90,7 +90,7 @@ impl Link {
         let count = members.len().max(1);
         members.rotate_left(start.of(client) % count);
         let member = members.first();
-        let channel = member.ok_or_else(|| Trouble::new("cannot connect: there is no URL"))?;
+        let channel = member.ok_or_else(|| DriverError::new("cannot connect: there is no URL"))?;
         let current = Current {
             change: 0,
             channel: channel.connect_lazy(),

@@ -151,7 +151,7 @@ fn kinds_of_trouble_are_limited() {
     let now = Instant::now();
     let mut measure = Measure::new(1, 1);
     for kind in 0..1000 {
-        measure.trouble(Trouble(format!("kind {kind}")), now);
+        measure.trouble(DriverError(format!("kind {kind}")), now);
     }
     assert_eq!(measure.troubles().len(), TROUBLE_KINDS_MAX + 1);
     assert_eq!(measure.troubles().values().sum::<u64>(), 1000);

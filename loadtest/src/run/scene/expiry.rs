@@ -8,7 +8,7 @@ use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
 use super::LOOK_INTERVAL;
-use crate::driver::{Driver, Trouble};
+use crate::driver::{Driver, DriverError};
 use crate::machine::{latencies, nanoseconds};
 use crate::oracle::ClientIndex;
 use crate::run::latency::{self, Latency};
@@ -57,7 +57,8 @@ impl Expiry {
         let served = async {
             let held = workload::acquire(client, &mut driver, &choice, shared).await?;
             let died = self.died.get();
-            let died = died.ok_or_else(|| Trouble::new("a lock was granted whose holder lives"))?;
+            let died =
+                died.ok_or_else(|| DriverError::new("a lock was granted whose holder lives"))?;
             let after = nanoseconds(held.at.saturating_duration_since(died));
             self.served.borrow_mut().saturating_record(after);
             workload::release(client, &mut driver, held, &choice, shared).await

@@ -8,7 +8,7 @@ use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-use crate::driver::{Driver, Scope, Told, Trouble};
+use crate::driver::{Driver, DriverError, Scope, Told};
 use crate::machine::{latencies, nanoseconds};
 use crate::oracle::{ClientIndex, LockIndex};
 use crate::run::latency::{self, Latency};
@@ -89,7 +89,7 @@ impl FanOut {
         driver: &mut D,
         due: Instant,
         shared: &Shared,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), DriverError> {
         let (choice, _) = shared.next_choice(client);
         self.asks(Told::Granted);
         let held = workload::acquire(client, driver, &choice, shared).await?;
@@ -109,7 +109,7 @@ impl FanOut {
         self.asked.set(Instant::now());
     }
 
-    async fn until_all_told(&self, shared: &Shared) -> Result<(), Trouble> {
+    async fn until_all_told(&self, shared: &Shared) -> Result<(), DriverError> {
         let all_told = async {
             while self.told.get() < self.watchers {
                 self.all_told.notified().await;
@@ -123,7 +123,7 @@ impl FanOut {
         if told.is_err() {
             let silent = self.watchers - self.told.get();
             self.gaps.set(self.gaps.get() + silent as u64);
-            return Err(Trouble::new("watchers were not told of a change"));
+            return Err(DriverError::new("watchers were not told of a change"));
         }
         if shared.measure.borrow().counts() {
             let took = nanoseconds(self.asked.get().elapsed());

@@ -9,7 +9,7 @@ use tokio::task::{JoinSet, LocalSet};
 use crate::actor;
 use crate::bench::clients::Clients;
 use crate::bench::peer::Peer;
-use crate::driver::{AnyDriver, Driver as _, Start, Trouble};
+use crate::driver::{AnyDriver, Driver as _, DriverError, Start};
 use crate::names::Named as _;
 use crate::terminal::print_line;
 
@@ -95,7 +95,7 @@ pub async fn run(arguments: &HoldersArgs) -> Result<(), String> {
     held.await.map_err(|trouble| trouble.to_string())
 }
 
-async fn hold(arguments: &HoldersArgs, clients: Vec<AnyDriver>) -> Result<(), Trouble> {
+async fn hold(arguments: &HoldersArgs, clients: Vec<AnyDriver>) -> Result<(), DriverError> {
     let tasks = LocalSet::new();
     let mut holding = JoinSet::new();
     for (number, mut client) in clients.into_iter().enumerate() {
@@ -109,7 +109,7 @@ async fn hold(arguments: &HoldersArgs, clients: Vec<AnyDriver>) -> Result<(), Tr
     let hold = async {
         let mut held = Vec::new();
         while let Some(taken) = holding.join_next().await {
-            held.push(taken.map_err(Trouble::new)??);
+            held.push(taken.map_err(DriverError::new)??);
         }
         print_line(HELD);
         std::future::pending::<()>().await;

@@ -10,7 +10,7 @@ use tokio::task::{JoinSet, LocalSet};
 
 use crate::demo::target::{ROWS, Target, Writer};
 use crate::demo::upstream::{Upstream, UpstreamChoice};
-use crate::driver::{AnyDriver, Driver as _, Guard, Trouble};
+use crate::driver::{AnyDriver, Driver as _, DriverError, Guard};
 use crate::machine::{latencies, nanoseconds};
 use crate::oracle::ClientIndex;
 use crate::run::latency::{self, Latency};
@@ -75,23 +75,26 @@ impl Paper {
     /// What is behind this gateway.
     ///
     /// # Errors
-    /// [`Trouble`], if there is no table to compare with.
-    pub async fn behind(upstream: &Upstream) -> Result<Paper, Trouble> {
+    /// [`DriverError`], if there is no table to compare with.
+    pub async fn behind(upstream: &Upstream) -> Result<Paper, DriverError> {
         Ok(Paper {
             guarded: upstream.target().clone(),
-            plain: upstream.make_plain_table().await.map_err(Trouble::new)?,
+            plain: upstream
+                .make_plain_table()
+                .await
+                .map_err(DriverError::new)?,
         })
     }
 }
 
 /// Connects to the record of the client of this number, whose lock has this name.
-async fn connect(target: &Target, client: usize, lock: &str) -> Result<Writer, Trouble> {
+async fn connect(target: &Target, client: usize, lock: &str) -> Result<Writer, DriverError> {
     let target = target.of_client(client, lock);
     match target {
-        Target::Row { id, .. } if id > ROWS => Err(Trouble(format!(
+        Target::Row { id, .. } if id > ROWS => Err(DriverError(format!(
             "fenced-writes has rows for {ROWS} clients: give fewer --clients"
         ))),
-        target => Writer::connect(&target).await.map_err(Trouble::new),
+        target => Writer::connect(&target).await.map_err(DriverError::new),
     }
 }
 
@@ -100,13 +103,13 @@ impl Pens {
     /// that, it is measured how often they can write when they do nothing else.
     ///
     /// # Errors
-    /// [`Trouble`] of the first that failed.
+    /// [`DriverError`] of the first that failed.
     pub async fn prepare(
         paper: &Paper,
         drivers: Vec<AnyDriver>,
         locks: &[String],
         phases: Phases,
-    ) -> Result<(Pens, Vec<AnyDriver>), Trouble> {
+    ) -> Result<(Pens, Vec<AnyDriver>), DriverError> {
         let plain = match &paper.plain {
             Some(plain) => {
                 let mut pens = Vec::new();
@@ -121,7 +124,9 @@ impl Pens {
         for (client, (mut driver, lock)) in drivers.into_iter().zip(locks).enumerate() {
             let mut pen = connect(&paper.guarded, client, lock).await?;
             let guard = driver.acquire(lock).await?;
-            pen.show(&ticket_of(&guard)?).await.map_err(Trouble::new)?;
+            pen.show(&ticket_of(&guard)?)
+                .await
+                .map_err(DriverError::new)?;
             holders.push((pen, (client, driver, guard)));
         }
         let (lock_kept, mut holders) = write_only(holders, phases).await?;
@@ -149,11 +154,11 @@ impl Pens {
     /// Connects so many clients to the table without a guard.
     ///
     /// # Errors
-    /// [`Trouble`] if there is none, or of the first client that failed.
-    pub async fn unfenced(paper: Option<&Paper>, clients: usize) -> Result<Pens, Trouble> {
+    /// [`DriverError`] if there is none, or of the first client that failed.
+    pub async fn unfenced(paper: Option<&Paper>, clients: usize) -> Result<Pens, DriverError> {
         let plain = paper.and_then(|paper| paper.plain.as_ref());
         let plain =
-            plain.ok_or_else(|| Trouble::new("unfenced-writes needs --upstream postgres"))?;
+            plain.ok_or_else(|| DriverError::new("unfenced-writes needs --upstream postgres"))?;
         let mut pens = Vec::new();
         for client in 0..clients {
             pens.push(connect(plain, client, "").await?);
@@ -175,11 +180,11 @@ impl Pens {
         client: ClientIndex,
         guard: &G,
         shared: &Shared,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), DriverError> {
         let ticket = self.fenced.as_ref().map(|_| ticket_of(guard)).transpose()?;
         let begun = Instant::now();
         let pen = self.pens.get(client.0).and_then(|pen| pen.take());
-        let mut pen = pen.ok_or_else(|| Trouble::new("a client has nothing to write with"))?;
+        let mut pen = pen.ok_or_else(|| DriverError::new("a client has nothing to write with"))?;
         let written = match ticket {
             Some(ticket) => pen.write_under(&ticket, VALUE).await,
             None => pen.write(VALUE).await,
@@ -189,7 +194,7 @@ impl Pens {
             self.wrote.borrow_mut().saturating_record(took);
         }
         self.pens[client.0].replace(Some(pen));
-        written.map_err(Trouble::new)
+        written.map_err(DriverError::new)
     }
 
     /// What writing through the gateway cost.
@@ -209,25 +214,25 @@ async fn writes_late(
     newer: &mut Writer,
     driver: &mut AnyDriver,
     lock: &str,
-) -> Result<bool, Trouble> {
+) -> Result<bool, DriverError> {
     let guard = driver.acquire(lock).await?;
     let written = newer.write_under(&ticket_of(&guard)?, VALUE).await;
-    written.map_err(Trouble::new)?;
+    written.map_err(DriverError::new)?;
     let written = late.write(VALUE).await;
     driver.release(guard).await?;
     Ok(written.is_ok())
 }
 
-fn ticket_of<G: Guard>(guard: &G) -> Result<String, Trouble> {
+fn ticket_of<G: Guard>(guard: &G) -> Result<String, DriverError> {
     let ticket = guard.ticket();
-    ticket.ok_or_else(|| Trouble::new("the grant came without a ticket"))
+    ticket.ok_or_else(|| DriverError::new("the grant came without a ticket"))
 }
 
 /// Has these write again and again. What comes with each pen is kept for as long, and given back.
 async fn write_only<K: 'static>(
     pens: Vec<(Writer, K)>,
     phases: Phases,
-) -> Result<(Rate, Vec<(Writer, K)>), Trouble> {
+) -> Result<(Rate, Vec<(Writer, K)>), DriverError> {
     let counting = Instant::now() + phases.warmup;
     let end = counting + phases.duration;
     let tasks = LocalSet::new();
@@ -237,25 +242,25 @@ async fn write_only<K: 'static>(
             let mut took = latencies();
             while Instant::now() < end {
                 let begun = Instant::now();
-                pen.write(VALUE).await.map_err(Trouble::new)?;
+                pen.write(VALUE).await.map_err(DriverError::new)?;
                 if begun >= counting {
                     took.saturating_record(nanoseconds(begun.elapsed()));
                 }
             }
-            Ok::<_, Trouble>((pen, kept, took))
+            Ok::<_, DriverError>((pen, kept, took))
         };
         writing.spawn_local_on(write, &tasks);
     }
     let gather = async {
         let (mut all, mut pens) = (latencies(), Vec::new());
         while let Some(written) = writing.join_next().await {
-            let (pen, kept, took) = written.map_err(Trouble::new)??;
+            let (pen, kept, took) = written.map_err(DriverError::new)??;
             // Both have the same bounds.
             let added = all.add(took);
-            added.map_err(|error| Trouble(format!("{error:?}")))?;
+            added.map_err(|error| DriverError(format!("{error:?}")))?;
             pens.push((pen, kept));
         }
-        Ok::<_, Trouble>((all, pens))
+        Ok::<_, DriverError>((all, pens))
     };
     let (took, pens) = tasks.run_until(gather).await?;
     let seconds = phases.duration.max(Duration::from_millis(1)).as_secs_f64();

@@ -60,7 +60,7 @@ impl Guard for LiarGuard {
 impl Driver for Liar {
     type Guard = LiarGuard;
 
-    async fn acquire(&mut self, _lock: &str) -> Result<LiarGuard, Trouble> {
+    async fn acquire(&mut self, _lock: &str) -> Result<LiarGuard, DriverError> {
         tokio::task::yield_now().await;
         let wait = {
             let mut service = self.0.borrow_mut();
@@ -73,16 +73,16 @@ impl Driver for Liar {
             service.queue.push_back(grant);
             wait
         };
-        wait.await.map(LiarGuard).map_err(Trouble::new)
+        wait.await.map(LiarGuard).map_err(DriverError::new)
     }
 
-    async fn release(&mut self, _guard: LiarGuard) -> Result<Released, Trouble> {
+    async fn release(&mut self, _guard: LiarGuard) -> Result<Released, DriverError> {
         let mut service = self.0.borrow_mut();
         service.releases += 1;
         match service.queue.pop_front() {
             Some(next) => {
                 let token = service.next_token();
-                next.send(token).map_err(Trouble::new)?;
+                next.send(token).map_err(DriverError::new)?;
             }
             None => service.held = false,
         }

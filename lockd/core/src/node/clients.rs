@@ -69,7 +69,7 @@ struct Connection {
     renewals: usize,
     queries: usize,
     /// How much of what it asked was refused because there is too much of it.
-    pressed: u32,
+    penalties: u32,
 }
 
 /// What the shell is to write to a connection.
@@ -218,7 +218,7 @@ impl Clients {
         };
         let present = self.identities.entry(connection.identity.clone());
         let within = present.or_default().rate.take(now, per_second);
-        connection.pressed += u32::from(!within);
+        connection.penalties += u32::from(!within);
         within
     }
 
@@ -230,7 +230,7 @@ impl Clients {
         let own = connection.sessions.len() * RENEWALS_PER_SESSION_MAX;
         let room = connection.renewals < RENEWALS_PER_CONNECTION_MAX + own;
         connection.renewals += usize::from(room);
-        connection.pressed += u32::from(!room);
+        connection.penalties += u32::from(!room);
         room
     }
 
@@ -253,7 +253,7 @@ impl Clients {
         };
         let room = connection.queries < PENDING_QUERIES_PER_CONNECTION_MAX;
         connection.queries += usize::from(room);
-        connection.pressed += u32::from(!room);
+        connection.penalties += u32::from(!room);
         room
     }
 
@@ -271,16 +271,16 @@ impl Clients {
     }
 
     /// Something that the connection asked was refused because there is too much of it.
-    pub(super) fn press(&mut self, id: ConnectionId) {
+    pub(super) fn penalize(&mut self, id: ConnectionId) {
         if let Some(connection) = self.connections.get_mut(&id) {
-            connection.pressed = connection.pressed.saturating_add(1);
+            connection.penalties = connection.penalties.saturating_add(1);
         }
     }
 
     /// How often that has happened since the last call.
-    pub(super) fn take_pressed(&mut self, id: ConnectionId) -> u32 {
+    pub(super) fn take_penalties(&mut self, id: ConnectionId) -> u32 {
         let connection = self.connections.get_mut(&id);
-        connection.map_or(0, |connection| std::mem::take(&mut connection.pressed))
+        connection.map_or(0, |connection| std::mem::take(&mut connection.penalties))
     }
 
     pub(super) fn is_operator(&self, id: ConnectionId) -> bool {
@@ -472,7 +472,10 @@ mod tests {
         assert!(clients.count_request(Time(1), first, 1));
         assert!(!clients.count_request(Time(1), second, 1), "one identity");
         assert_eq!(
-            (clients.take_pressed(first), clients.take_pressed(second)),
+            (
+                clients.take_penalties(first),
+                clients.take_penalties(second)
+            ),
             (0, 1)
         );
         clients.leave(first);

@@ -18,7 +18,7 @@ use super::answers::OwnQuestion;
 use super::clients::ConnectionId;
 use super::leading::{Asked, Pending};
 use super::members::Wanted;
-use crate::limits::{PENDING_QUERIES_MAX, PRESSED_PART, PRESSED_PAUSE, PRESSED_PAUSE_MAX};
+use crate::limits::{PENALTY_PART, PENALTY_PAUSE, PENALTY_PAUSE_MAX, PENDING_QUERIES_MAX};
 use crate::state::check_operation;
 use crate::state::command::Command;
 
@@ -55,9 +55,9 @@ impl Core {
     /// For how long a connection should not be read from: the longer, the more of what it asked
     /// since the last call was refused because there is too much of it.
     pub fn take_pause(&mut self, connection: ConnectionId) -> Duration {
-        match self.clients.take_pressed(connection) {
+        match self.clients.take_penalties(connection) {
             0 => Duration::ZERO,
-            refused => (PRESSED_PAUSE * (1 + refused / PRESSED_PART)).min(PRESSED_PAUSE_MAX),
+            refused => (PENALTY_PAUSE * (1 + refused / PENALTY_PART)).min(PENALTY_PAUSE_MAX),
         }
     }
 
@@ -106,7 +106,7 @@ impl Core {
             frame => {
                 if self.leading.is_none() {
                     // A client that goes on asking here is read more slowly.
-                    self.clients.press(connection);
+                    self.clients.penalize(connection);
                     return self.redirect(connection);
                 }
                 self.leader_frame(now, connection, frame);
@@ -177,7 +177,7 @@ impl Core {
                 }
                 Some(_) => self.refuse_stranger(connection, session, sequence),
                 None => {
-                    self.clients.press(connection);
+                    self.clients.penalize(connection);
                     let asked = Asked::Request(frame);
                     self.confirm_first(now, connection, asked);
                 }
@@ -234,7 +234,7 @@ impl Core {
         match result {
             Ok(()) => self.clients.bind_nonce(nonce, connection),
             Err(refusal) => {
-                self.clients.press(connection);
+                self.clients.penalize(connection);
                 let result = Err(refusal);
                 let opened = NodeFrame::Opened { nonce, result };
                 self.clients.send(connection, &opened);
@@ -300,7 +300,7 @@ impl Core {
             },
         };
         if !self.proposals.push(connection, &command) {
-            self.clients.press(connection);
+            self.clients.penalize(connection);
             return self.refuse_request(connection, session, sequence, Refusal::Busy);
         }
         if let Some(leading) = self.leading.as_mut().filter(|_| closes) {
@@ -402,7 +402,7 @@ impl Core {
         session: SessionId,
         sequence: Sequence,
     ) {
-        self.clients.press(connection);
+        self.clients.penalize(connection);
         let asks = self.clients.identity(connection).to_owned();
         let refusal = Refusal::OtherIdentity { session, asks };
         self.refuse_request(connection, session, sequence, refusal);
@@ -414,7 +414,7 @@ impl Core {
                 self.clients.bind(session, connection);
             }
             Some(_) => {
-                self.clients.press(connection);
+                self.clients.penalize(connection);
                 let reason = match self.state.is_disowned(session) {
                     true => EndReason::Unknown,
                     false => EndReason::OtherIdentity,
@@ -423,7 +423,7 @@ impl Core {
             }
             // Answered once this node is known to be up to date. There is no reason to ask often
             // for a session that is over.
-            None => self.clients.press(connection),
+            None => self.clients.penalize(connection),
         }
         let Ok(confirm) = self.replica.confirm(now) else {
             return self.cannot_confirm(connection);
@@ -434,7 +434,7 @@ impl Core {
                 .leases
                 .renew(now, connection, session, number, confirm);
             if !taken {
-                self.clients.press(connection);
+                self.clients.penalize(connection);
                 self.clients.renewal_answered(connection);
             }
         }

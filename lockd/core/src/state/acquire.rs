@@ -9,7 +9,7 @@ use lockd_protocol::limits::{
 };
 use lockd_protocol::{EventNumber, Millis, Mode, SessionId, Token};
 
-use super::lock::{Hold, More, Waiter};
+use super::lock::{Hold, HoldExtras, Waiter};
 use super::session::Acquisition;
 use super::{Effect, State, check_text, claim, reply};
 
@@ -335,15 +335,15 @@ fn metadata(acquire: &Acquire, version: EventNumber) -> Option<Metadata> {
     })
 }
 
-fn more(acquire: &Acquire, version: EventNumber) -> Option<Box<More>> {
+fn more(acquire: &Acquire, version: EventNumber) -> Option<Box<HoldExtras>> {
     let metadata = metadata(acquire, version);
     let plain = acquire.owner.is_none() && acquire.delay == Millis(0) && metadata.is_none();
     (!plain).then(|| {
-        Box::new(More {
+        Box::new(HoldExtras {
             owner: acquire.owner.as_ref().map(|owner| owner.name.clone()),
             delay: acquire.delay,
             metadata,
-            ..More::default()
+            ..HoldExtras::default()
         })
     })
 }

@@ -44,12 +44,12 @@ pub(super) struct Hold {
     pub(super) want: u32,
     /// Whether the ticket was asked for.
     pub(super) ticket: bool,
-    pub(super) more: Option<Box<More>>,
+    pub(super) more: Option<Box<HoldExtras>>,
 }
 
 /// Parts of a grant that few have, kept apart to save memory.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct More {
+pub(super) struct HoldExtras {
     /// On whose behalf within the session it is held.
     pub(super) owner: Option<String>,
     /// Further acquisitions of the same owner under the same token.
@@ -93,7 +93,7 @@ impl Hold {
         self.more.as_ref()?.metadata.as_ref()
     }
 
-    pub(super) fn more_mut(&mut self) -> &mut More {
+    pub(super) fn more_mut(&mut self) -> &mut HoldExtras {
         self.more.get_or_insert_default()
     }
 

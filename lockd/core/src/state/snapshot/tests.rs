@@ -5,7 +5,7 @@ mod golden;
 use super::*;
 use crate::state::Effect;
 use crate::state::command::Command;
-use crate::state::lock::{Hold, Lock, More};
+use crate::state::lock::{Hold, HoldExtras, Lock};
 use lockd_protocol::Mode;
 use lockd_protocol::client::{
     About, Acquire, Metadata, Operation, Owner, Value, Wait, Want, Wants,
@@ -526,9 +526,9 @@ fn items_that_contradict_each_other_are_refused() {
         (
             vec![
                 one(),
-                more(More {
+                more(HoldExtras {
                     reentries: vec![Sequence(12)],
-                    ..More::default()
+                    ..HoldExtras::default()
                 }),
             ],
             "without owner",
@@ -536,9 +536,9 @@ fn items_that_contradict_each_other_are_refused() {
         (
             vec![
                 one(),
-                more(More {
+                more(HoldExtras {
                     delay: Millis(60_001),
-                    ..More::default()
+                    ..HoldExtras::default()
                 }),
             ],
             "delay",
@@ -546,12 +546,12 @@ fn items_that_contradict_each_other_are_refused() {
         (
             vec![
                 one(),
-                more(More {
+                more(HoldExtras {
                     metadata: Some(Metadata {
                         version: EventNumber(3),
                         value: Value::default(),
                     }),
-                    ..More::default()
+                    ..HoldExtras::default()
                 }),
             ],
             "version",

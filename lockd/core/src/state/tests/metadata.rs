@@ -163,7 +163,7 @@ fn an_owner_that_enters_again_may_put_something_else_there() {
 #[test]
 fn a_hold_without_metadata_carries_none_of_it() {
     assert_eq!(
-        size_of::<Option<Box<crate::state::lock::More>>>(),
+        size_of::<Option<Box<crate::state::lock::HoldExtras>>>(),
         size_of::<usize>()
     );
     let mut bench = Bench::new(1);

@@ -25,16 +25,16 @@ pub(super) struct Refusal {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Acquaintances {
+pub(super) struct PeerIncarnations {
     /// Those that were met since this one started, by their newest start.
     met: BTreeMap<NodeId, PeerHello>,
     /// How far their disks were, also before that.
     memory: PeerMemory,
 }
 
-impl Acquaintances {
-    pub(super) fn new(memory: PeerMemory) -> Acquaintances {
-        Acquaintances {
+impl PeerIncarnations {
+    pub(super) fn new(memory: PeerMemory) -> PeerIncarnations {
+        PeerIncarnations {
             met: BTreeMap::new(),
             memory,
         }
@@ -134,7 +134,7 @@ mod tests {
         [(NodeId(2), member)].into()
     }
 
-    fn admit(met: &mut Acquaintances, hello: PeerHello) -> Result<bool, VarInt> {
+    fn admit(met: &mut PeerIncarnations, hello: PeerHello) -> Result<bool, VarInt> {
         let own = super::tests::hello(1, 10, 5, 100);
         let admitted = met.admit(&own, &members(), NodeId(2), &hello, None);
         admitted.map_err(|refusal| refusal.code)
@@ -142,7 +142,7 @@ mod tests {
 
     #[test]
     fn a_node_that_starts_again_is_known_and_an_earlier_start_of_it_is_not() {
-        let mut met = Acquaintances::default();
+        let mut met = PeerIncarnations::default();
         assert_eq!(admit(&mut met, hello(2, 20, 7, 1)), Ok(false));
         assert_eq!(
             admit(&mut met, hello(2, 20, 7, 1)),
@@ -168,13 +168,13 @@ mod tests {
                 writes,
             })
         };
-        let mut met = Acquaintances::default();
+        let mut met = PeerIncarnations::default();
         for (node, disk) in [(2, 20), (4, 40)] {
             let hello = hello(node, disk, 7, 1);
             let admitted = met.admit(&own, &members(), NodeId(node), &hello, log(50, 90));
             assert_eq!(admitted, Ok(false));
         }
-        let mut met = Acquaintances::new(met.memory_of(&members()));
+        let mut met = PeerIncarnations::new(met.memory_of(&members()));
         let mut admit = |node, hello, log| {
             let admitted = met.admit(&own, &members(), NodeId(node), &hello, log);
             admitted.map_err(|refusal| refusal.code)
@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn a_member_with_another_disk_or_another_cell_is_refused() {
-        let mut met = Acquaintances::default();
+        let mut met = PeerIncarnations::default();
         let other_disk = Err(transport::CLOSE_OTHER_DISK);
         assert_eq!(admit(&mut met, hello(2, 21, 9, 1)), other_disk);
         let mut other = hello(2, 20, 1, 1);
@@ -205,11 +205,11 @@ mod tests {
     #[test]
     fn a_node_that_is_no_member_is_known_by_the_disk_it_came_with_first() {
         let own = hello(1, 10, 5, 100);
-        let mut met = Acquaintances::default();
+        let mut met = PeerIncarnations::default();
         let mut admit = |hello| met.admit(&own, &members(), NodeId(4), &hello, None);
         assert_eq!(admit(hello(4, 40, 1, 1)), Ok(false));
         assert!(admit(hello(4, 41, 9, 2)).is_err());
-        let mut met = Acquaintances::default();
+        let mut met = PeerIncarnations::default();
         let twin = met.admit(&own, &members(), NodeId(1), &hello(1, 10, 6, 101), None);
         assert!(twin.is_err_and(|refusal| refusal.reason.contains("another process")));
     }
