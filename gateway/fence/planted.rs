@@ -1,4 +1,5 @@
-//! Where mistakes of `lockd_protocol::planted` are made in this crate, read by the crate `planted`.
+//! Lists where this crate plants the bugs of `lockd_protocol::planted`. The crate `planted` reads
+//! it.
 
 AdmitBeforeDrained in Admission::answered { Step::Evict } => { Step::Admitted }
 

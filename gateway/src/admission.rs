@@ -1,5 +1,5 @@
 //! Carries out the steps of one admission: asks the database and the cell, in the order that the
-//! fence's core says. What a step is in a database's own terms is behind [`Fence`].
+//! fence's core says. [`Fence`] implements the steps for each kind of database.
 
 use std::fmt::Display;
 use std::sync::atomic::{AtomicI32, Ordering};
@@ -17,7 +17,7 @@ use crate::telemetry::{Outcome, Telemetry, Work};
 /// Each call is one transaction there and may be repeated; all calls for one session are done in
 /// order.
 pub(crate) trait Fence {
-    /// Who is admitted: a client's connection, as the database knows it.
+    /// The client connection to admit, as the database knows it.
     type Session: Copy + Send;
     /// A call that was not done, or is not known to have been done.
     type Error: Display;

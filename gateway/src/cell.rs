@@ -1,5 +1,5 @@
-//! What the gateway asks the lock service, and only when a server may have forgotten its marks:
-//! whether a token is granted now, and for a fresh token. Never asked on the way of a write. A
+//! The gateway's queries to the lock service: check that a token is still granted, and draw a fresh
+//! one. They are made only when a server may have forgotten its marks, never on the write path. A
 //! gateway that has to be the only one holds a lock there.
 //!
 //! How a ticket proves that its token was granted is another matter: see [`crate::tickets`].

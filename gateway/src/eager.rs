@@ -1,10 +1,10 @@
 //! Eager fencing: the gateway follows the lock service, and closes an epoch as soon as its lock is
 //! granted anew, not only when the new holder shows its ticket.
 //!
-//! Nothing depends on it. It does earlier, over the gateway's own connections, what the admission
-//! of the new holder does anyway; what it misses, because the lock service cannot be followed or
-//! the gateway is down, that admission closes. What an epoch is to a kind of server is behind
-//! [`Epochs`].
+//! The guarantee does not depend on it. The new holder's admission closes the epoch anyway; this
+//! only does so earlier, over the gateway's own connections. If the lock service cannot be followed
+//! or the gateway is down, the epoch stays open until that admission. [`Epochs`] defines an epoch
+//! for each kind of server.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ pub(crate) trait Epochs: Watched + 'static {
     /// lock that was never shown here has nothing to close.
     fn is_behind(&self, shown: &Shown) -> impl Future<Output = Result<bool, Refusal>> + Send;
 
-    /// Closes and drains what is below, as an admission would, and admits nobody.
+    /// Closes and drains lower tokens, as an admission would, but admits no session.
     fn close(&self, set: &TicketSet) -> impl Future<Output = Result<(), Refusal>> + Send;
 }
 
@@ -141,7 +141,7 @@ impl<E: Epochs> Follower<E> {
                 {
                     self.granted(event.holder).await;
                 }
-                // Where something was missed, whoever holds now is the newest.
+                // If updates were missed, the current holders are the newest.
                 Update::Snapshot(all) | Update::Resync(all) => {
                     let own = all.holders.into_iter().filter(|it| is_own(&it.lock));
                     for holder in own {
@@ -178,7 +178,7 @@ impl<E: Epochs> Follower<E> {
             let _place = place;
             match close(epochs.as_ref(), shown.clone()).await {
                 Ok(true) => epochs.telemetry().figures.closed_early(granted.elapsed()),
-                // Nothing was there to close, or somebody newer has closed it.
+                // Nothing was there to close, or a newer holder has closed it.
                 Ok(false) | Err(Refusal::Stale { .. }) => {}
                 Err(error) => tracing::warn!(
                     %error,

@@ -1,5 +1,5 @@
-//! A gateway in front of a server that has a fence of its own: what is the same for PostgreSQL,
-//! MariaDB and Redis. What differs is behind [`Fenced`].
+//! A gateway in front of a server that has a fence of its own: the code shared by PostgreSQL,
+//! MariaDB and Redis. Their differences are behind [`Fenced`].
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,9 +1,9 @@
-//! What the fuzzers feed: one function for each parser of bytes that a client or a server sends.
+//! Fuzz targets: one function for each parser of bytes that a client or a server sends.
 //!
-//! Each takes any bytes, must end soon, and checks more than that nothing panics: what the gateway
-//! does not take out goes on unchanged, and what is found does not depend on the pieces in which
-//! the bytes come. `gateway/fuzz` runs them under libFuzzer; the tests here run them on their
-//! corpus and on mutants of it, so that nothing found once comes back unnoticed.
+//! Each takes any bytes, must end soon, and checks more than that nothing panics: bytes that the
+//! gateway does not remove pass unchanged, and the result does not depend on how the input is
+//! split. `gateway/fuzz` runs them under libFuzzer; the tests here run them on their corpus and on
+//! mutants of it, to catch regressions.
 
 pub(crate) mod pieces;
 

@@ -14,17 +14,17 @@
 //! It holds whatever pauses, crashes, delays and lost packets there are, with any number of
 //! gateways in front of one database, and across restarts of everything. It does not rest on the
 //! gateway: the database enforces it, and a gateway that is paused, killed or replaced can do no
-//! harm. Two duties stay here: what follows a ticket is held until it is admitted, and a session
-//! changes its tickets only while it is idle.
+//! harm. Two duties stay here: input after a ticket is held until the ticket is admitted, and a
+//! session changes its tickets only while it is idle.
 //!
 //! # Limits
 //!
 //! - In PostgreSQL only tables named in guard rules are under guard, with all that is below them
 //!   (partitions, children). Sequences, large objects and DDL are not.
-//! - Whoever may switch triggers off (superusers, owners of the tables), or change the rights of
+//! - Users that may switch triggers off (superusers, owners of the tables), or change the rights of
 //!   users in Redis, can go around the fence.
-//! - A fence belongs to one database. It is moved with it by a backup or a failover; the cell is
-//!   asked afterwards what is still granted.
+//! - A fence belongs to one database. It is moved with it by a backup or a failover; the gateway
+//!   then asks the cell which tokens are still granted.
 //! - Two locks that cover the same table do not order each other's writes.
 //! - In front of HTTP servers ([`http`]) there is no fence, only an order: the guarantee above
 //!   holds as far as the operator's settle time is true.

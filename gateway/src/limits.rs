@@ -71,16 +71,15 @@ pub const EVICT_WAIT: Duration = Duration::from_millis(1000);
 /// How long one round of waiting for writers in flight lasts in MariaDB, seconds.
 pub const EVICT_WAIT_SECONDS: u32 = 5;
 
-/// Least time between two looks at who is in the way in MariaDB and MySQL. InnoDB tells again what
-/// it told last unless it was left alone for 100 ms, so that a look every 50 ms sees nothing new
-/// for ever.
+/// Least time between two polls for blocking connections in MariaDB and MySQL. InnoDB repeats its
+/// last answer unless it was left alone for 100 ms, so a poll every 50 ms would never see a change.
 pub const EVICT_PAUSE: Duration = Duration::from_millis(110);
 
-/// Longest time between two looks at who is in the way of one admission. Several gateways that look
-/// leave InnoDB alone often enough only if they do so less and less often.
+/// Longest time between two polls for the connections that block one admission. Gateways must back
+/// off, or several together would not leave InnoDB alone often enough.
 pub const EVICT_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Longest time between two looks at who holds up one statement of a holder.
+/// Longest time between two polls for the connections that block one statement of a holder.
 pub const CLEAR_PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// The oldest MariaDB whose behaviour the fence was tried on.

@@ -1,4 +1,4 @@
-//! Taking the connections of clients, by TCP or by a Unix socket, and who they are.
+//! Accepts client connections over TCP or a Unix socket, and identifies their peers.
 
 use std::fmt;
 use std::io;
@@ -38,7 +38,7 @@ impl From<TcpListener> for Entrance {
     }
 }
 
-/// Who is at the other end of a connection.
+/// The remote end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Peer {
     Tcp(SocketAddr),
@@ -63,7 +63,7 @@ impl fmt::Display for Peer {
     }
 }
 
-/// The next connection, and who is at its other end.
+/// The next connection and its peer.
 pub(crate) async fn accept(listener: &Listener) -> io::Result<(Wire, Peer)> {
     match listener.accept().await? {
         Accepted::Tcp(stream, address) => {

@@ -1,4 +1,4 @@
-//! The lock service that a configuration names, taken apart into what a gateway needs of one.
+//! Builds the parts that a gateway needs from the lock service named in its configuration.
 
 use std::sync::Arc;
 

@@ -1,6 +1,6 @@
-//! Where the figures can be read: `/metrics` for Prometheus, `/healthz` and `/readyz` for what
-//! starts and restarts gateways, `/clients` and `/fences` for people, and `/drain` for `gateway
-//! drain`. Asks the server and the lock service from time to time whether they are there.
+//! Monitoring endpoints: `/metrics` for Prometheus, `/healthz` and `/readyz` for supervisors,
+//! `/clients` and `/fences` for people, and `/drain` for `gateway drain`. Periodically checks that
+//! the server and the lock service are reachable.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};

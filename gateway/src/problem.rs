@@ -1,4 +1,4 @@
-//! The fence's refusals in the form that HTTP has for them.
+//! Converts the fence's refusals to HTTP problem documents.
 
 use lockd_origin::problem::{Kind, Problem};
 

@@ -1,7 +1,7 @@
 //! A gateway process from its configuration: runtime, listeners, upstream, signals.
 //!
-//! At SIGHUP another gateway, made with the configuration as it is then, takes the clients; the one
-//! before keeps its sessions until they end. `served` is what this needs of a gateway of any kind.
+//! On SIGHUP a new gateway, built from the current configuration, takes new clients; the old one
+//! keeps its sessions until they end. `served` is the interface to a gateway of any kind.
 
 pub(crate) mod error;
 mod served;
@@ -361,7 +361,7 @@ impl Server {
     }
 }
 
-/// Closes the connections of new clients, who would wait for an answer otherwise.
+/// Closes the connections of new clients, which would wait for an answer otherwise.
 async fn turn_away(listener: Option<&Listener>) {
     let Some(listener) = listener else {
         return std::future::pending().await;

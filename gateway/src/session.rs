@@ -1,5 +1,5 @@
-//! What one client's session carries, in front of any server with a fence. Shows tickets to the
-//! fence; relays nothing.
+//! The tickets that one client's session carries, in front of any server with a fence. Shows
+//! tickets to the fence; relays nothing.
 
 use std::sync::Arc;
 

@@ -1,5 +1,6 @@
 //! What signals mean to a gateway: SIGTERM and SIGINT end it, SIGHUP has it read its files again.
-//! At a terminal SIGHUP says that this was closed, and ends it like any program there.
+//! At a terminal, SIGHUP means that the terminal was closed, and ends the gateway like any other
+//! program.
 
 use std::io::{self, IsTerminal as _};
 
@@ -28,7 +29,8 @@ impl Ends {
     /// # Errors
     /// If signals cannot be received.
     pub(crate) fn new() -> io::Result<Ends> {
-        // From here on it does not end those either who have no certificate to read.
+        // Handle SIGHUP from here on, so that it does not end even a gateway that has no
+        // certificate to reload.
         drop(hangups());
         Ok(Ends {
             terminate: signal(SignalKind::terminate())?,

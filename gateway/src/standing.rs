@@ -1,9 +1,8 @@
-//! Whether the fence still holds: while a gateway serves, it looks again at what `gateway check`
-//! looks at.
+//! Whether the fence still holds: while a gateway serves, it repeats the checks of `gateway check`.
 //!
 //! A table that was swapped by name, a trigger that was disabled or a user that a restart forgot
-//! opens the fence without a word. `serve` refuses to begin then, and so a running gateway ends
-//! its sessions and refuses new ones until the fence is mended.
+//! silently opens the fence. `serve` refuses to start in that state; likewise, a running gateway
+//! ends its sessions and refuses new ones until the fence is mended.
 
 use tokio::sync::watch;
 

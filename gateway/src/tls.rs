@@ -60,7 +60,7 @@ pub fn acceptor(files: &TlsFiles, protocols: &[&[u8]]) -> Result<Arc<ServerConfi
     Ok(Arc::new(config))
 }
 
-/// A certificate that the gateway makes for itself, for clients who want to encrypt where none is
+/// A certificate that the gateway makes for itself, for clients that want to encrypt where none is
 /// configured. No authority vouches for it.
 pub(crate) struct OwnCertificate {
     pub(crate) config: Arc<ServerConfig>,
@@ -100,8 +100,8 @@ fn certified_key(files: &TlsFiles) -> Result<Arc<CertifiedKey>, TlsError> {
     ))
 }
 
-/// What the gateway shows to clients, or to a server that wants to know who connects. Certificates
-/// are renewed every few weeks, and sessions last longer than that.
+/// The certificate that the gateway shows to clients, or to a server that asks for one.
+/// Certificates are renewed every few weeks, and sessions last longer than that.
 #[derive(Debug)]
 struct Identity {
     files: TlsFiles,
@@ -161,7 +161,7 @@ async fn renew_on_hangup(identity: Weak<Identity>) {
 }
 
 /// How the gateway connects to a server: one of the given authorities has to vouch for it, or,
-/// without authorities, anybody may be there (encryption only, like `sslmode=require`).
+/// without authorities, any server is accepted (encryption only, like `sslmode=require`).
 ///
 /// # Errors
 /// [`TlsError`] names the file that cannot be used.
@@ -186,7 +186,7 @@ pub fn connector(ca: Option<&Path>) -> Result<Arc<ClientConfig>, TlsError> {
 }
 
 /// How the gateway connects to a service that may want a certificate of the gateway's own. These
-/// authorities have to vouch for it; without any, nobody is believed.
+/// authorities have to vouch for it; without any, no server is trusted.
 pub(crate) fn connector_as(
     ca: Option<&Path>,
     own: Option<&TlsFiles>,

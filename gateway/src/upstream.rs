@@ -1,5 +1,5 @@
-//! Servers behind gateways, as all of them are: how they are dialled, and why a call, or an
-//! installation of the fence, fails.
+//! Code shared by all upstream servers: dialling, and the errors of calls and of installing the
+//! fence.
 
 use std::io;
 use std::path::Path;

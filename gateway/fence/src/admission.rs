@@ -9,7 +9,7 @@
 //!   cell is asked only afterwards: an answer from before could be overtaken by a grant that the
 //!   old era admitted and lost;
 //! - tokens above the era's *horizon*, a token drawn from the cell after the era began, were
-//!   granted after everything that may have been forgotten, and need no question;
+//!   granted after everything that may have been forgotten, and need no check with the cell;
 //! - writers that are still busy after the database has waited for them are ended, and the
 //!   admission is tried again.
 

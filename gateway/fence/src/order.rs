@@ -1,15 +1,15 @@
-//! In which order the requests of lock holders may go to a server that cannot compare tokens.
+//! Orders the requests of lock holders for a server that cannot compare tokens.
 //!
 //! Each lock has a *lane*: the highest token admitted so far (the mark), the writes that have been
-//! sent and not finally answered, and *doubts*, writes whose outcome nobody knows. The rules:
+//! sent and not finally answered, and *doubts*, writes whose outcome is unknown. The rules:
 //!
 //! - a token below the mark is refused, one above it raises the mark first: the lower ones are
 //!   closed from then on, whatever becomes of the newcomer;
-//! - nobody is admitted while a write under a lower token is unanswered, or in doubt;
+//! - no request is admitted while a write under a lower token is unanswered, or in doubt;
 //! - a doubt ends when the settle time has passed, or when an operator says so;
-//! - of a lane that is not known, a token up to the *horizon* may have been overtaken under an
-//!   earlier gateway: the cell has to be asked whether it grants it now. What is above the horizon
-//!   was granted after everything that may have been forgotten.
+//! - in an unknown lane, a token up to the *horizon* may have been overtaken under an earlier
+//!   gateway, so the cell must confirm that it is still granted. A token above the horizon was
+//!   granted after everything that may have been forgotten.
 //!
 //! So once a token has been admitted, no write under a lower one of the same lock can take effect,
 //! *as long as this is the only gateway, an answered write has taken effect or never will, and the
@@ -22,10 +22,10 @@
 //! - a tag can return, and the lost write with it: an object store's ETag is often a hash of the
 //!   content, nginx's is made of second and size, and `If-None-Match: *` holds after every
 //!   `DELETE`;
-//! - a lock covers several paths, and says nothing of the lost write's own;
+//! - a lock covers several paths, and the success says nothing about the path of the lost write;
 //! - nothing older may take effect after an admission, and this proof comes after the admission.
 //!
-//! Times are since any one moment, on a clock that never goes back.
+//! Times are measured from an arbitrary origin, on a clock that never goes back.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -45,9 +45,9 @@ pub struct RequestId(pub u64);
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Rule {
-    /// Nobody is admitted while a write under a lower token is unanswered.
+    /// No request is admitted while a write under a lower token is unanswered.
     Drain,
-    /// Nobody is admitted while a write under a lower token is in doubt.
+    /// No request is admitted while a write under a lower token is in doubt.
     Doubt,
     /// The cell is asked for what an earlier gateway may have overtaken.
     Ask,
@@ -79,7 +79,7 @@ pub enum Verdict {
     Full,
 }
 
-/// Why nobody newer is admitted.
+/// Why newer holders are not admitted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Quarantine {
     /// The lock and the token of the write in doubt; none for what an earlier gateway may have
@@ -358,7 +358,7 @@ impl Order {
         }
     }
 
-    /// Nobody will ever say what became of a write that may have been sent.
+    /// Records that a write may have been sent and that its outcome will never be known.
     pub fn lose(&mut self, request: RequestId, now: Duration) {
         let Some(set) = self.requests.remove(&request) else {
             return;

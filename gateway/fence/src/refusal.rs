@@ -1,5 +1,5 @@
-//! Why the fence refuses something, with its code and its words. Each protocol dresses these in
-//! its own form of error; none of them is worth a retry with the same ticket.
+//! The fence's refusals, each with a code and a message. Each protocol wraps them in its own error
+//! format. None is worth a retry with the same ticket.
 
 use lockd_protocol::ticket::TicketError;
 use lockd_protocol::types::{LockName, Token};

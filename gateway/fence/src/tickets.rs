@@ -1,5 +1,5 @@
-//! From printed tickets to a verified set. Whether a genuine ticket is still current is the fence's
-//! business.
+//! Parses printed tickets into a verified set. The fence decides whether a genuine ticket is still
+//! current.
 
 use lockd_protocol::types::Mode;
 

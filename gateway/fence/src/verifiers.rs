@@ -1,6 +1,6 @@
 //! Verifies the tickets of one cell, or of several that share the lock names.
 //!
-//! With several, a ticket counts only if it is of the cell that its lock belongs to. Another cell
+//! With several, a ticket counts only if it comes from the cell that owns its lock. Another cell
 //! may have granted a lock of that name too, and its tokens say nothing about those of this one.
 
 use lockd_protocol::CellMap;

@@ -63,7 +63,8 @@ fn admit_all(
     tickets.try_for_each(|ticket| admit(&mut marks, ticket))
 }
 
-/// An order. Who shows a ticket will write by what it reads: no older holder may change that.
+/// Reads an order. A client that shows a ticket will base its writes on the result, so older
+/// holders must not change it afterwards.
 fn read(database: &Database, fence: Option<&Fence>, id: &str) -> Result<Option<Vec<u8>>, Refused> {
     if let Some(fence) = fence {
         let transaction = database.begin_write().map_err(redb::Error::from)?;

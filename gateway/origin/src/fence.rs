@@ -1,4 +1,4 @@
-//! What a request has shown, and the comparison of its tokens with the marks.
+//! The tickets that a request has shown, and the comparison of their tokens with the marks.
 
 use std::error::Error;
 use std::fmt;
@@ -12,7 +12,7 @@ use lockd_protocol::types::{LockName, Mode, Token};
 use crate::problem::{Kind, Problem};
 use crate::{TICKET_HEADER, TICKETS_MAX};
 
-/// A verified ticket: who held which lock is proven, whether the token is still current is not.
+/// A verified ticket. It proves that the lock was granted, not that the token is still current.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Shown {
     /// The lock.
@@ -152,7 +152,7 @@ impl Fence {
     }
 
     /// All tickets, in order of lock. Every one has to be admitted, not only the one that covers
-    /// what is written: who has lost one of its locks is not to go on under the others.
+    /// what is written: a holder that has lost one of its locks must not go on under the others.
     #[must_use]
     pub fn tickets(&self) -> &[Shown] {
         &self.0

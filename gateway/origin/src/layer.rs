@@ -82,7 +82,7 @@ where
     }
 
     fn call(&mut self, mut request: Request<B>) -> Answering<S::Future, R> {
-        // Nobody but this layer says what was shown.
+        // Only this layer may set the `Fence` extension.
         request.extensions_mut().remove::<Fence>();
         match self.layer.read(&request) {
             Ok(fence) => {

@@ -1,5 +1,5 @@
-//! How the fence says no over HTTP: problem documents (RFC 9457), the same from the gateway and
-//! from an origin.
+//! The fence's refusals as HTTP problem documents (RFC 9457). The gateway and origins send the same
+//! ones.
 
 use bytes::Bytes;
 use http::header::{self, HeaderValue};

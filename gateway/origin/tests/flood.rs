@@ -212,7 +212,7 @@ async fn the_layer_answers_what_is_no_ticket_and_a_route_may_require_one() {
         assert!(answer.contains(part), "{part} is not in {answer}");
     }
     assert_eq!(content(at).await, "six");
-    // Who reads with a ticket goes by what it has read, so nothing older changes that any more.
+    // A client relies on a read with a ticket, so older holders cannot write after it.
     let shown = format!("Fencing-Token: {}\r\n", ticket(7));
     assert_eq!(call(at, "GET", &shown, "").await.0, 200);
     assert_eq!(put(at, 6, "late").await.0, 412);

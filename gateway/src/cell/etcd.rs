@@ -2,9 +2,8 @@
 //! key under the lock's name, and the key that was created first holds the lock. The revision at
 //! which it was created is the token: it rises from holder to holder.
 //!
-//! Nothing is signed here, so etcd is asked about each ticket that is shown. What the fence needs
-//! beyond that are the same questions as a lockd cell gets. All reads are linearizable, which is
-//! what etcd does unless it is told otherwise.
+//! Nothing is signed here, so etcd is asked about each ticket that is shown. Beyond that, the fence
+//! makes the same queries as to a lockd cell. All reads are linearizable, which is etcd's default.
 
 mod hold;
 mod link;

@@ -1,5 +1,5 @@
-//! The lock service asked through its own client, which is connected when it is first needed: a
-//! gateway starts, and serves what is admitted already, without a cell.
+//! Queries lockd through its client, which connects on first use. A gateway can therefore start,
+//! and serve sessions that are already admitted, without a cell.
 
 use std::path::PathBuf;
 use std::pin::Pin;

@@ -1,5 +1,4 @@
-//! The servers of a lock service, and how each of them is connected to. Knows nothing of what is
-//! said to them.
+//! The servers of a lock service, and how to connect to each. Knows nothing of their protocol.
 
 use std::fmt;
 

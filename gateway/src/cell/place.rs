@@ -1,6 +1,6 @@
-//! A lock that the gateway holds itself, so that it is the only active one, by a place in the queue
-//! of a lock service that confirms tickets. It is relied on no longer than that place is surely
-//! kept.
+//! The lock that makes this gateway the only active one, held as a place in the queue of a lock
+//! service that confirms tickets. The gateway relies on it only while that place cannot have
+//! expired.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -91,7 +91,7 @@ impl Hold for Held {
     }
 
     fn check(&self) -> Result<(), String> {
-        // The clock first: who renews after this look sees no earlier time.
+        // Read the clock first, so that a renewal after this check cannot see an earlier time.
         let now = now();
         match *self.state.borrow() {
             State::Until(until) if now < until => Ok(()),

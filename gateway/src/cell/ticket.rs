@@ -1,5 +1,5 @@
 //! `<service>:<place>:<number>`: what the holder of a lock shows where the lock service signs
-//! nothing. It proves nothing; what the service says of that place in the lock's queue does.
+//! nothing. It proves nothing until the service confirms that place in the lock's queue.
 
 use lockd_protocol::limits::TICKET_TEXT_BYTES_MAX;
 use lockd_protocol::types::{LockName, Token};

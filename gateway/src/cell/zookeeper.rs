@@ -3,8 +3,8 @@
 //! that created the node (`czxid`) is the token: it rises from holder to holder, also where the
 //! lock's own node was deleted in between and the numbers begin again.
 //!
-//! Nothing is signed here, so ZooKeeper is asked about each ticket that is shown. What the fence
-//! needs beyond that are the same questions as a lockd cell gets.
+//! Nothing is signed here, so ZooKeeper is asked about each ticket that is shown. Beyond that, the
+//! fence makes the same queries as to a lockd cell.
 
 mod connection;
 #[cfg(any(test, feature = "fuzz"))]

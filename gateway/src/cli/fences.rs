@@ -1,5 +1,6 @@
-//! `gateway fences`: the highest token admitted for each lock, who carries which, and how many were
-//! refused. Marks are asked of whatever keeps them, clients of the gateway that runs.
+//! `gateway fences`: the highest token admitted for each lock, the clients that carry each token,
+//! and refusal counts. Marks are read from wherever they are stored, clients from the running
+//! gateway.
 
 use std::io::Write;
 use std::path::Path;

@@ -159,7 +159,7 @@ pub fn run(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> ExitC
         Ok(cli) => cli,
         Err(error) => {
             let code = u8::try_from(error.exit_code()).unwrap_or(CONFIG);
-            // There is nobody to tell if this cannot be printed.
+            // A failure to print cannot be reported either.
             let _ = error.print();
             return ExitCode::from(code);
         }

@@ -1,4 +1,5 @@
-//! `gateway refusals`: who was refused what, or would have been while the fence only observes.
+//! `gateway refusals`: lists refusals by client and resource, including those that the fence only
+//! noted under `policy = "observe"`.
 
 use std::io::Write;
 use std::path::Path;
@@ -43,7 +44,7 @@ pub(super) fn run(file: &Path, as_json: bool) -> Result<(), Failure> {
     written.map_err(unreachable)
 }
 
-/// An empty list would say that nobody was refused.
+/// An empty list would imply that no client was refused.
 fn not_known(file: &Path, config: &Config) -> Failure {
     let remedy = match config.metrics {
         Some(_) => "the gateway that runs has the list, and does not answer",

@@ -1,4 +1,4 @@
-//! `gateway check` and `gateway settle`: what is asked, and what is printed.
+//! `gateway check` and `gateway settle`: their queries and their output.
 
 use std::path::Path;
 

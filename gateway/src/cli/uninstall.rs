@@ -1,4 +1,4 @@
-//! `gateway uninstall`: takes out of a server what `gateway install` has put into it.
+//! `gateway uninstall`: undoes `gateway install` on a server.
 
 use std::path::Path;
 

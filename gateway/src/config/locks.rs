@@ -1,4 +1,4 @@
-//! `[cell]` or `[locks]`: who grants the locks whose tickets the gateway takes.
+//! `[cell]` or `[locks]`: the service that grants the locks whose tickets the gateway takes.
 
 use std::path::{Path, PathBuf};
 
@@ -9,7 +9,7 @@ use super::server::{Section, current_password, system_authorities};
 use super::{RawCell, TlsFiles, Wrong, wrong};
 use crate::limits::LOCK_MEMBERS_MAX;
 
-/// Who grants the locks.
+/// The service that grants the locks.
 #[derive(Clone, Debug, PartialEq)]
 pub enum LockService {
     /// lockd, by its client configuration (`client.toml`).
@@ -22,11 +22,11 @@ pub enum LockService {
 #[derive(Clone, Debug, PartialEq)]
 pub struct LockServers {
     pub endpoints: Vec<HttpUrl>,
-    /// Who has to vouch for servers that speak TLS, a PEM file.
+    /// PEM file of the certificate authorities that verify TLS servers.
     pub ca: Option<PathBuf>,
     /// The gateway's own certificate, where the servers want one.
     pub certificate: Option<TlsFiles>,
-    /// Whom the gateway logs in as, where the service has users.
+    /// The gateway's login, where the service has users.
     pub login: Option<LockLogin>,
 }
 

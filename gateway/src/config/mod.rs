@@ -1,8 +1,8 @@
 //! The gateway's configuration file: reading, checking, and saying what is wrong with it.
 //! Nothing here connects to anything. Paths are relative to the file that names them.
 //!
-//! Here is what every gateway has; each kind of upstream has a file for its own section and its
-//! guard rules, and `server` has what the sections of servers have in common.
+//! This module has the settings common to all gateways. Each kind of upstream has a file for its
+//! own section and guard rules, and `server` has the settings that those sections share.
 
 mod http;
 mod http_url;
@@ -67,7 +67,7 @@ pub struct Config {
     pub tls: Option<TlsFiles>,
     /// What is behind the gateway.
     pub upstream: Upstream,
-    /// Who grants the locks.
+    /// The service that grants the locks.
     pub locks: LockService,
 }
 
@@ -77,7 +77,7 @@ pub struct Config {
 pub enum Policy {
     #[default]
     Require,
-    /// They are passed on and noted, to see beforehand who would be refused. Only with
+    /// They are passed on and noted, to see beforehand which clients would be refused. Only with
     /// [`Upstream::Postgres`] and [`Upstream::Http`].
     Observe,
 }

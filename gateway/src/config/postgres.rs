@@ -10,7 +10,7 @@ use super::server::{Section, UpstreamTls};
 use super::{Policy, RawGuard, Wrong, wrong};
 use crate::rules::TableRule;
 
-/// By what the database knows who writes.
+/// How the database identifies a writer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FenceMode {
@@ -71,7 +71,7 @@ pub struct PostgresConfig {
     pub admin_connections: usize,
     /// Whether writes without a ticket are refused, or only noted.
     pub policy: Policy,
-    /// By what the database knows who writes.
+    /// How the database identifies a writer.
     pub mode: FenceMode,
     /// Whether an epoch is closed as soon as its lock is granted anew.
     pub eager: bool,

@@ -1,6 +1,6 @@
-//! URLs of PostgreSQL servers, as `postgres.url` and `--admin` take them: those of libpq, as far as
-//! the gateway can do what they ask for. What it cannot do is refused by name. Reasons name
-//! parameters, and never a value: any of them may be a part of a password.
+//! URLs of PostgreSQL servers, as `postgres.url` and `--admin` take them: libpq's format, as far as
+//! the gateway supports it. An unsupported parameter is refused by name. Errors never quote a
+//! value, because it may be a part of a password.
 
 use std::error::Error as _;
 use std::path::PathBuf;

@@ -11,8 +11,8 @@ use super::{RawGuard, Wrong, wrong};
 use crate::limits::FREE_GLOBS_MAX;
 use crate::redis::keys::{FENCE_KEY, KeyGuard, KeyPattern};
 
-/// What applications may run where the configuration says nothing: everything but what
-/// administers the server, and what is dangerous for reasons that do not touch anybody's data.
+/// The commands that applications may run by default: all except administrative ones and those that
+/// are dangerous for reasons unrelated to stored data.
 const COMMANDS_DEFAULT: &str =
     "+@all -@admin -@dangerous +info +keys +sort +sort_ro +role +restore";
 
@@ -57,7 +57,7 @@ impl RedisConfig {
 /// A user that applications log in as.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RedisUser {
-    /// The name. `default` is the user of those who do not log in.
+    /// The name. `default` is the user of clients that do not log in.
     pub name: String,
     /// A password for `gateway install` to give it; otherwise it keeps those it has.
     pub password: Option<String>,

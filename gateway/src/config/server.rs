@@ -1,4 +1,4 @@
-//! What the sections of all kinds of servers have in common: passwords, encryption, the number of
+//! Settings shared by the sections of all kinds of servers: passwords, encryption, the number of
 //! the gateway's own connections, rules for tables.
 
 use std::path::{Path, PathBuf};
@@ -14,10 +14,10 @@ use crate::rules::TableRule;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum UpstreamTls {
-    /// None.
+    /// No encryption.
     #[default]
     Disable,
-    /// Encrypted, whoever the server is.
+    /// Encrypted, without verifying the server's identity.
     Require,
     /// Encrypted, and the server proves its name with a certificate of the configured authority.
     VerifyFull,

@@ -1,4 +1,4 @@
-//! What a fuzzer feeds, as a connection brings it: in pieces, and from two sides.
+//! Delivers fuzzer input as a connection would: in pieces, and from two sides.
 
 use crate::net::buffer::Buffer;
 

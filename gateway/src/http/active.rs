@@ -1,5 +1,5 @@
-//! Which gateway is the active one: the one that holds a lock of the cell. Everything that the
-//! order of requests rests on ends with it.
+//! The active gateway is the one that holds a lock of the cell. When it loses that lock, it drops
+//! all the state by which it orders requests.
 
 use std::sync::Arc;
 

@@ -1,6 +1,6 @@
-//! Headers with whole addresses in them. A server writes its own name there, which would lead its
-//! clients past the gateway; a client writes the gateway's, which some servers take for another
-//! server. Bodies are not looked at. Pure.
+//! Rewrites headers that contain absolute URLs. A server writes its own name there, which would
+//! lead its clients past the gateway; a client writes the gateway's, which some servers take for
+//! another server. Bodies are not looked at. Pure.
 
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 

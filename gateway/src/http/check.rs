@@ -1,5 +1,5 @@
-//! What can be known of an HTTP server beforehand: whether it answers, and what the operator has
-//! to see to, because nobody here can.
+//! Checks beforehand that an HTTP server answers, and lists the conditions that the operator must
+//! ensure because the gateway cannot.
 
 use http_body_util::Empty;
 use hyper::body::Bytes;

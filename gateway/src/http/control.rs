@@ -1,6 +1,6 @@
-//! The control socket: how `gateway fences` and `gateway settle` reach a gateway that runs. What
-//! they ask for is in its memory and nowhere else. One line of JSON there, one back; whoever may
-//! open the socket's file may ask.
+//! The control socket: how `gateway fences` and `gateway settle` reach a running gateway, whose
+//! state is only in its memory. The request and the reply are one line of JSON each. Any process
+//! that can open the socket file may send requests.
 
 use std::io;
 use std::path::{Path, PathBuf};

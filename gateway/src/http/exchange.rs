@@ -1,6 +1,6 @@
-//! One request, carried to the server and its answer back. A write that was admitted is carried by
-//! a task of its own: a client that goes away does not keep the gateway from learning what became
-//! of it. Anything else ends with its client.
+//! Forwards one request to the server and relays the answer. An admitted write runs in its own
+//! task, so the gateway learns its outcome even if the client disconnects. Any other request ends
+//! with its client.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -100,7 +100,7 @@ impl Exchange {
                     tracing::warn!(%error, "the server's answer broke off");
                 }
             }
-            // If its client has gone, there is nobody to tell.
+            // If the client has gone, the error is dropped.
             Err(not_done) => drop(head.send(Err(not_done))),
         }
     }
@@ -190,8 +190,8 @@ impl Drop for Piped {
     }
 }
 
-/// Whether a server that answers so has done, or will never do, what it was asked: not if it has
-/// only accepted it, nor if somebody in between has given up waiting for it.
+/// Whether this status means that the request has taken effect or never will. It does not if the
+/// server has only accepted the request, or if a proxy has given up waiting for it.
 fn is_final(status: StatusCode, also: &[u16]) -> bool {
     let status = status.as_u16();
     !matches!(status, 202 | 502..=504 | 520..=530) || also.contains(&status)
@@ -271,7 +271,7 @@ impl Body for Upload {
             this.patience = None;
             match frame {
                 Some(Ok(frame)) if frame.is_data() => return Poll::Ready(Some(Ok(frame))),
-                // Trailers: nobody has looked at them.
+                // Drop trailers: the gateway has not checked them.
                 Some(Ok(_)) => {}
                 Some(Err(error)) => return Poll::Ready(Some(Err(error.into()))),
                 None => return Poll::Ready(None),

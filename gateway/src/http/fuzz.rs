@@ -1,4 +1,4 @@
-//! What is read of a request for an HTTP server, fed by fuzzers: see [`crate::fuzz`].
+//! The parsers of HTTP requests, fed by fuzzers: see [`crate::fuzz`].
 
 use hyper::header::{self, HeaderName, HeaderValue};
 use hyper::http::request::Parts;

@@ -1,8 +1,8 @@
-//! The head of a request: what could be read in two ways is refused, what is for one hop only
-//! stays here, and what the gateway speaks for is put in its place.
+//! Prepares the head of a request: refuses it if it is ambiguous, strips hop-by-hop headers, and
+//! replaces the headers that the gateway vouches for.
 //!
-//! A server and its clients know the gateway and the server by other names: `addresses` translates
-//! the headers in which whole addresses stand.
+//! A server and its clients know the gateway and the server by different names, so `addresses`
+//! translates the headers that contain absolute URLs.
 
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
@@ -393,7 +393,7 @@ mod tests {
                 "{name}: {value}"
             );
         }
-        // Whoever reads may ask for another protocol; nobody hears it.
+        // A read may ask for an upgrade; the header is not forwarded.
         assert!(is_taken("GET", "/a", &[host, ("upgrade", "h2c")]));
     }
 

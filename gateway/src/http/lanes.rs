@@ -1,5 +1,5 @@
 //! The order of requests ([`crate::fence::order`]), kept for as long as this gateway is the active
-//! one, and what a write under way holds of it.
+//! one, and the lease that each write in flight holds on it.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,7 +21,7 @@ use crate::telemetry::Telemetry;
 /// The lanes of one gateway.
 pub(super) struct Lanes {
     state: Mutex<State>,
-    /// Counts whatever somebody may wait for.
+    /// Counts the changes that a request may be waiting for.
     changes: watch::Sender<u64>,
     begun: Instant,
     settle: Option<Duration>,
@@ -44,7 +44,7 @@ struct Active {
     ended: watch::Sender<()>,
 }
 
-/// Why nobody can be admitted now.
+/// Why no request can be admitted now.
 #[derive(Debug, Clone)]
 pub(super) enum Unready {
     Standby,
@@ -179,7 +179,7 @@ impl Lanes {
         Ok(lease)
     }
 
-    /// See [`Order::is_behind`]. Nobody is while this gateway is not active.
+    /// See [`Order::is_behind`]. False while this gateway is not active.
     pub(super) fn is_behind(&self, shown: &Shown) -> bool {
         let state = self.state();
         state
@@ -267,7 +267,7 @@ impl Fence for Admitting<'_> {
     }
 
     async fn admit(&self, (): (), set: &TicketSet, _: i64) -> Result<Admitted, Unready> {
-        // Before the look: what changes after it wakes whoever waits.
+        // Mark as seen before reading the state, so that any later change wakes the waiter.
         self.seen.lock().await.borrow_and_update();
         let now = self.lanes.now();
         let mut state = self.lanes.state();
@@ -322,8 +322,8 @@ impl Fence for Admitting<'_> {
     }
 }
 
-/// A write that has been admitted. Dropped before it was sent, it never was; dropped afterwards,
-/// nobody knows what became of it.
+/// An admitted write. If it is dropped before it is sent, it has no effect; if afterwards, its
+/// outcome is unknown.
 pub(super) struct Lease {
     lanes: Arc<Lanes>,
     id: RequestId,

@@ -1,18 +1,18 @@
 //! An HTTP server behind the gateway that cannot compare tokens: the gateway itself keeps the
 //! order of writes.
 //!
-//! That is weaker than a fence in the server. A gateway that is paused between its last look at
-//! its own lock and a write can be late, and what becomes of a write whose answer is lost is known
-//! to nobody; for both there is only the settle time, for which the operator vouches. So a gateway
-//! that serves writes is the only one, by a lock of the cell; a new one waits for the settle time
-//! first; and a lost answer keeps newer holders of that lock out for as long.
+//! That is weaker than a fence in the server. A gateway that is paused between checking its own
+//! lock and sending a write can send it late, and the outcome of a write whose answer is lost is
+//! unknown. The only protection in both cases is the settle time, for which the operator vouches.
+//! So a lock of the cell lets only one gateway serve writes; a new one first waits for the settle
+//! time; and a lost answer keeps newer holders of the write's lock out for the same time.
 //!
 //! From the outside in: [`Gateway`] takes connections; `proxy` decides about each request, with
-//! `head` and `path` for what could be read in two ways, `addresses` for the names that clients and
-//! server have for each other, and [`rules`] for which lock is wanted;
-//! `lanes` keep the order ([`crate::fence::order`]) for as long as `active` has the gateway's own
-//! lock; `exchange` carries one request to the server and its answer back, over `upstream`.
-//! `control` is for the operator, [`check`] for what can be known beforehand.
+//! `head` and `path` for ambiguous input, `addresses` for the names that clients and server have
+//! for each other, and [`rules`] for which lock is wanted; `lanes` keep the order
+//! ([`crate::fence::order`]) for as long as `active` has the gateway's own lock; `exchange` carries
+//! one request to the server and its answer back, over `upstream`. `control` is for the operator,
+//! [`check`] for what can be known beforehand.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -31,7 +31,7 @@ impl NotDone {
         NotDone::Other(StatusCode::BAD_GATEWAY, detail.into())
     }
 
-    /// The request was sent, and nobody knows what became of it.
+    /// The request was sent, and its outcome is unknown.
     pub(super) fn unknown(detail: &str) -> NotDone {
         let detail = format!("{detail}; whether the request has been done is not known");
         NotDone::Other(StatusCode::GATEWAY_TIMEOUT, detail)

@@ -1,7 +1,7 @@
 //! From the path of a request to the names that rules are matched with. A path that some server
 //! might read in another way is refused, since a protected path could be spelled so that no rule
 //! names it. The exception is a name with an encoded `/` or `%` in it, such as `@acme%2fwidget`:
-//! what all servers agree on of such a path may be enough to say that no rule is meant.
+//! the part of such a path that all servers read alike may be enough to show that no rule applies.
 
 use crate::limits::{PATH_BYTES_MAX, PATH_DECODINGS_MAX};
 

@@ -1,4 +1,4 @@
-//! What is done with a request: passed on, admitted first, or refused.
+//! Decides whether a request is passed on, admitted first, or refused.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,6 @@
-//! Connections to the HTTP server, plain or encrypted. Each carries one request: nothing can be
-//! behind it that the server would take for another one, and no connection that is being closed
-//! makes a write's outcome unknown.
+//! Connections to the HTTP server, plain or encrypted. Each carries one request, so the server
+//! cannot take trailing bytes for a second one, and no write's outcome becomes unknown because a
+//! reused connection was closing.
 
 use std::io;
 use std::time::Duration;

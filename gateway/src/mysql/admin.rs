@@ -1,10 +1,10 @@
 //! The gateway's own connections to the server: every call of the fence's procedures goes over
 //! them. Knows SQL and reconnecting; decides nothing.
 //!
-//! All calls for one session go over one connection, in order. When a connection breaks, its
-//! thread is ended before a new one is used: nothing that was on its way is done later. Each call
-//! is one statement and one transaction, so a call whose answer was lost is simply repeated.
-//! Waiting for older writers is done over further connections, one more ends those in the way.
+//! All calls for one session go over one connection, in order. When a connection breaks, its thread
+//! is ended before a new one is used, so no call in flight can take effect later. Each call is one
+//! statement and one transaction, so a call whose answer was lost is simply repeated. Separate
+//! connections wait for older writers, and one more ends the writers that block them.
 
 use std::sync::Arc;
 
@@ -93,7 +93,7 @@ impl Admin {
         }
     }
 
-    /// Who serves the client whose connection has this number? `None`: nobody.
+    /// Identifies the server thread with this connection number; `None` if there is none.
     pub(super) async fn identify(&self, connection: u64) -> Result<Option<Identity>, CallError> {
         let sql = "call fence.identify(?)";
         let rows = self.call(connection, sql, (connection,)).await?;
@@ -137,14 +137,14 @@ impl Admin {
         self.call(connection, sql, parameters).await.map(drop)
     }
 
-    /// Ends older holders who hold up a statement of this connection, or have until it `gave_up`.
-    /// Says how many.
+    /// Ends older holders that block a statement of this connection, or blocked it until it
+    /// `gave_up`. Returns how many.
     pub(super) async fn clear_way(&self, thread: Thread, gave_up: bool) -> Result<i32, CallError> {
         let parameters = (thread.connection, gave_up).into();
         self.end("call fence.clear_way(?, ?)", parameters).await
     }
 
-    /// Whether somebody may still write under a lower token of this lock.
+    /// Whether any session may still write under a lower token of this lock.
     pub(super) async fn is_behind(&self, shown: &Shown) -> Result<bool, CallError> {
         let sql = "call fence.is_behind(?, ?)";
         let parameters = (shown.lock.as_str(), signed(shown.token));

@@ -17,13 +17,13 @@ use crate::upstream::CallError;
 const FENCE_TABLES: &str =
     "boot MEMORY,era MEMORY,floor InnoDB,held InnoDB,hw InnoDB,session InnoDB";
 
-/// Who the fence's triggers run as.
+/// The account that the fence's triggers run as.
 const OWNER: &str = "fence_owner@localhost";
 
 /// Rights with which a table's content changes, or its triggers go, without any trigger firing.
 const AROUND_TABLE: &str = "DROP,ALTER,TRIGGER,DELETE HISTORY";
 
-/// Rights over the fence itself that are nobody's business but its own.
+/// Rights over the fence that only its own accounts should have.
 const OVER_FENCE: &str = "INSERT,UPDATE,DELETE,CREATE,DROP,ALTER,TRIGGER,EXECUTE,CREATE ROUTINE,\
     ALTER ROUTINE,CREATE TEMPORARY TABLES,SUPER,SET USER,BINLOG REPLAY,SESSION_VARIABLES_ADMIN,\
     SYSTEM_VARIABLES_ADMIN";

@@ -1,5 +1,5 @@
-//! A connection of the gateway's own to the server: logging in, one question and its answer, which
-//! has to have an end, closing, and what an error says. Knows nothing of the fence's procedures.
+//! One of the gateway's own connections to the server: login, one bounded query at a time, closing,
+//! and error messages. Knows nothing of the fence's procedures.
 
 use std::time::Duration;
 
@@ -90,7 +90,7 @@ pub(super) async fn disconnect(conn: Conn) {
     }
 }
 
-/// Refuses servers in which nobody has tried whether the fence holds.
+/// Refuses servers on which the fence is untested.
 pub(super) async fn known_server(conn: &mut Conn) -> Result<(), CallError> {
     let version: Option<String> = conn
         .query_first("select version()")

@@ -1,6 +1,6 @@
-//! Whose turn it is on a session, and the walk over both sides' packets. A command goes to the
-//! server only when the answer to the one before is complete, so that a session that shows a
-//! ticket is idle by construction; what a client sends ahead waits in its buffer. No I/O.
+//! Scans both sides' packets and tracks which side of a session sends next. A command goes to the
+//! server only when the answer to the one before is complete, so that a session that shows a ticket
+//! is idle by construction; what a client sends ahead waits in its buffer. No I/O.
 
 use super::attributes::text_behind;
 use super::messages::{Fenced, Refused};
@@ -81,7 +81,7 @@ pub(super) struct Dialog {
     /// The last statement that was to be prepared was refused. To the server, the one before is the
     /// last one.
     last_is_refused: bool,
-    /// Refusals of the fence among the server's errors that nobody has noted yet.
+    /// Refusals of the fence among the server's errors that have not been recorded yet.
     fenced: Vec<Fenced>,
     /// A statement has given up waiting for a lock.
     gave_up: bool,

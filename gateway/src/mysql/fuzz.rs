@@ -32,7 +32,7 @@ pub(crate) fn dialog(input: &[u8]) {
     }
 }
 
-/// Goes on until somebody has to say more. `None`: a side broke the protocol.
+/// Runs until it needs more input from either side. `None`: a side broke the protocol.
 fn settle(dialog: &mut Dialog, up: &mut Flow<'_>, down: &mut Flow<'_>, let_go: bool) -> Option<()> {
     loop {
         // A command that is refused is taken out while its place is looked for.

@@ -1,5 +1,5 @@
-//! The first packets of a connection: the server's greeting and the client's answer to it, read
-//! as far as the gateway has a say in them, and changed only in their capability bits. No I/O.
+//! The first packets of a connection: the server's greeting and the client's answer to it, parsed
+//! only as far as the gateway needs, and changed only in their capability bits. No I/O.
 
 use super::packet::Fields;
 use super::response::Dialect;
@@ -159,7 +159,6 @@ impl Answer {
             // Longest packet, collation and a reserve.
             rest.bytes(4 + 1 + 19)?;
             let extended = rest.u32()?;
-            // The account.
             let user = rest.text()?;
             if capabilities & PLUGIN_AUTH_LENGTH != 0 {
                 rest.counted()?;

@@ -31,20 +31,20 @@ const SECURITY: &str = "sql security definer";
 const INSTALLED: &str = "select routine_comment from information_schema.routines \
                          where routine_schema = 'fence' and routine_comment <> ''";
 
-/// Somebody uses what is to be changed: a table in a transaction, a procedure in a call.
+/// Another session uses the object to be changed: a table in a transaction, a procedure in a call.
 const IN_USE: u16 = 1205;
 
 /// A login with a wrong password.
 const DENIED: u16 = 1045;
 
-/// Whoever comes after a statement that waits for that has to wait as well: admissions too, which
-/// give up after five seconds.
+/// A statement that waits for such an object blocks later ones, including admissions, which give up
+/// after five seconds.
 const SHORT_WAIT: &str = "set session lock_wait_timeout = 1";
 
 /// How often a statement is tried when it meets that: about a minute in all.
 const TRIES_MAX: u32 = 40;
 
-/// Between two tries, those who had to wait behind the first have their turn.
+/// Pause between two tries, so that statements queued behind the first can run.
 const TRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// What a row trigger can be fired by.

@@ -1,7 +1,7 @@
-//! From the server's greeting to its word that the client is logged in. Authentication is between
-//! the client and the server, who share the server's nonce: its packets are relayed and not
-//! understood. Where only one leg is encrypted, the packets of the other are one fewer, and their
-//! sequence numbers are put right.
+//! The login, from the server's greeting to its final OK. Authentication is between the client and
+//! the server, which share the server's nonce; the gateway relays its packets without interpreting
+//! them. If only one leg is encrypted, the other has one packet fewer, so the gateway adjusts the
+//! sequence numbers.
 
 use std::io;
 use std::path::Path;
@@ -25,7 +25,7 @@ pub(super) struct LoggedIn {
     pub(super) server: Stream,
     /// The server's number for this connection.
     pub(super) connection: u32,
-    /// Who logs in, and what the client calls itself.
+    /// The user name and the application name that the client gave.
     pub(super) user: Vec<u8>,
     pub(super) application: Vec<u8>,
     /// The tickets that came with the login.
@@ -77,7 +77,7 @@ fn with_text(ok: &[u8], text: &[u8]) -> Option<Vec<u8>> {
 
 /// A login that came to nothing.
 pub(super) enum LoginError {
-    /// The server refused, and the client has its answer; or there is nobody to tell.
+    /// The server refused, and the client has its answer; or the connection has failed.
     Quiet(String),
     /// What to tell the client, and at which place in the exchange.
     Tell(Stream, u8, String),

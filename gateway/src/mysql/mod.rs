@@ -1,17 +1,17 @@
 //! MariaDB behind the gateway, with the row fence.
 //!
 //! A session's bytes are relayed as they are, one upstream connection per client connection. The
-//! gateway looks for one thing, a ticket being shown, and asks the database to register the
-//! session under it, over connections of its own. What keeps stale writers out is a trigger on
-//! each guarded table; a gateway that is paused, killed or wrong can do no harm there, but for
-//! two duties: what follows a ticket is held until it is registered, and tickets change only
-//! when the session is idle.
+//! gateway looks for one thing, a ticket being shown, and asks the database to register the session
+//! under it, over connections of its own. A trigger on each guarded table keeps stale writers out.
+//! A gateway that is paused, killed or wrong can do no harm there, provided that it keeps two
+//! rules: input after a ticket is held until the ticket is registered, and tickets change only when
+//! the session is idle.
 //!
-//! From the outside in: [`Gateway`] takes connections, `login` brings them to the server with
-//! what `handshake` understands of it, `relay` moves bytes as `dialog` lets them through, which
-//! walks over the packets of both sides and keeps count of answers with `response`; `session`
-//! shows tickets to the fence through [`admin`], which also ends older holders that a holder's
-//! statement waits for. `sql/fence.sql` and `sql/guard_body.sql` are the fence itself.
+//! From the outside in: [`Gateway`] takes connections, `login` brings them to the server using the
+//! parsers in `handshake`, and `relay` moves the bytes that `dialog` lets through. `dialog` walks
+//! over the packets of both sides and keeps count of answers with `response`; `session` shows
+//! tickets to the fence through [`admin`], which also ends older holders that a holder's statement
+//! waits for. `sql/fence.sql` and `sql/guard_body.sql` are the fence itself.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! The frame of the MariaDB protocol: packets of at most 16 MiB with a sequence number, and the
-//! numbers of variable length within. No I/O.
+//! Framing of the MariaDB protocol: packets of at most 16 MiB with a sequence number, and the
+//! variable-length integers in them. No I/O.
 
 /// Bytes in front of each packet's payload.
 pub(super) const HEADER_BYTES: usize = 4;

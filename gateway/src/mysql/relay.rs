@@ -191,7 +191,7 @@ impl Relay {
     /// Another account goes on without tickets, and has to be one that may.
     async fn changed_user(&mut self, held: Held) -> Result<(), End> {
         let given = self.session.give_back().await;
-        // Whom it has become was not looked at.
+        // The gateway has not parsed the name of the new account.
         self.session.client.is_known_as(b"?", b"");
         let welcome = match given {
             Ok(()) => self.session.identify().await,

@@ -1,5 +1,5 @@
-//! How far the server's answer to one command has come: which packet is its last, and what the
-//! server says of the session there. Looks at the first bytes of packets only. No I/O.
+//! Tracks the server's answer to one command: finds its last packet, and reads the session status
+//! from it. Looks at the first bytes of packets only. No I/O.
 
 use super::packet::{EOF, ERR, Fields, Header, OK};
 

@@ -128,9 +128,9 @@ impl Session {
         }));
     }
 
-    /// Who serves this session, and may its account be served? Checked against what the gateway
-    /// knows itself, because a connection of the same number may be another one's on another
-    /// server.
+    /// Identifies this session's server thread, and checks that its account may be served. Compares
+    /// the result with the gateway's own data, because on another server the same connection number
+    /// may belong to another client.
     pub(super) async fn identify(&mut self) -> Result<(), Unwelcome> {
         let Session {
             gateway, writer, ..

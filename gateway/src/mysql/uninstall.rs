@@ -1,5 +1,5 @@
-//! `gateway uninstall`: takes the fence out of a server again. Writes need no ticket from the first
-//! trigger on that goes.
+//! `gateway uninstall`: removes the fence from a server. Writes can pass without a ticket as soon
+//! as the first trigger is dropped.
 
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable;

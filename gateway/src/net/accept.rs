@@ -1,4 +1,4 @@
-//! Takes clients' connections, at most so many at once, and ends them when the fence is opened.
+//! Accepts client connections up to a limit, and ends them when the fence no longer holds.
 
 use std::sync::Arc;
 use std::time::Duration;

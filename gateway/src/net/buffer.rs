@@ -1,5 +1,5 @@
-//! A fixed buffer between a socket that is read and one that is written. Never grows. What may be
-//! written, and when, is for the protocol to say.
+//! A fixed buffer between a socket that is read and one that is written. Never grows. The protocol
+//! decides which bytes may be written, and when.
 
 /// Bytes that have been read and not yet written.
 #[derive(Debug)]

@@ -1,5 +1,5 @@
-//! The two legs of a session, and how bytes move between them: the same for every protocol. What
-//! may pass, and how far, is the protocol's business: see [`Buffer::pass`].
+//! The two legs of a session, and how bytes move between them: the same for every protocol. The
+//! protocol decides which bytes may pass: see [`Buffer::pass`].
 
 use std::io;
 use std::pin::Pin;

@@ -1,5 +1,5 @@
-//! What upstreams of every kind need of connections: taking them, both legs of a session and the
-//! moving of bytes between them, through fixed buffers. Knows no protocol but HTTP's.
+//! Networking shared by all kinds of upstream: accepts connections, and moves bytes between the two
+//! legs of a session through fixed buffers. Knows no protocol but HTTP.
 
 pub(crate) mod accept;
 pub(crate) mod buffer;

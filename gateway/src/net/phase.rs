@@ -54,7 +54,7 @@ pub(crate) struct Leave {
     rest: Option<Pin<Box<Sleep>>>,
 }
 
-/// The wait for the gateway to stop, and who is woken then.
+/// The wait for the gateway to stop, and the task to wake then.
 struct Waits {
     stopping: Pin<Box<dyn Future<Output = Instant> + Send>>,
     waker: Waker,

@@ -1,4 +1,4 @@
-//! A bare connection, by TCP or by a Unix socket, and what goes over it counted.
+//! A bare connection over TCP or a Unix socket, with its traffic counted.
 
 use std::fmt;
 use std::io;

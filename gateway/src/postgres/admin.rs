@@ -1,10 +1,10 @@
 //! The gateway's own connections to the server: every call of the fence's functions goes over
 //! them. Knows SQL and reconnecting; decides nothing.
 //!
-//! All calls for one session but its evictions go over one connection, in order. When a connection
-//! breaks, its backend is ended before a new one is used: nothing that was on its way is done
-//! later. Each call is one statement and one transaction, so a call whose answer was lost is simply
-//! repeated.
+//! All calls for one session, except its evictions, go over one connection, in order. When a
+//! connection breaks, its backend is ended before a new one is used, so no call in flight can take
+//! effect later. Each call is one statement and one transaction, so a call whose answer was lost is
+//! simply repeated.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -161,7 +161,7 @@ impl Admin {
         &self.telemetry
     }
 
-    /// Who serves the client whose backend has this number?
+    /// Identifies the backend with this process ID.
     pub(super) async fn identify(&self, pid: i32) -> Result<Option<Identity>, CallError> {
         let row = self.row(pid, Call::Identify, &[&pid]).await?;
         let Some(started) = get::<Option<SystemTime>>(&row, 0)? else {
@@ -199,7 +199,7 @@ impl Admin {
             .map(drop)
     }
 
-    /// Whether somebody may still write under a lower token of this lock.
+    /// Whether any session may still write under a lower token of this lock.
     pub(super) async fn is_behind(&self, shown: &Shown) -> Result<bool, CallError> {
         let (lock, token) = (shown.lock.as_str(), signed(shown.token));
         let link = i32::try_from(shown.token.0 & 0xffff).unwrap_or(0);
@@ -443,7 +443,7 @@ impl Connected {
     }
 }
 
-/// Takes a connection out of use, unless somebody has put another in its place.
+/// Takes a connection out of use, unless another task has already replaced it.
 async fn forsake(link: &Mutex<Link>, used: &Arc<Connected>) {
     let mut link = link.lock().await;
     if link
@@ -455,8 +455,8 @@ async fn forsake(link: &Mutex<Link>, used: &Arc<Connected>) {
     }
 }
 
-/// Whether the server ended the connection along with the statement, or said what cannot be
-/// understood: then nobody knows what it says next.
+/// Whether the server ended the connection along with the statement, or sent a message that cannot
+/// be parsed, after which its output is unpredictable.
 fn ends_connection(error: &tokio_postgres::Error) -> bool {
     error.as_db_error().is_none_or(|reason| {
         [SqlState::ADMIN_SHUTDOWN, SqlState::CRASH_SHUTDOWN].contains(reason.code())

@@ -1,9 +1,9 @@
 //! One session's admission in the terms of PostgreSQL: which function of the fence does which step.
 //! Knows SQL values; decides nothing.
 //!
-//! What is registered is the session's backend, or, in transaction mode, where a session has none
-//! of its own, the epoch that its tickets belong to; then the answer says what to tell each of the
-//! session's transactions.
+//! The fence registers the session's backend. In transaction mode a session has no backend of its
+//! own, so the fence registers the epoch of its tickets, and returns the passes to name in each of
+//! the session's transactions.
 
 use std::sync::OnceLock;
 use std::time::Duration;

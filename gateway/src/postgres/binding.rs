@@ -1,6 +1,5 @@
-//! Logins of the gateway's own that are bound to the server's certificate, so that a server in
-//! between cannot pass them on: `channel_binding=require`, by the hash `tls-server-end-point` of
-//! RFC 5929.
+//! Binds the gateway's own logins to the server's certificate, so that a man in the middle cannot
+//! relay them: `channel_binding=require`, by the hash `tls-server-end-point` of RFC 5929.
 
 use std::convert::Infallible;
 use std::future::{Ready, ready};

@@ -1,6 +1,6 @@
-//! What a server may send on the gateway's own connections. The library that reads them takes an
-//! answer of any length into memory, and computes as many rounds of SCRAM as the server asks for,
-//! in the thread that serves everybody. Knows message headers and one kind of message.
+//! Limits what a server may send on the gateway's own connections. The library that reads them
+//! takes an answer of any length into memory, and computes as many rounds of SCRAM as the server
+//! asks for, in the thread that serves all clients. Knows message headers and one kind of message.
 
 use std::io;
 use std::pin::Pin;

@@ -1,6 +1,6 @@
 //! `gateway check`: what is missing in a database for its guard rules to hold, and what mends it.
-//! Reads catalogs as the gateway's own role; changes nothing. A gateway that serves asks the same
-//! from time to time, so the number of queries does not grow with the number of guard rules.
+//! Reads catalogs as the gateway's own role; changes nothing. A running gateway repeats the check
+//! periodically, which is why the number of queries does not grow with the number of guard rules.
 
 use tokio_postgres::Client;
 use tokio_postgres::types::ToSql;
@@ -101,7 +101,8 @@ pub async fn check(config: &PostgresConfig) -> Result<Vec<Finding>, CallError> {
     Ok(checked.findings)
 }
 
-/// By which rights applications could take the guards away, for who has just installed them.
+/// Rights with which applications could remove the guards, reported to the administrator after an
+/// installation.
 pub(super) async fn rights_over_guards(client: Client) -> Result<Vec<Finding>, CallError> {
     let mut checked = Checked::new(client);
     checked.rights_over_guards().await?;
@@ -357,8 +358,8 @@ impl Checked {
         Ok(())
     }
 
-    /// Only whether it is there: who may log in, and to which server it leads, is seen when a
-    /// client comes; leads it elsewhere, all writes are refused.
+    /// Checks only that the pooler is reachable. Which users may log in, and which server it leads
+    /// to, shows when a client connects. If it leads to another server, all writes are refused.
     async fn pooler(&mut self, pooler: &Target) {
         if let Err(error) = upstream::dial(pooler).await {
             self.problem(

@@ -297,7 +297,7 @@ fn look(
     } else {
         match c_string(body) {
             Some((name, text)) => (Form::Parse(name.to_vec()), text),
-            // The server would take it, and run what nobody here has seen.
+            // The server would accept it, and run text that the gateway has not seen.
             None if header.total > wanted => {
                 let reason = "the name of a prepared statement is too long";
                 return Look::Stop(Stop::Violation(reason.into()));

@@ -1,6 +1,6 @@
 //! The server's side of a relay: walks over message headers and tells the idle count what the
-//! server has said. Everything goes to the client as it came, but for the answers to what the
-//! gateway itself has told the server. No I/O.
+//! server has said. Everything goes to the client as it came, except the answers to messages that
+//! the gateway itself has sent. No I/O.
 
 use super::idle::Idle;
 use super::messages::{self, HEADER_BYTES, Refused, Severity};
@@ -18,7 +18,7 @@ pub(super) struct FromServer {
     pub(super) buffer: Buffer,
     /// The last message was an error.
     said_error: bool,
-    /// Refusals of the fence that nobody has noted yet.
+    /// Refusals of the fence that have not been recorded yet.
     refused: Vec<Refused>,
 }
 

@@ -127,7 +127,7 @@ impl Talk<'_> {
         }
     }
 
-    /// Goes on until somebody has to say more. `None`: the session has ended.
+    /// Runs until it needs more input from either side. `None`: the session has ended.
     fn settle(&mut self) -> Option<()> {
         loop {
             self.scan_client();

@@ -7,12 +7,12 @@
 //!   order until it is answered.
 //! - After an error in a message of the extended protocol the server throws everything away up to
 //!   the next Sync. So each of those messages is counted too, until the server has answered it: a
-//!   client may prepare a statement, wait for the answer to a Flush, and go on with a Query. One
-//!   whose Query was thrown away waits for an answer that never comes, and what follows cannot be
-//!   counted: such a session never counts as idle again.
+//!   client may prepare a statement, wait for the answer to a Flush, and go on with a Query. A
+//!   client whose Query was thrown away waits for an answer that never comes, and what follows
+//!   cannot be counted: such a session never counts as idle again.
 //!
 //! Taking a busy session for idle would let a statement run under a ticket that it was not sent
-//! under. So whatever is in doubt is busy.
+//! under. So in case of doubt a session counts as busy.
 
 use std::collections::VecDeque;
 
@@ -256,7 +256,7 @@ impl Idle {
         while let Some(&sent) = self.unanswered.get(behind) {
             match sent {
                 Sent::Query => {
-                    // Sent into a copy: an error there, and nobody knows what is answered.
+                    // Sent during a copy: that is an error, and the answers are unpredictable.
                     self.uncountable = true;
                     return;
                 }

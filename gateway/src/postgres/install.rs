@@ -25,7 +25,7 @@ pub async fn install(
     Ok(check::rights_over_guards(client).await?)
 }
 
-/// Logs in as who may change the fence.
+/// Logs in as a role that may change the fence.
 pub(super) async fn administrator(
     config: &PostgresConfig,
     url: Option<&str>,

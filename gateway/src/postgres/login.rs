@@ -1,5 +1,5 @@
 //! From the start-up packet to the server's first ReadyForQuery. Authentication is between the
-//! client and the server: its messages are relayed and not understood.
+//! client and the server: the gateway relays its messages without interpreting them.
 
 use std::io;
 

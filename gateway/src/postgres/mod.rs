@@ -1,11 +1,11 @@
 //! PostgreSQL behind the gateway, with the row fence and the transaction fence.
 //!
 //! A session's bytes are relayed as they are, one upstream connection per client connection. The
-//! gateway looks for one thing, a ticket being shown, and asks the database to register the
-//! session under it, over connections of its own. What keeps stale writers out is a trigger on
-//! each guarded table; a gateway that is paused, killed or wrong can do no harm there, but for
-//! two duties: what follows a ticket is held until it is registered, and tickets change only
-//! when the session is idle.
+//! gateway looks for one thing, a ticket being shown, and asks the database to register the session
+//! under it, over connections of its own. A trigger on each guarded table keeps stale writers out.
+//! A gateway that is paused, killed or wrong can do no harm there, provided that it keeps two
+//! rules: input after a ticket is held until the ticket is registered, and tickets change only when
+//! the session is idle.
 //!
 //! # Transaction mode
 //!
@@ -86,7 +86,7 @@ pub type Gateway = fenced::Gateway<Postgres>;
 /// What a gateway keeps for PostgreSQL.
 pub struct Postgres {
     database: String,
-    /// Nobody is refused anything for want of a ticket.
+    /// No write is refused for lack of a ticket.
     observes: bool,
     allow_superusers: bool,
     /// Where clients' sessions go: the server, or a pooler.
@@ -281,8 +281,8 @@ impl Gateway {
         login::relay(client, server).await
     }
 
-    /// Who serves this session? Checked against what the gateway knows itself, because a backend
-    /// of the same number may be another one's on another server.
+    /// Identifies this session's backend. Compares the result with the gateway's own data, because
+    /// on another server the same process ID may belong to another client.
     async fn identify(
         &self,
         login: &login::LoggedIn,

@@ -1,18 +1,18 @@
-//! `unguarded = "read-only"`: sessions without a current ticket may only read, also what no trigger
-//! guards: other tables, sequences, definitions. Bookkeeping only; no I/O.
+//! `unguarded = "read-only"`: sessions without a current ticket may only read. This also covers
+//! objects that no trigger guards: other tables, sequences, definitions. Bookkeeping only; no I/O.
 //!
-//! Their transactions begin read-only, by a setting of the session. Whoever wants to can change a
-//! setting, so this is no fence. It keeps out those who write because they do not know better, a
-//! holder that was paused among them, and nothing else rests on it. Two rules close most ways by
-//! which a session gets out of it:
+//! Their transactions begin read-only, by a setting of the session. Any client can change the
+//! setting, so this is not a fence. It stops accidental writes, such as those of a holder that was
+//! paused, and nothing else depends on it. Two rules close most ways by which a session gets out of
+//! it:
 //!
-//! - One unit is under way at a time, and before each the setting is what it has to be.
-//! - Texts are refused that make their transaction writable, or that end it and go on. The server
-//!   tells of neither.
+//! - One unit is under way at a time, and before each the gateway corrects the setting if needed.
+//! - A query is refused if it makes its transaction writable, or ends it and goes on. The server
+//!   reports neither.
 //!
 //! A session whose tickets have gone stale is refused with the fence's own code, not with the
-//! setting's. And a client may ask, as the first thing of all, whether the server takes writes: it
-//! has had no chance to show a ticket, and would go away.
+//! setting's. If a client's very first query asks whether the server takes writes, it gets the
+//! server's own answer: it has had no chance to show a ticket, and would otherwise disconnect.
 
 use super::statement;
 use crate::fence::refusal::Refusal;

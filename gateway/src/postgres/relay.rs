@@ -2,7 +2,7 @@
 //! ends. Where the client shows a ticket it stops, waits until the session is idle, has it
 //! admitted, and only then goes on reading. In transaction mode it also stops where a transaction
 //! may begin, until it is known whether one does, and puts the session's tickets in front of it.
-//! What it says to the server in the client's place is in `aside`.
+//! `aside` has the messages that it sends on the client's behalf.
 
 use std::future::poll_fn;
 use std::io;
@@ -177,7 +177,7 @@ impl Relay {
     }
 
     fn poll_move(&mut self, cx: &mut Context<'_>, silent: &mut Silent) -> Poll<Result<(), End>> {
-        // A pooler has no more answers for somebody who says that he has said his last.
+        // A pooler stops answering a client that has closed its sending side.
         let owed = self.session.injects() && self.idle.is_unit_boundary() && !self.idle.is_idle();
         let allowed = Allowed {
             hear_client: self.idle.has_room(),

@@ -40,8 +40,8 @@ pub(super) fn body(config: &PostgresConfig) -> String {
     ])
 }
 
-/// What an administrator runs who may have become a member of `fence_owner` for it. What others may
-/// have created must not be found by its name alone.
+/// Wraps SQL for an administrator that may have joined `fence_owner` to run it. Unqualified names
+/// must not resolve to objects that other roles have created.
 pub(super) fn for_administrator(parts: &[&str]) -> String {
     format!(
         "set local client_min_messages = warning;\n\

@@ -1,5 +1,5 @@
-//! What a client says before it logs in: TLS or not, a cancel request, or the start-up packet,
-//! from which tickets are taken out. Nothing here talks to the server.
+//! The messages that a client sends before it logs in: TLS or not, a cancel request, or the
+//! start-up packet, from which tickets are taken out. Nothing here talks to the server.
 
 use std::io;
 
@@ -64,7 +64,7 @@ pub(super) async fn open(stream: Wire, tls: Option<&TlsAcceptor>) -> Result<Open
             ));
         };
         let stream = tls.accept(stream).await?;
-        // Anybody can be made to send TLS here; only a client of PostgreSQL says this.
+        // Any TLS client can be made to connect here; only PostgreSQL clients offer this ALPN.
         if stream.get_ref().1.alpn_protocol() != Some(ALPN) {
             return Err(OpeningError::Refused("TLS for another protocol".into()));
         }

@@ -1,6 +1,6 @@
-//! What a statement's text is to the gateway: a ticket being shown, something that is refused,
-//! or, nearly always, none of its business. Looks at the beginning of each statement only; the
-//! database is what keeps writers out, whatever they write in their SQL.
+//! Classifies a statement's text: it shows a ticket, is refused, or (nearly always) passes through.
+//! Looks only at the beginning of each statement; the database keeps writers out, whatever their
+//! SQL says.
 
 /// What a text is.
 #[derive(Debug, PartialEq, Eq)]

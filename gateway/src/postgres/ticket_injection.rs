@@ -1,9 +1,10 @@
 //! In transaction mode: how the server learns which tickets a transaction is under, and which
 //! answers that brings. Pure bookkeeping over message types; no I/O.
 //!
-//! Behind a pooler a connection to the server is everybody's, so what a session carries has to end
-//! with its transaction. The gateway puts it in front of the client's own message, without a Sync,
-//! in the names of portals that are bound and never run. The trigger of a guarded table reads them.
+//! Behind a pooler a connection to the server is shared by all clients, so a session's tickets have
+//! to end with its transaction. The gateway puts them in front of the client's own message, without
+//! a Sync, in the names of portals that are bound and never run. The trigger of a guarded table
+//! reads them.
 //!
 //! - A portal ends with its transaction, and no other backend sees it. Its statement says nothing
 //!   of tickets, so a pooler may keep that.
@@ -13,7 +14,7 @@
 //! - No snapshot is taken, so `BEGIN ISOLATION LEVEL` and `SET TRANSACTION` work behind it.
 //!
 //! So the client's text does not matter, and is not looked at. Nothing here keeps a writer out;
-//! that is done by the trigger. A transaction in front of which this fails has no ticket, and its
+//! that is done by the trigger. If the injection fails, the transaction has no ticket, and its
 //! writes are refused.
 
 use super::idle::{Idle, Transaction};
@@ -23,7 +24,7 @@ use crate::fence::limits::TICKETS_PER_SESSION_MAX;
 /// Prepared statement of the portals. Named, because the client may still need its unnamed one.
 const STATEMENT: &[u8] = b"lockd_tickets";
 
-/// Its text, for people who find it in `pg_prepared_statements`.
+/// Its text, which explains it to readers of `pg_prepared_statements`.
 const TEXT: &str =
     "/* its portals say which tickets a transaction has; never run */ show server_version";
 

@@ -1,11 +1,13 @@
-//! The part of `gateway check` that is about ways past the fence: what no trigger sees, and who
-//! could switch one off. Each with the statement that closes it, where a right does.
+//! The part of `gateway check` that finds ways past the fence: changes that no trigger sees, and
+//! roles that could disable a trigger. Where a privilege is the cause, the finding includes the
+//! statement that fixes it.
 
 use super::admin::get;
 use super::check::{Checked, Outcome};
 use crate::config::{PostgresConfig, Unguarded};
 
-/// Who could take the guards away or replace them, by tables: what, and the statement that ends it.
+/// Finds roles that could remove or replace the guards. Each row has the problem, with the tables
+/// affected, and its remedy.
 const RIGHTS_OVER_GUARDS: &str = "
     with administrator as (
       select r.oid, r.rolname from pg_roles r join pg_auth_members m on m.member = r.oid

@@ -1,11 +1,11 @@
-//! The fence in the words of a server's access list: what an application's user may do, and what
-//! a connection may do in addition while it is registered. Pure.
+//! The fence as rules of a server's access list: what an application's user may do, and what a
+//! connection may do in addition while it is registered. Pure.
 //!
-//! A user of an application may run its commands, may read every key, and may write the free
-//! keys. A *registration* is a user of the same rights that may write the keys covered by the
-//! tickets it was made for, too. To take them away is to give it the application's rights back;
-//! the server looks at them before each command, each queued command of a transaction and each
-//! call of a script, so nothing that was sent before takes effect afterwards.
+//! A user of an application may run its commands, may read every key, and may write the free keys.
+//! A *registration* is a user of the same rights that may write the keys covered by the tickets it
+//! was made for, too. Revoking it resets it to the application's rights. The server checks rights
+//! before each command, each queued command of a transaction and each call of a script, so nothing
+//! that was sent before takes effect afterwards.
 
 use super::commands::Unusual;
 use super::keys::without_words;

@@ -1,9 +1,10 @@
-//! What the gateway asks of the fence in a Redis server, over connections of its own: to make,
-//! strip and forget registrations. Decides nothing that the fence's core decides.
+//! The gateway's calls to the fence in a Redis server, over connections of its own: to make, strip
+//! and forget registrations. Decides nothing that the fence's core decides.
 //!
 //! To close an epoch and to drain it is one step here. The server does one thing at a time: when
-//! the transaction has been done, each registration below has lost its writes, and whoever was
-//! blocked in one has been unblocked. Only what modules write [`late`] needs a second step.
+//! the transaction has been done, each registration with a lower token has lost its write access,
+//! and clients blocked under one have been unblocked. Only what modules write [`late`] needs a
+//! second step.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -36,7 +37,7 @@ use crate::upstream::{CallError, Target};
 pub struct Admin {
     /// For what changes the fence, one after the other.
     link: Mutex<Option<Connected>>,
-    /// For looking at it, so that those who are refused hold up nobody who is admitted.
+    /// For reading the fence, so that refused clients do not delay admissions.
     looking: Mutex<Option<Connected>>,
     target: Target,
     config: RedisConfig,
@@ -144,7 +145,7 @@ impl Admin {
         ))
     }
 
-    /// Whether somebody may still write under a lower token of this lock.
+    /// Whether any session may still write under a lower token of this lock.
     pub(super) async fn is_behind(&self, shown: &Shown) -> Result<bool, CallError> {
         let Answer::State(state) = self.call(Request::Look(&[&shown.lock])).await? else {
             return Err(mismatched());
@@ -307,7 +308,7 @@ impl Fence for Registering<'_> {
         }
     }
 
-    /// Nobody is left in the way: see the module's description.
+    /// No writer is left in the way: see the module's description.
     async fn evict(&self, (): (), _: &TicketSet) -> Result<i32, CallError> {
         Ok(0)
     }

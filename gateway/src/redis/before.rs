@@ -1,5 +1,5 @@
-//! What users could do before the fence. `gateway install` keeps it in the server's access list:
-//! for each user whose rights it takes, another one that has them, and that has no login.
+//! The rights that users had before the fence. For each user that it restricts, `gateway install`
+//! saves them in the server's access list, as a second user that cannot log in.
 
 use super::acl::restricted;
 use super::link::{Batch, Link};

@@ -220,7 +220,7 @@ impl Checked<'_> {
         Ok(named.map(|(words, _)| words.join(" ")).collect())
     }
 
-    /// Everybody else who may write what is under guard.
+    /// Finds all other users that may write guarded keys.
     async fn others(&mut self) -> Outcome<()> {
         let users = self.link.ask(&["ACL", "USERS"]).await?;
         let ours = |name: &&str| {
@@ -256,7 +256,7 @@ impl Checked<'_> {
         Ok(())
     }
 
-    /// A user that is switched off cannot log in any more; who has done so before keeps its rights.
+    /// A disabled user cannot log in, but connections that are already logged in keep its rights.
     async fn switched_off(&mut self, name: &str) -> Outcome<()> {
         let clients = self.link.ask(&["CLIENT", "LIST"]).await?;
         let of_user = format!(" user={name} ");
@@ -328,7 +328,7 @@ impl Checked<'_> {
             replies.extend(self.link.send(&batch).await?);
         }
         let open = |reply: &Value| match reply {
-            // It has no such command, or wants it otherwise: then nobody can run it so.
+            // The server lacks the command or rejects this form, so no user can run it this way.
             Value::Error(text) if !text.starts_with("NOPERM") => Ok(false),
             Value::Text(text) => Ok(text == b"OK"),
             other => refused(other).map(|()| false),

@@ -1,9 +1,9 @@
 //! The client's side of a relay: walks over commands in the read buffer, says how much of it may
 //! go to the server, and stops where a ticket is shown. No I/O.
 //!
-//! Only names of commands are looked at. Bytes that are not the protocol's go through as they
-//! are: it is the server's business to refuse them, in its own words, and nothing rests on
-//! understanding them but that a ticket behind them is not seen.
+//! Only names of commands are looked at. Bytes that are not the protocol's go through as they are,
+//! and the server refuses them with its own error. The only cost is that the gateway misses a
+//! ticket that follows them.
 
 use super::resp::{HEADER_BYTES_MAX, first_line, number, pass_line};
 use crate::limits::{COMMAND_LOOK_BYTES, RELAY_BUFFER_BYTES};
@@ -48,7 +48,7 @@ struct Modes {
     in_multi: bool,
     /// Replies have been switched off.
     muted: bool,
-    /// As whom it has asked to be logged in, and what it calls itself.
+    /// The user name and the application name that the client has given.
     names: Names,
 }
 
@@ -159,7 +159,7 @@ impl FromClient {
         self.modes.muted
     }
 
-    /// As whom the client has asked to be logged in, and what it calls itself.
+    /// The user name and the application name that the client has given.
     pub(super) fn names(&self) -> (&[u8], &[u8]) {
         (&self.modes.names.user, &self.modes.names.application)
     }

@@ -10,9 +10,9 @@
 //! random `seal` into the hash and into the access list, where a user without rights keeps it. The
 //! two are never restored together; where they differ, the hash is not believed.
 //!
-//! Rights of registrations are made from a gateway's rules, so all gateways need the same ones.
-//! That user also keeps which rules are installed; `rules` in the hash says by which ones the
-//! registrations were made.
+//! Rights of registrations are made from a gateway's rules, so all gateways need the same ones. The
+//! seal's user also records which rules are installed; `rules` in the hash records the rules from
+//! which the registrations were made.
 
 use std::collections::BTreeSet;
 
@@ -315,7 +315,7 @@ impl Connected {
             }
             let before = state.marks.pop().flatten();
             let seeded = match before {
-                // Somebody has been admitted in this era: nothing is forgotten.
+                // A holder has been admitted in this era: nothing is forgotten.
                 Some(mark) if mark.era == era => return Ok(()),
                 before => Mark {
                     token: before.map_or(shown.token, |mark| mark.token.max(shown.token)),
@@ -445,10 +445,10 @@ impl Connected {
 /// rules are installed, as that of a channel. It cannot log in, and may do nothing.
 pub(super) const SEAL_USER: &str = FENCE_KEY;
 
-/// Begins that channel.
+/// Prefix of the channel pattern that records the installed rules.
 const RULES: &str = "&rules:";
 
-/// Why a gateway admits no holder, who could write what only the installed rules guard.
+/// Why a gateway admits no holder: the holder could write keys that only the installed rules guard.
 pub(super) const OTHER_RULES: &str =
     "other rules (`free`, `[[guard]]`) are installed in the server than this gateway has";
 

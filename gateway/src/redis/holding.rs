@@ -1,9 +1,10 @@
-//! Whether the fence holds in the server that a client has reached. It is users of the server's
-//! access list, and a server that restarts without having saved them lets everyone do everything.
+//! Whether the fence holds in the server that a client has reached. The fence consists of users in
+//! the server's access list, and a server that restarts without having saved them lets any client
+//! do anything.
 //!
-//! So each connection says which process it has reached before a client's first byte goes there,
-//! and a process that is new is looked at first. What is found is the gateway's `standing`, by
-//! which it lets nothing through where a write could pass the fence.
+//! So the gateway identifies the server process on each connection before it forwards a client's
+//! first byte, and checks a new process first. The result becomes the gateway's `standing`, which
+//! blocks all traffic while a write could get past the fence.
 
 use std::time::Instant;
 
@@ -22,7 +23,7 @@ use crate::upstream::CallError;
 /// What is known of the server.
 pub(super) struct Holding {
     config: RedisConfig,
-    /// Held while the server is looked at, so that it is done once for all who wait for it.
+    /// Held while the server is checked, so that all waiting connections share one check.
     known: Mutex<Option<Known>>,
 }
 

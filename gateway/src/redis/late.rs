@@ -1,6 +1,6 @@
 //! Commands of modules that write after they were let in, as `VADD .. CAS` does once a thread of
 //! the module has found the place. The server looks at rights before a command and not again, and
-//! CLIENT UNBLOCK does not end such a one. Only the end of its connection does.
+//! CLIENT UNBLOCK does not end such a command. Only closing its connection does.
 
 use std::collections::BTreeSet;
 

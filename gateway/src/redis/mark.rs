@@ -64,9 +64,9 @@ impl Mark {
         })
     }
 
-    /// The mark after this registration has been admitted in this era, and those whose writes
-    /// have to be taken away for it. `earlier` is the same connection's last one. Without a name
-    /// nobody is admitted, and the lower ones are closed all the same.
+    /// The mark after this registration has been admitted in this era, and those whose writes have
+    /// to be taken away for it. `earlier` is the same connection's last one. Without a name no
+    /// registration is admitted, and the lower ones are closed all the same.
     pub(super) fn admit(
         before: Option<Mark>,
         token: Token,
@@ -74,7 +74,7 @@ impl Mark {
         name: Option<&str>,
         earlier: Option<&str>,
     ) -> Result<(Mark, Vec<Registered>), Full> {
-        // Registrations of another era are gone: whoever began this one has ended them.
+        // Registrations of another era are gone: the gateway that began this one has ended them.
         let known = before.filter(|mark| mark.era == era);
         let all = known.map_or_else(Vec::new, |mark| mark.registered);
         let (mut kept, below): (Vec<_>, Vec<_>) = all

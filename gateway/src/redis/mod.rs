@@ -4,16 +4,18 @@
 //! Applications log in as users that may read everything and write what is free. For a connection
 //! that shows tickets the gateway makes a user of its own, a *registration*, which may write the
 //! keys that the tickets cover, and logs the connection in as that user. To keep an older holder
-//! out is to take the rights of its registrations away, in the transaction that raises the mark:
-//! the server looks at rights before each command, each queued command, each call of a script.
+//! out, the gateway revokes the rights of its registrations in the transaction that raises the
+//! mark: the server looks at rights before each command, each queued command, each call of a
+//! script.
 //!
 //! From the outside in: [`Gateway`] takes connections, `relay` moves bytes between `from_client`
 //! and `from_server`, which walk over commands and replies; `session` shows tickets to the fence
 //! through [`admin`], which changes the fence's `hash` over a `link` of the gateway's own. `keys`
-//! and `acl` say what the fence is in the words of an access list, `commands` which words a server
-//! needs for its modules, `mark` what the fence keeps, `late` ends what modules would still write;
-//! [`install`] and [`check`] put it there and look for ways around it, and `holding` has that done
-//! while the gateway serves. `advice` is for those whom the server refuses a command.
+//! and `acl` express the fence as access list rules, and `commands` finds the rules that a server's
+//! modules need. `mark` is the fence's record of a lock; `late` ends module commands that could
+//! still write. [`install`] sets up the fence, [`check`] looks for ways around it, and `holding`
+//! keeps watch while the gateway serves. `advice` suggests remedies when the server refuses a
+//! command.
 
 use std::sync::Arc;
 
@@ -133,7 +135,7 @@ impl Fenced for Redis {
                 return gateway.dismiss(client, &error.line()).await;
             }
         };
-        // Who it is shows when it logs in.
+        // The client's names are unknown until it logs in.
         let who = Who::new(peer, b"", b"");
         let seen = Client::new(Arc::clone(&gateway.telemetry), who);
         let session = Session::new(gateway, Writer::default(), seen);

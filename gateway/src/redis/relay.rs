@@ -67,7 +67,7 @@ impl Relay {
         self.from_server.scan();
         match self.from_server.stopped() {
             Some(stop) if stop.is_refusal() => self.reword().await,
-            // Nobody waits for these any more.
+            // The gateway no longer waits for these replies.
             Some(_) => {
                 self.from_server.take_out();
                 Ok(())

@@ -1,4 +1,4 @@
-//! A gateway of any kind, as the process that runs it knows it.
+//! The interface through which the process runs a gateway of any kind.
 
 use std::sync::Arc;
 

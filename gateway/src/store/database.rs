@@ -1,5 +1,5 @@
-//! The redb database of the store. After the first error of its disk redb takes nothing more, so
-//! that the database has to be opened anew.
+//! The redb database of the store. After a disk error redb refuses all further work, so the
+//! database has to be reopened.
 
 use std::fs::File;
 use std::io;

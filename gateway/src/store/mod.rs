@@ -8,8 +8,8 @@
 //! ```
 //!
 //! The fence is a mark per lock, the highest token admitted, kept in the same database as the
-//! values and raised in the same transaction as the write. A read that carries a ticket raises
-//! the mark as well, before it reads: what a holder has read, no older holder changes any more.
+//! values and raised in the same transaction as the write. A read that carries a ticket raises the
+//! mark as well, before it reads, so no older holder can change a value that a newer one has read.
 //! Reads without a ticket are free. Refusals are problem documents (RFC 9457) with the fence's
 //! code; nothing is answered before it is durable.
 

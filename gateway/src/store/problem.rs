@@ -1,4 +1,4 @@
-//! How the store says no.
+//! The store's error responses.
 
 use bytes::Bytes;
 use http_body_util::Full;

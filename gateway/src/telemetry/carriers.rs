@@ -1,5 +1,5 @@
-//! Who carries tickets now, by way of this gateway. What keeps stale ones out is in the database,
-//! which knows connections; this knows the clients behind them.
+//! The clients that currently carry tickets through this gateway. The database keeps stale ones
+//! out, but knows only connections; this module knows the clients behind them.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -8,7 +8,7 @@ use crate::fence::set::TicketSet;
 use crate::limits::CLIENT_NAME_BYTES_MAX;
 use crate::listen::Peer;
 
-/// Who a client is, as far as its protocol tells. What it says of itself need not be true.
+/// A client's identity, as far as its protocol reveals it. The names that it gives may be false.
 #[derive(Clone, Debug)]
 pub(crate) struct Who {
     pub(crate) peer: Peer,
@@ -53,7 +53,7 @@ impl Client {
         }
     }
 
-    /// It says who it is.
+    /// Records the names that the client gives.
     pub(crate) fn is_known_as(&mut self, user: &[u8], application: &[u8]) {
         self.who = Who::new(self.who.peer, user, application);
     }
@@ -109,7 +109,7 @@ impl Drop for Client {
 }
 
 impl Telemetry {
-    /// The gateway has refused somebody something.
+    /// Records that the gateway has refused a client's request.
     pub(crate) fn refused_by_fence(&self, who: &Who, refusal: &Refusal, resource: &str) {
         let (resource, lock) = match refusal {
             Refusal::Stale { lock, shown, .. } => {

@@ -65,8 +65,8 @@ pub(crate) struct Figures {
     /// What `gateway check` would object to, and whether writes pass without the fence.
     pub(crate) problems: Gauge,
     pub(crate) fence_open: Gauge,
-    /// Of an HTTP upstream: whether this is the active gateway, writes of which nobody knows what
-    /// became, and locks whose newer tokens have to wait for that.
+    /// Of an HTTP upstream: whether this is the active gateway, writes with an unknown outcome, and
+    /// locks whose newer tokens have to wait for those writes.
     pub(crate) active: Gauge,
     pub(crate) doubts: Counter,
     pub(crate) quarantined: Gauge,

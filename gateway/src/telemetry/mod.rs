@@ -1,9 +1,9 @@
-//! What people see of a gateway while it serves: figures for a monitoring system, a line in the log
-//! for each cause of refusals, and who was refused what, how often. Nothing is decided by it, and
-//! nothing here is asked on the way of a message.
+//! Telemetry of a running gateway: figures for a monitoring system, a log line for each cause of
+//! refusals, and refusal counts by client and resource. No decision depends on it, and it is not
+//! consulted when a message is relayed.
 //!
-//! `figures` are counters and histograms, `refusals` the memory of who was refused, `carriers` of
-//! who carries tickets, `client` what is known of one client, `spans` what it does.
+//! `figures` are counters and histograms, `refusals` remembers refused clients, `carriers` lists
+//! clients with tickets, `client` describes one client, and `spans` traces its work.
 
 mod carriers;
 mod client;
@@ -53,9 +53,9 @@ const OTHER: &str = "other";
 /// What one gateway knows of its clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// Who carries tickets now.
+    /// The clients that carry tickets now.
     pub carriers: Vec<Carrier>,
-    /// Who was refused what, the most frequent first.
+    /// Refusals by client and resource, the most frequent first.
     pub refusals: Vec<Listed>,
     /// Refusals of which only the number is remembered.
     pub forgotten: u64,
@@ -155,7 +155,7 @@ impl Telemetry {
         );
     }
 
-    /// Who carries tickets now, and who was refused what since this gateway began.
+    /// The clients that carry tickets now, and the refusals since this gateway started.
     pub fn report(&self) -> Report {
         let carriers = self.carriers.list(FENCES_LISTED_MAX);
         let (refusals, forgotten) = self.refusals().list();

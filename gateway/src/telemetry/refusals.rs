@@ -1,5 +1,5 @@
-//! Who was refused what, how often, and which refusals deserve a line in the log. Pure: times are
-//! told. Remembers a bounded number of causes; what is forgotten is counted.
+//! Counts refusals by client and resource, and decides which to log. Pure: the caller passes in the
+//! time. Remembers a bounded number of causes, and counts the refusals that it forgets.
 
 use std::collections::HashMap;
 use std::time::{Duration, SystemTime};

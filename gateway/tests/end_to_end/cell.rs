@@ -70,7 +70,7 @@ async fn tickets_of_real_grants_are_taken_and_the_cell_is_asked_when_marks_may_b
     let third = acquire(&client, "orders/2").await;
     app.batch_execute(&show(&third)).await.unwrap();
 
-    // Without a cell there is no answer, and nobody is admitted who would need one.
+    // Without a cell there is no answer, and every admission that needs one is refused.
     bed.admin().await.batch_execute(forget).await.unwrap();
     drop(cell);
     assert_eq!(refused(app.batch_execute(&show(&second)).await).0, "FN004");

@@ -67,7 +67,7 @@ async fn serve(config: &Config) -> Running {
 trait Server {
     /// Shows the ticket and writes.
     async fn hold(&mut self, guard: &LockGuard);
-    /// Whether nobody below this token can write any more.
+    /// Whether no holder of a lower token can write any more.
     async fn is_closed(&mut self, token: u64) -> bool;
     /// The code of the refusal that the last holder's next write gets.
     async fn refusal(&mut self) -> String;
@@ -81,7 +81,7 @@ async fn closed(server: &mut impl Server, token: u64) {
     done.expect("the epoch stays open");
 }
 
-/// The lock changes hands again and again, and nobody shows the new ticket before the old one is
+/// The lock changes hands again and again, and no client shows the new ticket before the old one is
 /// refused. Prints how long that took.
 async fn change_hands(what: &str, server: &mut impl Server, client: &Client, lock: &str) {
     let mut took = Vec::new();
@@ -320,7 +320,7 @@ async fn what_was_granted_while_nobody_followed_is_closed_when_the_gateway_comes
     server.hold(&first).await;
     first.release().await.unwrap();
     let second = acquire(&client, "orders/1").await;
-    // Nobody has closed anything: it is what an admission does.
+    // The old epoch is still open: without eager fencing, only an admission closes it.
     server.app.batch_execute(WRITE).await.unwrap();
     let _following = serve(&eager(bed.config(), &cell)).await;
     closed(&mut server, second.token().0).await;

@@ -24,7 +24,7 @@ trait App {
     async fn show(&mut self, lock: &str, token: u64) -> Result<(), String>;
     /// Writes to what is guarded by `orders/%`.
     async fn write(&mut self) -> Result<(), String>;
-    /// Writes to what is not under guard, and says who the server thinks this is.
+    /// Writes to an unguarded resource, and returns the server's ID for this connection.
     async fn number(&mut self) -> String;
 }
 
@@ -153,7 +153,7 @@ async fn several_gateways_are_one_fence(server: &impl Server) {
         newer.show("orders/1", token).await.unwrap();
         newer.write().await.unwrap();
         assert_eq!(older.show("orders/1", token - 1).await, stale(), "{token}");
-        // Who was merely connected is so still, whichever gateway closed its epoch.
+        // An idle client stays connected, whichever gateway closed its epoch.
         assert_eq!(idle.write().await, stale(), "{token}");
         assert_eq!(idle.number().await, number, "{token}");
         if at < 2 {
@@ -282,7 +282,7 @@ async fn a_postgresql_writer_that_cannot_be_ended_keeps_newer_holders_out_and_is
         assert_eq!(code, "FN004", "{message}");
         assert!(message.ends_with("are still there: 1"), "{message}");
     }
-    // Nobody else gets in under the older token meanwhile.
+    // No other client gets in under the older token meanwhile.
     let mut late = bed.app(&gateway).await;
     assert_eq!(late.show("orders/1", 5).await, stale());
     signal(&backend, Signal::CONT);

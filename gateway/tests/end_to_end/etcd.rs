@@ -1,5 +1,5 @@
-//! Gateways whose locks are in etcd: real holders by `etcdctl lock`, and each kind of server. Who
-//! holds a lock writes, and nobody else, whatever has restarted.
+//! Gateways whose locks are in etcd: real holders by `etcdctl lock`, and each kind of server. Only
+//! the holder of a lock can write, whatever has restarted.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -37,8 +37,8 @@ pub(crate) fn assert_refused(outcome: Outcome, code: &str, words: &str) {
     );
 }
 
-/// A lock changes hands while its first holder is paused. Returns the ticket of the one who lost
-/// it, and the one who has it.
+/// A lock changes hands while its first holder is paused. Returns the old holder's ticket, and the
+/// new holder.
 async fn change_hands<W: Writer>(
     etcd: &Etcd,
     lock: &str,
@@ -112,7 +112,7 @@ pub(crate) async fn knows_no_less<W: Writer>(
     holder.write().await.unwrap();
 }
 
-/// Without etcd, who is admitted stays so, and nobody else is until it is back.
+/// While etcd is down, admitted sessions stay admitted, and no others are admitted.
 async fn waits_for_etcd<W: Writer>(etcd: &mut Etcd, holder: &Holder, connect: impl AsyncFn() -> W) {
     let mut admitted = connect().await;
     admitted.show(&holder.ticket()).await.unwrap();
@@ -337,7 +337,8 @@ async fn only_the_holder_of_a_lock_in_etcd_writes_to_an_http_server() {
     };
     let (stale, holder) = change_hands(&etcd, "orders/1", client).await;
 
-    // The next gateway has waited since before anybody took the lock that the first one admits now.
+    // The next gateway has waited since before any client took the lock that the first one admits
+    // now.
     let next = serve(&etcd, dir.path(), &http_config(&server, "next"));
     let waits = call(
         next.address,
@@ -496,7 +497,7 @@ async fn etcd_is_asked_over_tls_as_a_user_and_past_a_member_that_is_down() {
     let holder = etcd.lock("orders/1");
     app.show(&holder.ticket()).await.unwrap();
     app.write().await.unwrap();
-    // Rights that change end everybody's tokens.
+    // A change of permissions invalidates the auth tokens of all etcd users.
     etcd.ask(&[
         "role",
         "revoke-permission",

@@ -1,5 +1,6 @@
-//! Servers that are promoted or restored, and fences that are lost on the way: what a server may
-//! have forgotten, the lock service is asked. Nobody is let in for lack of a mark.
+//! Servers that are promoted or restored, and fences that are lost on the way: the gateway asks the
+//! lock service about marks that a server may have forgotten. No client is let in for lack of a
+//! mark.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -517,7 +518,7 @@ async fn a_redis_server_that_evicts_the_fence_ends_its_holders_and_asks_the_cell
         root.ask(&["EXISTS", "lockd:fence"]).await == ":0"
     })
     .await;
-    // Full, and nothing left to evict: nobody is admitted, and nobody is let in.
+    // Full, and nothing left to evict: admissions are refused, so the fence fails closed.
     let mut other = bed.app(gateway.address).await;
     let said = other.show(&[("orders/1", 9)]).await;
     assert!(said.starts_with("-FENCED FN004"), "{said}");

@@ -1,5 +1,5 @@
-//! Servers, or somebody on the way to them, that answer with what is none of the protocol's: the
-//! client is told so, the gateway keeps no more than its limits say, and others go on.
+//! Servers or proxies whose answers violate the protocol: the client is told so, the gateway keeps
+//! no more than its limits say, and others go on.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,7 +49,7 @@ async fn a_postgresql_server_cannot_harm_the_gateway_through_its_own_connections
                 let Upstream::Postgres(postgres) = &mut config.upstream else {
                     panic!("not PostgreSQL")
                 };
-                // In this mode nobody minds a port that is translated on the way.
+                // In this mode the gateway accepts a port that is translated on the way.
                 postgres.mode = FenceMode::Transaction;
                 postgres.port = tamper.address.port();
             })

@@ -110,7 +110,7 @@ impl Flood {
     }
 }
 
-/// What is in the file: the truth, whoever has written it.
+/// The file's actual content, whichever client wrote it.
 fn content(file: &PathBuf) -> String {
     std::fs::read_to_string(file).unwrap_or_default()
 }

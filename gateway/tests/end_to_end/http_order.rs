@@ -1,5 +1,5 @@
 //! The order that an HTTP gateway keeps, with a server that answers late, never, or not to the end:
-//! who waits, who is kept out, and what ends a doubt.
+//! which requests wait, which are kept out, and what ends a doubt.
 
 use std::sync::Arc;
 

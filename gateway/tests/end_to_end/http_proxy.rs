@@ -541,7 +541,7 @@ async fn in_front_of_a_store_that_compares_tokens_both_keep_stale_holders_out() 
     };
     assert_eq!(put(at, 1).await.status, 204);
     is_problem(&put(at, 0).await, 412, "FN001");
-    // Somebody gets around the gateway, which does no harm where tokens are compared.
+    // A client bypasses the gateway, which does no harm where tokens are compared.
     assert_eq!(put(store_at, 3).await.status, 204);
     is_problem(&put(at, 2).await, 412, "\"token_needed\":\"103\"");
     assert_eq!(call(at, "GET", "/kv/orders/1", None, "").await.body, "3");

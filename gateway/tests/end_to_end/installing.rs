@@ -1,5 +1,5 @@
 //! `gateway install` as administrators run it: with which rights and over which connection, what it
-//! says is missing, and who could take the guards away again.
+//! says is missing, and which roles could take the guards away again.
 
 use std::fs;
 use std::path::Path;

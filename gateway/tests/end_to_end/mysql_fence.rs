@@ -12,7 +12,7 @@ use crate::common::mysql::{MysqlBed, refused, run};
 
 const LEVELS: [&str; 3] = ["read committed", "repeatable read", "serializable"];
 
-/// What the first row of a table holds, as somebody sees it.
+/// What the first row of a table holds, as this connection sees it.
 async fn value(conn: &mut Conn, table: &str) -> String {
     let sql = format!("select v from {table} where id = 1");
     conn.query_first(sql).await.unwrap().unwrap()
@@ -409,7 +409,7 @@ async fn a_prepared_transaction_keeps_newer_holders_out_until_it_is_finished() {
             run(&mut old, sql).await.unwrap();
         }
         let connection = old.id();
-        // The row of the connection stays locked: whoever drains has to wait.
+        // The row of the connection stays locked: a drain has to wait.
         run(&mut admin, "set session innodb_lock_wait_timeout = 0")
             .await
             .unwrap();
@@ -508,7 +508,8 @@ async fn a_restarted_server_asks_the_cell_and_no_connection_number_inherits_anyt
     }
     run(&mut app, &bed.show(&[("orders/1", 8)])).await.unwrap();
     run(&mut app, "update orders set v = 'y'").await.unwrap();
-    // Granted after the era began: nothing that was forgotten can be newer, nobody is asked.
+    // Granted after the era began: nothing that was forgotten can be newer, so the cell is not
+    // asked.
     run(&mut app, &bed.show(&[("orders/2", 21)])).await.unwrap();
     assert_eq!(
         refused(run(&mut app, &bed.show(&[("orders/2", 20)])).await).0,

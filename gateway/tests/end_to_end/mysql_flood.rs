@@ -162,7 +162,7 @@ async fn flood(bed: &MysqlBed, attempts: u64, broken: bool) -> Tally {
         tally.written = written;
         tally.stale += (after - before) + (bad - overwritten);
         overwritten = bad;
-        // Nobody who was not in the way has lost a session, and the holder still holds.
+        // Sessions that were not in the way are still open, and the holder still holds.
         run(&mut quiet, "do 1").await.unwrap();
         run(&mut holder, &write(old + 1)).await.unwrap();
     }

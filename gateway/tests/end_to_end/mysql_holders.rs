@@ -1,5 +1,5 @@
 //! A holder that was paused with locks in MariaDB or MySQL does not hold up the next one, and
-//! neither a time zone nor a replica's restart holds up anybody.
+//! neither a time zone nor a replica's restart holds up any client.
 
 use std::time::{Duration, Instant};
 
@@ -74,7 +74,7 @@ async fn who_is_in_nobodys_way_or_holds_another_lock_stays() {
     let gateway = bed.gateway().await;
     let (mut idle, mut other) = (bed.app(&gateway).await, bed.app(&gateway).await);
     run(&mut idle, &bed.show(&[("orders/1", 3)])).await.unwrap();
-    // Two locks for one table do not order each other: who has another one is waited for.
+    // Two locks for one table do not order each other: the other lock's holder is waited for.
     run(&mut other, &bed.show(&[("orders/2", 3)]))
         .await
         .unwrap();

@@ -511,7 +511,7 @@ async fn a_gateway_that_is_paused_or_killed_does_no_harm() {
     run(&mut old, "begin").await.unwrap();
     run(&mut old, "update orders set v = 'old'").await.unwrap();
     first.signal(Signal::STOP);
-    // Its session has a transaction open, and nobody there to end it: the database does.
+    // Its session has a transaction open that the paused gateway cannot end: the database does.
     let mut new = bed.app(&second).await;
     run(&mut new, &bed.show(&[("orders/1", 4)])).await.unwrap();
     run(&mut new, "update orders set v = 'new'").await.unwrap();

@@ -97,7 +97,7 @@ impl Side {
             gateways.push(serve(&bed, listener));
         }
         let port = gateways[0].address.port();
-        // Tests count who is connected: the gateways' own connections are to be there before.
+        // Tests count connections, so the gateways' own must be open beforehand.
         for _ in 0..bed.mysql().admin_connections * 2 {
             for socket in [None, Some(socket.display().to_string())] {
                 let login = OptsBuilder::default()

@@ -1,4 +1,4 @@
-//! The fence in Redis: who may write what, under which ticket, and what becomes of those whose
+//! The fence in Redis: which keys a client may write under which ticket, and what happens when its
 //! ticket goes stale.
 
 use std::process::{Command, Output};
@@ -295,7 +295,7 @@ async fn a_ticket_is_taken_where_it_can_be_and_refused_in_its_place_where_not() 
     }
     assert_code(&file.reply().await, "FN002");
     assert_eq!(file.reply().await, "closed");
-    // Nobody is logged in; somebody subscribes; a login ends what was carried.
+    // A client that has not logged in; a subscriber; a login, which drops the carried tickets.
     let mut nobody = Client::connect(gateway.address).await;
     assert!(nobody.ask(&ours).await.starts_with("-NOAUTH"));
     assert!(nobody.ask(&["GET", "x"]).await.starts_with("-NOAUTH"));
@@ -345,7 +345,7 @@ async fn a_server_that_has_forgotten_is_told_by_the_lock_service() {
         let mut bed = RedisBed::with(settings).await;
         bed.cell = granted(&[("orders/1", 6)], 100);
         let gateway = bed.gateway().await;
-        // The first era asks as well: nobody knows what was there before.
+        // The first era asks as well: the server's earlier state is unknown.
         let mut app = bed.app(gateway.address).await;
         assert_code(&app.show(&[("orders/1", 5)]).await, "FN001");
         assert_eq!(app.show(&[("orders/1", 6)]).await, "+OK");
@@ -373,13 +373,13 @@ async fn a_fence_that_was_deleted_closes_and_is_made_anew() {
     let mut old = bed.holder(gateway.address, &[("stock/1", 205)]).await;
     let mut root = bed.root().await;
     assert_eq!(root.ask(&["FLUSHALL"]).await, "+OK");
-    // Nobody knows any more who was registered: whoever was is ended.
+    // The record of registrations is lost, so all registered connections are ended.
     let mut new = bed.holder(gateway.address, &[("orders/1", 6)]).await;
     assert_eq!(old.ask(&["SET", "stock:1", "late"]).await, "closed");
     assert_eq!(new.ask(&["SET", "orders:1", "v"]).await, "+OK");
     assert_eq!(root.ask(&["DEL", "lockd:fence"]).await, ":1");
     assert_code(&new.show(&[("orders/1", 5)]).await, "FN001");
-    // A mark that somebody has meddled with closes too.
+    // A damaged mark fails closed too.
     assert_eq!(new.ask(&["PING"]).await, "closed");
     root.ask(&["HSET", "lockd:fence", "m:orders/9", "nonsense"])
         .await;
@@ -424,7 +424,7 @@ async fn a_gateway_that_was_killed_or_stopped_keeps_nobody_out_and_lets_nobody_i
     }
     assert_code(&said, "FN001");
     assert_eq!(root.ask(&["GET", "orders:n"]).await, before);
-    // What the killed one has left behind goes, once the server says that nobody is there.
+    // What the killed one has left behind goes, once the server says that no client uses it.
     while root.ask(&["ACL", "USERS"]).await.contains(&left) {
         let sweeper = bed.gateway().await;
         bed.holder(sweeper.address, &[("stock/1", 9)]).await;

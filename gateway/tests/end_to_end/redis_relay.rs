@@ -1,6 +1,6 @@
-//! What has nothing to do with the fence passes a gateway in front of Redis byte for byte: the
-//! same commands, sent to the server and by way of the gateway, give the same bytes. And bytes
-//! that are nobody's commands harm nobody else.
+//! What has nothing to do with the fence passes a gateway in front of Redis byte for byte: the same
+//! commands, sent to the server and by way of the gateway, give the same bytes. And one client's
+//! malformed input harms no other client.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -277,7 +277,6 @@ async fn installing_leaves_an_administrator() {
     install("redis://boss:%41@h").await.unwrap();
 }
 
-/// The access list.
 async fn access(root: &mut Client) -> Vec<String> {
     let mut users = Vec::new();
     let names = root.ask(&["ACL", "USERS"]).await;

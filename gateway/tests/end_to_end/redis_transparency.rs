@@ -50,8 +50,8 @@ const OPEN: &[&str] = &[
     "yes",
 ];
 
-/// A server with the fence in it, and a gateway in front. As in front of the suites' own servers,
-/// whoever does not log in may do everything.
+/// A server with the fence in it, and a gateway in front. As in front of the suites' own servers, a
+/// client that does not log in may do everything.
 async fn guarded() -> (RedisBed, Running) {
     let bed = RedisBed::with(OPEN).await;
     let everything = ["on", "nopass", "~*", "&*", "+@all"];

@@ -84,7 +84,7 @@ async fn a_session_is_idle_again_after_every_kind_of_exchange_and_survives_a_han
             .await;
         assert_eq!(said, ["done SET"], "before: {name}");
         holder.outcome(&bytes, ready).await;
-        // Idle means that the next ticket is taken, and that nobody ends this session.
+        // Idle means that the next ticket is taken, and that no admission ends this session.
         let said = holder
             .outcome(&query(&show(&[("orders/1", token + 1)])), 1)
             .await;
@@ -194,7 +194,7 @@ async fn a_cancel_request_reaches_its_statement_through_any_gateway() {
     assert_eq!(raw.outcome(&query("select 1"), 1).await, ["done SELECT 1"]);
 }
 
-/// Whoever asks for it goes on when the connection is closed that the request was sent on.
+/// A client that cancels goes on once the connection of its cancel request is closed.
 #[tokio::test]
 async fn a_cancel_request_that_is_over_does_not_hit_the_next_statement() {
     let bed = Bed::new().await;
@@ -242,7 +242,7 @@ async fn hostile_bytes_end_their_own_session_only() {
         (b"\0\0\0\x09\0\x02\0\0\0", "08P01"),
         (b"\0\0\0\x0c\0\x03\0\0user", "08P01"),
         (b"\0\0\0\x09\0\x03\0\0\0", "3D000"),
-        // Nothing, half a packet, a cancel request for nobody, TLS where there is none.
+        // Nothing, half a packet, a cancel request for no session, TLS where there is none.
         (b"", ""),
         (b"\0\0\0\x20\0\x03", ""),
         (b"\0\0\0\x10\x04\xd2\x16\x2e\0\0\0\x01\0\0\0\x02", ""),

@@ -224,7 +224,7 @@ async fn old_snapshots_and_open_transactions_do_not_outlive_their_ticket() {
     assert_eq!(row.get::<_, String>(0), "b");
 }
 
-/// The server then does not tell who has a transaction open.
+/// The server then does not tell which sessions have a transaction open.
 #[tokio::test]
 async fn a_role_that_does_not_track_its_activities_keeps_no_newer_holder_out() {
     let bed = Bed::new().await;
@@ -478,7 +478,8 @@ async fn an_unseeded_server_asks_the_cell_and_believes_only_what_it_grants_now()
     app.batch_execute("update orders set v = 'x'")
         .await
         .unwrap();
-    // Granted after the era began: nothing that was forgotten can be newer, nobody is asked.
+    // Granted after the era began: nothing that was forgotten can be newer, so the cell is not
+    // asked.
     app.batch_execute(&show(&[("orders/2", 21)])).await.unwrap();
     app.batch_execute("update orders set v = 'y'")
         .await

@@ -1,4 +1,4 @@
-//! What people see of a gateway: figures, who is refused what, who carries tickets; and gateways
+//! What people see of a gateway: figures, refusals, the clients that carry tickets; and gateways
 //! that listen on Unix sockets, in front of servers that do.
 
 use std::os::unix::fs::FileTypeExt;
@@ -342,7 +342,7 @@ async fn a_fence_that_observes_refuses_nobody_and_says_whom_it_would_have() {
     old.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
     old.batch_execute("begin").await.unwrap();
     old.batch_execute(WRITE).await.unwrap();
-    // Nobody waits for an older writer, and none is ended.
+    // No admission waits for an older writer, and no writer is ended.
     new.batch_execute(&show(&[("orders/1", 7)])).await.unwrap();
     old.batch_execute(WRITE).await.unwrap();
     old.batch_execute("commit").await.unwrap();
@@ -364,7 +364,7 @@ async fn a_fence_that_observes_refuses_nobody_and_says_whom_it_would_have() {
     assert_eq!(count("FN002", "public.free"), 2, "{refusals}");
     assert!(command(&dir, &["refusals"]).contains("would have refused"));
 
-    // From one moment to the next it refuses; who has shown a ticket by then goes on.
+    // From one moment to the next it refuses; a client that has shown a ticket by then goes on.
     install(&require).await;
     new.batch_execute(WRITE).await.unwrap();
     for write in [WRITE, rows] {

@@ -79,8 +79,8 @@ async fn a_snapshot_from_before_the_advance_lets_nothing_through() {
     }
 }
 
-/// The same while the advance is waiting: the write that is in flight comes before it, and whoever
-/// waits behind the advance sees what it did.
+/// The same while the advance is waiting: the write that is in flight comes before it, and a write
+/// that waits behind the advance sees what it did.
 #[tokio::test]
 async fn a_write_that_waits_for_an_advance_sees_what_it_has_done() {
     let bed = Bed::new().await;
@@ -136,7 +136,7 @@ async fn going_back_to_a_savepoint_leaves_no_write_without_its_lock() {
             let mut a = holder(&bed, gateway, token).await;
             let said = say(&mut a, &[begin, &write("a"), "rollback to s"]).await;
             assert!(said.contains(&"done UPDATE 1".to_owned()), "{said:?}");
-            // Nothing is held, and nobody has to be ended.
+            // Nothing is held, and no session has to be ended.
             let mut b = holder(&bed, gateway, token + 1).await;
             assert_eq!(say(&mut b, &[&write("b")]).await, ["done UPDATE 1"]);
             let said = say(&mut a, &[&write("late"), "commit"]).await;
@@ -247,7 +247,7 @@ async fn what_follows_an_inner_commit_is_refused() {
 }
 
 /// Leak 5, first half: a transaction that stays open keeps newer holders out. Closed: one that has
-/// written is ended; one that has not is in nobody's way, and writes no more.
+/// written is ended; one that has not blocks no holder, and writes no more.
 #[tokio::test]
 async fn an_idle_transaction_blocks_nobody_and_comes_too_late() {
     let bed = Bed::new().await;

@@ -197,7 +197,7 @@ async fn a_client_that_asks_for_more_than_there_is_is_told_what_there_is() {
     let mut said = Vec::new();
     for address in [server, gateway.address] {
         let mut stream = TcpStream::connect(address).await.unwrap();
-        // Protocol 3.9 with an option that nobody knows.
+        // Protocol 3.9 with an unknown option.
         let parameters = format!("user\0app\0database\0{}\0_pq_.x\0on\0\0", bed.database);
         let length = parameters.len() as u32 + 8;
         let packet = [

@@ -76,7 +76,7 @@ async fn only_the_holder_of_a_lock_in_zookeeper_writes() {
     late.show(&next.ticket).await.unwrap();
     late.write().await.unwrap();
 
-    // A database that may have forgotten its marks has ZooKeeper asked who holds the lock.
+    // If the database may have forgotten its marks, the gateway asks ZooKeeper for the holder.
     drop(gateway);
     let Bed { server, .. } = bed;
     let mut server = Arc::into_inner(server).unwrap();

@@ -122,7 +122,7 @@ fn the_cell_is_asked_up_to_the_horizon_and_its_answer_counts_in_its_era_only() {
     assert_eq!(write(&mut order, 1, &[("a", 100)], 10), ask);
     order.seed(Era(1), &shown, at(10));
     assert_eq!(write(&mut order, 1, &[("a", 100)], 10), Verdict::Admitted);
-    // A late answer for somebody older does not lower the mark.
+    // A late answer for an older holder does not lower the mark.
     order.seed(Era(1), &set(&[("a", 90)]).tickets()[0], at(10));
     assert!(matches!(
         write(&mut order, 2, &[("a", 90)], 10),

@@ -6,7 +6,7 @@
 //! commands take effect one at a time and an advance takes the rights of those below at once.
 //!
 //! Among rows a backend may be *told*, as in PostgreSQL's transaction mode: nothing is registered
-//! for it, and its writes find and lock what is registered for everybody with such a ticket.
+//! for it, and its writes find and lock the registration shared by all sessions with that ticket.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -213,7 +213,7 @@ impl Database {
                 let kept = rules.on(Rule::WritesLockTheirRows)
                     && (!serving.told || rules.on(Rule::AdvanceWaitsForWriters));
                 if let Some(tickets) = written.filter(|_| kept) {
-                    // Whoever takes a registration away has waited for this commit.
+                    // Any call that removes a registration has waited for this commit.
                     let held = serving.told && known(tickets) || !own.is_empty();
                     assert!(held, "rows of an open transaction do not go");
                 }
@@ -331,7 +331,7 @@ impl Database {
         self.epochs.retain(|epoch| !free.contains(epoch));
     }
 
-    /// Registers a backend under a number, or what everybody may write under who is told it.
+    /// Registers a backend under a number, or an epoch that all *told* backends may write under.
     fn admit(
         &mut self,
         registered: Option<(Backend, u8)>,
@@ -372,7 +372,7 @@ impl Database {
         let waits = below.iter().any(|(of, _)| self.is_locked(*of, rules))
             || rules.on(Rule::WritesLockTheirRows) && !self.told_below(tickets, rules).is_empty();
         if advances && waits && form == Form::Rows && rules.on(Rule::AdvanceWaitsForWriters) {
-            // Closed all the same: nobody can register below any more.
+            // Closed all the same: no session can register a lower token any more.
             self.note();
             for (lock, shown) in shown(tickets) {
                 let mark = &mut self.marks[lock];
@@ -424,7 +424,7 @@ impl Database {
         }
     }
 
-    /// Who carries a lower token of one of these locks, and of which.
+    /// The backends that carry a lower token of one of these locks, each with that lock.
     fn below(&self, backend: Backend, tickets: Tickets, rules: Rules) -> Vec<(Backend, u8)> {
         if !rules.on(Rule::AdvanceTakesRights) {
             return Vec::new();
@@ -483,8 +483,9 @@ impl Database {
         }
     }
 
-    /// Whether these tickets are the highest that the fence knows. Raising the floor ends what may
-    /// be written under by who is told it; a backend's own rows stay until somebody is newer.
+    /// Whether these tickets are the highest that the fence knows. Raising the floor ends the
+    /// epochs that *told* backends write under; a backend's own rows stay until a newer holder is
+    /// admitted.
     pub(crate) fn are_newest(&self, tickets: Tickets, told: bool) -> bool {
         let floor = if told { self.floor } else { 0 };
         shown(tickets).all(|(lock, token)| self.marks[lock].token.max(floor) <= token)

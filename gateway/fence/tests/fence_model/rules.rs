@@ -6,7 +6,7 @@ pub(crate) enum Rule {
     WritesLockTheirRows,
     /// An advance waits for those locks.
     AdvanceWaitsForWriters,
-    /// An advance takes the rights of whoever carries a lower token.
+    /// An advance takes the rights of every session that carries a lower token.
     AdvanceTakesRights,
     /// A token below the mark is refused.
     LowerTokensAreStale,

@@ -16,7 +16,7 @@ pub(crate) enum Fault {
     StaleEffect,
     /// A write takes effect after something was done under a higher token, if only a read.
     EffectBehindRead,
-    /// A write of the newest admitted holder is refused, with nobody in its way.
+    /// A write of the newest admitted holder is refused, although no other session blocks it.
     ValidHolderRefused,
     /// The newest holder is told to end.
     ValidHolderEnded,
@@ -48,7 +48,7 @@ pub(crate) struct State {
     pub(crate) cell: Cell,
     pub(crate) database: Database,
     pub(crate) clients: Vec<Client>,
-    /// Commands that nobody waits for any more and that may still arrive.
+    /// Commands that their gateway no longer waits for and that may still arrive.
     late: Vec<Call>,
     last_backend: Backend,
     left: Bounds,
@@ -68,7 +68,7 @@ pub(crate) struct Client {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// The cell grants a client its locks; whoever held them holds them no more.
+    /// The cell grants a client its locks; their previous holders lose them.
     Grant(usize),
     /// The client gives back what it holds, and shows no tickets.
     Return(usize),
@@ -87,7 +87,7 @@ pub(crate) enum Action {
     GatewayCrashes(u8),
     /// The gateway's own connection breaks with a command under way.
     LinkBreaks(usize),
-    /// A command arrives that nobody waits for.
+    /// A command arrives after its gateway has stopped waiting for it.
     Late(usize),
     /// The database restarts, or another takes its place; so many unflushed commits survive.
     Restart(usize),
@@ -148,7 +148,7 @@ impl Instance {
         Some(reply)
     }
 
-    /// Whether somebody is about to be ended whose tickets are the newest.
+    /// Checks whether the call would end a backend that has the newest tickets.
     fn look_at_victims(&self, state: &mut State, _tickets: Tickets, call: Call) {
         let mut trial = state.database.clone();
         trial.call(call, self.form, self.rules);
@@ -401,7 +401,7 @@ impl State {
         }
     }
 
-    /// Whether this is the connection of an admitted client whose tokens nobody has closed.
+    /// Whether this is the connection of an admitted client whose tokens have not been closed.
     fn is_newest_holder(&self, backend: Backend) -> bool {
         self.session_of(backend).is_some_and(|session| {
             session.phase == Phase::Free { admitted: true }

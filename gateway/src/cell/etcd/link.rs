@@ -1,5 +1,5 @@
-//! Questions to etcd over its JSON gateway, to one member after the other until one answers. Knows
-//! what a request is, and nothing of locks.
+//! Sends requests to etcd's JSON gateway, trying each member until one answers. Knows nothing of
+//! locks.
 
 use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};

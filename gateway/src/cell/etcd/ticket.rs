@@ -1,5 +1,5 @@
 //! `etcd:<key>:<revision>`: what the holder of a lock in etcd shows in place of a signed ticket. It
-//! proves nothing; what etcd says of the key does.
+//! proves nothing until etcd confirms the key.
 
 use lockd_protocol::types::Token;
 

@@ -1,5 +1,5 @@
-//! One connection to one server of ZooKeeper. Questions of many clients are under way at once: the
-//! server answers them in their order.
+//! One connection to one ZooKeeper server. Requests for many clients are pipelined, and the server
+//! answers them in order.
 
 use std::collections::VecDeque;
 use std::time::Duration;

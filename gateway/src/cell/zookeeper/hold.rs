@@ -13,7 +13,7 @@ use crate::cell::{CellError, Hold};
 use crate::limits::ACTIVE_TTL;
 
 /// How much of its timeout a session is relied on, in thirds. The server that a client talks to
-/// tells the leader only twice a tick of whom it has heard, and a timeout has two ticks or more.
+/// reports its live sessions to the leader only twice a tick, and a timeout has two ticks or more.
 const RELIED_THIRDS: u32 = 2;
 
 /// A node under the lock's, in a session of its own.

@@ -1,5 +1,5 @@
-//! Requests and replies as ZooKeeper writes them (its `zookeeper.jute`): numbers with the highest
-//! byte first, texts and buffers behind their length. Nothing here connects to anything.
+//! Requests and replies as ZooKeeper writes them (its `zookeeper.jute`): big-endian numbers,
+//! length-prefixed strings and buffers. Nothing here connects to anything.
 
 use std::time::Duration;
 

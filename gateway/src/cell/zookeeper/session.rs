@@ -1,4 +1,4 @@
-//! A session with an ensemble of ZooKeeper, which goes on at another server if it loses one. Knows
+//! A ZooKeeper session, which moves to another server of the ensemble if it loses its own. Knows
 //! nothing of locks.
 
 use std::sync::Arc;
@@ -169,7 +169,7 @@ impl Session {
         if let Some(connection) = &state.connection {
             return Ok(connection.clone());
         }
-        // All who have waited for the same attempt hear what came of it.
+        // All callers that waited for the same attempt get its error.
         if let Some((failed, error)) = &state.failed
             && *failed >= asked
         {

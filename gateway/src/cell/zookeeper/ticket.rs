@@ -1,5 +1,5 @@
 //! `zookeeper:<path>:<czxid>`: what the holder of a lock in ZooKeeper shows in place of a signed
-//! ticket. It proves nothing; what ZooKeeper says of the node does.
+//! ticket. It proves nothing until ZooKeeper confirms the node.
 
 use lockd_protocol::types::Token;
 

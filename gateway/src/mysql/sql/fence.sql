@@ -21,8 +21,8 @@ execute fence_owner
 //
 deallocate prepare fence_owner
 //
--- To end the connections of stale writers, to see who is connected and who waits for whom, and to
--- see who may do what. Nobody can log in as it.
+-- Lets fence_owner end the connections of stale writers, and list connections, lock waits and
+-- privileges. The account cannot log in.
 grant process, /*M! connection admin */ /*!80000 connection_admin */ on *.* to fence_owner@localhost
 //
 grant select on mysql.* to fence_owner@localhost
@@ -43,9 +43,9 @@ create table if not exists fence.hw (
 ) engine = InnoDB
 //
 -- What each connection carries. One row per connection, found by its whole primary key, because
--- each of its writes locks it to the end of the transaction, and a range would lock the gaps
--- beside it as well. Whoever changes a row here has waited for those writes. carried: the names of
--- the locks, each between line ends. boot: connection numbers begin again after a restart, and a
+-- each of its writes locks it to the end of the transaction, and a range would lock the gaps beside
+-- it as well. A transaction that changes a row here has waited for those writes. carried: the names
+-- of the locks, each between line ends. boot: connection numbers begin again after a restart, and a
 -- row of another start of the server counts for nothing.
 create table if not exists fence.session (
   connection bigint unsigned not null primary key,
@@ -58,7 +58,7 @@ create table if not exists fence.session (
   at_needed bigint
 ) engine = InnoDB
 //
--- The same, ticket by ticket, for finding who is below a token. Never touched by a write.
+-- The same, ticket by ticket, for finding the connections below a token. Never touched by a write.
 -- TRUNCATE is noticed because the row of connection 0 is gone.
 create table if not exists fence.held (
   connection bigint unsigned not null,
@@ -430,7 +430,7 @@ end
 -- admission of these tickets, or without any to begin an era: writers below them, and connections
 -- without a registration that counts, which have no business with a lock here. Those all of whose
 -- tickets are current are left alone. Where MySQL runs without its performance schema, it does not
--- tell who waits for whom: then it is any writer.
+-- report lock waits: then any writer counts as a blocker.
 create or replace definer = fence_owner@localhost procedure fence.evict(
     locks varbinary(8192), tokens varbinary(400), n int, waiter bigint unsigned)
   modifies sql data sql security definer
@@ -507,10 +507,10 @@ end
 //
 
 -- A statement of `waiter`, which carries tickets, waits for a lock, or gave up waiting: ends the
--- connections that carry a lower token of one of its locks and have locks in the database. Reads need
--- no ticket, so a holder that was paused behind SELECT .. FOR UPDATE has locked nothing of the fence.
--- No server says who holds LOCK TABLES: whoever carries a lower token may, if it is a table that is
--- waited for.
+-- connections that carry a lower token of one of its locks and have locks in the database. Reads
+-- need no ticket, so a holder that was paused behind SELECT .. FOR UPDATE has locked nothing of the
+-- fence. No server reports which connection holds LOCK TABLES, so if the wait is for a table, any
+-- connection with a lower token may be the blocker.
 create or replace definer = fence_owner@localhost procedure fence.clear_way(
     waiter bigint unsigned, gave_up boolean)
   modifies sql data sql security definer
@@ -816,7 +816,7 @@ begin
 end
 //
 
--- The same: who may do something to a table, or to the fence, that no trigger sees.
+-- The same: the accounts that may change a table, or the fence, without firing a trigger.
 create or replace definer = fence_owner@localhost procedure fence.look_at_rights(
     in_schema varchar(64), in_table varchar(64), wanted varchar(400))
   reads sql data sql security definer
@@ -899,7 +899,7 @@ end
 //
 
 -- Whether a column can name the lock of a row: each value has to have one text form, whatever the
--- settings are, or nobody could say which lock it names.
+-- settings are, or the lock name would be ambiguous.
 create or replace definer = fence_owner@localhost procedure fence.check_column(
     in_schema varchar(64), in_table varchar(64), in_column varchar(64))
   reads sql data sql security definer

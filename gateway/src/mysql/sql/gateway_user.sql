@@ -13,7 +13,7 @@ grant execute on procedure fence.vouch to {user}@'%'
 //
 grant execute on procedure fence.give_back to {user}@'%'
 //
--- MySQL tells not everybody which transactions XA has prepared.
+-- MySQL lists prepared XA transactions only to accounts with this privilege.
 /*M! do 0 */ /*!80000 grant xa_recover_admin on *.* to {user}@'%' */
 //
 grant execute on procedure fence.begin_era to {user}@'%'

@@ -1,6 +1,7 @@
-//! What the gateway says to the server in the client's place, on the session's own connection:
-//! refusals that the server raises, so that its transaction state and the number of its answers are
-//! what the client expects; settings; and the end of a unit that the client has left open.
+//! Messages that the gateway sends to the server on the client's behalf, on the session's own
+//! connection: refusals that the server raises, so that its transaction state and the number of its
+//! answers are what the client expects; settings; and the end of a unit that the client has left
+//! open.
 
 use std::io;
 

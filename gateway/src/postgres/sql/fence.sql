@@ -66,11 +66,12 @@ create table if not exists fence.hw (
 ) with (fillfactor = 50);
 
 -- Which backend carries which ticket. All that a session carries is locked by each of its writes
--- until its transaction ends, so whoever changes a row here has waited for those writes. "stale"
--- is part of the key so that setting it conflicts with those locks (an update of other columns
--- would not). Unlogged: after a crash the backends are gone as well. home: the table that the row was
--- written into; one that a dump has brought back is another table's, and counts for nothing. alone:
--- the session carries nothing else, so that a write finds and locks all of it in one step.
+-- until its transaction ends, so a transaction that changes a row here has waited for those writes.
+-- "stale" is part of the key so that setting it conflicts with those locks (an update of other
+-- columns would not). Unlogged: after a crash the backends are gone as well. home: the table that
+-- the row was written into; one that a dump has brought back is another table's, and counts for
+-- nothing. alone: the session carries nothing else, so that a write finds and locks all of it in
+-- one step.
 create unlogged table if not exists fence.session (
   pid int not null,
   lock text not null,
@@ -92,13 +93,14 @@ create index if not exists session_lock on fence.session (lock, token);
 -- not prepare for several.
 create unique index if not exists session_alone on fence.session (pid) where alone and not stale;
 
--- The same for sessions behind a pooler, which have no backend of their own: one row for all who
--- carry a ticket. Their gateway tells each of their transactions the pass, which nobody can guess,
--- and each of its writes locks the row until the transaction ends. An advance deletes it, which
--- waits for those locks. key: advisory lock that is taken along, because the server does not tell
--- who holds the lock of a row. closing: nobody begins to write under it any more, or a steady stream
--- of writers, each with the lock before the last one lets it go, could keep a drain waiting; it is
--- no part of a key, so setting it waits for nobody. Unlogged: no pass outlives a crash.
+-- The same for sessions behind a pooler, which have no backend of their own: one row for all
+-- sessions that carry a ticket. Their gateway tells each of their transactions the pass, which
+-- cannot be guessed, and each of its writes locks the row until the transaction ends. An advance
+-- deletes it, which waits for those locks. key: advisory lock that is taken along, because the
+-- server does not tell which backend holds the lock of a row. closing: no transaction begins to
+-- write under it any more, or a steady stream of writers, each with the lock before the last one
+-- lets it go, could keep a drain waiting; it is no part of a key, so setting it waits for no
+-- writer. Unlogged: no pass outlives a crash.
 create unlogged table if not exists fence.epoch (
   pass uuid primary key default gen_random_uuid(),
   lock text not null,
@@ -144,8 +146,8 @@ alter table fence.boot owner to fence_owner;
 alter table fence.floor owner to fence_owner;
 
 -- The era, if nothing can have been forgotten since it began. The table of the marks is named here
--- so that nobody can exchange it until the transaction ends. Without settings of its own, so that it
--- becomes part of the query that asks.
+-- so that no other session can swap it until the transaction ends. Without settings of its own, so
+-- that it becomes part of the query that asks.
 create or replace function fence.whole(out era bigint, out horizon bigint) returns setof record
 language sql stable as $$
   select b.era, b.horizon from fence.boot b
@@ -154,7 +156,8 @@ language sql stable as $$
      and not exists (select from fence.hw where false)
 $$;
 
--- Once per client connection: who is this backend? Rows of an earlier one of that number go.
+-- Identifies the backend, once per client connection. Deletes the rows of an earlier backend with
+-- that number.
 create or replace function fence.identify(
   p int, out started timestamptz, out superuser boolean, out port int, out here boolean)
 language plpgsql security definer set search_path = pg_catalog, fence, pg_temp as $$
@@ -280,12 +283,12 @@ begin
              and not exists (
                select from pg_stat_get_activity(s.pid) a where a.backend_start = s.started);
         end if;
-        -- The same for every transaction that was told a lower one, whoever its session is.
+        -- The same for every transaction that was told a lower one, in any session.
         delete from fence.epoch e where e.lock = locks[i] and e.token < tokens[i];
         update fence.hw h set token = tokens[i], drained = tokens[i], seen_era = admit.era
          where h.lock = locks[i];
       end loop;
-      -- Who has only locked rows has nothing of ours locked, and gets the same time.
+      -- A holder that has only locked rows holds no lock in the fence, and gets the same time.
       while not fence.observes() and fence.in_the_way(locks, tokens, session_pid) is not null loop
         if clock_timestamp() > asked_at + wait_ms * interval '1 ms' then
           raise exception 'an older holder has rows locked' using errcode = 'lock_not_available';
@@ -312,7 +315,7 @@ begin
     end if;
     status := case when closes then 'advanced' else 'ok' end;
   exception when lock_not_available or deadlock_detected then
-    -- Closed all the same: nobody can register below any more.
+    -- Closed all the same: no session can register a lower token any more.
     for i in 1 .. n loop
       update fence.hw h set token = tokens[i], seen_era = admit.era
        where h.lock = locks[i] and h.token < tokens[i];
@@ -447,7 +450,7 @@ begin
   update fence.floor f set floor = greatest(f.floor, to_token);
   delete from fence.hw h where h.token < (select f.floor from fence.floor f);
   get diagnostics removed = row_count;
-  -- Those that somebody writes under go with the next advance.
+  -- Epochs that a writer has locked are deleted by the next advance.
   delete from fence.epoch e where e.pass in (
     select o.pass from fence.epoch o
      where o.token < (select f.floor from fence.floor f) for update skip locked);

@@ -1,4 +1,4 @@
--- Nobody may call the fence's functions,
+-- No role may call the fence's functions,
 do $lockd$ declare f regprocedure; begin
   for f in select p.oid from pg_proc p where p.pronamespace = 'fence'::regnamespace loop
     execute format('alter function %s owner to fence_owner', f);

@@ -2,7 +2,7 @@
 -- fence, and may be run again like the rest of it.
 
 -- Writes that the fence would have refused while it only observed: one row for each statement, in
--- the writer's own transaction, whom it keeps waiting for nobody. There is no index and no reading,
+-- the writer's own transaction, which never has to wait for it. There is no index and no reading,
 -- so that no isolation level finds a conflict. Folded into fence.observed from time to time.
 create unlogged table if not exists fence.noted (
   at timestamptz not null default clock_timestamp(),
@@ -47,8 +47,8 @@ language sql stable as $$
      and s.port = coalesce(inet_client_port(), -1) and s.home = s.tableoid
 $$;
 
--- Notes a write that would have been refused. Locks nothing: nobody has to wait, or is ended, for
--- the sake of a fence that refuses nobody. While 64 MB of notes wait to be folded, none is added.
+-- Notes a write that would have been refused. Locks nothing: no session should wait, or be ended,
+-- for a fence that only observes. While 64 MB of notes wait to be folded, none is added.
 create or replace function fence.note(at_schema text, at_table text, of_lock text) returns void
 language plpgsql as $$
 declare
@@ -108,8 +108,8 @@ return regexp_replace(pattern, '([\\%_])', '\\\1', 'g')
   || case kind when 'prefix' then '%' else '' end;
 
 -- The lock that the writer's session carries, if it carries one and no more, and that is current.
--- What a transaction was told is not looked at: who has such a row is registered by itself, and its
--- gateway tells it nothing.
+-- What a transaction was told is not looked at: a session with such a row has its own registration,
+-- and its gateway tells it nothing.
 create or replace view fence.mine as
   select s.lock from fence.session s
    where s.pid = pg_backend_pid() and s.alone and not s.stale and s.home = s.tableoid
@@ -117,16 +117,17 @@ create or replace view fence.mine as
 alter view fence.mine owner to fence_owner;
 
 -- What the writer's session carries, locked to the end of its transaction; null if that is nothing,
--- or if any of it is stale: a stale holder of one lock could go on under another one that is current.
--- All of it is locked and goes stale at once; if a write locked only the row that covers it, a session
--- with several could block on a drain in the middle of its transaction, and hold up others for whom
--- the drain waits.
+-- or if any of it is stale: a stale holder of one lock could go on under another one that is
+-- current. All of it is locked and goes stale at once; if a write locked only the row that covers
+-- it, a session with several could block on a drain in the middle of its transaction, and hold up
+-- others that the drain waits for.
 --
--- A gateway in transaction mode says at the beginning of each transaction what the session carries, in
--- the names of portals that end with it and are never run: one with each pass, and some with the words
--- 'token:lock token:lock ..', the locks in hexadecimal, cut in pieces. Gateways before version 5 of this
--- fence set fence.told to '{pass,..} token:lock ..' instead. Only the passes prove anything, the rest is
--- for words. Who makes one up has no pass; who repeats one has shown the ticket again.
+-- A gateway in transaction mode says at the beginning of each transaction what the session carries,
+-- in the names of portals that end with it and are never run: one with each pass, and some with the
+-- words 'token:lock token:lock ..', the locks in hexadecimal, cut in pieces. Gateways before
+-- version 5 of this fence set fence.told to '{pass,..} token:lock ..' instead. Only the passes
+-- prove anything, the rest is for messages. An invented pass matches no row; a client that replays
+-- a pass has in effect shown the ticket again.
 --
 -- Called by the guards only, as their owner.
 create or replace function fence.carried() returns text[] language plpgsql as $$
@@ -242,8 +243,8 @@ begin
 end $$;
 
 -- What names a row's lock, as an expression over the row r: 'orders/{id}' becomes
--- concat('orders/', r.id). concat writes each value as the server itself does; a cast could be the
--- work of whoever owns the column's type, and would run with the rights of the fence's owner.
+-- concat('orders/', r.id). concat writes each value as the server itself does; a cast could be
+-- defined by the owner of the column's type, and would run with the rights of the fence's owner.
 create or replace function fence.lock_expression(lock text) returns text
 language sql immutable set search_path = pg_catalog, fence, pg_temp as $$
   select format('case when num_nulls(%s) = 0 then concat(%s) end collate "C"',
@@ -255,8 +256,8 @@ language sql immutable set search_path = pg_catalog, fence, pg_temp as $$
 $$;
 
 -- What is wrong with the columns that are to name the lock of a row; null if nothing is. Each value
--- has to have one text form, whatever the session's settings are, or nobody could say which lock it
--- names.
+-- has to have one text form, whatever the session's settings are, or the lock name would be
+-- ambiguous.
 create or replace function fence.unusable_column(guarded oid, lock text) returns text
 language sql stable set search_path = pg_catalog, fence, pg_temp as $$
   select case when a.attname is null then format('it has no column %I', part[1])
@@ -280,8 +281,8 @@ $$;
 
 -- The trigger of tables whose rows have locks of their own. It looks at each statement when that is
 -- done, at all rows that it has touched, as they were and as they are: whatever defaults, other
--- triggers, upserts, MERGE or foreign keys have made of them. Nobody sees a write before the end of
--- its transaction, and to that end everything is locked that the session carries.
+-- triggers, upserts, MERGE or foreign keys have made of them. No other session sees a write before
+-- its transaction ends, and all that the session carries stays locked until then.
 create or replace function fence.rows_body(lock text) returns text
 language sql immutable set search_path = pg_catalog, fence, pg_temp as $$
   select replace(replace($body$

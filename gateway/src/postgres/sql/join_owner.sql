@@ -1,5 +1,5 @@
--- What belongs to fence_owner can be changed by its members. An administrator who is no superuser
--- becomes one until the end of this transaction.
+-- Members of fence_owner can change its objects. An administrator that is not a superuser becomes a
+-- member until the end of this transaction.
 do $lockd$
 declare
   own text := quote_ident(current_user);

@@ -56,7 +56,7 @@ fn insert(table: &str, token: u64) -> String {
 }
 
 /// What each of the writers sends again and again, with the number of answers, and how many of the
-/// tickets they show: who carries a single one is looked up in another way.
+/// tickets they show: a session that carries a single one is looked up in another way.
 fn floods(token: u64) -> Vec<(Vec<u8>, usize, usize)> {
     let (write, note) = (write(token), insert("journal", token));
     let insert = insert("ledger", token);
@@ -94,7 +94,7 @@ fn floods(token: u64) -> Vec<(Vec<u8>, usize, usize)> {
     ]
 }
 
-/// Who floods.
+/// Which writers take part in a flood.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Writers {
     /// Writers with several tickets, and with a single one.
@@ -204,7 +204,7 @@ pub async fn flood(
         tally.written = row.get::<_, i32>(1) as u64 + after as u64;
         tally.stale += (after - before) as u64 + (bad - overwritten) as u64;
         overwritten = bad;
-        // Nobody who was not in the way has lost a session.
+        // Sessions that were not in the way are still open.
         assert_eq!(
             quiet.outcome(&query("select 1"), 1).await,
             ["done SELECT 1"]

@@ -22,7 +22,7 @@ use super::{Running, verifier, write_client_config};
 /// How long an answer may take before a test fails.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Tokens up to this one are granted by nobody, unless a test says so.
+/// The cell grants no token up to this one, unless a test says so.
 pub const HORIZON: u64 = 50;
 
 /// A configuration in front of some server: `/orders/{id}` and what is below is guarded by

@@ -38,7 +38,6 @@ pub fn pbe(sql: &str) -> Vec<u8> {
     [parse("", sql), bind(""), execute()].concat()
 }
 
-/// A connection.
 pub struct Raw {
     stream: TcpStream,
     buffer: Vec<u8>,

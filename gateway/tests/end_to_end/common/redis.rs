@@ -183,7 +183,6 @@ pub fn show(tickets: &[(&str, u64)]) -> Vec<u8> {
     command(&words)
 }
 
-/// A connection.
 pub struct Client {
     pub stream: TcpStream,
     pub received: Vec<u8>,

@@ -1,5 +1,5 @@
-//! Somebody on the way to a server: passes everything on until a client says a certain word, and
-//! answers that one himself, or misspells it.
+//! A tampering proxy: forwards everything until a client sends a certain word, then answers that
+//! word itself or misspells it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -44,7 +44,7 @@ impl Zookeeper {
         Zookeeper::start_with("", None)
     }
 
-    /// With further settings, and a user (`name:password`) who may only read the locks.
+    /// With further settings, and a user (`name:password`) that may only read the locks.
     pub fn start_with(settings: &str, reader: Option<&str>) -> Zookeeper {
         let secure_port = free_ports(1).unwrap()[0];
         let settings = settings.replace("SECURE_PORT", &secure_port.to_string());
@@ -123,7 +123,7 @@ impl Zookeeper {
         self.granted(client)
     }
 
-    /// What the holder of a lock and those who wait for it would show, in their order.
+    /// The tickets that the holder of a lock and its waiters would show, in queue order.
     pub fn queue(&mut self, lock: &str) -> Vec<String> {
         self.clients.tell(&format!("queue /{lock}"));
         let answer = self.clients.hear();
