@@ -1,4 +1,4 @@
-//! Where mistakes of `lockd_protocol::planted` are made in this crate, read by the crate `planted`.
+//! Where the bugs of `lockd_protocol::planted` go in this crate. Read by the crate `planted`.
 
 RetryExecutedTwice in State::request { session.replay(sequence) } => { Replay::New }
 

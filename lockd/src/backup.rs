@@ -60,7 +60,7 @@ pub enum BackupError {
     /// A file or directory cannot be read or written.
     #[error("{path}: {source}")]
     File { path: PathBuf, source: io::Error },
-    /// Nobody has said for how long clients may still believe in their locks.
+    /// The operator has not said for how long clients may still believe in their locks.
     #[error(
         "for how long may a client of the lost cell still believe in its lock? Say `--longest-ttl \
          TIME`, with the longest TTL or `hold` of any client (in this backup {}), or \

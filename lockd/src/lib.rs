@@ -3,7 +3,7 @@
 //! * [`server`]: a node: the core without I/O, and the shell that gives it sockets and a disk.
 //! * [`init`]: makes a cell.
 //! * [`backup`], [`restore`]: the way back after a cell is lost.
-//! * [`identities`], [`renewal`], [`ticket_keys`]: who else may use it; new certificates and keys.
+//! * [`identities`], [`renewal`], [`ticket_keys`]: further clients; new certificates and keys.
 //! * [`dev`]: a whole cell in this process.
 //! * [`cli`]: the `lockd` command line.
 //! * [`logging`], [`monitoring`]: the log, and the address for monitoring systems.

@@ -32,7 +32,6 @@ impl LogFormat {
 pub struct Traced {
     /// Such as `lockd-node`.
     pub service: &'static str,
-    /// The cell.
     pub cell: CellId,
 }
 

@@ -140,7 +140,8 @@ where
             Ok(accepted) => {
                 let (stream, is_local): (Box<dyn Stream>, _) = match accepted {
                     Accepted::Tcp(stream, peer) => {
-                        // Who connects to one of the machine's own addresses comes from there.
+                        // A local client that connects to one of the machine's addresses has it as
+                        // its source too.
                         let own = stream.local_addr().is_ok_and(|own| own.ip() == peer.ip());
                         (
                             Box::new(stream),

@@ -1,4 +1,4 @@
-//! The same for a program that is not async: nothing but waiting is different.
+//! Locks in a program that is not async: the same API, with blocking calls.
 
 use std::error::Error;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! Leader election: two candidates, one leader at a time, and somebody who follows who leads.
+//! Leader election: two candidates, one leader at a time, and an observer that follows the leader.
 //!
 //! `cargo run -p lockd-client --example leader_election` runs it against a cell of its own, three
 //! nodes in this process. With a cell of yours, give the builder its `client.toml`.
@@ -36,7 +36,8 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     first.resign().await?;
 
     let second = second.await??;
-    // Who looks rarely may miss a term, but never sees an earlier one after a later one.
+    // An observer that polls rarely may miss a term, but never sees an earlier one after a later
+    // one.
     let seen = loop {
         match observer.next().await? {
             Some(leader) if leader.token == second.token() => break leader,

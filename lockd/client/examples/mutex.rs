@@ -1,4 +1,4 @@
-//! A lock for one at a time, with a limit on the wait and the token that fences a late write off.
+//! An exclusive lock, with a limit on the wait and a token that fences off late writes.
 
 use std::error::Error;
 use std::path::PathBuf;

@@ -14,8 +14,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     run(cell.client_config(), cell.operator_config()).await
 }
 
-/// What it shows, with the cell of a `client.toml`, and with that of an operator, who alone may
-/// break locks.
+/// Runs the example with a client's `client.toml` and an operator's: only operators may break
+/// locks.
 pub async fn run(client_toml: PathBuf, operator_toml: PathBuf) -> Result<(), Box<dyn Error>> {
     let client = Client::builder()
         .config_file(client_toml)?

@@ -31,7 +31,7 @@ pub async fn run(client_toml: PathBuf) -> Result<(), Box<dyn Error>> {
 
     let writer = report.write().acquire().await?;
     println!("written under token {}", writer.token());
-    let reader = writer.downgrade().await?; // nobody else writes in between
+    let reader = writer.downgrade().await?; // no other client writes in between
     let beside = report.read().acquire().await?;
     assert_ne!(reader.token(), beside.token());
     Ok(())

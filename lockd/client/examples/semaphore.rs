@@ -1,4 +1,4 @@
-//! At most so many at a time, each with a numbered slot and a fence of its own.
+//! A semaphore: a limited number of holders, each with a numbered slot and a fence of its own.
 
 use std::error::Error;
 use std::path::PathBuf;

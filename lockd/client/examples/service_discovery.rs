@@ -1,6 +1,5 @@
 //! Service discovery: each instance holds the service's lock as shared, with its address as
-//! metadata; whoever uses the service watches the lock. An instance that dies is gone with its
-//! session.
+//! metadata; clients of the service watch the lock. An instance that dies is gone with its session.
 //!
 //! `cargo run -p lockd-client --example service_discovery` runs it against a cell of its own, three
 //! nodes in this process. With a cell of yours, give the builder its `client.toml`.

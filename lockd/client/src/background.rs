@@ -24,9 +24,9 @@ pub enum Background {
     #[default]
     OwnThread,
     /// On the runtime in which [`connect`](crate::ClientBuilder::connect) was called: cheaper, by
-    /// two changes of threads for each request. Whoever blocks that runtime (by work that does
-    /// not await, on all of its threads) for longer than the TTL loses the session. A guard says
-    /// so when it is looked at next, because it looks at the clock itself.
+    /// two changes of threads for each request. A program that blocks that runtime (by work that
+    /// does not await, on all of its threads) for longer than the TTL loses the session. A guard
+    /// says so when it is looked at next, because it looks at the clock itself.
     CallersRuntime,
 }
 

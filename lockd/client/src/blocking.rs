@@ -1,5 +1,5 @@
-//! The client for programs that are not async. Nothing is done here but waiting: the client is the
-//! same, and so are its locks, guards and errors.
+//! The client for programs that are not async. It only blocks on the async client, and has the same
+//! locks, guards and errors.
 //!
 //! ```
 //! use lockd_client::{Client, Wait};
@@ -20,10 +20,10 @@
 //! # }
 //! ```
 //!
-//! The sessions are renewed by a thread of the client's own, and that is also whose timers these
-//! methods wait by. Inside an async runtime they would stop everything else that runs there, so
-//! they refuse with [`CannotBlock::InsideRuntime`]. That includes tokio's `spawn_blocking`, where
-//! the async client can be used with `Handle::block_on`.
+//! The client's own thread renews the sessions and runs the timers of these methods. Inside an
+//! async runtime the methods would stop everything else that runs there, so they refuse with
+//! [`CannotBlock::InsideRuntime`]. That includes tokio's `spawn_blocking`, where the async client
+//! can be used with `Handle::block_on`.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -319,8 +319,8 @@ impl LockGuard {
     /// See [`crate::LockGuard::release`].
     ///
     /// # Errors
-    /// [`ReleaseError`]; with [`ReleaseError::CannotBlock`] the lock is given back, and nobody
-    /// waits for the confirmation.
+    /// [`ReleaseError`]; with [`ReleaseError::CannotBlock`] the lock is given back, and the call
+    /// does not wait for the confirmation.
     pub fn release(self) -> Result<ReleaseOutcome, ReleaseError> {
         let session = Arc::clone(&self.0.session);
         wait(&session.shared, self.0.release())?

@@ -93,7 +93,7 @@ impl ClientBuilder {
         self
     }
 
-    /// Who this is, for operators: the program's name and process id unless set.
+    /// Describes this client to operators: the program's name and process id unless set.
     pub fn description(mut self, description: impl Into<String>) -> ClientBuilder {
         self.session.description = Some(description.into());
         self

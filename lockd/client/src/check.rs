@@ -1,5 +1,5 @@
 //! Checks the limits of an acquisition before it is sent, so that errors name the builder's
-//! methods, and those of a break's reason, which could be too long to be sent. The cell checks them
+//! methods. Also checks a break's reason, which could be too long to be sent. The cell checks both
 //! as well.
 
 use std::collections::BTreeSet;

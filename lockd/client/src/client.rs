@@ -171,7 +171,7 @@ impl Client {
         Some(Client::new(Arc::clone(session)))
     }
 
-    /// Takes a lock from whoever holds it. Only operators may.
+    /// Takes a lock from its holders. Only operators may.
     ///
     /// By default the holder is told, and the lock moves when it has let go or its lease must
     /// have ended. With `at_once` the lock moves at once, and for the rest of its lease the old

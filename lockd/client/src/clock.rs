@@ -1,5 +1,6 @@
 //! The clock that leases are measured by. It is the boot-time clock, which goes on while the
-//! machine is suspended; and where a time daemon slows that down, the clock that no daemon touches.
+//! machine is suspended. While a time daemon slows that clock down, the raw monotonic clock counts
+//! instead.
 //!
 //! A client reads its clock and waits by it through [`Clock`], so that the test kit can put a
 //! clock in its place that moves only when a test says so. Without the feature `test-kit` there

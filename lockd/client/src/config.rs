@@ -16,7 +16,7 @@ use crate::files;
 /// A cell, and a client's identity in it.
 #[derive(Clone)]
 pub struct ClientConfig {
-    /// The cell.
+    /// The id of the cell that the nodes must belong to.
     pub cell: CellId,
     /// Addresses of its nodes for clients, `host:port`.
     pub nodes: Vec<String>,

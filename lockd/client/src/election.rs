@@ -15,14 +15,14 @@ use crate::lock::{LockBuilder, NameArg};
 use crate::watch::Watch;
 use crate::{Holder, Metadata};
 
-/// An election: whoever holds the lock of this name leads.
+/// An election: the holder of the lock of this name is the leader.
 #[derive(Clone, Debug)]
 pub struct Election {
     client: Client,
     name: NameArg,
 }
 
-/// Who leads.
+/// The leader of an election.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LeaderInfo {
@@ -30,7 +30,7 @@ pub struct LeaderInfo {
     pub session: SessionId,
     /// The fencing token of its term: higher than that of every leader before.
     pub token: Token,
-    /// What it proclaims.
+    /// The value that the leader proclaims.
     pub value: Vec<u8>,
     /// Which of its proclamations that is; 0 if it proclaimed nothing.
     pub version: EventNumber,
@@ -59,14 +59,14 @@ impl Election {
         Ok(Leadership { guard })
     }
 
-    /// The acquisition behind [`Election::campaign`], for whoever wants to wait in another way, or
-    /// to set an owner or a delay; [`Leadership::from`] takes its guard.
+    /// The acquisition behind [`Election::campaign`], for callers that want to wait in another way,
+    /// or to set an owner or a delay; [`Leadership::from`] takes its guard.
     pub fn candidacy(&self) -> LockBuilder {
         self.client.lock(self.name.clone())
     }
 
-    /// Who leads, by the cell's own account: whoever is told has not been deposed before the
-    /// question was asked.
+    /// Asks the cell for the current leader. The leader returned was not deposed before this call
+    /// began.
     ///
     /// # Errors
     /// [`QueryError`].
@@ -87,7 +87,7 @@ impl Election {
         }
     }
 
-    /// Follows who leads, from now on.
+    /// Follows changes of leader from now on.
     pub fn observe(&self) -> Observer {
         Observer {
             watch: self.client.watch(self.name.clone()),
@@ -153,8 +153,8 @@ impl From<LockGuard> for Leadership {
     }
 }
 
-/// Follows who leads. Whoever looks rarely sees only the present leader, but never an earlier one
-/// after a later one.
+/// Follows changes of leader. A caller that polls rarely sees only the present leader, but never an
+/// earlier one after a later one.
 #[derive(Debug)]
 pub struct Observer {
     watch: Watch,
@@ -164,8 +164,8 @@ pub struct Observer {
 }
 
 impl Observer {
-    /// Who leads at first, and then whenever that, or what the leader proclaims, has changed;
-    /// `None` while nobody does. Cancel-safe.
+    /// Returns the current leader first, then each change of the leader or of its proclaimed value;
+    /// `None` while there is no leader. Cancel-safe.
     ///
     /// # Errors
     /// [`WatchError`]: the watch is over.

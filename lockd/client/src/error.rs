@@ -110,8 +110,9 @@ pub enum AcquireError {
     NotAvailable {
         /// Which lock; of several of which one would do, the first.
         lock: LockName,
-        /// Who has held it for longest. Nobody may: it can be promised to whoever waits for it
-        /// and for another one, or be closed for a while after its holder's session expired.
+        /// The oldest holder, if any. A lock without a holder can be reserved for an acquisition
+        /// that also waits for another lock, or be closed for a while after its holder's session
+        /// expired.
         holder: Option<SessionId>,
     },
     /// The lock did not become free in time.
@@ -124,7 +125,7 @@ pub enum AcquireError {
     /// The session was lost before an answer came.
     #[error("the session was lost while waiting: {0}")]
     SessionLost(LostReason),
-    /// The wait would never have ended: everybody on the circle waits for the next one.
+    /// The wait would never have ended: each waiter on the circle waits for the next one.
     #[error("a deadlock: {}", circle_text(.0))]
     Deadlock(Vec<InCircle>),
     /// The cell refused.
@@ -389,7 +390,7 @@ pub enum BreakError {
     /// The name is not allowed.
     #[error(transparent)]
     Name(#[from] InvalidName),
-    /// Nobody holds the lock.
+    /// The lock has no holder.
     #[error("nobody holds the lock")]
     NothingToBreak,
     /// The cell refused.

@@ -148,8 +148,8 @@ impl LockGuard {
         result
     }
 
-    /// Holds as shared what is held as exclusive, under the same token, in one step: nobody gets
-    /// in between who would not get in beside a shared holder.
+    /// Turns an exclusive hold into a shared one in one step, under the same token: only other
+    /// shared holders can be granted the lock meanwhile.
     ///
     /// # Errors
     /// [`DowngradeError`], which has the guard as it was.
@@ -272,7 +272,7 @@ impl fmt::Debug for LockGuard {
 pub struct DowngradeError {
     /// The guard as it was: it still holds the lock, unless the problem says that it is lost.
     pub guard: Box<LockGuard>,
-    /// What was wrong.
+    /// Why the downgrade failed.
     pub problem: DowngradeProblem,
 }
 

@@ -1,4 +1,5 @@
-//! What a client shows to nodes, and the TLS sessions with them that it may resume.
+//! The certificate that a client presents to nodes, and the TLS sessions with them that it may
+//! resume.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

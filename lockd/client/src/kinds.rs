@@ -26,7 +26,7 @@ impl Client {
         }
     }
 
-    /// A semaphore of so many permits. Everybody who uses it at a time has to name the same number.
+    /// A semaphore with `permits` permits. All concurrent users must name the same number.
     #[must_use]
     pub fn semaphore(&self, name: impl Into<NameArg>, permits: u32) -> Semaphore {
         Semaphore {
@@ -36,8 +36,8 @@ impl Client {
         }
     }
 
-    /// Starts an acquisition of all these locks, in one step: never of some of them. So nobody who
-    /// takes what it needs in this way waits for anybody who waits for it.
+    /// Starts an acquisition of all these locks, in one step: never of some of them. So callers
+    /// that take all their locks this way cannot deadlock with each other.
     ///
     /// Give names, or names with a [`Mode`] each.
     pub fn all_of<W: Into<WantArg>>(&self, wants: impl IntoIterator<Item = W>) -> LockBuilder {
@@ -89,8 +89,7 @@ impl Client {
     }
 }
 
-/// A lock that is read by many or written by one. Whoever waits to write is not overtaken by those
-/// who come later to read.
+/// A lock that is read by many or written by one. Later readers do not overtake a waiting writer.
 #[derive(Clone, Debug)]
 pub struct RwLock {
     client: Client,
@@ -103,8 +102,8 @@ impl RwLock {
         self.client.one(self.name.clone(), Mode::Shared)
     }
 
-    /// Starts an acquisition to write: beside nobody. [`LockGuard::downgrade`] makes a reader of
-    /// the writer; the other way round is refused, since two that upgrade wait for each other.
+    /// Starts an exclusive acquisition, to write. [`LockGuard::downgrade`] makes a reader of the
+    /// writer; the other way round is refused, since two that upgrade wait for each other.
     ///
     /// [`LockGuard::downgrade`]: crate::LockGuard::downgrade
     pub fn write(&self) -> LockBuilder {
@@ -112,8 +111,8 @@ impl RwLock {
     }
 }
 
-/// A semaphore: so many may hold it at the same time. Each permit is a numbered slot with a fence
-/// of its own, so that a new holder of slot 3 fences off the old holder of slot 3, and nobody else.
+/// A semaphore: it has at most one holder per permit. Each permit is a numbered slot with a fence
+/// of its own, so that a new holder of slot 3 fences off the old holder of slot 3, and no other.
 #[derive(Clone, Debug)]
 pub struct Semaphore {
     client: Client,
@@ -130,7 +129,7 @@ impl Semaphore {
     }
 }
 
-/// A lock in segments, any of which will do: the more there are, the less anybody waits.
+/// A lock in segments, any of which will do: the more there are, the shorter the waits.
 #[derive(Clone, Debug)]
 pub struct Segments {
     client: Client,

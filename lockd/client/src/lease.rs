@@ -1,8 +1,8 @@
 //! What the background task and the guards share: deadline and loss, readable without waiting.
 //!
-//! Believing ends at the deadline by the reader's own clock, even if the task that renews is
-//! starved or gone. The first reader that finds the deadline passed makes the loss final for all:
-//! a renewal that is answered afterwards does not bring it back.
+//! A lease ends at the deadline by the reader's own clock, even if the task that renews is starved
+//! or gone. The first reader that finds the deadline passed makes the loss final for all: a renewal
+//! that is answered afterwards does not bring it back.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -29,7 +29,7 @@ pub enum GuardState {
     },
     /// It is not, or must not be relied on any more. Final for this guard.
     Lost {
-        /// Why.
+        /// Why the lock was lost.
         reason: LostReason,
     },
 }
@@ -126,7 +126,7 @@ impl Lease {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HeldLock {
-    /// Its name.
+    /// Name of the lock that was granted.
     pub name: LockName,
     /// How it is held.
     pub mode: Mode,
@@ -195,8 +195,8 @@ impl Grant {
         state
     }
 
-    /// Until when nobody else is granted the lock. A renewal of its session after the loss does
-    /// not move it.
+    /// The time until which the cell makes no conflicting grant. A renewal of its session after the
+    /// loss does not move it.
     pub(crate) fn deadline(&self) -> Time {
         let lost = self.loss.why.get();
         lost.map_or_else(|| self.lease.last_deadline(), |(_, deadline)| *deadline)

@@ -38,15 +38,14 @@
 //!
 //! # What a guard promises
 //!
-//! While [`LockGuard::state`] says [`GuardState::Held`] or [`GuardState::Jeopardy`], nobody else
-//! has been granted the lock (an operator's break "at once" excepted), given that no machine's
-//! crystal is more than 1 % fast or slow; that a time daemon slews clocks is allowed for. The
+//! While [`LockGuard::state`] says [`GuardState::Held`] or [`GuardState::Jeopardy`], the cell has
+//! made no conflicting grant (an operator's break "at once" excepted), given that no machine's
+//! crystal is more than 1 % fast or slow; clock slewing by a time daemon is allowed for. The
 //! deadline counts from the *send* time of the last renewal that was answered, on a clock that goes
-//! on while the machine is suspended: see [`now`].
-//! [`GuardState::Lost`] is final for a guard.
+//! on while the machine is suspended: see [`now`]. [`GuardState::Lost`] is final for a guard.
 //!
-//! That is a promise about the moment of looking. A process can be paused between looking and
-//! writing; so let the data refuse late writes, by ticket or by token.
+//! That promise holds at the moment of the check. A process can be paused between the check and a
+//! write; so let the storage refuse late writes, by ticket or by token.
 //!
 //! # Sessions
 //!
@@ -63,7 +62,7 @@
 //! # Errors
 //!
 //! Every error has a `kind()`: [`ErrorKind::Definite`], [`ErrorKind::Retry`] or
-//! [`ErrorKind::Unknown`]. Not to have acquired a lock is always an error, never an `Ok`.
+//! [`ErrorKind::Unknown`]. Failing to acquire a lock is always an error, never an `Ok`.
 //!
 //! # Layout
 //!
@@ -71,9 +70,9 @@
 //! `dialer` and `link` speak QUIC, `identity` is what they show to nodes, `reach` finds names and
 //! tries several addresses, `node_reader` asks one node, `task` runs in the background
 //! (`background` says where) and owns the `sessions` and the `watches`, `lease` is what guards read
-//! without waiting for anybody. `sightings` are for errors, `check` looks at what is asked for,
-//! `trace` has the spans. What goes by time goes by the client's `clock`. `cells` has the
-//! configurations of a client with several cells, `routes` its sessions.
+//! without blocking. `sightings` are for errors, `check` validates requests, `trace` has the spans.
+//! All timers use the client's `clock`. `cells` has the configurations of a client with several
+//! cells, `routes` its sessions.
 
 #![warn(missing_docs)]
 // Without the test kit, an edge of the client has one variant.

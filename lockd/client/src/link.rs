@@ -41,9 +41,8 @@ enum Connection {
 
 /// The sending direction of a [`Link`].
 pub(crate) enum Sender {
-    /// A QUIC stream.
     Quic(quinn::SendStream),
-    /// A test kit's.
+    /// An in-memory stream of the test kit.
     #[cfg(feature = "test-kit")]
     Memory(WriteHalf<DuplexStream>),
 }

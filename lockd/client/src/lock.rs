@@ -22,7 +22,7 @@ use crate::trace::{self, Asked, Names};
 /// How long to wait for a lock that is taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Wait {
-    /// Not at all.
+    /// Fail at once if the lock is not available.
     Try,
     /// At most this long: counted by the cell, and after a change of leader by the client.
     For(Duration),
@@ -162,8 +162,8 @@ impl LockBuilder {
         self
     }
 
-    /// Beside others who hold the lock as shared, and beside nobody else. Readers do not overtake
-    /// a writer that waits.
+    /// Acquires the lock in shared mode, which admits only other shared holders. Readers do not
+    /// overtake a writer that waits.
     pub fn shared(mut self) -> LockBuilder {
         let mut permit = None;
         let mut shared = |want: &mut Want| match want.mode {
@@ -186,11 +186,11 @@ impl LockBuilder {
         }
     }
 
-    /// On whose behalf within the session: somebody who does one thing after the other, such as a
-    /// thread. A wait that would close a circle of owners who wait for each other is then refused
-    /// at once, with [`AcquireError::Deadlock`]; and the owner of a lock does not get it twice.
+    /// Names the owner within the session: a sequential actor, such as a thread. A wait that would
+    /// close a circle of owners that wait for each other is then refused at once, with
+    /// [`AcquireError::Deadlock`]; and the owner of a lock does not get it twice.
     ///
-    /// Without an owner nothing is known of who would wait for whom: of two tasks that share a
+    /// Without an owner the cell cannot tell which task waits for which: of two tasks that share a
     /// session, one may well wait for what the other will give back.
     ///
     /// With several [`Cells`](crate::Cells), an owner that has a lock or a wait in one cell is
@@ -220,24 +220,25 @@ impl LockBuilder {
         self
     }
 
-    /// Keeps the lock closed to everybody for a while should this session expire with it: time for
-    /// what this holder has sent to arrive where nobody looks at tokens. At most a minute.
+    /// Keeps the lock closed to all clients for a while should this session expire with it: time
+    /// for this holder's writes in flight to reach storage that does not check tokens. At most a
+    /// minute.
     pub fn delay_after_expiry(mut self, delay: Duration) -> LockBuilder {
         self.delay = delay;
         self
     }
 
     /// Puts these bytes, at most 4 KiB, on what is acquired, in the same step as the grant: for
-    /// whoever [watches](crate::Client::watch) or asks [who](crate::Client::who) holds it. They are
+    /// clients that [watch](crate::Client::watch) or [query](crate::Client::who) the lock. They are
     /// gone with the hold. [`LockGuard::set_metadata`] puts others there.
     pub fn metadata(mut self, bytes: impl AsRef<[u8]>) -> LockBuilder {
         self.metadata = Value::new(bytes.as_ref());
         self
     }
 
-    /// Has `tell` called when the acquisition has to wait, with the number of those who wait before
-    /// it at the lock where they are most; again after a change of leader. It is called on the
-    /// client's background task, which it must not block.
+    /// Calls `tell` when the acquisition has to wait, with the number of waiters ahead of it (the
+    /// largest, for several locks); again after a change of leader. It is called on the client's
+    /// background task, which it must not block.
     pub fn on_queued(mut self, tell: impl Fn(u32) + Send + Sync + 'static) -> LockBuilder {
         self.queued = Some(Queued(Arc::new(tell)));
         self

@@ -1,5 +1,5 @@
-//! Asking one node, whoever leads and whether anybody does. Opens no session and follows no
-//! redirect.
+//! Queries one node, even if it is a follower or the cell has no leader. Opens no session and
+//! follows no redirect.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -225,7 +225,7 @@ async fn ask(link: &mut Link, id: u64, query: Query) -> Result<(Answer, Option<S
                 stale,
             }) if answered == id => return Ok((answer, stale)),
             Some(NodeFrame::Bye { reason }) => return Err(DialError::Rejected(reason)),
-            // Who leads, who is a member, and answers that came too late.
+            // Ignore redirects, membership updates and late answers.
             Some(_) => {}
             None => {
                 let (_, receiver) = link.split();

@@ -1,4 +1,4 @@
-//! In which cell each owner has its locks, where a client uses several.
+//! Tracks the cell in which each owner has its locks, for a client with several cells.
 //!
 //! A cell finds a deadlock among the owners that wait in it. A circle through two cells would be
 //! seen by neither, so an owner has locks and waits in one cell at a time.

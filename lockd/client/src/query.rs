@@ -85,7 +85,7 @@ impl Client {
         ask::locks(self, prefix).await
     }
 
-    /// Who holds a lock and who waits for it, in order; `None` if nobody does.
+    /// The holders and waiters of a lock, in order; `None` if it has neither.
     ///
     /// # Errors
     /// [`QueryError`].
@@ -93,7 +93,7 @@ impl Client {
         ask::who(self, &name.into().0?).await
     }
 
-    /// At most so many of a lock's holders, and of those who wait for it, after the first ones.
+    /// One page of a lock's holders and waiters: at most `limit` of each, after those skipped.
     ///
     /// # Errors
     /// [`QueryError`].

@@ -157,7 +157,7 @@ mod tests {
         let attempt = |remote: SocketAddr| ready(Ok::<_, String>(remote));
         let reached = at("localhost:7", within, |why| why, attempt).await;
         assert!(reached.is_ok_and(|remote| remote.ip().is_loopback()));
-        // Too long for a label, which is noticed before anybody is asked.
+        // Too long for a DNS label, so the lookup fails before any query is sent.
         let name = "x".repeat(64);
         let nowhere = at(&format!("{name}:7"), within, |why| why, attempt).await;
         assert!(nowhere.is_err_and(|why| why.contains(&name)));

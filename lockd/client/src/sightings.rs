@@ -1,5 +1,5 @@
-//! What was seen of the nodes while the cell could not be used. An error says that, and not only
-//! that time was up.
+//! Records the outcome at each node while the cell is unavailable, so that an error can report more
+//! than a timeout.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

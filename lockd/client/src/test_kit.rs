@@ -1,5 +1,5 @@
-//! What a test kit puts in the place of a client's edges: its clock, its network, and the thread
-//! that its background task runs on. Everything in between is the client as it is.
+//! Lets a test kit replace a client's edges: its clock, its network, and the thread that its
+//! background task runs on. Everything else is the real client.
 //!
 //! Only with the feature `test-kit`, and made for the crate `lockd-testkit`: use that.
 
@@ -33,11 +33,11 @@ pub type Spawn = Arc<dyn Fn(Pin<Box<dyn Future<Output = ()> + Send>>) + Send + S
 /// A client's edges. See [`ClientBuilder::edges`](crate::ClientBuilder::edges).
 #[derive(Clone)]
 pub struct Edges {
-    /// Its clock.
+    /// Replaces the machine's clock for leases and timers.
     pub clock: ManualClock,
-    /// Its network.
+    /// Replaces QUIC for connections to nodes.
     pub dial: Dial,
-    /// Who runs its background task.
+    /// Spawns the client's background task.
     pub spawn: Spawn,
 }
 
@@ -54,7 +54,7 @@ pub struct ManualClock(Arc<Mutex<State>>);
 #[derive(Debug, Default)]
 struct State {
     now: Time,
-    /// Who waits, by time and number.
+    /// Sleeping tasks, by wake time and number.
     sleepers: BTreeMap<(Time, u64), Waker>,
     last_sleeper: u64,
 }
@@ -68,13 +68,13 @@ impl ManualClock {
         clock
     }
 
-    /// What it shows.
+    /// The current simulated time.
     #[must_use]
     pub fn now(&self) -> Time {
         self.state().now
     }
 
-    /// Moves it, but never back, and wakes whoever waited for that.
+    /// Advances the clock, never backwards, and wakes the sleepers that are due.
     pub fn set(&self, now: Time) {
         let mut state = self.state();
         state.now = state.now.max(now);
@@ -90,7 +90,7 @@ impl ManualClock {
         due.into_iter().for_each(Waker::wake);
     }
 
-    /// The earliest time that somebody waits for.
+    /// The earliest wake time of any sleeper.
     #[must_use]
     pub fn next_wake(&self) -> Option<Time> {
         let state = self.state();

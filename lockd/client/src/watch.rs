@@ -1,4 +1,4 @@
-//! Watching who holds what.
+//! Watches the holders of locks.
 
 use std::sync::Arc;
 
@@ -12,8 +12,8 @@ use crate::handle::{Session, Shared};
 use crate::inbox::Inbox;
 use crate::lock::NameArg;
 
-/// A watch of one lock, or of all whose names begin alike: who holds them, and each change of it,
-/// in order and without gaps.
+/// A watch of one lock, or of all locks under a prefix: their holders, then each change, in order
+/// and without gaps.
 ///
 /// It goes on through elections and lost connections by itself. The first update is
 /// [`Update::Snapshot`]. Where something was missed after all, the next update is

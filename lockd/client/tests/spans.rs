@@ -1,6 +1,6 @@
 //! What a program's tracing subscriber gets to see. A program of its own: `tracing` remembers for
-//! the whole process whether anybody listens to a span, and other tests' threads would answer for
-//! this one.
+//! the whole process whether any subscriber listens to a span, and other tests' threads would
+//! answer for this one.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;

@@ -77,7 +77,7 @@ pub const PENALTY_PAUSE_MAX: Duration = Duration::from_millis(200);
 /// Bytes that may wait to be written to one client. A client that does not read is cut off.
 pub const CLIENT_OUTBOX_BYTES_MAX: usize = 8 << 20;
 
-/// Changes of who holds what that a node remembers, for watches that are behind.
+/// Changes of holds that a node remembers, for watches that are behind.
 pub const HISTORY_EVENTS_MAX: usize = 32 * 1024;
 
 /// Bytes of them, with their names and metadata.

@@ -59,9 +59,9 @@ pub enum Error {
     /// A variable cannot be used.
     #[error("{name} is {value:?}: {expected}")]
     Variable {
-        /// The variable.
+        /// Name of the environment variable.
         name: &'static str,
-        /// What it says.
+        /// The value that was rejected.
         value: String,
         /// What it may say.
         expected: &'static str,

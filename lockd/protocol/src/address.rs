@@ -32,7 +32,7 @@ impl HostPort {
         self.ip
     }
 
-    /// The port.
+    /// The port part of `host:port`.
     #[must_use]
     pub fn port(&self) -> u16 {
         match self.ip {

@@ -1,10 +1,10 @@
-//! How much time has passed, by two clocks of which either may be wrong. Leases are measured so.
+//! Measures elapsed time for leases with two clocks, either of which may be wrong.
 //!
 //! A time daemon that corrects the time of day makes the clocks of the kernel run up to 10 % fast
 //! or slow for a while (chrony: 8.3 % unless told otherwise), and the boot-time clock with them.
 //! `CLOCK_MONOTONIC_RAW` is left alone, but stands still while the machine sleeps. So both are
-//! read, and where they disagree each side of a lease believes the one that costs it something: the
-//! holder the one by which more time has passed, the leader the one by which less has.
+//! read, and where they disagree each side of a lease takes the cautious reading: the holder the
+//! longer elapsed time, the leader the shorter.
 //!
 //! Reads no clock: [`Reading`]s are given from outside.
 

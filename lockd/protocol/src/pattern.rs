@@ -26,7 +26,7 @@ pub enum InvalidPattern {
     /// The part before `%`, or the whole, is not the beginning of a lock name.
     #[error("{pattern:?}: {reason}")]
     Name {
-        /// The pattern.
+        /// The text that was rejected.
         pattern: String,
         /// What is wrong with its name.
         reason: InvalidName,

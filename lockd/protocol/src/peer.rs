@@ -14,7 +14,7 @@ use crate::types::{CellId, NodeId};
 pub struct PeerHello {
     /// [`crate::limits::PEER_PROTOCOL_VERSION`] of the node.
     pub version: u16,
-    /// Its cell.
+    /// The cell that the node belongs to.
     pub cell: CellId,
     /// Its number, which its certificate says too.
     pub node: NodeId,
@@ -37,13 +37,14 @@ pub struct LogProgress {
 }
 
 /// The first frame since nodes tell each other where they are and how far their disks are. The
-/// addresses are for clients, and for finding a node again; who a node is does not depend on them.
+/// addresses are for clients, and for finding a node again; a node's identity does not depend on
+/// them.
 ///
 /// A node repeats the introduction on short streams of their own: while its log grows, and to have
 /// another node take over.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Introduction {
-    /// Who the node is.
+    /// Identifies the node, its cell and its disk.
     pub hello: PeerHello,
     /// Where it is by its own configuration, if others can reach it there.
     pub own: Option<HostPort>,

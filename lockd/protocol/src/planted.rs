@@ -1,13 +1,13 @@
 //! Bugs that can be planted in nodes, clients and gateways, to show that the simulator of the
 //! whole system, or the model check of the leases, finds them.
 //!
-//! It lives here because this crate lies below all that can have one. The file `planted.rs` beside
-//! the manifest of each says where they are made. A bug is planted for one thread, which is all
-//! that a simulation runs on.
+//! They are listed here because every crate that can have one depends on this crate. The file
+//! `planted.rs` beside the manifest of each says where they are made. A bug is planted for one
+//! thread, which is all that a simulation runs on.
 
 use std::cell::Cell;
 
-/// A mistake that somebody could make.
+/// A plausible programming mistake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Planted {
@@ -68,8 +68,8 @@ pub enum Planted {
     AnsweredUnconfirmed,
     /// Node: a session that the log calls silent is renewed, and the log goes on calling it so.
     SilentRenewed,
-    /// Node: who is silent is not noted in the log. It breaks nothing but that leaders which change
-    /// all the time keep dead sessions; with it there is less to model.
+    /// Node: silent sessions are not noted in the log. It breaks nothing but that leaders which
+    /// change all the time keep dead sessions; with it there is less to model.
     SilenceNotNoted,
     /// Client and node: leases are measured by a clock that a time daemon slews, and by no other.
     SlewedClock,

@@ -1,6 +1,6 @@
 //! Which locks a client may take, and which it may look at. Its certificate says so, in URIs beside
-//! the client's name ([`roles`](crate::roles)), so that no node has to be told and the authority
-//! has signed it: `lockd:locks/orders/%25` lets it take the locks `orders/%`,
+//! the client's name ([`roles`](crate::roles)), so the rights are signed by the authority and need
+//! no configuration on nodes: `lockd:locks/orders/%25` lets it take the locks `orders/%`,
 //! `lockd:reads/orders/%25` lets it look at them.
 
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
@@ -40,7 +40,7 @@ pub struct Rights {
 }
 
 impl Rights {
-    /// None at all.
+    /// Rights that cover no lock.
     #[must_use]
     pub fn none() -> Rights {
         Rights {
@@ -68,7 +68,7 @@ impl Rights {
 /// Locks that a client may take, or look at.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum LockRights {
-    /// Every one.
+    /// Every lock, whatever its name.
     #[default]
     All,
     /// Those that one of these covers.

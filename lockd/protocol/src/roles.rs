@@ -4,7 +4,7 @@
 //! [`NODE_SERVER_NAME`] (by which clients and peers check that they talk to a node) and
 //! `N.node.lockd.internal`; a client's carries `NAME.client.lockd.internal` only, and an operator's
 //! `NAME.operator.lockd.internal`. So a client's certificate can neither serve nor join the peers
-//! nor change who they are, whatever else it may say.
+//! nor change the membership, whatever else it may say.
 
 use crate::types::NodeId;
 
@@ -30,7 +30,7 @@ const NODE_SUFFIX: &str = ".node.lockd.internal";
 const CLIENT_SUFFIX: &str = ".client.lockd.internal";
 const OPERATOR_SUFFIX: &str = ".operator.lockd.internal";
 
-/// Who a certificate speaks for.
+/// The role and name that a certificate proves.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Role {
     /// A node of the cell.
@@ -60,8 +60,8 @@ impl Role {
         roles.next().is_none().then_some(role)
     }
 
-    /// The name by which the cell knows whoever shows this certificate: what sessions belong to.
-    /// No two roles have the same.
+    /// The name by which the cell knows the bearer of this certificate. Sessions belong to this
+    /// name. No two roles have the same.
     #[must_use]
     pub fn identity(&self) -> String {
         match self {

@@ -13,8 +13,8 @@
 //! (RFC 8032) covers [`SIGNING_CONTEXT`] and everything before it. Ed25519 is deterministic, so a
 //! grant has exactly one ticket per key, and a retry after a failover gets the same text.
 //!
-//! A ticket proves *who was granted a token*. Whether that token is still current is not the
-//! ticket's business but the fence's.
+//! A ticket proves *that its holder was granted a token*. Only the fence can tell whether that
+//! token is still current.
 
 use std::fmt;
 
@@ -40,7 +40,7 @@ const PERMIT: u8 = 2;
 const SIGNATURE_BYTES: usize = 64;
 const HEADER_BYTES: usize = 1 + 4 + 16 + 8 + 8 + 1 + 4 + 2;
 
-/// A printed ticket as it travels: opaque to whoever carries it.
+/// A printed ticket as it travels: opaque to the program that carries it.
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct TicketText(String);
 

@@ -83,7 +83,7 @@ impl Sequence {
     }
 }
 
-/// Number of a change of who holds what: 1, 2, 3 ... over all locks of the cell.
+/// Number of a change of holds: 1, 2, 3 ... over all locks of the cell.
 #[derive(
     Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Default, Serialize, Deserialize,
 )]
@@ -174,13 +174,13 @@ impl fmt::Display for Token {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Mode {
-    /// One holder, and nobody beside it.
+    /// A single holder, which excludes all others.
     Exclusive,
     /// Any number of holders, all of them shared.
     Shared,
     /// One of the permits of a semaphore. Each has its number, and its own fence.
     Permit {
-        /// How many permits there are: the same for all who hold or want one.
+        /// How many permits there are: the same for all holders and waiters.
         of: u32,
     },
 }

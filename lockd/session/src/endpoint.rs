@@ -44,7 +44,7 @@ pub struct Plan {
     pub head_start: Duration,
 }
 
-/// Chooses among the nodes of a cell: whoever led last or was named in a redirect first, then
+/// Chooses among the nodes of a cell: the node that led last or was named in a redirect first, then
 /// the others in turn.
 #[derive(Debug)]
 pub struct EndpointCore {
@@ -142,8 +142,8 @@ impl EndpointCore {
         self.learned(self.epoch, learned);
     }
 
-    /// A node said who the members are by the membership `epoch`; nothing older is believed
-    /// afterwards. Those that the client was given stay as the last resort.
+    /// Records the members that a node reported for `epoch`; nothing older is believed afterwards.
+    /// The configured addresses stay as the last resort.
     ///
     /// `false`: the node belongs to the cell as it was before it was lost and restored.
     pub fn learned(&mut self, epoch: u32, members: impl IntoIterator<Item = String>) -> bool {
@@ -163,7 +163,7 @@ impl EndpointCore {
         true
     }
 
-    /// `node` is who welcomed this client at `address`.
+    /// Records that `node` welcomed this client at `address`.
     pub fn met(&mut self, node: NodeId, address: &str) {
         self.met.retain(|_, known| known != address);
         if self.met.len() < LEARNED_MAX {
@@ -242,7 +242,7 @@ impl EndpointCore {
     }
 
     /// The connection to `address` was lost. If it was of use, the others are tried at once; or
-    /// else a node that welcomes everybody and then fails would be dialled without a pause.
+    /// else a node that welcomes every client and then fails would be dialled without a pause.
     pub fn lost(&mut self, address: &str) {
         self.failed(address);
         self.met.retain(|_, known| known != address);

@@ -37,14 +37,14 @@ pub enum Input<W> {
     Submit {
         /// Name of the request.
         request: RequestId,
-        /// What to do.
+        /// The requested change to the replicated state.
         operation: Operation,
         /// Handed back with the outcome.
         waiter: W,
     },
-    /// Take back an acquisition: nobody waits for it any more.
+    /// Take back an acquisition: its caller has stopped waiting.
     TakeBack {
-        /// Its name.
+        /// The id under which the acquisition was submitted.
         request: RequestId,
     },
     /// Give back what acquisition `acquire` got.
@@ -75,7 +75,7 @@ pub enum Input<W> {
     },
     /// The cell says that the session is no more.
     SessionEnded {
-        /// Why.
+        /// Why the session ended.
         reason: EndReason,
     },
     /// The cell's answer to a request.
@@ -102,11 +102,11 @@ pub enum Input<W> {
 #[derive(Debug, PartialEq)]
 #[cfg_attr(feature = "model", derive(Clone))]
 pub enum Output<W> {
-    /// Send this.
+    /// Send this frame to the node.
     Send(ClientFrame),
     /// The session is open, and believed in up to the deadline.
     Opened {
-        /// Its id.
+        /// The id that the cell gave the session.
         session: SessionId,
         /// When it has to be renewed.
         deadline: Time,
@@ -115,16 +115,16 @@ pub enum Output<W> {
     Deadline(Time),
     /// An acquisition waits. Told again by every leader to which it had to be sent again.
     Queued {
-        /// Its number.
+        /// Sequence number of the request.
         sequence: Sequence,
         /// How many wait before it.
         ahead: u32,
     },
     /// A request is over.
     Done {
-        /// Whoever made it.
+        /// The waiter that was submitted with the request.
         waiter: W,
-        /// Its number.
+        /// Sequence number of the request.
         sequence: Sequence,
         /// What came of it.
         outcome: Outcome,
@@ -133,7 +133,7 @@ pub enum Output<W> {
     },
     /// A request will not be answered, because its session is over.
     Failed {
-        /// Whoever made it.
+        /// The waiter that was submitted with the request.
         waiter: W,
         /// Why the session is over.
         ended: Ended,

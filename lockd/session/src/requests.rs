@@ -13,11 +13,10 @@ use lockd_protocol::limits::SESSION_WINDOW;
 
 use super::time::Time;
 
-/// Names a request before it has a number. Chosen by whoever makes the request.
+/// Names a request before it has a number. Chosen by the caller.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub struct RequestId(pub u64);
 
-/// One request.
 #[derive(Debug)]
 #[cfg_attr(feature = "model", derive(Clone))]
 pub(super) struct Entry<W> {
@@ -25,7 +24,7 @@ pub(super) struct Entry<W> {
     pub(super) request: Option<RequestId>,
     /// What is asked for.
     pub(super) operation: Operation,
-    /// Whoever is to be told; `None` if nobody is, or not any more.
+    /// The waiter for the outcome; `None` if there never was one, or it is gone.
     pub(super) waiter: Option<W>,
     /// The acquisition was taken back: its answer is of no interest.
     pub(super) cancelled: bool,
@@ -50,7 +49,7 @@ impl<W> Entry<W> {
 /// What taking back an acquisition calls for.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum TakenBack {
-    /// It is not here: it was answered. Whoever got the answer has to deal with it.
+    /// It is not here: it was answered. The caller that got the answer has to deal with it.
     Unknown,
     /// It had never been sent, and is forgotten.
     Unsent,
@@ -216,7 +215,7 @@ impl<W> Requests<W> {
         }
     }
 
-    /// Empties the table: whoever still waits, in order.
+    /// Empties the table, and returns the remaining waiters in order.
     pub(super) fn drain(&mut self) -> Vec<W> {
         self.retries.clear();
         self.numbers.clear();

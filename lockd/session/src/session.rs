@@ -1,8 +1,8 @@
 //! One session, from its opening to its loss: what to send, what to believe, whom to tell.
 //!
-//! A session is believed in while `now < deadline`. The first time that this does not hold, or
-//! that the cell says so, it is lost, and nothing revives it: a later acquisition needs a new
-//! session. Knows nothing of connections but whether there is one.
+//! A session counts as alive while `now < deadline`. The first time that this does not hold, or
+//! that the cell reports its end, it is lost, and nothing revives it: a later acquisition needs a
+//! new session. Knows nothing of connections but whether there is one.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -88,7 +88,7 @@ impl<W> SessionCore<W> {
         self.options.nonce
     }
 
-    /// Who waits for the outcome of this request.
+    /// The waiter for the outcome of this request.
     #[must_use]
     pub fn waiter(&self, sequence: Sequence) -> Option<&W> {
         self.requests.get(sequence)?.waiter.as_ref()
@@ -357,8 +357,8 @@ impl<W> SessionCore<W> {
                 self.grants.insert(sequence, Held { token, taken });
                 self.finish(sequence, entry.waiter, outcome, tickets);
             }
-            // It was granted and taken away before anybody here knew: the cell repeats that until
-            // it hears that nobody holds it.
+            // The lock was granted and taken away before this client knew. The cell repeats that
+            // until the client gives the acquisition up.
             (Operation::Acquire(_), None) if entry.taken => {
                 let acquire = sequence;
                 let cancel = Operation::Cancel { acquire };

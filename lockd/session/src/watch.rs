@@ -18,16 +18,16 @@ pub enum Update {
     Resync(Snapshot),
 }
 
-/// Who holds what, at one instant.
+/// The holders of the watched locks at one instant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
     /// The last event that it takes into account; 0 if there was none yet.
     pub at: EventNumber,
-    /// Everybody, in order of lock and token.
+    /// All holders, in order of lock and token.
     pub holders: Vec<Holder>,
 }
 
-/// Who holds what, as a watch has told it so far.
+/// The holders of the watched locks, according to the updates so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Holders(BTreeMap<(LockName, Token), Holder>);
 
@@ -43,7 +43,7 @@ impl Holders {
         }
     }
 
-    /// Everybody, in order of lock and token.
+    /// All holders, in order of lock and token.
     pub fn iter(&self) -> impl Iterator<Item = &Holder> {
         self.0.values()
     }
@@ -54,7 +54,7 @@ impl Holders {
         self.0.len()
     }
 
-    /// Whether nobody holds anything.
+    /// Whether there are no holders.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -99,7 +99,7 @@ impl WatchCore {
         }
     }
 
-    /// What is watched.
+    /// The lock or prefix that the watch covers.
     #[must_use]
     pub fn scope(&self) -> &Scope {
         &self.scope

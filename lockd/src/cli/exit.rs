@@ -14,7 +14,7 @@ use crate::logging::say;
 pub(super) const USAGE: u8 = 2;
 /// A node's disk is full. It may be started again when there is room.
 pub(super) const DISK_FULL: u8 = 116;
-/// A node is not who the others know: another disk, a copy, another cell.
+/// A node does not match its peers' record of it: another disk, a copy, another cell.
 pub(super) const NOT_ITSELF: u8 = 117;
 /// A node has been removed from its cell.
 pub(super) const REMOVED: u8 = 118;
@@ -28,7 +28,7 @@ pub(super) const LOST: u8 = 121;
 pub(super) const UNREACHABLE: u8 = 122;
 /// The cell refused this client.
 pub(super) const REFUSED: u8 = 123;
-/// Nobody holds the lock.
+/// The lock has no holder.
 pub(super) const NOT_HELD: u8 = 124;
 pub(super) const OTHER: u8 = 125;
 /// The command cannot be executed.

@@ -1,4 +1,4 @@
-//! What is wrong with the flags, in one line that says what would be right.
+//! Reports a mistake in the flags, in one line that names the fix.
 
 use std::ffi::OsString;
 

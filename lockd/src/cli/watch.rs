@@ -1,4 +1,4 @@
-//! `lockd watch`: who holds what, and then each change, a line each.
+//! `lockd watch`: prints the holders, and then each change, a line each.
 
 use std::process::ExitCode;
 

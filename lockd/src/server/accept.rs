@@ -1,4 +1,4 @@
-//! Connections that others dial: peers by their node certificates, clients by their own.
+//! Accepts incoming connections, and tells peers from clients by their certificates.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -46,7 +46,8 @@ pub(super) async fn accept_connections(shell: Rc<Shell>, endpoint: Endpoint) {
                 let Some(incoming) = incoming else {
                     return shell.socket_failed();
                 };
-                // A follower could only say who leads, and there are not many others to try.
+                // A follower could only redirect to the leader, and there are not many others to
+                // try.
                 if shell.follows() && !guests.admits(Instant::now()) {
                     incoming.refuse();
                 } else if let Some(oldest) = crowd.join(Instant::now(), incoming) {

@@ -1,4 +1,5 @@
-//! The node's clock, by which it ends leases: monotonic, and never faster than the slower of two.
+//! The node's clock, by which it ends leases: monotonic, and never faster than the slower of the
+//! boot-time and raw clocks.
 
 use std::sync::{Mutex, PoisonError};
 

@@ -1,5 +1,5 @@
-//! The thread that makes snapshots, at leisure: each of the one before and of the decided entries
-//! after it, read from the disk and applied to a state of its own.
+//! The thread that makes snapshots in the background. It reads the previous snapshot and the
+//! decided entries after it from the disk, and applies them to a state of its own.
 //!
 //! So the serving state is neither copied nor paused, and every pass also checks the old snapshot
 //! and the log, which are not read otherwise. It works in small steps with a pause after each, and
@@ -148,8 +148,8 @@ pub(super) fn compact<F: Files>(
         Base::State(replay) => *replay,
     };
     let from = replay.slot;
-    // What is applied need not be durable here yet; until it is, its slots may hold what another
-    // leader had proposed there and nobody decided.
+    // What is applied need not be durable here yet; until it is, its slots may hold another
+    // leader's proposals that were never decided.
     let durable = order.to.min(store.numbers().decided);
     read_log(store, &mut replay, durable, pace)?;
     let whole = replay.slot == order.to;

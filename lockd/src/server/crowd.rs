@@ -1,5 +1,5 @@
-//! Connections that wait for their handshake, in the order in which they came: a client notices at
-//! its renewal that its leader is gone, so that the first has the least time left.
+//! Connections that wait for their handshake, in order of arrival. A client notices that its leader
+//! is gone when it renews, so the first to arrive has the least lease time left.
 
 use std::collections::VecDeque;
 use std::time::Duration;

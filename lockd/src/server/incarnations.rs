@@ -1,8 +1,8 @@
-//! Whether a node is who it says it is: its cell, its disk, its start.
+//! Verifies a node's identity: its cell, its disk and its start.
 //!
-//! Its certificate says which number it has. That it remembers what it promised under that number
-//! is another matter: the cell's membership names the disk that each member joined with, and nodes
-//! remember how far the disks of their peers were.
+//! A certificate proves a node's number, but not that the node remembers its promises. To check
+//! that, the cell's membership names the disk that each member joined with, and nodes remember how
+//! far the disks of their peers were.
 
 use std::collections::BTreeMap;
 

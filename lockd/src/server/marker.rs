@@ -1,6 +1,6 @@
-//! The thread that replaces the marker of the node's store while the log grows, and says how long
-//! that is. By the marker a node notices at its next start that older files took the place of its
-//! own; by the length its peers notice a disk that was set back as a whole.
+//! The thread that replaces the marker of the node's store while the log grows, and reports the
+//! log's length. The marker lets a node detect at its next start that its files were replaced by
+//! older ones; the length lets its peers detect a rollback of the whole disk.
 //!
 //! It never stands between a command and its acknowledgement, and takes a small part of the disk's
 //! time.

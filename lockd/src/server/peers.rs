@@ -3,9 +3,9 @@
 //! Each node dials every member, and one that is not a member yet dials those that its
 //! configuration names. On each connection either side may open two streams to speak on: one for
 //! what a leader and its followers say, and one of lower priority for what is large and not urgent.
-//! Short streams between these say how far the node's log is by now.
-//! A node is answered on the connection that it dialled as long as this one has not dialled it.
-//! Messages that cannot be sent are lost, which the protocol expects of any network.
+//! Short streams between these say how far the node's log is by now. Until this node has dialled a
+//! peer, it answers on the connection that the peer dialled. Messages that cannot be sent are lost,
+//! which the protocol expects of any network.
 
 pub(super) mod dialling;
 

@@ -1,5 +1,5 @@
-//! The thread that reads the node's store again, slowly and for ever, to find damage that nobody
-//! else would meet before it is needed. What it finds, the core has put right.
+//! The thread that reads the node's store again, slowly and for ever, to find damage before the
+//! data is needed. The core orders the repairs.
 
 use std::convert::Infallible;
 use std::sync::Arc;

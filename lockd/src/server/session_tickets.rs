@@ -1,6 +1,6 @@
 //! TLS session tickets (RFC 8446, 2.2): a client that returns shows one in place of its
-//! certificate, and its handshake needs no signature. So the next leader is done earlier with all
-//! the clients of one that died.
+//! certificate, and its handshake needs no signature. So a new leader takes over the clients of a
+//! dead one sooner.
 //!
 //! Every node derives the keys for session tickets from the key for lock tickets, which all nodes
 //! have, so a client resumes with any of them. TLS does not check the certificate of a resumed

@@ -1,6 +1,6 @@
-//! The node's one loop: hands the core what arrived, and carries out what the core wants.
+//! The node's one loop: passes each input to the core, and carries out the work that it returns.
 //!
-//! Everything runs on one thread but the disk: readers put what they read into the core and wake
+//! Everything except disk I/O runs on one thread: readers put what they read into the core and wake
 //! the loop, which takes a turn for all of it together.
 
 use std::cell::{RefCell, RefMut};

@@ -47,7 +47,7 @@ pub enum TlsError {
 
 /// TLS settings of a node.
 pub(super) struct NodeTls {
-    /// For whoever connects: peers and clients.
+    /// For incoming connections from peers and clients.
     pub(super) server: Arc<QuicServerConfig>,
     /// For connecting to peers.
     pub(super) peer: Arc<QuicClientConfig>,

@@ -37,9 +37,9 @@ pub(super) const CLOSE_TOO_MANY: VarInt = VarInt::from_u32(4);
 /// Connection closed after its farewell was written.
 pub(super) const CLOSE_DISMISSED: VarInt = VarInt::from_u32(5);
 
-/// Assumed round trip before one is measured. A dial's first packet that finds nobody listening yet
-/// is repeated after about three of these; the library's 333 ms would make every start of a cell
-/// take a second.
+/// Assumed round trip before one is measured. A dial's first packet that finds no listener yet is
+/// repeated after about three of these; the library's 333 ms would make every start of a cell take
+/// a second.
 const INITIAL_RTT: Duration = Duration::from_millis(50);
 
 /// Connection closed because the other node belongs to another cell.

@@ -1,9 +1,9 @@
 //! A lockd cell in memory, for tests of programs that use locks: above all of what they do when a
 //! lock is lost.
 //!
-//! The cell is three real nodes and the clients are the real client, but for their edges: there is
-//! no network, no disk, and time stands still until the test lets it pass. So a lease runs out when
-//! the test says so, and not before, and nobody waits for it.
+//! The cell is three real nodes and the clients are the real client, except for their edges: there
+//! is no network, no disk, and time stands still until the test lets it pass. So a lease runs out
+//! when the test says so, and not before, and the test never sleeps.
 //!
 //! A worker that must stop when its lock is lost in the middle:
 //!
@@ -268,11 +268,11 @@ impl TestCell {
         Err(KitError::NotDone { within: PATIENCE })
     }
 
-    /// Takes a lock from whoever holds it, as an operator does: the holder is told at once, and
-    /// the lock moves when the holder lets go, or when its lease must have ended.
+    /// Takes a lock from its holders, as an operator does: the holder is told at once, and the lock
+    /// moves when the holder lets go, or when its lease must have ended.
     ///
     /// # Errors
-    /// [`KitError::Break`], for instance if nobody holds it.
+    /// [`KitError::Break`], for instance if the lock has no holder.
     pub async fn break_lock(&self, name: &str) -> Result<(), KitError> {
         let operator = self.operator.as_ref().ok_or(KitError::NoLeader)?;
         operator
@@ -305,8 +305,8 @@ impl TestCell {
         Ok(())
     }
 
-    /// Cuts this client off: nothing comes through any more, in either direction, and nobody is
-    /// told. Its other sessions over the same connection are cut off with it.
+    /// Cuts this client off: nothing comes through any more, in either direction, and neither side
+    /// is told. Its other sessions over the same connection are cut off with it.
     pub fn cut(&self, client: &TestClient) {
         self.wires.cut(client.number, true);
         self.world().settle();

@@ -1,4 +1,4 @@
-//! One node: the real core, and a log in memory that is as fast as it is forgetful.
+//! One node: the real core, and a log that is kept only in memory.
 
 use std::collections::BTreeMap;
 

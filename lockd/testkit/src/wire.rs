@@ -1,5 +1,5 @@
-//! What clients ask of the network and of their executor. They may ask while the world is being
-//! moved, by it, so nothing here waits for the world: it is put down, and a bell is rung.
+//! Clients' requests to the network and the executor. A client may make one while the world is
+//! polling it, so nothing here waits for the world: the request is queued, and the driver is woken.
 
 use std::collections::BTreeSet;
 use std::pin::Pin;
@@ -36,7 +36,7 @@ pub(crate) struct Dialled {
     pub(crate) packets: Arc<AtomicU64>,
 }
 
-/// What was asked for, and who hears nothing.
+/// Pending dials and tasks, the clients that are cut off, and the nodes that are paused.
 #[derive(Default)]
 pub(crate) struct Desk {
     pub(crate) dialled: Vec<Dialled>,
@@ -52,7 +52,7 @@ pub(crate) struct Wires {
     pub(crate) bell: Arc<Bell>,
 }
 
-/// Rung when somebody is to look.
+/// Wakes the driver thread when there is work.
 #[derive(Default)]
 pub(crate) struct Bell {
     rung: AtomicBool,

@@ -67,7 +67,7 @@ async fn work_under_a_guard_is_dropped_when_its_lock_is_broken() {
     struct Dropped(tokio::sync::mpsc::UnboundedSender<&'static str>);
     impl Drop for Dropped {
         fn drop(&mut self) {
-            // Whoever asked may have gone.
+            // The receiver may have been dropped.
             let _ = self.0.send("dropped");
         }
     }

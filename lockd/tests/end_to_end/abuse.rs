@@ -30,7 +30,7 @@ fn home(config: &Path) -> PathBuf {
     config.parent().unwrap().to_owned()
 }
 
-/// Who floods, and whom.
+/// A flooding client and the node that it targets.
 #[derive(Clone)]
 struct Abuser {
     home: PathBuf,

@@ -111,7 +111,8 @@ fn a_lock_is_held_as_long_as_its_connection_is_open() {
     assert_eq!(granted["token"], ticket.token.to_string());
     assert_eq!(granted["grants"][0]["mode"], "exclusive");
 
-    // Whoever waits is answered when the lock is free. Until then the first is told that it is not.
+    // The waiter is answered when the lock is free. Until then the holder is told that it still
+    // holds it.
     let mut second = agent.ask(&json!({ "lock": "orders/42" }));
     cell.wait_for_waiters("orders/42", 1);
     let still = first.next().expect("it goes on");
@@ -241,7 +242,7 @@ fn what_is_not_granted_is_refused_with_a_status_and_a_reason() {
             "{answer}"
         );
     }
-    // All of that has harmed nobody.
+    // The agent still serves after all of that.
     agent.hold(&json!({ "lock": "b", "wait": "0s" }));
 }
 

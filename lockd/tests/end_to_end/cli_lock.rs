@@ -137,7 +137,8 @@ fn a_signal_while_waiting_leaves_the_queue() {
     let cell = Cell::start();
     let _holder = cell.lock(&["a"], "sleep 30");
     for (signal, code) in [(Signal::TERM, 143), (Signal::INT, 130), (Signal::HUP, 129)] {
-        // Who starts the tests in the background has Ctrl-C ignored, and `lockd` heeds that.
+        // A shell that starts the tests in the background makes them ignore Ctrl-C, and `lockd`
+        // heeds that.
         let mut waiter = std::process::Command::new("env");
         waiter.args([
             "--default-signal",

@@ -20,8 +20,9 @@ impl Terminal {
         let programs = Path::new(env!("CARGO_BIN_EXE_lockd")).parent();
         let programs = programs.expect("a directory").display();
         let path = std::env::var("PATH").unwrap_or_default();
-        // `script` gives its command a terminal, and types into it what it is given itself. Who
-        // starts the tests in the background has Ctrl-C ignored, and all of them inherit that.
+        // `script` gives its command a terminal, and types into it what it is given itself. A shell
+        // that starts the tests in the background makes them ignore Ctrl-C, and all of them inherit
+        // that.
         let mut command = Command::new("env");
         command.args(["--default-signal", "script", "-qefc"]);
         command.args(["exec bash --norc --noprofile --noediting -i", "/dev/null"]);

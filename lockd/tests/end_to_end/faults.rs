@@ -103,7 +103,7 @@ fn a_node_whose_disk_is_stuck_ends_when_it_is_told_to() {
             .log(1)
             .contains("a thread is stuck in the disk, and is left behind")
     });
-    // Who traces a thread keeps what is left of its process.
+    // The process cannot be reaped while a tracer is attached to one of its threads.
     drop(fault);
     assert_eq!(nodes.wait_for_end(1), 0, "{}", nodes.log(1));
     nodes.start(1);

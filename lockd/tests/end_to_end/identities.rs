@@ -59,7 +59,8 @@ fn a_client_that_came_later_is_served_until_its_certificate_is_revoked() {
     assert_eq!(revoked.code, 0, "{}", revoked.err);
     assert_eq!(revoked.out.matches("crl.pem").count(), 4, "{}", revoked.out);
     hang_up(&nodes, "read the certificates again revoked=1");
-    // Who had connected before is shut out as well, and what it held is free after its TTL.
+    // A client that had connected before is shut out as well, and what it held is free after its
+    // TTL.
     let next = [&held[..2], &["--wait", "30s", "--", "true"]].concat();
     let next = run(&config_of("reports"), &next);
     assert_eq!(next.code, 0, "{}", next.err);

@@ -83,7 +83,7 @@ fn a_backup_of_a_running_node_brings_the_cell_back_for_its_clients() {
     nodes.wait_for_leader();
     assert_eq!(nodes.voters(), [101, 102, 103]);
 
-    // The holder is told, and nobody else gets its lock before its lease must have ended.
+    // The holder is told, and no other client gets its lock before its lease must have ended.
     assert_eq!(Said::of(holder.wait()).code, 121);
     let who = nodes.succeed(&["who", "precious", "--json"]).out;
     assert!(who.contains("lost: client"), "{who}");

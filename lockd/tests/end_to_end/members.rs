@@ -60,7 +60,7 @@ fn a_client_with_an_old_list_finds_the_cell_as_long_as_one_address_works() {
         &address,
     ];
     nodes.succeed(&replace);
-    // Whoever has lost the answer asks again.
+    // An operator that has lost the answer asks again.
     nodes.succeed(&replace);
     assert_eq!(nodes.wait_for_end(1), REMOVED);
     // Of the three that it was configured with, one is gone for good and one for now.

@@ -1,5 +1,5 @@
-//! The session contract on a real cell: how long silent sessions really live, and who is told when
-//! the holder of a lock dies that ten thousand wait for.
+//! The session contract on a real cell: how long silent sessions really live, and which waiters are
+//! notified when the holder of a lock with ten thousand waiters dies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -18,7 +18,7 @@ use crate::support::{Raw, dial};
 /// Sessions whose lives are measured at the same time.
 const MEASURED: u64 = 200;
 
-/// Who waits for one lock.
+/// Number of waiters for the one lock.
 const WAITERS: u64 = 10_000;
 
 /// Connections that carry them.
@@ -164,7 +164,7 @@ async fn of_ten_thousand_waiters_on_a_real_cell_one_is_told_when_the_holder_dies
             sessions.push(opened(&mut raw).await);
         }
         for session in sessions {
-            // The holder must not die before everybody waits.
+            // The holder must not die before all waiters are queued.
             acquire(&mut raw, session, Wait::Forever).await;
             let number = session.0;
             let session = dying;

@@ -25,7 +25,7 @@ export interface Options {
   /** For others to read while the lock is held, at most 4 KiB. */
   metadata?: string | Uint8Array;
   /**
-   * Who acquires within this client, such as a request. A wait that would close a circle of owners
+   * The actor within this client, such as a request. A wait that would close a circle of owners
    * throws `Deadlock`.
    */
   owner?: string;
@@ -37,7 +37,7 @@ export interface Options {
   delayAfterExpiry?: number;
 }
 
-/** Who leads. */
+/** The leader of an election. */
 export interface Leader {
   /** The fencing token of its term: higher than that of every leader before. */
   token: bigint;

@@ -9,7 +9,7 @@ import { close, closeAtExit } from './exit.js';
 import type { Lock } from './lock.js';
 
 export interface LockOptions extends AcquireOptions {
-  /** Beside others who hold the lock as shared. */
+  /** Acquire in shared mode, which admits only other shared holders. */
   shared?: boolean;
 }
 
@@ -49,7 +49,7 @@ export class Client {
     this.#config = config;
   }
 
-  /** Locks exclusively, or beside others who hold the lock as `shared`. */
+  /** Locks exclusively, or together with other `shared` holders. */
   async lock(name: string, options: LockOptions = {}): Promise<Lock> {
     return await acquire(this.#session.lock(name, options.shared ?? false), options);
   }

@@ -1,4 +1,4 @@
-//! How an `AbortSignal` gives up what waits.
+//! Cancels a pending operation when its `AbortSignal` fires.
 
 use tokio::sync::watch;
 

@@ -1,4 +1,4 @@
-//! Who leads an election.
+//! Reports the leader of an election.
 
 use lockd_client::LeaderInfo;
 use napi::bindgen_prelude::{Buffer, Either};

@@ -1,4 +1,4 @@
-//! The client's errors as values, of which `lib/errors.ts` makes errors of JavaScript.
+//! The client's errors as values, which `lib/errors.ts` turns into JavaScript errors.
 
 use std::fmt::Display;
 use std::time::Duration;

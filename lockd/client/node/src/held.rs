@@ -1,4 +1,4 @@
-//! A lock that is held, or was.
+//! A granted lock, which may since have been released or lost.
 
 use std::sync::{Arc, OnceLock};
 

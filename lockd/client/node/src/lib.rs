@@ -1,7 +1,7 @@
-//! What the package `lockd` needs of the Rust client. The TypeScript code in `lib/` is around it.
+//! Bindings to the Rust client for the package `lockd`. The TypeScript code in `lib/` wraps them.
 //!
-//! What goes wrong is returned as a [`Failure`](failure::Failure). That code throws it as an error
-//! of the right class, whose stack leads to the caller.
+//! An error is returned as a [`Failure`](failure::Failure). The TypeScript code throws it as an
+//! error of the right class, whose stack leads to the caller.
 
 mod cancellation;
 pub mod election;

@@ -1,4 +1,4 @@
-//! The connected client, as all that belongs to a session shares it.
+//! The connected client, shared by all objects of a session.
 
 use lockd_client::{Client, ConnectError, blocking};
 use pyo3::prelude::*;

@@ -1,5 +1,5 @@
 //! The client's errors as exceptions, whose classes are in `lockd/_errors.py` beside this file: one
-//! for each kind of error, and some for what programs look for.
+//! for each kind of error, and some for specific errors that programs catch.
 
 use std::fmt::Display;
 

@@ -1,8 +1,8 @@
-//! Something that takes time, as Python waits for it: by a file descriptor, which threads can poll
-//! and event loops can watch.
+//! A pending operation. Python waits for it on a file descriptor, which threads can poll and event
+//! loops can watch.
 //!
-//! The thread that waits also runs the client's code, but for what must not depend on it. Others
-//! only write to the descriptor.
+//! The thread that waits also runs the client's code, except for work that must not depend on that
+//! thread. Other threads only write to the descriptor.
 
 use std::os::fd::{AsRawFd as _, OwnedFd, RawFd};
 use std::pin::Pin;

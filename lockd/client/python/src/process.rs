@@ -1,4 +1,4 @@
-//! What belongs to the process that made it.
+//! Values that only the process that created them may use.
 //!
 //! A child made by `fork` has a copy of its parent's memory, but not of the thread that renews the
 //! parent's sessions. It must not use them, nor end them when it drops its copies.

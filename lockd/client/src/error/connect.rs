@@ -1,4 +1,4 @@
-//! Why there is no client.
+//! Errors of configuring and connecting a client.
 
 use std::time::Duration;
 
@@ -14,17 +14,17 @@ pub enum ConfigError {
     /// A file that cannot be read.
     #[error("cannot read {path}{field}: {source}")]
     Read {
-        /// The file.
+        /// Path of the offending file.
         path: String,
         /// Where it was named, in words that follow the path.
         field: String,
-        /// What went wrong.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
     /// A file that is not TOML, or lacks something.
     #[error("{path} is not a client configuration: {message}")]
     Parse {
-        /// The file.
+        /// Path of the offending file.
         path: String,
         /// What is wrong with it.
         message: String,
@@ -32,7 +32,7 @@ pub enum ConfigError {
     /// A field with a value that is not allowed.
     #[error("`{field}` {problem}")]
     Field {
-        /// The field.
+        /// Name of the invalid field.
         field: &'static str,
         /// What is wrong with it, and what it should be.
         problem: String,
@@ -82,7 +82,7 @@ pub enum ConnectError {
          clients of this cell"
     )]
     CertificateRefused {
-        /// The node.
+        /// Address of the node that refused this client.
         address: String,
         /// The TLS alert.
         detail: String,
@@ -92,7 +92,7 @@ pub enum ConnectError {
         "the certificate of {address} is not trusted ({detail}): `ca` must be the CA of the cell"
     )]
     NodeNotTrusted {
-        /// The node.
+        /// Address at which the node was dialled.
         address: String,
         /// What the verifier said.
         detail: String,
@@ -100,7 +100,7 @@ pub enum ConnectError {
     /// A node belongs to another cell.
     #[error("{address} belongs to cell {theirs}, not to {ours}: correct `cell` or `nodes`")]
     OtherCell {
-        /// The node.
+        /// Address at which the node was dialled.
         address: String,
         /// The cell of this configuration.
         ours: CellId,
@@ -110,15 +110,15 @@ pub enum ConnectError {
     /// A node speaks another version of the protocol.
     #[error("{address} speaks another version of the client protocol ({detail})")]
     Version {
-        /// The node.
+        /// Address at which the node was dialled.
         address: String,
-        /// Which.
+        /// Describes the version mismatch.
         detail: String,
     },
     /// A node turned the client away for a reason of its own.
     #[error("{address} turned this client away: {reason}")]
     Rejected {
-        /// The node.
+        /// Address of the node that refused this client.
         address: String,
         /// The node's words.
         reason: String,
@@ -139,7 +139,7 @@ pub enum ConnectError {
         within: Duration,
         /// The leader's address, as the other nodes know it.
         leader: String,
-        /// What happened there.
+        /// Why the leader could not be reached.
         reason: String,
     },
     /// This client's certificate is out of date.
@@ -148,7 +148,7 @@ pub enum ConnectError {
          ({detail}): `lockd cert renew` makes a new one"
     )]
     CertificateExpired {
-        /// The node.
+        /// Address of the node that refused this client.
         address: String,
         /// The node's words.
         detail: String,

@@ -1,5 +1,5 @@
-//! Files as people save them. An editor may have put a byte order mark in front or have written
-//! UTF-16, and what is wrong with a file is told with the line and the field.
+//! Reads text files as editors save them, including with a byte order mark or in UTF-16. Errors
+//! name the line and the field.
 //!
 //! For lockd's own programs, which read their configurations by this; not part of the SDK.
 

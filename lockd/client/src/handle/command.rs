@@ -143,7 +143,7 @@ impl std::fmt::Debug for Queued {
     }
 }
 
-/// Who waits for the outcome of a request.
+/// The caller that waits for the outcome of a request.
 #[derive(Debug)]
 pub(crate) enum Waiter {
     Acquire {

@@ -53,7 +53,7 @@ const PULSE: ClientFrame = ClientFrame::Unwatch { watch: 0 };
 pub(crate) struct Task {
     commands: UnboundedReceiver<Command>,
     inbox: Vec<Command>,
-    /// No user is left who could send commands.
+    /// All handles that could send commands have been dropped.
     orphaned: bool,
     clock: Clock,
     dialer: Dialer,

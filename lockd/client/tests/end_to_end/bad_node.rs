@@ -14,7 +14,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 
-/// What the node says to everybody, before it falls silent.
+/// The node sends `bytes` to every client, then falls silent.
 async fn connect_to_a_node_that_says(bytes: impl Fn(CellId) -> Vec<u8>) -> ConnectError {
     let dir = tempfile::tempdir().expect("a directory");
     let root = dir.path().join("cell");

@@ -1,5 +1,5 @@
 //! The session contract as a program sees it, on a real cell: any TTL in the range, and a holder
-//! that knows of its loss before anybody else has the lock.
+//! that knows of its loss before another client has the lock.
 
 use std::sync::mpsc;
 use std::time::Duration;

@@ -149,7 +149,7 @@ async fn a_cell_that_is_not_there_is_unreachable() {
 async fn a_name_that_cannot_be_looked_up_is_told() {
     let cell = DevCell::start(None).expect("a cell");
     let mut config = config(&cell);
-    // Too long for a label, which is noticed before anybody is asked.
+    // Too long for a DNS label, so the lookup fails before any query is sent.
     let name = "x".repeat(64);
     config.nodes = vec![format!("{name}:7400")];
     let builder = Client::builder().config(config);
@@ -169,7 +169,7 @@ async fn a_client_uses_the_configuration_that_it_was_given_last_for_its_next_con
     let client = Client::builder().config(config(&cell));
     let client = client.without_session().connect().await;
     let client = client.expect("the cell runs");
-    // Which only an operator may ask for, and nobody gets.
+    // Only an operator may request this change, and even an operator is refused.
     let ask = async || {
         let epoch = client.status().await.expect("a node answers").epoch;
         let change = MemberChange::Remove { node: NodeId(9) };

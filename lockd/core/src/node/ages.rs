@@ -1,8 +1,8 @@
 //! For how long locks have been held and waited for, without a time kept for each.
 //!
 //! Tokens and places in queues are numbered in log order. So it is enough to note now and then how
-//! far both have come: whatever is numbered up to a note was there at its time. What is long ago is
-//! thinned out, to notes that lie a 64th of their age apart.
+//! far both have come: whatever is numbered up to a note was there at its time. Older notes are
+//! thinned out until they lie a 64th of their age apart.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,4 @@
-//! The node's side of its client connections: who they are, which sessions they speak for, and
+//! The node's side of its client connections: their identities, which sessions they speak for, and
 //! what is to be written to them.
 
 #![expect(

@@ -1,9 +1,9 @@
 //! When a new snapshot is due, so that the log can be cut behind it.
 //!
-//! A snapshot is made in the background of the one before and of the log after it (see
-//! `compactor`). It is due when the log has grown by as much as the last snapshot is long: the
-//! work of making snapshots is then in proportion to the work of writing the log, and the disk
-//! holds a small multiple of the state.
+//! A snapshot is made in the background from the previous one and the log after it (see
+//! `compactor`). It is due when the log has grown by the size of the last snapshot: the work of
+//! making snapshots is then in proportion to the work of writing the log, and the disk holds a
+//! small multiple of the state.
 
 use paxos::{Ballot, Entry, EntryKind, Epoch, Membership, Slot, SnapshotMeta, Time};
 

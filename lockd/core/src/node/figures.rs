@@ -1,5 +1,5 @@
-//! What a node shows of itself in numbers. It counts in plain fields while it works, on its one
-//! thread, and copies them out when it is asked. How they are shown is not known here.
+//! A node's metrics. It counts in plain fields while it works, on its one thread, and copies them
+//! out when it is asked. This module does not format them.
 
 use lockd_protocol::client::{
     Answer, Change, EndReason, News, NodeFrame, Outcome, Refusal, Status,

@@ -1,5 +1,5 @@
-//! Who connects, what a client's frames ask of a node, and who gets them instead if it does not
-//! lead.
+//! Handles new client connections and their frames. A node that does not lead redirects clients to
+//! the leader.
 
 use std::time::Duration;
 

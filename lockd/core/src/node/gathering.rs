@@ -1,4 +1,4 @@
-//! When the commands that wait become an entry.
+//! Decides when pending commands are batched into a log entry.
 //!
 //! An entry costs each node a sync and two messages, however few commands it has. So commands wait
 //! for more while the entry before is undecided. Acquisitions that can only join a queue wait even

@@ -1,5 +1,5 @@
-//! The last changes of who holds what, which every node remembers, leader or not: a client that
-//! comes back after a change of leader goes on where it was.
+//! The last changes of holds, which every node remembers, leader or not: a client that comes back
+//! after a change of leader goes on where it was.
 
 use std::collections::VecDeque;
 

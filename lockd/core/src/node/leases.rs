@@ -6,10 +6,10 @@
 //! client counts from the time at which it *sent* the renewal. So a client's deadline never ends
 //! after the earliest possible expiry, given only a bound on the rates of clocks.
 //!
-//! Renewals do not touch the log, with one exception. Who is silent is noted there, so that the
-//! next leadership does not begin to count anew ([`crate::state`], `silence`); and a session so
-//! noted is told that it was renewed only when the log says that it was heard. A session that
-//! renews in time is never noted.
+//! Renewals do not touch the log, with one exception. The leader notes silent sessions there, so
+//! that the next leadership does not begin to count anew ([`crate::state`], `silence`); and a
+//! session so noted is told that it was renewed only when the log says that it was heard. A session
+//! that renews in time is never noted.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};

@@ -1,4 +1,4 @@
-//! Who the members of the cell are, and how an operator changes that.
+//! The cell's membership, and how an operator changes it.
 
 use std::collections::BTreeMap;
 
@@ -48,7 +48,7 @@ pub(super) struct Wanted {
 }
 
 impl Core {
-    /// A node introduced itself. Who is to join has to have been seen.
+    /// Records that a node introduced itself, which it must do before it can join.
     pub fn peer_seen(&mut self, node: NodeId, incarnation: u64) {
         let member = self.membership.contains(paxos::NodeId(node.0));
         if !member && (self.seen.len() < SEEN_NODES_MAX || self.seen.contains_key(&node)) {

@@ -11,12 +11,12 @@
 //! * [`quota`]: what one client may take at most.
 //! * [`ages`]: for how long locks have been held and waited for.
 //! * [`answers`]: renewals and questions that wait for a confirmation.
-//! * [`succession`]: who leads after a leader that stops.
+//! * [`succession`]: the successor of a leader that stops.
 //! * [`leases`]: session timers and renewals.
 //! * [`timers`]: ends of waits and breaks.
 //! * [`proposals`]: commands on their way into the log. [`gathering`]: how long they wait.
-//! * [`watching`]: who is told which change, and [`history`]: what is remembered for them.
-//! * [`members`]: who the members are, and how that is changed. [`whereabouts`]: where they are.
+//! * [`watching`]: sends changes to watches. [`history`]: recent changes kept for them.
+//! * [`members`]: the membership and its changes. [`whereabouts`]: node addresses.
 //! * [`compaction`]: when a new snapshot is due.
 //! * [`scrubbing`]: when the store is read again, and how fast.
 //! * [`replay`]: a state that follows the log.
@@ -132,7 +132,7 @@ pub enum Fatal {
 pub struct Core {
     settings: Arc<Settings>,
     started: Time,
-    /// When the turn after the last one was due at the latest.
+    /// Deadline of the next turn; missing it by much means that the process stalled.
     due: Time,
     /// When the leader was doubted last.
     doubted: Time,
@@ -140,7 +140,7 @@ pub struct Core {
     membership: Membership,
     members: Members,
     whereabouts: Whereabouts,
-    /// Disks of nodes without a vote, by what they said of themselves.
+    /// Disk incarnation that each learner reported.
     seen: BTreeMap<NodeId, u64>,
     state: State,
     applied: Slot,
@@ -238,7 +238,7 @@ impl Core {
         }
     }
 
-    /// Takes a message of a peer, whose certificate said who it is.
+    /// Handles a message from a peer, which its certificate identified as `from`.
     pub fn peer_message(&mut self, now: Time, from: NodeId, message: Message) {
         self.counts.hear(&message);
         let from = paxos::NodeId(from.0);

@@ -1,7 +1,7 @@
-//! What one client may take at most, so that there is something left for the others.
+//! Per-client quotas, which leave capacity for other clients.
 //!
 //! Quotas are the configuration of a node. The leader looks at them before it proposes anything, so
-//! what is decided does not depend on them; what is on its way into the log is not counted.
+//! decided commands do not depend on them; commands on their way into the log are not counted.
 
 use lockd_protocol::SessionId;
 use lockd_protocol::client::{Operation, Quota, Wait};

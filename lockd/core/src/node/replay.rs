@@ -1,5 +1,5 @@
 //! A state that follows the log entry by entry: how a node makes its state when it starts, and how
-//! the next snapshot is made of the one before.
+//! the next snapshot is made from the previous one.
 
 use paxos::limits::ENTRY_OVERHEAD_BYTES;
 use paxos::{Ballot, Entry, EntryKind, Membership, Slot, SnapshotMeta};
@@ -89,7 +89,7 @@ pub fn apply_entry(
                 state.apply(command, effects);
             }
         }
-        // Who votes is no business of the locks.
+        // Membership changes do not affect the lock state.
         EntryKind::Stop => {}
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! What a leader says of grants for traces: see [`lockd_protocol::spans`].
+//! The trace events that a leader emits for grants: see [`lockd_protocol::spans`].
 
 use std::collections::VecDeque;
 

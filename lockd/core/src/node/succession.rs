@@ -1,4 +1,4 @@
-//! Who leads after a leader that stops or has ended.
+//! Choosing the successor of a leader that stops or has ended.
 
 use lockd_protocol::NodeId;
 use paxos::{Input, PeerStatus, Time};

@@ -1,8 +1,8 @@
-//! Watches: who is told which change of who holds what.
+//! Watches: sends each change of a hold to the clients that watch its lock.
 //!
-//! Only a leader has watches, as only a leader answers questions; what it tells has been decided,
+//! Only a leader has watches, as only a leader answers questions; it reports only decided changes,
 //! so nothing is ever taken back. A watch is *live* (it was told everything that concerns it), or
-//! *behind*: then it goes through what the node remembers, a bounded part of it in each turn. A
+//! *behind*: then it catches up from the node's history, a bounded part of it in each turn. A
 //! client that does not read does not delay others: its watches stay behind until there is room in
 //! its outbox again, and if by then something was forgotten, it is told so and gets a new listing.
 //!
@@ -229,7 +229,7 @@ impl Watching {
         }
     }
 
-    /// Who holds what has changed.
+    /// Records a change of a hold, and passes it to the watches that it concerns.
     pub(super) fn happened(&mut self, event: Event, clients: &mut Clients) {
         if self.watches.is_empty() {
             return self.history.push(event);

@@ -1,6 +1,6 @@
-//! Where the nodes are. The log remembers the addresses with which the members joined, but machines
-//! get other ones. So a node first looks where its own configuration says, then where the log says,
-//! and tells clients where it has reached the others.
+//! Node addresses. The log remembers the addresses with which the members joined, but addresses
+//! change. So a node tries the address in its own configuration first, then the one in the log, and
+//! tells clients where it has reached the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -32,7 +32,7 @@ pub struct Work {
     pub messages: Vec<(NodeId, Message)>,
     /// Connections with something to write: see [`Core::take_outgoing`].
     pub clients: Vec<ConnectionId>,
-    /// What was decided and has been applied, for whoever watches.
+    /// Entries that were decided and applied, for a driver that inspects them.
     pub applied: Vec<Entry>,
     /// The leader has missed heartbeats: ask its machine whether the process still runs, and if it
     /// does not, say [`Core::peer_ended`].

@@ -13,7 +13,7 @@ pub enum Command {
         /// The client's random number.
         nonce: Nonce,
         ttl: Millis,
-        /// Who opens it, as the certificate says: whom the session belongs to.
+        /// The identity in the client's certificate. The session belongs to it.
         identity: String,
         /// What it says of itself.
         about: About,

@@ -13,9 +13,9 @@
 //! reasons to wait, and no other wait depends yet on a new one without an owner. So the search runs
 //! when an owner's wait begins, and follows the waits from there.
 //!
-//! Queues can be long, so the search looks at holders first. In a queue all wait for earlier ones.
-//! So a circle needs a holder that waits, and a way from there back to its lock. Mostly there is
-//! none, and then the queues do not matter.
+//! Queues can be long, so the search looks at holders first. In a queue waiters only wait for
+//! earlier ones. So a circle needs a holder that waits, and a way from there back to its lock.
+//! Mostly there is none, and then the queues do not matter.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

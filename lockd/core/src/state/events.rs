@@ -1,4 +1,4 @@
-//! Changes of who holds what: their numbers, and what holders put on what they hold.
+//! Changes of holds: their numbers, and what holders put on what they hold.
 //!
 //! Metadata belongs to a grant and goes with it. Its version is the number of the event that put it
 //! there, so that no version is used twice, even after other holders.
@@ -11,7 +11,7 @@ use super::{Effect, State};
 
 #[cfg_attr(feature = "sim", planted::bugs)]
 impl State {
-    /// Number of the last change of who holds what; 0 before the first one.
+    /// Number of the last change of holds; 0 before the first one.
     #[must_use]
     pub fn last_event(&self) -> EventNumber {
         self.last_event

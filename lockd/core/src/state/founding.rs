@@ -1,10 +1,10 @@
-//! What a cell begins with that replaces a lost one.
+//! The initial state of a cell that replaces a lost one.
 //!
-//! A backup is older than what clients of the lost cell believe. So no client goes on with a
-//! session of the backup: it keeps what it held until its TTL has passed. Locks that were granted
-//! later are in no backup. So a restored cell first *pauses*: it grants nothing until the longest
-//! TTL has passed. A session of that length, which no client can renew, stands for the pause. It
-//! ends by the same rules as all others, however often the leader changes.
+//! Clients of the lost cell may know a newer state than the backup. So no client may resume a
+//! session of the backup; the session keeps its locks until its TTL has passed. Locks that were
+//! granted later are in no backup. So a restored cell first *pauses*: it grants nothing until the
+//! longest TTL has passed. A session of that length, which no client can renew, stands for the
+//! pause. It ends by the same rules as all others, however often the leader changes.
 //!
 //! No number is given out twice: not one that the lost cell gave out after the backup, and not one
 //! of a cell that was made of the same backup before.

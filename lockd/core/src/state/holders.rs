@@ -1,4 +1,4 @@
-//! Who holds what, page by page: what a watch is told first.
+//! Lists holders page by page, for the initial listing of a watch.
 
 use std::ops::Bound;
 

@@ -1,4 +1,4 @@
-//! A lock: who holds it, who waits for it, and when there is room for one more.
+//! A lock: its holders, its waiters, and when there is room for one more.
 //!
 //! All holds of a lock have the same mode: one exclusive, or any number of shared ones, or as many
 //! permits as the semaphore has. A lock without holders and waiters does not exist, unless it is
@@ -179,7 +179,7 @@ impl Lock {
         self.holds.push(hold);
     }
 
-    /// Whether those who hold the lock leave room for one more.
+    /// Whether the current holders leave room for one more.
     pub(super) fn has_room(&self, mode: Mode) -> bool {
         let Some(first) = self.holds.first() else {
             return true;

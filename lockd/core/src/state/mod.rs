@@ -7,16 +7,16 @@
 //! effect under another one.
 //!
 //! * [`command`]: what the log holds.
-//! * [`opening`]: how a session comes to be, and whose it is.
+//! * [`opening`]: opens a session and binds it to an identity.
 //! * [`session`]: a session, its window of answers and its acquisitions.
 //! * [`lock`]: a lock, its holders and its queue.
 //! * [`acquire`]: from a request to a grant, or to a place in the queues.
-//! * [`settle`]: what ends a hold or a wait, and who is next.
-//! * [`events`]: changes of who holds what, their numbers, and metadata.
+//! * [`settle`]: ends holds and waits, and grants to the next waiters.
+//! * [`events`]: changes of holds, their numbers, and metadata.
 //! * [`deadlock`]: waits that would never end.
 //! * [`breaking`]: taking a lock from its holders.
-//! * [`silence`]: who was not heard, for the next leadership.
-//! * [`founding`]: what a cell begins with that replaces another one.
+//! * [`silence`]: sessions that have stopped renewing, for the next leadership.
+//! * [`founding`]: the initial state of a cell that replaces a lost one.
 //! * [`listing`]: the read side; [`holders`]: that of watches.
 //! * [`snapshot`]: the whole state as bytes, and back.
 
@@ -76,7 +76,7 @@ pub enum Effect {
         /// After this long it is to be timed out.
         limit: Millis,
     },
-    /// A lock is being taken from its holder, who has to be told.
+    /// A lock is being taken from its holder. The holder has to be told.
     BreakBegan {
         lock: LockName,
         session: SessionId,
@@ -105,7 +105,7 @@ pub enum Effect {
         session: SessionId,
         reason: EndReason,
     },
-    /// Who holds what has changed.
+    /// A hold began, changed or ended.
     Changed(Event),
 }
 
@@ -250,7 +250,7 @@ impl State {
             });
             return;
         };
-        // Nobody can have the answer to what is being asked just now.
+        // A client cannot acknowledge the answer to the request that it is still making.
         session.acknowledge(acknowledged.min(Sequence(sequence.0.saturating_sub(1))));
         match session.replay(sequence) {
             Replay::New => {}

@@ -1,4 +1,4 @@
-//! How a session comes to be, and whose it is.
+//! Opens a session and binds it to an identity.
 //!
 //! A session belongs to the identity that opened it, which is replicated with it and never changes.
 //! So every leader can tell which clients may use it.

@@ -113,7 +113,8 @@ impl Session {
         }
     }
 
-    /// Takes it from its client, who knows neither this nonce nor this identity.
+    /// Takes the session from its client, by setting a nonce and an identity that the client does
+    /// not know.
     pub(super) fn disown(&mut self, nonce: Nonce, identity: Arc<str>) {
         (self.nonce, self.identity) = (nonce, identity);
     }

@@ -1,9 +1,9 @@
-//! What ends a hold or a wait, and who is next.
+//! Ends holds and waits, and grants the freed locks to the next waiters.
 //!
-//! Whatever ends gives its locks to [`State::settle`], which grants what is free to those who are
-//! first: in order of place, and no waiter overtakes another one that wants something incompatible.
-//! An acquisition of several locks stands in every one of their queues, under one place; it is
-//! granted when it is in front of all of them (or of one of them, if one is enough).
+//! A hold or wait that ends passes its locks to [`State::settle`], which grants the free ones to
+//! the first waiters: in order of place, and no waiter overtakes another one that wants something
+//! incompatible. An acquisition of several locks stands in every one of their queues, under one
+//! place; it is granted when it is in front of all of them (or of one of them, if one is enough).
 
 use std::collections::BTreeSet;
 use std::collections::btree_map::Entry;

@@ -1,4 +1,4 @@
-//! Sessions that the log calls silent, so that changes of leadership keep no dead session for ever.
+//! Records silent sessions in the log, so that leader changes cannot keep a dead session alive.
 //!
 //! A new leader does not know when sessions were last renewed, and gives each its full TTL. If
 //! leaders changed more often than every TTL, a dead holder would keep its lock for ever. So a

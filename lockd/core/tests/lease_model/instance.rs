@@ -19,8 +19,8 @@ pub(crate) type Steer = fn(&Cell, &[Arc<Known>; 3], &Action) -> bool;
 #[derive(Clone, Debug)]
 pub(crate) struct Instance {
     pub(crate) name: String,
-    /// For each epoch, who owns the first ballot, the second, and so on. In the first epoch node 1
-    /// leads under the first one at the start.
+    /// For each epoch, the node that owns the first ballot, the second, and so on. In the first
+    /// epoch node 1 leads under the first one at the start.
     pub(crate) ballots: Vec<Vec<u64>>,
     /// KeepAlives that the client sends; those after them are lost.
     pub(crate) renewals: u8,
@@ -42,7 +42,7 @@ pub(crate) struct Instance {
     pub(crate) writes: u8,
     pub(crate) crashes: u8,
     pub(crate) heartbeats: u8,
-    /// Leaders note in the log who is silent.
+    /// Leaders note in the log which sessions are silent.
     pub(crate) notes: bool,
     /// A leader of the first epoch may remove these nodes.
     pub(crate) removes: Vec<u64>,
@@ -66,7 +66,7 @@ pub(crate) struct Outcome {
 }
 
 impl Instance {
-    /// What is planted: without the notes of who is silent there is much less to look at.
+    /// The planted bugs. Without notes of silent sessions, there are far fewer states to explore.
     pub(crate) fn planted(&self) -> Vec<Planted> {
         let mut bugs = self.bugs.to_vec();
         if !self.notes {

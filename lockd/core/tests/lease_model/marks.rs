@@ -1,4 +1,4 @@
-//! What a check has reached, so that nobody believes in one that has looked at nothing.
+//! Records the situations that a check reached, so that a vacuous check is not trusted.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 

@@ -38,7 +38,7 @@ const START: Time = Time(1_000_000_000);
 #[derive(Clone, Debug)]
 pub(crate) struct SetUp {
     pub(crate) first: Membership,
-    /// Who is removed if a leader changes the membership.
+    /// The nodes that a leader may remove when it changes the membership.
     pub(crate) removes: Vec<u64>,
     /// The disk of the first leader takes its time; all others are instant.
     pub(crate) slow: bool,
@@ -386,7 +386,7 @@ impl Node {
                     answer: Answer::Sessions { sessions, .. },
                     ..
                 } => effects.read[id as usize] = Some(sessions.len() as u8),
-                // Where the leader is, that a session has ended, that somebody else's is open:
+                // Where the leader is, that a session has ended, that another client's is open:
                 // nothing of this makes the client believe for longer.
                 _ => {}
             }

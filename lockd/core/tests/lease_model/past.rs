@@ -38,7 +38,7 @@ impl Fault {
     }
 }
 
-/// What nobody needs to know, but a judge.
+/// History that only the checker needs, to judge a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Past {
     /// The end of the session is decided.

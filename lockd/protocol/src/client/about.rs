@@ -1,4 +1,4 @@
-//! What a session says of itself, for operators: a description, and labels to tell by.
+//! A session's description and labels, by which operators tell sessions apart.
 
 use std::collections::BTreeMap;
 

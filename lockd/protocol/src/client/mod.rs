@@ -22,7 +22,7 @@
 //! * [`operation`]: what a client asks to be done.
 //! * [`outcome`]: what became of it.
 //! * [`query`]: what it asks to be told.
-//! * [`watch`]: who holds what, and each change of it.
+//! * [`watch`]: the holders of locks, and each change.
 
 pub mod about;
 pub mod operation;
@@ -73,29 +73,30 @@ pub enum ClientFrame {
     },
     /// Asks for a change of the replicated state, exactly once.
     Request {
-        /// On whose behalf.
+        /// The session that makes the request.
         session: SessionId,
         /// Number of this request in its session.
         sequence: Sequence,
         /// Every request up to this number has been answered, and the client has the answer.
         acknowledged: Sequence,
-        /// What to do.
+        /// The requested change to the replicated state.
         operation: Operation,
     },
     /// Asks about the state. Linearizable, except [`Query::Status`].
     Query {
         /// Chosen by the client, repeated in the answer.
         id: u64,
-        /// What to tell.
+        /// The question for the node to answer.
         query: Query,
-        /// Whether this node is to answer at once from what it has applied, whoever leads.
+        /// Whether this node is to answer at once from what it has applied, even if it does not
+        /// lead.
         stale: bool,
     },
     /// Starts a watch; see [`watch`].
     Watch {
         /// Chosen by the client, never used before on this connection.
         watch: u64,
-        /// What is watched.
+        /// The lock or prefix that the watch covers.
         scope: Scope,
         /// The last event that the client knows of, to go on behind it; `None`: from the
         /// present state on.
@@ -103,7 +104,7 @@ pub enum ClientFrame {
     },
     /// Ends a watch.
     Unwatch {
-        /// Which.
+        /// The number under which the client started the watch.
         watch: u64,
     },
 }
@@ -128,7 +129,7 @@ pub enum NodeFrame {
     },
     /// This node does not lead, or not any more. Everything unanswered has to be sent again.
     Redirect {
-        /// Who leads, as far as this node knows, with its address for clients (`host:port`).
+        /// The leader, as far as this node knows, with its address for clients (`host:port`).
         leader: Option<(NodeId, String)>,
     },
     /// Answer to [`ClientFrame::Open`].
@@ -147,9 +148,9 @@ pub enum NodeFrame {
     },
     /// The session is no more, with everything it held or waited for.
     SessionEnded {
-        /// Which session.
+        /// The session that has ended.
         session: SessionId,
-        /// Why.
+        /// Why the session ended.
         reason: EndReason,
     },
     /// Answer to [`ClientFrame::Request`]. An acquisition that was [`Outcome::Queued`] gets a
@@ -174,7 +175,7 @@ pub enum NodeFrame {
         /// The operator's reason.
         reason: String,
     },
-    /// Who the members of the cell are: after [`NodeFrame::Welcome`], and whenever that changes.
+    /// The members of the cell: sent after [`NodeFrame::Welcome`], and whenever they change.
     Members {
         /// Number of the membership. A node that was removed may not know of a newer one.
         epoch: u32,
@@ -185,16 +186,16 @@ pub enum NodeFrame {
     Answer {
         /// Id of the query.
         id: u64,
-        /// The answer.
+        /// The result of the query.
         answer: Answer,
         /// If it is of this node alone, which may be behind the cell.
         stale: Option<Stale>,
     },
     /// What a watch is told.
     News {
-        /// Which watch.
+        /// The number under which the client started the watch.
         watch: u64,
-        /// What.
+        /// The watch's next message.
         news: News,
     },
 }

@@ -19,9 +19,9 @@ pub enum Wait {
 /// A lock, and how it is to be held.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Want {
-    /// Which lock.
+    /// The lock to acquire.
     pub lock: LockName,
-    /// How.
+    /// Exclusive, shared, or a permit of a semaphore.
     pub mode: Mode,
 }
 
@@ -47,7 +47,7 @@ impl Wants {
     }
 }
 
-/// Who acquires within a session: somebody who does one thing after the other, such as a thread.
+/// A sequential actor within a session, such as a thread, on whose behalf locks are acquired.
 ///
 /// Only acquisitions with an owner can be re-entered, and only they are looked at for deadlocks:
 /// of two tasks that share a session, one may well wait for what the other will give back.
@@ -60,7 +60,7 @@ pub struct Owner {
     pub reentries: u32,
 }
 
-/// An acquisition.
+/// A request for one or more locks, with its options.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Acquire {
     /// What is to be had.
@@ -74,8 +74,8 @@ pub struct Acquire {
     /// Whether what is free is taken although others wait for it. If it is not free, the
     /// acquisition queues behind them.
     pub barge: bool,
-    /// How long the lock stays closed to everybody if its holder's session expires: time for
-    /// what the holder has sent to arrive. At most [`crate::limits::LOCK_DELAY_MAX_MS`].
+    /// How long the lock stays closed to all clients if its holder's session expires: time for what
+    /// the holder has sent to arrive. At most [`crate::limits::LOCK_DELAY_MAX_MS`].
     pub delay: Millis,
     /// What is put on each of its grants from the start: nothing, if it is empty.
     pub metadata: Value,
@@ -127,9 +127,9 @@ pub enum Operation {
     },
     /// Ends the session and all that it holds or waits for.
     Close,
-    /// Takes a lock from whoever holds it.
+    /// Takes a lock from its holders.
     Break {
-        /// Which lock.
+        /// The lock to take from its holders.
         lock: LockName,
         /// Why, for the holders and for the log: at most [`crate::limits::TEXT_BYTES_MAX`] bytes.
         reason: String,

@@ -31,8 +31,8 @@ pub enum Outcome {
     NotAvailable {
         /// Which of the acquisition's wants is in the way, counted from 0.
         want: u32,
-        /// Who holds it. Nobody may: it can be promised to whoever waits for it and for
-        /// another one, or be closed for a while after its holder's session expired.
+        /// A holder, if any. A lock without a holder can be reserved for an acquisition that also
+        /// waits for another lock, or be closed for a while after its holder's session expired.
         holder: Option<SessionId>,
     },
     /// The wait was over before the lock was free.
@@ -50,8 +50,8 @@ pub enum Outcome {
     Downgraded,
     /// Answer to [`super::Operation::Close`].
     Closed,
-    /// Answer to [`super::Operation::Break`]: who loses the lock, and a token above every grant so
-    /// far, for fencing the holders off at the storage.
+    /// Answer to [`super::Operation::Break`]: the holders that lose the lock, and a token above
+    /// every grant so far, for fencing the holders off at the storage.
     Broken {
         /// The sessions that lose the lock with their tokens, the oldest grants first; at most
         /// [`crate::limits::BROKEN_HOLDERS_TOLD_MAX`] of them.
@@ -59,7 +59,7 @@ pub enum Outcome {
         /// No grant so far has a token this high.
         fence: Token,
     },
-    /// Answer to [`super::Operation::Break`]: nobody holds the lock.
+    /// Answer to [`super::Operation::Break`]: the lock has no holder.
     NothingToBreak,
     /// A retry of an acquisition that is neither held nor waited for any more.
     Over,
@@ -91,7 +91,7 @@ impl Outcome {
 /// Someone on a circle of waits.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InCircle {
-    /// The session.
+    /// The session that waits.
     pub session: SessionId,
     /// Its owner, if it said one.
     pub owner: Option<String>,
@@ -138,15 +138,15 @@ pub enum Refusal {
          opened it, or a session of your own"
     )]
     OtherIdentity {
-        /// The session.
+        /// The session that the request named.
         session: SessionId,
-        /// Who asks.
+        /// The identity that made the request.
         asks: String,
     },
     /// Only operators may do this.
     #[error("only an operator may {what}: use the `operator` identity")]
     NotOperator {
-        /// What.
+        /// The refused action, worded to follow "only an operator may".
         what: String,
     },
     /// A quota of the node's configuration is used up.
@@ -158,7 +158,7 @@ pub enum Refusal {
     /// An owner or reason that is too long or has control characters.
     #[error("{field} must be at most {max} bytes of UTF-8 without control characters")]
     BadText {
-        /// Which field.
+        /// Name of the invalid field.
         field: String,
         /// Longest allowed, bytes.
         max: u32,
@@ -166,7 +166,7 @@ pub enum Refusal {
     /// A number outside its range.
     #[error("{field} must lie between {min} and {max}")]
     OutOfRange {
-        /// Which field.
+        /// Name of the invalid field.
         field: String,
         /// Smallest allowed.
         min: u64,
@@ -179,18 +179,18 @@ pub enum Refusal {
     /// The name leaves no room for a permit's number.
     #[error("the name of semaphore {lock:?} must be at most {max} bytes long")]
     SemaphoreName {
-        /// The name.
+        /// The name that was refused.
         lock: LockName,
         /// Longest allowed, bytes.
         max: u32,
     },
-    /// The semaphore has another number of permits as long as anybody holds or wants one.
+    /// The semaphore has another number of permits as long as it has holders or waiters.
     #[error(
         "semaphore {lock:?} has {permits} permits at present: ask with that number, or wait until \
          nobody uses it"
     )]
     OtherSemaphore {
-        /// The semaphore.
+        /// The semaphore that is already in use.
         lock: LockName,
         /// How many permits it has.
         permits: u32,
@@ -201,7 +201,7 @@ pub enum Refusal {
          raise the owner's limit"
     )]
     HeldAlready {
-        /// The lock.
+        /// The lock that the owner already holds.
         lock: LockName,
         /// How often it may be held.
         limit: u32,
@@ -213,13 +213,13 @@ pub enum Refusal {
          wait for each other): release it and acquire it as exclusive"
     )]
     Upgrade {
-        /// The lock.
+        /// The lock that the owner already holds.
         lock: LockName,
     },
     /// Only what is held as exclusive, once, can be downgraded.
     #[error("only a lock that is held as exclusive, and once, can be downgraded")]
     NotDowngradable,
-    /// The wait would never end: everybody on the circle waits for the next one.
+    /// The wait would never end: each waiter on the circle waits for the next one.
     #[error("the wait would be a deadlock: {}", circle_text(.0))]
     Deadlock(Vec<InCircle>),
     /// The client is more than a window ahead of its lowest unanswered request.
@@ -251,9 +251,9 @@ pub enum Refusal {
          covers, or a certificate for this one"
     )]
     NoRight {
-        /// The lock.
+        /// The lock that the certificate does not cover.
         lock: LockName,
-        /// Who asks.
+        /// The identity that made the request.
         identity: String,
     },
 }
@@ -280,7 +280,7 @@ pub enum Quota {
          raise `sessions_per_identity` in [quota] of the nodes"
     )]
     SessionsPerIdentity {
-        /// Whose.
+        /// The identity that reached the quota.
         identity: String,
         /// How many there may be.
         limit: u64,
@@ -291,7 +291,7 @@ pub enum Quota {
          `requests_per_second` in [quota] of the nodes"
     )]
     RequestsPerSecond {
-        /// Whose.
+        /// The identity that reached the quota.
         identity: String,
         /// How many there may be.
         limit: u64,
@@ -311,7 +311,7 @@ pub enum Quota {
          `waiters_per_lock` in [quota] of the nodes"
     )]
     WaitersPerLock {
-        /// Which lock.
+        /// The lock whose queue is full.
         lock: LockName,
         /// How many there may be.
         limit: u64,

@@ -26,7 +26,7 @@ pub enum Query {
     },
     /// Holders and waiters of one lock, after the first ones.
     Lock {
-        /// Which lock.
+        /// The lock to describe.
         lock: LockName,
         /// How many holders to leave out.
         skip_holders: u32,
@@ -71,15 +71,15 @@ pub enum MemberChange {
     },
     /// A node leaves for good.
     Remove {
-        /// Its number.
+        /// The node that leaves.
         node: NodeId,
     },
     /// A node takes the place of another one; or, if both are the same, is at another address from
     /// now on.
     Replace {
-        /// Who leaves.
+        /// The node that leaves.
         old: NodeId,
-        /// Who joins.
+        /// The node that joins.
         new: NodeId,
         /// Where it is, `host:port`.
         address: String,
@@ -111,7 +111,7 @@ pub enum ReconfigureRefusal {
     /// The membership is another one already.
     #[error("the cell is in epoch {epoch} by now: look at `lockd member ls` and ask again")]
     OtherEpoch {
-        /// The present one.
+        /// The current epoch of the membership.
         epoch: u32,
     },
     /// Another change is on its way, or the leader is new.
@@ -120,13 +120,13 @@ pub enum ReconfigureRefusal {
     /// The node that is to join has not been heard of.
     #[error("node {node} has not reached the leader: start it, and see what it says")]
     NotSeen {
-        /// Which.
+        /// The node that was to join.
         node: NodeId,
     },
     /// The node that is to join lacks too much.
     #[error("node {node} has {durable} of {decided} log entries: wait until it has caught up")]
     NotCaughtUp {
-        /// Which.
+        /// The node that was to join.
         node: NodeId,
         /// Its last durable slot.
         durable: u64,
@@ -136,7 +136,7 @@ pub enum ReconfigureRefusal {
     /// The node that is to leave is no member.
     #[error("node {node} is no member of the cell")]
     Unknown {
-        /// Which.
+        /// The node that was to leave.
         node: NodeId,
     },
     /// The node that is to join has a number that was given before.
@@ -145,7 +145,7 @@ pub enum ReconfigureRefusal {
          with `lockd member prepare`"
     )]
     NumberUsed {
-        /// Its number.
+        /// The node that was to join.
         node: NodeId,
         /// The highest one given.
         newest: NodeId,
@@ -174,16 +174,16 @@ pub enum Answer {
     Status(Status),
     /// To [`Query::Locks`].
     Locks {
-        /// The page.
+        /// One page of the matching locks.
         locks: Vec<LockSummary>,
         /// Whether there are more.
         more: bool,
     },
-    /// To [`Query::Lock`]: `None` if nobody holds or waits for it.
+    /// To [`Query::Lock`]: `None` if the lock has no holders or waiters.
     Lock(Option<LockDetail>),
     /// To [`Query::Sessions`].
     Sessions {
-        /// The page.
+        /// One page of the sessions.
         sessions: Vec<SessionSummary>,
         /// If there may be more: where to go on, which can be behind the last one here.
         next: Option<SessionId>,
@@ -201,11 +201,11 @@ pub enum Answer {
 pub struct Status {
     /// The node that answers.
     pub node: NodeId,
-    /// Its cell.
+    /// The cell that the node belongs to.
     pub cell: CellId,
     /// Whether it leads.
     pub leading: bool,
-    /// Who leads, as far as it knows.
+    /// The leader, as far as it knows.
     pub leader: Option<NodeId>,
     /// The ballot's round it follows or leads.
     pub round: u64,
@@ -250,7 +250,7 @@ pub struct Status {
 /// How another node stands, as the leader knows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStanding {
-    /// Which node.
+    /// The node that this entry describes.
     pub node: NodeId,
     /// Whether it votes.
     pub votes: bool,
@@ -263,7 +263,7 @@ pub struct NodeStanding {
 /// A node's answer of its own, which may be behind the cell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stale {
-    /// The node.
+    /// The node that answered.
     pub node: NodeId,
     /// The last slot applied to its state.
     pub applied: u64,
@@ -272,7 +272,7 @@ pub struct Stale {
 /// For how long something has been, by the leader's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Age {
-    /// For this long.
+    /// The elapsed time that the leader has observed.
     pub span: Millis,
     /// Or for longer: the leader found it when it began to lead.
     pub at_least: bool,
@@ -281,7 +281,7 @@ pub struct Age {
 /// A lock in a listing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockSummary {
-    /// Its name.
+    /// The lock that this entry describes.
     pub lock: LockName,
     /// How it is held; `None` if it is only waited for.
     pub mode: Option<Mode>,
@@ -302,11 +302,11 @@ pub struct LockSummary {
 /// A lock, its holders and its queue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockDetail {
-    /// The lock.
+    /// The lock as it appears in a listing.
     pub summary: LockSummary,
     /// For how long it is closed after a holder's session expired, if it is.
     pub closed: Option<Millis>,
-    /// Who holds it, in order of tokens, after those left out.
+    /// The holders in token order, after those skipped.
     pub holders: Vec<HolderSummary>,
     /// Whether there are more holders.
     pub more_holders: bool,
@@ -316,10 +316,10 @@ pub struct LockDetail {
     pub more_waiters: bool,
 }
 
-/// One who holds a lock.
+/// One holder of a lock, in a listing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HolderSummary {
-    /// The session.
+    /// The session that holds the lock.
     pub session: SessionId,
     /// The identity that opened it.
     pub identity: String,
@@ -363,7 +363,7 @@ pub struct WaiterSummary {
 /// A session in a listing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionSummary {
-    /// Its id.
+    /// The id that the cell gave the session.
     pub session: SessionId,
     /// The identity that opened it: the name in its certificate.
     pub identity: String,
@@ -371,7 +371,7 @@ pub struct SessionSummary {
     pub about: About,
     /// Where its client is at present, if a leader tells and the client is connected to it.
     pub address: Option<String>,
-    /// Its TTL.
+    /// How long the session lives without a renewal.
     pub ttl: Millis,
     /// What is left of it by the leader's clock, if a leader tells.
     pub ttl_left: Option<Millis>,

@@ -1,15 +1,15 @@
-//! What somebody who watches locks is told: who holds them, and then each change, numbered.
+//! The messages of a watch: the current holders, then each change, numbered.
 //!
-//! **Numbers.** Every change of who holds what gets the next number of one counter of the whole
-//! cell, in the replicated state; so any node gives the same event the same number, and whoever
-//! has seen one can go on behind it at any node.
+//! **Numbers.** Every change of a hold gets the next number of one counter of the whole cell, in
+//! the replicated state; so any node gives the same event the same number, and a client that has
+//! seen an event can resume after it at any node.
 //!
 //! **A watch.** [`ClientFrame::Watch`](super::ClientFrame::Watch) starts one, from the present
 //! state or after an event that the client has seen. A node tells it in [`News`], in this order:
 //! [`News::Listing`], pages of [`News::Holders`], [`News::Listed`], and from there on
-//! [`News::Event`]. After a resumption there is no listing. When a node cannot tell what lies
-//! between (it does not remember it any more), it says [`News::Missed`] and lists again; what
-//! follows is complete again. While it lists, events come that concern what has been listed.
+//! [`News::Event`]. After a resumption there is no listing. When a node no longer remembers the
+//! events in between, it says [`News::Missed`] and lists again; what follows is complete again.
+//! While it lists, it also sends events for the part already listed.
 
 use std::sync::Arc;
 
@@ -44,7 +44,7 @@ impl Value {
         }
     }
 
-    /// The bytes.
+    /// Borrows the value as raw bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
@@ -102,11 +102,11 @@ impl<'de> Deserialize<'de> for Value {
 pub struct Metadata {
     /// Number of the event that put it there.
     pub version: EventNumber,
-    /// What it is.
+    /// The bytes that the holder attached.
     pub value: Value,
 }
 
-/// What somebody watches.
+/// The lock or prefix that the watch covers.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Scope {
     /// One lock.
@@ -129,13 +129,13 @@ impl Scope {
 /// A grant, as a watch tells it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holder {
-    /// The lock.
+    /// The lock that is held.
     pub lock: LockName,
     /// Token of the grant.
     pub token: Token,
-    /// Who holds it.
+    /// The session that holds the lock.
     pub session: SessionId,
-    /// How.
+    /// Exclusive, shared, or a permit of a semaphore.
     pub mode: Mode,
     /// Which permit of a semaphore, counted from 0; 0 in other modes.
     pub slot: u32,
@@ -147,7 +147,7 @@ pub struct Holder {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Change {
-    /// It began.
+    /// The hold began with a grant.
     Granted,
     /// Its holder gave it back, or closed its session.
     Released,
@@ -182,12 +182,12 @@ impl Change {
     }
 }
 
-/// A change of who holds what.
+/// A change of holds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     /// Which change of the cell this is.
     pub number: EventNumber,
-    /// What happened.
+    /// How the hold changed.
     pub change: Change,
     /// The grant that it happened to, as it is afterwards; as it was last if it is over.
     pub holder: Holder,
@@ -197,7 +197,7 @@ pub struct Event {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum News {
-    /// Who holds what follows: nothing that was told before counts.
+    /// A listing of the holders follows. It replaces everything that the watch reported before.
     Listing,
     /// Some of the holders, in order of lock and token.
     Holders(Vec<Holder>),

@@ -174,7 +174,7 @@ fn an_acquisition_that_was_taken_back_is_never_handed_out_however_its_answers_co
             let cancelled = operations(&outputs)
                 .iter()
                 .any(|operation| matches!(operation, Operation::Cancel { .. }));
-            // Either the user has it, or the cell is told that nobody wants it.
+            // Either the user has it, or the cell is told that the user gave it up.
             assert_eq!(handed_out, given_up == answers.len(), "{outputs:?}");
             assert_eq!(cancelled, given_up < answers.len(), "{outputs:?}");
         }

@@ -1,9 +1,10 @@
 //! Locks that are kept between requests: for a stated time, unless they are renewed or given back
 //! by another request.
 //!
-//! The answer says until when a lock is held, and its program hears nothing more. So that has to be
-//! true whatever happens to the agent: each of these locks has a session of its own, whose lease is
-//! longer than the time that was promised, and an agent that ends leaves it to that lease.
+//! The answer says until when a lock is held, and the program gets no later notice. So the answer
+//! has to be true whatever happens to the agent: each of these locks has a session of its own,
+//! whose lease is longer than the time that was promised, and an agent that ends leaves it to that
+//! lease.
 
 use std::collections::HashMap;
 use std::mem::ManuallyDrop;

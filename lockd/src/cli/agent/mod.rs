@@ -1,9 +1,9 @@
 //! `lockd agent`: locks for programs in any language, over HTTP on their own machine.
 //!
-//! A lock is a request that lasts. Its answer begins when the lock is granted, goes on for as long
-//! as it is held, and ends if it is lost. Whoever closes the connection gives the lock back, and so
-//! does the kernel for a program that has died. For clients that read an answer to its end, locks
-//! are kept for a stated time.
+//! A lock is held by a long-lived request. Its answer begins when the lock is granted, goes on for
+//! as long as it is held, and ends if it is lost. A client that closes the connection gives the
+//! lock back, and so does the kernel for a program that has died. For clients that read an answer
+//! to its end, locks are kept for a stated time.
 //!
 //! * `request`: what is asked for, and why it is refused.
 //! * `answer`: what is said of a lock. `holding`: the answer that lasts.
@@ -49,7 +49,7 @@ use crate::logging::{self, LogFormat, Traced};
 /// Permissions of a Unix socket's file: its user and its group may take locks.
 const SOCKET_MODE: u32 = 0o660;
 
-/// How long those who held something get to read that it is lost.
+/// How long holders get to read that their locks are lost.
 const FAREWELL: Duration = Duration::from_secs(1);
 
 /// Before the next attempt to take a connection, if there are too many files open.
@@ -93,7 +93,7 @@ fn anywhere(text: &str) -> Result<Address, String> {
     Address::parse(Path::new("."), text)
 }
 
-/// An address that other machines cannot reach: whoever reaches it can take locks.
+/// An address that other machines cannot reach: any program that reaches it can take locks.
 pub(super) fn local(text: &str) -> Result<Address, String> {
     match anywhere(text)? {
         Address::Tcp(address) if !address.is_local() => Err(format!(
@@ -163,7 +163,6 @@ struct Agent {
 }
 
 impl Agent {
-    /// Takes connections.
     async fn serve(&self, listener: &Listener, served: &mut JoinSet<()>) -> Infallible {
         loop {
             while served.try_join_next().is_some() {}

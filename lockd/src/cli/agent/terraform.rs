@@ -1,5 +1,5 @@
 //! Locks of Terraform and OpenTofu. Their HTTP backend sends `LOCK`, and later `UNLOCK`, with a
-//! JSON object that says who asks. Others that ask meanwhile get the holder's object.
+//! JSON object that identifies the requester. Others that ask meanwhile get the holder's object.
 
 use std::fmt;
 

@@ -1,5 +1,5 @@
-//! Becoming the command of `lockd lock`: a second `lockd` asks the kernel to be killed with its
-//! parent, which only a process can ask for itself, and then runs the command in its own place.
+//! Executes the command of `lockd lock`. A second `lockd` asks the kernel to kill it when its
+//! parent dies (a process can request this only for itself), then replaces itself with the command.
 
 use std::ffi::OsString;
 use std::io::ErrorKind;

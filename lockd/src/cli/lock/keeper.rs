@@ -1,12 +1,12 @@
-//! The keeper of a command: the process between `lockd lock` and the command, which sees to it that
-//! nothing of the command is left when another holder can have the lock.
+//! The keeper of a command: the process between `lockd lock` and the command. It ensures that all
+//! the command's processes are dead before another holder can have the lock.
 //!
-//! The kernel gives it every process whose parent has ended, however that was started (`setsid`,
-//! `su`, a fork within a fork). So nothing that descends from the command can leave it, and when it
-//! has no child any more, all of that is dead. It ends everything
+//! The kernel reparents every orphaned descendant to the keeper, however that was started
+//! (`setsid`, `su`, a fork within a fork). So nothing that descends from the command can leave it,
+//! and once it has no children, all descendants are dead. It kills them all
 //!
 //! * when `lockd lock` says so,
-//! * when `lockd lock` is gone, which is the end of a pipe,
+//! * when `lockd lock` is gone, which it detects by end of file on a pipe,
 //! * when `lockd lock`, being stopped or stuck, has not said in time that the lock is still held.
 
 use std::ffi::OsString;
@@ -245,7 +245,8 @@ impl Keeper {
         }
     }
 
-    /// Looks who has ended or was stopped. Whether a child is left.
+    /// Reaps children that have ended, and handles a stop of the command. Returns whether a child
+    /// is left.
     fn look(&mut self) -> bool {
         loop {
             match wait(WaitOptions::NOHANG | WaitOptions::UNTRACED) {

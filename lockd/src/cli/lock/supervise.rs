@@ -1,5 +1,5 @@
-//! Watching over the command of `lockd lock`: all that descends from it must be dead before anyone
-//! else can have the lock.
+//! Supervises the command of `lockd lock`: all its descendants must be dead before another client
+//! can have the lock.
 
 use std::time::Duration;
 
@@ -119,11 +119,10 @@ fn whole_millis(span: Duration) -> Duration {
 /// What is to be done to the command now.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
-    /// Nothing, until then.
+    /// Do nothing until this time.
     Wait(Time),
     /// It gets the chance to end by itself, until then.
     Terminate(Time),
-    /// It ends.
     Kill,
 }
 

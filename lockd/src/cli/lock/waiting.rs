@@ -1,4 +1,4 @@
-//! Waiting for the lock: until it is granted or the user gives up, and telling who has it.
+//! Waits until the lock is granted or the user gives up, and names its holder meanwhile.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -44,7 +44,8 @@ pub(super) async fn acquire(
     }
 }
 
-/// Names one who is in the way. Says nothing if the cell does not answer: it is waited for, too.
+/// Names one holder or waiter that is in the way. Says nothing if the cell does not answer: it is
+/// waited for, too.
 async fn tell_who_has_it(names: &[LockName], client: &Client) {
     for name in names {
         let first = client.who_page(name, 0, 0, 1).await.ok().flatten();
@@ -57,7 +58,7 @@ async fn tell_who_has_it(names: &[LockName], client: &Client) {
     }
 }
 
-/// Who holds a lock or waits for it before this session.
+/// Describes a holder of the lock, or a waiter ahead of this session.
 fn in_the_way(detail: &LockDetail, own: Option<SessionId>) -> Option<String> {
     let others = |count: u32| match count {
         0 => String::new(),

@@ -199,7 +199,7 @@ fn is_done(status: &Status, change: &MemberChange) -> bool {
     }
 }
 
-/// What is said to the person who waits: each thing once, and nothing twice a second.
+/// Progress messages for the waiting user: no repeats, and at most one a second.
 #[derive(Default)]
 struct Progress {
     last: Option<(Instant, String)>,

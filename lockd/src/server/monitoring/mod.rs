@@ -1,4 +1,5 @@
-//! What monitoring systems are told of a node, at the address that `metrics` in `node.toml` names.
+//! Serves a node's metrics to monitoring systems, at the address that `metrics` in `node.toml`
+//! names.
 //!
 //! A thread of its own speaks with them. The node's loop only copies its figures out in its next
 //! turn when it is asked for them, ten times a second at most. So figures are never older than a

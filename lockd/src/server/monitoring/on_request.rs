@@ -1,5 +1,5 @@
-//! Something that the node's loop copies out when it is asked for it: not older than the question,
-//! and not more often than every so often, however many ask.
+//! A value that the node's loop copies out on request. The copy is never older than the request,
+//! and copies are rate-limited however many requests arrive.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
-/// The way from those who ask to the loop, and back.
+/// Carries requests to the node's loop, and the copies back.
 #[derive(Debug)]
 pub(super) struct OnRequest<T> {
     wanted: AtomicBool,

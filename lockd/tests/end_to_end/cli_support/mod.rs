@@ -185,7 +185,6 @@ impl Cell {
         Said::of(Process::start(self.command(arguments)).wait())
     }
 
-    /// The operator's configuration.
     pub(crate) fn operator(&self) -> PathBuf {
         self.config.with_file_name("../operator/client.toml")
     }

@@ -72,8 +72,8 @@ impl Holdings {
         self.guards.push(guard);
     }
 
-    /// Every grant is still there: for its holder, for the cell, and for who wants its lock. And
-    /// one more can be had. How many there are.
+    /// Checks that every grant still stands for its holder, the cell and a competing client, and
+    /// that one more lock can be acquired. Returns the number of grants.
     pub(crate) fn all_are_held(&mut self) -> usize {
         self.take_one();
         self.runtime.block_on(async {
@@ -98,7 +98,7 @@ impl Holdings {
         self.guards.len()
     }
 
-    /// Locks whose release was confirmed are with nobody.
+    /// Locks whose release was confirmed have no holder.
     pub(crate) fn are_free(&self, names: impl IntoIterator<Item = String>) {
         self.runtime.block_on(async {
             for name in names {
@@ -147,7 +147,7 @@ pub(crate) struct Seen {
     /// Times between one grant and the next.
     pub(crate) pauses: Vec<Duration>,
     last: Option<Instant>,
-    /// Who holds a lock, by its own account, or that nobody does any more.
+    /// The client that believes that it holds each lock; `None` once it has let go.
     locks: BTreeMap<String, Option<usize>>,
 }
 
@@ -201,7 +201,6 @@ impl Crowd {
         });
     }
 
-    /// Ends it.
     pub(crate) fn finish(mut self) -> Seen {
         self.stop.store(true, Ordering::Relaxed);
         let thread = self.thread.take().expect("it runs");

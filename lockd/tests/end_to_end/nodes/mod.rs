@@ -338,7 +338,7 @@ impl Nodes {
         leader.expect("it was waited for")
     }
 
-    /// Who votes, by the newest membership that is known.
+    /// The voting nodes, by the newest membership that is known.
     pub(crate) fn voters(&self) -> Vec<u64> {
         let members = self.members();
         let voters = members.iter().filter(|node| node["role"] != "learner");

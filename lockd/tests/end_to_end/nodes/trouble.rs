@@ -180,7 +180,7 @@ impl SmallDisk {
         }
     }
 
-    /// Gives it back.
+    /// Frees the space that was filled.
     pub(crate) fn make_room(&self) {
         std::fs::remove_file(self.filler()).expect("removed");
     }

@@ -24,7 +24,7 @@ class Options(TypedDict, total=False):
     wait: float | None
     # For others to read while the lock is held, at most 4 KiB.
     metadata: str | bytes
-    # Who acquires within this client, such as a thread. A wait that would close a circle of owners
+    # The actor within this client, such as a thread. A wait that would close a circle of owners
     # raises `Deadlock`.
     owner: str
     # How often the owner can hold the lock at the same time: once unless set.

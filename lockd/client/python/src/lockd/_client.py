@@ -55,7 +55,7 @@ class Client:
         self._sessions = Sessions(Config(self._path, **settings))
 
     def lock(self, name: str, *, shared: bool = False, **options: Unpack[Options]) -> Acquisition:
-        """Lock exclusively, or beside others who hold the lock as shared."""
+        """Lock exclusively, or together with other shared holders."""
         return Acquisition(self._sessions, lambda it: it.lock(name, shared), options)
 
     def semaphore(self, name: str, permits: int, **options: Unpack[Options]) -> Acquisition:

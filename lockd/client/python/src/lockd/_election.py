@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class Leader(NamedTuple):
-    """Who leads."""
+    """The leader of an election."""
 
     # The fencing token of its term: higher than that of every leader before.
     token: int

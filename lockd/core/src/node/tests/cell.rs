@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// A cell whose disks are instant and whose network delivers at once, but for who is cut off.
+/// A cell whose disks are instant and whose network delivers at once, except to nodes that are cut
+/// off.
 pub(super) struct Cell {
     pub(super) now: Time,
     pub(super) cores: BTreeMap<NodeId, Core>,

@@ -129,7 +129,7 @@ fn a_ttl_outside_of_the_range_is_refused_with_the_range() {
     }
 }
 
-// hashicorp/consul#1162 and pull request 912, etcd-io/etcd#2660: locks were lost because nobody
+// hashicorp/consul#1162 and pull request 912, etcd-io/etcd#2660: locks were lost because no client
 // could renew while a leader was elected.
 #[test]
 fn an_election_of_any_length_below_the_clients_deadline_costs_no_session() {
@@ -137,7 +137,7 @@ fn an_election_of_any_length_below_the_clients_deadline_costs_no_session() {
         let (mut cell, leader) = Cell::led();
         let (_, session) = cell.open(leader, 1);
         let before = cell.now;
-        // No two nodes can speak: nobody leads for so long.
+        // No two nodes can speak: the cell has no leader meanwhile.
         cell.paused = (1..=NODES).map(NodeId).collect();
         cell.run(TTL.0 * tenths / 10);
         assert!(cell.now.micros_since(before) / 1000 < TTL.client_lease().0);

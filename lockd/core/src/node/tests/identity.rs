@@ -1,4 +1,4 @@
-//! A session belongs to the identity that opened it, whoever leads.
+//! A session belongs to the identity that opened it, whichever node leads.
 
 use super::*;
 use lockd_protocol::client::Refusal;

@@ -1,4 +1,4 @@
-//! Who leads after a leader that stops.
+//! Choosing the successor of a leader that stops.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Reading a snapshot, which may come from a damaged disk or from anyone.
+//! Reading a snapshot, which may come from a damaged disk or from an untrusted source.
 
 use lockd_protocol::client::{About, Outcome};
 use lockd_protocol::limits::{

@@ -1,4 +1,4 @@
-//! Changes of who holds what: each is told once, in order, under the next number.
+//! Changes of holds: each is told once, in order, under the next number.
 
 use super::*;
 use crate::state::holders::Place;

@@ -138,7 +138,7 @@ fn a_circle_can_go_through_somebody_who_waits_without_an_owner() {
     let mut bench = Bench::new(3);
     bench.hold_as(1, mine(exclusive("a", Wait::Try)));
     bench.hold(3, "b");
-    // 2 holds nothing, but nobody is granted b before it, and it is not granted b without a.
+    // 2 holds nothing, but no session is granted b before it, and it is not granted b without a.
     bench.wait_as(2, all_of(&["a", "b"], Wait::Forever));
     let (_, effects) = bench.request(1, Operation::Acquire(mine(exclusive("b", Wait::Forever))));
     assert_eq!(circle(&effects), told(&[(1, "b"), (2, "a")]));
@@ -331,9 +331,8 @@ impl Schedule {
     }
 }
 
-/// Whether the wait of an owner would never end, found by trying: whatever is held is given back,
-/// but for what owners hold who wait, as often as anything is. `None`: it would not wait, or it has
-/// no owner.
+/// Whether the wait of an owner would never end, found by trying: releases every hold except those
+/// of waiting owners, until none is left to release. `None`: it would not wait, or it has no owner.
 fn could_never_end(bench: &Bench, session: u64, acquire: &Acquire) -> Option<bool> {
     acquire.owner.as_ref()?;
     let mut state = bench.state.clone();
@@ -364,7 +363,7 @@ fn could_never_end(bench: &Bench, session: u64, acquire: &Acquire) -> Option<boo
     }
 }
 
-/// What is held by somebody who does not wait, or of whom nobody knows whether.
+/// A hold whose owner is not waiting, or that has no owner and so counts as able to end.
 fn something_that_can_end(
     state: &State,
     looked_at: (SessionId, Sequence),

@@ -217,7 +217,7 @@ fn check_circles(state: &State) {
     assert_eq!(state.several, several);
 }
 
-/// Nobody holds a lock beside somebody whom that excludes.
+/// No two holds of a lock conflict.
 fn check_holds(state: &State, name: &LockName, lock: &Lock) {
     let Some(first) = lock.holds.first() else {
         return;

@@ -435,7 +435,7 @@ fn any_command(seed: &mut u64) -> Command {
     }
 }
 
-// etcd-io/etcd#6093: a lease id that nobody had given out ended every node of the cluster at once.
+// etcd-io/etcd#6093: a lease id that was never issued ended every node of the cluster at once.
 #[test]
 fn whatever_numbers_clients_make_up_in_any_order_no_node_ends() {
     let seeds = std::env::var("LOCKD_SCHEDULES").ok();

@@ -29,7 +29,7 @@ fn whoever_waits_for_all_of_several_is_not_overtaken_at_any_of_them() {
     let mut bench = Bench::new(4);
     let held = bench.hold(1, "b");
     let both = bench.wait_as(2, all_of(&["a", "b"], Wait::Forever));
-    // Nobody holds a, but it is promised.
+    // Lock a has no holder, but it is reserved for a waiter.
     let (_, effects) = bench.request(3, Operation::Acquire(exclusive("a", Wait::Try)));
     let promised = Outcome::NotAvailable {
         want: 0,
