@@ -37,8 +37,8 @@ pub struct OwnCell {
 pub struct CellOptions {
     /// Added to the environment of its nodes.
     pub environment: Vec<(String, String)>,
-    /// For each node the address by which everybody knows it, where somebody forwards to it, and
-    /// the one at which it listens. If there are none, it listens where it is known.
+    /// For each node behind a forwarder: its advertised address and its listening address. If
+    /// empty, nodes listen on their advertised addresses.
     pub behind: Vec<(SocketAddr, SocketAddr)>,
     /// For each node the program that runs it, where that is not the same for all.
     pub programs: Vec<PathBuf>,
@@ -122,7 +122,7 @@ impl OwnCell {
         &self.layout.clients[1]
     }
 
-    /// Path of `client.toml` for whoever changes the members.
+    /// Path of the operator's `client.toml`, for membership changes.
     #[must_use]
     pub fn operator_config(&self) -> &Path {
         &self.layout.operator
@@ -155,7 +155,7 @@ impl OwnCell {
         Ok(())
     }
 
-    /// Writes other addresses for nodes into the configurations of everybody.
+    /// Writes new node addresses into the configurations of all nodes and clients.
     ///
     /// # Errors
     /// [`CellError::Init`].

@@ -1,15 +1,15 @@
 //! `loadtest chaos`: real processes under faults of every kind that this machine allows, and a
 //! verdict on what their clients saw.
 //!
-//! - `plan`: what a seed makes of a run. Pure.
+//! - `plan`: draws a run's faults from its seed. Pure.
 //! - `stage`: the processes, and what can be done to each; `joining`: a node in another one's
 //!   place.
-//! - `network`: every packet comes by there; `disk`: disks that are slow, failing or full;
-//!   `backup`: disks that are set back; `freezer`: processes that stand still without a signal.
-//! - `director`: has happen what is planned; `breaking`: an operator who takes locks away.
+//! - `network`: carries every packet; `disk`: disks that are slow, failing or full; `backup`: disks
+//!   that are set back; `freezer`: processes that stand still without a signal.
+//! - `director`: carries out the plan; `breaking`: an operator task that breaks locks.
 //! - `worker`: a client's process; `history`: what it notes.
 //! - `judge`: whether any promise was broken.
-//! - `report`: what many runs came to.
+//! - `report`: the results of many runs.
 
 mod backup;
 mod breaking;

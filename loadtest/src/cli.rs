@@ -1,5 +1,5 @@
-//! The `loadtest` command: the demo, what a full build measures, and (hidden) the roles in which it
-//! starts itself again.
+//! The `loadtest` command: the demo, the measurements of a full build, and (hidden) the roles in
+//! which it starts itself again.
 
 #[cfg(feature = "full")]
 mod measuring;

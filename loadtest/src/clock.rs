@@ -1,4 +1,4 @@
-//! Clocks that tell a process something else than the truth (by libfaketime).
+//! Gives a process a false clock, with libfaketime.
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
@@ -19,7 +19,7 @@ impl WallClock {
     /// # Errors
     /// What to install.
     pub(crate) fn new(offset: &str) -> Result<WallClock, String> {
-        // Servers of databases run as somebody else, and read it too.
+        // Database servers run as another user and must be able to read the file.
         let directory = tempfile::Builder::new()
             .prefix("loadtest-clock-")
             .permissions(Permissions::from_mode(0o755))

@@ -114,7 +114,7 @@ pub struct CompareArgs {
     pub files: Files,
 }
 
-/// Somebody's own server.
+/// A server that the user supplies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {
     service: Service,
@@ -178,7 +178,7 @@ impl CompareArgs {
         Ok(())
     }
 
-    /// Who takes part, lockd first.
+    /// The peers to compare, lockd first.
     fn peers(&self) -> Vec<Peer> {
         let everyone = Peer::value_variants().iter().copied();
         let chosen = |peer: &Peer| match self.names_peers() {

@@ -1,6 +1,6 @@
-//! `loadtest demo`: the accident that a lock alone cannot prevent, and what the gateway makes of
-//! it. Real processes throughout: three nodes, a gateway, and two clients, one of which is
-//! paused past its lease between looking at its lock and writing.
+//! `loadtest demo`: the accident that a lock alone cannot prevent, and how the gateway handles it.
+//! Real processes throughout: three nodes, a gateway, and two clients, one of which is paused past
+//! its lease between looking at its lock and writing.
 
 pub mod application;
 pub mod database;
@@ -24,7 +24,7 @@ use upstream::{Upstream, UpstreamChoice, UpstreamError};
 /// Version of the JSON. Fields may be added under the same version, never changed.
 const SCHEMA: u32 = 1;
 
-/// TTL of the clients' sessions: short, so that nobody has to wait for an accident.
+/// TTL of the clients' sessions: short, so that the accident happens quickly.
 const TTL: Duration = Duration::from_secs(1);
 
 /// The lock of the story.
@@ -71,7 +71,6 @@ pub struct Outcome {
     pub passed: bool,
     /// How long it all took, seconds.
     pub took_s: f64,
-    /// What happened.
     pub events: Vec<Event>,
 }
 

@@ -79,13 +79,12 @@ pub trait Driver {
 /// What a client wants to hold.
 #[derive(Clone, Debug)]
 pub enum Want<'a> {
-    /// A lock, beside nobody.
+    /// A lock in exclusive mode.
     Exclusive(&'a str),
-    /// A lock, beside others who hold it as shared.
+    /// A lock in shared mode.
     Shared(&'a str),
     /// A permit of a semaphore.
     Permit {
-        /// Its name.
         lock: &'a str,
         /// How many it has.
         of: u32,
@@ -105,7 +104,7 @@ pub enum Scope {
     Prefix,
 }
 
-/// What somebody who watches is told.
+/// An event delivered to a watcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Told {
     /// Everything that happens from now on will be told.

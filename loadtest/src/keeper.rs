@@ -1,6 +1,5 @@
-//! Servers of other projects, for as long as we need them: each kept by a process of its own, which
-//! ends them and removes their files whatever becomes of this one. It takes orders to kill, pause
-//! and start them.
+//! Third-party servers. Each has a keeper process, which ends it and removes its files however this
+//! process ends. The keeper takes orders to kill, pause and start its servers.
 
 use std::path::Path;
 use std::time::Duration;
@@ -195,7 +194,7 @@ impl Keeper {
         Ok(keeper)
     }
 
-    /// URLs of the servers, for whoever may do everything there.
+    /// Administrator URLs of the servers.
     #[must_use]
     pub fn urls(&self) -> &[String] {
         &self.urls
@@ -275,7 +274,7 @@ impl Kept {
         }
     }
 
-    /// Where a client finds one of its servers, as a user who may do everything there.
+    /// The administrator URL of one of its servers.
     fn url(self, server: &Server) -> String {
         match self {
             Kept::Postgres => server.url("postgres", "postgres"),
@@ -313,8 +312,8 @@ fn carry_out(order: &str, servers: &mut [Server]) -> Result<(), String> {
 /// # Errors
 /// Why they did not start.
 pub async fn keep(kept: Kept, clients: u64, timeouts: Timeouts) -> Result<(), String> {
-    // What ends its parent may reach this process too, which waits for the parent to close its
-    // input all the same. Once somebody has listened to a signal, it does nothing else any more.
+    // A signal that ends the parent may reach this process too, but it must wait for the parent to
+    // close its input. Registering a listener disables a signal's default action for good.
     for kind in [
         SignalKind::interrupt(),
         SignalKind::terminate(),

@@ -1,5 +1,6 @@
-//! Has cargo build what a command needs, and becomes it. The demo is built as fast as can be, for a
-//! first look; measurements need drivers of databases and lock services, and are optimised.
+//! Builds the binary that a command needs with cargo, then executes it in place of this process.
+//! The demo is built as fast as can be, for a first look; measurements need drivers of databases
+//! and lock services, and are optimised.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;

@@ -1,13 +1,13 @@
 //! Drives lockd and its gateway, and proves safety while it does.
 //!
-//! - [`launch`]: has cargo build what a command needs, so that the demo is there soon.
+//! - [`launch`]: builds only the code that a command needs, so that the demo starts soon.
 //! - [`cli`]: the command.
 //! - [`bench`]: the one way in which any lock service is measured.
 //! - [`demo`]: the accident of the paused lock holder, with everything real.
 //! - [`run`]: workloads on a cell, judged by an [`oracle`] while they run.
 //! - [`compare`]: the same on what people use for locks without lockd.
 //! - [`chaos`]: real processes under faults, judged by what their clients saw.
-//! - [`report`]: results, held against each other, and as files for people.
+//! - [`report`]: compares results and writes them as readable files.
 //! - [`scale`]: a cell with very many sessions and locks, and what they cost.
 //! - [`overhead`]: what the gateway costs in front of a database.
 //! - [`driver`]: what a workload needs of a lock service.

@@ -1,5 +1,4 @@
-//! Names of what can be chosen on the command line: reports, and other processes of this program,
-//! know it by the same.
+//! Names of command-line choices. Reports and this program's other processes use the same names.
 
 use clap::ValueEnum;
 

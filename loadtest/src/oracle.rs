@@ -8,8 +8,8 @@
 //! - **Order.** Tokens rise in grant order over the whole cell. A grant that was *asked for* after
 //!   another grant had been *received* must carry the higher token.
 //! - **Order per lock.** A client that receives a grant holds the lock from then on, so the grants
-//!   of one lock are received in grant order; only those who hold it as shared at the same time may
-//!   learn of it in any order.
+//!   of one lock are received in grant order; only concurrent shared holders may receive theirs in
+//!   any order.
 //! - **Uniqueness.** No token is granted twice.
 //! - **Exclusion.** From receiving a grant until it lets go (or its lease ends by its own clock) no
 //!   other client receives a grant of the same lock, unless both hold it as shared.
@@ -85,13 +85,13 @@ pub struct Hold {
 #[derive(Clone, Default)]
 struct LockState {
     last_token: u64,
-    /// The last token under which nobody else could hold it.
+    /// The token of the last exclusive grant.
     last_exclusive: u64,
     holders: Vec<Holder>,
     events: VecDeque<Event>,
 }
 
-/// Who relies on holding a lock, and how long it may.
+/// A client that relies on holding a lock, and until when it may.
 #[derive(Clone, Copy)]
 struct Holder {
     client: ClientIndex,
@@ -170,8 +170,8 @@ impl Oracle {
         })
     }
 
-    /// The client received a grant on which it may rely until `until`. Who acquires several locks
-    /// at once receives a grant of each.
+    /// The client received a grant on which it may rely until `until`. A client that acquires
+    /// several locks at once receives a grant of each.
     pub fn granted(&mut self, client: ClientIndex, hold: Hold, now: Instant, until: Instant) {
         let Hold {
             lock,

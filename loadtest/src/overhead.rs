@@ -223,7 +223,7 @@ async fn rounds(arguments: &OverheadArgs, bed: &Bed) -> Result<Vec<Row>, String>
                 );
                 let mut ways: Vec<_> = bed.ways.iter().zip(&mut of_load).collect();
                 if round % 2 == 1 {
-                    // Nobody is always the first to find the machine rested.
+                    // Alternate the order, so that no way always gets the rested machine.
                     ways.reverse();
                 }
                 for (way, row) in ways {

@@ -1,5 +1,5 @@
-//! `loadtest report`: reads results, shows them, holds two against each other, and fails if a
-//! figure has become worse by more than it may.
+//! `loadtest report`: reads results, shows them, compares two, and fails if a figure has become
+//! worse by more than its threshold.
 
 pub mod chart;
 pub mod csv;

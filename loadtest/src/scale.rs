@@ -97,7 +97,6 @@ pub enum ScaleError {
     /// A node does not say how it is.
     #[error("node {node} does not answer how it is: {reason}")]
     Silent {
-        /// Which node.
         node: u64,
         /// What its probe met.
         reason: String,

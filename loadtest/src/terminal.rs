@@ -1,5 +1,5 @@
-//! Printing that survives a reader who has left (`loadtest demo | head`): work and exit code
-//! count all the same.
+//! Printing that survives a closed pipe (`loadtest demo | head`): work and exit code count all the
+//! same.
 
 use std::io::Write;
 

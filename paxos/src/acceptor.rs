@@ -1,4 +1,4 @@
-//! What every replica is, whatever its role: the keeper of a promise and a log.
+//! The acceptor, which keeps a replica's promise and log in every role.
 //!
 //! The only writer of what must be durable. It decides nothing about roles and knows no clock.
 
@@ -204,7 +204,7 @@ impl Acceptor {
     }
 
     /// Enters the epoch that a decided stop entry, or a snapshot, has begun. Nothing of an earlier
-    /// one is promised or accepted any more; all who enter have the same log.
+    /// one is promised or accepted any more; all replicas that enter have the same log.
     pub(crate) fn enter_epoch(&mut self, membership: &Membership) {
         let floor = Ballot::floor(membership.epoch);
         assert!(floor > self.promised, "epochs only rise");

@@ -1,5 +1,5 @@
-//! Nodes that ask this replica for its log or its snapshot: what is read from the store for each,
-//! and how far those without a vote are.
+//! Nodes that ask this replica for its log or its snapshot: the store read in progress for each,
+//! and the progress of learners.
 
 use std::collections::BTreeMap;
 

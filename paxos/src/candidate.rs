@@ -2,9 +2,9 @@
 //!
 //! A candidate collects promises, chooses the log with the highest (accepted ballot, end) among
 //! those of a quorum, and fetches what it lacks of it. Promises carry no entries: an acceptor that
-//! has promised keeps the log that it described, so it can be fetched piece by piece. What is
-//! decided comes first, as anyone learns it; if that has been cut off every log, somebody else
-//! should lead.
+//! has promised keeps the log that it described, so it can be fetched piece by piece. It first
+//! learns the decided entries, as any replica does; if they have been cut off every log, another
+//! node should lead.
 
 #[cfg(test)]
 mod tests;
@@ -38,7 +38,7 @@ struct Fetching {
 
 #[cfg_attr(feature = "sim", planted::bugs)]
 impl Candidate {
-    /// Promises the ballot to itself. Nobody is asked before that is durable.
+    /// Promises the ballot to itself. No peer is asked before that is durable.
     pub(crate) fn begin(core: &mut Core, ballot: Ballot) -> Candidate {
         core.acceptor.promise(ballot);
         Candidate {
@@ -150,7 +150,7 @@ impl Candidate {
         }
         self.next_resend = core.now.plus_micros(core.timing.heartbeat_micros);
         if self.prepared {
-            // To those who have promised too: it tells them that somebody is at it.
+            // Also resend to peers that have promised: it tells them that the campaign goes on.
             core.send_to_all(&Body::Prepare(Prepare {
                 ballot: self.ballot,
             }));

@@ -1,4 +1,4 @@
-//! What all roles of a replica share: who it is, the acceptor, and the queue of outputs.
+//! State shared by all roles of a replica: its identity, the acceptor, and the queue of outputs.
 
 use std::collections::VecDeque;
 
@@ -16,7 +16,7 @@ use crate::types::{Epoch, NodeId, Time};
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Core {
     pub(crate) node: NodeId,
-    /// Who votes in the present epoch.
+    /// The voters of the present epoch.
     pub(crate) membership: Membership,
     pub(crate) peers: Vec<NodeId>,
     pub(crate) quorum: Quorum,

@@ -1,7 +1,8 @@
-//! What has been given to the disk, what is still to be given, and what waits for it.
+//! Tracks the write in flight, the changes still to be written, and the messages that wait for
+//! them.
 //!
 //! At most one write is in flight; all that changes meanwhile goes into the next one. A message
-//! that speaks of something is held here until that something is durable.
+//! that depends on a change is held here until that change is durable.
 
 use std::collections::VecDeque;
 

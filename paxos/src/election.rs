@@ -1,8 +1,8 @@
 //! When to campaign: rounds of questions and answers among replicas that hear no leader.
 //!
-//! A replica campaigns only when a quorum answers it and nobody who answers is happy with a
-//! leader. An answer proves both directions of a link, so a node that can only send, or only
-//! receive, disturbs nobody; and a node that lost its leader alone leaves the others in peace.
+//! A replica campaigns only when a quorum answers it and no answering peer is happy with a leader.
+//! An answer proves both directions of a link, so a node that can only send, or only receive,
+//! cannot disrupt the cell. Nor can a node that is the only one to have lost the leader.
 
 #[cfg(test)]
 mod tests;
@@ -13,7 +13,7 @@ use crate::core::Core;
 use crate::message::{Body, Ping, Pong};
 use crate::types::{Ballot, NodeId, Time};
 
-/// What a replica knows about who leads, and its wish to do so.
+/// A replica's knowledge of the leader, and its progress towards a campaign.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Election {
     leader: Option<NodeId>,
@@ -87,7 +87,7 @@ impl Election {
         self.ended.insert(peer);
     }
 
-    /// Whoever led or wanted to does not any more. What was answered so far was said of them.
+    /// The leader or candidate is gone. Discards the answers so far, because they referred to it.
     pub(crate) fn start_over(&mut self) {
         self.forget_leader();
         self.stop_asking();
@@ -169,8 +169,8 @@ impl Election {
 
     fn begin_round(&mut self, core: &mut Core) {
         let timing = &core.timing;
-        // Between distant nodes an answer may take longer than a round, and nobody would be
-        // elected.
+        // Between distant nodes an answer may take longer than a round. Rounds then grow longer, or
+        // no leader would ever be elected.
         let longer = self.round_micros << u32::from(std::mem::take(&mut self.late));
         self.round_micros = longer.min(timing.leader_timeout_micros);
         self.round_micros = self.round_micros.max(timing.round_micros);

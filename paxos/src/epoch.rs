@@ -1,9 +1,9 @@
 //! From one membership to the next: the stop entry, the step over it, and news of a removal.
 //!
 //! A leader ends its epoch with an entry that names the next one (Lamport, Malkhi, Zhou: *Stoppable
-//! Paxos*, 2008). Nothing follows it in its epoch. Who knows it to be decided, and has the log up
-//! to it durably, enters the next epoch: it promises that epoch's lowest ballot, which is above all
-//! of the old one. So each slot is decided by one membership only.
+//! Paxos*, 2008). Nothing follows it in its epoch. A replica that knows it to be decided, and has
+//! the log up to it durably, enters the next epoch: it promises that epoch's lowest ballot, which
+//! is above all of the old one. So each slot is decided by one membership only.
 
 #[cfg(test)]
 mod tests;
@@ -67,7 +67,8 @@ impl Replica {
             };
             self.enter_epoch(next);
             if led && self.core.can_vote() {
-                // It is as far as anyone, and the others wait for somebody.
+                // The old leader is as up to date as any node, and the others are waiting for a
+                // candidate.
                 self.campaign();
             }
             self.learning.go_on(&mut self.core);
@@ -124,7 +125,7 @@ impl Replica {
             // It asks how its epoch ended, and then goes as any that knows of its removal.
             self.learning.offered(&mut self.core, from);
         } else if known && epoch > self.core.epoch() {
-            // It was away when it happened: nobody waits for what it knows.
+            // This node was away when it was removed, so no peer needs its log.
             self.step_down();
             let mut removal = Removal::begin(&mut self.core, epoch);
             removal.retire(&mut self.core);
@@ -132,13 +133,13 @@ impl Replica {
         }
     }
 
-    /// Whether the end of the present epoch may have been decided by this node, and `epoch` be the
-    /// one after it: then perhaps nobody has what was decided but this node and a few who may
-    /// lose it.
+    /// Whether this node's vote may have decided the end of the present epoch, with `epoch` the
+    /// next one. If so, the decided entries may exist only here and on a few nodes that could lose
+    /// them.
     ///
-    /// Logs have no gaps, so whoever accepted an epoch's end has all that precedes it. A node that
-    /// did not accept it is not needed for any of that; nor is one of an epoch before the last,
-    /// because a quorum of later voters has accepted more.
+    /// Logs have no gaps, so a node that accepted an epoch's end has all that precedes it. A node
+    /// that did not accept it is not needed for any of that; nor is one of an epoch before the
+    /// last, because a quorum of later voters has accepted more.
     fn may_have_ended_before(&self, epoch: Epoch) -> bool {
         let acceptor = &self.core.acceptor;
         let accepted = acceptor.log().stop().is_some() || acceptor.damaged().is_some();

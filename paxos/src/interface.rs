@@ -179,7 +179,7 @@ pub enum Output {
     /// learn of that until [`Output::Retired`], also when it is started again: it may be the only
     /// one that knows.
     Removed(Epoch),
-    /// Nobody needs this removed node any more: end the process.
+    /// No peer needs this removed node any more: end the process.
     Retired,
     /// What was damaged in this node's store has been put right from the copies of others.
     Repaired(Slot),

@@ -47,7 +47,7 @@ impl Leader {
         }
         let progress = |peer: &NodeId| {
             let known = promises.get(peer).map(|promise| promise.decided);
-            // Of who has not promised nothing is known: its answer to a heartbeat tells.
+            // Nothing is known of a peer that has not promised, until it answers a heartbeat.
             Progress::new(known.unwrap_or(adopted.next()).next(), core.now)
         };
         Leader {
@@ -179,7 +179,7 @@ impl Leader {
         Some(self.confirm.ask())
     }
 
-    /// The epoch is over: tells the followers, who cannot be told later.
+    /// Tells the followers that the epoch is over; this leader cannot tell them later.
     pub(crate) fn farewell(&mut self, core: &mut Core) {
         for index in 0..core.peers.len() {
             self.send_heartbeat(core, core.peers[index]);
@@ -242,7 +242,7 @@ impl Leader {
         true
     }
 
-    /// The process stood still: answers may wait unread, so nobody counts as silent yet.
+    /// The process stood still: answers may wait unread, so no follower counts as silent yet.
     pub(crate) fn forgive_stall(&mut self, now: Time) {
         for progress in self.peers.values_mut() {
             progress.last_heard = now;
@@ -329,7 +329,7 @@ impl Leader {
         }
     }
 
-    /// Sends what can be sent: entries to who has room for them, a confirm round to everyone.
+    /// Sends entries to the followers that have room for them, and a confirm round to all.
     pub(crate) fn replicate(&mut self, core: &mut Core) {
         let round = self.confirm.begin();
         self.next_spare = None;

@@ -1,8 +1,8 @@
-//! How a replica comes to know what is decided when no leader tells it: it asks.
+//! Catch-up: a replica asks its peers for decided entries that no leader sends it.
 //!
-//! Followers that are far behind ask, members that missed the end of an epoch, nodes without a
-//! vote, and nodes whose disk damaged an entry. One question is open at a time; what has been cut
-//! off every log comes as a snapshot, part by part.
+//! This serves followers that are far behind, members that missed the end of an epoch, learners,
+//! and nodes whose disk damaged an entry. One request is open at a time. Entries that have been cut
+//! off every log arrive as a snapshot, part by part.
 
 #[cfg(test)]
 mod tests;
@@ -26,19 +26,20 @@ pub(crate) struct Learning {
     helper: Option<NodeId>,
     /// When a node without a vote turned to another helper last.
     turned_at: Time,
-    /// Who could not help lately.
+    /// The peer that last failed to help.
     unhelpful: Option<NodeId>,
     /// The snapshot of which a part did not come, and from whom: it was replaced by a newer one, or
     /// cannot be read.
     broken_off: Option<(NodeId, SnapshotMeta)>,
-    /// Counts through those who might help.
+    /// Round-robin counter over the peers that might help.
     turn: usize,
     /// When a node that only learns asks again.
     next_question: Time,
     transfer: Option<Transfer>,
     /// Decided slots that the disk damaged.
     damaged: BTreeSet<Slot>,
-    /// The damaged slot that was asked for last, and who does not know that it was decided.
+    /// The damaged slot that was asked for last, and the peers that do not know that it was
+    /// decided.
     unknown: (Slot, BTreeSet<NodeId>),
     /// Where the readable log ended when the store was last asked for what follows.
     reread_at: Slot,
@@ -78,7 +79,7 @@ impl Learning {
         }
     }
 
-    /// What becomes of the timers: nobody answered, and this node is the next to be asked.
+    /// Stands in for the timers: treats the open request as unanswered and asks `node` next.
     #[cfg(feature = "model")]
     pub(crate) fn ask_now(&mut self, core: &mut Core, node: NodeId) {
         self.asked = None;
@@ -89,7 +90,8 @@ impl Learning {
     /// The disk damaged the entry of a decided slot.
     pub(crate) fn note_damaged(&mut self, core: &mut Core, slot: Slot) {
         if let Some(own) = core.acceptor.snapshot().filter(|own| slot <= own.slot) {
-            // Of use to others only, who may have none to give back: it is cut off.
+            // The snapshot covers this entry, so only peers could need it, and they may have no
+            // copy to repair it from. Cut it off the log.
             let own = own.clone();
             if core.acceptor.keep_from() <= slot {
                 core.acceptor.snapshot_taken(own, slot.next());
@@ -130,7 +132,7 @@ impl Learning {
         core.apply_decided();
         let decided = core.acceptor.log().decided();
         let more = learned.decided > decided;
-        // Who cannot give what it knows is of no use; who is no further need not be asked again.
+        // Avoid a peer that cannot send the entries it knows of; stop asking one that is not ahead.
         let useful = decided > before || repaired;
         let more = more || self.next_damaged(core).is_some();
         self.unhelpful = (more && !useful).then_some(from);
@@ -138,7 +140,7 @@ impl Learning {
         let patience = 4 * core.timing.leader_timeout_micros;
         let long = core.now.micros_since(self.turned_at) >= patience;
         if !core.is_member() && long {
-            // Who wants to join goes around the members, so that the leader hears how far it is.
+            // A joining node asks each member in turn, so that the leader hears how far it is.
             self.turned_at = core.now;
             self.next_question = core.now;
             self.helper = None;
@@ -155,7 +157,7 @@ impl Learning {
         }
         let offered = (from, offer.meta);
         if self.broken_off.as_ref() == Some(&offered) {
-            // It has no newer one, and this one it cannot give: somebody else may.
+            // The peer has no newer snapshot and cannot send this one; try another peer.
             self.unhelpful = Some(from);
             self.helper = None;
             return self.ask_for_more(core);
@@ -239,14 +241,14 @@ impl Learning {
         self.needs_help(core).then_some(self.next_question)
     }
 
-    /// Asks somebody else when there is no answer; a learner asks again and again.
+    /// Asks another peer when there is no answer; a learner asks again and again.
     pub(crate) fn tick(&mut self, core: &mut Core) {
         let patience = core.timing.leader_timeout_micros;
         if let Some(asked) = self.asked
             && core.now.micros_since(asked.at) >= patience
         {
             self.asked = None;
-            // Somebody else may have offered help meanwhile.
+            // Another peer may have offered help meanwhile.
             self.helper = self.helper.filter(|helper| *helper != asked.node);
             self.next_question = core.now;
         }
@@ -269,7 +271,7 @@ impl Learning {
     }
 
     /// Whether this node has to let others lead: it cannot read an entry that it knows to be
-    /// decided, and so many others do not know that it was that they need nobody else to find out.
+    /// decided, and the peers unaware of that decision form both quorums by themselves.
     ///
     /// Those of them that have it have it undecided, which they cannot give away. A new leader that
     /// is elected among them adopts it and decides it again.
@@ -282,7 +284,7 @@ impl Learning {
             && core.quorum.is_accepted_by(others)
     }
 
-    /// Somebody who was asked from `first` on has so much decided.
+    /// Notes that `node`, asked for entries from `first` on, has decided up to `decided`.
     fn note_unknown(&mut self, node: NodeId, first: Slot, decided: Slot) {
         if !self.damaged.contains(&first) {
             return;
@@ -311,7 +313,7 @@ impl Learning {
         any
     }
 
-    /// Damaged entries that nobody was asked for, from the first on as far as one answer may go.
+    /// Damaged entries that no peer was asked for, from the first on as far as one answer may go.
     fn next_damaged(&self, core: &Core) -> Option<(Slot, Slot)> {
         let durable = core.acceptor.durable();
         let mut missing = self
@@ -355,7 +357,7 @@ impl Learning {
         );
     }
 
-    /// One after the other of those who may know something.
+    /// Picks the next peer or seed to ask, round-robin.
     fn choose_helper(&mut self, core: &Core) -> Option<NodeId> {
         let candidates = core.peers.iter().chain(&core.seeds);
         let mut candidates: Vec<NodeId> = candidates.copied().collect();

@@ -1,8 +1,8 @@
 //! Leader-based Multi-Paxos without I/O, a log store, and a simulator.
 //!
 //! A [`Replica`] is a state machine: the driver hands it [`Input`]s together with the time, and
-//! drains [`Output`]s. It reads no clock, opens no socket and no file; whatever must be durable
-//! before it is spoken of is held back inside until the driver says [`Input::Persisted`].
+//! drains [`Output`]s. It reads no clock, opens no socket and no file. It holds back any output
+//! that depends on a write until the driver reports [`Input::Persisted`].
 //!
 //! # Example
 //!

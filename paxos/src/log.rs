@@ -1,4 +1,4 @@
-//! The log as far as it is in memory: all that is undecided, and a tail of what is decided.
+//! The in-memory part of the log: all undecided entries, and a tail of the decided ones.
 //!
 //! Knows nothing of disks or peers; what it forgets can be read from the store.
 

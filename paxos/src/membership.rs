@@ -1,4 +1,4 @@
-//! Who votes, and how many votes it takes.
+//! The voters and the quorum sizes.
 //!
 //! A membership holds for one epoch. The next one is named by the epoch's last entry.
 
@@ -17,7 +17,7 @@ pub struct Membership {
     /// The voters, ascending.
     pub members: Vec<NodeId>,
     /// The highest number that any member ever had. A number is given once, and a new member's is
-    /// above this one: so who is below it and no member has been removed.
+    /// above this one, so a non-member with a lower number has been removed.
     pub newest: NodeId,
     /// How many of them it takes.
     pub quorums: Quorums,

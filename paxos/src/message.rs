@@ -12,7 +12,8 @@ use crate::types::{Ballot, ConfirmNumber, Entry, Epoch, Slot};
 /// A message: the membership it was sent under, and what it says.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Message {
-    /// The newest membership that the sender knows. Who knows less asks it for the log.
+    /// The newest membership that the sender knows. A receiver with an older one asks the sender
+    /// for the log.
     pub epoch: Epoch,
     pub body: Body,
 }
@@ -219,7 +220,7 @@ pub struct Pong {
     pub promised: Ballot,
     /// The ballot of the sender's log.
     pub accepted: Ballot,
-    /// The last slot of the sender's log. Who has a better log is given precedence.
+    /// The last slot of the sender's log. A node with a better log is given precedence.
     pub end: Slot,
     /// Whether the sender leads or hears a leader.
     pub happy: bool,

@@ -1,6 +1,6 @@
 //! How many of the members make a quorum, and what a quorum has reached.
 //!
-//! Counts nodes, never messages: who reports twice still counts once.
+//! Counts nodes, never messages: a node that reports twice still counts once.
 
 use crate::membership::Membership;
 

@@ -309,8 +309,8 @@ impl Replica {
         self.core.announce(self.role());
     }
 
-    /// Whether a message may be acted on under the present membership. Who is behind is told, and
-    /// who is ahead is asked.
+    /// Whether a message may be acted on under the present membership. Sends stale peers the new
+    /// epoch; fetches it from newer ones.
     fn is_for_this_epoch(&mut self, from: NodeId, message: &Message) -> bool {
         let Some(epoch) = epoch_of(message) else {
             return true;
@@ -406,8 +406,8 @@ impl Replica {
 
     fn on_prepare(&mut self, from: NodeId, prepare: Prepare) {
         if !self.core.is_whole() {
-            // It could not say what it accepted, or not give what a candidate lacks. Who leads
-            // without it brings its log in order.
+            // A damaged node could not report what it accepted, or supply the entries that a
+            // candidate lacks. A leader elected without it repairs its log.
             return;
         }
         if self.admit(from, prepare.ballot) && self.core.acceptor.accepted() != prepare.ballot {
@@ -531,8 +531,8 @@ impl Replica {
         }
     }
 
-    /// The log may be cut behind a snapshot, but for a tail for those who are a little behind, and
-    /// on a leader for what its slowest follower still lacks.
+    /// The log may be cut behind a snapshot, except for a tail kept for peers that lag a little. A
+    /// leader also keeps the entries that its slowest follower still lacks.
     fn on_snapshot_taken(&mut self, meta: SnapshotMeta) {
         let acceptor = &self.core.acceptor;
         let newer = acceptor.snapshot().is_none_or(|old| old.slot < meta.slot);

@@ -1,7 +1,7 @@
-//! What others ask of this replica's decided log and snapshot, and what that asks of the store.
+//! Serves peers' requests for this replica's decided log and snapshot, reading the store as needed.
 //!
-//! Answers need no ballot: what is decided is a fact, whoever says it. So learners, members of an
-//! older epoch and nodes with a damaged disk are all helped in the same way.
+//! Answers need no ballot: a decided entry is final, whichever node sends it. So learners, members
+//! of an older epoch and nodes with a damaged disk are all helped in the same way.
 
 use bytes::Bytes;
 

@@ -1,5 +1,5 @@
-//! How a log that is behind or of an older ballot comes up: entries wait here, in order, until
-//! they are known to be decided or the whole log can be exchanged at once.
+//! Staging for a log that lags or has an older ballot: entries wait here, in order, until they are
+//! known to be decided or the whole log can be exchanged at once.
 
 use std::collections::VecDeque;
 

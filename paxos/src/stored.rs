@@ -1,4 +1,4 @@
-//! What a log store is given to write, and what it remembers.
+//! The batches that a log store writes, and the state that it recovers.
 
 use serde::{Deserialize, Serialize};
 
@@ -50,7 +50,7 @@ pub struct SnapshotMeta {
 /// What a store remembers.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Recovered {
-    /// Who votes, as far as this node knows.
+    /// The voters, as far as this node knows.
     pub membership: Membership,
     /// Nothing below this ballot may be accepted.
     pub promised: Ballot,

@@ -56,8 +56,8 @@ impl Ballot {
     /// Below every ballot that anyone campaigns with.
     pub const NONE: Ballot = Ballot::floor(Epoch(0));
 
-    /// Below every ballot of `epoch` and above every ballot of the epochs before it. Who enters an
-    /// epoch promises this.
+    /// Below every ballot of `epoch` and above every ballot of the epochs before it. A replica that
+    /// enters an epoch promises this.
     #[must_use]
     pub const fn floor(epoch: Epoch) -> Ballot {
         Ballot {

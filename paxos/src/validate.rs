@@ -1,5 +1,5 @@
-//! Whether a message may be looked at: sound in itself, and where votes are concerned from a member
-//! and of this epoch.
+//! Validates messages: each must be well-formed, and one that concerns votes must come from a
+//! member and belong to this epoch.
 //!
 //! Everything that a peer can get wrong ends here or is ignored later; nothing of it panics.
 

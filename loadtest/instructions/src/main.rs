@@ -1,5 +1,5 @@
-//! `instructions WORK TIMES`: does one kind of work so many times. `cargo xtask bench` counts what
-//! each time costs, and compares that with `counts.json`.
+//! `instructions WORK TIMES`: repeats one kind of work `TIMES` times. `cargo xtask bench` counts
+//! the instructions per repetition, and compares that with `counts.json`.
 
 use std::process::ExitCode;
 

@@ -1,5 +1,5 @@
-//! The search for an order in which a lock could have done what a history says: that of Wing and
-//! Gong (1993), which remembers what it has tried (Lowe, 2017).
+//! Searches for a sequential order that explains a lock's history: the algorithm of Wing and Gong
+//! (1993), with memoization (Lowe, 2017).
 //!
 //! An operation took effect at one moment between its call and its return. One that never returned
 //! took effect at some moment after its call, or never.
@@ -22,7 +22,7 @@ pub struct Operation {
     /// When it was called.
     pub called: u64,
     pub op: Op,
-    /// When it returned, and with what; `None`: nobody knows what came of it.
+    /// When it returned, and with what; `None`: the outcome is unknown.
     pub returned: Option<(u64, Ret)>,
 }
 
@@ -228,7 +228,7 @@ impl Search {
     }
 
     /// The configuration that a step leads to; `None` if the lock does not allow it, or if it
-    /// changes nothing and nobody saw it.
+    /// changes nothing and no client saw its outcome.
     fn take(&self, from: &Configuration, step: Step) -> Option<Configuration> {
         match step {
             Step::Unseen(at) => {

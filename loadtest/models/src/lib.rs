@@ -1,6 +1,5 @@
-//! What locks are, as sequential objects; and whether a history of concurrent operations on one
-//! could have been made by it, one operation after the other ("linearizable": Herlihy and Wing,
-//! 1990).
+//! Sequential models of locks, and a check that a history of concurrent operations is linearizable
+//! against one (Herlihy and Wing, 1990).
 //!
 //! - [`lock`]: the five models of Hazelcast's lock tests for Jepsen, as one with three switches.
 //! - [`check`]: the search for an order.

@@ -1,8 +1,8 @@
-//! A lock, one operation after the other.
+//! The sequential model of a lock.
 
 use std::collections::BTreeMap;
 
-/// Who holds a lock: somebody of a session. What has no owner is its own.
+/// A lock owner within a session. An acquisition that names no owner is an owner by itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Owner {
     pub session: u64,
@@ -15,7 +15,7 @@ pub enum Op {
     /// To hold it, or one of its permits.
     Acquire {
         owner: Owner,
-        /// Beside others who hold it as shared.
+        /// Whether other shared holders are allowed.
         shared: bool,
     },
     /// To give it back, once.
@@ -29,7 +29,7 @@ pub enum Op {
 /// What came of it, if that is known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ret {
-    /// It was granted, with this fence; `None`: with one that nobody saw.
+    /// It was granted, with this fence; `None`: with one that no client saw.
     Granted(Option<u64>),
     Done,
     /// It was not done: not granted, or not held.
@@ -41,14 +41,14 @@ pub enum Ret {
 pub struct LockModel {
     /// How often one owner may hold it at the same time.
     pub entries: u32,
-    /// Each grant has a fence above all before it; who enters again gets the one that it has.
+    /// Each grant has a higher fence than all earlier ones; a reentrant acquire keeps its fence.
     pub fenced: bool,
     /// How many may hold it at the same time.
     pub permits: u32,
 }
 
 impl LockModel {
-    /// One owner at a time, who alone can give it back.
+    /// One owner at a time; only that owner can release it.
     pub const MUTEX: LockModel = LockModel {
         entries: 1,
         fenced: false,
@@ -81,7 +81,7 @@ impl LockModel {
     }
 }
 
-/// Who holds the lock.
+/// The lock's current holders.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct LockState {
     holders: BTreeMap<Owner, Holder>,
@@ -97,7 +97,7 @@ struct Holder {
 }
 
 impl LockState {
-    /// Who holds it, in words, with names for owners.
+    /// Describes the holders, using `name` for each owner.
     #[must_use]
     pub fn describe(&self, name: &dyn Fn(Owner) -> String) -> String {
         if self.holders.is_empty() {
@@ -127,7 +127,7 @@ impl LockModel {
             (Op::Acquire { owner, shared }, Ret::Granted(fence)) => {
                 self.grant(state, owner, shared, fence)
             }
-            // A lock may always refuse: somebody else waits, or the wait was too short.
+            // A lock may always refuse: another client waits, or the wait was too short.
             (Op::Acquire { .. }, Ret::Not) => Some(state.clone()),
             (Op::Release { owner }, Ret::Done) => {
                 let mut state = state.clone();
@@ -193,7 +193,7 @@ impl LockModel {
 }
 
 impl Op {
-    /// What it comes to when it takes effect and nobody sees how.
+    /// The result to assume if the operation took effect but no client saw the answer.
     #[must_use]
     pub fn unseen(self) -> Ret {
         match self {
@@ -202,7 +202,7 @@ impl Op {
         }
     }
 
-    /// Who asks for what, in words, with names for owners.
+    /// Describes the request, using `name` for its owner.
     #[must_use]
     pub fn describe(self, name: &dyn Fn(Owner) -> String) -> String {
         match self {

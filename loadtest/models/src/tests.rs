@@ -171,7 +171,7 @@ fn readers_share_and_a_writer_does_not() {
 
 #[test]
 fn what_nobody_saw_may_have_happened_or_not() {
-    // The lock was taken by whoever got no answer, and given back as it was taken.
+    // Owner 1's acquire got no answer but took effect, so its release succeeds.
     let taken = [
         unseen_acquire(1, 0),
         operation(
@@ -225,7 +225,7 @@ fn a_grant_that_was_taken_back_by_nobody_is_refused_for_the_next() {
 fn a_long_history_with_much_overlap_is_decided_and_one_fault_in_it_is_found() {
     let mut history = Vec::new();
     for n in 0..3000u64 {
-        // Everybody asks early and is answered when it is its turn; one in ten never hears.
+        // Every client asks early and is granted in turn; one release in ten gets no answer.
         history.push(acquire(n, (n * 10).saturating_sub(60), n * 10 + 3, n + 1));
         let mut give = release(n, n * 10 + 4, n * 10 + 25);
         if n % 10 == 0 {

@@ -16,8 +16,8 @@ pub const MYSQL_PROGRAM: &str = "LOCKD_MYSQLD";
 /// Less memory than a server takes by default.
 const BUFFER_POOL: &str = "--innodb-buffer-pool-size=32M";
 
-/// Starts a server with fresh data. The administrator is `root`, who needs no password. Its Unix
-/// socket is called `socket`.
+/// Starts a server with fresh data. The administrator `root` needs no password. Its Unix socket is
+/// called `socket`.
 ///
 /// `flags` come after others, and may name `files`, which only the server can read. `{dir}` in them
 /// stands for the directory of these files.

@@ -22,8 +22,8 @@ pub struct Options {
     pub files: Vec<(&'static str, Vec<u8>)>,
 }
 
-/// Makes a cluster and starts its server. The superuser is `postgres`, who needs no password. The
-/// server's Unix socket is in its directory.
+/// Makes a cluster and starts its server. The superuser `postgres` needs no password. The server's
+/// Unix socket is in its directory.
 ///
 /// # Errors
 /// [`ServerError`] says what to install or what went wrong.

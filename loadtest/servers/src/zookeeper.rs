@@ -1,6 +1,6 @@
 //! Private servers of one ZooKeeper ensemble, by the jars of Debian's package `zookeeper` (or
-//! `libzookeeper-java` and any Java). The virtual machine runs them itself: the package's scripts
-//! want its user.
+//! `libzookeeper-java` and any Java). The JVM is started directly, because the package's scripts
+//! require the package's user.
 
 use std::fs;
 use std::path::Path;

@@ -45,7 +45,7 @@ pub(super) enum Want {
     Drawn,
 }
 
-/// Who asked a question.
+/// The source of a query.
 #[derive(Clone, Debug)]
 pub(super) enum Asker {
     User,
@@ -77,7 +77,7 @@ pub(super) struct Guard {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Lease {
     pub(super) deadline: Time,
-    /// Somebody has looked after the deadline: final.
+    /// Set for good once a guard is checked after the deadline, or the session is closed.
     pub(super) lost: bool,
 }
 
@@ -187,7 +187,8 @@ impl Client {
         lease.is_some_and(|lease| self.time(now) < lease.deadline)
     }
 
-    /// Looks at a guard, as a user does: a passed deadline is final for everybody.
+    /// Looks at a guard, as a user does: a passed deadline is final for all of the session's
+    /// guards.
     pub(super) fn guard_is_held(&mut self, now: u64, session: u64, acquire: Sequence) -> bool {
         let believes = self.believes(now);
         if let Some(lease) = &mut self.lease {

@@ -39,7 +39,6 @@ pub struct SimArgs {
 /// What many seeds came to.
 #[derive(Debug, Default)]
 pub struct Summary {
-    /// What was reached.
     pub coverage: Coverage,
     /// Simulated time, microseconds.
     pub simulated_micros: u64,

@@ -1,5 +1,5 @@
-//! What was reached: faults, events and checks, by name. A table that stays at zero somewhere says
-//! what the simulation never tried.
+//! Counts the faults, events and checks reached, by name. A zero shows a case that the simulation
+//! never tried.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,7 +1,7 @@
 //! A database that honours the fence protocol: what `fence.sql` does to its tables, under row
 //! locks, with commits that a crash may lose, and backends that finish what they were sent.
 //!
-//! Only the steps are here; when they arrive, and how long they take, is the world's business.
+//! This module has only the steps; `world` decides when they arrive and how long they take.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -347,7 +347,7 @@ impl Database {
         Reply::Admit(Admitted::Done)
     }
 
-    /// Closes all the same: nobody can register below any more.
+    /// Raises the marks regardless, so that no backend can register a lower token any more.
     fn close(&mut self, set: &TicketSet, era: i64) {
         for shown in set.tickets() {
             let mut mark = self.marks.get(&shown.lock).copied().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! What happens in the simulation, and to whom.
+//! The simulation's events and their targets.
 
 use lockd_core::node::compaction::Compact;
 use lockd_core::node::{Chunk, ChunkLoad};

@@ -1,5 +1,5 @@
-//! What users asked of each lock and what they were told, when: to be held against the models of
-//! locks when a run is over. Kept at the clients, apart from the log and from what nodes do.
+//! Timed requests and answers for each lock, checked against the lock models after a run. They are
+//! recorded at the clients, independently of the log and the nodes.
 
 use std::collections::BTreeMap;
 

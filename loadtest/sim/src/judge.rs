@@ -1,7 +1,7 @@
-//! Follows the log as it is decided, keeps the books, and has every invariant look at each step.
+//! Follows the log as it is decided, updates the ledger, and checks every invariant at each step.
 //!
 //! The first node that applies a slot is the witness: the entry is applied once more here, command
-//! by command, and what comes of it is checked. What other nodes make of it is compared.
+//! by command, and the result is checked. The other nodes' results are compared with it.
 
 use lockd_core::state::command::{Command, decode};
 use lockd_core::state::listing::Unobserved;
@@ -44,12 +44,12 @@ pub(super) struct Judge {
     effects: Vec<Effect>,
 }
 
-/// What a step of the log means for those who hold locks.
+/// The effects of one log step on lock holders.
 #[derive(Debug, Default)]
 pub(super) struct News {
     /// Locks that were granted.
     pub(super) granted: Vec<(LockName, Token)>,
-    /// How often an owner entered again what it held.
+    /// Number of reentrant acquires.
     pub(super) entered_again: u64,
     /// How many locks were closed for a while.
     pub(super) closed: u64,
@@ -117,7 +117,7 @@ impl Judge {
             .token
     }
 
-    /// Applies a command, and has everybody look at what came of it.
+    /// Applies a command and checks its effects against the invariants.
     fn execute(&mut self, now: u64, command: Command, news: &mut News) -> Verdict {
         self.books.ask(&command);
         let mut locks = self.locks_of(&command);

@@ -1,5 +1,5 @@
-//! The books: which sessions live, who holds what, who waits in which order. Kept from what the
-//! log says and what came of it, apart from the state that it is compared with.
+//! The ledger of live sessions, holders and ordered waiters. It is built from the log's commands
+//! and their effects, independently of the state that it is compared with.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -33,7 +33,7 @@ impl Grant {
     }
 }
 
-/// Somebody in the queue of a lock.
+/// A waiter in the queue of a lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Waiting {
     pub(super) session: SessionId,
@@ -93,7 +93,7 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    /// Who holds a lock, in order of tokens.
+    /// The holders of a lock, in order of tokens.
     pub(super) fn holders(&self, lock: &LockName) -> impl Iterator<Item = (Token, &Grant)> {
         let grants = self.grants.iter();
         grants

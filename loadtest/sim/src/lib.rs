@@ -2,7 +2,7 @@
 //! cores, the real fence core, with simulated networks, disks, clocks and a simulated database.
 //!
 //! One seed is one run, always the same. First faults of many kinds, as frequent as the seed says,
-//! while users acquire, hold, write and release; then everything is healed, and everybody has to
+//! while users acquire, hold, write and release; then everything is healed, and every client has to
 //! be served within a bound. The `invariants` are checked with every step. [`run`] replays a
 //! failing seed to tell its story.
 //!

@@ -1,5 +1,5 @@
-//! What a seed makes of a run: each draws its own rates of faults, so that together they cover
-//! combinations that no fixed mixture would ("swarm testing": Groce et al., ISSTA 2012).
+//! The plan of a run, drawn from its seed. Each run has its own rates of faults, so that together
+//! they cover combinations that no fixed mixture would ("swarm testing": Groce et al., ISSTA 2012).
 
 use lockd_core::node::compaction::CompactionBounds;
 use lockd_core::node::history::HistoryBounds;

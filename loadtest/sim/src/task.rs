@@ -1,4 +1,4 @@
-//! A task of a user: what it is about, what it holds, and its connection to the database.
+//! A user's task: its goal, its locks, and its connection to the database.
 
 use lockd_protocol::client::Acquire;
 use lockd_protocol::{LockName, Mode, Sequence, Token};

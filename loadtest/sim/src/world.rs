@@ -127,7 +127,7 @@ impl World {
         }
     }
 
-    /// Faults first; then health, in which everybody has to be served.
+    /// Runs a phase of faults, then a healthy phase in which every client must be served.
     pub(super) fn run(mut self) -> Result<Report, Violation> {
         for node in 0..self.nodes.len() {
             self.start_node(node)?;
@@ -267,7 +267,7 @@ impl World {
         }
     }
 
-    /// What the log has brought: whoever believed in a lock that somebody else has now was wrong.
+    /// Handles news from the log. No client may still believe in a lock that has passed to another.
     fn take_news(&mut self, news: &News) -> Result<(), Violation> {
         for (lock, token) in &news.granted {
             self.story.landmark(self.now, || {

@@ -1,4 +1,4 @@
-//! What can be compared: lockd, and the ways in which people take locks without it.
+//! The peers to compare: lockd, and the common ways to take locks without it.
 
 use std::sync::LazyLock;
 
@@ -51,9 +51,7 @@ pub enum Peer {
 /// What is chosen by its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Chosen {
-    /// Everything.
     All,
-    /// One.
     One(Peer),
 }
 

@@ -130,7 +130,7 @@ impl Servers {
         Ok(())
     }
 
-    /// Waits until all nodes of a cluster serve and agree on who leads.
+    /// Waits until all nodes of a cluster serve and agree on the leader.
     ///
     /// # Errors
     /// If they do not.

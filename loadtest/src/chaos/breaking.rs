@@ -1,4 +1,4 @@
-//! An operator who takes locks from their holders again and again, so that promises are broken.
+//! An operator task that keeps taking locks from their holders, so that promises are broken.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use super::worker::LOCKS;
 /// Pause between two rounds of taking locks from their holders.
 const BREAK_EVERY: Duration = Duration::from_millis(100);
 
-/// Takes each lock from its holder, who is not waited for, until it is aborted.
+/// Keeps breaking each lock, without waiting for its holder, until the task is aborted.
 pub(super) async fn break_locks(config: PathBuf) {
     let Ok(builder) = Client::builder().config_file(&config) else {
         return;

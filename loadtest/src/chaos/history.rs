@@ -1,5 +1,4 @@
-//! What a client saw and did, written to a file as it happens: what has come over a process's
-//! lips survives its death.
+//! A client's calls and answers, written to a file as they happen so that they survive its death.
 //!
 //! Times are of the machine's boot-time clock, which all processes share, in nanoseconds. A call is
 //! noted before it is made and its answer after it came, so a process that is paused in between
@@ -32,7 +31,7 @@ pub enum What {
     /// It has the lock.
     Granted {
         token: u64,
-        /// Until when nobody else can have it, if nothing more is heard.
+        /// Time until which no other client can have it, if nothing more is heard.
         until: u64,
     },
     /// It does not know whether it has, or had, the lock.
@@ -47,7 +46,8 @@ pub enum What {
     /// The write was refused as stale.
     Refused {
         token: u64,
-        /// Until when nobody else can have the lock, as the client knows after the answer.
+        /// Time until which no other client can have the lock, as the client knows after the
+        /// answer.
         until: u64,
     },
     /// It asks what is in the guarded record.
@@ -60,7 +60,7 @@ pub enum What {
     NoAnswer,
     /// It sends the release of its lock.
     LetsGo {
-        /// Until when nobody else could have it.
+        /// Time until which no other client could have it.
         until: u64,
     },
     /// The release was answered.

@@ -1,4 +1,4 @@
-//! A new node takes the place of another one, as an operator has it: by the commands of `lockd`.
+//! Replaces a node with a new one as an operator would, with the `lockd` commands.
 
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -51,7 +51,7 @@ impl Joining {
     /// Makes the node, starts it, and has it take the old one's place.
     ///
     /// # Errors
-    /// What did not work, in the words of whoever refused.
+    /// The error message of the step that failed.
     pub(super) async fn run(self) -> Result<Joined, String> {
         let text = |error: &dyn std::fmt::Display| error.to_string();
         let number = u8::try_from(self.new.0).map_err(|error| text(&error))?;

@@ -3,9 +3,9 @@
 //!
 //! Of the record it asks:
 //!
-//! - **Fence.** Once a write under a token was accepted, no write under a lower one takes effect
-//!   that is sent later; and nobody reads anything older.
-//! - **No false alarm.** A write is not refused as stale while nobody else can have the lock.
+//! - **Fence.** Once a write under a token is accepted, no write sent later under a lower token
+//!   takes effect, and no client reads anything older.
+//! - **No false alarm.** A write is not refused as stale while no other client can have the lock.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -259,7 +259,7 @@ impl Judge {
     }
 
     fn sum_up(mut self) -> Judgement {
-        // Of those who were killed nobody knows what came of what they were at.
+        // The outcome of a killed client's open operation is unknown.
         for (client, doing) in self.doing.iter().enumerate() {
             if doing.open {
                 let (who, lock) = (ClientIndex(client), LockIndex(doing.lock));

@@ -1,5 +1,5 @@
-//! The network between the processes of a run, which is ours: every packet comes by here, and may
-//! be lost, late, repeated or overtaken.
+//! The network between the processes of a run. Every packet passes through this module, and may be
+//! lost, late, repeated or overtaken.
 //!
 //! - `links`: what is done to packets. Pure.
 //! - `tunnels`: hosts with network namespaces of their own.
@@ -140,7 +140,7 @@ impl Network {
                         let tunnels = tunnels::dig()?;
                         let spaces = tunnels.iter().map(|tunnel| tunnel.namespace.try_clone());
                         let spaces = spaces.collect::<io::Result<Vec<File>>>()?;
-                        // Nobody waits for it any more if the run has been given up.
+                        // The receiver is gone if the run was abandoned.
                         let _ = sender.send(Ok(spaces));
                         until(stopped, tunnels::forward(tunnels, links)).await;
                         Ok(())
@@ -160,7 +160,8 @@ impl Network {
                 let forward = (links.clone(), ports.clone());
                 let thread = std::thread::spawn(move || {
                     let forward = relays::forward(relays, forward.0, forward.1);
-                    // Without it nothing arrives, which whoever waits for it will tell.
+                    // If this fails no packet arrives, and the processes that wait for one report
+                    // it.
                     let _ = runtime(async {
                         until(stopped, forward).await;
                         Ok(())

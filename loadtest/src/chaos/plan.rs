@@ -1,5 +1,5 @@
-//! What a seed makes of a run: which faults meet whom, when, and for how long. A pure function of
-//! the seed, the time that the run takes, and the kinds that were asked for.
+//! The plan of a run: which faults hit which hosts, when, and for how long. A pure function of the
+//! seed, the time that the run takes, and the kinds that were asked for.
 //!
 //! Each run draws its own rates of kinds, so that together they cover combinations that no fixed
 //! mixture would ("swarm testing": Groce et al., ISSTA 2012).
@@ -103,16 +103,14 @@ pub enum Victim {
     Node(u8),
     /// The client of this number.
     Client(u8),
-    /// The gateway.
     Gateway,
-    /// Everybody.
+    /// All hosts.
     All,
 }
 
 /// A fault that is planned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Fault {
-    /// Which.
     pub kind: Kind,
     /// When it begins, since the beginning of the run.
     #[serde(serialize_with = "as_seconds")]
@@ -120,7 +118,6 @@ pub struct Fault {
     /// How long it lasts.
     #[serde(serialize_with = "as_seconds")]
     pub lasts: Duration,
-    /// Whom it meets.
     pub victim: Victim,
     /// How bad it is, out of a thousand.
     pub strength: u16,
@@ -129,7 +126,6 @@ pub struct Fault {
 /// Everything that is decided before a run begins.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Plan {
-    /// The seed.
     pub seed: u64,
     /// How long faults go on.
     #[serde(serialize_with = "as_seconds")]
@@ -165,7 +161,7 @@ impl Kind {
         let client = Victim::Client(dice.random_range(1..=CLIENTS));
         let leads = dice.random_bool(0.5);
         match self {
-            // What they need is there before anybody leads.
+            // These faults are set up before there is a leader.
             Kind::DiskFull | Kind::ClockDrift | Kind::ClockSlew => node,
             Kind::NodeKill
             | Kind::NodePause
@@ -232,7 +228,7 @@ impl Plan {
 
     fn add(&mut self, kind: Kind, at: Duration, dice: &mut StdRng) {
         let victim = kind.victim(dice);
-        // Some are over before anybody notices, and some outlast every lease.
+        // Some faults are too short to be noticed, and some outlast every lease.
         let most = self.ttl.mul_f64(pick(dice, &[0.3, 1.0, 2.0]));
         let lasts = most.mul_f64(dice.random_range(0.3..=1.0));
         let left = self.duration.saturating_sub(at);

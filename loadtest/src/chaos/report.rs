@@ -1,4 +1,4 @@
-//! What runs came to: a line each, a summary, and JSON.
+//! The results of runs: a line each, a summary, and JSON.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,7 +25,7 @@ pub struct Run {
     pub ttl_s: f64,
     /// What was planned, and what became of it.
     pub faults: Vec<Outcome>,
-    /// How long it took after the last fault until everybody was served; `null`: too long.
+    /// How long it took after the last fault until every client was served; `null`: too long.
     pub served_after_s: Option<f64>,
     /// What its clients saw.
     #[serde(flatten)]

@@ -171,7 +171,7 @@ impl Stage {
         Ok(stage)
     }
 
-    /// This program, as whoever directs it all.
+    /// Path of this program, as the directing process runs it.
     pub(super) fn program(&self) -> &Path {
         &self.program
     }
@@ -251,8 +251,8 @@ impl Stage {
         Ok(())
     }
 
-    /// Has all nodes come back under new addresses. Everybody is told by a new configuration, which
-    /// clients and the gateway read when they start.
+    /// Restarts all nodes at new addresses and rewrites every configuration. Clients and the
+    /// gateway read theirs when they start.
     pub(super) fn start_elsewhere(&mut self) -> Result<(), String> {
         let text = |error: &dyn std::fmt::Display| error.to_string();
         let nodes = (1..self.next_node().0).filter_map(|node| u8::try_from(node).ok());
@@ -290,7 +290,7 @@ impl Stage {
             match code {
                 Some(DISK_FULL) if self.disk.is_some() => {}
                 Some(DISK_FAILED | SET_BACK) if self.failing.contains(&node) => {}
-                // Who is replaced may hear of it before whoever replaces it does.
+                // A replaced node may learn of its removal before the operator does.
                 Some(REMOVED) => {
                     self.gone.insert(node);
                 }
@@ -375,7 +375,7 @@ impl Stage {
     /// one took.
     ///
     /// # Errors
-    /// Who was not served within that time.
+    /// Names the clients that were not served within that time.
     pub(super) async fn finish(&mut self, within: Duration) -> Result<Duration, String> {
         let begun = Instant::now();
         let mut failed = Vec::new();

@@ -141,7 +141,7 @@ impl Task {
                 0..6 => 0,
                 _ => rand::random_range(1..LOCKS.len()),
             };
-            // Whoever is served last is served by everything.
+            // The last cycle takes the lock of the guarded record, so it tests the gateway too.
             let lock = if is_last { 0 } else { lock };
             let patient = is_last || rand::random_range(0..20) > 0;
             if !self.cycle(&mut driver, lock, patient).await? {
@@ -275,7 +275,8 @@ fn note(recorder: &Recorder, task: usize, what: What) -> Result<(), String> {
     noted.map_err(|error| format!("cannot note what happened: {error}"))
 }
 
-/// Until when nobody else can have the lock, by the guard, nanoseconds of the boot-time clock.
+/// The guard's deadline, before which no other client can have the lock, in nanoseconds of the
+/// boot-time clock.
 fn deadline(guard: &LockGuard) -> u64 {
     guard.deadline().as_micros() * 1000
 }

@@ -54,7 +54,6 @@ pub(super) fn play(role: Role) -> Result<ExitCode, String> {
     .map(|()| ExitCode::SUCCESS)
 }
 
-/// Runs a command.
 pub(super) fn run(measurement: Measurement) -> Result<ExitCode, String> {
     match measurement {
         Measurement::Run(arguments) => in_runtime(put_load(&arguments)),

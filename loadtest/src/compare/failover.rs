@@ -1,6 +1,5 @@
-//! `loadtest compare --failover`: for how long nobody is granted a lock when a cluster loses its
-//! leader, which is killed, asked to stop, or stopped in its tracks while clients cycle over locks
-//! of their own.
+//! `loadtest compare --failover`: how long grants stop when a cluster loses its leader. The leader
+//! is killed, asked to stop, or paused while clients cycle over locks of their own.
 
 pub mod report;
 

@@ -82,7 +82,7 @@ impl Row {
         }
     }
 
-    /// What it is, for whoever watches.
+    /// A description for progress output.
     #[must_use]
     pub fn describe(&self) -> String {
         format!(

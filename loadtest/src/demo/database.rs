@@ -1,5 +1,5 @@
-//! The demo's own database on a PostgreSQL server: made before the story, removed behind it,
-//! with the roles that the demo created.
+//! The demo's own database on a PostgreSQL server: created before the demo and removed after it,
+//! along with the roles that the demo created.
 
 use rand::random;
 use tokio_postgres::config::Host;
@@ -10,10 +10,10 @@ use super::target::{PLAIN_TABLE, ROWS, TABLE};
 /// The database, which must not exist.
 const DATABASE: &str = "lockd_demo";
 
-/// Who the application is.
+/// The application's database role.
 const APPLICATION: &str = "lockd_demo_application";
 
-/// Who the gateway is.
+/// The gateway's database role.
 const GATEWAY: &str = "lockd_demo_gateway";
 
 /// Owner of the fence's schema, made by the gateway's installation.

@@ -69,7 +69,7 @@ pub enum TargetError {
     Refused {
         /// `FN001` and so on.
         code: String,
-        /// In the words of whoever refused.
+        /// The refusing server's own message.
         message: String,
     },
     /// There was no proper answer.

@@ -1,5 +1,5 @@
-//! The story of a demo as it happens: who did what when, under which token. For people, with
-//! colour on a terminal; or kept for JSON.
+//! The demo's timeline: each event with its actor, time and token. Printed as it happens, with
+//! colour on a terminal, or kept for JSON.
 
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
@@ -32,7 +32,7 @@ pub enum Who {
     A,
     /// The client that takes over.
     B,
-    /// Whoever looks at the data in the end.
+    /// The final check of the data.
     Data,
 }
 

@@ -63,7 +63,7 @@ impl FromStr for UpstreamChoice {
     }
 }
 
-/// Who grants the locks whose tickets the gateway takes.
+/// The lock service whose tickets the gateway accepts.
 #[derive(Clone, Debug)]
 pub enum Locks {
     /// The cell of this `client.toml`.

@@ -1,5 +1,5 @@
-//! A client of whichever lock service it is. What is done with it is compiled once, not once for
-//! each of them; and calls are still dispatched without an allocation.
+//! A client of any lock service. Code that uses it is compiled once instead of once per service,
+//! and calls are still dispatched without an allocation.
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
 //! Locks in etcd, step by step as etcd's own Go package `concurrency` takes them: a key under the
-//! lock's name that ends with the session's lease; whoever's key is the oldest holds the lock, and
-//! whoever waits watches the key that is the next older one.
+//! lock's name that ends with the session's lease. The client with the oldest key holds the lock,
+//! and each waiter watches the next older key.
 //!
 //! One thing is different. That package deletes its key by its name, which is the same in all holds
 //! of a session: an attempt to delete it that was given up can still arrive, and end a later hold.
@@ -386,7 +386,7 @@ async fn keep_renewing(
     }
 }
 
-/// Which of these members leads; nobody, if none of them knows.
+/// Which of these members leads; `None` if none of them knows.
 pub async fn leader(urls: &[String]) -> Option<usize> {
     for (index, status) in statuses(urls).await.into_iter().enumerate() {
         let leads = |status: StatusResponse| {
@@ -437,7 +437,7 @@ pub async fn clean(urls: &[String]) -> Result<(), DriverError> {
     Ok(())
 }
 
-/// The first client says quickly that nobody is there: all later requests are patient.
+/// Fails fast for the first client if no member answers; all later requests wait longer.
 async fn check(urls: &[String], client: usize) -> Result<(), DriverError> {
     if client > 0 || statuses(urls).await.iter().any(Option::is_some) {
         return Ok(());

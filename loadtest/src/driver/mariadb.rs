@@ -24,11 +24,11 @@ const GET_LOCK_TIMEOUT_S: u32 = 3600;
 /// How a lock is taken and given back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scheme {
-    /// `GET_LOCK` and `RELEASE_LOCK`: the server queues those who wait, and the lock lasts as long
-    /// as the connection.
+    /// `GET_LOCK` and `RELEASE_LOCK`: the server queues waiters, and the lock lasts as long as the
+    /// connection.
     GetLock,
-    /// A row whose key is the lock's name: whoever can insert it holds the lock, and deletes it to
-    /// give it back. Clients poll; the row of one that died stays.
+    /// A row whose key is the lock's name: the client that inserts it holds the lock, and deletes
+    /// it to give it back. Clients poll; the row of one that died stays.
     Insert,
     /// `SELECT ... FOR UPDATE` of a row, in a transaction that stays open while the lock is held.
     ForUpdate,
@@ -154,7 +154,7 @@ impl MariadbDriver {
             return Ok(false);
         };
         let answer = self.connection.exec_first(release, (name,)).await?;
-        // 1: released. 0: another holds it. NULL: nobody does.
+        // 1: released. 0: another connection holds it. NULL: not held.
         Ok(answer == Some(Some(1)))
     }
 }

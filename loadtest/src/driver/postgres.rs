@@ -1,5 +1,5 @@
-//! Locks in a PostgreSQL server, by the recipes that people use. The server queues those who wait,
-//! and a lock lasts as long as its connection. None gives its holder a number that rises.
+//! Locks in a PostgreSQL server, by the recipes that people use. The server queues waiters, and a
+//! lock lasts as long as its connection. None gives its holder a number that rises.
 
 use std::time::Duration;
 

@@ -32,8 +32,8 @@ pub enum Scheme {
     /// `SETNX` of the time at which the lock ends, and `GETSET` of a lock whose time has passed:
     /// the recipe of Redis's manual before `SET` could do it. It rests on the clients' clocks.
     Getset,
-    /// [`Scheme::SetNxPx`], but now and then it takes the lock from whoever holds it: to prove
-    /// that the oracle sees it.
+    /// [`Scheme::SetNxPx`], but now and then it takes the lock from its holder: to prove that the
+    /// oracle sees it.
     Liar,
 }
 
@@ -133,7 +133,7 @@ impl Driver for RedisDriver {
                 release.arg(&guard.value).invoke_async(connection).await
             }
             Scheme::SetnxExpire => delete(connection, &guard.key).await,
-            // Whoever is late leaves the lock alone, by its own clock.
+            // A holder whose lease has expired by its own clock leaves the key alone.
             Scheme::Getset if Instant::now() >= guard.until => Ok(false),
             Scheme::Getset => delete(connection, &guard.key).await,
         };

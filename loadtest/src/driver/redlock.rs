@@ -1,5 +1,5 @@
-//! Redlock: a lock is held by whoever has set its key in most of five Redis servers, which know
-//! nothing of each other.
+//! Redlock: a lock is held by the client that has set its key in a majority of five Redis servers,
+//! which know nothing of each other.
 
 use std::time::{Duration, Instant};
 

@@ -52,10 +52,10 @@ const CURATOR_NODE: &str = "_c_";
 /// How a lock is taken and given back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scheme {
-    /// Everybody tries to make the same node, and watches it while it is there: all of them wake
+    /// Every client tries to make the same node, and watches it while it is there: all of them wake
     /// when it goes.
     Herd,
-    /// Everybody makes a node with the next number; the lowest holds the lock, and each of the
+    /// Every client makes a node with the next number; the lowest holds the lock, and each of the
     /// others watches the one before it. This is the mutex of the library Curator.
     Curator,
 }
@@ -249,7 +249,7 @@ impl ZookeeperDriver {
                 self.client = client;
             }
         } else if error != Error::NoNode && !may_pass(&error) {
-            // Without its node, somebody has cleaned up.
+            // `NoNode` is retried: it only means that a clean-up removed the node.
             return Err(describe(&error));
         }
         pause().await;
@@ -313,7 +313,7 @@ impl Driver for ZookeeperDriver {
         told(Told::Begun);
         loop {
             let event = watcher.changed().await;
-            // Curator's locks are directories, in which each who wants one has a node.
+            // Curator's locks are directories, in which each holder or waiter has a node.
             let is_node = match self.scheme {
                 Scheme::Herd => event.path != ROOT,
                 Scheme::Curator => event.path.contains(CURATOR_NODE),
@@ -367,7 +367,7 @@ pub fn lock_name(lock: &str) -> String {
     directory.trim_start_matches('/').to_owned()
 }
 
-/// Which of these servers leads; nobody, if none does.
+/// Which of these servers leads; `None` if none does.
 pub async fn leader(addresses: &[String]) -> Option<usize> {
     let statuses = statuses(addresses).await;
     let leads = |status: &Option<String>| {

@@ -1,4 +1,4 @@
-//! Where a result was made: figures of two machines are not to be compared without a look at this.
+//! The machine that produced a result. Check it before comparing figures from two machines.
 
 use std::collections::BTreeMap;
 use std::os::unix::process::CommandExt as _;
@@ -12,7 +12,7 @@ use super::{family_of, kib_of};
 /// Longest version of a program that is kept, characters.
 const VERSION_MAX: usize = 120;
 
-/// Where a run took place, for whoever compares figures.
+/// The machine of a run, recorded so that figures can be compared.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Machine {
     /// Processors that this process may use.

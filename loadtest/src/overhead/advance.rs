@@ -1,5 +1,6 @@
 //! How long a new holder waits: from showing its ticket to the answer, while sessions of the holder
-//! before it write without a pause, and while there are none. An ordinary write stands beside it.
+//! before it write without a pause, and while there are none. An ordinary write is measured for
+//! comparison.
 
 use std::time::{Duration, Instant};
 
@@ -37,7 +38,7 @@ pub trait Session: Send + 'static {
 pub struct Advances {
     /// One write under a ticket, and nothing else, microseconds.
     pub write_us: Latency,
-    /// From a newer ticket to its answer, if nobody writes, microseconds.
+    /// From a newer ticket to its answer, if no session writes, microseconds.
     pub idle_us: Latency,
     /// The same with this many busy sessions of the holder before.
     pub busy_sessions: usize,
@@ -103,7 +104,7 @@ pub async fn measure<S: Session>(
     })
 }
 
-/// The lock goes to its next holder, who shows the new ticket.
+/// Passes the lock to its next holder and shows the new ticket.
 async fn pass_on<S: Session>(
     held: Ticket,
     place: &Place<'_>,

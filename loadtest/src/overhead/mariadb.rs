@@ -113,7 +113,7 @@ impl super::advance::Session for Session {
     }
 }
 
-/// Two tables alike, and who uses them. Returns the server's port.
+/// Creates two identical tables and their users. Returns the server's port.
 async fn fill(url: &str) -> Result<u16, mysql_async::Error> {
     let options = mysql_async::Opts::from_url(url)?;
     let port = options.tcp_port();

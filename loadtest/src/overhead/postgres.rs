@@ -149,7 +149,7 @@ impl super::advance::Session for Session {
     }
 }
 
-/// pgbench's tables, twice, and who uses them.
+/// Creates two copies of pgbench's tables, and their users.
 async fn fill(url: &str, port: u16, flush_delay: Option<Duration>) -> Result<(), String> {
     let words = |error: tokio_postgres::Error| error.to_string();
     let (client, connection) = tokio_postgres::connect(url, NoTls).await.map_err(words)?;

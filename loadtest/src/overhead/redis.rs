@@ -1,6 +1,6 @@
 //! Redis under redis-benchmark: directly, and through the gateway. The tool cannot show a ticket,
-//! so its keys are free; what the server does to fence others is look at the rights of the user,
-//! which it does on both ways.
+//! so its keys are unguarded. The server fences other keys by checking the user's rights, and makes
+//! that check on both paths.
 
 use std::time::Duration;
 

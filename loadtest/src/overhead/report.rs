@@ -1,5 +1,5 @@
-//! What came out: for each load and each way to the server the round of median throughput, and how
-//! it stands to the direct way of the same rounds.
+//! The results: for each load and each way to the server, the round of median throughput, compared
+//! with direct access in the same rounds.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! What a load of somebody else's tool is: on which way it goes, what is read of its result.
+//! A load from a third-party tool: its way to the server, and the figures read from its output.
 
 use std::path::PathBuf;
 use std::process::Stdio;

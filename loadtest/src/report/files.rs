@@ -24,9 +24,7 @@ pub struct Files {
 #[derive(Debug, thiserror::Error)]
 #[error("cannot write {path}: {source}")]
 pub struct WriteError {
-    /// Which.
     pub path: PathBuf,
-    /// Why not.
     pub source: std::io::Error,
 }
 
@@ -48,7 +46,7 @@ impl Files {
 
 fn write(path: &Path, text: &str) -> Result<(), WriteError> {
     let written = if path == Path::new("-") {
-        // A reader who has left does not make the result a failure.
+        // A closed pipe does not make the result a failure.
         let _ = std::io::Write::write_all(&mut std::io::stdout(), text.as_bytes());
         Ok(())
     } else {

@@ -1,5 +1,4 @@
-//! Results as they lie in files: one run, or a comparison with its rows and rounds. What reads them
-//! need not know which it was.
+//! Result files: one run, or a comparison with its rows and rounds. Callers need not know which.
 
 use std::fmt;
 use std::fs::File;

@@ -122,8 +122,8 @@ impl Arrivals {
         self.rate
     }
 
-    /// When the request was due that the client who asks is to begin now; `None`: there will be no
-    /// more.
+    /// The due time of the request that the calling client should begin now; `None`: there will be
+    /// no more.
     pub async fn next(&self) -> Option<Instant> {
         loop {
             self.ready.acquire().await.ok()?.forget();

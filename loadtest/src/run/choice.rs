@@ -88,7 +88,7 @@ impl Workload {
         format!("{root}/{}/{run}", std::process::id())
     }
 
-    /// Who can be put to it.
+    /// The features that a lock service needs to run this workload.
     #[must_use]
     pub fn needs(self) -> Needs {
         match self {
@@ -182,9 +182,9 @@ pub struct Choice {
 /// How locks are wanted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Beside nobody.
+    /// With no other holder.
     Exclusive,
-    /// Beside others who want it as shared.
+    /// Alongside other shared holders.
     Shared,
     /// One of so many permits.
     Permit(u32),
@@ -207,7 +207,6 @@ impl Choice {
     }
 }
 
-/// Chooses.
 pub struct Chooser {
     workload: Workload,
     shape: Shape,
@@ -216,7 +215,6 @@ pub struct Chooser {
 }
 
 impl Chooser {
-    /// For this workload.
     #[must_use]
     pub fn new(workload: Workload, shape: Shape) -> Chooser {
         let mut sum = 0.0;

@@ -1,5 +1,4 @@
-//! What each lock of a run was asked and what it answered, to be held against the model of a fenced
-//! mutex when the run is over.
+//! Each lock's requests and answers, checked against the model of a fenced mutex after the run.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -105,7 +104,7 @@ impl Histories {
         }
     }
 
-    /// A client asks for a lock, beside nobody else or as shared.
+    /// A client asks for a lock, in exclusive or shared mode.
     pub fn asks(
         &mut self,
         client: ClientIndex,

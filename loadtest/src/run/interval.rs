@@ -26,8 +26,8 @@ pub struct Interval {
     pub errors: u64,
     /// Of the grants that were received in it: the latency, microseconds.
     pub acquire_us: Latency,
-    /// Of the clients that received them: the longest time that one had gone without, milliseconds.
-    /// In the last interval, also of those who went without until the end.
+    /// Longest time without a grant among the clients that received one in this interval,
+    /// milliseconds. The last interval also counts clients still without one at the end.
     #[serde(default)]
     pub worst_client_gap_ms: f64,
 }

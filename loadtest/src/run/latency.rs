@@ -1,4 +1,4 @@
-//! What is told of a distribution of latencies: a few percentiles, and its spectrum.
+//! The summary of a distribution of latencies: a few percentiles, and its spectrum.
 
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};

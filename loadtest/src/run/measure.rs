@@ -31,7 +31,7 @@ pub struct Measure {
     last_grants: Vec<Option<Instant>>,
     /// Since when each client waits for a grant.
     waits: Vec<Option<Instant>>,
-    /// Who was the last to be granted each lock.
+    /// The client that was last granted each lock.
     last_holders: Vec<Option<ClientIndex>>,
     handovers: u64,
     schedule: Schedule,
@@ -154,8 +154,8 @@ impl Measure {
         }
     }
 
-    /// What ends from now on does not count any more. Whoever still waits, and so do requests that
-    /// were due then, has waited for so long at least.
+    /// Ends the measurement: later completions do not count. Waiting clients and due `requests` are
+    /// recorded with their wait so far, as a lower bound.
     pub fn end(&mut self, now: Instant, requests: impl IntoIterator<Item = Instant>) {
         if !self.counts() {
             return;
@@ -173,8 +173,8 @@ impl Measure {
         }
     }
 
-    /// Counts waits that nobody knows the end of with what they have lasted. Shorter ones than the
-    /// median say nothing yet, and would only make it look better.
+    /// Counts unfinished waits with their duration so far. Shorter ones than the median say nothing
+    /// yet, and would only make it look better.
     fn unfinished(&mut self, since: impl Iterator<Item = Instant>, now: Instant) {
         let median = self.acquire.value_at_quantile(0.5);
         let lasted = since.map(|since| nanoseconds(now.saturating_duration_since(since)));
@@ -215,7 +215,7 @@ impl Measure {
         }
     }
 
-    /// A lock that nobody else may hold at the same time has come to this client.
+    /// Records that this client was granted a lock exclusively.
     pub fn comes_to(&mut self, client: ClientIndex, lock: LockIndex, now: Instant) {
         let last = self.last_holders[lock.0].replace(client);
         if last.is_some_and(|last| last != client) && self.open_window(now).is_some() {

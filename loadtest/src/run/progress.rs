@@ -1,6 +1,5 @@
-//! What one sees while a workload runs: a view that is drawn again and again on a terminal, a line
-//! each second elsewhere. Everything goes to standard error, so that standard output has the result
-//! alone.
+//! Progress of a running workload: a live view on a terminal, a line each second elsewhere.
+//! Everything goes to standard error, so that standard output has the result alone.
 
 use std::cell::Cell;
 use std::io::IsTerminal;
@@ -20,7 +19,7 @@ const DRAW_INTERVAL: Duration = Duration::from_millis(200);
 /// How often a line is written elsewhere.
 const LINE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often a cell is asked who leads it, and how long it may take to answer.
+/// How often a cell is asked for its leader, and how long it may take to answer.
 const LEADER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Shows progress until it is dropped or the run is over. The title says what runs. `cell` is the
@@ -108,7 +107,7 @@ fn overall(measure: &Measure) -> String {
     )
 }
 
-/// Keeps asking who leads the cell. Never ends.
+/// Keeps asking the cell for its leader. Never ends.
 async fn watch_leader(cell: Option<&Path>, leader: &Cell<Option<u64>>) {
     let Some(cell) = cell else {
         return std::future::pending().await;

@@ -1,5 +1,5 @@
-//! One measurement of whichever lock service: its drivers, a warm-up, the window that counts, and
-//! the report of it.
+//! One measurement of any lock service: its drivers, a warm-up, the window that counts, and the
+//! report of it.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -57,7 +57,7 @@ pub struct Setup {
 pub struct Stage<'a> {
     /// Those whose spending counts as the servers', with their children.
     pub pids: Vec<u32>,
-    /// The `client.toml` of a cell, to see who leads it.
+    /// The `client.toml` of a cell, to look up its leader.
     pub client_config: Option<PathBuf>,
     /// What they belong to, if it is a cell of our own.
     pub cell: Option<&'a mut OwnCell>,

@@ -67,7 +67,7 @@ impl Plan {
 pub struct Shared {
     plan: Plan,
     chooser: Chooser,
-    /// What each client draws; in an open loop, what each request draws, whoever takes it.
+    /// What each client draws; in an open loop, what each request draws, whichever client takes it.
     dice: RefCell<Vec<Dice>>,
     names: Vec<String>,
     arrivals: Option<Arrivals>,
@@ -293,7 +293,7 @@ pub(super) struct Held<G> {
     until: Instant,
 }
 
-/// Takes what was chosen, and tells whoever judges.
+/// Acquires the chosen locks and reports that to the safety checks.
 pub(super) async fn acquire<D: Driver>(
     client: ClientIndex,
     driver: &mut D,
@@ -367,7 +367,7 @@ impl Answer {
     }
 }
 
-/// Gives back what was acquired, and tells whoever judges.
+/// Releases the acquired locks and reports that to the safety checks.
 pub(super) async fn release<D: Driver>(
     client: ClientIndex,
     driver: &mut D,

@@ -29,7 +29,7 @@ pub enum PopulationError {
     /// A connection or a session could not be opened.
     #[error("cannot open a session: {0}")]
     Connect(#[from] ConnectError),
-    /// A lock that nobody holds was not granted.
+    /// A free lock was not granted.
     #[error("lock {lock} was not granted: {error}")]
     Acquire { lock: String, error: AcquireError },
     /// There are no threads for the clients.

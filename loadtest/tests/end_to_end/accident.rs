@@ -100,7 +100,8 @@ fn a_holder_cut_off_from_its_locks_overwrites_its_successor_except_where_the_row
     ];
     assert_eq!(outcomes(&rows), expected);
     assert_eq!(rows[0]["refused"]["FN001"], 1, "{:#}", rows[0]);
-    // Who is cut off is told by the clients of lockd and etcd, and by nobody in PostgreSQL.
+    // The client libraries of lockd and etcd tell a holder that it is cut off; PostgreSQL's does
+    // not.
     let told: Vec<&Value> = rows.iter().map(|row| &row["told"]).collect();
     assert_eq!(told, [1, 1, 1, 1, 0, 0]);
 }

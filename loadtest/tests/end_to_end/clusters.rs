@@ -1,5 +1,5 @@
-//! `loadtest compare` on clusters: their leaders are taken away, and somebody's own are left as
-//! they were.
+//! `loadtest compare` on clusters: their leaders are taken away, and clusters that the user
+//! supplies are left as they were.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -42,7 +42,7 @@ fn grants_again(peer: &str) {
         assert_eq!(row["not_measured"], Value::Null, "{row}");
         assert_eq!(row["violations"], 0, "{row:#}");
         assert_eq!(row["unfinished_clients"], 0, "{row:#}");
-        // Nobody can be granted anything before a new leader is elected.
+        // No lock can be granted before a new leader is elected.
         assert!(row["gaps_ms"][0].as_f64() > Some(1.0), "{row}");
     }
     let all = |peer| ["kill", "stop", "pause"].map(|loss| (peer, loss));

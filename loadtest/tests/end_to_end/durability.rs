@@ -74,7 +74,8 @@ impl Bench {
         self.guards.push(guard);
     }
 
-    /// Every grant is still there: for its holder, for the cell, and for who asks for its lock.
+    /// Every grant is still there: for its holder, for the cell, and for a client that asks for its
+    /// lock.
     async fn nothing_is_lost(&mut self) {
         self.hold(&format!("new/{}", self.guards.len())).await;
         for guard in &self.guards {

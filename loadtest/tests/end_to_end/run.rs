@@ -130,7 +130,7 @@ fn the_locks_of_sessions_that_die_together_are_granted_to_those_who_wait() {
         (&expiry["died"], &expiry["served"]),
         (&30.into(), &30.into())
     );
-    // Nobody is served before a session could have ended: it was renewed every third of its TTL.
+    // No waiter is served before a session could have ended: it was renewed every third of its TTL.
     let first = expiry["served_after_us"]["p50"].as_f64();
     assert!(first > Some(1e6), "{json}");
     assert!(

@@ -84,7 +84,7 @@ fn run_seeds(arguments: &[OsString]) -> Result<(), Failure> {
     step::run(cargo.current_dir(workspace_root()))
 }
 
-/// Why a chore failed, for the person who started it.
+/// Why a chore failed, as a message for the user.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct Failure(String);

@@ -12,7 +12,7 @@ use std::process::{Command, Stdio};
 
 use crate::{Failure, packages};
 
-/// Where they are. Servers run as a user without rights, who has to be able to read it.
+/// The servers' directory. The unprivileged user that runs them must be able to read it.
 const DIRECTORY: &str = "/var/lib/lockd-test-servers";
 
 const LIBRARIES: &str = "usr/lib/x86_64-linux-gnu";

@@ -1,8 +1,8 @@
 //! Where the tests keep their files, and how many of them run at once.
 //!
-//! Tests kill processes, not machines. All that a disk adds to them is that everybody else who
-//! writes holds up each commit, on a busy machine for longer than a lease. So their files are in
-//! memory, if there is enough.
+//! Tests kill processes, not machines. A real disk only lets other processes' writes delay each
+//! commit, on a busy machine for longer than a lease. So their files are in memory, if there is
+//! enough.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};

@@ -1,6 +1,6 @@
 //! `cargo xtask seeds`: replays one seed of the consensus simulator, or runs many.
 //!
-//! What is simulated and checked is the business of `paxos::sim`; here it is started and shown.
+//! `paxos::sim` does the simulating and checking; this program starts it and shows the results.
 
 mod plants;
 
@@ -23,7 +23,7 @@ const TWICE_EVERY: u64 = 50;
 /// So many seeds must reach every fault, invariant and branch.
 const COVERING_SEEDS: u64 = 500;
 
-/// Why it failed, for the person who started it.
+/// Why it failed, as a message for the user.
 struct Failure(String);
 
 /// Runs seeds of the consensus simulator, or replays one and tells its story.

@@ -1,4 +1,4 @@
-//! What an acceptor's log is put right with: snapshots, and copies of what a disk has damaged.
+//! Repairs an acceptor's log from snapshots and from copies of damaged entries.
 
 use crate::acceptor::Acceptor;
 use crate::stored::SnapshotMeta;

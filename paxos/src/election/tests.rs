@@ -1,4 +1,4 @@
-//! Elections by themselves: who may campaign, when, and with which ballot.
+//! Elections by themselves: which node may campaign, when, and with which ballot.
 
 use super::*;
 use crate::membership::{Membership, Quorums};

@@ -45,7 +45,7 @@ fn answer(entries: Vec<Entry>, decided: u64) -> Learned {
     Learned { entries, decided }
 }
 
-/// Who was asked, and from which slot to which.
+/// The node, first slot and last slot of each request sent.
 fn asked(core: &mut Core) -> Vec<(u64, u64, u64)> {
     let questions = sent(core).into_iter().filter_map(|(to, body)| match body {
         Body::Learn(learn) => Some((to, learn.first.0, learn.last.0)),

@@ -1,5 +1,5 @@
-//! For a model checker: what time does is done when the checker says so, and replicas that behave
-//! alike from now on have the same hash.
+//! Hooks for a model checker: timers fire when the checker says so, and replicas with the same
+//! future behaviour have the same hash.
 
 use std::hash::{Hash, Hasher};
 
@@ -50,7 +50,7 @@ impl Replica {
     }
 }
 
-/// All that decides what the replica does next, as long as time stands still and somebody else
+/// All that decides what the replica does next, as long as time stands still and the model checker
 /// says when it campaigns: not the election, nor what it told last. Outputs must be drained.
 impl Hash for Replica {
     fn hash<H: Hasher>(&self, state: &mut H) {

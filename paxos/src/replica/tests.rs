@@ -1,5 +1,6 @@
 //! A replica as a whole: which messages it lets through to its parts, and how it changes roles.
-//! `cutting`: when its log may be cut. `succession`: who leads after a leader that gives way.
+//! `cutting`: when its log may be cut. `succession`: which node leads after a leader that gives
+//! way.
 
 mod cutting;
 mod succession;
@@ -37,8 +38,8 @@ fn gets_from(replica: &mut Replica, from: u64, epoch: Epoch, body: Body) -> Vec<
     said(replica)
 }
 
-/// Carries out what a replica gives out: writes are done at once, and what it sends is told, but
-/// for its questions whether anybody has a leader.
+/// Carries out a replica's outputs: completes writes at once and returns the messages sent, except
+/// election pings.
 fn said(replica: &mut Replica) -> Vec<(u64, Body)> {
     let mut said = Vec::new();
     while let Some(output) = replica.poll_output() {

@@ -36,7 +36,7 @@ pub(super) struct Cluster {
     pub(super) trace: TraceHash,
     /// Every message is encoded and decoded, which costs more than all the rest.
     pub(super) encodes: bool,
-    /// If given, only this node's pings arrive, so nobody else can campaign.
+    /// If given, only this node's pings arrive, so no other node can campaign.
     pub(super) sole_candidate: Option<usize>,
     pub(super) seen: Seen,
     /// No more faults, and the load is measured out by [`Cluster::recover`].
@@ -134,7 +134,7 @@ impl Cluster {
             cluster.invariants.one_value.count() >= decided + LAST_COMMANDS
                 && cluster.report.confirms >= confirms + LAST_COMMANDS
         };
-        // Whoever seems to lead may be deposed already, so clients try again and again.
+        // The apparent leader may be deposed already, so clients try again and again.
         while !served(self) || !self.is_settled() {
             if self.now >= healed + bound {
                 let what = format!("no leader served: {}", self.how_it_is());
@@ -276,7 +276,7 @@ impl Cluster {
         }
     }
 
-    /// One of those who lead, or believe that they do.
+    /// Draws one of the nodes that lead, or believe that they do.
     pub(super) fn draw_leader(&mut self) -> Option<usize> {
         let leads = |node: &&Node| node.paused_until <= self.now && node.leads();
         let count = self.nodes.iter().filter(leads).count();

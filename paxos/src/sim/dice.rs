@@ -1,4 +1,4 @@
-//! All chance of a simulation, from one seed.
+//! All randomness of a simulation, from one seed.
 
 /// A small generator (splitmix64: Steele, Lea, Flood, 2014).
 #[derive(Clone, Debug)]

@@ -1,5 +1,5 @@
-//! The disk under simulated files: which names and bytes are there, which of them would be after a
-//! crash, and what goes wrong.
+//! The disk under simulated files: its names and bytes, which of them would survive a crash, and
+//! its faults.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};

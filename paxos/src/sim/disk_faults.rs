@@ -1,4 +1,4 @@
-//! Faults of disks. Which of them may happen when is the budget in `fault.rs`.
+//! Disk faults. The budget in `fault.rs` says which may happen when.
 
 use crate::sim::cluster::Cluster;
 use crate::sim::coverage::Branch;

@@ -1,4 +1,4 @@
-//! Which faults happen when. How they act is the business of the network, the nodes and the disks.
+//! Schedules faults. The network, the nodes and the disks implement their effects.
 
 use crate::interface::Input;
 use crate::sim::cluster::Cluster;

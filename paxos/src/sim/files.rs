@@ -23,7 +23,7 @@ pub struct SimFile {
     life: u64,
 }
 
-/// Held by whoever has the directory open.
+/// Held by the store that has the directory open.
 #[derive(Debug)]
 pub struct SimLock {
     disk: SimFiles,

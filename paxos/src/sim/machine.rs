@@ -16,7 +16,7 @@ pub(super) struct Machine {
     pub(super) applied: Slot,
     /// The ballot under which that entry was proposed.
     pub(super) origin: Ballot,
-    /// Who votes after it; [`Membership::none`] if that is not known.
+    /// The voters after it; [`Membership::none`] if that is not known.
     pub(super) membership: Membership,
     pub(super) hash: StateHash,
 }

@@ -2,10 +2,10 @@
 //!
 //! One seed is one run, always the same. First faults of many kinds, as frequent as the seed says,
 //! while clients propose and ask for confirms; then everything is healed, and the cell must elect,
-//! decide and bring everyone up to date within a bound. The [`invariants`] are checked with every
+//! decide and bring every node up to date within a bound. The [`invariants`] are checked with every
 //! step. [`run`] replays a failing seed to tell its story.
 //!
-//! What any simulation needs is public, and that of a whole lock service uses it: [`Dice`],
+//! The generic parts are public, and the simulation of the whole lock service uses them: [`Dice`],
 //! [`Queue`], [`Network`], [`Storage`], [`Story`], [`TraceHash`], [`Simulation`].
 
 mod cluster;

@@ -1,4 +1,4 @@
-//! What messages, writes and roles show of the protocol: which branches it took, and where it is.
+//! Infers from messages, writes and roles which branches the protocol took, and its current phase.
 
 use crate::interface::Role;
 use crate::message::{Body, Message};

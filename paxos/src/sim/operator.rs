@@ -74,7 +74,7 @@ impl Cluster {
             return false;
         }
         if !present.contains(self.nodes[node].id) {
-            // Unless it is about to join, nobody counts on it.
+            // Unless it is about to join, no member counts on it.
             return self.change.is_none();
         }
         let others = present
@@ -138,7 +138,8 @@ impl Cluster {
 
     /// Quorums that meet. What is decided is always on two disks at least, if there are two.
     pub(super) fn draw_quorums(&mut self, members: usize) -> Quorums {
-        // Not all of them: who is removed could not be missed while the others learn of it.
+        // Avoid a quorum of all members: it would need a removed node while the others learn
+        // of its removal.
         let most = members.saturating_sub(1).max(members.min(2)) as u64;
         let accept = self.dice.between(members.min(2) as u64, most);
         let prepare = members as u64 + 1 - accept;
@@ -199,7 +200,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Asks whoever leads to make the change.
+    /// Asks the current leader to make the change.
     fn try_change(&mut self) -> Result<(), Violation> {
         let Some(change) = self.change.clone() else {
             return Ok(());

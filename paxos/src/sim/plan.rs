@@ -1,6 +1,6 @@
-//! What a seed makes of a run: each draws its own kinds of faults and how strong they are, so that
-//! together they cover combinations that no fixed mixture would ("swarm testing": Groce, Zhang,
-//! Eide, Chen, Regehr, ISSTA 2012).
+//! The plan of a run, drawn from its seed. Each run draws its own kinds of faults and how strong
+//! they are, so that together they cover combinations that no fixed mixture would ("swarm testing":
+//! Groce, Zhang, Eide, Chen, Regehr, ISSTA 2012).
 
 use crate::interface::Timing;
 use crate::limits::Bounds;

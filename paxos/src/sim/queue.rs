@@ -1,4 +1,4 @@
-//! What is yet to happen, in order of time; of the same time, in the order in which it was put in.
+//! Pending events in time order; events with the same time keep their insertion order.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;

@@ -1,5 +1,5 @@
-//! A cell without chance faults, which a test leads to a chosen moment, and to whose links and
-//! disks it then does what it wants.
+//! A cell without random faults. A test drives it to a chosen moment, then manipulates its links
+//! and disks.
 
 use bytes::Bytes;
 
@@ -46,7 +46,7 @@ pub enum Moment {
     StopDecided,
     /// It campaigns in the next epoch.
     NextEpoch,
-    /// It leads, and offers a snapshot to who lacks what was cut off.
+    /// It leads, and offers a snapshot to a peer that lacks entries cut off the log.
     Offering,
     /// A part of that is on its way.
     Transferring,
@@ -235,7 +235,7 @@ impl Scenario {
         coverage.taken(crate::sim::Branch::Campaign)
     }
 
-    /// Who leads under the highest ballot, if that leadership is established.
+    /// The leader with the highest ballot, if that leadership is established.
     #[must_use]
     pub fn leader(&self) -> Option<(usize, Ballot)> {
         let nodes = 0..self.cluster.nodes.len();

@@ -1,5 +1,5 @@
-//! Running a simulation that follows from a seed, whatever it simulates: quietly, because telling
-//! costs time; and if something is broken, once more to tell the story.
+//! Runs any seeded simulation: first silently, because tracing costs time, and after a failure once
+//! more to tell the story.
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};

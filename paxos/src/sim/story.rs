@@ -1,4 +1,4 @@
-//! What is told of a run: a hash of every step always, and in words if somebody listens.
+//! The trace of a run: always a hash of every step, and a readable story on request.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -19,7 +19,7 @@ struct Lines {
 }
 
 impl Story {
-    /// Nobody listens.
+    /// A story that records nothing.
     #[must_use]
     pub fn silent() -> Story {
         Story(None)
@@ -84,7 +84,6 @@ impl TraceHash {
         self.0 = (self.0.rotate_left(5) ^ number).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     }
 
-    /// Bytes.
     pub fn add_bytes(&mut self, bytes: &[u8]) {
         let mut words = bytes.chunks_exact(8);
         for word in &mut words {

@@ -1,4 +1,4 @@
-//! Why the store could not do it.
+//! The store's errors.
 
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! Little-endian fields of records, taken one after the other. Whoever takes too many gets none.
+//! Reads a record's little-endian fields in order. A read past the end returns `None`.
 
 use crate::types::{Ballot, Epoch, NodeId, Slot};
 

@@ -38,7 +38,7 @@ pub struct FileStore<F: Files = OsFiles> {
     report: Report,
     index: RwLock<Index<Arc<F::File>>>,
     writer: Mutex<Writer<F>>,
-    /// Nobody else has the directory open.
+    /// Keeps other processes from opening the directory.
     _lock: F::Lock,
 }
 
@@ -85,9 +85,9 @@ impl FileStore<OsFiles> {
         peers::read(&OsFiles::new(directory)).unwrap_or_default()
     }
 
-    /// Takes the place where a store is now for the place where it belongs, so that it can be
-    /// opened. Only for someone who knows that it was moved, and that it is the newest: a disk that
-    /// went back in time breaks promises that this node made.
+    /// Records a store's current location as its own, so that it can be opened. The operator must
+    /// be sure that it was moved, and that it is the newest copy: a disk that went back in time
+    /// breaks promises that this node made.
     ///
     /// # Errors
     /// If there is no store, or it is in use or cannot be written.

@@ -64,7 +64,7 @@ pub trait Files: Clone + Debug + Send + Sync + 'static {
     /// If it could not be done.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
 
-    /// Removes a file; who has it open may still read it. Durable once the directory is synced.
+    /// Removes a file; open handles may still read it. Durable once the directory is synced.
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`] if there is none.

@@ -1,14 +1,14 @@
-//! The marker: a small file that is replaced while the log grows. It says which file it is itself,
-//! and how long the log was.
+//! The marker: a small file that is replaced while the log grows. It records its own inode and the
+//! length of the log.
 //!
 //! A backup that is copied over a data directory keeps the inodes there and looks like what it
 //! replaces. But its marker names the file that it was written to, and now lies in another one. If
 //! only the log was replaced, it ends before its marker.
 //!
 //! An honest store must never be refused: that would cost the cell a node, and after an upgrade
-//! perhaps all of them. So a marker that is missing, empty, damaged or of another version says
-//! nothing, a failure to write one ends no node unless the device failed, and which file it is
-//! counts only for the start that wrote it: a release that knows no markers may have run since.
+//! perhaps all of them. So a marker that is missing, empty, damaged or of another version is
+//! ignored. A failure to write one ends no node unless the device failed. The recorded inode counts
+//! only for the start that wrote it: a release that knows no markers may have run since.
 
 use std::io::{self, ErrorKind};
 

@@ -6,9 +6,9 @@
 //! # Why a format of our own
 //!
 //! A log needs no B-tree: an embedded database wrote about nine pages for a batch where one append
-//! does, and took half of a node's CPU. And only who knows the layout can tell a write that was
-//! cut short by a crash, which nobody was told of, from damage to what was acknowledged; can lose
-//! one entry to a flipped bit instead of a table; and can run the very same store in a simulator.
+//! does, and took half of a node's CPU. Knowing the layout also lets the store tell a write torn by
+//! a crash, which was never acknowledged, from damage to acknowledged data. A flipped bit costs one
+//! entry instead of a table, and the very same store runs in the simulator.
 //!
 //! # What a disk may do
 //!
@@ -17,12 +17,11 @@
 //! promises, names the entries that are lost so that peers put them back, or refuses to start and
 //! says that the node is to be replaced. A failed write or sync is final: nothing is tried again.
 //!
-//! What no store can notice by itself is that its very last write never arrived though the disk
-//! said so, and a disk that as a whole goes back in time, as a volume does that is set back to a
-//! snapshot. Peers notice both, if they remember more: see [`PeerMemory`](crate::PeerMemory). A
-//! copied directory is recognised by the inode of its identity file and the machine's name; old
-//! files that were copied over newer ones, and a log that lost its end, by the marker, if that was
-//! replaced since.
+//! No store can notice two faults by itself: the loss of its very last write after the disk
+//! acknowledged it, and a rollback of the whole disk, as when a volume is restored from a snapshot.
+//! Peers notice both, if they remember more: see [`PeerMemory`](crate::PeerMemory). A copied
+//! directory is recognised by the inode of its identity file and the machine's name. The marker, if
+//! it was replaced since, reveals old files copied over newer ones, and a log that lost its end.
 //!
 //! # Files
 //!
@@ -33,7 +32,7 @@
 //! | `snapshot-<slot>.snap` | the state up to a slot |
 //! | `snapshot-<slot>.tmp` | a snapshot that is being written |
 //! | `snapshot-<slot>-<crc>.part` | a snapshot that is being received |
-//! | `marker` | which file it is itself, and how long the log was |
+//! | `marker` | its own inode, and how long the log was |
 //! | `peers` | how far the disks of the other members were |
 //! | `lock` | nothing; locked while the store is open |
 //!
@@ -107,7 +106,7 @@
 //! lost, what it may have replaced is lost as well: everything that was not decided before it.
 //! If it was the last one, there is no telling what was promised, and the store refuses to open.
 //!
-//! On opening, the newest frame is written and synced once more before anyone relies on it: the
+//! On opening, the newest frame is written and synced once more before the node relies on it: the
 //! process that wrote it may have ended before its sync, or because of a failed one.
 //!
 //! # The identity file

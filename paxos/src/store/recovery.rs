@@ -1,5 +1,5 @@
-//! What a store finds when it is opened: every segment is read and replayed, every checksum is
-//! looked at, and torn is told from damaged.
+//! Recovery on opening: replays every segment, verifies every checksum, and tells torn frames from
+//! damaged ones.
 //!
 //! As in Alagappan, Ganesan et al., *Protocol-Aware Recovery for Consensus-Based Storage*, FAST
 //! 2018: a damaged entry neither shortens the log, which would break a promise, nor stops the

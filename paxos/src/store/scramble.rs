@@ -1,7 +1,8 @@
 //! Makes what is written look like noise, so that a sector of zeros is one that was not written.
 //!
-//! No secret: only payloads with long runs of zeros are to be told from sectors that never reached
-//! the disk. It also keeps anyone from writing payloads that look like the store's own records.
+//! This is not encryption: it only distinguishes payloads with long runs of zeros from sectors that
+//! never reached the disk. It also keeps clients from writing payloads that look like the store's
+//! own records.
 
 /// The noise of one store: the same at the same place of every file, so that any part can be read.
 #[derive(Clone, Copy, Debug)]

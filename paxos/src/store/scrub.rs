@@ -1,5 +1,5 @@
-//! Reading again, a little at a time, what nobody reads: damage is to be found while the others
-//! still have a copy.
+//! Scrubbing: rereads otherwise unread data a little at a time, to find damage while peers still
+//! have a copy.
 
 use crate::limits::ENTRY_OVERHEAD_BYTES;
 use crate::store::error::StoreError;

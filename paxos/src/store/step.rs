@@ -1,4 +1,4 @@
-//! What a batch makes of an acceptor's numbers, and which batches are refused.
+//! How a batch changes an acceptor's numbers, and which batches are refused.
 
 use crate::limits::{MEMBERS_MAX, MEMBERSHIP_CONTEXT_BYTES_MAX, PAYLOAD_BYTES_MAX};
 use crate::membership::Membership;

@@ -1,4 +1,4 @@
-//! Whoever writes: the acceptor's numbers, and the segment that frames are appended to.
+//! The store's writer: the acceptor's numbers, and the segment that frames are appended to.
 //!
 //! After a failure nothing more is written: what reached the disk is unknown, and another try may
 //! seem to succeed without it.
@@ -18,7 +18,7 @@ use crate::store::segment;
 use crate::stored::Recovered;
 use crate::types::{Entry, Incarnation, Slot};
 
-/// The state of whoever writes.
+/// The state of the store's single writer.
 #[derive(Debug)]
 pub(super) struct Writer<F: Files> {
     incarnation: Incarnation,
@@ -167,7 +167,7 @@ impl<F: Files> Writer<F> {
         let written = self.append(files, numbers, entries);
         if let Err(error) = &written {
             self.fail(error);
-            // Nobody is to be told what may not be durable.
+            // Never expose a base that may not be durable.
             self.base = before.unwrap_or_else(|| self.base.clone());
         }
         written

@@ -59,7 +59,7 @@ impl Fault {
         }
     }
 
-    /// Whether users would notice by themselves, and not only who looks at disks and messages.
+    /// Whether users would notice the fault without inspecting disks and messages.
     pub(crate) fn is_outcome(self) -> bool {
         matches!(self, Fault::TwoValues | Fault::Ghost | Fault::StaleConfirm)
     }

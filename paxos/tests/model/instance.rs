@@ -13,14 +13,14 @@ use crate::marks::Mark;
 #[derive(Clone, Debug)]
 pub(crate) struct Instance {
     pub(crate) name: &'static str,
-    /// For each epoch, who owns the first ballot, the second, and so on. Nodes are alike but for
-    /// their ballots and memberships, so few lists stand for all.
+    /// For each epoch, the owner of the first ballot, the second, and so on. Nodes are alike but
+    /// for their ballots and memberships, so few lists stand for all.
     pub(crate) ballots: Vec<Vec<u64>>,
-    /// Who votes at first.
+    /// The voters of the first epoch.
     pub(crate) first: Membership,
-    /// Who votes in the second epoch, if a leader may end the first.
+    /// The voters of the second epoch, if a leader may end the first.
     pub(crate) next: Option<Membership>,
-    /// Questions for what is decided that nobody prompted, or that are asked again.
+    /// Unprompted or repeated requests for decided entries.
     pub(crate) asks: u8,
     /// A leader proposes no command behind this slot.
     pub(crate) slots: u64,
@@ -89,7 +89,8 @@ impl Instance {
         (1..=last.0).map(NodeId).collect()
     }
 
-    /// Which messages can have no more effect is not known of those who break their promises.
+    /// If a planted bug makes nodes break promises, the checker cannot tell which messages can have
+    /// no more effect, and keeps them all.
     pub(crate) fn keeps_dead_messages(&self) -> bool {
         let keeps_promises = [
             Planted::AskedAfterStop,

@@ -6,10 +6,9 @@ use crate::faults::Fault;
 use crate::instance::Instance;
 
 /// An instance by its figures: ballots by owner, slots, crashes, confirms, heartbeats, letters, and
-/// for a change of the membership the second one and the questions that nobody prompts. Ballots of
-/// the second epoch follow a `-`. The letters: `i` instant disks, `s` all but
-/// node 1's, `q` quiet, `g` greetings, `1` one entry for each
-/// message, `f` four nodes of which three prepare and two accept.
+/// for a change of the membership the second one and the unprompted requests. Ballots of the second
+/// epoch follow a `-`. The letters: `i` instant disks, `s` all but node 1's, `q` quiet, `g`
+/// greetings, `1` one entry for each message, `f` four nodes of which three prepare and two accept.
 pub(crate) fn parse(spec: &str) -> Option<Instance> {
     let name: &'static str = spec.to_owned().leak();
     let mut parts = name.split('/');

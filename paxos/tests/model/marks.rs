@@ -1,4 +1,4 @@
-//! What a check has reached, so that nobody believes in one that has looked at nothing.
+//! Records the cases that a check reached, so that a check that explored nothing is not trusted.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 

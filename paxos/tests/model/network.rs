@@ -123,16 +123,17 @@ impl Label {
     pub(crate) fn is_dead(self, sender: Position, receiver: Position) -> bool {
         let answered_in_vain = sender.ballot != Some(self.ballot);
         match self.kind {
-            // Who does not campaign under the ballot now never will again.
+            // A node that does not campaign under the ballot now never will again.
             Kind::ToCandidate => receiver.ballot != Some(self.ballot) || receiver.leads,
             Kind::ToLeader | Kind::Reject => receiver.ballot != Some(self.ballot),
-            // Refused for ever, and the refusal would find nobody.
+            // Refused for ever, and the sender no longer waits for the answer.
             Kind::Prepare => {
                 receiver.durably_accepted >= self.ballot
                     || receiver.durably_promised > self.ballot && answered_in_vain
             }
             Kind::Log => receiver.durably_promised > self.ballot && answered_in_vain,
-            // To who knows all that, it says nothing; to wait for an answer in vain is an event.
+            // No news to a node that has decided that far; waiting in vain for an answer is a
+            // separate event.
             Kind::Fact => receiver.durably_decided >= self.decided,
             Kind::Other => false,
             Kind::Fetch => receiver.durably_promised > self.ballot || answered_in_vain,

@@ -87,7 +87,7 @@ pub(crate) enum Event {
     Confirm,
     /// A leader ends its epoch.
     Reconfigure,
-    /// It asks another node for what is decided, unprompted or because nobody answered.
+    /// It asks another node for what is decided, unprompted or because no peer answered.
     Ask {
         node: NodeId,
     },

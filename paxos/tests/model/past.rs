@@ -12,7 +12,7 @@ use crate::faults::Fault;
 pub(crate) struct Past {
     /// What was applied anywhere, by slot.
     applied: Vec<u32>,
-    /// The highest ballot under which anybody has led.
+    /// The highest ballot under which any node has led.
     highest_leader: Ballot,
     /// The highest promise that each node has spoken of.
     spoken: Vec<Ballot>,

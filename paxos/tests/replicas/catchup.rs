@@ -355,7 +355,7 @@ fn who_cannot_give_what_it_knows_is_left_for_another() {
     cell.isolate(away);
     tighten(&mut cell);
     decide(&mut cell, 100);
-    // The leader offers its help, but has lost an entry that nobody has missed so far.
+    // The leader offers its help, but has lost an entry that no node has needed so far.
     cell.nodes[leader].disk.damaged.push(Slot(30));
     cell.cut.clear();
     cell.run_until(all_agree);
@@ -407,7 +407,7 @@ fn a_candidate_that_lacks_what_was_cut_off_leaves_the_lead_to_others() {
     let (mut cell, away) = one_far_behind();
     let leader = cell.wait_for_leader();
     let other = 3 - leader - away;
-    // Only it can reach both of the others, so nobody else can be elected at first.
+    // Only it can reach both of the others, so no other node can be elected at first.
     let (leader_number, other_number) = (leader as u64 + 1, other as u64 + 1);
     cell.cut.clear();
     cell.cut.insert((leader_number, other_number));

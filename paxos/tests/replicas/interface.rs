@@ -202,7 +202,7 @@ fn a_node_that_cannot_send_does_not_disturb_the_others() {
     assert_eq!(cell.leader(), Some(leader));
 }
 
-/// It once took the answers of its first round, when nobody was happy, for those of the present.
+/// Regression: the node took answers from its first round, when no peer had a leader, as current.
 #[test]
 fn a_node_that_cannot_hear_does_not_disturb_the_others() {
     let (mut cell, leader) = Cell::with_leader();

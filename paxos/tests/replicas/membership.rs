@@ -332,7 +332,8 @@ fn removed_nodes_that_alone_know_of_it_tell_the_others_also_after_a_restart() {
     let stays = (leader + 1) % 3;
     let gone = [leader, (leader + 2) % 3];
     cell.run_for(100_000);
-    // The end of the epoch is decided without the one who stays, and those who know restart.
+    // The end of the epoch is decided without the node that stays, and the nodes that know of it
+    // restart.
     cell.isolate(stays);
     let members = vec![NodeId(stays as u64 + 1)];
     let replica = &mut cell.nodes[leader].replica;
@@ -354,8 +355,8 @@ fn a_removed_node_that_missed_its_farewell_stays_until_a_quorum_has_what_it_deci
     let learner = with_learner(&mut cell);
     let leader = cell.wait_for_leader();
     let (stays, gone) = ((leader + 1) % 3, (leader + 2) % 3);
-    // Entries and the end of the epoch are decided by the leader and the one who is removed, who
-    // does not hear that they are.
+    // The leader and the node being removed decide some entries and the end of the epoch; the
+    // latter never hears that they are decided.
     cell.isolate(stays);
     cell.isolate(learner);
     decide(&mut cell, 3);

@@ -11,8 +11,8 @@ use paxos::sim::scenario::{Moment, Outcome, Scenario};
 /// The directed links among three nodes; a mask has a bit for each.
 const LINKS: [(usize, usize); 6] = [(0, 1), (1, 0), (0, 2), (2, 0), (1, 2), (2, 1)];
 
-/// Within so many election timeouts a connected quorum has its leader, who decides. Omni-Paxos
-/// takes four where links fail both ways at once and no election is on its way.
+/// Within so many election timeouts a connected quorum has a leader that decides entries.
+/// Omni-Paxos takes four where links fail both ways at once and no election is on its way.
 const TIMEOUTS_MAX: u64 = 4;
 
 /// For so long nothing changes any more, election timeouts.
@@ -177,7 +177,7 @@ fn with_links(
             .map(Some)
             .map_err(|what| format!("{}\n{what}", cell.story().join("\n")));
     }
-    // Nobody can lead; that nobody decides two things is checked with every step.
+    // No node can lead; every step still checks that no slot is decided with two values.
     let timeout = cell.election_timeout_micros();
     let run = cell.run_for(4 * timeout);
     run.map_err(|violation| violation.to_string())?;
@@ -326,7 +326,7 @@ fn a_chain_whose_ends_do_not_hear_the_leader_does_not_take_turns() {
     five_settle(chain_with_the_leader_at_its_end, &[0, 1, 2]);
 }
 
-/// Without the rule that nobody who answers may be happy.
+/// Drops the rule that a node campaigns only if no answering peer is happy with a leader.
 #[test]
 fn campaigns_against_happy_nodes_make_a_chain_take_turns() {
     for seed in 0..5 {
@@ -339,7 +339,7 @@ fn campaigns_against_happy_nodes_make_a_chain_take_turns() {
 
 #[test]
 fn the_same_holds_where_links_fail_in_one_direction_only() {
-    // Quorum loss: nobody but node 1 is heard by any other; the leader is heard by all.
+    // Quorum loss: only node 1 has two-way links to the others; the leader is heard by all.
     let loss = |cell: &mut Scenario| {
         keep(cell, |from, to| from == 1 || to == 1 || from == 0);
     };

@@ -1,6 +1,6 @@
-//! 8: a client's own deadline ends before anyone else is granted the lock, at the same instant of
-//! true time. A break "at once" forfeits that for the grant it ends, for the rest of its holder's
-//! lease.
+//! 8: a client's own deadline ends before another client is granted the lock, at the same instant
+//! of true time. A break "at once" forfeits that for the grant it ends, for the rest of its
+//! holder's lease.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +33,7 @@ impl BeliefEnds {
         self.forfeited.insert(token, now + 2 * ttl_ms * 1000);
     }
 
-    /// Somebody believes in this grant.
+    /// Checks a grant that a client believes it still holds.
     pub(crate) fn check(&mut self, now: u64, believed: &Believed, books: &Ledger) -> Verdict {
         self.checked += 1;
         let forfeited = self.forfeited.get(&believed.token);

@@ -1,5 +1,5 @@
-//! 19: every change of who holds what is told once, under the next number: what was told, put
-//! together, is what is held, and at no step do two hold what excludes each other.
+//! 19: every change of holders is announced once, under the next number. The announcements add up
+//! to the current holders, and no step shows two conflicting holders.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
 //! 15: once the holder of a token has been admitted, no write under a lower token of the same lock
-//! takes effect in the database. The promise that everything serves.
+//! takes effect in the database. This is the system's central guarantee.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! 12: nobody overtakes a waiter who wants something incompatible, unless by barging.
+//! 12: no request overtakes a waiter for an incompatible mode, except by barging.
 
 use lockd_protocol::{Mode, Sequence};
 

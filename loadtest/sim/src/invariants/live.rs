@@ -4,9 +4,9 @@ use super::Violation;
 
 pub(crate) const NAME: &str = "18 everybody is served after faults stop";
 
-/// How long a sound run may take from the end of the faults until everybody was served, in TTLs
-/// and times that a lock is held: sessions of the dead have to run out, and breaks, and admissions,
-/// and everybody may have to wait for everybody else. Microseconds.
+/// Longest time from the end of the faults until every client is served, microseconds. It grows
+/// with the TTL and the hold time: dead clients' sessions, breaks and admissions have to run out,
+/// and each waiter may have to wait for all the others.
 pub(crate) fn bound(ttl: u64, hold: u64, waiters: u64) -> u64 {
     6 * ttl + 3 * waiters * hold + 40_000_000
 }

@@ -1,4 +1,4 @@
-//! 21: on each grant is what its holder put there last, and nothing else; and only over the version
+//! 21: a grant's metadata is exactly its holder's last write, and a write replaces only the version
 //! that the holder expected.
 
 use std::collections::{BTreeMap, BTreeSet};

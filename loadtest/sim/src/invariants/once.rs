@@ -47,7 +47,8 @@ impl TakesEffectOnce {
         self.checked += 1;
         self.repeated += 1;
         let same = match (first, outcome) {
-            // A wait ends; what was granted is given up; who has the answer needs no other.
+            // An answer may change when a wait ends, a grant is released, or the client already has
+            // the answer.
             (Outcome::Queued { .. } | Outcome::Refused(_), _) | (_, Outcome::Over) => true,
             (first, now) => first == now,
         };

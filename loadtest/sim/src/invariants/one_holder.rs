@@ -1,6 +1,6 @@
-//! 6: nobody holds a lock beside somebody whom that excludes: one exclusively, or any number as
-//! shared, or as many permits as there are, each once. The replicated state and the books agree. An
-//! owner that enters again what it holds gets the same token.
+//! 6: a lock's holders never conflict: it has one exclusive holder, any number of shared holders,
+//! or at most one holder per permit. The replicated state and the ledger agree. A reentrant acquire
+//! gets the same token.
 
 use lockd_core::state::State;
 use lockd_core::state::listing::Unobserved;
@@ -64,7 +64,7 @@ impl OneHolder {
     }
 }
 
-/// A lock with all who hold it; there are never many in a simulation.
+/// A lock with all its holders; there are never many in a simulation.
 pub(crate) fn all_of(state: &State, lock: &LockName) -> Option<LockDetail> {
     state.describe_lock(lock, (0, 0), PAGE_ITEMS_MAX, &Unobserved)
 }

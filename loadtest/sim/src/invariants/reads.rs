@@ -8,7 +8,7 @@ use super::{Verdict, must};
 
 pub(crate) const NAME: &str = "14 reads are linearizable";
 
-/// Who held each lock from which slot on.
+/// The holders of each lock over time, by the slot at which each began.
 #[derive(Debug, Default)]
 pub(crate) struct ReadsAreLinearizable {
     holders: BTreeMap<LockName, Vec<(u64, Option<Token>)>>,
@@ -35,8 +35,8 @@ impl ReadsAreLinearizable {
         history.get(next.checked_sub(1)?)?.1
     }
 
-    /// An answer says of some locks who holds them; it was asked when `asked` was the last slot
-    /// applied anywhere, and came when `answered` was.
+    /// Checks an answer that names the holders of some locks. The query was asked when `asked` was
+    /// the last slot applied anywhere, and the answer came when `answered` was.
     pub(crate) fn on_answer(
         &mut self,
         answer: &[(LockName, Option<Token>)],

@@ -1,5 +1,5 @@
-//! 20: a watch is told every change that concerns it, once and in order, from a state that was true
-//! when it asked or later; or it is told that something is missing, and gets such a state again.
+//! 20: a watch starts from a state no older than its request, then receives every relevant change
+//! once and in order. Otherwise it is told of the gap and gets such a state again.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! A gateway's connection of its own to the database: one call at a time, in order; when it breaks,
-//! nobody knows whether its call was done, so the old backend is ended and the call repeated, once.
+//! A gateway's admin connection to the database: one call at a time, in order. When it breaks, the
+//! call's outcome is unknown, so the gateway ends the old backend and repeats the call once.
 
 use lockd_fence::admission::Event as Came;
 
@@ -92,8 +92,8 @@ impl World {
         }
     }
 
-    /// The admin link breaks; nobody knows whether its call was done. A new link ends the old one's
-    /// backend first, then the call is repeated; once.
+    /// The admin link breaks; the gateway cannot know whether its call was done. A new link ends
+    /// the old one's backend first, then the call is repeated; once.
     pub(super) fn break_admin_link(&mut self, gateway: usize) -> Verdict {
         let it = &mut self.gateways[gateway];
         if !it.up {

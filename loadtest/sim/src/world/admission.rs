@@ -1,5 +1,5 @@
-//! An admission at a gateway: what the fence's decision core says is done, with the database and
-//! the cell, and what becomes of it is told to the core.
+//! An admission at a gateway: carries out the fence core's actions on the database and the cell,
+//! and feeds the results back to the core.
 
 use lockd_fence::admission::{Admission, Event as Came, Step};
 use lockd_fence::refusal::Refusal;
@@ -209,7 +209,8 @@ impl World {
         };
         if let Some(answer) = session.refusing.take() {
             if matches!(event, Came::Failed(_)) {
-                // Nobody knows what it may still write under: it has to end.
+                // The gateway cannot tell under which tickets the session may still write, so it
+                // ends the session.
                 let pid = session.pid;
                 if let Some(session) = sessions.remove(&key) {
                     self.tell(session.user, key, Answer::Broken);

@@ -1,4 +1,4 @@
-//! Which faults happen when. How they act is the business of those whom they befall.
+//! Schedules faults. Each affected component implements their effects.
 
 use super::World;
 use super::streams::end_of;
@@ -93,7 +93,8 @@ impl World {
         self.after(self.plan.flap_every, Event::Flap);
     }
 
-    /// Ends all faults. Whoever is down starts again; but one client stays silent for ever.
+    /// Ends all faults and restarts stopped processes, except that one client stays silent for
+    /// ever.
     pub(super) fn heal(&mut self) -> Verdict {
         self.story
             .landmark(self.now, || "all faults end".to_owned());
@@ -115,7 +116,7 @@ impl World {
         }
         self.heal_database()?;
         for client in 0..self.clients.len() {
-            // Whoever knows none of the present members is told where they are.
+            // A client that knows none of the present members is given their addresses.
             self.learn_members(client);
             self.clients[client].paused_until = 0;
             self.start_client(client)?;

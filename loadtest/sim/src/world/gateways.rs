@@ -1,4 +1,4 @@
-//! What happens to gateways, and what they make of what applications say.
+//! Events at gateways, and how gateways handle requests from applications.
 
 use std::collections::VecDeque;
 

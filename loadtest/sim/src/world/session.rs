@@ -1,5 +1,4 @@
-//! What a client's session core wants done, what becomes of guards, and what is asked of the cell
-//! and believed.
+//! Handles the outputs of a client's session core, and tracks its guards, requests and beliefs.
 
 use lockd_protocol::client::{Answer, ClientFrame, EndReason, Operation, Outcome, Query};
 use lockd_protocol::ticket::TicketText;
@@ -44,7 +43,7 @@ impl World {
             Output::Opened { deadline, .. } => {
                 self.coverage.hit("session opened");
                 let it = &mut self.clients[client];
-                // Whoever has closed it before it was open holds nothing under it.
+                // A session that the client closed before it opened holds nothing.
                 let lost = it.closing;
                 it.lease = Some(Lease { deadline, lost });
             }
@@ -179,7 +178,7 @@ impl World {
         self.clients[client].guards.insert(acquire, guard);
     }
 
-    /// A guard is given back: nobody believes in it from here on.
+    /// Releases a guard: the client no longer believes in it.
     pub(super) fn give_back(
         &mut self,
         client: usize,
@@ -198,7 +197,7 @@ impl World {
         Ok(true)
     }
 
-    /// Sends a request on behalf of somebody, under the name of [`Client::next_request`].
+    /// Sends a request on behalf of `waiter`, under the name of [`Client::next_request`].
     pub(super) fn submit(&mut self, client: usize, operation: Operation, waiter: Want) -> Verdict {
         let it = &mut self.clients[client];
         let request = it.next_request();
@@ -208,7 +207,7 @@ impl World {
         }
         if operation == Operation::Close {
             self.histories.may_end(self.now, client, it.sessions);
-            // Whoever closes a session has given up its guards, and those yet to come.
+            // Closing a session gives up its guards, including those not granted yet.
             it.guards.clear();
             it.closing = true;
             if let Some(lease) = &mut it.lease {

@@ -1,5 +1,5 @@
-//! What a node's file threads do: make snapshots of the one before and the log after it, read and
-//! keep parts of them.
+//! A node's file threads: they build a snapshot from the previous one and the log after it, and
+//! read and store snapshot parts.
 
 use lockd_core::node::Chunk;
 use lockd_core::node::compaction::{Base, Compact, CompactFailure};

@@ -1,5 +1,5 @@
-//! What happens in the database when: statements and commits arrive, backends end, calls of
-//! gateways are done, and all of it crashes.
+//! Database events: statements and commits arrive, backends end, gateway calls complete, and the
+//! database crashes.
 
 use super::World;
 use crate::database::{Pid, Reply};

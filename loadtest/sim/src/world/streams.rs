@@ -85,7 +85,7 @@ impl World {
     }
 
     /// A node has something to write to a connection. What it acknowledges counts from here,
-    /// whether or not anybody is left to read it.
+    /// whether or not the client is still there to read it.
     pub(super) fn write_to_client(&mut self, node: usize, connection: ConnectionId) -> Verdict {
         let core = self.nodes[node].core.as_mut();
         let Some(outgoing) = core.and_then(|core| core.take_outgoing(connection, Vec::new()))

@@ -1,4 +1,4 @@
-//! What users watch, and what they put on what they hold.
+//! Users' watches, and the metadata that they set on their grants.
 
 use lockd_protocol::client::{ClientFrame, News, Operation, Outcome, Scope, Value};
 use lockd_protocol::{EventNumber, Sequence, Token};

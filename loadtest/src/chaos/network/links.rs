@@ -1,15 +1,15 @@
-//! What happens to packets on their way from host to host: each trouble on its own, and how many
-//! packets it met. Has no clock and does no I/O.
+//! Applies each link fault to the packets between hosts, and counts the packets that it affected.
+//! Has no clock and does no I/O.
 
 use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-/// Who takes part in the network.
+/// A participant in the network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Host {
-    /// Whoever directs it all. No trouble meets it.
+    /// The process that directs the run. Faults never affect it.
     Stage,
     Gateway,
     /// The node of this number, from 1.
@@ -56,7 +56,7 @@ impl Hosts {
         (1..=NODES_MAX).map(Host::Node).collect()
     }
 
-    /// Everybody whom trouble may meet.
+    /// All hosts that faults may affect.
     #[must_use]
     pub fn everybody() -> Hosts {
         Host::all().filter(|host| *host != Host::Stage).collect()

@@ -1,6 +1,6 @@
-//! Hosts that share this machine's loopback interface, where namespaces cannot be had. What is for
-//! a node comes here first, and is passed on if the links let it. Datagrams only: clients reach the
-//! gateway as if the network were well.
+//! Hosts that share this machine's loopback interface, for when namespaces are unavailable. A relay
+//! receives each node's packets and forwards them if the links allow. Datagrams only: network
+//! faults do not affect connections from clients to the gateway.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -19,11 +19,11 @@ const DATAGRAM_BYTES: usize = 64 * 1024;
 /// Which host sends from a port of 127.0.0.1.
 pub(super) type Ports = BTreeMap<u16, Host>;
 
-/// Where a node is known, and whoever forwards to it listens.
+/// The forwarding socket at a node's advertised address.
 pub(super) struct Relay {
     node: u8,
     socket: StdSocket,
-    /// Where everybody looks for the node.
+    /// The node's advertised address.
     pub(super) known: SocketAddr,
 }
 
@@ -129,7 +129,8 @@ async fn connected(to: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
-/// Who sends from there. Nodes have addresses of their own; whoever is not known has no trouble.
+/// The host that sends from this address. Each node has its own IP address; unknown senders are
+/// exempt from faults.
 fn who(sender: SocketAddr, ports: &Shared<Ports>) -> Host {
     match sender.ip() {
         IpAddr::V4(address) if address != Ipv4Addr::LOCALHOST => {

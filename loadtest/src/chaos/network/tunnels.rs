@@ -1,5 +1,5 @@
-//! Hosts with network namespaces of their own. The one device that each has ends here: what a host
-//! sends is read, and written to the host that it is for, if the links let it pass.
+//! Hosts with network namespaces of their own. Each host's only device ends in this module, which
+//! reads its packets and writes them to the destination host if the links allow.
 
 use std::fs::File;
 use std::io;
@@ -13,7 +13,7 @@ use tokio_tun::Tun;
 use super::links::{Host, Links};
 use super::{Shared, pass_on};
 
-/// Of the addresses, all but the last byte. Nobody else sees them.
+/// The first three bytes of every host's address. They are visible only inside the run.
 const NETWORK: [u8; 3] = [10, 77, 0];
 
 /// Longest packet, bytes, as in an Ethernet.

@@ -1,4 +1,4 @@
-//! A holder of a lock, as its users are: a process that reads a row and writes it one higher.
+//! A typical lock holder: a process that reads a row and writes it back incremented.
 
 use std::time::Duration;
 

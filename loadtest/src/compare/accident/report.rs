@@ -234,7 +234,7 @@ mod tests {
         assert!(some.is_complete());
         assert!(some.to_string().contains("not tried: no Redis"), "{some}");
         assert!(!of(vec![missing()], true).is_complete());
-        // What can never be tried is nobody's fault.
+        // An accident that is impossible for a system does not count against the report.
         let system = System {
             peer: Peer::Etcd,
             way: Way::Apart,

@@ -1,5 +1,5 @@
-//! One accident of one system: so many holders at once, each with a lock and a row of its own, the
-//! accident between reading and writing, and the next holders, who write first.
+//! One accident on one system. Several holders, each with its own lock and row, suffer the accident
+//! between reading and writing; the next holders then write first.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -137,7 +137,7 @@ impl Scene<'_> {
         self.call_next(stage, &mut acts).await?;
         let until = match self.accident.outlasts_the_lease() {
             true => struck + self.patience(),
-            // Before a lease that nobody renews comes to its ordinary end.
+            // Stop before an unrenewed lease would expire anyway.
             false => held + self.ttl * 3 / 4,
         };
         self.wait_for_next(&mut acts, struck, until).await?;
@@ -228,7 +228,7 @@ impl Scene<'_> {
         }
     }
 
-    /// Starts the next holders, who ask for the locks at once.
+    /// Starts the next holders; they ask for the locks at once.
     async fn call_next(&self, stage: &Stage, acts: &mut [Act]) -> Result<(), String> {
         let urls = stage.service.servers.urls();
         for (number, act) in acts.iter_mut().enumerate() {
@@ -351,7 +351,7 @@ impl Act {
         Ok(())
     }
 
-    /// Who has waited until now is granted the lock when the first holder gives it back.
+    /// A next holder that is still waiting is granted the lock when the first holder gives it back.
     async fn end(&mut self, patience: Duration) -> Result<(), ProcessError> {
         if self.next_wrote {
             return Ok(());

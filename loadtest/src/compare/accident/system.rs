@@ -1,4 +1,4 @@
-//! What is put through accidents: each way of taking a lock, as its users guard a row with it.
+//! The systems under test: each way of taking a lock, used to guard a row as its users would.
 
 use crate::bench::peer::Peer;
 use crate::names::Named as _;
@@ -84,7 +84,7 @@ impl Accident {
     }
 
     /// Whether the next holder waits for the end of a lease. In the other accidents it waits for
-    /// less: who is granted the lock then has the accident to thank.
+    /// less: a grant in that time must be due to the accident.
     #[must_use]
     pub fn outlasts_the_lease(self) -> bool {
         matches!(self, Accident::Pause | Accident::Partition)

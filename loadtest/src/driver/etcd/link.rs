@@ -183,7 +183,7 @@ impl Link {
         self.move_on(stream.change);
     }
 
-    /// Speaks with the next member, unless somebody has gone on to it already.
+    /// Switches to the next member, unless another task has already switched.
     fn move_on(&self, change: u64) {
         let mut current = self.current();
         if current.change != change {

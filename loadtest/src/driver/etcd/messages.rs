@@ -223,7 +223,7 @@ pub(super) struct Nothing {}
 pub(super) struct StatusResponse {
     #[prost(message, optional, tag = "1")]
     pub(super) header: Option<Header>,
-    /// Who leads, as far as it knows; 0 if nobody does.
+    /// The leader's ID, as far as this member knows; 0 if there is none.
     #[prost(uint64, tag = "4")]
     pub(super) leader: u64,
 }

@@ -1,5 +1,5 @@
-//! Thousands of sessions that hold locks die at once. For each there is one that waits for its
-//! lock, and a few others go on with locks of their own.
+//! Thousands of sessions that hold locks die at once. Each of their locks has a waiter, and a few
+//! other clients go on with locks of their own.
 
 use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
@@ -30,7 +30,7 @@ pub struct Expiry {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct MassExpiry {
     pub died: u64,
-    /// Of those who waited for their locks: how many were granted them.
+    /// How many waiters were granted their locks.
     pub served: u64,
     /// From the death to each of these grants, microseconds.
     pub served_after_us: Latency,
@@ -73,7 +73,7 @@ impl Expiry {
         driver.close().await;
     }
 
-    /// The sessions have died. Waits until everybody has been served, or for too long.
+    /// The sessions have died. Waits until every waiter has been served, or for too long.
     pub async fn until_served(&self, died: Instant, ttl: Duration) {
         self.died.set(Some(died));
         let all = self.waiters as u64;

@@ -1,5 +1,5 @@
 //! Many clients watch a lock that another one takes and gives back. The next change is made when
-//! everybody has been told of the last.
+//! every watcher has been told of the last.
 
 use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
@@ -24,7 +24,7 @@ pub struct FanOut {
     ready: Cell<usize>,
     /// The number of the latest change. Odd ones are grants, even ones their ends.
     change: Cell<u64>,
-    /// The latest change of which nobody knows whether it was made.
+    /// The latest change whose outcome is unknown.
     doubtful: Cell<u64>,
     /// When the latest one was asked for.
     asked: Cell<Instant>,
@@ -117,7 +117,7 @@ impl FanOut {
         };
         let told = tokio::select! {
             told = tokio::time::timeout(PATIENCE, all_told) => told,
-            // Nobody watches any more.
+            // The watchers have stopped.
             () = shared.stopped() => return Ok(()),
         };
         if told.is_err() {

@@ -1,4 +1,4 @@
-//! What only some workloads have to tell.
+//! Results that only some workloads have.
 
 use serde::{Deserialize, Serialize};
 

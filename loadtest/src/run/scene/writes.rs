@@ -1,5 +1,5 @@
-//! Clients write through a gateway while they hold their locks. Beside that, how often they can
-//! write if they keep their locks, and how often without lock and gateway.
+//! Clients write through a gateway while they hold their locks. For comparison, the write rate is
+//! also measured with the locks kept, and with neither lock nor gateway.
 
 use std::cell::RefCell;
 use std::time::{Duration, Instant};
@@ -65,7 +65,6 @@ pub struct FencedWrites {
 /// How often clients could write that did nothing else.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Rate {
-    /// Writes per second.
     pub writes_per_s: f64,
     /// How long each took, microseconds.
     pub write_us: Latency,

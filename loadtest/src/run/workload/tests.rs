@@ -232,7 +232,7 @@ fn a_seed_repeats_what_each_client_wants_and_how_long_it_thinks() {
     assert_eq!(drawn(5, None, [0, 1]), drawn(5, None, [0, 1]));
     assert_ne!(drawn(5, None, [0, 1]), drawn(6, None, [0, 1]));
     assert_ne!(drawn(5, None, [0, 1]), drawn(5, None, [1, 0]));
-    // In an open loop it is the requests that want something, whoever is free for them.
+    // In an open loop the draw belongs to the request, whichever client takes it.
     let rate = Some(Rate {
         per_second: 1.0,
         spacing: arrivals::Spacing::Uniform,

@@ -1,4 +1,4 @@
-//! Who leads after a leader that gives way.
+//! Which node leads after a leader that gives way.
 
 use super::*;
 use crate::planted::{Planted, plant};

@@ -1,5 +1,5 @@
-//! What was acknowledged survives: acknowledgements speak of what is durable, and what is decided
-//! never leaves a disk that held it.
+//! Acknowledged entries survive: a node acknowledges only durable state, and a decided entry never
+//! leaves a disk that held it.
 //!
 //! (Liskov, Cowling, *Viewstamped Replication Revisited*, 2012, section 4: what a quorum has is
 //! in every later view.)
@@ -53,9 +53,9 @@ impl AcknowledgedSurvives {
         check(node, spoken, there, decided)
     }
 
-    /// A write is about to reach a disk: it may not remove what is decided, unless it puts the
-    /// same back. What it has learnt and its disk then damaged it need not keep, as long as nobody
-    /// counts on it: neither has it acknowledged that, nor does it lead.
+    /// A write is about to reach a disk: it may not remove what is decided, unless it puts the same
+    /// back. A node may drop a learnt entry that its disk damaged if no peer counts on that copy:
+    /// the node has not acknowledged it and does not lead.
     pub(crate) fn on_write(
         &mut self,
         node: NodeId,

@@ -7,7 +7,7 @@ use crate::sim::coverage::Check;
 use crate::sim::invariants::{PerNode, Violation};
 use crate::types::{Ballot, NodeId};
 
-/// Who led under which ballot.
+/// Which node led under which ballot.
 #[derive(Debug, Default)]
 pub struct BallotsAreUsedOnce {
     nodes: PerNode<Led>,

@@ -1,5 +1,5 @@
 //! A confirm is current: when a question is answered, the leader that answers has applied all that
-//! anybody had applied when it was asked, and nobody had led under a higher ballot by then.
+//! any node had applied when it was asked, and no node had led under a higher ballot by then.
 //!
 //! The first is what makes reads linearizable (Ongaro, *Consensus: Bridging Theory and Practice*,
 //! 2014, section 6.4, has the same for Raft's read index); the second is what leases rest on.
@@ -17,7 +17,7 @@ pub struct Question {
     highest_leader: Ballot,
 }
 
-/// What anybody has done so far.
+/// The highest applied slot and the highest leader's ballot of any node so far.
 #[derive(Debug, Default)]
 pub struct ConfirmsAreCurrent {
     applied: Slot,
@@ -25,12 +25,12 @@ pub struct ConfirmsAreCurrent {
 }
 
 impl ConfirmsAreCurrent {
-    /// Somebody has applied this slot.
+    /// A node has applied this slot.
     pub(crate) fn on_applied(&mut self, slot: Slot) {
         self.applied = self.applied.max(slot);
     }
 
-    /// Somebody has completed phase 1.
+    /// A node has completed phase 1.
     pub(crate) fn on_leading(&mut self, ballot: Ballot) {
         self.highest_leader = self.highest_leader.max(ballot);
     }

@@ -1,4 +1,4 @@
-//! Nobody believes more to be decided than a quorum made durable under one ballot.
+//! No node treats a slot as decided unless a quorum made it durable under one ballot.
 //!
 //! (Lamport, *Paxos Made Simple*, 2001, section 2.2: a value is chosen when a majority has
 //! accepted it. A commit index beyond that was tikv issue 994.)

@@ -16,7 +16,7 @@ use crate::types::{Ballot, Entry, EntryKind, Epoch, NodeId, Slot};
 /// The epochs that were begun.
 #[derive(Debug, Default)]
 pub struct Epochs {
-    /// By epoch: who votes, and the last slot before it.
+    /// By epoch: its voters, and the last slot before it.
     known: BTreeMap<Epoch, (Membership, Slot)>,
 }
 
@@ -32,7 +32,7 @@ impl Epochs {
         &newest.expect("a cell has a first epoch").1.0
     }
 
-    /// Who votes in an epoch.
+    /// The voters of an epoch.
     pub(crate) fn members(&self, epoch: Epoch) -> Option<&Membership> {
         self.known.get(&epoch).map(|(membership, _)| membership)
     }

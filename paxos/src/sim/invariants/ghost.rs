@@ -1,5 +1,5 @@
-//! No entry of a ballot comes behind the start of a later leadership, on any disk; so what only a
-//! minority had of an old leader cannot come back behind what a newer one decided.
+//! On no disk does an entry of one ballot follow the start of a later leadership. So an old
+//! leader's entries that reached only a minority cannot reappear after a newer leader's decisions.
 //!
 //! (Haridi, Kroll, Carbone, *Lecture Notes on Leader-based Sequence Paxos*, 2020, section 3: an
 //! acceptor's sequence is replaced as a whole. The ghosts of other protocols are described in

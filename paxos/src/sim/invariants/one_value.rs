@@ -2,7 +2,7 @@
 //!
 //! (Lamport, *Paxos Made Simple*, 2001, section 2.1: nontriviality and consistency.) Decided means
 //! here: a quorum of disks has held it under one ballot, or a replica has applied it; so a
-//! contradiction is found before anybody has applied the second value.
+//! contradiction is found before any replica has applied the second value.
 
 use std::fmt;
 

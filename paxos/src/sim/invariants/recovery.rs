@@ -1,4 +1,4 @@
-//! After faults stop there is a leader within a bound, it serves, and everyone catches up.
+//! After faults stop there is a leader within a bound, it serves, and every node catches up.
 //!
 //! Also: a run in which nothing happened proves nothing, so it fails.
 
@@ -7,10 +7,10 @@ use crate::sim::coverage::Check;
 use crate::sim::invariants::Violation;
 use crate::sim::plan::Plan;
 
-/// How long the healed cell may take until a leader serves, and then until everyone has caught up,
-/// microseconds: some rounds of election, each of which may be spoilt by another candidate; and
-/// for whoever is behind, one read from a disk and one round trip for each entry, as if messages
-/// had room for one only.
+/// How long the healed cell may take until a leader serves, and then until every node has caught
+/// up, microseconds: some rounds of election, each of which may be spoilt by another candidate; and
+/// for a lagging node, one read from a disk and one round trip for each entry, as if messages had
+/// room for one only.
 pub(crate) fn bound_micros(plan: &Plan, entries_behind: u64) -> u64 {
     let timing = &plan.timing;
     let attempt = timing.leader_timeout_micros + timing.round_micros + timing.jitter_micros;

@@ -1,5 +1,6 @@
-//! A snapshot is the state at its slot, is never older than what it replaces, nothing is cut off a
-//! log that a durable snapshot does not hold, and what follows it in a log followed its last entry.
+//! A snapshot is the state at its slot, and is never older than the one it replaces. Entries are
+//! cut off a log only if a durable snapshot covers them. The entries after a snapshot in a log are
+//! those that followed its last entry.
 //!
 //! (Chandra, Griesemer, Redstone, *Paxos Made Live*, 2007, section 5.5: the log is cut only once
 //! the snapshot is known to be good. An older one was installed in etcd issue 18055.)

@@ -93,8 +93,8 @@ impl<F: Files> Snapshots<F> {
         Ok(slots)
     }
 
-    /// Removes what `newest`, which the log refers to now, makes needless. Not what is being
-    /// written: that has a writer, who would take its loss for a fault of the disk.
+    /// Removes the files made obsolete by `newest`, which the log now refers to. Keeps a snapshot
+    /// that is being written: its writer would mistake the loss for a disk fault.
     pub(super) fn remove_older(&self, newest: Slot) -> Result<(), StoreError> {
         for name in self.names()? {
             let older = parse_name(&name, ".snap").is_some_and(|slot| slot < newest)

@@ -198,7 +198,8 @@ fn every_sector_that_is_lost_or_unreadable_is_noticed_or_does_not_matter() {
             );
         }
     }
-    // The last frame, and the place of the next one, where nobody knows what was acknowledged.
+    // The last frame, and the place of the next one, where the store cannot know what was
+    // acknowledged.
     assert_eq!(refused, 2);
 }
 

@@ -75,7 +75,7 @@ impl Cell {
         self.nodes.len() - 1
     }
 
-    /// A cell with an established leader, and who that is.
+    /// A cell with an established leader, and the leader's index.
     pub(crate) fn with_leader() -> (Cell, usize) {
         let mut cell = Cell::new();
         let leader = cell.wait_for_leader();
