@@ -105,6 +105,12 @@ pub const LOCK_MEMBERS_MAX: usize = 7;
 /// How long one server of etcd or ZooKeeper may take to answer a question, connection included.
 pub const LOCK_MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Sets of tickets that are remembered as verified.
+pub const VERIFIED_SETS_MAX: usize = 4096;
+
+/// Longest text of such a set, bytes. A longer one is verified each time.
+pub const VERIFIED_TEXT_BYTES_MAX: usize = 1024;
+
 /// How long etcd or ZooKeeper may take to say whether the tickets of one set are genuine.
 pub const TICKETS_CONFIRMED_TIMEOUT: Duration = Duration::from_secs(15);
 

@@ -1,11 +1,12 @@
-//! From printed tickets to a verified set. Verification happens here and nowhere else, once per
-//! showing; whether a genuine ticket is still current is the fence's business.
+//! From printed tickets to a verified set. Verification happens here and nowhere else;
+//! whether a genuine ticket is still current is the fence's business.
 //!
 //! lockd signs its tickets. etcd and ZooKeeper sign nothing, and are asked.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use dashmap::DashMap;
 use lockd_client::files;
 use lockd_protocol::cell_map::InvalidPrefix;
 use lockd_protocol::ticket::Verifier;
@@ -19,21 +20,21 @@ use crate::fence::refusal::Refusal;
 use crate::fence::set::{Shown, TicketSet};
 use crate::fence::tickets;
 use crate::fence::verifiers::Verifiers;
-use crate::limits::TICKETS_CONFIRMED_TIMEOUT;
+use crate::limits::{TICKETS_CONFIRMED_TIMEOUT, VERIFIED_SETS_MAX, VERIFIED_TEXT_BYTES_MAX};
 use crate::signals;
 
 /// How a gateway knows that a ticket is genuine.
 #[derive(Clone)]
 pub enum Tickets {
     /// By its signature, with the keys that are known now.
-    Signed(watch::Receiver<Verifiers>),
+    Signed(watch::Receiver<Keys>),
     /// By what the lock service says of it.
     Confirmed(Arc<dyn Witness>),
 }
 
 impl From<Verifier> for Tickets {
     fn from(verifier: Verifier) -> Tickets {
-        Tickets::Signed(watch::channel(verifier.into()).1)
+        Tickets::Signed(watch::channel(Keys::new(verifier.into())).1)
     }
 }
 
@@ -44,7 +45,7 @@ impl Tickets {
     /// # Errors
     /// Those of [`verifiers`].
     pub(crate) fn signed(client_config: &Path) -> Result<Tickets, ConfigError> {
-        let (keys, known) = watch::channel(verifiers(client_config)?);
+        let (keys, known) = watch::channel(Keys::new(verifiers(client_config)?));
         tokio::spawn(read_on_hangup(client_config.to_owned(), keys));
         Ok(Tickets::Signed(known))
     }
@@ -56,11 +57,43 @@ impl Tickets {
     /// lock that is not held any more, and [`Refusal::Unavailable`] if there is no answer.
     pub async fn read(&self, text: &str) -> Result<TicketSet, Refusal> {
         match self {
-            Tickets::Signed(keys) => tickets::read(&keys.borrow(), text),
+            Tickets::Signed(keys) => keys.borrow().read(text),
             Tickets::Confirmed(witness) => {
                 TicketSet::new(confirm(witness.as_ref(), &tickets::words(text)?).await?)
             }
         }
+    }
+}
+
+/// Ticket keys, and what was verified with them. A client over HTTP shows its ticket with each
+/// request, and a pool on each connection.
+pub struct Keys {
+    verifiers: Verifiers,
+    verified: DashMap<Box<str>, TicketSet>,
+}
+
+impl Keys {
+    fn new(verifiers: Verifiers) -> Keys {
+        let verified = DashMap::new();
+        Keys {
+            verifiers,
+            verified,
+        }
+    }
+
+    fn read(&self, text: &str) -> Result<TicketSet, Refusal> {
+        if let Some(set) = self.verified.get(text) {
+            return Ok(set.clone());
+        }
+        let set = tickets::read(&self.verifiers, text)?;
+        if self.verified.len() >= VERIFIED_SETS_MAX {
+            // Tickets that are still in use come back with one verification each.
+            self.verified.clear();
+        }
+        if text.len() <= VERIFIED_TEXT_BYTES_MAX {
+            self.verified.insert(text.into(), set.clone());
+        }
+        Ok(set)
     }
 }
 
@@ -80,7 +113,7 @@ async fn confirm(witness: &dyn Witness, tickets: &[&str]) -> Result<Vec<Shown>, 
     })
 }
 
-async fn read_on_hangup(client_config: PathBuf, keys: watch::Sender<Verifiers>) {
+async fn read_on_hangup(client_config: PathBuf, keys: watch::Sender<Keys>) {
     let Some(mut hangups) = signals::hangups() else {
         return;
     };
@@ -91,12 +124,12 @@ async fn read_on_hangup(client_config: PathBuf, keys: watch::Sender<Verifiers>) 
         }
         match verifiers(&client_config) {
             // The clients of this process would go on to ask the cells that they know.
-            Ok(read) if read.map() != keys.borrow().map() => tracing::error!(
+            Ok(read) if read.map() != keys.borrow().verifiers.map() => tracing::error!(
                 "the locks belong to other cells than before, which takes effect when the gateway \
                  is started again; the ticket keys stay as they were"
             ),
             Ok(read) => {
-                keys.send_replace(read);
+                keys.send_replace(Keys::new(read));
                 tracing::info!("read the ticket keys again");
             }
             Err(error) => tracing::error!(%error, "the ticket keys stay as they were"),
@@ -219,6 +252,30 @@ mod tests {
         signer()
             .sign(&lock, Token(token), Mode::Exclusive, SessionId(1))
             .to_string()
+    }
+
+    #[test]
+    fn only_genuine_tickets_are_remembered_and_only_so_many() {
+        let keys = Keys::new(
+            Verifier::new(CELL, vec![signer().public_key()])
+                .unwrap()
+                .into(),
+        );
+        let text = ticket("a", 1);
+        let set = keys.read(&text).unwrap();
+        assert_eq!(keys.read(&text).unwrap(), set);
+        assert!(keys.read(&text[..text.len() - 4]).is_err());
+        assert_eq!(
+            keys.read(&(text + &" ".repeat(VERIFIED_TEXT_BYTES_MAX)))
+                .unwrap(),
+            set
+        );
+        assert_eq!(keys.verified.len(), 1);
+        for other in 1..VERIFIED_SETS_MAX {
+            keys.verified.insert(other.to_string().into(), set.clone());
+        }
+        assert_ne!(keys.read(&ticket("a", 2)).unwrap(), set);
+        assert_eq!(keys.verified.len(), 1);
     }
 
     #[test]
