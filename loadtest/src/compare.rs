@@ -96,7 +96,7 @@ pub struct CompareArgs {
     #[arg(long, value_enum, value_delimiter = ',', requires = "accident")]
     pub accidents: Vec<Accident>,
     /// Instead of the cycles: kill and pause the leaders of the clusters, and measure for how long
-    /// nobody is granted a lock.
+    /// no lock is granted.
     #[arg(long, conflicts_with_all = ["endpoints", "rate", "csv", "html"])]
     pub failover: bool,
     /// Holders for each accident, or leaders that each cluster loses in each way.

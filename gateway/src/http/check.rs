@@ -27,7 +27,7 @@ pub async fn check(config: &HttpConfig) -> Result<Vec<Finding>, CallError> {
         ));
     }
     findings.push(Finding::note(
-        "the server compares no tokens: whoever reaches it without the gateway gets around the \
+        "the server compares no tokens: a client that reaches it directly gets around the \
          order of writes",
         Some("let only the gateways' addresses through to it".into()),
     ));

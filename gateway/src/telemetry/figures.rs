@@ -158,7 +158,7 @@ impl Figures {
             "Whether this is the active gateway",
             self.active.clone(),
         );
-        let help = "Writes of which nobody knows what became";
+        let help = "Writes whose outcome is unknown";
         all.register("doubts", help, self.doubts.clone());
         let help = "Locks whose newer tokens wait for a write in doubt";
         all.register("quarantined", help, self.quarantined.clone());

@@ -39,7 +39,7 @@ pub enum Peer {
     PostgresForUpdate,
     /// `GET_LOCK`.
     MariadbGetLock,
-    /// A row that whoever holds the lock has inserted.
+    /// A row that the holder has inserted.
     MariadbInsert,
     /// `SELECT ... FOR UPDATE` in MariaDB.
     MariadbForUpdate,

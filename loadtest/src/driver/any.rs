@@ -67,7 +67,12 @@ macro_rules! any_of {
                 }
             }
 
-            async fn watch(&mut self, scope: Scope, name: &str, told: impl FnMut(Told)) -> DriverError {
+            async fn watch(
+                &mut self,
+                scope: Scope,
+                name: &str,
+                told: impl FnMut(Told),
+            ) -> DriverError {
                 match self {
                     $(AnyDriver::$service(driver) => driver.watch(scope, name, told).await,)*
                 }

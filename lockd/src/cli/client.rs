@@ -46,7 +46,7 @@ struct AddArgs {
     operator: bool,
 }
 
-/// Takes a certificate back: with it nobody is served any more
+/// Revokes a certificate, so that the nodes refuse it
 #[derive(Debug, clap::Args)]
 struct RevokeArgs {
     /// The directory that `lockd init` made, with the authority's key in it

@@ -21,7 +21,7 @@ pub(super) struct Args {
     /// At most so many holders and so many waiters; else all, page by page
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     limit: Option<u32>,
-    /// Leave out so many holders and so many waiters: those of the pages before
+    /// Skip this many holders and waiters: the number already shown
     #[arg(long, value_name = "N", default_value_t = 0, requires = "limit")]
     skip: u32,
     /// Show everything, however wide

@@ -278,8 +278,8 @@ begin
         9223372036854775807, fence.made());
     end if;
   end if;
-  -- Looked for first, and not in fence.session: a DELETE would wait for whoever locks the place where
-  -- none is, and in MySQL everything there for whoever locks a guarded table.
+  -- Looked for first, and not in fence.session: a DELETE would wait for a lock on the place where
+  -- none is, and in MySQL everything there for a lock on a guarded table.
   select count(*) into found from fence.held h where h.connection = p;
   if found > 0 then
     delete from fence.session where connection = p;
@@ -319,7 +319,7 @@ proc: begin
   work: begin
     declare exit handler for 1205 /*!80000 , 3572 */ begin
       if checked then
-        -- Closed all the same: nobody can register below any more.
+        -- Closed all the same: no session can register below any more.
         set i = 1;
         while i <= n do
           update fence.hw h set h.token = fence.nth_token(tokens, i), h.seen_era = v_era
@@ -403,7 +403,7 @@ proc: begin
     end while;
 
     if p_number = 0 then
-      -- Waits for whoever locks the place where the registration is to go.
+      -- Waits for any lock on the place where the registration is to go.
       insert into fence.session (connection, boot, stale, carried, number)
         values (p, 0, true, '', 0) on duplicate key update connection = p;
       delete from fence.session where connection = p and number = 0;

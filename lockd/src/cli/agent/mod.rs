@@ -97,8 +97,8 @@ fn anywhere(text: &str) -> Result<Address, String> {
 pub(super) fn local(text: &str) -> Result<Address, String> {
     match anywhere(text)? {
         Address::Tcp(address) if !address.is_local() => Err(format!(
-            "whoever reaches {address} could take locks as this client: give an address such as \
-             127.0.0.1:7480, or unix:PATH"
+            "any host that reaches {address} could take locks as this client: give an address \
+             such as 127.0.0.1:7480, or unix:PATH"
         )),
         address => Ok(address),
     }

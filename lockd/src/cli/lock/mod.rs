@@ -63,7 +63,7 @@ pub(super) struct Args {
     /// One of the locks is enough: the first that is free
     #[arg(long)]
     any: bool,
-    /// Beside others who hold it as shared, and beside nobody else
+    /// Share the lock with other shared holders
     #[arg(long)]
     shared: bool,
     /// One permit of a semaphore with so many
