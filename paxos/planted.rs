@@ -192,9 +192,7 @@ MembershipForgotten in Acceptor::begin_write { self.news.membership.take() } => 
 
 StopTwice in Acceptor::decide { next.epoch > self.promised.epoch } => { true }
 
-DeposedGoesOn in Replica::give_way {
-    log.origin(log.decided()) > Some(leader.ballot())
-} => { false }
+DeposedGoesOn in Acceptor::promise_origin { origin > self.promised } => { false }
 
 LearnerUnheard in Learning::on_learned { !core.is_member() && long } => { false }
 

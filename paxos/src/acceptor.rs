@@ -225,12 +225,21 @@ impl Acceptor {
             let next = entry.slot == self.log.decided().next();
             if next && self.stopped.is_none() && self.has_room_to_learn() {
                 let slot = entry.slot;
+                self.promise_origin(entry.origin);
                 self.install(entry);
                 self.decide(slot);
             }
         }
         let decided = self.log.decided();
         while self.stage.pop_up_to(decided).is_some() {}
+    }
+
+    /// Promises the ballot of a decided entry, as if its `Prepare` had come. Otherwise a deposed
+    /// leader could still put its own entries behind that one.
+    pub(crate) fn promise_origin(&mut self, origin: Ballot) {
+        if origin.epoch == self.promised.epoch && origin > self.promised {
+            self.promise(origin);
+        }
     }
 
     /// Whether the disk keeps up with what is learnt.

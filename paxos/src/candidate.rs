@@ -126,11 +126,15 @@ impl Candidate {
         let before = core.acceptor.log().decided();
         core.acceptor.learn(learned.entries);
         core.apply_decided();
-        if core.acceptor.log().decided() == before {
+        if core.acceptor.log().decided() == before || core.acceptor.promised() != self.ballot {
             return None;
         }
         self.last_progress = core.now;
         self.fetch_or_lead(core)
+    }
+
+    pub(crate) fn ballot(&self) -> Ballot {
+        self.ballot
     }
 
     /// Whether the log that is being adopted is this node's.

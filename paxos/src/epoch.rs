@@ -91,6 +91,7 @@ impl Replica {
         if membership.epoch > self.core.epoch() {
             self.enter_epoch(membership);
         }
+        self.core.acceptor.promise_origin(meta.origin);
         self.learning.go_on(&mut self.core);
     }
 

@@ -339,8 +339,8 @@ impl Replica {
                     self.lead(leader);
                 } else {
                     self.learning.on_learned(core, from, learned);
-                    self.give_way();
                 }
+                self.give_way();
             }
             Body::Offer(offer) => {
                 if let State::Candidate(candidate) = &mut self.state
@@ -394,12 +394,14 @@ impl Replica {
         }
     }
 
-    /// A leader that learns what a later one decided is none any more.
+    /// A leader or candidate steps down when it learns an entry of a later leader.
     fn give_way(&mut self) {
-        let log = self.core.acceptor.log();
-        if let State::Leader(leader) = &self.state
-            && log.origin(log.decided()) > Some(leader.ballot())
-        {
+        let own = match &self.state {
+            State::Follower => return,
+            State::Candidate(candidate) => candidate.ballot(),
+            State::Leader(leader) => leader.ballot(),
+        };
+        if own < self.core.acceptor.promised() {
             self.step_down();
         }
     }

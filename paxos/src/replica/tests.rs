@@ -3,6 +3,7 @@
 //! way.
 
 mod cutting;
+mod deposed;
 mod succession;
 
 use bytes::Bytes;
