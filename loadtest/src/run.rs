@@ -6,6 +6,7 @@
 pub mod arrivals;
 pub mod chance;
 pub mod choice;
+pub mod clients;
 pub mod histories;
 pub mod interval;
 pub mod latency;

@@ -15,8 +15,10 @@ use crate::driver::Start;
 use crate::keeper::{Fate, KeepOptions};
 use crate::names::Named as _;
 use crate::report::files;
+use crate::run::clients::run_clients;
 use crate::run::measure::Measure;
-use crate::run::workload::{self, Plan, Shared, Workload};
+use crate::run::scene::Scene;
+use crate::run::workload::{Plan, Shared, Workload};
 use report::{Failovers, Row};
 
 /// How long clients cycle before a trial, and how long they must have been served again after it.
@@ -112,7 +114,13 @@ async fn drive(
         }
         Ok(())
     };
-    let (outcome, unfinished) = Box::pin(workload::run_clients(drivers, &shared, conductor)).await;
+    let (outcome, unfinished) = Box::pin(run_clients(
+        drivers,
+        &shared,
+        Scene::Cycles.into(),
+        conductor,
+    ))
+    .await;
     let histories = shared.histories.borrow().judge();
     let oracle = shared.oracle.borrow();
     row.unfinished_clients = unfinished;

@@ -11,6 +11,7 @@ use lockd_protocol::NodeId;
 use lockd_servers::process::Process;
 
 use super::arrivals::Rate;
+use super::clients::run_clients;
 use super::measure::Measure;
 use super::progress;
 use super::report::{self, Generator, LeaderKill, Memory, OpenLoop, Report, Spread, jain, several};
@@ -22,7 +23,7 @@ use super::scene::writes::{Paper, Pens};
 use super::scene::{READY_WITHIN, Scene};
 use super::spending::{Cpu, Meter, Spent};
 use super::surge::{self, Span};
-use super::workload::{self, Phases, Plan, Shared, Workload};
+use super::workload::{Phases, Plan, Shared, Workload};
 use crate::bench::peer::Peer;
 use crate::cell::{CellError, OwnCell};
 use crate::driver::{AnyDriver, Driver as _, DriverError};
@@ -75,7 +76,7 @@ pub enum RoundError {
     Cell(#[from] CellError),
     /// The clients could not be made ready.
     #[error(transparent)]
-    DriverError(#[from] DriverError),
+    Driver(#[from] DriverError),
 }
 
 /// Runs one client for each of the drivers, of which there are as many as were asked for and the
@@ -108,7 +109,8 @@ pub async fn measure(
         }
         _ => (Scene::Cycles, drivers),
     };
-    let shared = Shared::in_scene(plan.clone(), scene);
+    let shared = Shared::new(plan.clone());
+    let scene = Rc::new(scene);
     if setup.keep_histograms {
         shared.measure.borrow_mut().keep_histograms();
     }
@@ -120,13 +122,13 @@ pub async fn measure(
         several(clients as u64, "client")
     );
     let conductor = async {
-        let mut conduct = pin!(conduct(setup, &shared, &mut stage));
+        let mut conduct = pin!(conduct(setup, &shared, &scene, &mut stage));
         tokio::select! {
             outcome = &mut conduct => outcome,
             () = progress::show(&shared, &title, setup.phases, config.as_deref()) => conduct.await,
         }
     };
-    let (outcome, unfinished) = workload::run_clients(drivers, &shared, conductor).await;
+    let (outcome, unfinished) = run_clients(drivers, &shared, Rc::clone(&scene), conductor).await;
     let Conducted {
         spent,
         written,
@@ -143,7 +145,7 @@ pub async fn measure(
         killed,
         surge,
         unfinished,
-        special: special(setup, &shared, &spent, renewals_per_ttl),
+        special: special(setup, &shared, &scene, &spent, renewals_per_ttl),
     };
     Ok(report(setup, &shared, &outcome))
 }
@@ -161,9 +163,10 @@ struct Conducted {
 async fn conduct(
     setup: &Setup,
     shared: &Rc<Shared>,
+    scene: &Scene,
     stage: &mut Stage<'_>,
 ) -> Result<Conducted, CellError> {
-    if !shared.scene.until_ready().await {
+    if !scene.until_ready().await {
         let what = format!(
             "not all clients were ready after {} s",
             READY_WITHIN.as_secs()
@@ -194,7 +197,7 @@ async fn conduct(
         None => None,
     };
     tokio::time::sleep(planned.saturating_sub(begin.elapsed())).await;
-    if let (Scene::Expiry(expiry), Some(holders)) = (&shared.scene, &mut stage.holders) {
+    if let (Scene::Expiry(expiry), Some(holders)) = (scene, &mut stage.holders) {
         holders.kill();
         let died = Instant::now();
         let what = format!("{} sessions died", setup.plan.clients);
@@ -215,11 +218,12 @@ async fn conduct(
 fn special(
     setup: &Setup,
     shared: &Shared,
+    scene: &Scene,
     spent: &Spent,
     renewals_per_ttl: f64,
 ) -> Option<Special> {
     let measure = shared.measure.borrow();
-    match &shared.scene {
+    match scene {
         Scene::Cycles => None,
         Scene::Writes(pens) => pens.outcome().map(Special::FencedWrites),
         Scene::Soak(soak) => {

@@ -1,20 +1,17 @@
-//! The clients: each takes what it wants, gives it back, and begins again, until told to stop. In a
-//! closed loop it begins again at once; in an open one when a request is due. Everything it sees
-//! goes to the oracle and to the counters.
+//! What the clients of a run share, and how they take and release locks. Every answer goes to the
+//! oracle and to the counters.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
-use tokio::task::{JoinSet, LocalSet};
 
 use super::arrivals::{self, Arrivals, Rate};
 use super::chance::{Dice, Seed};
 use super::choice::{Choice, Chooser, Kind};
 use super::histories::Histories;
 use super::measure::Measure;
-use super::scene::Scene;
 use crate::driver::{Driver, DriverError, Guard, Released};
 use crate::oracle::{ClientIndex, Hold, LockIndex, Oracle};
 
@@ -22,9 +19,6 @@ pub use super::choice::{Shape, Workload};
 
 /// Pause of a client after an operation failed, so that a dead cell is not hammered.
 const AFTER_TROUBLE: Duration = Duration::from_millis(20);
-
-/// How long clients may take to finish their last cycle.
-const FINISH_GRACE: Duration = Duration::from_secs(10);
 
 /// How long the phases of a run last.
 #[derive(Clone, Copy, Debug)]
@@ -73,8 +67,6 @@ pub struct Shared {
     arrivals: Option<Arrivals>,
     stopping: Cell<bool>,
     over: Notify,
-    /// What goes on beside the cycles.
-    pub scene: Scene,
     pub measure: RefCell<Measure>,
     pub oracle: RefCell<Oracle>,
     /// What each lock was asked and answered.
@@ -82,15 +74,8 @@ pub struct Shared {
 }
 
 impl Shared {
-    /// Of a run by this plan, of which nothing is special.
     #[must_use]
     pub fn new(plan: Plan) -> Rc<Shared> {
-        Shared::in_scene(plan, Scene::Cycles)
-    }
-
-    /// The same with what goes on beside the cycles.
-    #[must_use]
-    pub fn in_scene(plan: Plan, scene: Scene) -> Rc<Shared> {
         let (workload, shape, clients) = (plan.workload, plan.shape, plan.clients);
         let locks = workload.locks(clients, shape);
         let now = Instant::now();
@@ -109,7 +94,6 @@ impl Shared {
             arrivals: plan.rate.map(Arrivals::new),
             stopping: Cell::new(false),
             over: Notify::new(),
-            scene,
             measure: RefCell::new(Measure::new(cycling, locks)),
             oracle: RefCell::new(Oracle::new(now, drivers, locks)),
             histories: RefCell::new(Histories::new(workload.model(shape), now)),
@@ -201,35 +185,8 @@ impl Shared {
     }
 }
 
-/// Runs the drivers, one client each, beside `conductor`, which decides when to begin counting
-/// and when to stop ([`Shared::stop`]). Returns the conductor's result and how many clients did
-/// not come to an end in time.
-pub async fn run_clients<D: Driver + 'static, R>(
-    drivers: Vec<D>,
-    shared: &Rc<Shared>,
-    conductor: impl Future<Output = R>,
-) -> (R, usize) {
-    let tasks = LocalSet::new();
-    let mut clients = JoinSet::new();
-    for (index, driver) in drivers.into_iter().enumerate() {
-        let client = client(ClientIndex(index), driver, Rc::clone(shared));
-        clients.spawn_local_on(client, &tasks);
-    }
-    let schedule = tasks.spawn_local(schedule(Rc::clone(shared)));
-    tasks
-        .run_until(async {
-            let result = conductor.await;
-            shared.stop();
-            let finish = async { while clients.join_next().await.is_some() {} };
-            let _ = tokio::time::timeout(FINISH_GRACE, finish).await;
-            schedule.abort();
-            (result, clients.len())
-        })
-        .await
-}
-
 /// Has requests become due, in an open loop.
-async fn schedule(shared: Rc<Shared>) {
+pub(super) async fn schedule(shared: Rc<Shared>) {
     if let Some(arrivals) = &shared.arrivals
         && let Err(error) = arrivals::schedule(arrivals, shared.plan.seed, &shared.measure).await
     {
@@ -238,54 +195,9 @@ async fn schedule(shared: Rc<Shared>) {
     }
 }
 
-async fn client<D: Driver>(client: ClientIndex, driver: D, shared: Rc<Shared>) {
-    match &shared.scene {
-        Scene::Soak(soak) => soak.hold(client, driver, &shared).await,
-        Scene::Expiry(expiry) if client.0 >= shared.plan.workload.others() => {
-            expiry.wait(client, driver, &shared).await;
-        }
-        Scene::FanOut(fan_out) if client.0 >= shared.plan.workload.others() => {
-            fan_out.watch(driver, &shared).await;
-        }
-        Scene::FanOut(fan_out) => fan_out.change(client, driver, &shared).await,
-        _ => cycles(client, driver, &shared).await,
-    }
-}
-
-async fn cycles<D: Driver>(client: ClientIndex, mut driver: D, shared: &Shared) {
-    while let Some(due) = shared.next_request().await {
-        if let Err(trouble) = cycle(client, &mut driver, due, shared).await {
-            shared.trouble(client, trouble).await;
-        }
-    }
-    driver.close().await;
-}
-
-/// One cycle, of a request that was due at `due`.
-async fn cycle<D: Driver>(
-    client: ClientIndex,
-    driver: &mut D,
-    mut due: Instant,
-    shared: &Shared,
-) -> Result<(), DriverError> {
-    let (choice, think) = shared.next_choice(client);
-    if !think.is_zero() {
-        tokio::time::sleep(think).await;
-        due = Instant::now();
-    }
-    shared.measure.borrow_mut().asks(client, due);
-    let held = acquire(client, driver, &choice, shared).await?;
-    shared.measure.borrow_mut().granted(client, due, held.at);
-    let done = hold(client, &held.guard, shared).await;
-    let answer = release(client, driver, held, &choice, shared).await?;
-    done?;
-    answer.count(client, shared);
-    Ok(())
-}
-
 /// A grant, as the client has it.
 pub(super) struct Held<G> {
-    guard: G,
+    pub(super) guard: G,
     holds: Vec<Hold>,
     /// When it was received.
     pub(super) at: Instant,
@@ -415,24 +327,3 @@ fn gives_up(client: ClientIndex, choice: &Choice, from: Instant, shared: &Shared
     }
     histories.goes_on(client);
 }
-
-/// Holds the lock, and does what it is held for. At the least it lets the other clients see what
-/// has arrived meanwhile, or no overlap of holders could ever show.
-async fn hold<G: Guard>(
-    client: ClientIndex,
-    guard: &G,
-    shared: &Shared,
-) -> Result<(), DriverError> {
-    if let Scene::Writes(pens) = &shared.scene {
-        pens.write(client, guard, shared).await?;
-    }
-    if shared.plan.hold > Duration::ZERO {
-        tokio::time::sleep(shared.plan.hold).await;
-    } else if shared.plan.workload.is_contended() {
-        tokio::task::yield_now().await;
-    }
-    Ok(())
-}
-
-#[cfg(test)]
-mod tests;

@@ -8,7 +8,9 @@ use loadtest::cell::OwnCell;
 use loadtest::driver::lockd::{LockdDriver, LockdOptions};
 use loadtest::names::Named as _;
 use loadtest::run::chance::Seed;
-use loadtest::run::workload::{Plan, Shape, Shared, Workload, run_clients};
+use loadtest::run::clients::run_clients;
+use loadtest::run::scene::Scene;
+use loadtest::run::workload::{Plan, Shape, Shared, Workload};
 use lockd_client::{AcquireError, Client, GuardState, LockGuard, ReleaseOutcome, Wait};
 use lockd_protocol::NodeId;
 
@@ -187,7 +189,8 @@ async fn kills_under_load(cell: &mut OwnCell, workload: Workload) {
         cell.restart().unwrap();
         some_cycles(&shared).await;
     };
-    let ((), unfinished) = run_clients(drivers.unwrap(), &shared, kills).await;
+    let ((), unfinished) =
+        run_clients(drivers.unwrap(), &shared, Scene::Cycles.into(), kills).await;
     assert_eq!(unfinished, 0);
     let oracle = shared.oracle.borrow();
     assert_eq!(oracle.violations(), 0, "{:#?}", oracle.stories());

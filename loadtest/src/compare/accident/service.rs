@@ -11,7 +11,7 @@ use super::system::{Accident, System};
 use crate::bench::peer::{Peer, Service as Kind};
 use crate::bench::servers::Servers;
 use crate::cell::{CellOptions, OwnCell};
-use crate::chaos::network::links::{DriverError, Effect, Host, Hosts};
+use crate::chaos::network::links::{Effect, Host, Hosts, LinkFault};
 use crate::chaos::network::{Network, Way};
 use crate::clock::WallClock;
 use crate::keeper::{Fate, KeepOptions, Kept, NODES, REDLOCK_INSTANCES};
@@ -124,8 +124,8 @@ impl Service {
 }
 
 /// What is done to the packets of those that are cut off.
-fn cut() -> DriverError {
-    DriverError {
+fn cut() -> LinkFault {
+    LinkFault {
         from: CUT_OFF.into(),
         to: Hosts::nodes(),
         both_ways: true,

@@ -1,6 +1,11 @@
 //! The loop counts what an honest lock service does, and catches services that lie.
 
 use super::*;
+use crate::driver::Released;
+use crate::run::arrivals::{self, Rate};
+use crate::run::chance::Seed;
+use crate::run::workload::{Plan, Shape, Workload};
+use std::cell::RefCell;
 use std::collections::VecDeque;
 use tokio::sync::oneshot;
 
@@ -133,7 +138,8 @@ fn run_at(lie: Lie, rate: Option<Rate>) -> Rc<Shared> {
         }
         shared.end(Instant::now());
     };
-    let ((), unfinished) = runtime.block_on(run_clients(drivers, &shared, enough));
+    let ((), unfinished) =
+        runtime.block_on(run_clients(drivers, &shared, Scene::Cycles.into(), enough));
     assert_eq!(unfinished, 0);
     shared
 }
