@@ -48,7 +48,7 @@ const FOUND_BY: [(Planted, u64, &[&str]); 23] = [
     (Planted::WatchSkipsAfterReconnect, 0, &["20 "]),
     (Planted::GapUntold, 0, &["20 "]),
     (Planted::SlewedClock, 0, &["6 ", "8 ", "9 "]),
-    (Planted::SetBackDiskVotes, 31, &["4 "]),
+    (Planted::SetBackDiskVotes, 1391, &["4 "]),
 ];
 
 fn find(bugs: &[(Planted, u64, &[&str])]) {

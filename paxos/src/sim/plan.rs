@@ -134,6 +134,12 @@ impl Plan {
         if self.remembers {
             self.weights[Fault::SetBackDisk as usize] = 4;
         }
+        if seed % 23 == 21 {
+            // Otherwise a newer snapshot nearly always replaces a damaged one before it is read.
+            self.weights[Fault::DamagedSnapshot as usize] = 100;
+            self.snapshot_every = 500;
+            self.scrub_every_micros = self.timing.heartbeat_micros / 4;
+        }
         if seed % 11 == 6 {
             self.weights[Fault::HandOver as usize] = 4;
             self.weights[Fault::TakenForEnded as usize] = 4;
