@@ -11,14 +11,14 @@ use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use lockd_client::files;
 use lockd_core::node::members::decode_members;
 use lockd_core::node::replay::Replay;
 use lockd_core::state::State;
 use lockd_core::state::snapshot::Decoder;
-use lockd_protocol::{CellId, HostPort, Millis, NodeId};
+use lockd_protocol::{CellId, HostPort, Millis, NodeId, Token};
 use paxos::{Epoch, Membership};
 use serde::{Deserialize, Serialize};
 
@@ -62,12 +62,12 @@ pub enum BackupError {
     File { path: PathBuf, source: io::Error },
     /// The operator has not said for how long clients may still believe in their locks.
     #[error(
-        "for how long may a client of the lost cell still believe in its lock? Say `--longest-ttl \
-         TIME`, with the longest TTL or `hold` of any client (in this backup {}), or \
-         `--without-locks` if all of them were stopped",
-        humantime::format_duration((*.0).into())
+        "{loss}. To confirm that, say for how long a client may still believe in its lock: \
+         `--longest-ttl TIME`, with the longest TTL or `hold` of any client (in this backup {}), \
+         or `--without-locks` if all of them were stopped",
+        humantime::format_duration((*longest).into())
     )]
-    Pause(Millis),
+    Unconfirmed { loss: Loss, longest: Millis },
     /// The backup is from the future.
     #[error(
         "the clock of this machine is behind that of the backup: set it first, because the new \
@@ -77,6 +77,17 @@ pub enum BackupError {
     /// A key, a certificate, the state or `backup.toml` is missing or cannot be used.
     #[error(transparent)]
     Part(#[from] InitError),
+}
+
+/// Where a backup ends: a restored cell knows nothing later.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error(
+    "all sessions and grants after token {token} are lost; the backup is of {}",
+    humantime::format_rfc3339_seconds(*taken)
+)]
+pub struct Loss {
+    pub token: Token,
+    pub taken: SystemTime,
 }
 
 /// The contents of a backup.
@@ -186,6 +197,14 @@ impl Backup {
             epoch: Epoch(manifest.epoch),
             state,
         })
+    }
+
+    /// What a restore of it loses. A backup from the future counts as one of this moment.
+    pub(crate) fn loss(&self) -> Loss {
+        Loss {
+            token: self.state.last_token(),
+            taken: UNIX_EPOCH + Duration::from_secs(self.taken.min(seconds_now())),
+        }
     }
 
     fn of_node(config: &NodeConfig, copy: &Path) -> Result<Backup, BackupError> {

@@ -17,7 +17,7 @@ use lockd_core::state::State;
 use lockd_protocol::rights::Rights;
 use lockd_protocol::roles::Role;
 use lockd_protocol::ticket::Signer;
-use lockd_protocol::{CellId, HostPort, NodeId, Token};
+use lockd_protocol::{CellId, HostPort, Millis, NodeId, Token};
 use paxos::{Epoch, Membership, MembershipError, Quorums};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::Serialize;
@@ -53,8 +53,17 @@ pub struct InitOptions {
     pub clients: Vec<String>,
     /// Sizes of the quorums; majorities if not given.
     pub quorums: Option<Quorums>,
-    /// The highest token known of a lost cell that this one replaces.
-    pub tokens_above: Option<Token>,
+    /// The cell that had this one's locks before, if there was one.
+    pub predecessor: Option<Predecessor>,
+}
+
+/// What a new cell knows of the cell that had its locks before.
+#[derive(Clone, Copy, Debug)]
+pub struct Predecessor {
+    /// Its highest known token.
+    pub token: Token,
+    /// For how long its clients may still believe in their locks, if any of them may.
+    pub longest_ttl: Option<Millis>,
 }
 
 impl Default for InitOptions {
@@ -65,7 +74,7 @@ impl Default for InitOptions {
             addresses: vec![any_port(); 3],
             clients: vec!["client".to_owned(), "gateway".to_owned()],
             quorums: None,
-            tokens_above: None,
+            predecessor: None,
         }
     }
 }
@@ -102,7 +111,7 @@ pub fn init(dir: &Path, options: &InitOptions) -> Result<CellLayout, InitError> 
         revoked: None,
         newest_node: NodeId(0),
         epoch: Epoch::FIRST,
-        state: options.tokens_above.map(first_state).transpose()?,
+        state: options.predecessor.map(first_state).transpose()?,
     };
     found(dir, options, &founding)
 }
@@ -298,10 +307,8 @@ fn first_membership(
     Ok(first)
 }
 
-/// The state of a cell that replaces one which granted this token.
-fn first_state(highest: Token) -> Result<State, InitError> {
-    let begin = highest.next_era().ok_or(InitError::Tokens(highest))?;
-    Ok(State::with_last_token(begin))
+fn first_state(Predecessor { token, longest_ttl }: Predecessor) -> Result<State, InitError> {
+    State::above(token, longest_ttl).ok_or(InitError::Tokens(token))
 }
 
 fn check(options: &InitOptions) -> Result<(), InitError> {

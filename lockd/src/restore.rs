@@ -11,7 +11,7 @@ use lockd_protocol::{HostPort, Millis, NodeId};
 use paxos::Epoch;
 
 use crate::authority::{Authority, REVOKED_FILE, read};
-use crate::backup::{Backup, BackupError, keys_in, seconds_now};
+use crate::backup::{Backup, BackupError, Loss, keys_in, seconds_now};
 use crate::identities::unusable;
 use crate::init::{CellLayout, Founding, InitOptions, TICKET_KEY_FILE, found};
 use crate::server::decode_hex;
@@ -45,8 +45,7 @@ pub struct Restored {
     pub pause: Option<Millis>,
     /// Where the members of the lost cell were.
     pub lost: Vec<HostPort>,
-    /// If the keys and revocations are those of the backup: when it was taken, seconds since 1970.
-    pub keys_taken: Option<u64>,
+    pub loss: Loss,
 }
 
 /// Makes a cell in `dir`, which must not exist or be empty, of the backup in `from`.
@@ -64,12 +63,14 @@ pub fn restore(from: &Path, dir: &Path, options: &RestoreOptions) -> Result<Rest
     let lists = [keys, &backed_up].map(|dir| dir.join(REVOKED_FILE));
     let revoked = lists.iter().find(|path| path.exists());
     let authority = Authority::load(keys, backup.cell)?;
+    let loss = backup.loss();
     let pause = match options.longest_ttl {
         _ if options.without_locks => None,
         Some(ttl) => Some(ttl),
         None => {
             let known = backup.state.session_ttls().map(|(_, ttl)| ttl);
-            return Err(BackupError::Pause(known.max().unwrap_or_default()));
+            let longest = known.max().unwrap_or_default();
+            return Err(BackupError::Unconfirmed { loss, longest });
         }
     };
     let impossible = |what| unusable(from, what);
@@ -89,7 +90,6 @@ pub fn restore(from: &Path, dir: &Path, options: &RestoreOptions) -> Result<Rest
         epoch: Epoch(epoch.ok_or_else(|| impossible("no epochs are left"))?),
         state: Some(backup.state.restored(now, pause).map_err(impossible)?),
     };
-    let keys_taken = options.cell.is_none().then_some(backup.taken);
     let options = InitOptions {
         addresses: match options.addresses.is_empty() {
             true => backup.addresses.clone(),
@@ -97,13 +97,13 @@ pub fn restore(from: &Path, dir: &Path, options: &RestoreOptions) -> Result<Rest
         },
         clients: Vec::new(),
         quorums: None,
-        tokens_above: None,
+        predecessor: None,
     };
     let layout = found(dir, &options, &founding)?;
     Ok(Restored {
         layout,
         pause,
         lost: backup.addresses,
-        keys_taken,
+        loss,
     })
 }

@@ -101,13 +101,9 @@ pub const TICKET_TEXT_BYTES_MAX: usize = 640;
 /// Tokens stay below this, so that they fit a database's signed 64-bit integer.
 pub const TOKEN_END: u64 = 1 << 63;
 
-/// A cell stops granting before a token would reach a multiple of 2 to this power.
+/// A token's lower bits count grants; the bits above them are its *era*. A cell stops granting
+/// before it would leave its era. Tokens of the first 32 eras are exact in JavaScript's numbers.
 pub const TOKEN_COUNTER_BITS: u32 = 48;
-
-/// The tokens of a cell that replaces a lost one begin at the next multiple of 2 to this power, or
-/// above it. So they are above what the lost one granted unseen, and stay exact in JavaScript,
-/// which counts to 2^53.
-pub const TOKEN_ERA_BITS: u32 = 40;
 
 /// Assumed bound on how far any two clocks' rates may differ from true time, parts per thousand.
 ///
@@ -125,4 +121,4 @@ const _: () = assert!(BROKEN_HOLDERS_TOLD_MAX * 20 < FRAME_BYTES_MAX);
 const _: () = assert!(PERMITS_MAX < 10_000_000); // seven digits and the '#' are eight bytes
 const _: () = assert!(TTL_MIN_MS < TTL_MAX_MS);
 const _: () = assert!(LOCK_NAME_BYTES_MAX + TEXT_BYTES_MAX + 1024 < FRAME_BYTES_MAX);
-const _: () = assert!(TOKEN_ERA_BITS < TOKEN_COUNTER_BITS && TOKEN_COUNTER_BITS < 63);
+const _: () = assert!(TOKEN_COUNTER_BITS < 63);

@@ -8,7 +8,7 @@ use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::limits::{
-    CLOCK_RATE_BOUND_PER_MILLE, LOCK_NAME_BYTES_MAX, TOKEN_COUNTER_BITS, TOKEN_END, TOKEN_ERA_BITS,
+    CLOCK_RATE_BOUND_PER_MILLE, LOCK_NAME_BYTES_MAX, TOKEN_COUNTER_BITS, TOKEN_END,
 };
 
 /// Identity of a cell, drawn at random when the cell is initialised.
@@ -149,12 +149,12 @@ impl Token {
         (same_counter && next < TOKEN_END).then_some(Token(next))
     }
 
-    /// Where the tokens begin of a cell that replaces one which granted this token, and perhaps
-    /// later ones; `None` when no room is left.
+    /// The beginning of the next era, which the cell that granted this token never reaches; `None`
+    /// when no era is left.
     #[must_use]
     pub fn next_era(self) -> Option<Token> {
-        let next = (self.0 >> TOKEN_ERA_BITS) + 1;
-        (next < TOKEN_END >> TOKEN_ERA_BITS).then_some(Token(next << TOKEN_ERA_BITS))
+        let next = (self.0 >> TOKEN_COUNTER_BITS) + 1;
+        (next < TOKEN_END >> TOKEN_COUNTER_BITS).then_some(Token(next << TOKEN_COUNTER_BITS))
     }
 
     /// Whether this could be the token of a grant.
@@ -336,7 +336,7 @@ mod tests {
 
     #[test]
     fn the_tokens_of_a_cell_that_replaces_another_begin_far_above() {
-        const ERA: u64 = 1 << 40;
+        const ERA: u64 = 1 << 48;
         assert_eq!(Token(0).next_era(), Some(Token(ERA)));
         assert_eq!(Token(ERA - 1).next_era(), Some(Token(ERA)));
         assert_eq!(Token(ERA).next_era(), Some(Token(2 * ERA)));

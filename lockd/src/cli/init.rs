@@ -3,12 +3,13 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use lockd_protocol::{HostPort, Token};
+use lockd_protocol::limits::{TTL_MAX_MS, TTL_MIN_MS};
+use lockd_protocol::{HostPort, Millis, Token};
 use paxos::Quorums;
 
 use super::exit::Failure;
 use super::output;
-use crate::init::{self, CellLayout, InitOptions};
+use crate::init::{self, CellLayout, InitOptions, Predecessor};
 
 /// Makes a cell: its certificates, its keys, and a directory for each node and client
 #[derive(Debug, clap::Args)]
@@ -36,10 +37,26 @@ pub(super) struct Args {
     /// How many nodes it takes to decide; the sum of the two must be above the number of nodes
     #[arg(long, value_name = "N", requires = "prepare_quorum")]
     accept_quorum: Option<u8>,
-    /// The highest token that a database knows of a lost cell, which this one replaces. Tokens
-    /// begin at the next multiple of 2^40, because the lost cell may have granted more
+    /// A token of the cell that had these locks before. Tokens begin at the next multiple of 2^48,
+    /// above all that the other cell can grant
     #[arg(long, value_name = "N")]
     tokens_above: Option<u64>,
+    /// The cell replaces one that is lost without a backup. Needs --tokens-above, as `gateway
+    /// fences --highest` prints it, and --longest-ttl
+    #[arg(long, requires_all = ["tokens_above", "longest_ttl"])]
+    after_loss: bool,
+    /// The longest TTL or `hold` that any client of the lost cell had, for which nothing is granted
+    #[arg(long, value_name = "TIME", value_parser = ttl, requires = "after_loss")]
+    longest_ttl: Option<Millis>,
+}
+
+pub(super) fn ttl(text: &str) -> Result<Millis, String> {
+    let time = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    match (TTL_MIN_MS..=TTL_MAX_MS).contains(&millis) {
+        true => Ok(Millis(millis)),
+        false => Err("a TTL is between 500ms and 24h".to_owned()),
+    }
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
@@ -54,15 +71,18 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         addresses,
         clients,
         quorums: quorums.map(|(prepare, accept)| Quorums { prepare, accept }),
-        tokens_above: args.tokens_above.map(Token),
+        predecessor: args.tokens_above.map(|token| Predecessor {
+            token: Token(token),
+            longest_ttl: args.longest_ttl,
+        }),
     };
     let layout = init::init(&args.dir, &options).map_err(failure)?;
-    output::print(&describe(&layout))?;
+    output::print(&describe(&layout, args.longest_ttl))?;
     Ok(ExitCode::SUCCESS)
 }
 
 /// How the parts of a new cell are used.
-pub(super) fn describe(layout: &CellLayout) -> String {
+pub(super) fn describe(layout: &CellLayout, pause: Option<Millis>) -> String {
     let mut text = format!("cell {}\n", layout.cell);
     for node in &layout.nodes {
         text.push_str(&format!(
@@ -80,6 +100,13 @@ pub(super) fn describe(layout: &CellLayout) -> String {
         "operate it:    lockd member ls --config {}\n",
         layout.operator.display()
     ));
+    if let Some(pause) = pause {
+        let pause = humantime::format_duration(pause.into());
+        text.push_str(&format!(
+            "the cell grants nothing for {pause} after its start: clients of the lost one may \
+             still believe in their locks\n"
+        ));
+    }
     text
 }
 

@@ -2,15 +2,14 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use lockd_client::ClientConfig;
-use lockd_protocol::limits::{TTL_MAX_MS, TTL_MIN_MS};
 use lockd_protocol::{HostPort, Millis, NodeId};
 
 use super::backup::failure;
 use super::exit::{self, Failure};
-use super::init::describe;
+use super::init::{describe, ttl};
 use super::status::ask_leader;
 use super::{output, run_async};
 use crate::restore::{RestoreOptions, Restored, restore};
@@ -44,15 +43,6 @@ pub(super) struct Args {
     longest_ttl: Option<Millis>,
 }
 
-fn ttl(text: &str) -> Result<Millis, String> {
-    let time = humantime::parse_duration(text).map_err(|error| error.to_string())?;
-    let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    match (TTL_MIN_MS..=TTL_MAX_MS).contains(&millis) {
-        true => Ok(Millis(millis)),
-        false => Err("a TTL is between 500ms and 24h".to_owned()),
-    }
-}
-
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let options = RestoreOptions {
         addresses: args.address.clone(),
@@ -71,20 +61,13 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             ),
         ));
     }
-    let mut text = describe(&restored.layout);
-    if let Some(pause) = restored.pause {
-        let pause = humantime::format_duration(Duration::from(pause));
-        text.push_str(&format!(
-            "the cell grants nothing for {pause} after its start: clients of the lost one may \
-             still believe in their locks\n"
-        ));
-    }
-    if let Some(taken) = restored.keys_taken {
-        let taken = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(taken));
-        text.push_str(&format!(
-            "the ticket key and the revoked certificates are those of the backup, of {taken}: \
-             repeat each `lockd client revoke` and `lockd key rotate` that came later\n"
-        ));
+    let mut text = describe(&restored.layout, restored.pause);
+    text.push_str(&format!("{}\n", restored.loss));
+    if args.cell.is_none() {
+        text.push_str(
+            "the ticket key and the revoked certificates are those of the backup: repeat each \
+             `lockd client revoke` and `lockd key rotate` that came later\n",
+        );
     }
     output::print(&text)?;
     Ok(ExitCode::SUCCESS)

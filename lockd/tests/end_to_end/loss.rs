@@ -4,14 +4,15 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
-use lockd::init::InitOptions;
+use lockd::init::{InitOptions, Predecessor};
+use lockd::server::config::NodeConfig;
 use lockd_client::protocol::Token;
 
 use crate::cli_support::{Process, Said, lockd, with_config};
 use crate::nodes::{Load, Nodes};
 
-/// Where tokens begin after a loss, if none of the lost cell was above 2^40.
-const SECOND_ERA: u64 = 1 << 40;
+/// Where tokens begin after a loss without a backup.
+const SECOND_ERA: u64 = 1 << 48;
 
 fn next_token(nodes: &Nodes) -> u64 {
     let said = nodes.succeed(&["lock", "a", "--", "sh", "-c", "echo $LOCKD_TOKEN"]);
@@ -21,7 +22,10 @@ fn next_token(nodes: &Nodes) -> u64 {
 #[test]
 fn the_tokens_of_a_new_cell_begin_above_those_of_the_lost_one() {
     let mut nodes = Nodes::made_with(&InitOptions {
-        tokens_above: Some(Token(1_000_000)),
+        predecessor: Some(Predecessor {
+            token: Token(1_000_000),
+            longest_ttl: None,
+        }),
         ..InitOptions::default()
     });
     (1..=3).for_each(|node| nodes.start(node));
@@ -39,6 +43,32 @@ fn the_tokens_of_a_new_cell_begin_above_those_of_the_lost_one() {
 
 fn run(arguments: &[&str]) -> Said {
     Said::of(Process::start(lockd(arguments)).wait())
+}
+
+#[test]
+fn after_a_loss_without_a_backup_nothing_is_granted_for_the_longest_ttl() {
+    let mut nodes = Nodes::new();
+    let cell = nodes.dir.path().join("cell");
+    let addresses = nodes.layout.nodes.iter().zip(0..).map(|(config, index)| {
+        let members = NodeConfig::load(config).unwrap().member;
+        format!("--address={}", members[index].address)
+    });
+    let addresses: Vec<String> = addresses.collect();
+    fs::remove_dir_all(&cell).unwrap();
+    let mut init = vec!["init", cell.to_str().unwrap(), "--after-loss"];
+    init.extend(addresses.iter().map(String::as_str));
+    init.push("--tokens-above=7");
+    assert!(run(&init).err.contains("--longest-ttl"));
+    init.push("--longest-ttl=1h");
+    assert!(run(&init).out.contains("grants nothing for 1h"));
+
+    (1..=3).for_each(|node| nodes.start(node));
+    nodes.wait_for_leader();
+    let sessions = nodes.succeed(&["sessions", "--json"]).out;
+    assert!(sessions.contains("lost: all others"), "{sessions}");
+    let lock = ["lock", "a", "--wait", "1s", "--", "echo", "granted"];
+    let said = Said::of(Process::start(with_config(&nodes.layout.clients[0], &lock)).wait());
+    assert!(said.code != 0 && said.out.is_empty(), "{}", said.err);
 }
 
 #[test]
@@ -91,7 +121,7 @@ fn a_backup_of_a_running_node_brings_the_cell_back_for_its_clients() {
     let script = ["lock", "a", "--", "sh", "-c", "echo $LOCKD_TOKEN"];
     let said = Said::of(Process::start(with_config(&client, &script)).wait());
     let token: u64 = said.out.trim().parse().expect(&said.err);
-    assert!(token > SECOND_ERA && SECOND_ERA > seen);
+    assert!(token > seen + (1 << 40), "{token} {seen}");
 }
 
 #[test]
@@ -113,6 +143,9 @@ fn a_restore_needs_a_whole_backup_the_authority_and_a_cell_that_is_lost() {
         "{}",
         refused.err
     );
+    let unconfirmed = run(&["restore", &backup, &new, "--cell", &cell]);
+    let named = unconfirmed.one_line(125);
+    assert!(named.contains("after token 0 are lost"), "{named}");
     let without = ["restore", &backup, &new, "--cell", &cell, "--without-locks"];
     let refused = run(&without);
     assert!(
@@ -157,7 +190,8 @@ fn a_restored_cell_has_the_keys_and_revocations_of_today_or_the_date_of_the_back
     let said = succeed(&[&restore[..], &["--cell", &cell]].concat());
     assert!(!said.contains("those of the backup"), "{said}");
     let said = succeed(&["restore", &backup, &old, "--without-locks"]);
-    assert!(said.contains("those of the backup, of 20"), "{said}");
+    assert!(said.contains("those of the backup"), "{said}");
+    assert!(said.contains("the backup is of 20"), "{said}");
     for file in ["ticket.key", "crl.pem"] {
         let read = |root: &str| fs::read(format!("{root}/node-101/{file}")).unwrap();
         let now = fs::read(format!("{cell}/{file}")).unwrap();

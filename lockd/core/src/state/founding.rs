@@ -7,9 +7,12 @@
 //! pause. It ends by the same rules as all others, however often the leader changes.
 //!
 //! No number is given out twice: not one that the lost cell gave out after the backup, and not one
-//! of a cell that was made of the same backup before.
+//! of a cell that was restored before. Within its era, a counter stays behind the clock, which
+//! advances by 2^17 numbers a second. So a restore sets each counter to the clock. A cell whose
+//! tokens have to be above those of another one begins in the next era, behind the clock again.
 
 use lockd_protocol::client::{About, EndReason};
+use lockd_protocol::limits::TOKEN_COUNTER_BITS;
 use lockd_protocol::{EventNumber, Millis, Nonce, SessionId, Token};
 
 use super::State;
@@ -27,12 +30,17 @@ const FIRST_SECOND: u64 = 1_767_225_600;
 const NUMBERS_A_SECOND_BITS: u32 = 17;
 
 impl State {
-    /// No sessions and no locks; the first token is the one after `token`.
+    /// No sessions and no locks. Tokens begin in the era after that of `token`. With a `pause`,
+    /// nothing is granted until it is over. `None` if no era is left.
     #[must_use]
-    pub fn with_last_token(token: Token) -> State {
-        State {
-            last_token: token,
+    pub fn above(token: Token, pause: Option<Millis>) -> Option<State> {
+        let state = State {
+            last_token: token.next_era()?,
             ..State::default()
+        };
+        match pause {
+            None => Some(state),
+            Some(pause) => state.paused(pause).ok(),
         }
     }
 
@@ -52,7 +60,7 @@ impl State {
         };
         match pause {
             None => Ok(counters),
-            Some(pause) => self.disowned(counters, pause),
+            Some(pause) => self.disowned(counters).paused(pause),
         }
     }
 
@@ -69,7 +77,7 @@ impl State {
         identity.is_some_and(|identity| identity.starts_with(LOST))
     }
 
-    fn disowned(mut self, counters: State, pause: Millis) -> Result<State, &'static str> {
+    fn disowned(mut self, counters: State) -> State {
         self.end_what_holds_nothing();
         let mut state = State {
             locks: self.locks,
@@ -84,10 +92,14 @@ impl State {
             state.nonces.insert(nonce, id);
             state.sessions.insert(id, session);
         }
+        state
+    }
+
+    fn paused(mut self, pause: Millis) -> Result<State, &'static str> {
         let about = About::described("no lock is granted until this session has ended");
-        let opened = state.open(Nonce(u128::MAX), pause, PAUSE, about);
+        let opened = self.open(Nonce(u128::MAX), pause, PAUSE, about);
         opened.map_err(|_| "there is no room for another session")?;
-        Ok(state)
+        Ok(self)
     }
 
     fn end_what_holds_nothing(&mut self) {
@@ -109,13 +121,17 @@ impl State {
 }
 
 /// Where a counter of the lost cell goes on: above all that any cell can have given out by now. A
-/// cell whose numbers came from elsewhere may be ahead of that. It goes on in its next era.
+/// counter that is ahead of the clock goes on in the next era.
 fn skip(counter: u64, now: u64) -> Result<u64, &'static str> {
+    const ERA: u64 = 1 << TOKEN_COUNTER_BITS;
     let seconds = now.saturating_sub(FIRST_SECOND);
-    let by_now = Token(seconds.saturating_mul(1 << NUMBERS_A_SECOND_BITS));
-    if by_now.0 > counter && by_now.next().is_some() {
-        return Ok(by_now.0);
+    let clock = seconds.saturating_mul(1 << NUMBERS_A_SECOND_BITS);
+    // A clock so far ahead is wrong.
+    let clock = if clock < ERA { clock } else { 0 };
+    let counted = counter % ERA;
+    if clock > counted {
+        return Ok(counter - counted + clock);
     }
-    let era = Token(counter).next_era();
-    era.map(|era| era.0).ok_or("a counter is used up")
+    let era = Token(counter).next_era().ok_or("a counter is used up")?;
+    Ok(era.0 + clock)
 }

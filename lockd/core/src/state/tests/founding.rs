@@ -2,7 +2,7 @@
 
 use super::*;
 
-const ERA: u64 = 1 << 40;
+const ERA: u64 = 1 << 48;
 
 /// What nodes read when they start with it.
 fn stored(state: &State) -> State {
@@ -97,9 +97,39 @@ fn a_backup_that_is_restored_again_gives_no_number_out_twice() {
         for (one, next) in numbers(one).into_iter().zip(numbers(next)) {
             assert!(next >= one + 60 * 100_000, "{one} {next}");
             // JavaScript counts to 2^53.
-            assert!(one > ERA && next < 1 << 53, "{next}");
+            assert!(one > 1 << 40 && next < 1 << 53, "{next}");
         }
     }
     let wrong_clock = restored(&bench.state, u64::MAX);
     assert_eq!(numbers(&wrong_clock), numbers(&restored(&bench.state, 0)));
+}
+
+#[test]
+fn a_cell_that_began_above_another_is_restored_to_higher_tokens_each_time() {
+    const DAY: u64 = 24 * 3600;
+    let now = 1_800_000_000;
+    let restored = |state: &State, now| state.clone().restored(now, None).expect("there is room");
+    let of_a_restored_cell = restored(&State::default(), now).last_token;
+    for highest in [Token(7), of_a_restored_cell, Token(1 << 60)] {
+        let backup = State::above(highest, None).expect("eras are left");
+        let mut last = backup.clone();
+        for days in [1, 2, 50, 100, 400, 4000] {
+            // The old backup, and then a backup of the cell that was made of it.
+            for (from, at) in [(Some(&backup), 0), (None, 3600)] {
+                let next = restored(from.unwrap_or(&last), now + days * DAY + at);
+                let (one, next_token) = (last.last_token.0, next.last_token.0);
+                assert!(next_token > one + 3600 * 100_000, "{one} {next_token}");
+                last = next;
+            }
+        }
+    }
+}
+
+#[test]
+fn a_cell_without_a_backup_can_begin_with_a_pause() {
+    let state = State::above(Token(7), Some(Millis(60_000))).expect("eras are left");
+    assert_eq!(stored(&state), state);
+    assert!(state.is_paused());
+    assert_eq!(state.last_token, Token(ERA));
+    assert_eq!(State::above(Token(u64::MAX), None), None);
 }
