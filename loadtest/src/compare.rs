@@ -103,6 +103,11 @@ pub struct CompareArgs {
     #[arg(long, default_value_t = 10,
           value_parser = clap::value_parser!(u64).range(1..=TRIALS_MAX))]
     pub trials: u64,
+    /// How long clients work undisturbed before each loss, with `--failover`. After a minute,
+    /// lockd's timeouts have adapted.
+    #[arg(long, default_value = "2s", value_parser = humantime::parse_duration)]
+    #[arg(requires = "failover")]
+    pub calm: Duration,
     /// How long nodes of other clusters wait for each other, with `--failover`.
     #[arg(long, value_enum, default_value = "default", requires = "failover")]
     pub timeouts: Timeouts,

@@ -3,6 +3,9 @@
 //! A replica campaigns only when a quorum answers it and no answering peer is happy with a leader.
 //! An answer proves both directions of a link, so a node that can only send, or only receive,
 //! cannot disrupt the cell. Nor can a node that is the only one to have lost the leader.
+//!
+//! The timeout for a leader adapts. While its messages come without long gaps, the timeout slowly
+//! shrinks to half. One long gap restores all of it.
 
 #[cfg(test)]
 mod tests;
@@ -10,6 +13,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::core::Core;
+use crate::limits::CALM_TIMEOUTS;
 use crate::message::{Body, Ping, Pong};
 use crate::types::{Ballot, NodeId, Time};
 
@@ -19,6 +23,8 @@ pub(crate) struct Election {
     leader: Option<NodeId>,
     /// When the owner of the ballot promised was last heard.
     heard: Option<Time>,
+    /// Since when that has been heard without a long gap.
+    calm_since: Time,
     /// The highest round of any ballot heard of.
     highest_round: u64,
     round: u64,
@@ -42,6 +48,7 @@ impl Election {
         Election {
             leader: None,
             heard: None,
+            calm_since: now,
             highest_round: 0,
             round: 0,
             round_micros: 0,
@@ -65,14 +72,23 @@ impl Election {
 
     /// Whether the owner of the ballot promised was heard lately.
     pub(crate) fn is_happy(&self, core: &Core) -> bool {
-        let timeout = core.timing.leader_timeout_micros;
-        self.heard
-            .is_some_and(|heard| core.now.micros_since(heard) <= timeout)
+        let is_recent = |heard| core.now.micros_since(heard) <= self.timeout(core, heard);
+        self.heard.is_some_and(is_recent)
+    }
+
+    /// For how many microseconds a leader may be silent that was last heard then.
+    fn timeout(&self, core: &Core, heard: Time) -> u64 {
+        let longest = core.timing.leader_timeout_micros;
+        let earned = heard.micros_since(self.calm_since) / (2 * CALM_TIMEOUTS);
+        longest.saturating_sub(earned).max(shortest_timeout(core))
     }
 
     /// A candidate or leader of the ballot promised was heard.
-    pub(crate) fn heard(&mut self, now: Time, leader: Option<NodeId>) {
-        self.heard = Some(now);
+    pub(crate) fn heard(&mut self, core: &Core, leader: Option<NodeId>) {
+        let is_calm = |last| core.now.micros_since(last) <= shortest_timeout(core) / 2;
+        if !self.heard.replace(core.now).is_some_and(is_calm) {
+            self.calm_since = core.now;
+        }
         self.round_micros = 0;
         self.ended.clear();
         self.leader = leader.or(self.leader);
@@ -142,7 +158,7 @@ impl Election {
 
     pub(crate) fn next_timer(&self, core: &Core) -> Time {
         match self.heard {
-            Some(heard) => heard.plus_micros(core.timing.leader_timeout_micros + 1),
+            Some(heard) => heard.plus_micros(self.timeout(core, heard) + 1),
             None => self
                 .campaign_at
                 .map_or(self.round_ends, |at| at.min(self.round_ends)),
@@ -204,6 +220,11 @@ impl Election {
             self.campaign_at = None;
         }
     }
+}
+
+/// Half of the leader timeout, microseconds, but no less than a valid timing allows.
+fn shortest_timeout(core: &Core) -> u64 {
+    (core.timing.leader_timeout_micros / 2).max(3 * core.timing.heartbeat_micros)
 }
 
 /// SplitMix64: all the randomness an election needs.

@@ -31,8 +31,9 @@ pub struct Config {
 pub struct Timing {
     /// A leader sends to every peer at least this often.
     pub heartbeat_micros: u64,
-    /// A follower that has not heard its leader for this long is unhappy; a leader that has not
-    /// heard a quorum for this long steps down.
+    /// A follower that has not heard its leader for this long is unhappy, or after as little as
+    /// half of it if the leader has long been punctual. A leader that has not heard a quorum for
+    /// this long steps down.
     pub leader_timeout_micros: u64,
     /// How long a replica without a leader waits for the answers to its pings.
     pub round_micros: u64,

@@ -413,7 +413,7 @@ impl Replica {
             return;
         }
         if self.admit(from, prepare.ballot) && self.core.acceptor.accepted() != prepare.ballot {
-            self.election.heard(self.core.now, None);
+            self.election.heard(&self.core, None);
             let promise = self.core.acceptor.describe();
             self.core.send_when_durable(from, Body::Promise(promise));
         }
@@ -439,7 +439,7 @@ impl Replica {
     fn admit_leader(&mut self, from: NodeId, ballot: Ballot) -> bool {
         let admitted = self.admit(from, ballot);
         if admitted {
-            self.election.heard(self.core.now, Some(from));
+            self.election.heard(&self.core, Some(from));
             self.core.announce(self.role());
         }
         admitted

@@ -21,11 +21,11 @@ use crate::run::scene::Scene;
 use crate::run::workload::{Plan, Shared, Workload};
 use report::{Failovers, Row};
 
-/// How long clients cycle before a trial, and how long they must have been served again after it.
+/// How long clients must have been served again after a trial.
 const SETTLE: Duration = Duration::from_secs(2);
 
-/// Up to so much longer, at random, so that trials do not meet the servers in step. Milliseconds.
-const SETTLE_MORE_MS: u64 = 500;
+/// A trial begins up to so much later, at random, so that it does not meet the servers in step.
+const DELAY_MS_MAX: u64 = 500;
 
 /// How often it is looked whether clients are served again.
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
@@ -107,10 +107,11 @@ async fn drive(
     let conductor = async {
         for number in 1..=arguments.trials {
             let what = format!("{}, {}", row.peer.name(), row.loss.name());
-            let gap = trial(servers, row.loss, &shared.measure).await?;
+            let (gap, slowest) = trial(servers, row.loss, arguments.calm, &shared.measure).await?;
             let (trials, milliseconds) = (arguments.trials, gap.as_millis());
             eprintln!("trial {number} of {trials}: {what}: {milliseconds} ms without a grant");
             row.gaps.push(gap);
+            row.client_gaps.push(slowest);
         }
         Ok(())
     };
@@ -131,16 +132,17 @@ async fn drive(
     outcome
 }
 
-/// Takes the leader away once. Returns the longest time without a grant from then on; the cluster
-/// is whole again by then.
+/// Takes the leader away once. Returns the longest time without any grant from then on, and that of
+/// the slowest client. The cluster is whole again by then.
 async fn trial(
     servers: &mut Servers,
     loss: Fate,
+    calm: Duration,
     measure: &RefCell<Measure>,
-) -> Result<Duration, String> {
+) -> Result<(Duration, Duration), String> {
     servers.until_whole().await?;
-    let more = Duration::from_millis(rand::random_range(0..SETTLE_MORE_MS));
-    tokio::time::sleep(SETTLE + more).await;
+    let more = Duration::from_millis(rand::random_range(0..DELAY_MS_MAX));
+    tokio::time::sleep(calm + more).await;
     let leader = servers.leader().await?;
     measure.borrow_mut().begin(Instant::now(), GAP_MAX);
     servers.order(loss, leader).await?;
@@ -149,7 +151,7 @@ async fn trial(
         let now = Instant::now();
         let measure = measure.borrow();
         match measure.longest_gap_if_over(now, SETTLE) {
-            Some(gap) => break Ok(gap),
+            Some(gap) => break Ok((gap, measure.worst_client_gap())),
             None if measure.silence(now) > GAP_MAX => {
                 break Err(format!("no lock was granted for {} s", GAP_MAX.as_secs()));
             }

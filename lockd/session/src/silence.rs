@@ -5,6 +5,9 @@
 //! nothing at all comes after a frame was sent, the node is dead, stopped or cut off, and waiting
 //! for the connection's own timeout would only make a failover longer. Before that its machine can
 //! be asked whether the process still runs.
+//!
+//! Like the followers' timeout, the half second shrinks to half within a minute in which the node
+//! gives no cause for doubt.
 
 use std::time::Duration;
 
@@ -17,6 +20,9 @@ const SILENCE_MIN: Duration = Duration::from_millis(500);
 /// The same in times of what the welcome took.
 const WELCOMES: u32 = 2;
 
+/// After so long without a doubt, a node may owe a packet for only half of [`SILENCE_MIN`].
+const CALM: Duration = Duration::from_secs(60);
+
 /// After this part of it the node is doubted.
 const DOUBT: u32 = 5;
 
@@ -27,7 +33,11 @@ const PULSE: Duration = Duration::from_secs(1);
 /// What was heard of a node since something was sent to it.
 #[derive(Debug)]
 pub struct Silence {
+    /// How long the node may be silent after the oldest frame that it owes a packet for.
     longest: Duration,
+    welcome: Duration,
+    /// The first frame after the last doubt.
+    calm_since: Option<Time>,
     /// When the oldest frame was sent that nothing came after, and how many packets had come
     /// from the node by then.
     owed: Option<(Time, u64)>,
@@ -46,7 +56,9 @@ impl Silence {
     #[must_use]
     pub fn of(welcome: Duration) -> Silence {
         Silence {
-            longest: SILENCE_MIN.max(welcome * WELCOMES),
+            longest: SILENCE_MIN,
+            welcome,
+            calm_since: None,
             owed: None,
             doubted: false,
             pulse_due: Time::MAX,
@@ -59,6 +71,9 @@ impl Silence {
         if self.owed.is_none() {
             self.owed = Some((now, packets));
             self.doubted = false;
+            let calm = now.since(*self.calm_since.get_or_insert(now)).min(CALM);
+            let earned = SILENCE_MIN / 2 * calm.as_secs() as u32 / CALM.as_secs() as u32;
+            self.longest = (SILENCE_MIN - earned).max(self.welcome * WELCOMES);
         }
     }
 
@@ -78,7 +93,11 @@ impl Silence {
     #[must_use]
     pub fn doubt_due(&self) -> Time {
         let undoubted = self.owed.filter(|_| !self.doubted);
-        undoubted.map_or(Time::MAX, |(since, _)| since.after(self.longest / DOUBT))
+        undoubted.map_or(Time::MAX, |(since, _)| since.after(self.doubt()))
+    }
+
+    fn doubt(&self) -> Duration {
+        self.longest.max(SILENCE_MIN) / DOUBT
     }
 
     /// When a client that waits has to send something, if it does not do so anyway.
@@ -103,7 +122,11 @@ impl Silence {
             return false;
         }
         self.doubted = true;
-        self.owed.is_some_and(|(_, before)| before == packets)
+        let is_silent = self.owed.is_some_and(|(_, before)| before == packets);
+        if is_silent {
+            self.calm_since = None;
+        }
+        is_silent
     }
 
     /// Whether the node has been silent for too long, now that `packets` have come from it.
@@ -160,6 +183,21 @@ mod tests {
             assert!(!silence.is_doubtful(at(499), 7));
             silence.heard();
         }
+    }
+
+    #[test]
+    fn a_punctual_node_is_given_up_sooner_until_it_has_been_doubted() {
+        let mut silence = Silence::default();
+        for (sent, due) in [(0, 500), (30_000, 375), (90_000, 250)] {
+            silence.heard();
+            silence.sent(at(sent), 7);
+            assert_eq!(silence.due(), at(sent + due));
+        }
+        assert!(!silence.is_doubtful(at(90_099), 7) && silence.is_doubtful(at(90_100), 7));
+        assert_eq!(silence.due(), at(90_250));
+        silence.heard();
+        silence.sent(at(91_000), 8);
+        assert_eq!(silence.due(), at(91_500));
     }
 
     #[test]

@@ -51,9 +51,30 @@ fn campaigns(core: &mut Core, election: &mut Election) -> bool {
 }
 
 #[test]
+fn the_timeout_shrinks_to_half_while_the_leader_is_punctual_and_one_long_gap_restores_it() {
+    let (mut core, mut election) = start(recovered(Vec::new(), 1));
+    core.timing = crate::Timing::default();
+    let mut timeout_after = |gaps: u64, micros: u64| {
+        for _ in 0..gaps {
+            later(&mut core, micros);
+            election.heard(&core, Some(NodeId(2)));
+            assert!(!election.tick(&mut core) && election.is_happy(&core));
+        }
+        election.next_timer(&core).micros_since(core.now) - 1
+    };
+    assert_eq!(timeout_after(1, 0), 500_000);
+    assert_eq!(timeout_after(600, 50_000), 375_000);
+    assert_eq!(timeout_after(6_000, 125_000), 250_000);
+    assert_eq!(timeout_after(1, 125_001), 500_000);
+    assert_eq!(timeout_after(1_200, 50_000), 250_000);
+    later(&mut core, 250_001);
+    assert!(!election.is_happy(&core));
+}
+
+#[test]
 fn a_node_that_hears_its_leader_asks_nobody_until_the_timeout_has_passed() {
     let (mut core, mut election) = start(recovered(Vec::new(), 1));
-    election.heard(core.now, Some(NodeId(2)));
+    election.heard(&core, Some(NodeId(2)));
     assert_eq!(election.leader(), Some(NodeId(2)));
     let timeout = timing().leader_timeout_micros;
     assert_eq!(
@@ -75,8 +96,8 @@ fn a_node_that_hears_its_leader_asks_nobody_until_the_timeout_has_passed() {
 #[test]
 fn a_candidate_that_was_heard_does_not_take_the_place_of_a_known_leader() {
     let (core, mut election) = start(recovered(Vec::new(), 1));
-    election.heard(core.now, Some(NodeId(2)));
-    election.heard(core.now, None);
+    election.heard(&core, Some(NodeId(2)));
+    election.heard(&core, None);
     assert_eq!(election.leader(), Some(NodeId(2)));
     election.start_over();
     assert_eq!(election.leader(), None);
@@ -108,10 +129,10 @@ fn when_all_have_answered_the_end_of_the_round_is_not_waited_for() {
 #[test]
 fn a_leader_whose_process_has_ended_is_not_missed_first_and_not_asked() {
     let (mut core, mut election) = start(recovered(commands(1..=3, 1), 1));
-    election.heard(core.now, Some(NodeId(2)));
+    election.heard(&core, Some(NodeId(2)));
     election.peer_ended(core.now, NodeId(3));
     assert!(election.is_happy(&core), "that was another one");
-    election.heard(core.now, Some(NodeId(2)));
+    election.heard(&core, Some(NodeId(2)));
     election.peer_ended(core.now, NodeId(2));
     assert!(!election.is_happy(&core) && !election.tick(&mut core));
     let ping = Body::Ping(Ping { round: 1 });
@@ -201,7 +222,7 @@ fn to_campaign_takes_enough_nodes_to_be_elected_and_enough_to_lead() {
 fn answers_from_before_a_leader_was_heard_say_nothing_any_more() {
     let (mut core, mut election) = asking();
     election.on_pong(&core, NodeId(2), answer());
-    election.heard(core.now, Some(NodeId(3)));
+    election.heard(&core, Some(NodeId(3)));
     election.on_pong(&core, NodeId(2), answer());
     election.on_pong(&core, NodeId(3), answer());
     assert_eq!(election.campaign_at, None);
@@ -296,7 +317,7 @@ fn a_ballot_is_above_all_that_were_heard_of_in_this_epoch() {
 #[test]
 fn an_epoch_that_begins_is_asked_about_at_once() {
     let (mut core, mut election) = start(recovered(Vec::new(), 1));
-    election.heard(core.now, Some(NodeId(2)));
+    election.heard(&core, Some(NodeId(2)));
     later(&mut core, 10);
     election.enter_epoch(core.now);
     assert!(!election.tick(&mut core));

@@ -50,6 +50,9 @@ pub struct Row {
     /// The longest time without any grant, of each trial, milliseconds.
     #[serde(rename = "gaps_ms", serialize_with = "milliseconds")]
     pub gaps: Vec<Duration>,
+    /// The longest time that one client went without a grant, of each trial, milliseconds.
+    #[serde(rename = "client_gaps_ms", serialize_with = "milliseconds")]
+    pub client_gaps: Vec<Duration>,
     /// Operations that failed, by description.
     pub errors: BTreeMap<String, u64>,
     /// Clients whose last cycle did not end.
@@ -77,6 +80,7 @@ impl Row {
             loss,
             timeouts: describe(peer, timeouts),
             gaps: Vec::new(),
+            client_gaps: Vec::new(),
             errors: BTreeMap::new(),
             unfinished_clients: 0,
             violations: 0,
@@ -85,13 +89,20 @@ impl Row {
             not_measured: None,
         }
     }
+}
 
-    /// The gap in the middle (of an even number, the lower one), the shortest and the longest.
-    fn median_min_max(&self) -> Option<[Duration; 3]> {
-        let mut sorted = self.gaps.clone();
-        sorted.sort_unstable();
-        let median = sorted.get(sorted.len().saturating_sub(1) / 2)?;
-        Some([*median, *sorted.first()?, *sorted.last()?])
+/// The gap in the middle (of an even number, the lower one), the shortest and the longest.
+fn median_min_max(gaps: &[Duration]) -> Option<[Duration; 3]> {
+    let mut sorted = gaps.to_vec();
+    sorted.sort_unstable();
+    let median = sorted.get(sorted.len().saturating_sub(1) / 2)?;
+    Some([*median, *sorted.first()?, *sorted.last()?])
+}
+
+fn in_words(gap: Duration) -> String {
+    match gap.as_millis() {
+        ms @ ..100 => format!("{ms} ms"),
+        _ => format!("{:.2} s", gap.as_secs_f64()),
     }
 }
 
@@ -99,7 +110,7 @@ impl Row {
 fn describe(peer: Peer, timeouts: Timeouts) -> &'static str {
     match (peer, timeouts) {
         (Peer::Lockd, _) => {
-            "a leader silent for 0.5 s is gone, one whose process has ended for 0.1 s"
+            "a leader silent for 0.25 to 0.5 s is gone, one whose process has ended for 0.1 s"
         }
         (Peer::Etcd, Timeouts::Default) => {
             "heartbeat 0.1 s, election timeout 1 s; clients give an attempt up after 0.15 to 0.35 s"
@@ -183,16 +194,18 @@ impl fmt::Display for Failovers {
 impl Row {
     fn write(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (peer, loss) = (self.peer.name(), self.loss.name());
-        if let Some(gaps) = self.median_min_max() {
-            let [median, min, max] = gaps.map(|gap| match gap.as_millis() {
-                ms @ ..100 => format!("{ms} ms"),
-                _ => format!("{:.2} s", gap.as_secs_f64()),
-            });
+        if let Some(gaps) = median_min_max(&self.gaps) {
+            let [median, min, max] = gaps.map(in_words);
             let violations = self.violations;
             writeln!(
                 f,
                 "  {peer:<20} {loss:<6} {median:>9} {min:>9} {max:>9} {violations:>10}"
             )?;
+        }
+        if let Some(gaps) = median_min_max(&self.client_gaps) {
+            let [median, min, max] = gaps.map(in_words);
+            let what = "its slowest client";
+            writeln!(f, "  {what:>27} {median:>9} {min:>9} {max:>9}")?;
         }
         if let Some(reason) = &self.not_measured {
             writeln!(f, "  {peer:<20} {loss:<6} not measured: {reason}")?;
@@ -251,6 +264,7 @@ mod tests {
     fn row(gaps: &[u64]) -> Row {
         let mut row = Row::new(Peer::Etcd, Fate::Kill, Timeouts::Default);
         row.gaps = gaps.iter().copied().map(Duration::from_millis).collect();
+        row.client_gaps = row.gaps.iter().map(|gap| *gap * 2).collect();
         row
     }
 
@@ -261,9 +275,10 @@ mod tests {
             text.contains("   1.30 s    0.99 s    4.56 s          0"),
             "{text}"
         );
+        assert!(text.contains("slowest client    2.60 s"), "{text}");
         assert!(text.contains("etcd: heartbeat 0.1 s"), "{text}");
-        assert_eq!(row(&[]).median_min_max(), None);
-        let even = row(&[1, 2, 3, 4]).median_min_max().map(|gaps| gaps[0]);
+        assert_eq!(median_min_max(&[]), None);
+        let even = median_min_max(&row(&[1, 2, 3, 4]).gaps).map(|gaps| gaps[0]);
         assert_eq!(even, Some(Duration::from_millis(2)));
     }
 
@@ -296,6 +311,7 @@ mod tests {
             ("/rows/0/peer", "etcd".into()),
             ("/rows/0/loss", "kill".into()),
             ("/rows/0/gaps_ms/0", 1300.0.into()),
+            ("/rows/0/client_gaps_ms/0", 2600.0.into()),
             ("/rows/0/violations", 0.into()),
             ("/rows/0/unfinished_clients", 0.into()),
             ("/rows/0/not_measured", serde_json::Value::Null),
