@@ -8,7 +8,6 @@ use std::sync::Arc;
 use lockd_core::limits::CLIENT_CONNECTIONS_MAX;
 use lockd_core::node::clients::ConnectionId;
 use lockd_protocol::NodeId;
-use lockd_protocol::client::ClientFrame;
 use lockd_protocol::frame::Decoder;
 use lockd_protocol::limits::{CLIENT_ALPN, PEER_ALPN, PEER_ALPN_WITH_ADDRESSES};
 use lockd_protocol::peer::{Introduction, PeerHello};
@@ -285,8 +284,10 @@ async fn read_frames(
         decoder.feed(&chunk.bytes);
         let mut now = clock::now();
         loop {
-            match decoder.next::<ClientFrame>() {
-                Ok(Some(frame)) => shell.core().client_frame(now, id, frame),
+            let take = |payload| shell.core().client_payload(now, id, payload);
+            let payload = decoder.next_payload();
+            match payload.and_then(|payload| payload.map(take).transpose()) {
+                Ok(Some(())) => {}
                 Ok(None) => break,
                 Err(error) => {
                     shell.core().client_misbehaved(id, error.to_string());

@@ -8,7 +8,7 @@ use lockd::dev::DevCell;
 use lockd::init::{CellLayout, InitOptions, init};
 use lockd::server::config::NodeConfig;
 use lockd::server::{self, ServeError};
-use lockd_protocol::client::{ClientFrame, NodeFrame, Query};
+use lockd_protocol::client::{Answer, ClientFrame, NodeFrame, Outcome, Query, Refusal};
 use lockd_protocol::limits::{CLIENT_ALPN, CLIENT_PROTOCOL_VERSION, FRAME_BYTES_MAX, PEER_ALPN};
 use quinn::ConnectionError;
 
@@ -141,6 +141,33 @@ async fn bytes_that_make_no_sense_are_answered_with_the_reason_and_harm_nobody_e
     raw.send.write_all(&[200, 0, 0, 0, 1, 2, 3]).await.unwrap();
     raw.connection.close(0u32.into(), b"");
     assert_alive(&client, addresses[1]).await;
+}
+
+#[tokio::test]
+async fn requests_of_a_later_release_are_refused_and_the_connection_goes_on() {
+    let (_cell, client, addresses) = cell();
+    let mut raw = Raw::open(dial(&client, CLIENT_ALPN, addresses[0]).await.unwrap()).await;
+    raw.hello(cell_id(&client)).await;
+    // Request 2 of session 1, and query 9, each of variant 100 with a field.
+    let frames = [6, 0, 0, 0, 3, 1, 2, 0, 100, 7, 4, 0, 0, 0, 4, 9, 100, 7];
+    raw.send.write_all(&frames).await.unwrap();
+    let mut refused = Vec::new();
+    while refused.len() < 2 {
+        match raw.hear().await.expect("the connection goes on") {
+            NodeFrame::Reply {
+                sequence,
+                outcome: Outcome::Refused(Refusal::Unsupported { .. }),
+                ..
+            } => refused.push(sequence.0),
+            NodeFrame::Answer {
+                id,
+                answer: Answer::Refused(Refusal::Unsupported { .. }),
+                ..
+            } => refused.push(id),
+            _ => {}
+        }
+    }
+    assert_eq!(refused, [2, 9]);
 }
 
 #[tokio::test]

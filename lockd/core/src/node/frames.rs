@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use lockd_protocol::client::{
     Answer, ClientFrame, EndReason, News, NodeFrame, Operation, Outcome, Query, Quota,
-    ReconfigureRefusal, Refusal,
+    ReconfigureRefusal, Refusal, refusal_of_unknown,
 };
+use lockd_protocol::frame::{self, FrameError};
 use lockd_protocol::limits::CLIENT_PROTOCOL_VERSION;
 use lockd_protocol::rights::Rights;
 use lockd_protocol::roles;
@@ -69,6 +70,28 @@ impl Core {
             "closing a client"
         );
         self.clients.dismiss(connection, reason);
+    }
+
+    /// Takes the bytes of a client's frame.
+    ///
+    /// # Errors
+    /// If they make no sense, not even as a request of a later release.
+    pub fn client_payload(
+        &mut self,
+        now: Time,
+        connection: ConnectionId,
+        payload: &[u8],
+    ) -> Result<(), FrameError> {
+        match frame::decode(payload) {
+            Ok(frame) => self.client_frame(now, connection, frame),
+            Err(error) => {
+                let is_welcomed = self.clients.is_welcomed(connection);
+                let refusal = refusal_of_unknown(payload).filter(|_| is_welcomed);
+                self.clients.send(connection, &refusal.ok_or(error)?);
+                self.clients.penalize(connection);
+            }
+        }
+        Ok(())
     }
 
     /// Takes a frame of a client.

@@ -28,6 +28,7 @@ pub mod about;
 pub mod operation;
 pub mod outcome;
 pub mod query;
+mod unknown;
 pub mod watch;
 
 use serde::{Deserialize, Serialize};
@@ -42,6 +43,7 @@ pub use query::{
     Age, Answer, HolderSummary, LockDetail, LockSummary, MemberChange, NodeStanding, Query,
     ReconfigureRefusal, SessionSummary, Stale, Status, WaiterSummary,
 };
+pub use unknown::refusal_of_unknown;
 pub use watch::{Change, Event, Holder, Metadata, MetadataTooLong, News, Scope, Value};
 
 /// What a client sends.

@@ -256,6 +256,12 @@ pub enum Refusal {
         /// The identity that made the request.
         identity: String,
     },
+    /// The client asks for something that came with a later release than the node's.
+    #[error("the node runs lockd {node}, which does not know this request: upgrade the nodes")]
+    Unsupported {
+        /// The node's release.
+        node: String,
+    },
 }
 
 impl Refusal {
