@@ -3,7 +3,7 @@
 
 use std::fmt;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
@@ -31,11 +31,16 @@ pub enum Address {
 }
 
 impl Address {
-    /// Reads `HOST:PORT`, `unix:PATH` or `/PATH`. A path that is not absolute begins in `dir`.
+    /// Reads `HOST:PORT`, `PORT` on the loopback, `unix:PATH` or `/PATH`. A path that is not
+    /// absolute begins in `dir`.
     ///
     /// # Errors
     /// A sentence for the configuration's error.
     pub fn parse(dir: &Path, text: &str) -> Result<Address, String> {
+        if let Ok(port) = text.parse::<u16>() {
+            let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+            return Ok(Address::Tcp(loopback.into()));
+        }
         match text.strip_prefix("unix:") {
             Some("") => Err("name the socket's file, as in unix:/run/lockd/gateway.sock".into()),
             Some(path) => Ok(Address::Unix(dir.join(path))),
@@ -273,12 +278,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_written_in_one_of_three_ways() {
+    fn an_address_is_written_in_one_of_four_ways() {
         let parse = |text: &str| Address::parse(Path::new("/etc/gateway"), text);
         let unix = |path: &str| Ok(Address::Unix(path.into()));
         assert_eq!(parse("/run/a.sock"), unix("/run/a.sock"));
         assert_eq!(parse("unix:/run/a.sock"), unix("/run/a.sock"));
         assert_eq!(parse("unix:a.sock"), unix("/etc/gateway/a.sock"));
+        assert_eq!(parse("9188"), parse("127.0.0.1:9188"));
         assert_eq!(parse("[::1]:5").unwrap().to_string(), "[::1]:5");
         assert_eq!(parse("localhost:5").unwrap().to_string(), "localhost:5");
         for wrong in ["unix:", "localhost", "127.0.0.1", "a.sock"] {

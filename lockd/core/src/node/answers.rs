@@ -57,6 +57,7 @@ impl Observed for LeadersView<'_> {
 impl Core {
     /// A quorum has echoed `number`: answers the renewals that it covers, and soon the questions.
     pub(super) fn confirmed(&mut self, leadership: Ballot, number: ConfirmNumber) {
+        self.counts.confirm_rounds += 1;
         let ours = |leading: &&mut Leading| leading.leadership == leadership;
         while let Some(renewal) = self
             .leading

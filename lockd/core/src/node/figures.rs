@@ -113,6 +113,8 @@ pub struct Counts {
     pub expired_sessions: u64,
     /// Renewals that came so late that the log called their sessions silent.
     pub late_renewals: u64,
+    /// Times that a quorum confirmed this node's leadership.
+    pub confirm_rounds: u64,
     /// What the last leader that was heard had decided.
     pub(super) heard_decided: Slot,
 }

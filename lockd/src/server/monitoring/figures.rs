@@ -137,6 +137,11 @@ fn counts(figures: &Figures) -> Vec<Row> {
             status.round,
         ),
         (
+            "confirm_rounds",
+            "Rounds in which a quorum confirmed the leader",
+            counts.confirm_rounds,
+        ),
+        (
             "decided_entries",
             "Entries of the log known to be decided",
             status.decided,
