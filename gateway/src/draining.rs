@@ -37,7 +37,10 @@ impl Draining {
         self.0.send_if_modified(|stage| {
             let is_news = *stage == Stage::Serving;
             if is_news {
-                tracing::info!("draining: asked to take no more clients");
+                tracing::info!(
+                    target: lockd::logging::AUDIT,
+                    "draining: an operator asks to take no more clients"
+                );
                 *stage = Stage::Announced(Instant::now());
             }
             is_news

@@ -6,9 +6,13 @@ use std::io::{IsTerminal as _, Write as _};
 
 use lockd_protocol::CellId;
 use serde::{Deserialize, Serialize};
+use tracing::Level;
+use tracing_subscriber::filter::{FilterExt as _, Targets};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _, Registry, fmt};
+
+pub use lockd_core::node::AUDIT;
 
 /// How the lines of a log are written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
@@ -35,10 +39,11 @@ pub struct Traced {
     pub cell: CellId,
 }
 
-/// Begins to log what `RUST_LOG` says, or else what `usual` does, and to send traces. A process
-/// that has a log of its own already keeps that.
+/// Begins to log what `RUST_LOG` says, or else what `usual` does, and to send traces. No level
+/// silences [`AUDIT`]. A process that has a log of its own already keeps that.
 pub fn start(format: LogFormat, usual: &str, traced: Option<Traced>) {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(usual));
+    let filter = filter.or(Targets::new().with_target(AUDIT, Level::INFO));
     let log = fmt::layer()
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal());

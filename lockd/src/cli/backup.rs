@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use super::exit::Failure;
-use super::output;
+use super::{audit, output};
 use crate::backup::{Backup, BackupError};
 use crate::server::config::NodeConfig;
 
@@ -26,6 +26,7 @@ pub(super) struct Args {
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let config = NodeConfig::load(&args.config).map_err(Failure::usage)?;
     let backup = Backup::take(&config, args.cell.as_deref(), &args.to).map_err(failure)?;
+    audit::note(args.cell.as_deref().unwrap_or(&args.to));
     let state = &backup.state;
     let mut text = format!(
         "cell {}: {} sessions, {} locks, tokens up to {}\n",

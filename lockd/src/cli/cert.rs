@@ -8,7 +8,7 @@ use lockd_protocol::roles::Role;
 
 use super::client::{cell, failure};
 use super::exit::Failure;
-use super::output;
+use super::{audit, output};
 use crate::renewal::renew;
 
 /// The last second of the year 9999, after 1970. No certificate can name a later one (RFC 5280,
@@ -56,8 +56,10 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     });
     let until = until.transpose()?;
     let renewed = renew(&args.dir, cell(&args.dir)?, &args.certificates, until);
+    let renewed = renewed.map_err(failure)?;
+    audit::note(&args.dir);
     let mut text = String::new();
-    for renewed in renewed.map_err(failure)? {
+    for renewed in renewed {
         let whose = match renewed.role {
             Role::Node(id) => format!("node {id}"),
             Role::Client(name) => format!("client {name}"),

@@ -9,7 +9,7 @@ use lockd_protocol::rights::{LockRights, Rights};
 use lockd_protocol::roles::Role;
 
 use super::exit::Failure;
-use super::output;
+use super::{audit, output};
 use crate::identities;
 use crate::init::InitError;
 
@@ -77,6 +77,7 @@ fn add(args: &AddArgs) -> Result<ExitCode, Failure> {
     };
     let added = identities::add(&args.dir, cell(&args.dir)?, &role, &rights);
     let path = added.map_err(failure)?;
+    audit::note(&args.dir);
     output::print(&format!(
         "use it:        lockd status --config {}\n",
         path.display()
@@ -87,6 +88,7 @@ fn add(args: &AddArgs) -> Result<ExitCode, Failure> {
 fn revoke(args: &RevokeArgs) -> Result<ExitCode, Failure> {
     let revoked = identities::revoke(&args.dir, cell(&args.dir)?, &args.name);
     let places = revoked.map_err(failure)?;
+    audit::note(&args.dir);
     let mut text = String::new();
     for place in places {
         text.push_str(&format!("written:       {}\n", place.display()));

@@ -8,7 +8,7 @@ use lockd_protocol::{HostPort, Millis, Token};
 use paxos::Quorums;
 
 use super::exit::Failure;
-use super::output;
+use super::{audit, output};
 use crate::init::{self, CellLayout, InitOptions, Predecessor};
 
 /// Makes a cell: its certificates, its keys, and a directory for each node and client
@@ -77,6 +77,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         }),
     };
     let layout = init::init(&args.dir, &options).map_err(failure)?;
+    audit::note(&args.dir);
     output::print(&describe(&layout, args.longest_ttl))?;
     Ok(ExitCode::SUCCESS)
 }

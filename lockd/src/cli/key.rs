@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use super::client::{cell, failure};
 use super::exit::Failure;
-use super::output;
+use super::{audit, output};
 use crate::ticket_keys::{Step, rotate};
 
 /// Replaces the key that signs tickets
@@ -56,6 +56,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         ),
     };
     let changed = rotate(&args.dir, cell(&args.dir)?, step).map_err(failure)?;
+    audit::note(&args.dir);
     let written = changed.iter();
     let written = written.map(|path| format!("written:       {}\n", path.display()));
     output::print(&format!(

@@ -3,6 +3,7 @@
 //! * `exit`: exit codes, and errors as one line on stderr.
 //! * `config`: finding `client.toml`, and connecting with it. `check_config` explains such a file.
 //! * `output`: tables and JSON. `reading`: where a listing comes from. `labels`: of sessions.
+//! * `audit`: notes what was done with a cell's keys.
 //! * `mistakes`: what is wrong with the flags, and what would be right.
 //! * `lock` runs a command under a lock.
 //! * `agent`: locks over HTTP, for programs in other languages than Rust.
@@ -10,6 +11,7 @@
 //! * `completions`, `man`: made from the same definition.
 
 mod agent;
+mod audit;
 mod backup;
 mod break_lock;
 mod cert;

@@ -11,7 +11,7 @@ use super::backup::failure;
 use super::exit::{self, Failure};
 use super::init::{describe, ttl};
 use super::status::ask_leader;
-use super::{output, run_async};
+use super::{audit, output, run_async};
 use crate::restore::{RestoreOptions, Restored, restore};
 
 /// How long a node of the lost cell gets to answer.
@@ -61,6 +61,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             ),
         ));
     }
+    audit::note(&args.dir);
     let mut text = describe(&restored.layout, restored.pause);
     text.push_str(&format!("{}\n", restored.loss));
     if args.cell.is_none() {

@@ -56,6 +56,8 @@ struct Connection {
     address: String,
     /// Its certificate is an operator's.
     operator: bool,
+    /// It has asked for something that only operators may.
+    trespassed: bool,
     /// What its certificate lets it do.
     rights: Rights,
     welcomed: bool,
@@ -286,6 +288,12 @@ impl Clients {
     pub(super) fn is_operator(&self, id: ConnectionId) -> bool {
         let connection = self.connections.get(&id);
         connection.is_some_and(|connection| connection.operator)
+    }
+
+    /// The client asks for something that only operators may. Returns whether it is the first time.
+    pub(super) fn note_trespass(&mut self, id: ConnectionId) -> bool {
+        let connection = self.connections.get_mut(&id);
+        connection.is_some_and(|connection| !std::mem::replace(&mut connection.trespassed, true))
     }
 
     pub(super) fn is_welcomed(&self, id: ConnectionId) -> bool {

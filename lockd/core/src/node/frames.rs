@@ -14,11 +14,11 @@ use lockd_protocol::roles;
 use lockd_protocol::{CellId, NodeId, Sequence, SessionId};
 use paxos::{Role, Time};
 
-use super::Core;
 use super::answers::OwnQuestion;
 use super::clients::ConnectionId;
 use super::leading::{Asked, Pending};
 use super::members::Wanted;
+use super::{AUDIT, Core};
 use crate::limits::{PENALTY_PART, PENALTY_PAUSE, PENALTY_PAUSE_MAX, PENDING_QUERIES_MAX};
 use crate::state::check_operation;
 use crate::state::command::Command;
@@ -265,13 +265,19 @@ impl Core {
         }
     }
 
-    /// What an operator asks for beyond what clients may, for the log.
-    fn note_for_audit(&self, connection: ConnectionId, what: &str) {
+    /// Logs a request that only operators may make. Of another client only the first one on each
+    /// connection is logged, so that it cannot flood the log.
+    fn audit(&mut self, connection: ConnectionId, what: &str) {
+        let who = match self.clients.is_operator(connection) {
+            true => "an operator",
+            false if self.clients.note_trespass(connection) => "refused: a client",
+            false => return,
+        };
         let identity = self.clients.identity(connection);
         let address = self.clients.address(connection);
         // An address or a reason must not look like another line of the log.
         let what = what.replace(char::is_control, " ");
-        tracing::info!(target: "lockd::audit", identity, address, "an operator asks to {what}");
+        tracing::info!(target: AUDIT, identity, address, "{who} asks to {what}");
     }
 
     /// Takes a request of a session that belongs to the connection's identity.
@@ -285,16 +291,22 @@ impl Core {
         else {
             return;
         };
-        if matches!(operation, Operation::Break { .. }) && !self.clients.is_operator(connection) {
-            let what = "break a lock".to_owned();
-            let refusal = Refusal::NotOperator { what };
-            return self.refuse_request(connection, session, sequence, refusal);
-        }
-        if let Operation::Break { lock, reason, .. } = &operation
-            && self.state.is_new(session, sequence)
+        if let Operation::Break {
+            lock,
+            reason,
+            at_once,
+        } = &operation
         {
-            let what = format!("break {:?}: {reason}", lock.as_str());
-            self.note_for_audit(connection, &what);
+            if self.state.is_new(session, sequence) {
+                let when = if *at_once { " at once" } else { "" };
+                let what = format!("break {:?}{when}: {reason}", lock.as_str());
+                self.audit(connection, &what);
+            }
+            if !self.clients.is_operator(connection) {
+                let what = "break a lock".to_owned();
+                let refusal = Refusal::NotOperator { what };
+                return self.refuse_request(connection, session, sequence, refusal);
+            }
         }
         self.clients.bind(session, connection);
         if matches!(operation, Operation::Acquire(_)) && self.state.is_paused() {
@@ -479,8 +491,12 @@ impl Core {
             force,
         } = query
         {
+            let sizes =
+                quorums.map(|(prepare, accept)| format!(", quorums {prepare} and {accept}"));
+            let forced = if force { ", by force" } else { "" };
+            let what = format!("{change}{}{forced}", sizes.unwrap_or_default());
+            self.audit(connection, &what);
             let answer = if self.clients.is_operator(connection) {
-                self.note_for_audit(connection, &change.to_string());
                 self.reconfigure(
                     now,
                     Wanted {

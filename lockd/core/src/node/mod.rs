@@ -76,6 +76,9 @@ use watching::Watching;
 use whereabouts::Whereabouts;
 pub use work::{Chunk, ChunkLoad, Load, Work};
 
+/// The target of log lines about what operators ask for.
+pub const AUDIT: &str = "lockd::audit";
+
 const DOUBT_MICROS: u64 = LEADER_DOUBT.as_micros() as u64;
 
 /// What a node is told about itself and its cell.

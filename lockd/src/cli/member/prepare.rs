@@ -54,6 +54,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         members: members(&status),
     };
     let (path, address) = prepare(&args.dir, &options).map_err(Failure::usage)?;
+    crate::cli::audit::note(&args.dir);
     output::print(&format!(
         "node {node}\nstart it:      lockd serve --config {}\nlet it vote:   lockd member add \
          {node} --address {address}\n",

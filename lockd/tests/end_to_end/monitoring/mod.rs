@@ -13,7 +13,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use serde_json::{Value, json};
 
 use crate::agent::Agent;
-use crate::cli_support::{Cell, lockd, wait_until};
+use crate::cli_support::{Cell, lockd, wait_until, with_config};
 use crate::nodes::Nodes;
 
 const DOCUMENTATION: &str = include_str!("../../../../docs/monitoring.md");
@@ -192,7 +192,10 @@ fn what_an_operator_asks_for_is_in_the_log_with_its_identity() {
         .as_str()
         .expect("an address")
         .replace("127.0.0.1", "localhost");
-    nodes.operate(&["break", "orders/42", "--reason", "it hangs"]);
+    nodes.operate(&["break", "orders/42", "--now", "--reason", "it hangs"]);
+    let by_a_client = ["break", "orders/43", "--reason", "I want it"];
+    let by_a_client = with_config(&nodes.layout.clients[0], &by_a_client).output();
+    assert!(!by_a_client.expect("it starts").status.success());
     nodes.operate(&["member", "move", "1", "--address", &address]);
     let logs: String = (1..=3).map(|node| nodes.log(node)).collect();
     let lines = logs
@@ -201,9 +204,10 @@ fn what_an_operator_asks_for_is_in_the_log_with_its_identity() {
     let audited: Vec<Value> = lines
         .filter(|line| line["target"] == "lockd::audit")
         .collect();
-    for wanted in [
-        "break \"orders/42\": it hangs",
-        &format!("move node 1 to {address}"),
+    for (wanted, identity) in [
+        ("break \"orders/42\" at once: it hangs", "operator:operator"),
+        ("refused: a client asks to break \"orders/43\"", "client"),
+        (&format!("move node 1 to {address}"), "operator:operator"),
     ] {
         let line = audited.iter().find(|line| {
             let message = line["message"].as_str();
@@ -211,8 +215,38 @@ fn what_an_operator_asks_for_is_in_the_log_with_its_identity() {
         });
         let line = line.unwrap_or_else(|| panic!("{wanted:?} is not in {audited:?}"));
         assert!(
-            line["identity"] == "operator:operator" && line["address"].is_string(),
+            line["identity"] == identity && line["address"].is_string(),
             "{line}"
+        );
+    }
+}
+
+#[test]
+fn what_is_done_with_the_keys_of_a_cell_is_noted_in_its_directory() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = |name: &str| dir.path().join(name).display().to_string();
+    let (cell, backup, node) = (path("cell"), path("backup"), path("cell/node-1/node.toml"));
+    let commands: [&[&str]; 6] = [
+        &["init", &cell],
+        &["client", "add", &cell, "alice", "--operator"],
+        &["client", "revoke", &cell, "alice"],
+        &["cert", "renew", &cell],
+        &["key", "rotate", &cell],
+        &[
+            "backup", "--config", &node, "--to", &backup, "--cell", &cell,
+        ],
+    ];
+    for command in commands {
+        let said = lockd(command).env("SUDO_USER", "ops").output();
+        assert!(said.expect("it starts").status.success(), "{command:?}");
+    }
+    let noted = fs::read_to_string(path("cell/audit.log")).expect("an audit trail");
+    assert_eq!(noted.lines().count(), commands.len(), "{noted}");
+    for (line, command) in noted.lines().zip(commands) {
+        let line: Value = serde_json::from_str(line).expect(line);
+        assert_eq!(
+            (&line["command"], &line["user"]),
+            (&json!(command), &json!("ops"))
         );
     }
 }
