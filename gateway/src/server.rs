@@ -276,9 +276,8 @@ impl Server {
                 return false;
             }
         };
-        if config.policy != self.config.policy {
-            // Sessions that observe must not go on beside others that refuse.
-            tracing::warn!("`policy` has changed: restart the gateway to use it");
+        if let Some(setting) = self.config.blocking_change(&config) {
+            tracing::warn!("{setting} has changed: restart the gateway to use the configuration");
             return false;
         }
         for setting in self.config.lasting_changes(&config) {
@@ -303,13 +302,15 @@ impl Server {
                 return false;
             }
             None => {
-                tracing::warn!("the configuration has changed: restart the gateway to use it");
+                tracing::warn!("the kind of server has changed: restart the gateway to use it");
                 return false;
             }
         };
         let before = match &config.upstream {
             // What its sessions may write is made from the rules that they began with.
             Upstream::Redis(_) => self.stopping(),
+            // A connection is no session there: its next request has to meet the new rules.
+            Upstream::Http(_) | Upstream::Store(_) => self.stopping(),
             // The fence of the server before is not looked at any more.
             server if server.place() != self.config.upstream.place() => self.stopping(),
             _ => Phase::Replaced,

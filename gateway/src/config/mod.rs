@@ -178,6 +178,31 @@ impl Config {
         changed.map(|(setting, _)| setting).collect()
     }
 
+    /// A setting that differs and needs a restart, and that the other settings depend on. So none
+    /// of `other` is used while the gateway runs.
+    pub(crate) fn blocking_change(&self, other: &Config) -> Option<&'static str> {
+        // Sessions that observe must not go on beside others that refuse.
+        let mut changes = vec![("`policy`", self.policy != other.policy)];
+        match (&self.upstream, &other.upstream) {
+            // The order of writes rests on these.
+            (Upstream::Http(old), Upstream::Http(new)) => changes.extend([
+                ("`http.lock`", old.lock != new.lock),
+                ("`http.settle`", old.settle != new.settle),
+                ("`http.control`", old.control != new.control),
+                (
+                    "`admission_timeout`",
+                    self.admission_timeout != other.admission_timeout,
+                ),
+            ]),
+            (Upstream::Store(old), Upstream::Store(new)) => {
+                changes.push(("`store.data`", old.data != new.data));
+            }
+            _ => {}
+        }
+        let changed = changes.into_iter().find(|(_, differs)| *differs);
+        changed.map(|(setting, _)| setting)
+    }
+
     /// Checks the text of a configuration; `file` is where it comes from.
     ///
     /// # Errors

@@ -57,11 +57,19 @@ pub mod upstream;
 pub struct Gateway {
     proxy: Arc<Proxy>,
     cell: Arc<dyn Cell>,
-    lock: LockName,
-    control: Option<control::Control>,
+    tickets: Tickets,
+    /// Only the first gateway of a process has these. It keeps the lanes for its successors too.
+    duties: Option<Duties>,
     tls: Option<TlsAcceptor>,
     connections: usize,
     handshake_timeout: Duration,
+}
+
+/// What goes on when the configuration is read again.
+struct Duties {
+    /// Makes its holder the active gateway.
+    lock: LockName,
+    control: Option<control::Control>,
 }
 
 /// A gateway that cannot be made.
@@ -101,29 +109,47 @@ impl Gateway {
         cell: Arc<dyn Cell>,
         rule: Option<Rule>,
     ) -> Result<Gateway, MakeError> {
+        let telemetry = Telemetry::new("http", config.policy, http.rules.in_words());
+        let lanes = Lanes::new(http.settle, config.admission_timeout, rule, telemetry);
+        let gateway = Gateway::with(config, http, tickets.into(), cell, Arc::new(lanes))?;
+        let control = http.control.as_deref().map(control::Control::bind);
+        let duties = Some(Duties {
+            lock: http.lock.clone(),
+            control: control.transpose()?,
+        });
+        Ok(Gateway { duties, ..gateway })
+    }
+
+    /// The gateway that takes this one's clients, with another configuration and the same order.
+    pub(crate) fn succeeded(
+        &self,
+        config: &Config,
+        http: &HttpConfig,
+    ) -> Result<Gateway, TlsError> {
+        let (tickets, cell) = (self.tickets.clone(), Arc::clone(&self.cell));
+        let next = Gateway::with(config, http, tickets, cell, Arc::clone(self.proxy.lanes()))?;
+        self.telemetry().count_by(http.rules.in_words());
+        Ok(next)
+    }
+
+    fn with(
+        config: &Config,
+        http: &HttpConfig,
+        tickets: Tickets,
+        cell: Arc<dyn Cell>,
+        lanes: Arc<Lanes>,
+    ) -> Result<Gateway, TlsError> {
         let tls = match &config.tls {
             Some(files) => Some(TlsAcceptor::from(tls::acceptor(files, &[b"http/1.1"])?)),
             None => None,
         };
-        let control = http.control.as_deref().map(control::Control::bind);
-        let rules = http.rules.in_words();
-        let telemetry = Telemetry::new("http", config.policy, rules);
-        let lanes = Lanes::new(http.settle, config.admission_timeout, rule, telemetry);
-        let lanes = Arc::new(lanes);
         let target = Target::new(http)?;
-        let cell_of_proxy = Arc::clone(&cell);
+        let proxy = Proxy::new(config, http, target, tickets.clone(), cell.clone(), lanes);
         Ok(Gateway {
-            proxy: Arc::new(Proxy::new(
-                config,
-                http,
-                target,
-                tickets.into(),
-                cell_of_proxy,
-                lanes,
-            )),
+            proxy: Arc::new(proxy),
             cell,
-            lock: http.lock.clone(),
-            control: control.transpose()?,
+            tickets,
+            duties: None,
             tls,
             connections: config.connections,
             handshake_timeout: config.handshake_timeout,
@@ -137,12 +163,6 @@ impl Gateway {
 
     fn accept(self: Arc<Gateway>, entrance: Entrance) -> Serving {
         Box::pin(async move {
-            tracing::warn!(
-                "the server behind this gateway compares no tokens: the order of writes is kept \
-                 here, by one gateway at a time, and rests on the settle time \
-                 (docs/gateway/http.md)"
-            );
-            let lanes = self.proxy.lanes();
             let watched: &dyn Watched = self.as_ref();
             let accept = accept::serve(entrance, self.connections, watched, |mut stream, peer| {
                 let phases = stream.take_phases();
@@ -165,18 +185,25 @@ impl Gateway {
                     }
                 }
             });
-            let control = async {
-                match &self.control {
-                    Some(socket) => socket.serve(lanes).await,
-                    None => std::future::pending().await,
-                }
-            };
-            tokio::join!(
-                accept,
-                control,
-                active::stay(lanes, self.cell.as_ref(), &self.lock)
-            );
+            tokio::join!(accept, self.keep_order());
         })
+    }
+
+    async fn keep_order(&self) {
+        let Some(Duties { lock, control }) = &self.duties else {
+            return;
+        };
+        tracing::warn!(
+            "the server behind this gateway compares no tokens: the order of writes is kept here, \
+             by one gateway at a time, and rests on the settle time (docs/gateway/http.md)"
+        );
+        let lanes = self.proxy.lanes();
+        let control = async {
+            if let Some(socket) = control {
+                socket.serve(lanes).await;
+            }
+        };
+        tokio::join!(control, active::stay(lanes, self.cell.as_ref(), lock));
     }
 }
 

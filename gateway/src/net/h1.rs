@@ -5,17 +5,19 @@ use std::error::Error;
 use std::pin::pin;
 
 use hyper::body::{Body, Incoming};
+use hyper::header::{CONNECTION, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::phase::{Phases, stopping};
-use crate::limits::{HTTP_BUFFER_BYTES, HTTP_HEADER_TIMEOUT, HTTP_HEADERS_MAX};
+use super::phase::{Phase, Phases, stopping};
+use crate::limits::{HTTP_BUFFER_BYTES, HTTP_HEADER_TIMEOUT, HTTP_HEADERS_MAX, REST};
 
 /// Answers the requests of one connection, one after the other, until it ends, or the gateway stops
-/// and has answered the last one.
+/// and has answered the last one. That answer says `Connection: close`, unless the connection has
+/// been idle for a moment.
 pub(crate) async fn serve<B, F, Answering>(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     phases: Option<Phases>,
@@ -26,9 +28,17 @@ pub(crate) async fn serve<B, F, Answering>(
     F: Fn(Request<Incoming>) -> Answering,
     Answering: Future<Output = Response<B>>,
 {
+    let is_stopping = |phases: &Phases| matches!(*phases.borrow(), Phase::Stopping(_));
     let service = service_fn(|request| {
-        let answering = answer(request);
-        async move { Ok::<_, Infallible>(answering.await) }
+        let (answering, phases) = (answer(request), phases.as_ref());
+        async move {
+            let mut response = answering.await;
+            if phases.is_some_and(is_stopping) {
+                let close = HeaderValue::from_static("close");
+                response.headers_mut().insert(CONNECTION, close);
+            }
+            Ok::<_, Infallible>(response)
+        }
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
@@ -38,12 +48,15 @@ pub(crate) async fn serve<B, F, Answering>(
         .serve_connection(TokioIo::new(stream), service);
     let mut connection = pin!(connection);
     let stops = async {
-        match phases {
+        match phases.clone() {
             Some(phases) => drop(stopping(phases).await),
             None => std::future::pending().await,
         }
+        // A request may be on its way, above all on a connection that has just been accepted.
+        tokio::time::sleep(REST).await;
     };
     let served = tokio::select! {
+        biased;
         served = &mut connection => served,
         () = stops => {
             connection.as_mut().graceful_shutdown();

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::error::ServeError;
 use crate::cell::LockdCell;
-use crate::config::{Config, Upstream};
+use crate::config::{Config, StoreConfig, Upstream};
 use crate::eager;
 use crate::fenced::{Fenced, Gateway};
 use crate::http;
@@ -17,7 +17,8 @@ use crate::redis::Redis;
 use crate::store::engine::Store;
 use crate::store::http::Service;
 use crate::telemetry::Telemetry;
-use crate::tls::TlsError;
+use crate::tickets::Tickets;
+use crate::tls::{self, TlsError};
 
 /// A gateway in front of one server.
 pub(crate) trait Served: Watched + 'static {
@@ -28,10 +29,8 @@ pub(crate) trait Served: Watched + 'static {
     fn follow(self: Arc<Self>, cell: Arc<LockdCell>) -> Serving;
 
     /// A gateway with another configuration that takes the clients from now on, while this one
-    /// keeps its sessions. `None`: there cannot be two at once.
-    fn successor(&self, _config: &Config) -> Option<Result<Arc<dyn Served>, TlsError>> {
-        None
-    }
+    /// keeps its sessions. `None` if the configuration is for another kind of server.
+    fn successor(&self, config: &Config) -> Option<Result<Arc<dyn Served>, TlsError>>;
 }
 
 /// The gateway of this configuration, not yet serving.
@@ -44,20 +43,30 @@ pub(super) async fn make(config: &Config, locks: &Locks) -> Result<Arc<dyn Serve
         Upstream::Http(http) => Arc::new(http::Gateway::new(config, http, tickets, cell)?),
         Upstream::Store(store) => {
             let (opened, _writer) = Store::open(&store.data)?;
-            Arc::new(Service {
-                store: opened,
-                tickets,
-                rules: store.rules.clone(),
-                tls: match &config.tls {
-                    Some(files) => Some(crate::tls::acceptor(files, &[b"http/1.1"])?),
-                    None => None,
-                },
-                connections: config.connections,
-                handshake_timeout: config.handshake_timeout,
-                telemetry: Telemetry::new("store", config.policy, store.rules.in_words()),
-            })
+            let telemetry = Telemetry::new("store", config.policy, store.rules.in_words());
+            service(config, store, opened, tickets, telemetry)?
         }
     })
+}
+
+fn service(
+    config: &Config,
+    section: &StoreConfig,
+    store: Store,
+    tickets: Tickets,
+    telemetry: Arc<Telemetry>,
+) -> Result<Arc<dyn Served>, TlsError> {
+    let tls = config.tls.as_ref();
+    let tls = tls.map(|files| tls::acceptor(files, &[b"http/1.1"]));
+    Ok(Arc::new(Service {
+        store,
+        tickets,
+        rules: section.rules.clone(),
+        tls: tls.transpose()?,
+        connections: config.connections,
+        handshake_timeout: config.handshake_timeout,
+        telemetry,
+    }))
 }
 
 async fn fenced<S: Fenced>(
@@ -94,6 +103,14 @@ impl Served for http::Gateway {
     fn follow(self: Arc<Self>, cell: Arc<LockdCell>) -> Serving {
         Box::pin(eager::follow(self, cell))
     }
+
+    fn successor(&self, config: &Config) -> Option<Result<Arc<dyn Served>, TlsError>> {
+        let Upstream::Http(http) = &config.upstream else {
+            return None;
+        };
+        let next = self.succeeded(config, http);
+        Some(next.map(|next| -> Arc<dyn Served> { Arc::new(next) }))
+    }
 }
 
 impl Served for Service {
@@ -103,5 +120,14 @@ impl Served for Service {
 
     fn follow(self: Arc<Self>, cell: Arc<LockdCell>) -> Serving {
         Box::pin(eager::follow(self, cell))
+    }
+
+    fn successor(&self, config: &Config) -> Option<Result<Arc<dyn Served>, TlsError>> {
+        let Upstream::Store(section) = &config.upstream else {
+            return None;
+        };
+        let (store, tickets) = (self.store.clone(), self.tickets.clone());
+        let next = service(config, section, store, tickets, Arc::clone(&self.telemetry));
+        Some(next.inspect(|_| self.telemetry.count_by(section.rules.in_words())))
     }
 }

@@ -10,7 +10,9 @@ use rustix::process::Signal;
 use crate::common::mysql::{self, MysqlBed};
 use crate::common::raw::query;
 use crate::common::redis::{RedisBed, with_invoices};
-use crate::common::{Bed, refused, show, start_gateway, start_with, try_connect};
+use crate::common::{
+    Bed, http, refused, show, start_gateway, start_with, ticket, try_connect, write_client_config,
+};
 
 const WRITE: &str = "update orders set v = 'old' where id = 1";
 
@@ -72,6 +74,64 @@ async fn sessions_end_when_their_database_is_not_the_configured_one_any_more() {
     gateway.signal(Signal::HUP);
     let said = oldest.until(1).await;
     assert!(said[0].starts_with("error 57P01"), "{said:?}");
+}
+
+#[tokio::test]
+async fn the_store_reads_rules_and_limits_again_and_names_what_needs_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    write_client_config(&dir.path().join("client.toml"));
+    let (file, log) = (dir.path().join("gateway.toml"), dir.path().join("log"));
+    let configure = |settings: &str, data: &str, lock: &str| {
+        let text = format!(
+            "listen = \"127.0.0.1:0\"\nlog_format = \"json\"\n\
+             metrics = \"unix:metrics\"\n{settings}\n\
+             [store]\ndata = \"{data}\"\n[[guard]]\nkey = \"k\"\nlock = \"{lock}\"\n\
+             [cell]\nclient_config = \"client.toml\"\n"
+        );
+        std::fs::write(&file, text).unwrap();
+    };
+    configure("connections = 1", "data", "old");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_gateway"));
+    command.args(["serve", "--config"]).arg(&file);
+    command.stderr(std::fs::File::create(&log).unwrap());
+    let gateway = start_with(command);
+    let put = async |lock, token| {
+        let ticket = ticket(lock, token);
+        let reply = http::try_call(gateway.address, "PUT", "/kv/k", Some(&ticket), "x");
+        reply.await.map_or(0, |reply| reply.status)
+    };
+    let is_logged = async |words: &str| {
+        let has = |line: &str| {
+            let line = serde_json::from_str::<serde_json::Value>(line).unwrap_or_default();
+            line["message"]
+                .as_str()
+                .is_some_and(|it| it.contains(words))
+        };
+        while !std::fs::read_to_string(&log).unwrap().lines().any(has) {
+            tokio::task::yield_now().await;
+        }
+    };
+    assert_eq!(put("old", 5).await, 204);
+
+    configure("connections = 1", "elsewhere", "new");
+    gateway.signal(Signal::HUP);
+    is_logged("`store.data` has changed: restart").await;
+    assert_eq!(put("old", 5).await, 204);
+
+    configure("connections = 2\nthreads = 2", "data", "new");
+    gateway.signal(Signal::HUP);
+    is_logged("threads has changed: restart").await;
+    while put("new", 7).await != 204 {}
+    // This connection would have been the only one.
+    let _idle = http::Raw::connect(gateway.address).await;
+    assert_eq!(put("new", 6).await, 412);
+    assert_eq!(put("old", 5).await, 428);
+
+    // The gateway logs warnings only, and this all the same.
+    let mut drain = Command::new(env!("CARGO_BIN_EXE_gateway"));
+    drain.args(["drain", "--timeout", "0s", "--config"]);
+    drain.arg(&file).output().unwrap();
+    is_logged("an operator asks to take no more clients").await;
 }
 
 #[tokio::test]

@@ -11,7 +11,7 @@ use lockd_client::{Client, LockGuard, Wait};
 use lockd_servers::Server;
 use rustix::process::Signal;
 
-use crate::common::http::{Reply, call, call_until_ready};
+use crate::common::http::{Reply, call, call_until_ready, try_call};
 use crate::common::{GatewayProcess, start_gateway};
 
 async fn client(config: &Path) -> Client {
@@ -166,6 +166,38 @@ async fn a_drained_gateway_leaves_the_writes_to_the_next_one() {
     assert!(is_done(&put(&other, &ticket, "second").await));
     first.signal(Signal::TERM);
     assert_eq!(first.wait(), Some(0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_gateway_that_reads_new_rules_stays_active_and_keeps_its_order() {
+    let cell = DevCell::start(None).unwrap();
+    let server = nginx();
+    let dir = tempfile::tempdir().unwrap();
+    let client = client(&cell.client_config()).await;
+    let file = config(dir.path(), "first", &server, &cell.gateway_config());
+    let gateway = start_gateway(&file);
+    let old = acquire(&client, "orders/1").await;
+    let late = shown(&old);
+    assert!(is_done(&put(&gateway, &late, "old").await));
+    old.release().await.unwrap();
+    let holder = acquire(&client, "orders/1").await;
+    assert!(is_done(&put(&gateway, &shown(&holder), "new").await));
+    let without_ticket = || try_call(gateway.address, "PUT", "/stock/1", None, "x");
+    assert!(is_done(&without_ticket().await.unwrap()));
+
+    let rule = "[[guard]]\npath = \"/stock\"\nlock = \"stock/%\"\n";
+    std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + rule).unwrap();
+    gateway.signal(Signal::HUP);
+    while without_ticket()
+        .await
+        .is_none_or(|reply| !reply.body.contains("FN002"))
+    {}
+    // A gateway that had become active anew would answer 503 until `settle` has passed.
+    let write = async |ticket| call(gateway.address, "PUT", "/orders/1", Some(ticket), "x").await;
+    let current = shown(&holder);
+    assert!(is_done(&write(&current).await));
+    assert_eq!(write(&late).await.status, 412);
+    assert_eq!(run(&["fences"], &file).0, Some(0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

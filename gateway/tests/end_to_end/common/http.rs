@@ -193,15 +193,25 @@ pub async fn call(
     ticket: Option<&str>,
     body: &str,
 ) -> Reply {
+    let reply = try_call(address, method, path, ticket, body).await;
+    reply.expect("the gateway closed the connection")
+}
+
+/// `None` if the gateway closes the connection, as it may while it reads its configuration again.
+pub async fn try_call(
+    address: SocketAddr,
+    method: &str,
+    path: &str,
+    ticket: Option<&str>,
+    body: &str,
+) -> Option<Reply> {
     let headers: Vec<_> = ticket
         .map(|text| ("Fencing-Token", text))
         .into_iter()
         .collect();
     let mut raw = Raw::connect(address).await;
     raw.send(request(method, path, &headers, body)).await;
-    raw.reply()
-        .await
-        .expect("the gateway closed the connection")
+    raw.reply().await
 }
 
 /// The same, again and again while the fence cannot decide.
