@@ -183,8 +183,10 @@ declare
 begin
   select array_agg(s.pid), array_agg(s.started) into pids, starts from fence.session s
    where s.lock = any (locks) and s.token < tokens[array_position(locks, s.lock)]
-     and s.pid is distinct from own;
-  -- Reading pg_locks holds up every backend of the server for a moment.
+     and s.pid is distinct from own
+     and (select a.state <> 'idle' or a.state is null from pg_stat_get_activity(s.pid) a);
+  -- Reading pg_locks holds up every backend of the server for a moment. An idle backend, as most in
+  -- an application's pool are, has no transaction and so no locks on tables.
   if pids is null then return null; end if;
   return (
     with holding as materialized (
