@@ -1,12 +1,13 @@
 //! `cargo xtask dist`: what people install, under `target/dist/`: a Debian package for nodes and
-//! clients, one for gateways, an archive with everything, and their checksums.
+//! clients, one for gateways, an archive with everything, and their checksums; on request an
+//! OCI image of both packages.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::{Failure, step, workspace_root};
+use crate::{Failure, packages, step, workspace_root};
 
 /// Options of `cargo xtask dist`.
 #[derive(clap::Args)]
@@ -14,6 +15,9 @@ pub(crate) struct DistArgs {
     /// Package the programs in this directory, instead of building them with the profile `dist`.
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
+    /// Also build the OCI image, with `buildah`: on this image of Debian, if one is named.
+    #[arg(long, value_name = "BASE")]
+    image: Option<Option<String>>,
 }
 
 /// What a package has beside its program, manual pages and completions.
@@ -92,10 +96,26 @@ pub(crate) fn run(arguments: &DistArgs) -> Result<(), Failure> {
     ];
     step::run(Command::new("tar").args(owned).current_dir(&dist))?;
     remove(&dist.join(&whole))?;
-    let sums = "sha256sum -- *.deb *.tar.gz > SHA256SUMS";
+    if let Some(base) = &arguments.image {
+        build_image(&root, &dist, base.as_deref(), &format!("{whole}.oci.tar"))?;
+    }
+    let sums = "sha256sum -- *.deb *.tar* > SHA256SUMS";
     step::run(Command::new("sh").args(["-c", sums]).current_dir(&dist))?;
     println!("xtask: the packages are in {}", dist.display());
     Ok(())
+}
+
+/// Builds `deploy/Containerfile` from the packages in `dist`, and puts its archive beside them.
+fn build_image(root: &Path, dist: &Path, base: Option<&str>, archive: &str) -> Result<(), Failure> {
+    packages::provide_tools(&["buildah"])?;
+    let name = format!("lockd:{VERSION}");
+    let mut build = Command::new("buildah");
+    build.args(["build", "--tag", &name, "--file"]);
+    build.arg(root.join("deploy/Containerfile"));
+    build.args(base.map(|base| format!("--build-arg=BASE={base}")));
+    step::run(build.arg(dist))?;
+    let push = ["push", &name, &format!("oci-archive:{archive}:{name}")];
+    step::run(Command::new("buildah").args(push).current_dir(dist))
 }
 
 impl Package {
