@@ -53,5 +53,6 @@ mod transaction_leaks;
 mod transaction_pooler;
 mod transaction_statements;
 mod transparency;
+mod upgrading;
 mod zookeeper;
 mod zookeeper_guide;

@@ -1,4 +1,5 @@
-//! The first released `lockd`, built from the repository's history, for the test of upgrades.
+//! The first released `lockd` and `gateway`, built from the repository's history, for the tests of
+//! upgrades.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -8,7 +9,7 @@ use crate::{Failure, step};
 /// What it was released from.
 const COMMIT: &str = "8254c1e";
 
-/// Builds it below the target directory; where the program is.
+/// Builds them below the target directory, and returns the directory that has them.
 pub(crate) fn provide(root: &Path) -> Result<PathBuf, Failure> {
     let sources = root.join("target").join("released");
     if !sources.exists() {
@@ -17,7 +18,7 @@ pub(crate) fn provide(root: &Path) -> Result<PathBuf, Failure> {
         step::run(git.arg(COMMIT).current_dir(root))?;
     }
     let mut build = step::cargo();
-    build.args(["build", "--package", "lockd", "--bin", "lockd"]);
+    build.args(["build", "--package=lockd", "--package=gateway", "--bins"]);
     step::run(build.current_dir(&sources))?;
-    Ok(sources.join("target/debug/lockd"))
+    Ok(sources.join("target/debug"))
 }

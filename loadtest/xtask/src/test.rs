@@ -95,16 +95,15 @@ const FLOODS: &[&str] = &[
     "nothing_below_a_token_takes_effect",
 ];
 
-/// Another: the released program beside today's.
+/// Another: the released programs beside today's.
 const UPGRADE: &[&str] = &[
     "test",
-    "--package",
-    "lockd",
+    "--workspace",
     "--test",
     "end_to_end",
     "--",
     "--ignored",
-    "upgraded_node_by_node",
+    "upgrading::",
 ];
 
 /// All programs are built before the first test runs: tests start those of other packages too.

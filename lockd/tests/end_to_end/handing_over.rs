@@ -27,7 +27,7 @@ fn leaders_that_are_restarted_in_turn_hand_over_and_nobody_loses_a_lock() {
     let mut pauses = crowd.finish().pauses;
     pauses.sort_by(|a, b| b.cmp(a));
     println!(
-        "{restarts} restarts; longest times without a grant: {:?}",
+        "{restarts} restarts; longest times in which a client had no grant: {:?}",
         &pauses[..restarts]
     );
 }

@@ -7,14 +7,14 @@ use std::process::Command;
 use crate::nodes::Nodes;
 use crate::nodes::ledger::{Crowd, Holdings};
 
-/// Path of the released `lockd`.
+/// The directory of the released programs.
 const RELEASED: &str = "LOCKD_RELEASED";
 
 #[test]
 #[ignore = "needs the released program in LOCKD_RELEASED: `cargo xtask test --long` builds it"]
 fn a_cell_is_upgraded_node_by_node_and_taken_back_and_nobody_loses_a_lock() {
     let released = std::env::var_os(RELEASED).expect("LOCKD_RELEASED is set");
-    let released = PathBuf::from(released);
+    let released = PathBuf::from(released).join("lockd");
     let today = PathBuf::from(env!("CARGO_BIN_EXE_lockd"));
     let mut nodes = Nodes::made_by(&released);
     for node in 1..=3 {

@@ -48,5 +48,9 @@ begin
       fence.give_back, fence.forget, fence.begin_era, fence.set_horizon, fence.seed, fence.retire,
       fence.marks, fence.highest, fence.is_behind, fence.is_current, fence.is_overtaken,
       fence.is_guarded, fence.observes, fence.refusals, fence.unusable_column to %I', login);
+    -- For the way back: a gateway of release 0.1 does not start unless it may call all functions
+    -- that it does not know. These run with the caller's rights.
+    execute format('grant execute on function fence.in_the_way, fence.row_triggers, fence.told
+      to %I', login);
   end loop;
 end $lockd$;

@@ -144,9 +144,9 @@ pub(crate) struct Seen {
     pub(crate) highest: u64,
     /// Grants, each of which was released.
     pub(crate) grants: u64,
-    /// Times between one grant and the next.
+    /// Times between one grant and the next one of the same client.
     pub(crate) pauses: Vec<Duration>,
-    last: Option<Instant>,
+    last: BTreeMap<usize, Instant>,
     /// The client that believes that it holds each lock; `None` once it has let go.
     locks: BTreeMap<String, Option<usize>>,
 }
@@ -166,7 +166,7 @@ impl Seen {
         assert_eq!(before, None, "{name}: client {client} has it as well");
         self.highest = self.highest.max(token);
         self.grants += 1;
-        let last = self.last.replace(Instant::now());
+        let last = self.last.insert(client, Instant::now());
         self.pauses.extend(last.map(|last| last.elapsed()));
     }
 

@@ -1,0 +1,96 @@
+//! The first released gateway and today's in front of one database: installed by the one, upgraded
+//! under load, and taken back in the same way.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+
+use gateway::postgres::uninstall::uninstall;
+use tokio_postgres::Client;
+
+use crate::common::{Bed, GatewayProcess, connect, refused, show, start_server, start_with};
+
+/// Holders that follow each other in each stage.
+const HOLDERS: u64 = 20;
+
+struct Stage {
+    bed: Bed,
+    file: PathBuf,
+    token: u64,
+}
+
+impl Stage {
+    fn install(&self, program: &Path) {
+        let admin = self.bed.server.url("postgres", &self.bed.database);
+        let mut install = Command::new(program);
+        install.args(["install", "--admin", &admin, "--config"]);
+        let said = install.arg(&self.file).output().unwrap();
+        assert!(said.status.success(), "{said:?}");
+    }
+
+    fn start(&self, program: &Path) -> GatewayProcess {
+        let mut serve = Command::new(program);
+        serve.args(["serve", "--config"]).arg(&self.file);
+        start_with(serve)
+    }
+
+    async fn next_holder(&mut self, gateway: SocketAddr) -> Client {
+        self.token += 1;
+        let holder = connect(&self.bed.url("app", gateway)).await;
+        let ticket = show(&[("orders/1", self.token)]);
+        holder.batch_execute(&ticket).await.unwrap();
+        holder
+    }
+
+    /// Each holder writes without a pause until the next one, at the next gateway, shuts it out.
+    async fn hand_on(&mut self, gateways: &[&GatewayProcess]) {
+        let mut holder = self.next_holder(gateways[0].address).await;
+        for gateway in gateways.iter().cycle().skip(1).take(HOLDERS as usize) {
+            let write = format!(
+                "update orders set bad = bad + (hi > {0})::int, hi = greatest(hi, {0})",
+                self.token
+            );
+            holder.batch_execute(&write).await.unwrap();
+            let late = async {
+                while holder.batch_execute(&write).await.is_ok() {}
+                holder.batch_execute(&write).await
+            };
+            let (late, next) = tokio::join!(late, self.next_holder(gateway.address));
+            assert!(holder.is_closed() || refused(late).0 == "FN001");
+            holder = next;
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs the released program in LOCKD_RELEASED: `cargo xtask test --long` builds it"]
+async fn gateways_are_upgraded_one_by_one_and_taken_back_and_no_late_write_passes() {
+    let released = std::env::var_os("LOCKD_RELEASED").expect("LOCKD_RELEASED is set");
+    let released = PathBuf::from(released).join("gateway");
+    let today = PathBuf::from(env!("CARGO_BIN_EXE_gateway"));
+    let bed = Bed::on(Arc::new(start_server())).await;
+    let url = bed.server.url("postgres", &bed.database);
+    uninstall(&bed.postgres(), Some(&url)).await.unwrap();
+    let file = bed.dir.path().join("gateway.toml");
+    std::fs::write(&file, bed.config_text()).unwrap();
+    let admin = bed.admin().await;
+    let token = 0;
+    let mut stage = Stage { bed, file, token };
+    stage.install(&released);
+    let begin = "select fence.set_horizon(fence.begin_era(), 0)";
+    admin.batch_execute(begin).await.unwrap();
+
+    let mut running = stage.start(&released);
+    for program in [&today, &released] {
+        stage.install(program);
+        let next = stage.start(program);
+        stage.hand_on(&[&running, &next]).await;
+        running = next;
+        stage.hand_on(&[&running]).await;
+    }
+    let row = admin.query_one("select max(hi), max(bad) from orders", &[]);
+    let row = row.await.unwrap();
+    let (highest, late) = (row.get::<_, i64>(0), row.get::<_, i32>(1));
+    assert_eq!((highest as u64, late), (stage.token - 1, 0));
+}
