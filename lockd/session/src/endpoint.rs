@@ -65,6 +65,8 @@ pub struct EndpointCore {
     met: BTreeMap<NodeId, String>,
     /// The leader whose connection was lost. The others may not know yet that it is gone.
     dead: Option<String>,
+    /// How long that one is given when its turn comes. It may be alive, and far away or busy.
+    dead_head_start: Duration,
     redirects: u32,
     /// The connected node has done what only a leader does.
     serving: bool,
@@ -87,6 +89,7 @@ impl EndpointCore {
             overtaken: 0,
             met: BTreeMap::new(),
             dead: None,
+            dead_head_start: HEAD_START,
             redirects: 0,
             serving: false,
             wait: false,
@@ -118,13 +121,18 @@ impl EndpointCore {
             leader if leader.is_some() && *leader == self.named => self.overtaken,
             _ => 0,
         };
+        let head_start = match &self.dead {
+            Some(dead) if addresses.first() == Some(dead) => {
+                let longer = HEAD_START_IN_CROWD.min(self.dead_head_start * 2);
+                std::mem::replace(&mut self.dead_head_start, longer)
+            }
+            Some(_) => HEAD_START_IN_CROWD,
+            None => HEAD_START * 2u32.pow(overtaken.min(DOUBLED_MAX)),
+        };
         Plan {
             delay,
             addresses,
-            head_start: match self.dead {
-                Some(_) => HEAD_START_IN_CROWD,
-                None => HEAD_START * 2u32.pow(overtaken.min(DOUBLED_MAX)),
-            },
+            head_start,
         }
     }
 
@@ -247,6 +255,7 @@ impl EndpointCore {
         self.failed(address);
         self.met.retain(|_, known| known != address);
         self.dead = Some(address.to_owned());
+        self.dead_head_start = HEAD_START;
         self.wait = !std::mem::take(&mut self.serving);
     }
 
@@ -410,6 +419,21 @@ mod tests {
         assert_eq!(plan.addresses, ["a:1", "b:1", "c:1"]);
         core.connected("b:1");
         assert!(core.redirected("c:1", Some("b:1")), "it is back");
+    }
+
+    #[test]
+    fn during_a_long_election_the_lost_leader_holds_a_client_up_only_briefly_at_first() {
+        let mut core = core();
+        core.served("a:1");
+        core.lost("a:1");
+        for times in [1, 2, 4, 8, 8] {
+            core.redirected("b:1", None);
+            assert_eq!(core.plan().head_start, HEAD_START_IN_CROWD);
+            core.redirected("c:1", None);
+            let plan = core.plan();
+            assert_eq!(plan.addresses[0], "a:1");
+            assert_eq!(plan.head_start, HEAD_START * times);
+        }
     }
 
     #[test]
