@@ -294,9 +294,11 @@ fn without_a_terminal_the_command_leads_a_process_group_of_its_own() {
 #[test]
 fn grace_is_the_time_between_the_signals_and_is_refused_where_it_does_not_fit() {
     let cell = Cell::start();
-    let flags = ["--ttl", "60s", "--grace", "100ms"];
-    let script = "trap 'echo asked' TERM; while :; do sleep 0.05; done";
+    // Time enough for the shell to run its trap on a busy machine.
+    let flags = ["--ttl", "60s", "--grace", "3s"];
+    let script = "trap 'echo asked' TERM; echo deaf; while :; do sleep 0.05; done";
     let mut deaf = cell.lock(&[&["a"], &flags[..]].concat(), script);
+    assert_eq!(deaf.line(), "deaf");
     assert_eq!(cell.operate(&["break", "a", "--reason", "x"]).code, 0);
     assert_eq!(deaf.line(), "asked");
     // Long before the minute of its lease is over, which is when it would be killed otherwise.
