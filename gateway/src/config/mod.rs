@@ -473,7 +473,7 @@ mod tests {
                 "handshake_timeout",
             ),
             ("listen", "threads = 0\nlisten", "threads"),
-            ("listen", "metrics = \"9187\"\nlisten", "metrics"),
+            ("listen", "metrics = \"localhost\"\nlisten", "metrics"),
             ("listen", "socket_mode = \"rw\"\nlisten", "socket_mode"),
             ("client_config = \"client.toml\"", "", "client_config"),
             ("listen", "policy = \"perhaps\"\nlisten", "policy"),

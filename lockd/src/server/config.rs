@@ -415,8 +415,8 @@ mod tests {
                 "`cell`: a cell id is 32 hexadecimal digits",
             ),
             (
-                text(1, &[1]).replace("node = 1", "node = 1\nmetrics = \"9188\""),
-                "`metrics`: \"9188\": write a host and a port",
+                text(1, &[1]).replace("node = 1", "node = 1\nmetrics = \"localhost\""),
+                "`metrics`: \"localhost\": write a host and a port",
             ),
             (
                 text(1, &[1]).replace("node = 1", "node = 1\nlog_format = \"xml\""),
