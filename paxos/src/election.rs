@@ -13,7 +13,6 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::core::Core;
-use crate::limits::CALM_TIMEOUTS;
 use crate::message::{Body, Ping, Pong};
 use crate::types::{Ballot, NodeId, Time};
 
@@ -78,9 +77,10 @@ impl Election {
 
     /// For how many microseconds a leader may be silent that was last heard then.
     fn timeout(&self, core: &Core, heard: Time) -> u64 {
-        let longest = core.timing.leader_timeout_micros;
-        let earned = heard.micros_since(self.calm_since) / (2 * CALM_TIMEOUTS);
-        longest.saturating_sub(earned).max(shortest_timeout(core))
+        let (longest, enough) = (core.timing.leader_timeout_micros, core.timing.calm_micros);
+        let calm = heard.micros_since(self.calm_since).min(enough);
+        let earned = calm.saturating_mul(longest / 2).checked_div(enough);
+        (longest - earned.unwrap_or(0)).max(shortest_timeout(core).min(longest))
     }
 
     /// A candidate or leader of the ballot promised was heard.

@@ -35,6 +35,9 @@ pub struct Timing {
     /// half of it if the leader has long been punctual. A leader that has not heard a quorum for
     /// this long steps down.
     pub leader_timeout_micros: u64,
+    /// After so long without a long gap between the leader's messages, a follower's timeout has
+    /// shrunk to half; 0 for a fixed timeout.
+    pub calm_micros: u64,
     /// How long a replica without a leader waits for the answers to its pings.
     pub round_micros: u64,
     /// A campaign begins up to this much later than it could, at random.
@@ -52,6 +55,7 @@ impl Default for Timing {
         Timing {
             heartbeat_micros: 50_000,
             leader_timeout_micros: 500_000,
+            calm_micros: 60_000_000,
             round_micros: 100_000,
             jitter_micros: 100_000,
             disk_timeout_micros: 3_000_000,

@@ -18,10 +18,6 @@ pub const MESSAGE_ENTRIES_BYTES_MAX: usize = MESSAGE_BYTES_MAX - MESSAGE_OVERHEA
 /// Most entries in one message.
 pub const MESSAGE_ENTRIES_MAX: usize = 1024;
 
-/// After so many leader timeouts without a long gap between the leader's messages, a follower's
-/// timeout has shrunk to half.
-pub const CALM_TIMEOUTS: u64 = 120;
-
 /// Most slots that a leader has proposed and not yet seen decided. More is refused as busy.
 pub const WINDOW_SLOTS_MAX: u64 = 8 * 1024;
 

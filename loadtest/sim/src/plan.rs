@@ -111,14 +111,7 @@ impl Plan {
             tasks: dice.pick(&[1, 1, 2]),
             locks: dice.between(1, 3),
             ttl_ms,
-            timing: Timing {
-                heartbeat_micros,
-                leader_timeout_micros: dice.pick(&[300, 500]) * MS,
-                round_micros: 100 * MS,
-                jitter_micros: 100 * MS,
-                disk_timeout_micros: dice.pick(&[500, 3_000]) * MS,
-                batch_micros: 0,
-            },
+            timing: draw_timing(dice, heartbeat_micros),
             faulty: (ttl * 10).clamp(12_000 * MS, 45_000 * MS),
             fault_every: if calm {
                 0
@@ -316,5 +309,18 @@ impl Plan {
             Side::Holder => -most,
         };
         Clock::new(side, offset, rate_ppm)
+    }
+}
+
+fn draw_timing(dice: &mut Dice, heartbeat_micros: u64) -> Timing {
+    let leader_timeout_micros = dice.pick(&[300, 500]) * MS;
+    Timing {
+        heartbeat_micros,
+        leader_timeout_micros,
+        calm_micros: 120 * leader_timeout_micros,
+        round_micros: 100 * MS,
+        jitter_micros: 100 * MS,
+        disk_timeout_micros: dice.pick(&[500, 3_000]) * MS,
+        batch_micros: 0,
     }
 }

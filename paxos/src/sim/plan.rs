@@ -50,6 +50,9 @@ pub(crate) struct Plan {
     pub(crate) remembers: bool,
 }
 
+/// From this seed on, timeouts may adapt. The lower ones stay as `tests/planted.md` lists them.
+const ADAPTS_FROM_SEED: u64 = 2_000;
+
 impl Plan {
     pub(super) fn draw(dice: &mut Dice, nodes: Option<usize>) -> Plan {
         let timing = draw_timing(dice);
@@ -126,6 +129,9 @@ impl Plan {
         if seed % 4 == 3 {
             self.timing.batch_micros = self.timing.heartbeat_micros / (2 + seed % 9);
         }
+        if seed >= ADAPTS_FROM_SEED {
+            self.timing.calm_micros = self.timing.leader_timeout_micros * (seed % 4) * 5;
+        }
         self.marks = seed % 7 == 6;
         if self.marks {
             self.weights[Fault::RestoredDisk as usize] = 4;
@@ -151,6 +157,7 @@ impl Plan {
         let timing = Timing {
             heartbeat_micros: 20_000,
             leader_timeout_micros: 100_000,
+            calm_micros: 0,
             round_micros: 40_000,
             jitter_micros: 40_000,
             disk_timeout_micros: 200_000,
@@ -215,6 +222,7 @@ fn draw_timing(dice: &mut Dice) -> Timing {
     Timing {
         heartbeat_micros,
         leader_timeout_micros: heartbeat_micros * dice.between(4, 10),
+        calm_micros: 0,
         round_micros: heartbeat_micros * dice.between(1, 4),
         jitter_micros: heartbeat_micros * dice.between(1, 4),
         disk_timeout_micros: dice.pick(&[200_000, 1_000_000]),

@@ -17,6 +17,7 @@ fn unhurried() -> Timing {
     Timing {
         heartbeat_micros: 20_000_000,
         leader_timeout_micros: 100_000_000,
+        calm_micros: 0,
         ..Timing::default()
     }
 }
