@@ -19,6 +19,9 @@ use {
 /// Most bytes taken off the stream at once.
 const READ_BYTES: usize = 64 * 1024;
 
+/// An epoch of the cell, and its members with their addresses.
+pub(crate) type Members = (u32, Vec<(NodeId, String)>);
+
 /// A connection that was welcomed.
 pub(crate) struct Link {
     /// The address that was dialled.
@@ -119,16 +122,24 @@ impl Link {
         (&mut self.sender, receiver)
     }
 
-    /// Waits until a node that does not lead names the leader. Everything else that it says is
-    /// dropped: it answers each frame with a redirect. `Err` if the connection is gone.
-    pub(crate) async fn leader_named(&mut self) -> Result<(NodeId, String), String> {
+    /// Waits until a node that does not lead names the leader. Puts the last list of members that
+    /// it sends into `members`, because it sends each list only once. Drops all other frames: it
+    /// answers each request with a redirect. `Err` if the connection is gone.
+    pub(crate) async fn leader_named(
+        &mut self,
+        members: &mut Option<Members>,
+    ) -> Result<(NodeId, String), String> {
         loop {
             while let Some(frame) = self.next_frame().map_err(|error| error.to_string())? {
-                if let NodeFrame::Redirect {
-                    leader: Some(leader),
-                } = frame
-                {
-                    return Ok(leader);
+                match frame {
+                    NodeFrame::Redirect {
+                        leader: Some(leader),
+                    } => return Ok(leader),
+                    NodeFrame::Members {
+                        epoch,
+                        members: list,
+                    } => *members = Some((epoch, list)),
+                    _ => {}
                 }
             }
             let (_, receiver) = self.split();

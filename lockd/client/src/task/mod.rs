@@ -22,7 +22,7 @@ use crate::config::ClientConfig;
 use crate::core::{EndpointCore, Silence, Time};
 use crate::dialer::Dialer;
 use crate::handle::command::Command;
-use crate::link::{Link, Received};
+use crate::link::{Link, Members, Received};
 use alarm::Alarm;
 use sessions::Sessions;
 use watches::Watches;
@@ -156,8 +156,13 @@ impl Task {
             }
             // The node names the new leader without being asked.
             let clock = self.clock.clone();
-            let named = clock.timeout(NO_LEADER_WAIT, link.leader_named());
-            let (node, told) = match self.meanwhile(named).await {
+            let mut members = None;
+            let named = clock.timeout(NO_LEADER_WAIT, link.leader_named(&mut members));
+            let named = self.meanwhile(named).await;
+            if let Some(end) = members.and_then(|members| self.take_members(members)) {
+                return end;
+            }
+            let (node, told) = match named {
                 None => return LinkEnd::Finished,
                 Some(None) => continue,
                 Some(Some(Ok(leader))) => leader,
@@ -356,6 +361,13 @@ impl Task {
         }
     }
 
+    fn take_members(&mut self, (epoch, members): Members) -> Option<LinkEnd> {
+        let addresses = members.into_iter().map(|(_, address)| address);
+        let is_current = self.endpoints.learned(epoch, addresses);
+        let reason = "the node belongs to a cell that was lost and restored";
+        (!is_current).then(|| LinkEnd::Lost(reason.to_owned()))
+    }
+
     fn take_frames(&mut self, link: &mut Link) -> Option<LinkEnd> {
         let now = self.clock.now();
         loop {
@@ -381,10 +393,8 @@ impl Task {
                     self.watches.take(watch, news, &mut self.sessions);
                 }
                 Ok(Some(NodeFrame::Members { epoch, members })) => {
-                    let addresses = members.into_iter().map(|(_, address)| address);
-                    if !self.endpoints.learned(epoch, addresses) {
-                        let reason = "the node belongs to a cell that was lost and restored";
-                        return Some(LinkEnd::Lost(reason.to_owned()));
+                    if let Some(end) = self.take_members((epoch, members)) {
+                        return Some(end);
                     }
                 }
                 Ok(Some(frame)) => {

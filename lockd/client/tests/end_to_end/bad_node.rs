@@ -173,6 +173,28 @@ async fn a_leader_that_is_named_but_cannot_be_reached_is_told_with_the_reason() 
 }
 
 #[tokio::test]
+async fn members_that_a_node_names_during_an_election_are_tried_when_that_node_fails() {
+    let member = std::net::UdpSocket::bind("127.0.0.1:0").expect("a free port");
+    let address = member.local_addr().expect("bound").to_string();
+    let says = |cell| {
+        // As a leader does when a change of the members ends its epoch.
+        let mut bytes = frames(&[
+            welcome(CLIENT_PROTOCOL_VERSION, cell),
+            NodeFrame::Redirect { leader: None },
+            NodeFrame::Members {
+                epoch: 2,
+                members: vec![(NodeId(4), address.clone())],
+            },
+        ]);
+        bytes.extend_from_slice(&[1, 0, 0, 0, 0xff]);
+        bytes
+    };
+    connect_to_a_node_that_says(says).await;
+    member.set_nonblocking(true).expect("a socket");
+    member.recv(&mut [0]).expect("the client has dialled it");
+}
+
+#[tokio::test]
 async fn a_node_that_welcomes_and_then_talks_nonsense_does_not_hold_the_client_up() {
     let says = |cell| {
         let mut bytes = frames(&[welcome(CLIENT_PROTOCOL_VERSION, cell)]);
