@@ -73,6 +73,18 @@ fn a_client_with_an_old_list_finds_the_cell_as_long_as_one_address_works() {
 }
 
 #[test]
+fn the_only_node_is_replaced_though_clients_and_operator_know_no_other() {
+    let mut nodes = Nodes::started_with(1);
+    let load = Load::start(&nodes.layout.clients[0]);
+    let (new, address) = nodes.prepare();
+    let with = ["--with", &new.to_string(), "--address", &address];
+    nodes.succeed(&[&["member", "replace", "1"], &with[..]].concat());
+    assert_eq!(nodes.wait_for_end(1), REMOVED);
+    load.go_on(20);
+    load.finish();
+}
+
+#[test]
 fn a_node_that_was_killed_is_replaced_and_the_leader_removes_itself_and_all_are_killed() {
     let mut nodes = Nodes::started();
     let mut holdings = Holdings::take(&nodes.layout.clients[0], 5);

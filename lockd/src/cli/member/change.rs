@@ -138,11 +138,27 @@ async fn perform(
     let client = args.config.observer().await?;
     let mut progress = Progress::default();
     let mut asked = false;
+    let mut too_few_since = None;
+    let mut config = config.clone();
+    if let MemberChange::Add { address, .. } | MemberChange::Replace { address, .. } = change {
+        // The change may remove the only node that the configuration knows.
+        config.nodes.push(address.clone());
+    }
     loop {
-        let status = ask_leader(config, PATIENCE).await?;
+        let status = match ask_leader(&config, PATIENCE).await {
+            Ok(status) => status,
+            // The change may be under way, so the outcome is worth waiting for.
+            Err(_) if asked => {
+                progress.say("no node answers; asking again");
+                tokio::time::sleep(AGAIN).await;
+                continue;
+            }
+            Err(failure) => return Err(failure),
+        };
         if (asked || was_done(&status, change)) && is_done(&status, change) {
             return output::print(&format!("done: the cell is in epoch {}\n", status.epoch));
         }
+        let since = too_few_since.take().unwrap_or_else(Instant::now);
         match ask(&client, args, status.epoch, change).await {
             Ok(()) => {
                 asked = true;
@@ -153,8 +169,12 @@ async fn perform(
                 | ReconfigureRefusal::NotSeen { .. }
                 | ReconfigureRefusal::OtherEpoch { .. }
                 | ReconfigureRefusal::InProgress => progress.say(&refusal.to_string()),
+                // A node that pauses for half a second counts as out of reach.
+                ReconfigureRefusal::WouldStandStill { .. } if since.elapsed() < PATIENCE => {
+                    too_few_since = Some(since);
+                }
                 // It may be this very change that made it so.
-                _ if asked && is_done(&ask_leader(config, PATIENCE).await?, change) => {}
+                _ if asked && is_done(&ask_leader(&config, PATIENCE).await?, change) => {}
                 refusal => return Err(Failure::new(exit::REFUSED, refusal)),
             },
             Err(ReconfigureError::Query(QueryError::Unavailable { .. })) => asked = true,
