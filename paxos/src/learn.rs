@@ -22,11 +22,11 @@ use crate::types::{Entry, NodeId, Slot, Time};
 #[cfg_attr(not(feature = "model"), derive(Hash))]
 pub(crate) struct Learning {
     asked: Option<Asked>,
-    /// Whom to ask next, if someone offered himself.
+    /// The peer to ask next, if one offered help.
     helper: Option<NodeId>,
     /// When a node without a vote turned to another helper last.
     turned_at: Time,
-    /// The peer that last failed to help.
+    /// The peer that last failed to help. It is skipped until another one fails too.
     unhelpful: Option<NodeId>,
     /// The snapshot of which a part did not come, and from whom: it was replaced by a newer one, or
     /// cannot be read.
@@ -250,19 +250,26 @@ impl Learning {
             self.asked = None;
             // Another peer may have offered help meanwhile.
             self.helper = self.helper.filter(|helper| *helper != asked.node);
-            self.next_question = core.now;
+            self.give_all_another_chance(core);
         }
         if let Some(transfer) = &mut self.transfer
             && !transfer.tick(core)
         {
             self.transfer = None;
             self.helper = None;
-            self.next_question = core.now;
+            self.give_all_another_chance(core);
         }
         let idle = self.asked.is_none() && self.transfer.is_none();
         if idle && self.needs_help(core) && core.now >= self.next_question {
             self.ask_for_more(core);
         }
+    }
+
+    /// A peer did not answer, so one that failed to help before may be the only one alive.
+    fn give_all_another_chance(&mut self, core: &Core) {
+        self.unhelpful = None;
+        self.broken_off = None;
+        self.next_question = core.now;
     }
 
     /// Whether to ask without having been told to.

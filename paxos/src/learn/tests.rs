@@ -107,6 +107,20 @@ fn who_cannot_give_what_it_knows_is_not_asked_when_it_offers_again() {
 }
 
 #[test]
+fn a_peer_that_failed_to_help_is_asked_again_when_the_others_are_silent() {
+    let (mut core, mut learning) = voter();
+    learning.offered(&mut core, NodeId(2));
+    learning.on_learned(&mut core, NodeId(2), answer(Vec::new(), 9));
+    sent(&mut core);
+    learning.offered(&mut core, NodeId(2));
+    assert_eq!(asked(&mut core)[0].0, 3);
+    later(&mut core, timing().leader_timeout_micros);
+    learning.tick(&mut core);
+    learning.offered(&mut core, NodeId(2));
+    assert_eq!(asked(&mut core)[0].0, 2);
+}
+
+#[test]
 fn only_who_does_not_give_what_it_knows_is_passed_over_when_it_offers_again() {
     let (mut core, mut learning) = voter();
     learning.offered(&mut core, NodeId(2));
@@ -403,7 +417,7 @@ fn while_a_snapshot_comes_nothing_else_is_asked_for() {
 }
 
 #[test]
-fn a_snapshot_that_its_owner_cannot_read_is_asked_for_elsewhere() {
+fn a_snapshot_that_its_owner_cannot_read_is_asked_for_elsewhere_while_others_answer() {
     let (mut core, mut learning) = voter();
     learning.offered(&mut core, NodeId(2));
     assert_eq!(asked(&mut core)[0].0, 2);
@@ -424,6 +438,11 @@ fn a_snapshot_that_its_owner_cannot_read_is_asked_for_elsewhere() {
     assert_eq!(asked(&mut core)[0].0, 3);
     learning.offered(&mut core, NodeId(2));
     assert_eq!(learning.helper, None, "it has shown that it cannot help");
+    later(&mut core, timing().leader_timeout_micros);
+    learning.tick(&mut core);
+    learning.offered(&mut core, NodeId(2));
+    assert_eq!(asked(&mut core)[0].0, 2, "node 3 is silent");
+    assert!(takes(&mut core, &mut learning, 2, 99));
 }
 
 #[test]
