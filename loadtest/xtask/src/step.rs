@@ -2,10 +2,12 @@
 
 use std::cell::Cell;
 use std::ffi::OsString;
-use std::io::{self, Read as _};
+use std::io::{self, BufRead as _, BufReader};
 use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
-use std::time::Instant;
+use std::sync::mpsc;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use crate::Failure;
 
@@ -22,6 +24,14 @@ const OPTIMISED: &[&str] = &[
     "--config=profile.dev.package.lockd-sim.opt-level=1",
 ];
 
+/// How long output may pause after its program has ended. A server that the program left behind
+/// would keep the pipe open for ever.
+const LAST_OUTPUT: Duration = Duration::from_secs(2);
+
+/// Most lines of a panic that are repeated, and most characters of each.
+const PANIC_LINES_MAX: usize = 4;
+const PANIC_WIDTH_MAX: usize = 400;
+
 /// The cargo that runs this.
 pub(crate) fn cargo() -> Command {
     Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
@@ -33,15 +43,15 @@ pub(crate) fn run_cargo(
     step: &[&str],
     variables: &[(&str, OsString)],
 ) -> Result<(), Failure> {
-    let levels = if step.first() == Some(&"test") {
-        OPTIMISED
-    } else {
-        &[]
-    };
+    let tests = step.first() == Some(&"test");
+    let levels = if tests { OPTIMISED } else { &[] };
     let mut command = cargo();
     command.args(levels).args(step).current_dir(root);
     command.envs(variables.iter().map(|(name, value)| (name, value)));
-    run(&mut command)
+    match tests {
+        true => run_piped(&mut command),
+        false => run(&mut command),
+    }
 }
 
 thread_local! {
@@ -56,28 +66,63 @@ pub(crate) fn go_aside() {
 
 /// Runs a program to its end.
 pub(crate) fn run(command: &mut Command) -> Result<(), Failure> {
-    let shown = prepare(command);
     if IS_ASIDE.get() {
-        return run_aside(&shown, command);
+        return run_piped(command);
     }
+    let shown = prepare(command);
     println!("xtask: {shown}");
     finish(&shown, || command.status())
 }
 
-fn run_aside(shown: &str, command: &mut Command) -> Result<(), Failure> {
-    println!("xtask: beside the next step: {shown}");
-    let mut said = Vec::new();
-    let result = finish(shown, || {
-        let (mut reader, writer) = io::pipe()?;
+/// Runs a program and reads its output. The error repeats why tests failed, so that the end of a
+/// long log has the reason.
+fn run_piped(command: &mut Command) -> Result<(), Failure> {
+    let shown = prepare(command);
+    let aside = IS_ASIDE.get();
+    let when = if aside { "beside the next step: " } else { "" };
+    println!("xtask: {when}{shown}");
+    let (keep, kept) = mpsc::channel();
+    let result = finish(&shown, move || {
+        let (reader, writer) = io::pipe()?;
         command.stdout(writer.try_clone()?).stderr(writer);
         let mut child = command.spawn()?;
         // The writing ends are the child's alone from here on.
         command.stdout(Stdio::null()).stderr(Stdio::null());
-        reader.read_to_end(&mut said)?;
+        thread::spawn(move || {
+            for line in BufReader::new(reader).split(b'\n').map_while(Result::ok) {
+                let line = String::from_utf8_lossy(&line).into_owned();
+                if !aside {
+                    println!("{line}");
+                }
+                let _ = keep.send(line);
+            }
+        });
         child.wait()
     });
-    println!("xtask: {shown} said:\n{}", String::from_utf8_lossy(&said));
-    result
+    let said: Vec<String> = std::iter::from_fn(|| kept.recv_timeout(LAST_OUTPUT).ok()).collect();
+    if aside {
+        println!("xtask: {shown} said:\n{}", said.join("\n"));
+    }
+    result.map_err(|Failure(what)| Failure(what + &panics(&said)))
+}
+
+/// The first lines of each panic in the output of tests.
+fn panics(said: &[String]) -> String {
+    let mut text = String::new();
+    let mut left = 0;
+    for line in said {
+        if line.starts_with("thread '") && line.contains(" panicked at ") {
+            left = PANIC_LINES_MAX;
+        } else if line.is_empty() || line == "stack backtrace:" || line.starts_with("note: run") {
+            left = 0;
+        }
+        if left > 0 {
+            left -= 1;
+            text.push('\n');
+            text.extend(line.chars().take(PANIC_WIDTH_MAX));
+        }
+    }
+    text
 }
 
 /// Returns how the command is shown.
@@ -105,4 +150,20 @@ fn finish(shown: &str, run: impl FnOnce() -> io::Result<ExitStatus>) -> Result<(
     }
     println!("xtask: {shown}: {} s", started.elapsed().as_secs());
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_error_of_failed_tests_repeats_their_panics() {
+        let output = "test a ... FAILED\n\nthread 'a' (7) panicked at a.rs:1:1:\nit broke\n\
+                      stack backtrace:\n   0: main\n";
+        let mut command = Command::new("sh");
+        command.args(["-c", r#"printf %s "$OUTPUT"; exit 1"#]);
+        let Failure(error) = run_piped(command.env("OUTPUT", output)).unwrap_err();
+        let end = "failed (exit status: 1)\nthread 'a' (7) panicked at a.rs:1:1:\nit broke";
+        assert!(error.ends_with(end), "{error}");
+    }
 }
