@@ -1,7 +1,7 @@
 //! The fence in Redis: which keys a client may write under which ticket, and what happens when its
 //! ticket goes stale.
 
-use std::process::{Command, Output};
+mod commands;
 
 use rustix::process::Signal;
 use tokio::io::AsyncWriteExt;
@@ -449,132 +449,6 @@ async fn a_registration_ends_with_its_connection() {
         .contains('=')
     {}
     assert!(!root.ask(&["ACL", "USERS"]).await.contains("fence:app:"));
-}
-
-fn gateway(bed: &RedisBed, arguments: &[&str]) -> (Option<i32>, String) {
-    let file = bed.dir.path().join("gateway.toml");
-    let output: Output = Command::new(env!("CARGO_BIN_EXE_gateway"))
-        .args(arguments)
-        .arg("--config")
-        .arg(&file)
-        .env("RUST_LOG", "error")
-        .output()
-        .unwrap();
-    let text = String::from_utf8_lossy(&output.stdout).into_owned()
-        + &String::from_utf8_lossy(&output.stderr);
-    (output.status.code(), text)
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_commands_say_what_is_missing_and_mend_it() {
-    let bed = RedisBed::new().await;
-    bed.config_file();
-    let (code, text) = gateway(&bed, &["check"]);
-    assert!(
-        code == Some(0) && text.contains("holds for 3 guard rules"),
-        "{text}"
-    );
-    assert!(
-        text.contains("note: the user \"root\" can get around the fence"),
-        "{text}"
-    );
-    let running = bed.gateway().await;
-    bed.holder(running.address, &[("orders/1", 5)]).await;
-    let (code, text) = gateway(&bed, &["fences", "--json"]);
-    assert!(
-        code == Some(0) && text.contains(r#""lock":"orders/1","#),
-        "{text}"
-    );
-    assert!(text.contains(r#""token":"5""#), "{text}");
-    assert_eq!(
-        gateway(&bed, &["fences", "--highest"]),
-        (Some(0), "5\n".into())
-    );
-
-    let mut root = bed.root().await;
-    let stores_twice = command_of("COMMAND GETKEYS GEORADIUS a 0 0 1 m STORE b STORE c");
-    let sees_the_last = root.ask(&stores_twice).await == "[$a $c]";
-    for (spoil, named) in [
-        (
-            &["ACL", "SETUSER", "app", "~orders:*", "+set"][..],
-            "gets around the fence",
-        ),
-        (
-            &["ACL", "SETUSER", "app", "(+@all ~*)"],
-            "gets around the fence",
-        ),
-        (&["ACL", "SETUSER", "app", "+flushall"], "flushall"),
-        (
-            &["ACL", "SETUSER", "app", "(+xreadgroup %R~*)"],
-            "xreadgroup",
-        ),
-        // Rights in which the server does not see the key that is written.
-        (
-            &["ACL", "SETUSER", "app", "(+georadius %R~* ~free:*)"],
-            "georadius",
-        ),
-        (&["ACL", "SETUSER", "app", "(+sort %R~* ~get)"], "sort"),
-        (
-            &["ACL", "SETUSER", "app", "(+xreadgroup ~STREAMS)"],
-            "xreadgroup",
-        ),
-        (
-            &["ACL", "SETUSER", "app", "clearselectors", "-echo"],
-            "may not run ECHO",
-        ),
-        (&["ACL", "DELUSER", "app"], "there is no user \"app\""),
-        (
-            &["ACL", "SETUSER", "default", "on", "+@all"],
-            "the user \"default\" is on",
-        ),
-        (
-            &["ACL", "SETUSER", "lockd-gateway", "-hset"],
-            "may not run HSET",
-        ),
-        (
-            &["ACL", "SETUSER", "lockd-gateway", "off"],
-            "may not log in",
-        ),
-    ] {
-        // Valkey looks at the last STORE, so these rights open nothing there.
-        if named == "georadius" && sees_the_last {
-            continue;
-        }
-        assert!(!root.ask(spoil).await.starts_with('-'), "{spoil:?}");
-        let (code, text) = gateway(&bed, &["check"]);
-        assert!(code == Some(1) && text.contains(named), "{spoil:?}: {text}");
-        let (code, text) = gateway(&bed, &["serve"]);
-        assert!(code == Some(1) && text.contains("gateway check"), "{text}");
-        let (code, text) = gateway(&bed, &["install", "--admin", "redis://root:root@h"]);
-        assert!(code == Some(0) && text.contains("3 guard rules"), "{text}");
-        let (code, text) = gateway(&bed, &["check"]);
-        assert_eq!(code, Some(0), "{text}");
-    }
-    // What is printed does the same.
-    let (_, printed) = gateway(&bed, &["install", "--print"]);
-    root.ask(&["ACL", "SETUSER", "app", "+flushall"]).await;
-    root.send(printed.as_bytes()).await;
-    for _ in printed.lines() {
-        assert_eq!(root.reply().await, "+OK", "{printed}");
-    }
-    assert_eq!(gateway(&bed, &["check"]).0, Some(0));
-    root.ask(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"])
-        .await;
-    let (code, text) = gateway(&bed, &["check"]);
-    assert!(
-        code == Some(0) && text.contains("may evict the fence's key"),
-        "{text}"
-    );
-    // Without an administrator, the gateway's own user may not give itself rights.
-    root.ask(&["ACL", "SETUSER", "lockd-gateway", "-acl|setuser"])
-        .await;
-    assert_eq!(gateway(&bed, &["install"]).0, Some(1));
-    let file = bed.dir.path().join("gateway.toml");
-    let text = bed
-        .config_text()
-        .replace(&format!("port = {}", bed.server.port()), "port = 1");
-    std::fs::write(&file, text).unwrap();
-    assert_eq!(gateway(&bed, &["serve"]).0, Some(3));
 }
 
 #[tokio::test(flavor = "multi_thread")]
