@@ -1,7 +1,9 @@
 //! The row fence through the gateway, as applications see it.
 
 use crate::common::raw::query;
-use crate::common::{Bed, connect, granted, refused, show, start_server_with, try_connect};
+use crate::common::{
+    Bed, connect, granted, refused, show, start_server_with, try_connect, wait_until,
+};
 
 #[tokio::test]
 async fn a_holder_writes_and_its_predecessor_is_refused_with_all_the_facts() {
@@ -517,4 +519,35 @@ async fn admissions_do_not_plan_their_statements_again() {
                  where not toplevel and calls >= 99 order by plans desc limit 1";
     let most = admin.query_one(most, &[]).await.unwrap();
     assert!(most.get::<_, i64>(0) < 20, "{}", most.get::<_, &str>(1));
+}
+
+#[tokio::test]
+async fn an_admission_sees_rows_that_an_older_holder_locked_while_it_waited() {
+    let bed = Bed::new().await;
+    let gateway = bed.gateway().await;
+    let (writer, locker) = (bed.app(&gateway).await, bed.app(&gateway).await);
+    for old in [&writer, &locker] {
+        old.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
+    }
+    let write = "begin; update orders set v = 'old' where id = 1";
+    writer.batch_execute(write).await.unwrap();
+
+    let (admitting, watching) = (bed.admin().await, bed.admin().await);
+    let admit = "select a.status from pg_stat_get_activity(pg_backend_pid()) s, fence.admit(
+        '{orders/1}', '{6}', s.pid, s.backend_start, s.client_port, 1, 600000) a";
+    let waits_for = async |what: &str| {
+        let sql = "select from pg_stat_activity where datname = current_database()
+            and query like 'select a.status%' and wait_event = $1";
+        let waits = async || !watching.query(sql, &[&what]).await.unwrap().is_empty();
+        wait_until(what, waits).await;
+    };
+    let (admitted, ()) = tokio::join!(admitting.query_one(admit, &[]), async {
+        waits_for("transactionid").await;
+        let lock = "begin; select from orders where id = 2 for update";
+        locker.batch_execute(lock).await.unwrap();
+        writer.batch_execute("commit").await.unwrap();
+        waits_for("PgSleep").await;
+        locker.batch_execute("rollback").await.unwrap();
+    });
+    assert_eq!(admitted.unwrap().get::<_, &str>(0), "advanced");
 }

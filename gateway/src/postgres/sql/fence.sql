@@ -291,7 +291,13 @@ begin
          where h.lock = locks[i];
       end loop;
       -- A holder that has only locked rows holds no lock in the fence, and gets the same time.
-      while not fence.observes() and fence.in_the_way(locks, tokens, session_pid) is not null loop
+      while not fence.observes() loop
+        -- The server keeps its first view of the backends until the transaction ends. One that was
+        -- idle then may have locked rows while this one waited.
+        if clock_timestamp() > asked_at + interval '2 ms' then
+          perform pg_stat_clear_snapshot();
+        end if;
+        exit when fence.in_the_way(locks, tokens, session_pid) is null;
         if clock_timestamp() > asked_at + wait_ms * interval '1 ms' then
           raise exception 'an older holder has rows locked' using errcode = 'lock_not_available';
         end if;

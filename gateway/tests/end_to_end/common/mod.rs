@@ -357,6 +357,15 @@ pub fn start_with(mut command: Command) -> GatewayProcess {
     GatewayProcess { address, child }
 }
 
+/// Fails if it has not happened after a minute.
+pub async fn wait_until(what: &str, mut happened: impl AsyncFnMut() -> bool) {
+    let begun = std::time::Instant::now();
+    while !happened().await {
+        assert!(begun.elapsed().as_secs() < 60, "{what}: never happened");
+        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+    }
+}
+
 pub async fn connect(url: &str) -> Client {
     try_connect(url)
         .await
