@@ -309,7 +309,7 @@ impl Server {
         let before = match &config.upstream {
             // What its sessions may write is made from the rules that they began with.
             Upstream::Redis(_) => self.stopping(),
-            // A connection is no session there: its next request has to meet the new rules.
+            // A connection is no session there: its next request is for the new gateway.
             Upstream::Http(_) | Upstream::Store(_) => self.stopping(),
             // The fence of the server before is not looked at any more.
             server if server.place() != self.config.upstream.place() => self.stopping(),

@@ -209,6 +209,20 @@ mod tests {
     }
 
     #[test]
+    fn a_change_of_what_needs_a_ticket_waits_for_a_restart() {
+        let change = |from, to| {
+            let next = parse(&HTTP.replace(from, to)).unwrap();
+            parse(HTTP).unwrap().blocking_change(&next)
+        };
+        let rules = Some("`[[guard]]` or `http.free`");
+        assert_eq!(change("\"orders/", "\"sales/"), rules);
+        assert_eq!(change("POST /orders", "POST /sales"), rules);
+        let reads = "reads = [\"REPORT\"]\nsettle";
+        assert_eq!(change("settle", reads), Some("`http.reads`"));
+        assert_eq!(change("9000", "9001"), None);
+    }
+
+    #[test]
     fn a_server_has_a_lock_of_its_gateways_a_settle_time_and_rules() {
         let config = http(HTTP);
         assert_eq!((config.host.as_str(), config.port), ("files.example", 9000));

@@ -184,8 +184,11 @@ impl Config {
         // Sessions that observe must not go on beside others that refuse.
         let mut changes = vec![("`policy`", self.policy != other.policy)];
         match (&self.upstream, &other.upstream) {
-            // The order of writes rests on these.
+            // The order of writes rests on these. A slow write that the old rules let through could
+            // land on that of a holder under the new ones.
             (Upstream::Http(old), Upstream::Http(new)) => changes.extend([
+                ("`[[guard]]` or `http.free`", old.rules != new.rules),
+                ("`http.reads`", old.reads != new.reads),
                 ("`http.lock`", old.lock != new.lock),
                 ("`http.settle`", old.settle != new.settle),
                 ("`http.control`", old.control != new.control),
@@ -194,9 +197,10 @@ impl Config {
                     self.admission_timeout != other.admission_timeout,
                 ),
             ]),
-            (Upstream::Store(old), Upstream::Store(new)) => {
-                changes.push(("`store.data`", old.data != new.data));
-            }
+            (Upstream::Store(old), Upstream::Store(new)) => changes.extend([
+                ("`store.data`", old.data != new.data),
+                ("`[[guard]]`", old.rules != new.rules),
+            ]),
             _ => {}
         }
         let changed = changes.into_iter().find(|(_, differs)| *differs);

@@ -127,9 +127,7 @@ impl Gateway {
         http: &HttpConfig,
     ) -> Result<Gateway, TlsError> {
         let (tickets, cell) = (self.tickets.clone(), Arc::clone(&self.cell));
-        let next = Gateway::with(config, http, tickets, cell, Arc::clone(self.proxy.lanes()))?;
-        self.telemetry().count_by(http.rules.in_words());
-        Ok(next)
+        Gateway::with(config, http, tickets, cell, Arc::clone(self.proxy.lanes()))
     }
 
     fn with(

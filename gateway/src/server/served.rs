@@ -127,7 +127,7 @@ impl Served for Service {
             return None;
         };
         let (store, tickets) = (self.store.clone(), self.tickets.clone());
-        let next = service(config, section, store, tickets, Arc::clone(&self.telemetry));
-        Some(next.inspect(|_| self.telemetry.count_by(section.rules.in_words())))
+        let telemetry = Arc::clone(&self.telemetry);
+        Some(service(config, section, store, tickets, telemetry))
     }
 }

@@ -11,7 +11,8 @@ use crate::common::mysql::{self, MysqlBed};
 use crate::common::raw::query;
 use crate::common::redis::{RedisBed, with_invoices};
 use crate::common::{
-    Bed, http, refused, show, start_gateway, start_with, ticket, try_connect, write_client_config,
+    Bed, http, refused, show, start_gateway, start_with, ticket, try_connect, wait_until,
+    write_client_config,
 };
 
 const WRITE: &str = "update orders set v = 'old' where id = 1";
@@ -77,7 +78,7 @@ async fn sessions_end_when_their_database_is_not_the_configured_one_any_more() {
 }
 
 #[tokio::test]
-async fn the_store_reads_rules_and_limits_again_and_names_what_needs_a_restart() {
+async fn the_store_reads_limits_again_and_names_what_needs_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     write_client_config(&dir.path().join("client.toml"));
     let (file, log) = (dir.path().join("gateway.toml"), dir.path().join("log"));
@@ -107,25 +108,32 @@ async fn the_store_reads_rules_and_limits_again_and_names_what_needs_a_restart()
                 .as_str()
                 .is_some_and(|it| it.contains(words))
         };
-        while !std::fs::read_to_string(&log).unwrap().lines().any(has) {
-            tokio::task::yield_now().await;
-        }
+        let is_there = async || std::fs::read_to_string(&log).unwrap().lines().any(has);
+        wait_until(words, is_there).await;
     };
     assert_eq!(put("old", 5).await, 204);
 
     configure("connections = 1", "elsewhere", "new");
     gateway.signal(Signal::HUP);
     is_logged("`store.data` has changed: restart").await;
-    assert_eq!(put("old", 5).await, 204);
+    wait_until("it writes", async || put("old", 5).await == 204).await;
 
-    configure("connections = 2\nthreads = 2", "data", "new");
+    // A write under the old rule may still be under way.
+    configure("connections = 1", "data", "new");
+    gateway.signal(Signal::HUP);
+    is_logged("`[[guard]]` has changed: restart").await;
+    wait_until("the old rule counts", async || put("new", 7).await == 428).await;
+
+    configure("connections = 2\nthreads = 2", "data", "old");
     gateway.signal(Signal::HUP);
     is_logged("threads has changed: restart").await;
-    while put("new", 7).await != 204 {}
+    wait_until("it writes", async || put("old", 7).await == 204).await;
     // This connection would have been the only one.
     let _idle = http::Raw::connect(gateway.address).await;
-    assert_eq!(put("new", 6).await, 412);
-    assert_eq!(put("old", 5).await, 428);
+    wait_until("a second one is served", async || {
+        put("old", 6).await == 412
+    })
+    .await;
 
     // The gateway logs warnings only, and this all the same.
     let mut drain = Command::new(env!("CARGO_BIN_EXE_gateway"));

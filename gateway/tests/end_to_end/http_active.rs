@@ -12,7 +12,7 @@ use lockd_servers::Server;
 use rustix::process::Signal;
 
 use crate::common::http::{Reply, call, call_until_ready, try_call};
-use crate::common::{GatewayProcess, start_gateway};
+use crate::common::{GatewayProcess, start_gateway, wait_until};
 
 async fn client(config: &Path) -> Client {
     Client::builder()
@@ -169,7 +169,7 @@ async fn a_drained_gateway_leaves_the_writes_to_the_next_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_gateway_that_reads_new_rules_stays_active_and_keeps_its_order() {
+async fn a_gateway_that_reads_new_settings_stays_active_and_keeps_its_order() {
     let cell = DevCell::start(None).unwrap();
     let server = nginx();
     let dir = tempfile::tempdir().unwrap();
@@ -182,20 +182,24 @@ async fn a_gateway_that_reads_new_rules_stays_active_and_keeps_its_order() {
     old.release().await.unwrap();
     let holder = acquire(&client, "orders/1").await;
     assert!(is_done(&put(&gateway, &shown(&holder), "new").await));
-    let without_ticket = || try_call(gateway.address, "PUT", "/stock/1", None, "x");
-    assert!(is_done(&without_ticket().await.unwrap()));
-
-    let rule = "[[guard]]\npath = \"/stock\"\nlock = \"stock/%\"\n";
-    std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + rule).unwrap();
-    gateway.signal(Signal::HUP);
-    while without_ticket()
-        .await
-        .is_none_or(|reply| !reply.body.contains("FN002"))
-    {}
-    // A gateway that had become active anew would answer 503 until `settle` has passed.
-    let write = async |ticket| call(gateway.address, "PUT", "/orders/1", Some(ticket), "x").await;
     let current = shown(&holder);
-    assert!(is_done(&write(&current).await));
+    let write = async |ticket| call(gateway.address, "PUT", "/orders/1", Some(ticket), "x").await;
+
+    let text = std::fs::read_to_string(&file).unwrap();
+    let strict = text.replace("[http]\n", "[http]\npreconditions = \"required\"\n");
+    for (text, is_taken) in [(strict, false), (text, true)] {
+        std::fs::write(&file, text).unwrap();
+        gateway.signal(Signal::HUP);
+        wait_until("the setting counts", async || {
+            let reply = try_call(gateway.address, "PUT", "/orders/1", Some(&current), "x").await;
+            reply.is_some_and(|reply| {
+                // A gateway that had become active anew would answer so until `settle` has passed.
+                assert_ne!(reply.status, 503);
+                is_done(&reply) == is_taken
+            })
+        })
+        .await;
+    }
     assert_eq!(write(&late).await.status, 412);
     assert_eq!(run(&["fences"], &file).0, Some(0));
 }
