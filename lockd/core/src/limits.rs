@@ -14,6 +14,9 @@ pub const SESSIONS_MAX: usize = 1 << 20;
 /// heartbeats. Asked again as often.
 pub const LEADER_DOUBT: Duration = Duration::from_millis(100);
 
+/// Most characters of a request in an audit line, which is written before the request is checked.
+pub const AUDIT_CHARS_MAX: usize = 1024;
+
 /// Most sessions that one question looks at, however few of them have the labels asked for.
 pub const SESSIONS_SCANNED_MAX: usize = 16 * 1024;
 

@@ -144,30 +144,49 @@ async fn bytes_that_make_no_sense_are_answered_with_the_reason_and_harm_nobody_e
 }
 
 #[tokio::test]
-async fn requests_of_a_later_release_are_refused_and_the_connection_goes_on() {
+async fn requests_of_a_later_release_are_refused_by_the_leader_and_the_connection_goes_on() {
     let (_cell, client, addresses) = cell();
-    let mut raw = Raw::open(dial(&client, CLIENT_ALPN, addresses[0]).await.unwrap()).await;
-    raw.hello(cell_id(&client)).await;
+    let mut nodes = Vec::new();
+    for address in addresses {
+        let mut raw = Raw::open(dial(&client, CLIENT_ALPN, address).await.unwrap()).await;
+        raw.hello(cell_id(&client)).await;
+        nodes.push(raw);
+    }
+    // There may be no leader at first.
+    for _ in 0..3000 {
+        let mut refused = Vec::new();
+        for raw in &mut nodes {
+            refused.push(refuses_a_later_request(raw).await);
+        }
+        if refused.iter().filter(|refused| **refused).count() == 1 {
+            return;
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+    }
+    panic!("the request was never refused by one node alone");
+}
+
+/// Sends an unknown request and an unknown query. Every node refuses the query.
+async fn refuses_a_later_request(raw: &mut Raw) -> bool {
     // Request 2 of session 1, and query 9, each of variant 100 with a field.
     let frames = [6, 0, 0, 0, 3, 1, 2, 0, 100, 7, 4, 0, 0, 0, 4, 9, 100, 7];
     raw.send.write_all(&frames).await.unwrap();
-    let mut refused = Vec::new();
-    while refused.len() < 2 {
+    let mut refused = false;
+    loop {
         match raw.hear().await.expect("the connection goes on") {
             NodeFrame::Reply {
                 sequence,
                 outcome: Outcome::Refused(Refusal::Unsupported { .. }),
                 ..
-            } => refused.push(sequence.0),
+            } => refused = sequence.0 == 2,
             NodeFrame::Answer {
-                id,
+                id: 9,
                 answer: Answer::Refused(Refusal::Unsupported { .. }),
                 ..
-            } => refused.push(id),
+            } => return refused,
             _ => {}
         }
     }
-    assert_eq!(refused, [2, 9]);
 }
 
 #[tokio::test]

@@ -19,7 +19,9 @@ use super::clients::ConnectionId;
 use super::leading::{Asked, Pending};
 use super::members::Wanted;
 use super::{AUDIT, Core};
-use crate::limits::{PENALTY_PART, PENALTY_PAUSE, PENALTY_PAUSE_MAX, PENDING_QUERIES_MAX};
+use crate::limits::{
+    AUDIT_CHARS_MAX, PENALTY_PART, PENALTY_PAUSE, PENALTY_PAUSE_MAX, PENDING_QUERIES_MAX,
+};
 use crate::state::check_operation;
 use crate::state::command::Command;
 
@@ -87,7 +89,11 @@ impl Core {
             Err(error) => {
                 let is_welcomed = self.clients.is_welcomed(connection);
                 let refusal = refusal_of_unknown(payload).filter(|_| is_welcomed);
-                self.clients.send(connection, &refusal.ok_or(error)?);
+                match refusal.ok_or(error)? {
+                    // The leader may run a later release.
+                    NodeFrame::Reply { .. } if self.leading.is_none() => self.redirect(connection),
+                    refusal => self.clients.send(connection, &refusal),
+                }
                 self.clients.penalize(connection);
             }
         }
@@ -275,6 +281,7 @@ impl Core {
         };
         let identity = self.clients.identity(connection);
         let address = self.clients.address(connection);
+        let what: String = what.chars().take(AUDIT_CHARS_MAX).collect();
         // An address or a reason must not look like another line of the log.
         let what = what.replace(char::is_control, " ");
         tracing::info!(target: AUDIT, identity, address, "{who} asks to {what}");
