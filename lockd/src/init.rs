@@ -23,6 +23,7 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::Serialize;
 
 use crate::authority::{Authority, REVOKED_FILE, hex, make_identity, read, write, write_secret};
+use crate::backup::seconds_now;
 use crate::identities::{replace, unusable};
 use crate::server::config::{MemberConfig, NodeConfig};
 use crate::server::store;
@@ -308,7 +309,7 @@ fn first_membership(
 }
 
 fn first_state(Predecessor { token, longest_ttl }: Predecessor) -> Result<State, InitError> {
-    State::above(token, longest_ttl).ok_or(InitError::Tokens(token))
+    State::above(token, seconds_now(), longest_ttl).ok_or(InitError::Tokens(token))
 }
 
 fn check(options: &InitOptions) -> Result<(), InitError> {

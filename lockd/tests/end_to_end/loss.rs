@@ -11,7 +11,7 @@ use lockd_client::protocol::Token;
 use crate::cli_support::{Process, Said, lockd, with_config};
 use crate::nodes::{Load, Nodes};
 
-/// Where tokens begin after a loss without a backup.
+/// Tokens begin above this after a loss without a backup.
 const SECOND_ERA: u64 = 1 << 48;
 
 fn next_token(nodes: &Nodes) -> u64 {
@@ -30,15 +30,16 @@ fn the_tokens_of_a_new_cell_begin_above_those_of_the_lost_one() {
     });
     (1..=3).for_each(|node| nodes.start(node));
     nodes.wait_for_leader();
-    assert_eq!(next_token(&nodes), SECOND_ERA + 1);
+    let first = next_token(&nodes);
+    assert!((SECOND_ERA..2 * SECOND_ERA).contains(&first), "{first}");
     // A node that joins gets the first state from the others.
     let fourth = nodes.prepare_and_add();
     nodes.succeed(&["member", "remove", "1"]);
     nodes.kill(1);
     nodes.restart_all();
-    assert_eq!(next_token(&nodes), SECOND_ERA + 2);
+    assert_eq!(next_token(&nodes), first + 1);
     let known = nodes.status(fourth).expect("it runs").last_token;
-    assert!(known > Token(SECOND_ERA), "{known}");
+    assert!(known >= Token(first), "{known}");
 }
 
 fn run(arguments: &[&str]) -> Said {

@@ -9,7 +9,7 @@
 //! No number is given out twice: not one that the lost cell gave out after the backup, and not one
 //! of a cell that was restored before. Within its era, a counter stays behind the clock, which
 //! advances by 2^17 numbers a second. So a restore sets each counter to the clock. A cell whose
-//! tokens have to be above those of another one begins in the next era, behind the clock again.
+//! tokens have to be above those of another one begins in the next era, at the clock as well.
 
 use lockd_protocol::client::{About, EndReason};
 use lockd_protocol::limits::TOKEN_COUNTER_BITS;
@@ -29,13 +29,16 @@ const FIRST_SECOND: u64 = 1_767_225_600;
 /// A cell gives out fewer numbers than 2 to this power in a second, on average.
 const NUMBERS_A_SECOND_BITS: u32 = 17;
 
+const ERA: u64 = 1 << TOKEN_COUNTER_BITS;
+
 impl State {
-    /// No sessions and no locks. Tokens begin in the era after that of `token`. With a `pause`,
-    /// nothing is granted until it is over. `None` if no era is left.
+    /// No sessions and no locks. Tokens begin in the era after that of `token`, and above those of
+    /// a cell that began there before `now`, seconds since 1970. With a `pause`, nothing is granted
+    /// until it is over. `None` if no era is left.
     #[must_use]
-    pub fn above(token: Token, pause: Option<Millis>) -> Option<State> {
+    pub fn above(token: Token, now: u64, pause: Option<Millis>) -> Option<State> {
         let state = State {
-            last_token: token.next_era()?,
+            last_token: Token(token.next_era()?.0 + clock(now)),
             ..State::default()
         };
         match pause {
@@ -123,15 +126,19 @@ impl State {
 /// Where a counter of the lost cell goes on: above all that any cell can have given out by now. A
 /// counter that is ahead of the clock goes on in the next era.
 fn skip(counter: u64, now: u64) -> Result<u64, &'static str> {
-    const ERA: u64 = 1 << TOKEN_COUNTER_BITS;
-    let seconds = now.saturating_sub(FIRST_SECOND);
-    let clock = seconds.saturating_mul(1 << NUMBERS_A_SECOND_BITS);
-    // A clock so far ahead is wrong.
-    let clock = if clock < ERA { clock } else { 0 };
+    let clock = clock(now);
     let counted = counter % ERA;
     if clock > counted {
         return Ok(counter - counted + clock);
     }
     let era = Token(counter).next_era().ok_or("a counter is used up")?;
     Ok(era.0 + clock)
+}
+
+/// How far into its era a counter can be `now`.
+fn clock(now: u64) -> u64 {
+    let seconds = now.saturating_sub(FIRST_SECOND);
+    let clock = seconds.saturating_mul(1 << NUMBERS_A_SECOND_BITS);
+    // A clock so far ahead is wrong.
+    if clock < ERA { clock } else { 0 }
 }

@@ -111,7 +111,7 @@ fn a_cell_that_began_above_another_is_restored_to_higher_tokens_each_time() {
     let restored = |state: &State, now| state.clone().restored(now, None).expect("there is room");
     let of_a_restored_cell = restored(&State::default(), now).last_token;
     for highest in [Token(7), of_a_restored_cell, Token(1 << 60)] {
-        let backup = State::above(highest, None).expect("eras are left");
+        let backup = State::above(highest, now, None).expect("eras are left");
         let mut last = backup.clone();
         for days in [1, 2, 50, 100, 400, 4000] {
             // The old backup, and then a backup of the cell that was made of it.
@@ -127,9 +127,17 @@ fn a_cell_that_began_above_another_is_restored_to_higher_tokens_each_time() {
 
 #[test]
 fn a_cell_without_a_backup_can_begin_with_a_pause() {
-    let state = State::above(Token(7), Some(Millis(60_000))).expect("eras are left");
+    let state = State::above(Token(7), 0, Some(Millis(60_000))).expect("eras are left");
     assert_eq!(stored(&state), state);
     assert!(state.is_paused());
     assert_eq!(state.last_token, Token(ERA));
-    assert_eq!(State::above(Token(u64::MAX), None), None);
+    assert_eq!(State::above(Token(u64::MAX), 0, None), None);
+}
+
+#[test]
+fn cells_that_begin_above_the_same_token_give_no_token_out_twice() {
+    let above = |now| State::above(Token(7), now, None).expect("eras are left");
+    let (first, second) = (above(1_800_000_000), above(1_800_000_060));
+    assert!(first.last_token > Token(ERA));
+    assert!(second.last_token.0 >= first.last_token.0 + 60 * 100_000);
 }
