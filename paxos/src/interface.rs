@@ -260,7 +260,7 @@ pub struct PeerStatus {
     pub persisted: Slot,
     /// The next slot to be sent to it.
     pub next: Slot,
-    /// Microseconds since it was last heard.
+    /// Microseconds since it was last heard, or since the leadership began.
     pub silent_micros: u64,
 }
 

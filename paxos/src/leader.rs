@@ -32,6 +32,8 @@ pub(crate) struct Leader {
     next_heartbeat: Time,
     /// When entries are due that wait for a spare follower.
     next_spare: Option<Time>,
+    /// When the process went on after its last stall.
+    forgiven_at: Time,
 }
 
 #[cfg_attr(feature = "sim", planted::bugs)]
@@ -62,6 +64,7 @@ impl Leader {
             confirm: Confirm::default(),
             next_heartbeat: core.now,
             next_spare: None,
+            forgiven_at: core.now,
         }
     }
 
@@ -188,8 +191,7 @@ impl Leader {
 
     /// The last slot that every follower has that was heard lately.
     pub(crate) fn slowest_live(&self, core: &Core) -> Option<Slot> {
-        let timeout = core.timing.leader_timeout_micros;
-        let live = |peer: &&Progress| core.now.micros_since(peer.last_heard) <= timeout;
+        let live = |peer: &&Progress| self.may_be_live(core, peer);
         self.peers
             .values()
             .filter(live)
@@ -244,9 +246,12 @@ impl Leader {
 
     /// The process stood still: answers may wait unread, so no follower counts as silent yet.
     pub(crate) fn forgive_stall(&mut self, now: Time) {
-        for progress in self.peers.values_mut() {
-            progress.last_heard = now;
-        }
+        self.forgiven_at = now;
+    }
+
+    fn may_be_live(&self, core: &Core, peer: &Progress) -> bool {
+        let silent = core.now.micros_since(peer.last_heard.max(self.forgiven_at));
+        silent <= core.timing.leader_timeout_micros
     }
 
     pub(crate) fn on_accepted(&mut self, core: &mut Core, from: NodeId, accepted: Accepted) {
@@ -351,8 +356,7 @@ impl Leader {
     }
 
     fn reaches_a_quorum(&self, core: &Core) -> bool {
-        let timeout = core.timing.leader_timeout_micros;
-        let heard = |peer: &&Progress| core.now.micros_since(peer.last_heard) <= timeout;
+        let heard = |peer: &&Progress| self.may_be_live(core, peer);
         core.quorum
             .is_accepted_by(1 + self.peers.values().filter(heard).count())
     }

@@ -212,10 +212,9 @@ impl Core {
     fn check_reachable(&self, next: &Members, quorums: Quorums) -> Result<(), ReconfigureRefusal> {
         let status = self.replica.status();
         let within = REACHABLE_WITHIN.as_micros() as u64;
-        let heard = status
-            .peers
-            .iter()
-            .filter(|peer| peer.silent_micros <= within);
+        // A new leader has not heard a dead node for long either, but that one is not synced.
+        let peers = status.peers.iter();
+        let heard = peers.filter(|peer| peer.synced && peer.silent_micros <= within);
         let learning = status.learners.iter().map(|(node, _)| NodeId(node.0));
         let mut reachable: Vec<NodeId> = heard.map(|peer| NodeId(peer.node.0)).collect();
         reachable.extend(learning);
