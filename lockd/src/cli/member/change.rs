@@ -145,15 +145,10 @@ async fn perform(
         config.nodes.push(address.clone());
     }
     loop {
-        let status = match ask_leader(&config, PATIENCE).await {
-            Ok(status) => status,
-            // The change may be under way, so the outcome is worth waiting for.
-            Err(_) if asked => {
-                progress.say("no node answers; asking again");
-                tokio::time::sleep(AGAIN).await;
-                continue;
-            }
-            Err(failure) => return Err(failure),
+        let Ok(status) = ask_leader(&config, PATIENCE).await else {
+            progress.say("no node answers; asking again");
+            tokio::time::sleep(AGAIN).await;
+            continue;
         };
         if (asked || was_done(&status, change)) && is_done(&status, change) {
             return output::print(&format!("done: the cell is in epoch {}\n", status.epoch));
