@@ -33,9 +33,9 @@ struct Leader {
 
 impl Leader {
     fn of_a_new_cell() -> Leader {
-        let nodes = Nodes::started();
-        let leader = nodes.leader();
-        let config = lockd::server::config::NodeConfig::load(&nodes.home(leader).join("node.toml"));
+        // These clients follow no redirect, and a busy machine makes larger cells change leaders.
+        let nodes = Nodes::started_with(1);
+        let config = lockd::server::config::NodeConfig::load(&nodes.home(1).join("node.toml"));
         let address = config.unwrap().address().unwrap().ip().unwrap();
         let identity = nodes.layout.clients[0].parent().unwrap().to_owned();
         Leader {
@@ -69,7 +69,7 @@ async fn open(raw: &mut Raw, nonce: u64, ttl: u64) {
 
 async fn opened(raw: &mut Raw) -> SessionId {
     loop {
-        if let Some(NodeFrame::Opened { result, .. }) = raw.hear().await {
+        if let NodeFrame::Opened { result, .. } = raw.hear().await.expect("the stream is open") {
             return result.unwrap();
         }
     }
