@@ -435,14 +435,15 @@ fn a_timer_is_due_when_a_role_or_the_learning_has_something_to_do() {
 }
 
 #[test]
-fn silence_counts_only_while_the_process_runs() {
+fn a_standstill_deposes_no_leader_and_hides_no_silence() {
     let silent = |replica: &Replica| replica.status().peers[0].silent_micros;
     let half = timing().leader_timeout_micros / 2;
     let mut replica = leading(Vec::new());
     replica.handle(Time(half), Input::Tick);
     assert_eq!(silent(&replica), half, "an ordinary step");
     replica.handle(Time(half + half + 1), Input::Tick);
-    assert_eq!(silent(&replica), 0, "a standstill");
+    assert!(matches!(replica.state, State::Leader(_)), "a standstill");
+    assert_eq!(silent(&replica), 2 * half + 1);
     replica.handle(Time(5), Input::Tick);
     assert_eq!(
         replica.core.now,
