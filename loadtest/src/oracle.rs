@@ -34,7 +34,7 @@ mod tests;
 /// Events that are remembered of each lock, to tell how a violation came about.
 const EVENTS_PER_LOCK: usize = 16;
 
-/// Violations that are kept with their story; further ones are only counted.
+/// Violations that are kept with their story. Of further ones, only the first of each rule is.
 const STORIES_MAX: usize = 8;
 
 /// Tokens that are remembered at least, before those that can no longer come are forgotten.
@@ -340,7 +340,9 @@ impl Oracle {
 
     fn violation(&mut self, lock: LockIndex, what: String) {
         self.violations += 1;
-        if self.stories.len() < STORIES_MAX {
+        let rule = what.split(':').next();
+        let is_of_rule = |story: &Violation| story.what.split(':').next() == rule;
+        if self.stories.len() < STORIES_MAX || !self.stories.iter().any(is_of_rule) {
             let events = &self.locks[lock.0].events;
             let describe = |event: &Event| event.describe(lock, self.number_is);
             let history = events.iter().map(describe).collect();

@@ -210,6 +210,10 @@ fn stories_are_limited_and_violations_are_not() {
     }
     assert!(bench.oracle.violations() >= 100);
     assert_eq!(bench.oracle.stories().len(), STORIES_MAX);
+    bench.granted(A, LOCK, 500, 2);
+    bench.granted(B, LOCK, 501, 3);
+    let last = bench.oracle.stories().last().expect("some are kept");
+    assert!(last.what.starts_with("exclusion: "), "{last}");
 }
 
 #[test]
