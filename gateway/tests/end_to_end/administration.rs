@@ -16,8 +16,8 @@ use gateway::rules::TableLock;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Statement};
 
+use crate::common::until;
 use crate::common::{Bed, connect, refused, show, start_server, start_server_with, try_connect};
-use crate::failover::until;
 
 const GUIDE: &str = include_str!("../../../docs/gateway/postgresql.md");
 

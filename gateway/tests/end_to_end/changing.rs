@@ -11,7 +11,7 @@ use crate::common::mysql::{self, MysqlBed};
 use crate::common::raw::query;
 use crate::common::redis::{RedisBed, with_invoices};
 use crate::common::{
-    Bed, http, refused, show, start_gateway, start_with, ticket, try_connect, wait_until,
+    Bed, http, refused, show, start_gateway, start_with, ticket, try_connect, until,
     write_client_config,
 };
 
@@ -109,31 +109,28 @@ async fn the_store_reads_limits_again_and_names_what_needs_a_restart() {
                 .is_some_and(|it| it.contains(words))
         };
         let is_there = async || std::fs::read_to_string(&log).unwrap().lines().any(has);
-        wait_until(words, is_there).await;
+        until(is_there).await;
     };
     assert_eq!(put("old", 5).await, 204);
 
     configure("connections = 1", "elsewhere", "new");
     gateway.signal(Signal::HUP);
     is_logged("`store.data` has changed: restart").await;
-    wait_until("it writes", async || put("old", 5).await == 204).await;
+    assert_eq!(put("old", 5).await, 204);
 
     // A write under the old rule may still be under way.
     configure("connections = 1", "data", "new");
     gateway.signal(Signal::HUP);
     is_logged("`[[guard]]` has changed: restart").await;
-    wait_until("the old rule counts", async || put("new", 7).await == 428).await;
+    assert_eq!(put("new", 7).await, 428);
 
     configure("connections = 2\nthreads = 2", "data", "old");
     gateway.signal(Signal::HUP);
     is_logged("threads has changed: restart").await;
-    wait_until("it writes", async || put("old", 7).await == 204).await;
+    until(async || put("old", 7).await == 204).await;
     // This connection would have been the only one.
     let _idle = http::Raw::connect(gateway.address).await;
-    wait_until("a second one is served", async || {
-        put("old", 6).await == 412
-    })
-    .await;
+    assert_eq!(put("old", 6).await, 412);
 
     // The gateway logs warnings only, and this all the same.
     let mut drain = Command::new(env!("CARGO_BIN_EXE_gateway"));

@@ -15,10 +15,10 @@ use crate::common::etcd::{Etcd, Holder};
 use crate::common::http::{call, call_until_ready};
 use crate::common::mysql::MysqlBed;
 use crate::common::redis::RedisBed;
+use crate::common::until;
 use crate::common::{
     Bed, GatewayProcess, certificate, connect, mysql, redis, refused, start_gateway, start_server,
 };
-use crate::failover::until;
 
 /// What comes of something: a code and a sentence, if it is refused.
 pub(crate) type Outcome = Result<(), String>;

@@ -5,26 +5,13 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
-use std::time::Duration;
 
 use mysql_async::prelude::Queryable;
 
 use crate::common::mysql::{self, MysqlBed, run};
 use crate::common::pgbouncer::PrivatePooler;
 use crate::common::redis::RedisBed;
-use crate::common::{Bed, Running, granted, refused, show, start_server_with};
-
-/// Asks until it is so.
-pub(crate) async fn until(mut is_so: impl AsyncFnMut() -> bool) {
-    let asking = async {
-        while !is_so().await {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    let patience = Duration::from_secs(60);
-    let done = tokio::time::timeout(patience, asking).await;
-    done.expect("it does not become so");
-}
+use crate::common::{Bed, Running, granted, refused, show, start_server_with, until};
 
 /// What holds once a server may have forgotten: the cell grants `orders/1` to 8, and 9 was the last
 /// token before whatever happened. The server's own mark says 5.

@@ -12,7 +12,7 @@ use lockd_servers::Server;
 use rustix::process::Signal;
 
 use crate::common::http::{Reply, call, call_until_ready, try_call};
-use crate::common::{GatewayProcess, start_gateway, wait_until};
+use crate::common::{GatewayProcess, run_gateway, start_gateway, until};
 
 async fn client(config: &Path) -> Client {
     Client::builder()
@@ -59,20 +59,6 @@ fn is_done(reply: &Reply) -> bool {
     (200..300).contains(&reply.status)
 }
 
-/// The program's exit code and everything it prints.
-fn run(arguments: &[&str], config: &Path) -> (Option<i32>, String) {
-    let output = Command::new(env!("CARGO_BIN_EXE_gateway"))
-        .args(arguments)
-        .arg("--config")
-        .arg(config)
-        .env("RUST_LOG", "error")
-        .output()
-        .unwrap();
-    let text = String::from_utf8_lossy(&output.stdout).into_owned()
-        + &String::from_utf8_lossy(&output.stderr);
-    (output.status.code(), text)
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_gateway_is_active_and_the_next_one_knows_no_less() {
     let cell = DevCell::start(None).unwrap();
@@ -111,17 +97,17 @@ async fn one_gateway_is_active_and_the_next_one_knows_no_less() {
         call(other.address, "GET", "/orders/1", None, "").await.body,
         "second"
     );
-    let (code, text) = run(&["fences"], &other_file);
+    let (code, text) = run_gateway(&["fences"], &other_file);
     assert!(
         code == Some(3) && text.contains("not the active one"),
         "{text}"
     );
-    let (code, text) = run(&["fences", "--json"], &file);
+    let (code, text) = run_gateway(&["fences", "--json"], &file);
     assert!(
         code == Some(0) && text.contains(r#""lock":"orders/1""#),
         "{text}"
     );
-    let (code, text) = run(&["settle", "--lock", "orders/1"], &file);
+    let (code, text) = run_gateway(&["settle", "--lock", "orders/1"], &file);
     assert!(code == Some(0) && text.contains("0 doubts ended"), "{text}");
 
     // A newer holder that the first gateway has admitted; the second has never heard of it.
@@ -162,7 +148,7 @@ async fn a_drained_gateway_leaves_the_writes_to_the_next_one() {
     let other = start_gateway(&other);
     // A client that keeps its connection for later.
     let _idle = std::net::TcpStream::connect(first.address).unwrap();
-    assert_eq!(run(&["drain"], &file).0, Some(0));
+    assert_eq!(run_gateway(&["drain"], &file).0, Some(0));
     assert!(is_done(&put(&other, &ticket, "second").await));
     first.signal(Signal::TERM);
     assert_eq!(first.wait(), Some(0));
@@ -190,7 +176,7 @@ async fn a_gateway_that_reads_new_settings_stays_active_and_keeps_its_order() {
     for (text, is_taken) in [(strict, false), (text, true)] {
         std::fs::write(&file, text).unwrap();
         gateway.signal(Signal::HUP);
-        wait_until("the setting counts", async || {
+        until(async || {
             let reply = try_call(gateway.address, "PUT", "/orders/1", Some(&current), "x").await;
             reply.is_some_and(|reply| {
                 // A gateway that had become active anew would answer so until `settle` has passed.
@@ -201,7 +187,7 @@ async fn a_gateway_that_reads_new_settings_stays_active_and_keeps_its_order() {
         .await;
     }
     assert_eq!(write(&late).await.status, 412);
-    assert_eq!(run(&["fences"], &file).0, Some(0));
+    assert_eq!(run_gateway(&["fences"], &file).0, Some(0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -248,7 +234,7 @@ async fn the_commands_say_what_the_guarantee_rests_on() {
     let dir = tempfile::tempdir().unwrap();
     crate::common::write_client_config(&dir.path().join("client.toml"));
     let file = config(dir.path(), "one", &server, Path::new("client.toml"));
-    let (code, text) = run(&["check"], &file);
+    let (code, text) = run_gateway(&["check"], &file);
     assert_eq!(code, Some(0), "{text}");
     for part in [
         "compares no tokens",
@@ -257,25 +243,25 @@ async fn the_commands_say_what_the_guarantee_rests_on() {
     ] {
         assert!(text.contains(part), "{part} is not in {text}");
     }
-    let (code, text) = run(&["fences"], &file);
+    let (code, text) = run_gateway(&["fences"], &file);
     assert!(
         code == Some(3) && text.contains("does the gateway run?"),
         "{text}"
     );
-    assert_eq!(run(&["install"], &file).0, Some(2));
+    assert_eq!(run_gateway(&["install"], &file).0, Some(2));
     let of_nobody = std::fs::read_to_string(&file)
         .unwrap()
         .replace(&format!(":{}\"", server.port()), ":1\"");
     std::fs::write(&file, of_nobody).unwrap();
     for command in ["check", "serve"] {
-        let (code, text) = run(&[command], &file);
+        let (code, text) = run_gateway(&[command], &file);
         assert!(code == Some(3) && text.contains("cannot connect"), "{text}");
     }
     let without = std::fs::read_to_string(&file)
         .unwrap()
         .replace("control =", "#");
     std::fs::write(&file, without).unwrap();
-    let (code, text) = run(&["settle"], &file);
+    let (code, text) = run_gateway(&["settle"], &file);
     assert!(code == Some(2) && text.contains("http.control"), "{text}");
 }
 

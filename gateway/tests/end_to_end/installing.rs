@@ -312,7 +312,7 @@ async fn a_certificate_of_version_1_will_do_where_any_does() {
             .await
             .unwrap();
         let show = "show ssl_max_protocol_version";
-        crate::failover::until(async || {
+        crate::common::until(async || {
             let fresh = connect(&bed.server.url("postgres", &bed.database)).await;
             fresh.query_one(show, &[]).await.unwrap().get::<_, &str>(0) == version
         })

@@ -9,20 +9,10 @@ use gateway::findings::{Finding, Severity};
 use gateway::mysql::check::check;
 
 use crate::common::mysql::{MysqlBed, connect, refused, run, start_server};
+use crate::common::run_gateway;
 
 fn gateway(bed: &MysqlBed, arguments: &[&str]) -> (Option<i32>, String) {
-    let out = Command::new(env!("CARGO_BIN_EXE_gateway"))
-        .args(arguments)
-        .arg("--config")
-        .arg(bed.dir.path().join("gateway.toml"))
-        .env("RUST_LOG", "error")
-        .output()
-        .unwrap();
-    let text = [out.stdout, out.stderr].concat();
-    (
-        out.status.code(),
-        String::from_utf8_lossy(&text).into_owned(),
-    )
+    run_gateway(arguments, &bed.dir.path().join("gateway.toml"))
 }
 
 fn write_config(bed: &MysqlBed, text: &str) {

@@ -2,7 +2,7 @@
 
 use std::io::Write as _;
 use std::os::unix::net::UnixStream;
-use std::process::{Command, Output};
+use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use rustix::process::Signal;
 use tokio_postgres::NoTls;
 
 use crate::common::raw::query;
+use crate::common::run_gateway;
 use crate::common::{Bed, connect, granted, refused, show, start_gateway, try_connect};
 
 const WRITE: &str = "update orders set v = 'old' where id = 1";
@@ -188,17 +189,7 @@ async fn a_prepared_transaction_in_the_way_is_waited_for_and_named() {
 }
 
 pub(crate) fn gateway(bed: &Bed, arguments: &[&str]) -> (Option<i32>, String) {
-    let file = bed.dir.path().join("gateway.toml");
-    let output: Output = Command::new(env!("CARGO_BIN_EXE_gateway"))
-        .args(arguments)
-        .arg("--config")
-        .arg(&file)
-        .env("RUST_LOG", "error")
-        .output()
-        .unwrap();
-    let text = String::from_utf8_lossy(&output.stdout).into_owned()
-        + &String::from_utf8_lossy(&output.stderr);
-    (output.status.code(), text)
+    run_gateway(arguments, &bed.dir.path().join("gateway.toml"))
 }
 
 #[tokio::test(flavor = "multi_thread")]

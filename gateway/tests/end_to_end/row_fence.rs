@@ -1,9 +1,7 @@
 //! The row fence through the gateway, as applications see it.
 
 use crate::common::raw::query;
-use crate::common::{
-    Bed, connect, granted, refused, show, start_server_with, try_connect, wait_until,
-};
+use crate::common::{Bed, connect, granted, refused, show, start_server_with, try_connect, until};
 
 #[tokio::test]
 async fn a_holder_writes_and_its_predecessor_is_refused_with_all_the_facts() {
@@ -539,7 +537,7 @@ async fn an_admission_sees_rows_that_an_older_holder_locked_while_it_waited() {
         let sql = "select from pg_stat_activity where datname = current_database()
             and query like 'select a.status%' and wait_event = $1";
         let waits = async || !watching.query(sql, &[&what]).await.unwrap().is_empty();
-        wait_until(what, waits).await;
+        until(waits).await;
     };
     let (admitted, ()) = tokio::join!(admitting.query_one(admit, &[]), async {
         waits_for("transactionid").await;

@@ -15,8 +15,8 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
+use crate::common::until;
 use crate::common::{start_with, ticket, verifier, write_client_config};
-use crate::failover::until;
 
 struct Server {
     addr: SocketAddr,

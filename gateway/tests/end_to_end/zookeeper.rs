@@ -8,10 +8,10 @@ use gateway::cell::{Cell as _, ZookeeperCell};
 use gateway::config::{Config, LockService, TlsFiles};
 use lockd_protocol::types::{LockName, Token};
 
+use crate::common::until;
 use crate::common::zookeeper::Zookeeper;
 use crate::common::{Bed, GatewayProcess, certificate, connect, start_gateway, start_server};
 use crate::etcd::{Postgres, Writer as _, assert_refused, knows_no_less};
-use crate::failover::until;
 
 const LOCK: &str = "orders/1";
 

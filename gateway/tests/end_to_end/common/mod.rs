@@ -22,6 +22,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
 
 use gateway::cell::StaticCell;
 use gateway::config::{Config, FenceMode, PostgresConfig, TlsFiles, Upstream};
@@ -357,13 +358,26 @@ pub fn start_with(mut command: Command) -> GatewayProcess {
     GatewayProcess { address, child }
 }
 
-/// Fails if it has not happened after a minute.
-pub async fn wait_until(what: &str, mut happened: impl AsyncFnMut() -> bool) {
-    let begun = std::time::Instant::now();
-    while !happened().await {
-        assert!(begun.elapsed().as_secs() < 60, "{what}: never happened");
-        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-    }
+/// The program's exit code and everything it prints.
+pub fn run_gateway(arguments: &[&str], config: &Path) -> (Option<i32>, String) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_gateway"));
+    command.args(arguments).arg("--config").arg(config);
+    let output = command.env("RUST_LOG", "error").output().unwrap();
+    let text = [output.stdout, output.stderr].concat();
+    let text = String::from_utf8_lossy(&text).into_owned();
+    (output.status.code(), text)
+}
+
+/// Asks until it is so, for a minute at most.
+pub async fn until(mut is_so: impl AsyncFnMut() -> bool) {
+    let asking = async {
+        while !is_so().await {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    let patience = Duration::from_secs(60);
+    let done = tokio::time::timeout(patience, asking).await;
+    done.expect("it does not become so");
 }
 
 pub async fn connect(url: &str) -> Client {

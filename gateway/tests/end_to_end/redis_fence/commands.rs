@@ -1,22 +1,11 @@
 //! What `gateway check`, `install` and `fences` say of a Redis, and what they mend.
 
-use std::process::{Command, Output};
-
 use super::command_of;
 use crate::common::redis::RedisBed;
+use crate::common::run_gateway;
 
 fn gateway(bed: &RedisBed, arguments: &[&str]) -> (Option<i32>, String) {
-    let file = bed.dir.path().join("gateway.toml");
-    let output: Output = Command::new(env!("CARGO_BIN_EXE_gateway"))
-        .args(arguments)
-        .arg("--config")
-        .arg(&file)
-        .env("RUST_LOG", "error")
-        .output()
-        .unwrap();
-    let text = String::from_utf8_lossy(&output.stdout).into_owned()
-        + &String::from_utf8_lossy(&output.stderr);
-    (output.status.code(), text)
+    run_gateway(arguments, &bed.dir.path().join("gateway.toml"))
 }
 
 #[tokio::test(flavor = "multi_thread")]
