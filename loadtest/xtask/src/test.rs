@@ -198,8 +198,11 @@ pub(crate) fn run(arguments: &TestArgs) -> Result<(), Failure> {
         let computing = scope.spawn(computing);
         (waiting(), computing.join())
     });
-    computed.map_err(|_| Failure("a thread panicked".to_owned()))??;
-    waited?;
+    let computed = computed.map_err(|_| Failure("a thread panicked".to_owned()))?;
+    match (waited, computed) {
+        (Err(Failure(one)), Err(Failure(other))) => return Err(Failure(format!("{one}\n{other}"))),
+        (waited, computed) => waited.and(computed)?,
+    }
     if arguments.long {
         run_cargo(&root, LARGE, &variables)?;
         let floods = ("FLOODS", OsString::from("20"));
