@@ -34,7 +34,7 @@ mod tests;
 /// Events that are remembered of each lock, to tell how a violation came about.
 const EVENTS_PER_LOCK: usize = 16;
 
-/// Violations that are kept with their story. Of further ones, only the first of each rule is.
+/// Violations that keep their story. After these, only the first violation of each rule keeps it.
 const STORIES_MAX: usize = 8;
 
 /// Tokens that are remembered at least, before those that can no longer come are forgotten.

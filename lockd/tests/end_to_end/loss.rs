@@ -31,7 +31,7 @@ fn the_tokens_of_a_new_cell_begin_above_those_of_the_lost_one() {
     (1..=3).for_each(|node| nodes.start(node));
     nodes.wait_for_leader();
     let first = next_token(&nodes);
-    assert!((SECOND_ERA..2 * SECOND_ERA).contains(&first), "{first}");
+    assert!((SECOND_ERA + 1..2 * SECOND_ERA).contains(&first), "{first}");
     // A node that joins gets the first state from the others.
     let fourth = nodes.prepare_and_add();
     nodes.succeed(&["member", "remove", "1"]);

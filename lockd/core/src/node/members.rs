@@ -212,7 +212,7 @@ impl Core {
     fn check_reachable(&self, next: &Members, quorums: Quorums) -> Result<(), ReconfigureRefusal> {
         let status = self.replica.status();
         let within = REACHABLE_WITHIN.as_micros() as u64;
-        // A new leader has not heard a dead node for long either, but that one is not synced.
+        // A new leader counts silence from its election. Only `synced` shows that a node answered.
         let peers = status.peers.iter();
         let heard = peers.filter(|peer| peer.synced && peer.silent_micros <= within);
         let learning = status.learners.iter().map(|(node, _)| NodeId(node.0));
