@@ -16,19 +16,20 @@ pub struct Finding {
     pub what: String,
     /// Statements or commands that mend it.
     pub remedy: Option<String>,
-    /// Writes pass without the fence as long as this is so.
+    /// Stale writes may take effect while this finding holds, so the gateway refuses clients.
     pub opens: bool,
 }
 
 impl Finding {
-    /// The fence does not hold, and this mends it.
+    /// Builds a problem with its remedy. A problem stops the service unless it is marked
+    /// [`harmless`](Finding::harmless).
     #[must_use]
     pub fn problem(what: impl Into<String>, remedy: impl Into<String>) -> Finding {
         Finding {
             severity: Severity::Problem,
             what: what.into(),
             remedy: Some(remedy.into()),
-            opens: false,
+            opens: true,
         }
     }
 
@@ -41,6 +42,13 @@ impl Finding {
             remedy,
             opens: false,
         }
+    }
+
+    /// Marks a problem that cannot let a stale write through. The gateway logs it and keeps serving.
+    #[must_use]
+    pub fn harmless(mut self) -> Finding {
+        self.opens = false;
+        self
     }
 
     /// Marks a problem because of which writes pass without the fence: a gateway that serves

@@ -109,9 +109,10 @@ mod tests {
     #[test]
     fn only_a_finding_that_opens_the_fence_keeps_clients_out() {
         let (standing, telemetry) = (Standing::default(), telemetry());
-        standing.update(vec![Finding::problem("no pooler", "start it")], &telemetry);
+        let harmless = Finding::problem("no pooler", "start it").harmless();
+        standing.update(vec![harmless], &telemetry);
         assert_eq!(standing.objection(), None);
-        let open = Finding::problem("orders is not under guard", "install").opening();
+        let open = Finding::problem("orders is not under guard", "install");
         standing.update(vec![open], &telemetry);
         let objection = standing.objection().unwrap();
         assert_eq!(
@@ -127,7 +128,7 @@ mod tests {
         let (standing, telemetry) = (Standing::default(), telemetry());
         let mut changes = standing.changes();
         standing.update(vec![Finding::note("an owner can log in", None)], &telemetry);
-        let open = Finding::problem("orders is not under guard", "install").opening();
+        let open = Finding::problem("orders is not under guard", "install");
         let (mut opened, found) = (Box::pin(changes.opened()), vec![open]);
         assert!(is_pending(&mut opened).await);
         standing.update(found, &telemetry);

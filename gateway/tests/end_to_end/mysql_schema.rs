@@ -1,0 +1,1 @@
+//! The MariaDB and MySQL guard while the schema changes.

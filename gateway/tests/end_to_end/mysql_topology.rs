@@ -1,0 +1,1 @@
+//! MariaDB and MySQL with replicas, load balancers and hosted settings.

@@ -1,0 +1,1 @@
+//! `gateway install` on a PostgreSQL database that is in use.

@@ -1,0 +1,1 @@
+//! The PostgreSQL guard while the schema changes.

@@ -1,0 +1,1 @@
+//! The gateway keeps the TLS and authentication rules of the PostgreSQL server.

@@ -1,0 +1,1 @@
+//! PostgreSQL with several hosts, failovers and load balancers.

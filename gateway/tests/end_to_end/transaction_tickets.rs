@@ -1,0 +1,1 @@
+//! Tickets for one transaction, in PostgreSQL.
