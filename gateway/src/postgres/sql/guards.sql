@@ -30,7 +30,8 @@ language sql immutable as $$ select {observes} $$;
 -- fence.carried(). Null if that is nothing.
 create or replace function fence.told() returns text
 language sql stable as $$
-  select coalesce(nullif(current_setting('fence.told', true), ''), (
+  select coalesce(substring(current_setting('fence.ticket', true) from '^[{].*'),
+    nullif(current_setting('fence.told', true), ''), (
     select '{} ' || string_agg(substr(c.name, 16), '' order by c.name)
       from pg_cursors c where starts_with(c.name, 'fence.word')))
 $$;
@@ -108,12 +109,12 @@ return regexp_replace(pattern, '([\\%_])', '\\\1', 'g')
   || case kind when 'prefix' then '%' else '' end;
 
 -- The lock that the writer's session carries, if it carries one and no more, and that is current.
--- What a transaction was told is not looked at: a session with such a row has its own registration,
--- and its gateway tells it nothing.
+-- Tickets of the transaction replace those of the session, so the view is empty while there are any.
 create or replace view fence.mine as
   select s.lock from fence.session s
    where s.pid = pg_backend_pid() and s.alone and not s.stale and s.home = s.tableoid
-     and fence.is_own(s.port, s.addr, s.started) and not fence.observes();
+     and fence.is_own(s.port, s.addr, s.started) and not fence.observes()
+     and starts_with(current_setting('fence.ticket', true), '{') is not true;
 alter view fence.mine owner to fence_owner;
 
 -- What the writer's session carries, locked to the end of its transaction; null if that is nothing,
@@ -129,10 +130,14 @@ alter view fence.mine owner to fence_owner;
 -- prove anything, the rest is for messages. An invented pass matches no row; a client that replays
 -- a pass has in effect shown the ticket again.
 --
+-- When a client sets fence.ticket for one transaction, its gateway replaces the value by that same
+-- text, in either mode. The server then ends the tickets as it ends any local setting.
+--
 -- Called by the guards only, as their owner.
 create or replace function fence.carried() returns text[] language plpgsql as $$
 declare
-  told text := current_setting('fence.told', true);
+  told text := case when starts_with(current_setting('fence.ticket', true), '{')
+    then current_setting('fence.ticket', true) else current_setting('fence.told', true) end;
   passes uuid[];
   one uuid;
   epoch record;
@@ -207,11 +212,21 @@ begin
           || 'lock again and show the new ticket. If that is refused, too, tell the operator: the '
           || 'cell''s tokens are below those of an earlier cell.';
   end if;
+  -- A pass that the snapshot does not contain was admitted after the snapshot was taken, so the
+  -- transaction may have missed the previous holder's last writes.
+  if current_setting('transaction_isolation') in ('repeatable read', 'serializable') and exists (
+    select from unnest(split_part(told, ' ', 1)::uuid[]) p (pass)
+     where not exists (select from fence.epoch e where e.pass = p.pass))
+  then
+    raise exception 'the ticket was presented after this transaction took its snapshot'
+      using errcode = 'FN005', schema = at_schema, table = at_table,
+        hint = 'Under REPEATABLE READ and SERIALIZABLE, present the ticket before the first query.';
+  end if;
   raise exception 'a write to %.% needs %', at_schema, at_table, needed
     using errcode = 'FN002', schema = at_schema, table = at_table,
-      hint = 'Acquire the lock and show its ticket first, through the gateway and on this same '
-        || 'session: SET fence.ticket = ''...''. In transaction mode it does not cover what '
-        || 'follows a COMMIT within a procedure or within one message: send that on its own.';
+      hint = 'Acquire the lock and present its ticket first, through the gateway and in this '
+        || 'transaction: SET LOCAL fence.ticket = ''...''. In transaction mode a session ticket '
+        || 'does not cover statements that follow a COMMIT in a procedure or in one message.';
 end $$;
 
 -- Lets a write pass or refuses it, whatever the session carries, and however it has shown that.
