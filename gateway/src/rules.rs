@@ -17,6 +17,7 @@ pub use lockd_protocol::pattern::{InvalidPattern, LockPattern};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RowLock {
     text: String,
+    migration_lock: Option<LockName>,
 }
 
 /// A piece of a row's lock.
@@ -32,6 +33,7 @@ impl RowLock {
         let wrong = |what: &str| Err(format!("{:?}: {what}", shortened(text)));
         let lock = RowLock {
             text: text.to_owned(),
+            migration_lock: None,
         };
         let mut plain = String::new();
         for piece in lock.pieces() {
@@ -60,6 +62,12 @@ impl RowLock {
         &self.text
     }
 
+    /// Returns the lock whose holder may write every row. It is not ordered with the rows' locks.
+    #[must_use]
+    pub fn migration_lock(&self) -> Option<&LockName> {
+        self.migration_lock.as_ref()
+    }
+
     /// The same lock named by other columns. None if one of them has no counterpart.
     pub(crate) fn named_by<'a>(
         &self,
@@ -72,10 +80,13 @@ impl RowLock {
                 Piece::Column(name) => text.extend(["{", counterpart(name)?, "}"]),
             }
         }
-        Some(RowLock { text })
+        Some(RowLock {
+            text,
+            migration_lock: self.migration_lock.clone(),
+        })
     }
 
-    /// What the names of the locks are made of, in order.
+    /// Splits the name into its text and its columns, in order.
     pub(crate) fn pieces(&self) -> impl Iterator<Item = Piece<'_>> {
         self.text.split_inclusive('}').flat_map(|part| {
             let column = part.strip_suffix('}').and_then(|part| part.split_once('{'));
@@ -117,7 +128,38 @@ impl TableLock {
         Ok(TableLock::Any(pattern))
     }
 
-    /// A pattern that every lock matches which covers anything of the table.
+    /// Adds one lock that covers all rows to a rule that gives each row its own.
+    ///
+    /// # Errors
+    /// A sentence for the configuration's error.
+    pub fn with_migration_lock(self, name: &str) -> Result<TableLock, String> {
+        let TableLock::OfRow(mut lock) = self else {
+            return Err(format!(
+                "is for rules with a lock for each row; a lock that matches {:?} covers the whole \
+                 table already",
+                self.to_string()
+            ));
+        };
+        if name.contains(['{', '}', '%']) {
+            return Err(format!(
+                "{:?}: name one lock, without % or columns",
+                shortened(name)
+            ));
+        }
+        lock.migration_lock = Some(LockName::new(name).map_err(|error| error.to_string())?);
+        Ok(TableLock::OfRow(lock))
+    }
+
+    /// Returns the lock that covers all rows, if the rule has a lock for each row and names one.
+    #[must_use]
+    pub fn migration_lock(&self) -> Option<&LockName> {
+        match self {
+            TableLock::Any(_) => None,
+            TableLock::OfRow(lock) => lock.migration_lock(),
+        }
+    }
+
+    /// Returns a pattern that matches all locks of the rule, except its migration lock.
     #[must_use]
     pub fn pattern(&self) -> LockPattern {
         match self {
@@ -142,7 +184,7 @@ impl fmt::Display for TableLock {
 /// A table under guard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TableRule {
-    /// Schema of the table, as the catalog spells it.
+    /// Schema of the table, as the catalog spells it. Each `*` stands for any characters.
     pub schema: String,
     /// Name of the table, as the catalog spells it.
     pub table: String,
@@ -172,6 +214,49 @@ impl TableRule {
             lock,
         })
     }
+
+    /// Whether the rule is for the tables of this name in several schemas.
+    #[must_use]
+    pub fn has_schema_pattern(&self) -> bool {
+        self.schema.contains('*')
+    }
+
+    /// Whether the rule names this table. The caller excludes the server's own schemas.
+    #[must_use]
+    pub fn matches(&self, schema: &str, table: &str) -> bool {
+        self.table == table && matches_pattern(&self.schema, schema)
+    }
+
+    /// Returns the rule for the table in one of the schemas that match.
+    #[must_use]
+    pub fn in_schema(&self, schema: &str) -> TableRule {
+        TableRule {
+            schema: schema.to_owned(),
+            ..self.clone()
+        }
+    }
+}
+
+/// Returns the rule of a table: the one that names its schema, or else the first pattern that
+/// matches.
+#[must_use]
+pub fn rule_for<'a>(rules: &'a [TableRule], schema: &str, table: &str) -> Option<&'a TableRule> {
+    let matching = rules.iter().filter(|rule| rule.matches(schema, table));
+    matching.min_by_key(|rule| rule.has_schema_pattern())
+}
+
+fn matches_pattern(pattern: &str, name: &str) -> bool {
+    let Some((first, others)) = pattern.split_once('*') else {
+        return pattern == name;
+    };
+    let (middle, last) = others.rsplit_once('*').unwrap_or(("", others));
+    let rest = name.strip_prefix(first);
+    let rest = rest.and_then(|rest| rest.strip_suffix(last));
+    rest.and_then(|rest| {
+        let mut parts = middle.split('*');
+        parts.try_fold(rest, |rest, part| Some(rest.split_once(part)?.1))
+    })
+    .is_some()
 }
 
 impl fmt::Display for TableRule {
@@ -182,12 +267,24 @@ impl fmt::Display for TableRule {
 
 /// A guard rule of any kind of server.
 pub struct Guard {
-    /// What is under guard, in words.
+    /// The guarded resource, in words.
     pub(crate) resource: String,
     /// The locks that cover it, as they were written.
     pub(crate) locks: String,
     /// A pattern that all of them match.
     pub(crate) pattern: LockPattern,
+}
+
+impl Guard {
+    /// Returns the guard of a table's rule, followed by that of its migration lock.
+    pub(crate) fn of_table(rule: &TableRule) -> impl Iterator<Item = Guard> + use<> {
+        let migration = rule.lock.migration_lock().map(|lock| Guard {
+            resource: rule.to_string(),
+            locks: lock.as_str().to_owned(),
+            pattern: LockPattern::Exact(lock.clone()),
+        });
+        std::iter::once(Guard::from(rule)).chain(migration)
+    }
 }
 
 impl From<&TableRule> for Guard {
@@ -308,6 +405,46 @@ mod tests {
         ] {
             assert!(TableLock::parse(text).is_err(), "{text:?}");
         }
+    }
+
+    #[test]
+    fn a_migration_lock_is_one_name_beside_a_row_rule() {
+        let with = |rule: &str, name: &str| TableLock::parse(rule)?.with_migration_lock(name);
+        let rule = TableRule::parse("orders", with("orders/{id}", "migrate").unwrap()).unwrap();
+        assert_eq!(rule.lock.migration_lock(), Some(&lock("migrate")));
+        let watched: Vec<_> = Guard::of_table(&rule).map(|guard| guard.locks).collect();
+        assert_eq!(watched, ["orders/{id}", "migrate"]);
+        assert!(with("orders/%", "migrate").is_err());
+        for name in ["", "migrate/%", "migrate/{id}"] {
+            assert!(with("orders/{id}", name).is_err(), "{name:?}");
+        }
+    }
+
+    #[test]
+    fn a_star_in_a_schema_stands_for_any_characters() {
+        for (pattern, name, expected) in [
+            ("tenant_*", "tenant_7", true),
+            ("tenant_*", "tenant_", true),
+            ("tenant_*", "tenants7", false),
+            ("*", "public", true),
+            ("a*a", "a", false),
+            ("a*b*c", "a-c-b-c", true),
+            ("a*b*c", "a-c-c", false),
+            ("public", "public2", false),
+        ] {
+            assert_eq!(matches_pattern(pattern, name), expected, "{pattern} {name}");
+        }
+    }
+
+    #[test]
+    fn a_named_schema_wins_over_the_first_pattern() {
+        let rule = |table| TableRule::parse(table, TableLock::parse("%").unwrap()).unwrap();
+        let rules = ["t*.orders", "*.orders", "t1.orders"].map(rule);
+        let found = |schema, table| rule_for(&rules, schema, table).map(ToString::to_string);
+        assert_eq!(found("t1", "orders").unwrap(), "t1.orders");
+        assert_eq!(found("t2", "orders").unwrap(), "t*.orders");
+        assert_eq!(found("u", "orders").unwrap(), "*.orders");
+        assert_eq!(found("t1", "stock"), None);
     }
 
     #[test]

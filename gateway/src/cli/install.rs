@@ -3,14 +3,16 @@
 use std::path::Path;
 
 use super::report::print_findings;
-use super::{Failure, nothing_to_install, runtime};
+use super::{Failure, admin_url, nothing_to_install, runtime};
 use crate::config::{Config, PostgresConfig, Upstream};
 use crate::findings::Finding;
 use crate::{mysql, postgres, redis};
 
 /// Puts the fence into the server of a configuration, or prints how.
 pub(super) fn run(file: &Path, print: bool, admin: Option<&str>) -> Result<(), Failure> {
-    match Config::load(file)?.upstream {
+    let upstream = Config::load(file)?.upstream;
+    admin_url::require_configured(admin, &upstream)?;
+    match upstream {
         Upstream::Postgres(config) if print => print!("{}", postgres::sql::install(&config)),
         Upstream::Postgres(config) => {
             let rights = into_postgres(&config, admin)?;

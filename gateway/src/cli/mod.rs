@@ -1,5 +1,6 @@
 //! The `gateway` command: flags, exit codes, and one file per longer subcommand.
 
+pub(crate) mod admin_url;
 mod dev;
 mod drain;
 mod fences;
@@ -68,8 +69,8 @@ enum Command {
         #[arg(long)]
         print: bool,
         /// Run it as this administrator: postgres://user:password@host/database,
-        /// mysql://user:password@host or redis://user:password@host. Host and port are those of
-        /// the configuration.
+        /// mysql://user:password@host or redis://user:password@host. Host, port and database
+        /// may be left out, and must not differ from those of the configuration.
         #[arg(long, value_name = "URL", conflicts_with = "print")]
         admin: Option<String>,
     },

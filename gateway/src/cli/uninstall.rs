@@ -3,14 +3,16 @@
 use std::path::Path;
 
 use super::report::print_findings;
-use super::{Failure, nothing_to_install, runtime};
+use super::{Failure, admin_url, nothing_to_install, runtime};
 use crate::config::{Config, Upstream};
 use crate::findings::Finding;
 use crate::{mysql, postgres, redis};
 
 /// Takes the fence out of the server of a configuration, or prints how.
 pub(super) fn run(file: &Path, print: bool, admin: Option<&str>) -> Result<(), Failure> {
-    let left = match Config::load(file)?.upstream {
+    let upstream = Config::load(file)?.upstream;
+    admin_url::require_configured(admin, &upstream)?;
+    let left = match upstream {
         Upstream::Postgres(config) if print => {
             print!("{}", postgres::uninstall::sql(&config));
             return Ok(());

@@ -268,6 +268,7 @@ struct RawGuard {
     keys: Option<OneOrMore>,
     path: Option<String>,
     lock: String,
+    migration_lock: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -315,6 +316,10 @@ impl Raw {
             return wrong("guard", format!("more than {GUARD_RULES_MAX} rules"));
         }
         let guards = &self.guard;
+        let is_misplaced = |rule: &RawGuard| rule.migration_lock.is_some() && rule.table.is_none();
+        if guards.iter().any(is_misplaced) {
+            return wrong("guard.migration_lock", "is for rules with `table` only");
+        }
         let upstreams = [
             self.postgres
                 .map(|raw| raw.check(dir, guards, self.policy).map(Upstream::Postgres)),
@@ -406,10 +411,12 @@ fn socket_mode(text: Option<&str>) -> Result<u32, Wrong> {
 
 impl RawGuard {
     fn table_lock(&self) -> Result<TableLock, Wrong> {
-        TableLock::parse(&self.lock).map_err(|reason| Wrong {
-            field: "guard.lock".into(),
-            reason,
-        })
+        let lock = TableLock::parse(&self.lock).or_else(|reason| wrong("guard.lock", reason))?;
+        let Some(name) = &self.migration_lock else {
+            return Ok(lock);
+        };
+        let lock = lock.with_migration_lock(name);
+        lock.or_else(|reason| wrong("guard.migration_lock", reason))
     }
 
     fn lock_pattern(&self) -> Result<LockPattern, Wrong> {

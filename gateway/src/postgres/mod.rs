@@ -112,7 +112,7 @@ impl Fenced for Postgres {
     }
 
     fn guards(postgres: &PostgresConfig) -> Vec<Guard> {
-        postgres.guards.iter().map(Guard::from).collect()
+        postgres.guards.iter().flat_map(Guard::of_table).collect()
     }
 
     fn new(_: &Config, postgres: &PostgresConfig) -> Result<Postgres, TlsError> {
