@@ -7,6 +7,7 @@
 //! * [`dev`]: a whole cell in this process.
 //! * [`cli`]: the `lockd` command line.
 //! * [`logging`], [`monitoring`]: the log, and the address for monitoring systems.
+//! * [`reload`], [`validity`], [`supervisor`]: changed and expiring credentials; systemd.
 //! * [`listen`], [`manual`]: sockets, and manual pages with completions; for the gateway as well.
 
 mod authority;
@@ -20,8 +21,10 @@ pub mod listen;
 pub mod logging;
 pub mod manual;
 pub mod monitoring;
+pub mod reload;
 pub mod renewal;
 pub mod restore;
 pub mod server;
+pub mod supervisor;
 pub mod ticket_keys;
-mod validity;
+pub mod validity;

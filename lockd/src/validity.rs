@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use lockd_client::files;
 use x509_parser::prelude::{ASN1Time, FromDer as _, X509Certificate};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -11,28 +12,55 @@ const DAYS_BEFORE: i64 = 30;
 
 /// When a certificate expires.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Validity {
+pub struct Validity {
     until: ASN1Time,
 }
 
 impl Validity {
     /// Reads it from a certificate, DER.
-    pub(crate) fn of(certificate: &[u8]) -> Option<Validity> {
+    #[must_use]
+    pub fn of(certificate: &[u8]) -> Option<Validity> {
         let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
         Some(Validity {
             until: parsed.validity().not_after,
         })
     }
 
+    /// Returns the earliest expiry among the certificates of a PEM file.
+    #[must_use]
+    pub fn of_pem(pem: &[u8]) -> Option<Validity> {
+        let chain = files::certificates(pem).ok()?;
+        let all = chain.iter().filter_map(|each| Validity::of(each));
+        all.min_by_key(|each| each.timestamp())
+    }
+
+    /// Seconds since 1970, for metrics.
+    #[must_use]
+    pub fn timestamp(self) -> i64 {
+        self.until.timestamp()
+    }
+
+    /// Logs the warning for `whose` certificate, if there is one; after the expiry as an error.
+    pub fn log(self, whose: &str) {
+        let remedy = "put a renewed one in its place (`lockd cert renew`, or your own authority)";
+        match self.warning(whose) {
+            Some(warning) if self.is_over() => tracing::error!("{warning}: {remedy}"),
+            Some(warning) => tracing::warn!("{warning}: {remedy}"),
+            None => {}
+        }
+    }
+
     /// For programs: RFC 3339.
-    pub(crate) fn to_rfc3339(self) -> String {
+    #[must_use]
+    pub fn to_rfc3339(self) -> String {
         let seconds = u64::try_from(self.until.timestamp()).unwrap_or(0);
         let until = UNIX_EPOCH + Duration::from_secs(seconds);
         humantime::format_rfc3339_seconds(until).to_string()
     }
 
     /// The warning for `whose` certificate, if it expires soon or has expired.
-    pub(crate) fn warning(self, whose: &str) -> Option<String> {
+    #[must_use]
+    pub fn warning(self, whose: &str) -> Option<String> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let now = now.map_or(0, |now| now.as_secs() as i64);
         let until = self.to_rfc3339();
@@ -43,7 +71,8 @@ impl Validity {
         })
     }
 
-    pub(crate) fn is_over(self) -> bool {
+    #[must_use]
+    pub fn is_over(self) -> bool {
         self.until < ASN1Time::now()
     }
 }
