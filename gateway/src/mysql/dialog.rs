@@ -5,8 +5,9 @@
 use super::attributes::text_behind;
 use super::messages::{Fenced, Refused};
 use super::packet::{self, HEADER_BYTES, Header, PAYLOAD_MAX};
-use super::response::{Dialect, IN_TRANSACTION, LOOK_BYTES, Response, Taken, Violation};
-use super::statement::{Verdict, judge};
+use super::response::{Dialect, LOOK_BYTES, Response, Taken, Violation};
+use super::statement::{Verdict, effects, judge};
+use super::transaction::{Effect, Transaction};
 use crate::limits::{
     ERROR_LOOK_BYTES, MYSQL_SHORT_ANSWER_BYTES_MAX, RELAY_BUFFER_BYTES, STATEMENT_LOOK_BYTES,
 };
@@ -23,12 +24,24 @@ enum Turn {
     File,
     /// The client goes on with a login.
     Login,
+    /// The gateway has to act before the next command runs.
+    Gateway(Duty),
+}
+
+/// Work of the gateway between an answer and the next command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Duty {
+    /// Asks whether the transaction has survived an error.
+    AskStatus,
+    /// Takes the tickets of an ended transaction away.
+    ExpireTickets,
 }
 
 /// A command whose answer is held back until the gateway has done its part.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Special {
     Show(String),
+    ShowForTransaction(String),
     Reset,
     ChangeUser,
 }
@@ -69,10 +82,13 @@ impl Side {
 pub(super) struct Dialog {
     pub(super) from_client: Side,
     pub(super) from_server: Side,
-    dialect: Dialect,
+    pub(super) dialect: Dialect,
+    pub(super) transaction: Transaction,
     turn: Turn,
     special: Option<Special>,
     held: Option<Held>,
+    /// The turn that follows the held answer.
+    after_held: Turn,
     refused: Option<Refused>,
     /// A refused command is taken out: how much of its packet is still to come.
     dropping: Option<usize>,
@@ -87,8 +103,6 @@ pub(super) struct Dialog {
     gave_up: bool,
     /// How many answers have ended.
     answers: u64,
-    /// The last answer that said so left a transaction open.
-    in_transaction: bool,
 }
 
 impl Dialog {
@@ -101,6 +115,7 @@ impl Dialog {
             turn: Turn::Client,
             special: None,
             held: None,
+            after_held: Turn::Client,
             refused: None,
             dropping: None,
             dropped_at: 0,
@@ -108,7 +123,7 @@ impl Dialog {
             fenced: Vec::new(),
             gave_up: false,
             answers: 0,
-            in_transaction: false,
+            transaction: Transaction::default(),
         }
     }
 
@@ -127,7 +142,20 @@ impl Dialog {
 
     /// Whether there is anything for the gateway to do, now or behind what is yet to be sent.
     pub(super) fn has_business(&self) -> bool {
-        self.held.is_some() || self.refused.is_some() || !self.fenced.is_empty() || self.gave_up
+        let answers = self.held.is_some() || self.refused.is_some();
+        answers || !self.fenced.is_empty() || self.gave_up || matches!(self.turn, Turn::Gateway(_))
+    }
+
+    /// Returns the gateway's duty once the answer before it has been written. The caller does it
+    /// before it scans again.
+    pub(super) fn take_duty(&mut self) -> Option<Duty> {
+        match self.turn {
+            Turn::Gateway(duty) if self.from_server.buffer.all_sent() => {
+                self.turn = Turn::Client;
+                Some(duty)
+            }
+            _ => None,
+        }
     }
 
     /// Whether a statement has given up waiting for a lock since this was last asked.
@@ -156,7 +184,7 @@ impl Dialog {
     pub(super) fn settle(&mut self, let_go: bool) {
         let Some(held) = self.held.take() else { return };
         self.special = None;
-        self.turn = Turn::Client;
+        self.turn = self.after_held;
         if let_go {
             self.from_server.buffer.pass(held.total as u64);
         } else {
@@ -180,7 +208,7 @@ impl Dialog {
 
     /// Whether nothing is under way, and no transaction is open.
     pub(super) fn is_at_rest(&self) -> bool {
-        self.turn == Turn::Client && !self.in_transaction && !self.is_within_client_packet()
+        self.turn == Turn::Client && !self.transaction.is_open() && !self.is_within_client_packet()
     }
 
     /// Whether the client has begun something that it has not ended.
@@ -198,7 +226,9 @@ impl Dialog {
             if self.refused.is_some() {
                 return;
             }
-            if matches!(self.turn, Turn::Server(_)) && !self.from_client.continued {
+            if matches!(self.turn, Turn::Server(_) | Turn::Gateway(_))
+                && !self.from_client.continued
+            {
                 return;
             }
             let Some(header) = packet::header(self.from_client.buffer.rest()) else {
@@ -225,7 +255,7 @@ impl Dialog {
                     self.from_client.pass(header);
                     self.turn = Turn::Server(Response::Login);
                 }
-                Turn::Server(_) => return,
+                Turn::Server(_) | Turn::Gateway(_) => return,
             }
         }
     }
@@ -255,6 +285,17 @@ impl Dialog {
                 _ => look(payload, self.dialect),
             },
             _ => look(payload, self.dialect),
+        };
+        let is_whole = header.payload == payload.len();
+        let looked = match looked {
+            Look::Pass(Some(_), _)
+                if !self
+                    .transaction
+                    .send(command_effects(payload, is_whole, self.dialect)) =>
+            {
+                Look::Refuse(Refused::PastTransaction)
+            }
+            looked => looked,
         };
         if code == Some(PREPARE) {
             self.last_is_refused = matches!(looked, Look::Refuse(_));
@@ -328,7 +369,7 @@ impl Dialog {
                 Turn::Server(response) => response,
                 Turn::Login => Response::Login,
                 // Out of turn a server says only why it goes away.
-                Turn::Client | Turn::File => {
+                Turn::Client | Turn::File | Turn::Gateway(_) => {
                     self.from_server.pass(header);
                     continue;
                 }
@@ -345,9 +386,6 @@ impl Dialog {
                 Taken::Done(status) => Some(status),
                 _ => None,
             };
-            if let Some(Some(status)) = done {
-                self.in_transaction = status & IN_TRANSACTION != 0;
-            }
             let over = done.is_some() || taken == Taken::Failed;
             self.gave_up |= taken == Taken::Failed && is_lock_timeout(payload);
             self.answers += u64::from(over);
@@ -363,10 +401,11 @@ impl Dialog {
                     sequence: header.sequence,
                     done: done.map(Option::unwrap_or_default),
                 });
+                self.after_held = self.next_turn(taken);
                 return Ok(());
             }
             self.turn = match taken {
-                _ if over => Turn::Client,
+                _ if over => self.next_turn(taken),
                 Taken::File => Turn::File,
                 Taken::Ask => Turn::Login,
                 _ => Turn::Server(response),
@@ -374,6 +413,49 @@ impl Dialog {
             self.from_server.pass(header);
         }
         Ok(())
+    }
+
+    /// Notes the last packet of an answer, and returns whose turn follows.
+    fn next_turn(&mut self, last: Taken) -> Turn {
+        let duty = match last {
+            Taken::Done(Some(status)) => self
+                .transaction
+                .succeeded(status)
+                .then_some(Duty::ExpireTickets),
+            Taken::Failed => self.transaction.failed().then_some(Duty::AskStatus),
+            _ => None,
+        };
+        duty.map_or(Turn::Client, Turn::Gateway)
+    }
+}
+
+/// Returns the effects of a command on the transaction. `is_whole`: the payload is not cut off.
+fn command_effects(
+    payload: &[u8],
+    is_whole: bool,
+    dialect: Dialect,
+) -> impl Iterator<Item = Effect> {
+    let (text, unseen) = match payload {
+        [0x03, body @ ..] => {
+            let text = query_text(body, dialect);
+            (text, text.is_none().then_some(Effect::Other))
+        }
+        // Executes a prepared statement, once or with many sets of values.
+        [0x17 | 0xfa, ..] => (None, Some(Effect::Other)),
+        _ => (None, None),
+    };
+    // Statements that were cut off may read tables.
+    let seen = effects(text.unwrap_or_default()).map(move |effect| match effect {
+        Effect::Neutral | Effect::Query { .. } if !is_whole => Effect::Other,
+        effect => effect,
+    });
+    seen.chain(unseen)
+}
+
+fn query_text(body: &[u8], dialect: Dialect) -> Option<&[u8]> {
+    match dialect.query_attributes {
+        true => text_behind(body),
+        false => Some(body),
     }
 }
 
@@ -405,11 +487,7 @@ fn look(payload: &[u8], dialect: Dialect) -> Look {
         // Quit, data for a parameter, close a statement: no answer.
         0x01 | 0x18 | 0x19 => return Look::Pass(None, None),
         0x03 => {
-            let text = match dialect.query_attributes {
-                true => text_behind(body),
-                false => Some(body),
-            };
-            return match text {
+            return match query_text(body, dialect) {
                 Some(text) => look_at_text(text, false),
                 // Longer than what is looked at, or nonsense, of which the server will say so.
                 None => Look::Pass(Some(Response::Result), None),
@@ -436,9 +514,15 @@ fn look_at_text(text: &[u8], prepare: bool) -> Look {
     };
     match judge(text) {
         Verdict::Pass => Look::Pass(Some(response), None),
-        Verdict::Ticket(_) if prepare => Look::Refuse(Refused::Misplaced),
+        Verdict::Ticket(_) | Verdict::TransactionTicket(_) if prepare => {
+            Look::Refuse(Refused::Misplaced)
+        }
         Verdict::Ticket(tickets) => {
             Look::Pass(Some(response), Some(Special::Show(tickets.to_owned())))
+        }
+        Verdict::TransactionTicket(tickets) => {
+            let special = Special::ShowForTransaction(tickets.to_owned());
+            Look::Pass(Some(response), Some(special))
         }
         Verdict::Misplaced => Look::Refuse(Refused::Misplaced),
         Verdict::Xa => Look::Refuse(Refused::Xa),

@@ -3,7 +3,7 @@
 use super::dialog::Dialog;
 use super::handshake::{Answer, Greeting, is_ssl_request};
 use super::response::Dialect;
-use super::statement::{VARIABLE, Verdict, judge};
+use super::statement::{TRANSACTION_VARIABLE, VARIABLE, Verdict, effects, judge};
 use crate::fuzz::pieces::{Flow, two_sides};
 
 /// A session: after a byte of options, records of one byte (its highest bit says which side, the
@@ -89,8 +89,12 @@ pub(crate) fn answer(input: &[u8]) {
 
 /// The text of a statement: no ticket is seen where there is none.
 pub(crate) fn statement(input: &[u8]) {
-    if let Verdict::Ticket(_) | Verdict::Misplaced = judge(input) {
-        let named = |part: &[u8]| part.eq_ignore_ascii_case(VARIABLE.as_bytes());
-        assert!(input.windows(VARIABLE.len()).any(named));
+    if !matches!(judge(input), Verdict::Pass | Verdict::Xa) {
+        let is_named = |variable: &str| {
+            let mut parts = input.windows(variable.len());
+            parts.any(|part| part.eq_ignore_ascii_case(variable.as_bytes()))
+        };
+        assert!(is_named(VARIABLE) || is_named(TRANSACTION_VARIABLE));
     }
+    assert!(effects(input).count() <= input.len());
 }

@@ -279,7 +279,9 @@ fn whole(bytes: &mut Vec<u8>) -> io::Result<Option<(Header, Vec<u8>)>> {
 }
 
 /// Reads one packet and not a byte more: what follows may be encrypted.
-async fn read_packet(from: &mut (impl AsyncRead + Unpin)) -> io::Result<(Header, Vec<u8>)> {
+pub(super) async fn read_packet(
+    from: &mut (impl AsyncRead + Unpin),
+) -> io::Result<(Header, Vec<u8>)> {
     let mut bytes = [0; HEADER_BYTES];
     from.read_exact(&mut bytes).await?;
     let header = packet::header(&bytes).ok_or(io::ErrorKind::UnexpectedEof)?;

@@ -16,6 +16,8 @@ const HANDSHAKE: u16 = 1043;
 pub(super) enum Refused {
     /// A ticket in a form in which it cannot be taken.
     Misplaced,
+    /// A command with a statement behind the end of the transaction that has tickets.
+    PastTransaction,
     Xa,
     /// Replication, or a copy of the server.
     Replication,
@@ -33,12 +35,27 @@ pub(super) enum Unwelcome {
 /// A ticket in a form in which it cannot be taken.
 pub(super) const MISPLACED: Refusal = Refusal::Misplaced("not in this form");
 
+const PAST_TRANSACTION: Refusal = Refusal::Misplaced(
+    "this message continues after the end of the transaction that has the tickets; send its \
+     statements separately",
+);
+
+pub(super) const AFTER_SNAPSHOT: Refusal = Refusal::Misplaced(
+    "the transaction may have a snapshot from before the last holder's commit; present tickets \
+     before its first read or write, or use READ COMMITTED",
+);
+
+pub(super) const AFTER_WRITE: Refusal = Refusal::Misplaced(
+    "the transaction has already run statements under other tickets; present all tickets before \
+     its first statement",
+);
+
 /// A refusal of the fence.
 pub(super) fn refusal(sequence: u8, refusal: &Refusal) -> Vec<u8> {
     let hint = match refusal {
         Refusal::Misplaced(_) => {
-            "Send SET @fence_ticket = '...' alone, as a plain statement, outside a transaction; or \
-             connect with the attribute fence_ticket."
+            "Send SET @fence_transaction_ticket = '...' alone, as a plain statement, at the start \
+             of a transaction; or SET @fence_ticket = '...' outside a transaction."
         }
         other => other.hint(),
     };
@@ -50,6 +67,7 @@ pub(super) fn refusal(sequence: u8, refusal: &Refusal) -> Vec<u8> {
 pub(super) fn refused(sequence: u8, why: Refused) -> Vec<u8> {
     match why {
         Refused::Misplaced => refusal(sequence, &MISPLACED),
+        Refused::PastTransaction => refusal(sequence, &PAST_TRANSACTION),
         Refused::Xa => packet::error(
             sequence,
             NOT_SUPPORTED,

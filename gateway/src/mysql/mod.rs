@@ -47,10 +47,12 @@ pub mod install;
 mod login;
 mod messages;
 mod packet;
+mod probe;
 mod relay;
 mod response;
 mod session;
 mod statement;
+mod transaction;
 pub mod uninstall;
 
 /// A gateway in front of one server.

@@ -59,6 +59,14 @@ pub(super) fn error(sequence: u8, code: u16, state: &str, text: &str) -> Vec<u8>
     packet(sequence, &payload)
 }
 
+/// An OK packet that reports this number of affected rows, below 251, and this session status.
+pub(super) fn ok(sequence: u8, rows: u8, status: u16) -> Vec<u8> {
+    /// Announces session state behind the warnings, which this packet does not have.
+    const STATE_CHANGED: u16 = 0x4000;
+    let [low, high] = (status & !STATE_CHANGED).to_le_bytes();
+    packet(sequence, &[OK, rows.min(0xfa), 0, low, high, 0, 0])
+}
+
 /// Reads fields one after the other.
 #[derive(Clone, Copy)]
 pub(super) struct Fields<'a>(pub(super) &'a [u8]);

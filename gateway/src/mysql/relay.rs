@@ -11,11 +11,13 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::time::Sleep;
 
-use super::dialog::{Dialog, Held, Special};
+use super::dialog::{Dialog, Duty, Held, Special};
 use super::login::LoggedIn;
 use super::messages::{self, Refused, Unwelcome};
 use super::response::IN_TRANSACTION;
 use super::session::Session;
+use super::transaction::Isolation;
+use super::{packet, probe};
 use crate::fence::refusal::Refusal;
 use crate::limits::{CLEAR_PAUSE_MAX, DRAIN_LOCK_TIMEOUT};
 use crate::net::legs::{Allowed, End, Legs, Silent};
@@ -26,6 +28,8 @@ pub(super) struct Relay {
     dialog: Dialog,
     session: Session,
     patience: Patience,
+    /// The session's own tickets, while those of a transaction are in their place.
+    suspended: Option<String>,
 }
 
 /// For how long the answer to a holder's statement has been waited for.
@@ -66,6 +70,7 @@ impl Relay {
             dialog: Dialog::new(login.dialect, &login.client_ahead, &ahead),
             session,
             patience: Patience::default(),
+            suspended: None,
         }
     }
 
@@ -107,6 +112,12 @@ impl Relay {
             if let Some((held, special)) = self.dialog.held() {
                 let special = special.clone();
                 if let Err(end) = self.settle(held, special).await {
+                    return end;
+                }
+                continue;
+            }
+            if let Some(duty) = self.dialog.take_duty() {
+                if let Err(end) = self.perform(duty).await {
                     return end;
                 }
                 continue;
@@ -169,8 +180,21 @@ impl Relay {
             Special::Show(_) if status & IN_TRANSACTION != 0 => {
                 Err(Refusal::Misplaced("a transaction is open"))
             }
-            Special::Show(tickets) => self.session.show(&tickets).await,
-            Special::Reset => self.session.give_back().await,
+            Special::Show(tickets) => {
+                self.forget_transaction_tickets();
+                self.session.show(&tickets).await
+            }
+            Special::ShowForTransaction(tickets) => {
+                let shown = self.show_for_transaction(&tickets).await?;
+                if shown.is_ok() {
+                    return self.acknowledge(held, status).await;
+                }
+                shown
+            }
+            Special::Reset => {
+                self.forget_transaction_tickets();
+                self.session.give_back().await
+            }
             Special::ChangeUser => return self.changed_user(held).await,
         };
         let Err(refusal) = outcome else {
@@ -188,8 +212,74 @@ impl Relay {
         Ok(())
     }
 
+    /// Puts tickets in place of the session's own, until the current or next transaction ends.
+    async fn show_for_transaction(&mut self, tickets: &str) -> Result<Result<(), Refusal>, End> {
+        let used_at = self.dialog.transaction.used_at();
+        if used_at.is_some() && self.session.carries() && self.session.carried == tickets {
+            return Ok(Ok(()));
+        }
+        let sees_latest_commits = match used_at {
+            None | Some(Isolation::ReadCommitted) => true,
+            Some(Isolation::MayKeepSnapshot) => false,
+            Some(Isolation::OfSession) => {
+                let asked = probe::reads_committed(&mut self.legs.server, self.dialog.dialect);
+                asked.await.map_err(End::ServerBroke)?
+            }
+        };
+        if !sees_latest_commits {
+            return Ok(Err(messages::AFTER_SNAPSHOT));
+        }
+        // A guarded write locks the registration until its transaction ends.
+        if used_at.is_some() && self.session.carries() {
+            return Ok(Err(messages::AFTER_WRITE));
+        }
+        self.suspended
+            .get_or_insert_with(|| self.session.carried.clone());
+        self.dialog.transaction.set_has_tickets(true);
+        Ok(self.session.show(tickets).await)
+    }
+
+    /// Answers with the number of tickets as affected rows. The server's own answer has 0 there, so
+    /// a client can tell that a gateway has accepted its tickets.
+    async fn acknowledge(&mut self, held: Held, status: u16) -> Result<(), End> {
+        let count = u8::try_from(self.session.set.tickets().len()).unwrap_or(u8::MAX);
+        self.dialog.settle(false);
+        self.legs
+            .tell_client(&packet::ok(held.sequence, count, status))
+            .await
+    }
+
+    /// Takes a transaction's tickets away if it has ended, and presents the session's own again.
+    async fn perform(&mut self, duty: Duty) -> Result<(), End> {
+        // Flushes the answer, which need not wait for this.
+        self.legs.tell_client(&[]).await?;
+        if duty == Duty::AskStatus {
+            let status = probe::status(&mut self.legs.server, self.dialog.dialect).await;
+            let status = status.map_err(End::ServerBroke)?;
+            if !self.dialog.transaction.status_after_error(status) {
+                return Ok(());
+            }
+        }
+        let Some(own) = self.suspended.take() else {
+            return Ok(());
+        };
+        if let Err(refusal) = self.session.show(&own).await {
+            self.session.client.refused(&refusal, "");
+            if self.session.is_unsettled() {
+                return Err(End::Told(refusal.to_string()));
+            }
+        }
+        Ok(())
+    }
+
+    fn forget_transaction_tickets(&mut self) {
+        self.suspended = None;
+        self.dialog.transaction.set_has_tickets(false);
+    }
+
     /// Another account goes on without tickets, and has to be one that may.
     async fn changed_user(&mut self, held: Held) -> Result<(), End> {
+        self.forget_transaction_tickets();
         let given = self.session.give_back().await;
         // The gateway has not parsed the name of the new account.
         self.session.client.is_known_as(b"?", b"");

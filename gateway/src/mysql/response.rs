@@ -8,6 +8,7 @@ pub(super) const LOOK_BYTES: usize = 32;
 
 /// A transaction is open.
 pub(super) const IN_TRANSACTION: u16 = 0x0001;
+pub(super) const AUTOCOMMIT: u16 = 0x0002;
 const MORE_RESULTS: u16 = 0x0008;
 const CURSOR_EXISTS: u16 = 0x0040;
 

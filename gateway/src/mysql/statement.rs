@@ -2,7 +2,9 @@
 //! Looks only at the beginning of each statement; the database keeps writers out, whatever their
 //! SQL says.
 
-/// What a text is.
+use super::transaction::{Effect, Isolation};
+
+/// The meaning of a text for the fence.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Verdict<'a> {
     /// Nothing to do with the fence.
@@ -10,13 +12,18 @@ pub(super) enum Verdict<'a> {
     /// `SET @fence_ticket = '...'`, in a statement that stands alone: the tickets. Empty: they are
     /// given back.
     Ticket(&'a str),
+    /// The same for `SET @fence_transaction_ticket = '...'`.
+    TransactionTicket(&'a str),
     /// A ticket, but not in the one form that is taken.
     Misplaced,
     Xa,
 }
 
-/// The user variable that carries tickets, without its `@`.
+/// The user variable that carries a session's tickets, without its `@`.
 pub(super) const VARIABLE: &str = "fence_ticket";
+
+/// The user variable that carries a transaction's tickets.
+pub(super) const TRANSACTION_VARIABLE: &str = "fence_transaction_ticket";
 
 /// Judges the text of a statement, or as much of it as is looked at.
 pub(super) fn judge(text: &[u8]) -> Verdict<'_> {
@@ -26,7 +33,9 @@ pub(super) fn judge(text: &[u8]) -> Verdict<'_> {
         rest.skip_blanks();
         match judge_one(rest.0) {
             Verdict::Pass => {}
-            Verdict::Ticket(_) if !alone => return Verdict::Misplaced,
+            Verdict::Ticket(_) | Verdict::TransactionTicket(_) if !alone => {
+                return Verdict::Misplaced;
+            }
             verdict => return verdict,
         }
         alone = false;
@@ -49,10 +58,10 @@ fn judge_one(text: &[u8]) -> Verdict<'_> {
     // SET takes a list: the carrier may come anywhere in it, once.
     let mut shown = None;
     loop {
-        if rest.carrier() {
+        if let Some(variable) = rest.carrier() {
             match (shown, rest.assigned_text()) {
                 (None, Some(tickets)) if rest.is_at_comma() || rest.is_at_end() => {
-                    shown = Some(tickets);
+                    shown = Some((variable, tickets));
                 }
                 _ => return Verdict::Misplaced,
             }
@@ -63,9 +72,122 @@ fn judge_one(text: &[u8]) -> Verdict<'_> {
     }
     match shown {
         None => Verdict::Pass,
-        Some(tickets) if rest.is_at_end() => Verdict::Ticket(tickets),
-        Some(_) => Verdict::Misplaced,
+        Some(_) if !rest.is_at_end() => Verdict::Misplaced,
+        Some((VARIABLE, tickets)) => Verdict::Ticket(tickets),
+        Some((_, tickets)) => Verdict::TransactionTicket(tickets),
     }
+}
+
+/// Returns the effect of each statement of a text on the session's transaction.
+pub(super) fn effects(text: &[u8]) -> impl Iterator<Item = Effect> {
+    let mut rest = Scanner(text);
+    std::iter::from_fn(move || {
+        let whole = rest.0;
+        if whole.trim_ascii().is_empty() {
+            return None;
+        }
+        if !whole.contains(&b';') || is_compound(whole) || !rest.skip_statement() {
+            rest.0 = &[];
+        }
+        Some(effect(whole.get(..whole.len() - rest.0.len())?))
+    })
+}
+
+/// Returns whether the text begins with a statement that contains semicolons of its own.
+fn is_compound(text: &[u8]) -> bool {
+    let mut rest = Scanner(text);
+    let first = rest.word();
+    if is_one_of(first, &["create", "alter"]) {
+        let head = text.split(|&b| b == b'(').next().unwrap_or(text);
+        let mut words = head.split(u8::is_ascii_whitespace);
+        return words.any(|word| is_one_of(word, &["procedure", "function", "trigger", "event"]));
+    }
+    is_one_of(first, &["if", "case", "loop", "while", "repeat", "for"])
+        || is_one_of(first, &["begin"]) && is_one_of(rest.word(), &["not"])
+}
+
+fn effect(text: &[u8]) -> Effect {
+    const COMMITS: [&str; 7] = [
+        "alter", "create", "drop", "rename", "truncate", "grant", "revoke",
+    ];
+    let mut rest = Scanner(text);
+    // The server runs the content of these comments, which the scanner skips.
+    let has_code_in_comment = || contains(text, "/*!") || contains(text, "/*M!");
+    let may_read = || text.contains(&b'(') || has_code_in_comment();
+    let first = rest.word();
+    let is = |word: &str| first.eq_ignore_ascii_case(word.as_bytes());
+    let mut behind_first = rest;
+    let second = rest.word();
+    if is("select") {
+        let reads_tables = contains(text, "from") || may_read();
+        behind_first.skip_blanks();
+        match behind_first.0.first() {
+            Some(b'@') if !reads_tables => Effect::Neutral,
+            _ => Effect::Query { reads_tables },
+        }
+    } else if is("set") && !is_one_of(second, &["statement"]) {
+        match isolation(text, second) {
+            _ if text.contains(&b'(') && contains(text, "select") => Effect::Other,
+            Some(isolation) => Effect::Isolation(isolation),
+            None if may_read() => Effect::Query { reads_tables: true },
+            None => Effect::Neutral,
+        }
+    } else if is("begin") && !is_one_of(second, &["not"])
+        || is("start") && is_one_of(second, &["transaction"])
+        || is("lock")
+    {
+        let snapshot = is("lock") || contains(text, "snapshot");
+        Effect::Begin { snapshot }
+    } else if is("rollback") && (is_one_of(second, &["to"]) || is_one_of(rest.word(), &["to"])) {
+        Effect::Neutral
+    } else if is("commit") || is("rollback") {
+        Effect::End
+    } else if is_one_of(first, &COMMITS) {
+        let head = [second, rest.word(), rest.word()];
+        match head
+            .iter()
+            .any(|word| is_one_of(word, &["temporary", "prepare"]))
+        {
+            true => Effect::Other,
+            false => Effect::Commits,
+        }
+    } else if is_one_of(first, &["savepoint", "release", "use"])
+        || is("show") && is_one_of(second, &["warnings", "errors"])
+        || Scanner(text).is_at_end() && !has_code_in_comment()
+    {
+        Effect::Neutral
+    } else {
+        Effect::Other
+    }
+}
+
+/// Returns the isolation level that a `SET` gives the next transaction. `scope` is its second word.
+fn isolation(text: &[u8], scope: &[u8]) -> Option<Isolation> {
+    let names = ["isolation level", "tx_isolation", "transaction_isolation"];
+    let is_for_one = is_one_of(scope, &["transaction"]);
+    let sets_level = names.iter().any(|name| contains(text, name))
+        || (is_for_one || is_one_of(scope, &["session", "local"])) && contains(text, "isolation");
+    if !sets_level {
+        return None;
+    }
+    // `SET @@transaction_isolation`, without a scope, is for one transaction as well.
+    let is_for_one = is_for_one || contains(text, "@@t");
+    Some(match (is_for_one, contains(text, "committed")) {
+        (false, _) => Isolation::OfSession,
+        (true, true) => Isolation::ReadCommitted,
+        (true, false) => Isolation::MayKeepSnapshot,
+    })
+}
+
+fn is_one_of(word: &[u8], words: &[&str]) -> bool {
+    words
+        .iter()
+        .any(|one| word.eq_ignore_ascii_case(one.as_bytes()))
+}
+
+fn contains(text: &[u8], part: &str) -> bool {
+    let mut windows = text.windows(part.len());
+    windows.any(|window| window.eq_ignore_ascii_case(part.as_bytes()))
 }
 
 /// Reads words of SQL. Where the text is cut off or not understood, it says that there is none.
@@ -105,12 +227,12 @@ impl<'a> Scanner<'a> {
         word
     }
 
-    /// Whether the user variable of the tickets is next. If so, goes behind it.
-    fn carrier(&mut self) -> bool {
+    /// Skips and returns the next variable, if it is one of the two that carry tickets.
+    fn carrier(&mut self) -> Option<&'static str> {
         let mut ahead = *self;
         ahead.skip_blanks();
         if ahead.0.first() != Some(&b'@') {
-            return false;
+            return None;
         }
         ahead.skip(1);
         let quote = ahead.0.first().copied().filter(|b| b"`'\"".contains(b));
@@ -118,15 +240,14 @@ impl<'a> Scanner<'a> {
         let name = ahead.word();
         if let Some(quote) = quote {
             if ahead.0.first() != Some(&quote) {
-                return false;
+                return None;
             }
             ahead.skip(1);
         }
-        let found = name.eq_ignore_ascii_case(VARIABLE.as_bytes());
-        if found {
-            *self = ahead;
-        }
-        found
+        let mut variables = [VARIABLE, TRANSACTION_VARIABLE].into_iter();
+        let found = variables.find(|variable| name.eq_ignore_ascii_case(variable.as_bytes()))?;
+        *self = ahead;
+        Some(found)
     }
 
     /// `= '...'`, `:= "..."`, or NULL in place of the text.
@@ -247,6 +368,9 @@ mod tests {
         for text in [
             "set @fence_ticket = concat('lk1', '.a')",
             "set @fence_ticket = ?",
+            "set @fence_transaction_ticket = ?",
+            "begin; set @fence_transaction_ticket = 'lk1.a'",
+            "set @fence_ticket = 'lk1.a', @fence_transaction_ticket = 'lk1.b'",
             "set @a = 1, @fence_ticket = 'lk1.a'; select 1",
             "set @fence_ticket = 'lk1.a', @a = 1; select 1",
             "set @fence_ticket = 'lk1.a', @fence_ticket = 'lk1.b'",

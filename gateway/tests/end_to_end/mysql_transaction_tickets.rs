@@ -1,1 +1,222 @@
-//! Tickets for one transaction, in MariaDB and MySQL.
+//! `SET @fence_transaction_ticket` in MariaDB and MySQL: tickets that last for one transaction.
+
+use mysql_async::Conn;
+use mysql_async::prelude::Queryable;
+
+use crate::common::mysql::{MysqlBed, refused, run};
+use crate::common::mysql_raw::{RawMysql, query};
+
+const WRITE: &str = "update orders set n = n + 1 where id = 1";
+const WRITE_STOCK: &str = "update stock set n = n + 1 where id = 1";
+const READ: &str = "select v from orders";
+const READ_COMMITTED: &str = "set session transaction isolation level read committed";
+
+fn present(bed: &MysqlBed, tickets: &[(&str, u64)]) -> String {
+    format!("set @fence_transaction_ticket = '{}'", bed.tickets(tickets))
+}
+
+async fn run_all(conn: &mut Conn, statements: &[&str]) {
+    for sql in statements {
+        let done = run(conn, sql).await;
+        done.unwrap_or_else(|error| panic!("{sql} of {statements:?}: {error}"));
+    }
+}
+
+async fn code(conn: &mut Conn, sql: &str) -> String {
+    refused(run(conn, sql).await).0
+}
+
+#[tokio::test]
+async fn tickets_end_with_their_transaction() {
+    let bed = MysqlBed::new().await;
+    let gateway = bed.gateway().await;
+    let set = &present(&bed, &[("orders/1", 5)]);
+    let cases: [&[&str]; 10] = [
+        &["begin", set, WRITE, WRITE, "commit"],
+        &[set, "set names utf8mb4", "begin", WRITE, "rollback"],
+        &[set, WRITE],
+        &[set, "rollback"],
+        &[
+            "set autocommit = 0",
+            set,
+            "select now()",
+            WRITE,
+            WRITE,
+            "commit",
+        ],
+        &["set autocommit = 0", set, WRITE, "set autocommit = 1"],
+        &["begin", set, WRITE, "commit and chain"],
+        &["begin", set, WRITE, "begin"],
+        &[
+            "begin",
+            set,
+            WRITE,
+            "create table made (id int primary key)",
+        ],
+        &[
+            "begin",
+            "savepoint a",
+            set,
+            WRITE,
+            "rollback to a",
+            WRITE,
+            "commit",
+        ],
+    ];
+    for statements in cases {
+        let mut app = bed.app(&gateway).await;
+        run_all(&mut app, statements).await;
+        assert_eq!(code(&mut app, WRITE).await, "FN002", "{statements:?}");
+        run(&mut app, "rollback").await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn only_a_gateway_reports_accepted_tickets() {
+    let bed = MysqlBed::new().await;
+    let gateway = bed.gateway().await;
+    let set = present(&bed, &[("orders/1", 5), ("stock/1", 6)]);
+    for (mut conn, accepted) in [(bed.app(&gateway).await, 2), (bed.bypass().await, 0)] {
+        run(&mut conn, &set).await.unwrap();
+        assert_eq!(conn.affected_rows(), accepted);
+    }
+}
+
+#[tokio::test]
+async fn an_error_ends_tickets_only_with_the_transaction() {
+    let bed = MysqlBed::new().await;
+    let gateway = bed.gateway().await;
+    let mut app = bed.app(&gateway).await;
+    let set = &present(&bed, &[("orders/1", 5)]);
+    let duplicate = "insert into orders (id) values (1)";
+    run_all(&mut app, &["begin", set]).await;
+    assert_eq!(code(&mut app, duplicate).await, "23000");
+    let warnings: Vec<(String, u32, String)> = app.query("show warnings").await.unwrap();
+    assert_eq!(warnings.len(), 1);
+    run_all(&mut app, &[WRITE, "commit", set]).await;
+    assert_eq!(code(&mut app, duplicate).await, "23000");
+    assert_eq!(code(&mut app, WRITE).await, "FN002");
+}
+
+#[tokio::test]
+async fn a_deadlock_ends_the_victims_tickets() {
+    let bed = MysqlBed::new().await;
+    let gateway = bed.gateway().await;
+    let (mut app, mut other) = (bed.app(&gateway).await, bed.bypass().await);
+    // InnoDB rolls the smaller transaction back.
+    let rows: Vec<_> = (2..100).map(|id| format!("({id})")).collect();
+    let large = format!("insert into free (id) values {}", rows.join(", "));
+    run_all(&mut other, &["begin", &large]).await;
+    let set = present(&bed, &[("orders/1", 5)]);
+    run_all(&mut app, &["begin", &set, WRITE]).await;
+    let (victim, survivor) = tokio::join!(
+        run(&mut app, "update free set n = 1 where id = 2"),
+        run(&mut other, "select * from orders where id = 1 for update"),
+    );
+    assert_eq!(refused(victim).0, "40001");
+    survivor.unwrap();
+    run(&mut other, "rollback").await.unwrap();
+    assert_eq!(code(&mut app, WRITE).await, "FN002");
+}
+
+#[tokio::test]
+async fn the_sessions_tickets_return_afterwards() {
+    let bed = MysqlBed::new().await;
+    let gateway = bed.gateway().await;
+    let mut app = bed.app(&gateway).await;
+    let (own, set) = (
+        bed.show(&[("stock/1", 4)]),
+        present(&bed, &[("orders/1", 5)]),
+    );
+    run_all(&mut app, &[&own, "begin", &set, WRITE]).await;
+    assert_eq!(code(&mut app, WRITE_STOCK).await, "FN002");
+    run_all(&mut app, &["commit", WRITE_STOCK]).await;
+    assert_eq!(code(&mut app, WRITE).await, "FN002");
+    run(&mut app, &set).await.unwrap();
+    app.reset().await.unwrap();
+    assert_eq!(code(&mut app, WRITE).await, "FN002");
+    assert_eq!(code(&mut app, WRITE_STOCK).await, "FN002");
+}
+
+#[tokio::test]
+async fn earlier_reads_need_read_committed() {
+    let bed = MysqlBed::new().await;
+    let gateway = bed.gateway().await;
+    let set = &present(&bed, &[("orders/1", 5)]);
+    let repeatable = "set transaction isolation level repeatable read";
+    let with_snapshot: [&[&str]; 4] = [
+        &["begin", READ],
+        &["start transaction with consistent snapshot"],
+        &[READ_COMMITTED, repeatable, "begin", READ],
+        &["begin", READ, READ_COMMITTED],
+    ];
+    for statements in with_snapshot {
+        let mut app = bed.app(&gateway).await;
+        run_all(&mut app, statements).await;
+        let (state, text) = refused(run(&mut app, set).await);
+        assert!(
+            state == "FN005" && text.contains("snapshot"),
+            "{statements:?}: {text}"
+        );
+        run(&mut app, "rollback").await.unwrap();
+    }
+    for level in [
+        READ_COMMITTED,
+        "set transaction isolation level read committed",
+    ] {
+        let mut app = bed.app(&gateway).await;
+        run_all(&mut app, &[level, "begin", READ, set, WRITE, "commit"]).await;
+    }
+}
+
+#[tokio::test]
+async fn a_newer_holder_fences_a_transaction_out() {
+    let bed = MysqlBed::new().await;
+    let gateway = bed.gateway().await;
+    let (mut old, mut new) = (bed.app(&gateway).await, bed.app(&gateway).await);
+    let stale = &present(&bed, &[("orders/1", 5)]);
+    run_all(&mut old, &["begin", stale]).await;
+    // The admission stays although the newer holder rolls back.
+    run_all(
+        &mut new,
+        &["begin", &present(&bed, &[("orders/1", 6)]), "rollback"],
+    )
+    .await;
+    assert_eq!(code(&mut old, WRITE).await, "FN001");
+    run_all(&mut old, &["rollback", "begin"]).await;
+    assert_eq!(code(&mut old, stale).await, "FN001");
+    assert_eq!(code(&mut old, WRITE).await, "FN002");
+}
+
+#[tokio::test]
+async fn a_second_set_replaces_the_first() {
+    let bed = MysqlBed::new().await;
+    let gateway = bed.gateway().await;
+    let mut app = bed.app(&gateway).await;
+    let outer = &present(&bed, &[("orders/1", 5)]);
+    let both = &present(&bed, &[("orders/1", 5), ("stock/1", 6)]);
+    run_all(
+        &mut app,
+        &["begin", outer, both, WRITE, WRITE_STOCK, both, "commit"],
+    )
+    .await;
+    assert_eq!(code(&mut app, WRITE).await, "FN002");
+}
+
+#[tokio::test]
+async fn no_statement_slips_in_behind_the_commit() {
+    let bed = MysqlBed::new().await;
+    let gateway = bed.gateway().await;
+    let mut app = RawMysql::connect(gateway.address, &bed.database, 0).await;
+    let set = present(&bed, &[("orders/1", 5)]);
+    let joined = format!("commit; {WRITE}");
+    let pipeline = ["begin", &set, WRITE, &joined, "commit", WRITE].map(query);
+    let answers = app.ask(&pipeline.concat()).await;
+    let answers = String::from_utf8_lossy(&answers);
+    assert!(
+        answers.contains("FN005") && answers.contains("FN002"),
+        "{answers}"
+    );
+    let count = "select n from orders where id = 1";
+    assert_eq!(bed.admin().await.query_first(count).await.unwrap(), Some(1));
+}

@@ -1,0 +1,76 @@
+//! The gateway's own questions on a client's connection to the server, asked while that connection
+//! is idle. The client sees neither the question nor the answer.
+
+use std::io;
+
+use tokio::io::AsyncWriteExt;
+
+use super::login::read_packet;
+use super::packet::{self, Fields};
+use super::response::{Dialect, Response, Taken};
+use crate::limits::ADMIN_CALL_TIMEOUT;
+use crate::net::stream::Stream;
+
+const QUERY: u8 = 0x03;
+const PING: u8 = 0x0e;
+
+/// The limit overrides `sql_select_limit`, and the cast overrides `character_set_results`.
+const ISOLATION: &str =
+    "select cast(/*M! @@tx_isolation */ /*!80000 @@transaction_isolation */ as binary) limit 1";
+
+/// Returns the session's status flags. A ping leaves the warnings of the last statement in place.
+pub(super) async fn status(server: &mut Stream, dialect: Dialect) -> io::Result<u16> {
+    let answer = ask(server, &[PING], dialect).await?;
+    answer
+        .status
+        .ok_or_else(|| io::Error::other("a ping failed"))
+}
+
+/// Returns whether each statement sees the latest commits at the session's isolation level.
+pub(super) async fn reads_committed(server: &mut Stream, dialect: Dialect) -> io::Result<bool> {
+    let level = value(server, ISOLATION, dialect).await?;
+    Ok(level.is_some_and(|level| level.starts_with(b"READ-")))
+}
+
+/// Returns the first value of a query's last row, or `None` if the server refuses the query.
+async fn value(server: &mut Stream, sql: &str, dialect: Dialect) -> io::Result<Option<Vec<u8>>> {
+    // No attributes, in one set.
+    let attributes: &[u8] = if dialect.query_attributes {
+        &[0, 1]
+    } else {
+        &[]
+    };
+    let command = [&[QUERY], attributes, sql.as_bytes()].concat();
+    let answer = ask(server, &command, dialect).await?;
+    Ok(Fields(&answer.row).counted().map(<[u8]>::to_vec))
+}
+
+#[derive(Default)]
+struct Answer {
+    /// `None` after an error.
+    status: Option<u16>,
+    row: Vec<u8>,
+}
+
+async fn ask(server: &mut Stream, command: &[u8], dialect: Dialect) -> io::Result<Answer> {
+    let asking = async {
+        server.write_all(&packet::packet(0, command)).await?;
+        server.flush().await?;
+        let (mut response, mut row) = (Response::Result, Vec::new());
+        loop {
+            let (header, payload) = read_packet(server).await?;
+            let is_row = response == Response::Rows;
+            match response
+                .take(header, &payload, dialect)
+                .map_err(io::Error::other)?
+            {
+                Taken::More if is_row => row = payload,
+                Taken::More => {}
+                Taken::Done(status) => return Ok(Answer { status, row }),
+                Taken::Failed => return Ok(Answer::default()),
+                Taken::File | Taken::Ask => return Err(io::Error::other("an unexpected request")),
+            }
+        }
+    };
+    tokio::time::timeout(ADMIN_CALL_TIMEOUT, asking).await?
+}
