@@ -87,6 +87,7 @@ pub struct Gateway<S: Fenced> {
     /// Which locks cover anything here.
     locks: Vec<LockPattern>,
     pub(crate) tls: Option<TlsAcceptor>,
+    pub(crate) requires_tls: bool,
     connections: usize,
     pub(crate) handshake_timeout: Duration,
     admission_timeout: Duration,
@@ -149,6 +150,7 @@ impl<S: Fenced> Gateway<S> {
             cell,
             locks: guards.map(|guard| guard.pattern).collect(),
             tls,
+            requires_tls: config.requires_tls,
             connections: config.connections,
             handshake_timeout: config.handshake_timeout,
             admission_timeout: config.admission_timeout,
@@ -174,6 +176,11 @@ impl<S: Fenced> Gateway<S> {
             let accept = accept::serve(entrance, self.connections, self.as_ref(), converse);
             tokio::join!(accept, S::look_after(&self));
         })
+    }
+
+    /// Returns whether a client must be refused because it came over TCP without TLS.
+    pub(crate) fn lacks_tls(&self, client: &Stream) -> bool {
+        self.requires_tls && matches!(client, Stream::Plain(wire) if wire.tcp().is_some())
     }
 
     /// Waits for a session to begin. A client that gets none is told why.

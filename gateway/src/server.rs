@@ -136,7 +136,9 @@ impl Server {
             tracing::info!(%bound, "figures can be read at /metrics");
         }
         if let Some(standing) = gateway.standing() {
-            standing.begin(known);
+            standing.begin(known.clone());
+            // Sets the metrics; the findings are not logged twice.
+            standing.update(known, gateway.telemetry());
         }
         let mut server = Server {
             config: config.clone(),
@@ -389,11 +391,12 @@ fn announce(address: &Address) -> std::io::Result<()> {
     out.flush()
 }
 
-/// Notes are for the log; a problem keeps the gateway from serving.
+/// Fails for a finding that opens the fence, and logs all others.
 fn insist(findings: Vec<Finding>) -> Result<Vec<Finding>, ServeError> {
     for finding in &findings {
         match finding.severity {
-            Severity::Problem => return Err(ServeError::Unguarded(finding.what.clone())),
+            _ if finding.opens => return Err(ServeError::Unguarded(finding.what.clone())),
+            Severity::Problem => tracing::error!(remedy = finding.remedy, "{}", finding.what),
             Severity::Note => tracing::info!(note = finding.what, "a way around the fence"),
         }
     }

@@ -4,13 +4,13 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock, Weak};
 
-use rustls::client::ResolvesClientCert;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{ResolvesClientCert, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::{CryptoProvider, verify_tls13_signature_with_raw_key};
 use rustls::pki_types::{
     CertificateDer, PrivatePkcs8KeyDer, ServerName, SubjectPublicKeyInfoDer, UnixTime,
 };
-use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig,
@@ -166,23 +166,42 @@ async fn renew_on_hangup(identity: Weak<Identity>) {
 /// # Errors
 /// [`TlsError`] names the file that cannot be used.
 pub fn connector(ca: Option<&Path>) -> Result<Arc<ClientConfig>, TlsError> {
+    client_config(ca, true).map(Arc::new)
+}
+
+fn client_config(ca: Option<&Path>, checks_name: bool) -> Result<ClientConfig, TlsError> {
     let builder = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .map_err(|e| unusable(ca.unwrap_or(Path::new("TLS")), e))?;
-    let Some(ca) = ca else {
-        let anybody = Arc::new(AnyServer(provider()));
-        let builder = builder
-            .dangerous()
-            .with_custom_certificate_verifier(anybody);
-        return Ok(Arc::new(builder.with_no_client_auth()));
+    let builder = match ca.map(authorities).transpose()? {
+        Some(roots) if checks_name => builder.with_root_certificates(roots),
+        roots => {
+            let provider = provider();
+            let verifier = Arc::new(AnyName { provider, roots });
+            builder
+                .dangerous()
+                .with_custom_certificate_verifier(verifier)
+        }
     };
+    Ok(builder.with_no_client_auth())
+}
+
+fn authorities(file: &Path) -> Result<RootCertStore, TlsError> {
     let mut roots = RootCertStore::empty();
-    for certificate in certificates(ca)? {
-        roots.add(certificate).map_err(|e| unusable(ca, e))?;
+    for certificate in certificates(file)? {
+        roots.add(certificate).map_err(|e| unusable(file, e))?;
     }
-    Ok(Arc::new(
-        builder.with_root_certificates(roots).with_no_client_auth(),
-    ))
+    Ok(roots)
+}
+
+/// Returns a connector that also presents this client certificate.
+pub(crate) fn with_identity(
+    connector: &TlsConnector,
+    files: &TlsFiles,
+) -> Result<TlsConnector, TlsError> {
+    let mut config = ClientConfig::clone(connector.config());
+    config.client_auth_cert_resolver = Identity::new(files)?;
+    Ok(TlsConnector::from(Arc::new(config)))
 }
 
 /// How the gateway connects to a service that may want a certificate of the gateway's own. These
@@ -192,11 +211,11 @@ pub(crate) fn connector_as(
     own: Option<&TlsFiles>,
 ) -> Result<TlsConnector, TlsError> {
     let ca = ca.ok_or_else(|| unusable(Path::new("TLS"), "no authorities are named"))?;
-    let mut config = ClientConfig::clone(connector(Some(ca))?.as_ref());
-    if let Some(files) = own {
-        config.client_auth_cert_resolver = Identity::new(files)?;
+    let connector = TlsConnector::from(connector(Some(ca))?);
+    match own {
+        Some(files) => with_identity(&connector, files),
+        None => Ok(connector),
     }
-    Ok(TlsConnector::from(Arc::new(config)))
 }
 
 /// How connections to one server are encrypted, if they are.
@@ -211,10 +230,11 @@ pub(crate) fn outgoing(
     let authorities = match mode {
         UpstreamTls::Disable => return Ok(None),
         UpstreamTls::Require => None,
-        UpstreamTls::VerifyFull => ca,
+        UpstreamTls::VerifyCa | UpstreamTls::VerifyFull => ca,
     };
     let name = server_name(host)?;
-    Ok(Some((TlsConnector::from(connector(authorities)?), name)))
+    let config = client_config(authorities, mode == UpstreamTls::VerifyFull)?;
+    Ok(Some((TlsConnector::from(Arc::new(config)), name)))
 }
 
 /// The name that a server's certificate has to have.
@@ -231,20 +251,36 @@ fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
         .map_err(|problem| unusable(file, format!("it {problem}")))
 }
 
-/// Takes any certificate; still checks that the server has its key. Certificates are read without
-/// webpki, which knows version 3 only: `openssl x509 -req` makes them of version 1.
+/// Accepts a certificate for any name, and checks that the server has its key. Without authorities
+/// the certificate is read without webpki, which knows version 3 only: `openssl x509 -req` makes
+/// version 1.
 #[derive(Debug)]
-struct AnyServer(Arc<CryptoProvider>);
+struct AnyName {
+    provider: Arc<CryptoProvider>,
+    /// One of these authorities must have signed the certificate. `None` accepts any issuer.
+    roots: Option<RootCertStore>,
+}
 
-impl ServerCertVerifier for AnyServer {
+impl ServerCertVerifier for AnyName {
     fn verify_server_cert(
         &self,
-        _end_entity: &CertificateDer<'_>,
-        _intermediates: &[CertificateDer<'_>],
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         _server_name: &ServerName<'_>,
         _ocsp_response: &[u8],
-        _now: UnixTime,
+        now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
+        if let Some(roots) = &self.roots {
+            let certificate = ParsedCertificate::try_from(end_entity)?;
+            let known = self.provider.signature_verification_algorithms.all;
+            verify_server_cert_signed_by_trust_anchor(
+                &certificate,
+                roots,
+                intermediates,
+                now,
+                known,
+            )?;
+        }
         Ok(ServerCertVerified::assertion())
     }
 
@@ -257,7 +293,11 @@ impl ServerCertVerifier for AnyServer {
         let certificate = read(cert)?;
         let key = &certificate.public_key().subject_public_key.data;
         // The scheme does not name the curve: one of its algorithms has to fit.
-        let known = self.0.signature_verification_algorithms.mapping.iter();
+        let known = self
+            .provider
+            .signature_verification_algorithms
+            .mapping
+            .iter();
         let mut fitting = known.filter(|(scheme, _)| *scheme == dss.scheme);
         let verifies = fitting.any(|(_, algorithms)| {
             let mut algorithms = algorithms.iter();
@@ -278,12 +318,14 @@ impl ServerCertVerifier for AnyServer {
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
         let certificate = read(cert)?;
         let key = SubjectPublicKeyInfoDer::from(certificate.public_key().raw);
-        let algorithms = &self.0.signature_verification_algorithms;
+        let algorithms = &self.provider.signature_verification_algorithms;
         verify_tls13_signature_with_raw_key(message, &key, dss, algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
+        self.provider
+            .signature_verification_algorithms
+            .supported_schemes()
     }
 }
 

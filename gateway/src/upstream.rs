@@ -7,7 +7,7 @@ use std::path::Path;
 use rustls::pki_types::ServerName;
 use tokio_rustls::TlsConnector;
 
-use crate::config::UpstreamTls;
+use crate::config::{TlsFiles, UpstreamTls};
 use crate::fence::refusal::Refusal;
 use crate::limits::{ADMIN_CALL_TIMEOUT, UPSTREAM_CONNECT_TIMEOUT};
 use crate::net::stream::Stream;
@@ -121,6 +121,15 @@ impl Target {
             place,
             tls: tls::outgoing(tls, host, ca)?,
         })
+    }
+
+    /// Presents this client certificate to the server. Only for the gateway's own logins: on a
+    /// client's session it would authenticate the client as the gateway.
+    pub(crate) fn with_identity(mut self, files: Option<&TlsFiles>) -> Result<Target, TlsError> {
+        if let (Some((connector, _)), Some(files)) = (&mut self.tls, files) {
+            *connector = tls::with_identity(connector, files)?;
+        }
+        Ok(self)
     }
 
     /// Where it is, for messages.

@@ -65,6 +65,8 @@ pub struct Config {
     pub drain_timeout: Duration,
     /// Certificate for clients, if they are to be served over TLS.
     pub tls: Option<TlsFiles>,
+    /// Clients that connect over TCP without TLS are refused.
+    pub requires_tls: bool,
     /// What is behind the gateway.
     pub upstream: Upstream,
     /// The service that grants the locks.
@@ -258,6 +260,8 @@ struct Raw {
 struct RawTls {
     certificate: PathBuf,
     key: PathBuf,
+    #[serde(default)]
+    required: bool,
 }
 
 #[derive(Deserialize)]
@@ -337,7 +341,11 @@ impl Raw {
             let reason = "give exactly one of [postgres], [mysql], [redis], [store] and [http]";
             return wrong("postgres", reason);
         };
-        let upstream = upstream?;
+        let mut upstream = upstream?;
+        let requires_tls = self.tls.as_ref().is_some_and(|tls| tls.required);
+        if let Upstream::Postgres(postgres) = &mut upstream {
+            postgres.clients_need_tls = requires_tls;
+        }
         let may_observe = matches!(upstream, Upstream::Http(_) | Upstream::Postgres(_));
         if self.policy == Policy::Observe && !may_observe {
             return wrong(
@@ -386,6 +394,7 @@ impl Raw {
                 certificate: dir.join(tls.certificate),
                 key: dir.join(tls.key),
             }),
+            requires_tls,
             upstream,
             locks,
         })

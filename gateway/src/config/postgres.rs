@@ -7,7 +7,7 @@ use tokio_postgres::config::{ChannelBinding, Host};
 
 use super::postgres_url::PostgresUrl;
 use super::server::{Section, UpstreamTls};
-use super::{Policy, RawGuard, Wrong, wrong};
+use super::{Policy, RawGuard, TlsFiles, Wrong, wrong};
 use crate::rules::TableRule;
 
 /// How the database identifies a writer.
@@ -63,6 +63,10 @@ pub struct PostgresConfig {
     pub tls: UpstreamTls,
     /// Certificate authorities of the server, a PEM file; for [`UpstreamTls::VerifyFull`].
     pub ca: Option<PathBuf>,
+    /// Client certificate of the gateway's own logins. Clients' sessions never use it.
+    pub identity: Option<TlsFiles>,
+    /// Copy of [`Config::requires_tls`](super::Config::requires_tls), for `gateway check`.
+    pub clients_need_tls: bool,
     /// Whether the gateway's own logins are bound to the server's certificate.
     pub channel_binding: ChannelBinding,
     /// Whether superusers may log in through the gateway. They can switch the fence off.
@@ -94,6 +98,8 @@ pub(super) struct Raw {
     password_file: Option<PathBuf>,
     tls: Option<UpstreamTls>,
     ca: Option<PathBuf>,
+    certificate: Option<PathBuf>,
+    key: Option<PathBuf>,
     #[serde(default)]
     allow_superusers: bool,
     admin_connections: Option<usize>,
@@ -158,6 +164,8 @@ impl Raw {
                           not be in transaction mode";
             return section.wrong("unguarded", reason);
         }
+        let (certificate, key) = from_url.identity.map(|it| (it.certificate, it.key)).unzip();
+        let (certificate, key) = (self.certificate.or(certificate), self.key.or(key));
         Ok(PostgresConfig {
             host: needed("host", self.host.or(from_url.host))?,
             port: self.port.or(from_url.port).unwrap_or(5432),
@@ -167,6 +175,8 @@ impl Raw {
             password_file: self.password_file.map(|file| dir.join(file)),
             tls,
             ca: section.authorities(dir, tls, self.ca.or(from_url.ca))?,
+            identity: section.identity(dir, tls, certificate, key)?,
+            clients_need_tls: false,
             channel_binding: from_url.channel_binding.unwrap_or(ChannelBinding::Prefer),
             allow_superusers: self.allow_superusers,
             admin_connections: section.admin_connections(self.admin_connections)?,
@@ -193,13 +203,19 @@ struct UrlParts {
     password: Option<String>,
     tls: UpstreamTls,
     ca: Option<PathBuf>,
+    identity: Option<TlsFiles>,
     channel_binding: Option<ChannelBinding>,
 }
 
 impl UrlParts {
     fn parse(url: &str) -> Result<UrlParts, Wrong> {
         let field = "postgres.url";
-        let PostgresUrl { login, tls, ca } = match PostgresUrl::parse(url) {
+        let PostgresUrl {
+            login,
+            tls,
+            ca,
+            identity,
+        } = match PostgresUrl::parse(url) {
             Ok(url) => url,
             Err(reason) => return wrong(field, reason),
         };
@@ -222,6 +238,7 @@ impl UrlParts {
             password,
             tls: tls.unwrap_or_default(),
             ca,
+            identity,
             channel_binding: Some(login.get_channel_binding()),
         })
     }

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use percent_encoding::percent_decode_str;
 use tokio_postgres::Config;
 
+use super::TlsFiles;
 use super::server::{self, UpstreamTls};
 
 /// How a URL is written.
@@ -22,6 +23,8 @@ pub(crate) struct PostgresUrl {
     pub(crate) tls: Option<UpstreamTls>,
     /// `sslrootcert`.
     pub(crate) ca: Option<PathBuf>,
+    /// `sslcert` and `sslkey`.
+    pub(crate) identity: Option<TlsFiles>,
 }
 
 impl PostgresUrl {
@@ -31,10 +34,13 @@ impl PostgresUrl {
             return PostgresUrl::from_login(url);
         };
         let (mut mode, mut root, mut others) = (None, None, Vec::new());
+        let (mut certificate, mut key) = (None, None);
         for parameter in query.split('&').filter(|text| !text.is_empty()) {
             match parameter.split_once('=') {
                 Some(("sslmode", value)) => mode = Some(decoded(value)?),
                 Some(("sslrootcert", value)) => root = Some(decoded(value)?),
+                Some(("sslcert", value)) => certificate = Some(decoded(value)?),
+                Some(("sslkey", value)) => key = Some(decoded(value)?),
                 _ => others.push(parameter),
             }
         }
@@ -42,16 +48,33 @@ impl PostgresUrl {
         parsed.tls = match mode.as_deref() {
             None | Some("disable" | "allow" | "prefer") => None,
             Some("require") => Some(UpstreamTls::Require),
+            Some("verify-ca") => Some(UpstreamTls::VerifyCa),
             Some("verify-full") => Some(UpstreamTls::VerifyFull),
             Some(_) => {
-                return Err("sslmode: write disable, prefer, require or verify-full".into());
+                return Err(
+                    "sslmode: write disable, prefer, require, verify-ca or verify-full".into(),
+                );
             }
         };
         parsed.ca = match (root.as_deref(), parsed.tls) {
             (None, _) => None,
             (Some("system"), Some(UpstreamTls::VerifyFull)) => Some(server::system_authorities()?),
-            (Some(file), Some(UpstreamTls::VerifyFull)) => Some(file.into()),
-            (Some(_), _) => return Err("sslrootcert: add sslmode=verify-full".into()),
+            // A public authority signs for anybody, so only the name identifies the server.
+            (Some("system"), _) => return Err("sslrootcert: add sslmode=verify-full".into()),
+            (Some(file), Some(UpstreamTls::VerifyCa | UpstreamTls::VerifyFull)) => {
+                Some(file.into())
+            }
+            (Some(_), _) => {
+                return Err("sslrootcert: add sslmode=verify-ca or sslmode=verify-full".into());
+            }
+        };
+        parsed.identity = match (certificate, key) {
+            (None, None) => None,
+            (Some(certificate), Some(key)) => Some(TlsFiles {
+                certificate: certificate.into(),
+                key: key.into(),
+            }),
+            _ => return Err("give both sslcert and sslkey".into()),
         };
         Ok(parsed)
     }
@@ -65,6 +88,7 @@ impl PostgresUrl {
                 _ => None,
             },
             ca: None,
+            identity: None,
             login,
         })
     }
@@ -134,7 +158,11 @@ mod tests {
     #[test]
     fn what_cannot_be_done_is_refused_by_name() {
         for (url, named) in [
-            ("postgres://u@h/d?sslmode=verify-ca", "sslmode"),
+            ("postgres://u@h/d?sslmode=verify", "sslmode"),
+            (
+                "postgres://u@h/d?sslmode=verify-ca&sslrootcert=system",
+                "verify-full",
+            ),
             (
                 "postgres://u@h/d?sslmode=require&sslrootcert=f",
                 "sslrootcert",

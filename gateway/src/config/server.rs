@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use lockd_client::files;
 use serde::Deserialize;
 
-use super::{RawGuard, Wrong, wrong};
+use super::{RawGuard, TlsFiles, Wrong, wrong};
 use crate::limits::ADMIN_CONNECTIONS_DEFAULT;
 use crate::rules::TableRule;
 
@@ -19,6 +19,8 @@ pub enum UpstreamTls {
     Disable,
     /// Encrypted, without verifying the server's identity.
     Require,
+    /// Encrypted, and the server has a certificate of the configured authority, for any name.
+    VerifyCa,
     /// Encrypted, and the server proves its name with a certificate of the configured authority.
     VerifyFull,
 }
@@ -101,11 +103,32 @@ impl Section {
         tls: UpstreamTls,
         ca: Option<PathBuf>,
     ) -> Result<Option<PathBuf>, Wrong> {
-        if tls == UpstreamTls::VerifyFull && ca.is_none() {
-            let reason = "verify-full needs the server's authorities (a PEM file)";
+        if tls >= UpstreamTls::VerifyCa && ca.is_none() {
+            let reason = "verify-ca and verify-full need the server's authorities (a PEM file)";
             return self.wrong("ca", reason);
         }
         Ok(ca.map(|ca| dir.join(ca)))
+    }
+
+    /// Returns the client certificate of the gateway's own logins, if one is configured.
+    pub(super) fn identity(
+        self,
+        dir: &Path,
+        tls: UpstreamTls,
+        certificate: Option<PathBuf>,
+        key: Option<PathBuf>,
+    ) -> Result<Option<TlsFiles>, Wrong> {
+        match (certificate, key) {
+            (None, None) => Ok(None),
+            (Some(_), Some(_)) if tls == UpstreamTls::Disable => {
+                self.wrong("certificate", "a client certificate needs TLS: set `tls`")
+            }
+            (Some(certificate), Some(key)) => Ok(Some(TlsFiles {
+                certificate: dir.join(certificate),
+                key: dir.join(key),
+            })),
+            _ => self.wrong("certificate", "give both `certificate` and `key`"),
+        }
     }
 
     /// How many connections of its own the gateway keeps.

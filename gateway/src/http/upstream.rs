@@ -25,7 +25,7 @@ impl Target {
     pub(super) fn new(config: &HttpConfig) -> Result<Target, TlsError> {
         let scheme = match config.tls {
             UpstreamTls::Disable => "http",
-            UpstreamTls::Require | UpstreamTls::VerifyFull => "https",
+            UpstreamTls::Require | UpstreamTls::VerifyCa | UpstreamTls::VerifyFull => "https",
         };
         let (host, ca) = (&config.host, config.ca.as_deref());
         let place = Place::Tcp(host.clone(), config.port);

@@ -32,11 +32,12 @@ pub(super) fn login(config: &MysqlConfig) -> OptsBuilder {
                 .with_danger_accept_invalid_certs(true)
                 .with_danger_skip_domain_validation(true),
         ),
-        UpstreamTls::VerifyFull => {
+        UpstreamTls::VerifyCa | UpstreamTls::VerifyFull => {
             let authorities = config.ca.clone().map(Into::into).into_iter().collect();
             Some(
                 SslOpts::default()
                     .with_root_certs(authorities)
+                    .with_danger_skip_domain_validation(config.tls == UpstreamTls::VerifyCa)
                     .with_disable_built_in_roots(true),
             )
         }

@@ -43,13 +43,19 @@ pub(super) async fn administrator(
 }
 
 async fn log_in_by_url(config: &PostgresConfig, url: &str) -> Result<Client, InstallError> {
-    let PostgresUrl { mut login, tls, ca } = PostgresUrl::parse(url).map_err(InstallError::Url)?;
+    let PostgresUrl {
+        mut login,
+        tls,
+        ca,
+        identity,
+    } = PostgresUrl::parse(url).map_err(InstallError::Url)?;
     let mut encrypted = config.clone();
     // What the URL asks for is done at least: a password may be sent.
     encrypted.tls = config.tls.max(tls.unwrap_or_default());
     encrypted.ca = ca.or(encrypted.ca);
-    if encrypted.tls == UpstreamTls::VerifyFull && encrypted.ca.is_none() {
-        let reason = "sslmode=verify-full needs the server's authorities: add sslrootcert=FILE";
+    encrypted.identity = identity.or(encrypted.identity);
+    if encrypted.tls >= UpstreamTls::VerifyCa && encrypted.ca.is_none() {
+        let reason = "this sslmode needs the server's authorities: add sslrootcert=FILE";
         return Err(InstallError::Url(reason.into()));
     }
     login.dbname(&config.database);

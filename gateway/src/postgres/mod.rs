@@ -86,6 +86,8 @@ pub type Gateway = fenced::Gateway<Postgres>;
 /// What a gateway keeps for PostgreSQL.
 pub struct Postgres {
     database: String,
+    /// The gateway's own role, which no client may log in as.
+    role: String,
     /// No write is refused for lack of a ticket.
     observes: bool,
     allow_superusers: bool,
@@ -118,6 +120,7 @@ impl Fenced for Postgres {
     fn new(_: &Config, postgres: &PostgresConfig) -> Result<Postgres, TlsError> {
         Ok(Postgres {
             database: postgres.database.clone(),
+            role: postgres.user.clone(),
             observes: postgres.policy == Policy::Observe,
             allow_superusers: postgres.allow_superusers || postgres.policy == Policy::Observe,
             target: upstream::for_clients(postgres)?,
@@ -195,6 +198,9 @@ impl Gateway {
             (unreachable, broken) = ("57P03", "57P03");
             startup.set_database(&self.server.database);
         }
+        if let Some((text, hint)) = self.forbids(&client, &startup) {
+            return Err(refused(client, "28000", text, hint));
+        }
         if startup.database() != self.server.database.as_bytes() {
             let text = format!(
                 "this gateway serves the database {:?} only, not {:?}",
@@ -267,6 +273,20 @@ impl Gateway {
         )))
     }
 
+    /// Returns the message and hint for a login that must not reach the server.
+    fn forbids(&self, client: &Stream, startup: &Startup) -> Option<(&'static str, &'static str)> {
+        if self.lacks_tls(client) {
+            let hint = "Connect with sslmode=require or stronger.";
+            return Some(("this gateway accepts only connections with TLS", hint));
+        }
+        // The server's rules see the gateway's address, and may admit this role without a password.
+        let is_own = significant(startup.user()) == significant(self.server.role.as_bytes());
+        is_own.then_some((
+            "the gateway's own role cannot log in through the gateway",
+            "Log in as the application's role.",
+        ))
+    }
+
     async fn log_in(
         &self,
         client: &mut Stream,
@@ -331,6 +351,12 @@ impl Gateway {
         };
         sent.await.map(drop).map_err(|error| error.to_string())
     }
+}
+
+/// Returns the part of a role's name that the server uses: it truncates longer names at login.
+fn significant(name: &[u8]) -> &[u8] {
+    const NAME_BYTES_MAX: usize = 63;
+    name.get(..NAME_BYTES_MAX).unwrap_or(name)
 }
 
 fn refused(client: Stream, code: &str, text: &str, hint: &str) -> NoSession {

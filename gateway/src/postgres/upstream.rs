@@ -13,7 +13,12 @@ use crate::upstream::{DialError, Target};
 /// The code of an SSLRequest.
 pub(super) const SSL_REQUEST: u32 = 80_877_103;
 
+/// Returns the target of the gateway's own connections.
 pub(super) fn server(config: &PostgresConfig) -> Result<Target, TlsError> {
+    anonymous(config)?.with_identity(config.identity.as_ref())
+}
+
+fn anonymous(config: &PostgresConfig) -> Result<Target, TlsError> {
     let (host, ca) = (&config.host, config.ca.as_deref());
     Target::new("PostgreSQL", place(host, config.port), host, config.tls, ca)
 }
@@ -21,7 +26,7 @@ pub(super) fn server(config: &PostgresConfig) -> Result<Target, TlsError> {
 /// Where clients' sessions go: a pooler, if there is one in between.
 pub(super) fn for_clients(config: &PostgresConfig) -> Result<Target, TlsError> {
     let Some(pooler) = &config.pooler else {
-        return server(config);
+        return anonymous(config);
     };
     let (host, ca) = (&pooler.host, pooler.ca.as_deref());
     Target::new("PostgreSQL", place(host, pooler.port), host, pooler.tls, ca)

@@ -1,1 +1,135 @@
-//! The gateway keeps the TLS and authentication rules of the PostgreSQL server.
+//! The gateway does not weaken the server's authentication or encryption.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::sync::Arc;
+
+use gateway::config::{Config, PostgresConfig, TlsFiles, Upstream, UpstreamTls};
+use gateway::postgres::check::check;
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+
+use crate::common::{Bed, certificate, refused, show, start_server_with, try_connect};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn required_tls_refuses_clients_without_it() {
+    let bed = Bed::new().await;
+    certificate(bed.dir.path());
+    let tls = "[tls]\ncertificate = \"cert.pem\"\nkey = \"key.pem\"\nrequired = true\n";
+    let file = bed.dir.path().join("gateway.toml");
+    let required = Config::parse(&file, &(bed.config_text() + tls)).unwrap();
+    let gateway = bed.gateway_with(|config| *config = required).await;
+    let url = bed.url("app", gateway.address);
+    let (code, message) = refused(try_connect(&url).await);
+    assert!(code == "28000" && message.contains("TLS"), "{message}");
+    // With `allow`, libpq tries again with TLS after the refusal.
+    for mode in ["require", "allow"] {
+        let psql = lockd_servers::postgres::programs().unwrap().join("psql");
+        let url = format!("{url}?sslmode={mode}");
+        let output = Command::new(psql).args([&url, "-Xc", "select"]).output();
+        assert!(output.as_ref().unwrap().status.success(), "{output:?}");
+    }
+}
+
+#[tokio::test]
+async fn clients_cannot_log_in_as_the_gateway() {
+    let bed = Bed::new().await;
+    let gateway = bed.gateway().await;
+    let login = try_connect(&bed.url("fence_gateway", gateway.address)).await;
+    let (code, message) = refused(login);
+    assert!(code == "28000" && message.contains("own role"), "{message}");
+}
+
+#[tokio::test]
+async fn a_suffix_that_the_server_truncates_hides_no_role() {
+    let bed = Bed::new().await;
+    let role = "g".repeat(63);
+    let rename = |config: &mut Config| postgres(config).user.clone_from(&role);
+    let gateway = bed.gateway_with(rename).await;
+    let login = try_connect(&bed.url(&format!("{role}x"), gateway.address)).await;
+    assert!(refused(login).1.contains("own role"));
+}
+
+fn postgres(config: &mut Config) -> &mut PostgresConfig {
+    match &mut config.upstream {
+        Upstream::Postgres(postgres) => postgres,
+        _ => panic!("not PostgreSQL"),
+    }
+}
+
+fn authority() -> CertifiedIssuer<'static, KeyPair> {
+    let mut params = CertificateParams::default();
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
+}
+
+fn issue(issuer: &CertifiedIssuer<'_, KeyPair>, dir: &Path, name: &str) -> TlsFiles {
+    let mut params = CertificateParams::new([name.to_owned()]).unwrap();
+    params.distinguished_name.push(DnType::CommonName, name);
+    let key = KeyPair::generate().unwrap();
+    let files = TlsFiles {
+        certificate: dir.join(format!("{name}.pem")),
+        key: dir.join(format!("{name}.key")),
+    };
+    let signed = params.signed_by(&key, issuer).unwrap();
+    fs::write(&files.certificate, signed.pem()).unwrap();
+    fs::write(&files.key, key.serialize_pem()).unwrap();
+    files
+}
+
+#[tokio::test]
+async fn own_logins_use_verify_ca_and_a_client_certificate() {
+    let dir = tempfile::tempdir().unwrap();
+    let (issuer, dir) = (authority(), dir.path());
+    let (ca, other_ca) = (dir.join("ca.pem"), dir.join("other.pem"));
+    fs::write(&ca, issuer.pem()).unwrap();
+    fs::write(&other_ca, authority().pem()).unwrap();
+    let served = issue(&issuer, dir, "another-name");
+    let server = start_server_with(|options| {
+        let files = "ssl_cert_file = 'cert'\nssl_key_file = 'key'\nssl_ca_file = 'ca'";
+        options.settings.push(format!("ssl = on\n{files}"));
+        for (name, file) in [
+            ("cert", &served.certificate),
+            ("key", &served.key),
+            ("ca", &ca),
+        ] {
+            options.files.push((name, fs::read(file).unwrap()));
+        }
+        options.access = vec![
+            "hostssl all fence_gateway 127.0.0.1/32 cert".into(),
+            "hostssl all md5_user 127.0.0.1/32 trust clientcert=verify-ca".into(),
+        ];
+    });
+    let bed = Bed::on(Arc::new(server)).await;
+    let own = issue(&issuer, dir, "fence_gateway");
+    let query = format!(
+        "?sslmode=verify-ca&sslrootcert={}&sslcert={}&sslkey={}",
+        ca.display(),
+        own.certificate.display(),
+        own.key.display()
+    );
+    let url = bed.server.url("fence_gateway", &bed.database);
+    let text = bed.config_text().replace(&url, &format!("{url}{query}"));
+    let mut config = Config::parse(&bed.dir.path().join("gateway.toml"), &text).unwrap();
+    let good = postgres(&mut config).clone();
+    check(&good).await.unwrap();
+
+    let mut bad = [good.clone(), good.clone(), good];
+    bad[0].identity = None;
+    bad[1].ca = Some(other_ca);
+    bad[2].tls = UpstreamTls::VerifyFull;
+    for config in &bad {
+        let error = check(config).await.unwrap_err().to_string();
+        assert!(error.contains("certificate"), "{error}");
+    }
+
+    let gateway = bed.gateway_with(|it| *it = config).await;
+    let app = bed.app(&gateway).await;
+    app.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
+    app.batch_execute("update orders set v = 'x'")
+        .await
+        .unwrap();
+    // A client's session does not borrow the gateway's certificate.
+    let (_, message) = refused(try_connect(&bed.url("md5_user", gateway.address)).await);
+    assert!(message.contains("client certificate"), "{message}");
+}
