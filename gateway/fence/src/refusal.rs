@@ -153,8 +153,9 @@ impl Refusal {
             }
             Refusal::Unavailable(_) => "Nothing was admitted. Try again, or ask the operator.",
             Refusal::Misplaced(_) => {
-                "Send SET fence.ticket = '...' alone, outside a transaction, as the first \
-                 statement of its unit."
+                "Begin a transaction and send SET LOCAL fence.ticket = '...' before its first \
+                 query. For a whole session, send SET fence.ticket = '...' alone, outside a \
+                 transaction."
             }
         }
     }

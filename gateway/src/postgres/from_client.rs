@@ -4,26 +4,35 @@
 //! Only the beginnings of Query, Parse and Bind messages are looked at. Everything else, known or
 //! not, goes by length.
 
-use std::collections::HashMap;
-
 use lockd_protocol::ticket;
 
 use super::idle::Idle;
+use super::local_tickets::{Deferred, Presentation};
 use super::messages::{self, HEADER_BYTES, Header, bound_values, c_string};
+use super::prepared::{Prepared, PreparedStatements};
 use super::read_only::ReadOnly;
-use super::statement::{SETTING, Verdict, judge};
+use super::statement::control::Control;
+use super::statement::{Verdict, judge, local};
 use super::ticket_injection::{self, TicketInjection};
-use crate::limits::{RELAY_BUFFER_BYTES, STATEMENT_LOOK_BYTES, TICKET_STATEMENTS_MAX};
+use crate::limits::{RELAY_BUFFER_BYTES, STATEMENT_LOOK_BYTES};
 use crate::net::buffer::Buffer;
 
 /// Where the scan has stopped: the message at the front, once all before it has been sent.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Stop {
     Show(Shown),
+    /// A Query or Bind that may present tickets for one transaction.
+    Present(Presentation),
+    /// The Parse of a statement that may present tickets for one transaction, and its length.
+    Defer(Deferred, usize),
+    /// The Describe of a deferred statement: its answer, and its length.
+    Describe(Vec<u8>, usize),
+    /// The client has reset its session, which still has tickets that were not given at login.
+    Reset,
     /// The message is refused.
     Refuse(Refused),
-    /// A unit begins, with a message of this type and length, and its transaction may have to learn
-    /// first what the session carries.
+    /// A transaction may begin with a message of this type and length, and may need the session's
+    /// tickets first.
     Inject {
         kind: u8,
         total: usize,
@@ -75,16 +84,34 @@ pub(super) struct FromClient {
     /// How much of a message that was taken out is still to come.
     dropping: usize,
     stop: Option<Stop>,
-    /// Prepared statements that hold a ticket, and what they hold.
-    ticket_statements: HashMap<Vec<u8>, Held>,
+    prepared: PreparedStatements,
+    /// The tickets that the session was given at login, to which a reset returns it.
+    login_tickets: String,
+    reset: Reset,
+    end: PipelinedEnd,
+    /// The effects of the messages that have passed since [`FromClient::take_control`].
+    control: Control,
 }
 
-/// A ticket in a prepared statement.
-#[derive(Debug)]
-struct Held {
-    tickets: String,
-    /// It was shown when the statement was prepared, and that is what the first Bind is about.
-    is_fresh: bool,
+/// The state of a `RESET ALL` or `DISCARD ALL`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Reset {
+    None,
+    /// The session's tickets must be dropped before the next unit.
+    Due,
+    /// A transaction is open, so the next message passes first.
+    Postponed,
+    /// The tickets were dropped just before the next message.
+    Done,
+}
+
+/// The progress of a `COMMIT` or `ROLLBACK` within a unit of the extended protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PipelinedEnd {
+    None,
+    Bound,
+    /// The next message may begin another transaction.
+    Executed,
 }
 
 impl FromClient {
@@ -94,8 +121,21 @@ impl FromClient {
             buffer: Buffer::holding(ahead, RELAY_BUFFER_BYTES),
             dropping: 0,
             stop: None,
-            ticket_statements: HashMap::new(),
+            prepared: PreparedStatements::default(),
+            login_tickets: String::new(),
+            reset: Reset::None,
+            end: PipelinedEnd::None,
+            control: Control::default(),
         }
+    }
+
+    pub(super) fn with_login_tickets(mut self, tickets: &str) -> FromClient {
+        tickets.clone_into(&mut self.login_tickets);
+        self
+    }
+
+    pub(super) fn login_tickets(&self) -> &str {
+        &self.login_tickets
     }
 
     /// Where the scan has stopped, if everything before it has been sent.
@@ -111,13 +151,49 @@ impl FromClient {
     /// Goes on after a stop. The message itself is let through.
     pub(super) fn let_through(&mut self, total: usize, kind: u8, idle: &mut Idle) {
         self.stop = None;
-        idle.sent(kind);
+        self.record(Header { kind, total }, idle);
         self.buffer.pass(total as u64);
+    }
+
+    /// Continues after [`Stop::Present`], with `bytes` in place of the message's start.
+    pub(super) fn let_through_as(&mut self, message: &Presentation, bytes: &[u8], idle: &mut Idle) {
+        self.stop = None;
+        let (kind, total) = (message.kind(), message.total);
+        self.record(Header { kind, total }, idle);
+        self.buffer.consume(message.replaced_bytes());
+        self.buffer.put_ahead(bytes);
+        self.buffer.pass((total - message.replaced_bytes()) as u64);
+    }
+
+    /// Continues after [`Stop::Defer`]. The server gets the statement with each Bind.
+    pub(super) fn defer(&mut self, statement: Deferred, total: usize) {
+        let name = statement.name.clone();
+        self.prepared
+            .insert(&name, Prepared::LocalTickets(statement));
+        self.take_out(total);
+    }
+
+    /// Continues after [`Stop::Reset`], and stops again before the next unit.
+    pub(super) fn postpone_reset(&mut self) {
+        (self.stop, self.reset) = (None, Reset::Postponed);
+    }
+
+    /// Continues after [`Stop::Reset`], once the tickets are dropped.
+    pub(super) fn finish_reset(&mut self) {
+        (self.stop, self.reset) = (None, Reset::Done);
+    }
+
+    /// Returns the effects of the messages that have passed since the last call.
+    pub(super) fn take_control(&mut self) -> Control {
+        std::mem::take(&mut self.control)
     }
 
     /// Goes on after a stop. The message itself is taken out.
     pub(super) fn take_out(&mut self, total: usize) {
         self.stop = None;
+        if self.reset == Reset::Done {
+            self.reset = Reset::None;
+        }
         let here = total.min(self.buffer.filled().len());
         self.buffer.consume(here);
         self.dropping = total - here;
@@ -130,22 +206,21 @@ impl FromClient {
 
     /// Whether one more prepared statement may hold a ticket.
     pub(super) fn can_remember(&self, name: &[u8]) -> bool {
-        self.ticket_statements.len() < TICKET_STATEMENTS_MAX
-            || self.ticket_statements.contains_key(name)
+        self.prepared.has_room_for(name)
     }
 
     /// Remembers that a prepared statement holds a ticket.
     pub(super) fn remember(&mut self, name: &[u8], tickets: &str) {
-        let held = Held {
+        let held = Prepared::SessionTickets {
             tickets: tickets.to_owned(),
             is_fresh: true,
         };
-        self.ticket_statements.insert(name.to_vec(), held);
+        self.prepared.insert(name, held);
     }
 
     /// A name stands for another statement now.
     pub(super) fn forget(&mut self, name: &[u8]) {
-        self.ticket_statements.remove(name);
+        self.prepared.remove(name);
     }
 
     /// Whether the server has got whole messages only.
@@ -183,29 +258,53 @@ impl FromClient {
                     return;
                 }
             };
-            let again = idle.is_unit_boundary();
-            match look(header, rest, &self.ticket_statements, carried, again) {
-                Look::Pass => {
-                    if !self.ticket_statements.is_empty() {
-                        self.note_named(header.kind);
-                    }
-                    let begins =
-                        ticket_injection::begins_unit(header.kind) && idle.is_unit_boundary();
-                    if begins && injection.is_due(idle) {
-                        let Header { kind, total } = header;
-                        self.stop = Some(Stop::Inject { kind, total });
-                    } else if begins && read_only.is_due() && !self.asks(header, read_only) {
-                        self.stop = Some(Stop::Settle);
-                    } else if let Some(refused) = self.look_closer(header, begins, read_only) {
-                        self.stop = Some(Stop::Refuse(refused));
-                    } else {
-                        idle.sent(header.kind);
-                        self.buffer.pass(header.total as u64);
-                    }
-                }
-                Look::More => return,
-                Look::Stop(stop) => self.stop = Some(stop),
+            let at_boundary = idle.is_unit_boundary();
+            let found = look(header, rest, &self.prepared, carried, at_boundary);
+            if matches!(found, Look::More) {
+                return;
             }
+            let runs = ticket_injection::begins_unit(header.kind);
+            let begins = runs && at_boundary;
+            let control = self.control_of(header);
+            if begins && self.must_reset(control, carried) {
+                self.stop = Some(Stop::Reset);
+                return;
+            }
+            let presentation = match found {
+                Look::Stop(stop) => {
+                    self.stop = Some(stop);
+                    return;
+                }
+                Look::Present(presentation) => Some(presentation),
+                Look::Pass | Look::More => None,
+            };
+            let follows_end = runs && self.end == PipelinedEnd::Executed && injection.is_on();
+            if begins && read_only.is_due() && !self.asks(header, read_only) {
+                self.stop = Some(Stop::Settle);
+            } else if let Some(refused) = self.look_closer(header, begins, read_only) {
+                self.stop = Some(Stop::Refuse(refused));
+            } else if let Some(presentation) = presentation {
+                self.stop = Some(Stop::Present(presentation));
+            } else if (begins && injection.is_due(idle)) || follows_end {
+                let Header { kind, total } = header;
+                self.stop = Some(Stop::Inject { kind, total });
+            } else {
+                self.record_as(header, control, idle);
+                self.buffer.pass(header.total as u64);
+            }
+        }
+    }
+
+    /// Whether the session's tickets must be dropped before a message that begins a unit.
+    fn must_reset(&mut self, control: Control, carried: &str) -> bool {
+        if carried == self.login_tickets {
+            self.reset = Reset::None;
+            return false;
+        }
+        match self.reset {
+            Reset::None => control.resets_first,
+            Reset::Due => true,
+            Reset::Postponed | Reset::Done => false,
         }
     }
 
@@ -240,24 +339,63 @@ impl FromClient {
             .then_some(Refused { why, form, total })
     }
 
-    /// A name that held a ticket may stand for another statement now, or for none; or it is
-    /// executed.
-    fn note_named(&mut self, kind: u8) {
-        let rest = self.buffer.rest().get(HEADER_BYTES..).unwrap_or_default();
-        if kind == b'B' {
-            let name = c_string(rest).and_then(|(_portal, rest)| c_string(rest));
-            if let Some(held) = name.and_then(|(name, _)| self.ticket_statements.get_mut(name)) {
-                held.is_fresh = false;
+    /// Returns the effects of the next message: those of its text, or of the statement it binds.
+    fn control_of(&self, Header { kind, total }: Header) -> Control {
+        let message = self.buffer.rest();
+        if kind != b'B' {
+            return statement_text(kind, total, message).map_or_else(Control::default, Control::of);
+        }
+        let name = looked_at(total, message).and_then(bound_statement);
+        match name.and_then(|name| self.prepared.get(name)) {
+            Some(Prepared::Control(control)) => *control,
+            _ => Control::default(),
+        }
+    }
+
+    /// Records that the next message goes to the server.
+    fn record(&mut self, header: Header, idle: &mut Idle) {
+        self.record_as(header, self.control_of(header), idle);
+    }
+
+    fn record_as(&mut self, Header { kind, total }: Header, control: Control, idle: &mut Idle) {
+        idle.sent(kind);
+        let message = self.buffer.rest();
+        let body = looked_at(total, message).unwrap_or_default();
+        if let Some(text) = statement_text(kind, total, message) {
+            self.prepared.deallocate(text);
+        }
+        match (kind, body) {
+            (b'P', named) => {
+                let (name, _) = c_string(named).unwrap_or_default();
+                self.prepared.parsed(name, control);
             }
-            return;
+            (b'B', _) => self
+                .prepared
+                .bound(bound_statement(body).unwrap_or_default()),
+            (b'C', [b'S', named @ ..]) => {
+                let (name, _) = c_string(named).unwrap_or_default();
+                self.prepared.remove(name);
+            }
+            _ => {}
         }
-        let named = match (kind, rest) {
-            (b'P', named) | (b'C', [b'S', named @ ..]) => c_string(named),
-            _ => None,
+        // A Parse only prepares its statement.
+        let control = if kind == b'P' {
+            Control::default()
+        } else {
+            control
         };
-        if let Some((name, _)) = named {
-            self.ticket_statements.remove(name);
-        }
+        self.control.add(control);
+        self.reset = match self.reset {
+            Reset::Done => Reset::None,
+            Reset::None if !control.resets => Reset::None,
+            _ => Reset::Due,
+        };
+        self.end = match (kind, self.end) {
+            (b'B', _) if control.ends || control.rolls_back_to => PipelinedEnd::Bound,
+            (b'E', PipelinedEnd::Bound) => PipelinedEnd::Executed,
+            (b'D', PipelinedEnd::Bound) | (b'H', _) => self.end,
+            _ => PipelinedEnd::None,
+        };
     }
 }
 
@@ -265,19 +403,20 @@ enum Look {
     Pass,
     /// Not enough of the message is there.
     More,
+    Present(Presentation),
     Stop(Stop),
 }
 
 fn look(
     header: Header,
     rest: &[u8],
-    ticket_statements: &HashMap<Vec<u8>, Held>,
+    prepared: &PreparedStatements,
     carried: &str,
     again: bool,
 ) -> Look {
     let looked_at = match header.kind {
         b'Q' | b'P' | b'B' => true,
-        b'C' => !ticket_statements.is_empty(),
+        b'C' | b'D' => !prepared.is_empty(),
         _ => false,
     };
     if !looked_at {
@@ -288,8 +427,9 @@ fn look(
         return Look::More;
     };
     match header.kind {
-        b'B' => return look_at_bind(header, body, ticket_statements, carried, again),
+        b'B' => return look_at_bind(header, body, prepared, carried, again),
         b'C' => return Look::Pass,
+        b'D' => return look_at_describe(header, body, prepared),
         _ => {}
     }
     let (form, text) = if header.kind == b'Q' {
@@ -314,7 +454,14 @@ fn look(
             form,
             total,
         }),
-        Verdict::Misplaced => Stop::Refuse(Refused {
+        Verdict::Local if form == Form::Query => {
+            return Look::Present(Presentation::of_query(body, total));
+        }
+        Verdict::Local if total == wanted => match Deferred::read(body) {
+            Some(statement) => Stop::Defer(statement, total),
+            None => return Look::Pass,
+        },
+        Verdict::Local | Verdict::Misplaced => Stop::Refuse(Refused {
             why: Why::Misplaced,
             form,
             total,
@@ -348,40 +495,60 @@ fn statement_text(kind: u8, total: usize, message: &[u8]) -> Option<&[u8]> {
 fn look_at_bind(
     header: Header,
     body: &[u8],
-    ticket_statements: &HashMap<Vec<u8>, Held>,
+    prepared: &PreparedStatements,
     carried: &str,
     again: bool,
 ) -> Look {
-    let name = c_string(body)
-        .and_then(|(_portal, rest)| c_string(rest))
-        .map(|(name, _)| name);
-    match name.and_then(|name| ticket_statements.get_key_value(name)) {
-        Some((name, held)) if held.tickets != carried || (again && !held.is_fresh) => {
+    let Some(name) = bound_statement(body) else {
+        return Look::Pass;
+    };
+    match prepared.get(name) {
+        Some(Prepared::SessionTickets { tickets, is_fresh })
+            if tickets != carried || (again && !is_fresh) =>
+        {
             Look::Stop(Stop::Show(Shown {
-                tickets: held.tickets.clone(),
-                form: Form::Bind(name.clone()),
+                tickets: tickets.clone(),
+                form: Form::Bind(name.to_vec()),
                 total: header.total,
             }))
         }
+        Some(Prepared::LocalTickets(statement)) => {
+            Look::Present(Presentation::of_bind(body, header.total, statement))
+        }
         _ if binds_ticket(body) => Look::Stop(Stop::Refuse(Refused {
             why: Why::Misplaced,
-            form: Form::Bind(name.unwrap_or_default().to_vec()),
+            form: Form::Bind(name.to_vec()),
             total: header.total,
         })),
         _ => Look::Pass,
     }
 }
 
+fn look_at_describe(header: Header, body: &[u8], prepared: &PreparedStatements) -> Look {
+    let name = body.strip_prefix(b"S").and_then(c_string);
+    match name.and_then(|(name, _)| prepared.get(name)) {
+        Some(Prepared::LocalTickets(statement)) => {
+            Look::Stop(Stop::Describe(statement.description(), header.total))
+        }
+        _ => Look::Pass,
+    }
+}
+
+/// Returns the name of the statement in the body of a Bind.
+fn bound_statement(body: &[u8]) -> Option<&[u8]> {
+    let (_portal, rest) = c_string(body)?;
+    Some(c_string(rest)?.0)
+}
+
 /// Whether a Bind gives a statement the name of the setting, and a ticket: `set_config($1, $2,
 /// ..)`.
 fn binds_ticket(body: &[u8]) -> bool {
-    let names = |value: &[u8]| value.eq_ignore_ascii_case(SETTING.as_bytes());
     let is_ticket = |value: &[u8]| {
         value
             .trim_ascii_start()
             .starts_with(ticket::PREFIX.as_bytes())
     };
-    bound_values(body).any(names) && bound_values(body).any(is_ticket)
+    bound_values(body).any(local::is_setting) && bound_values(body).any(is_ticket)
 }
 
 #[cfg(test)]

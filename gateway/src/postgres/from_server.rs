@@ -65,7 +65,12 @@ impl FromServer {
                 return Ok(());
             };
             if injection.is_answer(header.kind) {
-                if header.total != HEADER_BYTES {
+                let body_max = if header.kind == b'C' {
+                    TAG_LOOK_BYTES
+                } else {
+                    0
+                };
+                if header.total > HEADER_BYTES + body_max {
                     return Err(messages::BadLength(header.kind));
                 }
                 // Taken out at the front only, once what is before it has been sent.
@@ -76,7 +81,7 @@ impl FromServer {
                 injection.answered();
                 continue;
             }
-            if injection.is_on() && header.kind == b'C' {
+            if header.kind == b'C' {
                 let end = header.total.min(HEADER_BYTES + TAG_LOOK_BYTES);
                 match rest.get(HEADER_BYTES..end) {
                     Some(tag) => injection.done(tag),

@@ -183,6 +183,33 @@ impl Talk<'_> {
                 self.from_client.let_through(total, kind, &mut self.idle);
                 return Some(true);
             }
+            Some(Stop::Reset) => {
+                if !is_idle {
+                    return Some(false);
+                }
+                self.carried.clear();
+                self.from_client.finish_reset();
+                return Some(true);
+            }
+            Some(Stop::Defer(statement, total)) => {
+                let (statement, total) = (statement.clone(), *total);
+                self.stops.push((self.up.gone, format!("{statement:?}")));
+                self.up.gone += total;
+                self.from_client.defer(statement, total);
+                return Some(true);
+            }
+            Some(&Stop::Describe(_, total)) => {
+                self.take_out(total);
+                return Some(true);
+            }
+            Some(Stop::Present(message)) => {
+                let passes = vec!["{}".to_owned(); message.tickets.len()];
+                let rewritten = message.rewrite(&passes, "", None);
+                self.stops.push((self.up.gone, format!("{rewritten:?}")));
+                let (total, kind) = (message.total, message.kind());
+                self.from_client.let_through(total, kind, &mut self.idle);
+                return Some(true);
+            }
             Some(Stop::Settle) => {
                 if !is_idle {
                     return Some(false);

@@ -105,6 +105,11 @@ impl Idle {
         !self.uncountable
     }
 
+    /// Whether the server will answer all messages in flight without further input.
+    pub(super) fn can_be_answered(&self) -> bool {
+        !self.uncountable && !self.copying
+    }
+
     /// Whether the server throws away what it gets, because of an error before.
     pub(super) fn is_skipping(&self) -> bool {
         self.skipping

@@ -1,6 +1,8 @@
 //! The few messages of PostgreSQL's protocol that the gateway itself makes or takes apart.
 //! Everything else is relayed by length and never looked at.
 
+use std::ops::Range;
+
 use crate::fence::refusal::Refusal;
 use crate::telemetry;
 
@@ -156,7 +158,12 @@ fn lock_in(detail: &str) -> String {
 /// What to send in place of a statement that is refused: the server raises the refusal itself,
 /// so that its transaction state, and the number of its answers, are what the client expects.
 pub(super) fn raising(code: &str, text: &str, detail: Option<&str>, hint: &str) -> String {
-    let mut body = format!("BEGIN RAISE EXCEPTION USING ERRCODE = {}", literal(code));
+    do_block(&raise(code, text, detail, hint))
+}
+
+/// Builds a PL/pgSQL `RAISE` statement.
+fn raise(code: &str, text: &str, detail: Option<&str>, hint: &str) -> String {
+    let mut body = format!("RAISE EXCEPTION USING ERRCODE = {}", literal(code));
     for (option, value) in [
         ("MESSAGE", Some(text)),
         ("DETAIL", detail),
@@ -166,7 +173,11 @@ pub(super) fn raising(code: &str, text: &str, detail: Option<&str>, hint: &str) 
             body.push_str(&format!(", {option} = {}", literal(value)));
         }
     }
-    body.push_str("; END");
+    body
+}
+
+fn do_block(statement: &str) -> String {
+    let body = format!("BEGIN {statement}; END");
     let mut tag = "$gateway$".to_owned();
     while body.contains(&tag) {
         tag.insert(1, 'x');
@@ -174,9 +185,19 @@ pub(super) fn raising(code: &str, text: &str, detail: Option<&str>, hint: &str) 
     format!("DO {tag}{body}{tag}")
 }
 
-/// The same for a refusal of the fence.
+/// Builds a statement that raises a refusal of the fence.
 pub(super) fn raising_refusal(refusal: &Refusal) -> String {
-    raising(
+    do_block(&raise_refusal(refusal))
+}
+
+/// Builds a statement that raises a refusal of the fence if an SQL condition holds.
+pub(super) fn raising_refusal_if(condition: &str, refusal: &Refusal) -> String {
+    let raise = raise_refusal(refusal);
+    do_block(&format!("IF {condition} THEN {raise}; END IF"))
+}
+
+fn raise_refusal(refusal: &Refusal) -> String {
+    raise(
         refusal.code(),
         &refusal.to_string(),
         refusal.detail().as_deref(),
@@ -238,6 +259,11 @@ pub(super) fn close_portal(name: &[u8]) -> Vec<u8> {
 
 /// The values in a Bind, as far as they are there. A null is an empty one.
 pub(super) fn bound_values(body: &[u8]) -> impl Iterator<Item = &[u8]> {
+    bound_ranges(body).filter_map(|range| body.get(range))
+}
+
+/// Returns the positions of the values in the body of a Bind, as far as they are complete.
+pub(super) fn bound_ranges(body: &[u8]) -> impl Iterator<Item = Range<usize>> {
     let count = |bytes: &[u8]| {
         let number = bytes.first_chunk::<2>().copied();
         number.map_or(0, |number| usize::from(u16::from_be_bytes(number)))
@@ -250,9 +276,9 @@ pub(super) fn bound_values(body: &[u8]) -> impl Iterator<Item = &[u8]> {
         let (length, after) = rest.split_first_chunk::<4>()?;
         // A null has the length -1, and nothing behind it.
         let length = usize::try_from(i32::from_be_bytes(*length)).unwrap_or(0);
-        let (value, after) = after.split_at_checked(length)?;
-        rest = after;
-        Some(value)
+        let start = body.len() - after.len();
+        rest = after.get(length..)?;
+        Some(start..start + length)
     };
     (0..count(values)).map_while(next)
 }

@@ -31,7 +31,7 @@
 //! server, `relay` moves bytes between `from_client` and `from_server`, which walk over message
 //! headers and keep the count of `idle`; `session` shows tickets to the fence through
 //! `admitting` and `admin`; `ticket_injection` says in transaction mode how the server learns them.
-//! `sql/fence.sql` is the fence itself.
+//! `local_tickets` has the tickets that last one transaction. `sql/fence.sql` is the fence itself.
 
 use std::sync::Arc;
 
@@ -67,8 +67,11 @@ mod from_server;
 pub(crate) mod fuzz;
 mod idle;
 pub mod install;
+mod local_tickets;
 mod login;
 mod messages;
+mod prepared;
+mod progress;
 mod read_only;
 mod relay;
 mod session;

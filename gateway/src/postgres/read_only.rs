@@ -53,6 +53,11 @@ impl ReadOnly {
         self.on
     }
 
+    /// Whether the gateway has made the session read-only.
+    pub(super) fn is_closed(&self) -> bool {
+        self.closed
+    }
+
     /// Whether the setting has to be seen to before a unit begins.
     pub(super) fn is_due(&self) -> bool {
         self.on && !self.settled

@@ -2,7 +2,8 @@
 //! ends. Where the client shows a ticket it stops, waits until the session is idle, has it
 //! admitted, and only then goes on reading. In transaction mode it also stops where a transaction
 //! may begin, until it is known whether one does, and puts the session's tickets in front of it.
-//! `aside` has the messages that it sends on the client's behalf.
+//! `aside` has the messages that it sends on the client's behalf, and `presenting` the steps for
+//! tickets that last one transaction.
 
 use std::future::poll_fn;
 use std::io;
@@ -12,6 +13,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+use self::aside::Turn;
 use super::from_client::{self, Form, FromClient, Shown, Stop};
 use super::from_server::FromServer;
 use super::idle::{Idle, Transaction};
@@ -24,6 +26,7 @@ use crate::net::legs::{Allowed, End, Legs, Silent};
 use crate::net::stream::Stream;
 
 mod aside;
+mod presenting;
 
 /// Both legs and what is between them.
 pub(super) struct Relay {
@@ -52,7 +55,7 @@ impl Relay {
         injection.carry(session.told());
         Relay {
             legs: Legs::new(client, server),
-            from_client: FromClient::new(client_ahead),
+            from_client: FromClient::new(client_ahead).with_login_tickets(&session.carried),
             from_server: FromServer::new(server_ahead),
             idle: Idle::default(),
             injection,
@@ -118,6 +121,8 @@ impl Relay {
             &self.injection,
             &mut self.read_only,
         );
+        let control = self.from_client.take_control();
+        self.injection.progress.sent(control);
     }
 
     fn scan_server(&mut self) -> io::Result<()> {
@@ -137,7 +142,13 @@ impl Relay {
         if !waits || self.is_harmless {
             return poll_fn(|cx| self.poll_relay(cx, waits)).await;
         }
-        let mut overtaken = pin!(self.session.overtaken());
+        let local = &self.injection.progress.tickets;
+        let tickets = if local.is_empty() {
+            &self.session.set
+        } else {
+            local
+        };
+        let mut overtaken = pin!(self.session.overtaken(tickets));
         let is_overtaken = poll_fn(|cx| match overtaken.as_mut().poll(cx) {
             Poll::Ready(()) => Poll::Ready(Ok(true)),
             Poll::Pending => self.poll_relay(cx, waits).map_ok(|()| false),
@@ -155,13 +166,10 @@ impl Relay {
             Transaction::None => false,
             Transaction::Open => true,
             // Without a savepoint to go back to, the server has let go of them.
-            Transaction::Failed => self.injection.has_savepoint(),
+            Transaction::Failed => self.injection.progress.has_savepoint,
         };
-        self.session.injects()
-            && !self.session.observes()
-            && self.injection.is_on()
-            && self.idle.is_idle()
-            && may_hold_rows
+        let has_passes = self.injection.is_on() || !self.injection.progress.tickets.is_empty();
+        has_passes && !self.session.observes() && self.idle.is_idle() && may_hold_rows
     }
 
     fn poll_relay(&mut self, cx: &mut Context<'_>, waits: bool) -> Poll<Result<(), End>> {
@@ -206,6 +214,13 @@ impl Relay {
             }
             Some(&Stop::Inject { kind, total }) => self.inject(kind, total).await,
             Some(Stop::Settle) => self.settle().await,
+            Some(Stop::Reset) => self.reset().await,
+            Some(Stop::Present(message)) => self.present(message.clone()).await,
+            Some(Stop::Defer(statement, total)) => self.defer(statement.clone(), *total).await,
+            Some(Stop::Describe(answer, total)) => {
+                let (answer, total) = (answer.clone(), *total);
+                self.describe(&answer, total).await
+            }
             Some(Stop::Show(Shown { form, tickets, .. })) => {
                 let (form, tickets) = (form.clone(), tickets.clone());
                 self.show(&form, &tickets).await
@@ -231,15 +246,14 @@ impl Relay {
         if let Form::Parse(name) = form
             && !self.from_client.can_remember(name)
         {
-            let reason = "too many prepared statements of this session hold tickets";
-            return self.refuse_shown(Refusal::Misplaced(reason)).await;
+            return self.refuse_shown(TOO_MANY_STATEMENTS).await;
         }
         // What the server has said must be with the client before our own answer is.
         if !self.idle.is_idle() || !self.from_server.is_silent() {
             return Ok(false);
         }
         if self.idle.transaction() != Transaction::None {
-            let reason = "a transaction is open";
+            let reason = "a transaction is open; use SET LOCAL fence.ticket within one";
             return self.refuse_shown(Refusal::Misplaced(reason)).await;
         }
         let shown = self.session.show(tickets).await;
@@ -251,13 +265,24 @@ impl Relay {
         }
     }
 
-    /// A unit begins: puts the session's tickets in front of it, if its transaction has them not
-    /// yet, in one write with what is there of the unit.
+    /// A unit begins, or continues after a `COMMIT` or `ROLLBACK`: puts the session's tickets in
+    /// front of the message if its transaction does not have them yet, in one write with it.
     async fn inject(&mut self, kind: u8, total: usize) -> Result<bool, End> {
-        if !self.idle.is_idle() {
-            return Ok(false);
-        }
-        let front = self.injection.put_in_front(self.idle.transaction(), kind);
+        let front = if self.idle.is_unit_boundary() {
+            if !self.idle.is_idle() {
+                return Ok(false);
+            }
+            self.injection.put_in_front(self.idle.transaction(), kind)
+        } else {
+            match self.turn().await? {
+                Turn::Wait => return Ok(false),
+                Turn::Skipping | Turn::Unknown => None,
+                Turn::Ready => {
+                    let transaction = self.injection.progress.transaction;
+                    self.injection.put_in_front(transaction, kind)
+                }
+            }
+        };
         self.from_client.let_through(total, kind, &mut self.idle);
         self.scan_client();
         if let Some(mut bytes) = front {
@@ -335,8 +360,7 @@ impl Relay {
         if self.session.observes() {
             // To the server it is a setting like any other.
             self.session.client.refused(&refusal, "");
-            self.pass_on(total, &form);
-            return Ok(true);
+            return Ok(self.pass_on(total, &form));
         }
         let settled = self.idle.is_idle() && self.idle.transaction() == Transaction::None;
         if self.session.is_unsettled() {
@@ -359,14 +383,15 @@ impl Relay {
             .await
     }
 
-    /// Lets the message at the front through as it is.
-    fn pass_on(&mut self, total: usize, form: &Form) {
+    /// Lets the message at the front through as it is. Returns `true`: the stop is handled.
+    fn pass_on(&mut self, total: usize, form: &Form) -> bool {
         let kind = match form {
             Form::Query => b'Q',
             Form::Parse(_) => b'P',
             Form::Bind(_) => b'B',
         };
         self.from_client.let_through(total, kind, &mut self.idle);
+        true
     }
 
     /// The server has ended as it was told to: what it has still said goes to the client.
@@ -425,6 +450,9 @@ impl Relay {
         self.legs.client.flush().await
     }
 }
+
+const TOO_MANY_STATEMENTS: Refusal =
+    Refusal::Misplaced("too many prepared statements of this session hold tickets");
 
 /// How much of a unit goes to the server in one write with the tickets in front of it.
 const SENT_ALONG_BYTES: usize = 8 * 1024;

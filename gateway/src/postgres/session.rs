@@ -109,6 +109,20 @@ impl Session {
         matches!(self.writer.identity, WriterIdentity::Injected)
     }
 
+    /// Admits tickets for one transaction, and leaves the session's own tickets as they are.
+    /// Returns their passes in the format of `fence.admit`, and the verified tickets.
+    pub(super) async fn admit_for_transaction(
+        &mut self,
+        text: &str,
+    ) -> Result<(String, TicketSet), Refusal> {
+        let set = self.gateway.tickets.read(text).await?;
+        let mut writer = Writer::new(WriterIdentity::Injected);
+        if !set.is_empty() {
+            writer.register(&self.gateway, &set).await?;
+        }
+        Ok((writer.told, set))
+    }
+
     /// Whether it may only read as long as it carries no tickets.
     pub(super) fn is_read_only_without_tickets(&self) -> bool {
         self.gateway.server.unguarded == Unguarded::ReadOnly && !self.observes()
@@ -139,9 +153,9 @@ impl Session {
         registered.await.map(|()| true)
     }
 
-    /// Returns once a newer holder has been admitted for a lock whose ticket the session carries.
-    pub(super) fn overtaken(&self) -> impl Future<Output = ()> + Send + use<> {
-        let (gateway, set) = (Arc::clone(&self.gateway), self.set.clone());
+    /// Returns once a newer holder has been admitted for one of these tickets' locks.
+    pub(super) fn overtaken(&self, set: &TicketSet) -> impl Future<Output = ()> + Send + use<> {
+        let (gateway, set) = (Arc::clone(&self.gateway), set.clone());
         async move {
             loop {
                 tokio::time::sleep(OVERTAKEN_PAUSE).await;

@@ -2,14 +2,19 @@
 //! Looks only at the beginning of each statement; the database keeps writers out, whatever their
 //! SQL says.
 
-/// What a text is.
+pub(super) mod control;
+pub(super) mod local;
+
+/// The meaning of a message's text for the fence.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Verdict<'a> {
     /// Nothing to do with the fence.
     Pass,
-    /// `SET fence.ticket = '...'`, alone: the tickets. Empty: they are given back.
+    /// `SET fence.ticket = '...'`, alone: the session's tickets. Empty text gives them back.
     Ticket(&'a str),
-    /// A ticket, but not in the one form that is taken.
+    /// A statement may present tickets for one transaction: see [`local`].
+    Local,
+    /// A ticket in a form that the gateway does not accept.
     Misplaced,
     /// PREPARE TRANSACTION, COMMIT PREPARED, ROLLBACK PREPARED.
     Prepared,
@@ -78,21 +83,30 @@ pub(super) const SETTING: &str = "fence.ticket";
 
 /// Judges the text of a Query or Parse message, or as much of it as is looked at.
 pub(super) fn judge(text: &[u8]) -> Verdict<'_> {
-    let mut rest = Scanner(text);
-    let mut alone = true;
-    loop {
-        rest.skip_blanks();
-        match judge_one(rest.0) {
+    let mut found = Verdict::Pass;
+    for (number, statement) in statements(text).enumerate() {
+        match judge_one(statement) {
             Verdict::Pass => {}
-            Verdict::Ticket(_) if !alone => return Verdict::Misplaced,
+            Verdict::Local => found = Verdict::Local,
+            Verdict::Ticket(_) if number > 0 => return Verdict::Misplaced,
             verdict => return verdict,
         }
-        alone = false;
-        // Nearly all texts are one statement, and then this is one pass of a fast search.
-        if !without_ends(rest.0).contains(&b';') || !rest.skip_statement() {
-            return Verdict::Pass;
-        }
     }
+    found
+}
+
+/// Returns the rest of the text from the start of each statement.
+fn statements(text: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let next = |rest: &Scanner<'_>| without_ends(rest.0).contains(&b';');
+    let scanners = std::iter::successors(Some(Scanner(text)), move |rest| {
+        let mut rest = *rest;
+        // Nearly all texts are one statement, and then this is one pass of a fast search.
+        (next(&rest) && rest.skip_statement()).then_some(rest)
+    });
+    scanners.map(|mut rest| {
+        rest.skip_blanks();
+        rest.0
+    })
 }
 
 /// A text without the semicolons and the white space behind it.
@@ -104,12 +118,12 @@ fn without_ends(text: &[u8]) -> &[u8] {
     text
 }
 
-/// Allocates nothing: it sees every statement that passes.
+/// Sees every statement that passes, so it allocates only for `set_config` and tickets.
 fn judge_one(text: &[u8]) -> Verdict<'_> {
     let mut rest = Scanner(text);
     let first = rest.word();
     if first.eq_ignore_ascii_case(b"set") || first.eq_ignore_ascii_case(b"reset") {
-        return judge_set(first.len() == 5, rest);
+        return judge_set(first.len() == 5, rest, text);
     }
     let second_is = |mut rest: Scanner<'_>, word: &[u8]| rest.word().eq_ignore_ascii_case(word);
     let first_is = |word: &[u8]| first.eq_ignore_ascii_case(word);
@@ -119,8 +133,13 @@ fn judge_one(text: &[u8]) -> Verdict<'_> {
             .any(|part| part.eq_ignore_ascii_case(SETTING.as_bytes()))
     };
     let configures = second_is(rest, b"set_config") || second_is(rest, b"pg_catalog.set_config");
-    if first_is(b"select") && configures && names_setting() {
-        return Verdict::Misplaced;
+    if first_is(b"select") && configures {
+        return match local::parse(text) {
+            Some(statement) if statement.sets_session_tickets() => Verdict::Misplaced,
+            Some(statement) if statement.may_present_tickets() => Verdict::Local,
+            None if names_setting() => Verdict::Misplaced,
+            _ => Verdict::Pass,
+        };
     }
     let ends = first_is(b"commit") || first_is(b"rollback");
     let prepared = (ends && second_is(rest, b"prepared"))
@@ -131,18 +150,23 @@ fn judge_one(text: &[u8]) -> Verdict<'_> {
     }
 }
 
-/// What follows `SET` or `RESET`.
-fn judge_set(reset: bool, mut rest: Scanner<'_>) -> Verdict<'_> {
-    let mut name = rest.word();
-    let local = name.eq_ignore_ascii_case(b"local");
-    if local || name.eq_ignore_ascii_case(b"session") {
-        name = rest.word();
+/// Judges `statement`, whose `rest` follows `SET` or `RESET`.
+fn judge_set<'a>(reset: bool, mut rest: Scanner<'a>, statement: &[u8]) -> Verdict<'a> {
+    let mut name = rest.identifier();
+    let is_local = name.eq_ignore_ascii_case(b"local");
+    if is_local || name.eq_ignore_ascii_case(b"session") {
+        name = rest.identifier();
     }
-    if !name.eq_ignore_ascii_case(SETTING.as_bytes()) {
+    if !local::is_setting(name) {
         return Verdict::Pass;
     }
-    if local {
-        return Verdict::Misplaced;
+    if is_local {
+        return match local::parse(statement) {
+            Some(_) => Verdict::Local,
+            // DEFAULT returns the transaction to the session's tickets.
+            None if rest.assigned_text() == Some("") => Verdict::Pass,
+            None => Verdict::Misplaced,
+        };
     }
     let tickets = if reset {
         Some("")
@@ -211,6 +235,26 @@ impl<'a> Scanner<'a> {
         word
     }
 
+    /// The next word, or the text between the next double quotes.
+    fn identifier(&mut self) -> &'a [u8] {
+        self.quoted(b'"').unwrap_or_else(|| self.word())
+    }
+
+    /// The text of the next string literal.
+    fn string(&mut self) -> Option<&'a [u8]> {
+        self.quoted(b'\'')
+    }
+
+    /// Returns `None` for a text with a doubled quote, which no ticket or setting name has.
+    fn quoted(&mut self, quote: u8) -> Option<&'a [u8]> {
+        self.skip_blanks();
+        let inner = self.0.strip_prefix(&[quote])?;
+        let (text, rest) = inner.split_at(inner.iter().position(|&b| b == quote)?);
+        let rest = rest.get(1..).filter(|rest| !rest.starts_with(&[quote]))?;
+        self.0 = rest;
+        Some(text)
+    }
+
     /// `= '...'`, `TO '...'`, or DEFAULT in place of the text.
     fn assigned_text(&mut self) -> Option<&'a str> {
         self.skip_blanks();
@@ -223,12 +267,7 @@ impl<'a> Scanner<'a> {
         if self.0.first() != Some(&b'\'') {
             return self.word().eq_ignore_ascii_case(b"default").then_some("");
         }
-        self.skip(1);
-        let end = self.0.iter().position(|&b| b == b'\'')?;
-        let text = std::str::from_utf8(self.0.get(..end)?).ok()?;
-        self.skip(end + 1);
-        // A doubled quote is a quote within the text, and no ticket has one.
-        (self.0.first() != Some(&b'\'')).then_some(text)
+        std::str::from_utf8(self.string()?).ok()
     }
 
     fn is_at_end(&mut self) -> bool {
@@ -322,7 +361,8 @@ mod tests {
         for text in [
             "set fence.ticket = 'a'; update t set a = 1",
             "update t set a = 1; set fence.ticket = 'a'",
-            "set local fence.ticket = 'a'",
+            "set local fence.ticket = $1",
+            "select set_config('fence.ticket', t, true) from tickets",
             "set fence.ticket = $1",
             "set fence.ticket = a",
             "set fence.ticket = 'it''s'",
@@ -332,6 +372,19 @@ mod tests {
             "select 'a;b', \"c;d\", $x$ ; $x$, e'\\';' ; set fence.ticket = 'a'",
         ] {
             assert_eq!(judge(text.as_bytes()), Verdict::Misplaced, "{text}");
+        }
+    }
+
+    #[test]
+    fn tickets_for_a_transaction_are_recognised() {
+        for text in [
+            "set local fence.ticket = 'a'",
+            "begin; SET LOCAL fence.ticket TO 'a'; update t set a = 1; commit",
+            "select set_config('fence.ticket', $1, true)",
+            "select set_config('app.user', 'u', true), set_config('fence.ticket', 'a', 't')",
+            "select set_config($1, $2, $3)",
+        ] {
+            assert_eq!(judge(text.as_bytes()), Verdict::Local, "{text}");
         }
     }
 
@@ -400,6 +453,8 @@ mod tests {
             "select 1 as e;update t set note = 'prepare transaction'",
             "set search_path = x",
             "show fence.ticket",
+            "set local fence.ticket to default",
+            "select set_config('app.user', $1, true)",
             "select current_setting('fence.ticket')",
             "select $1; select $2",
             "/* open",

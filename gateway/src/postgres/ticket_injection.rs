@@ -13,12 +13,13 @@
 //!   or a procedure that commits would be refused.
 //! - No snapshot is taken, so `BEGIN ISOLATION LEVEL` and `SET TRANSACTION` work behind it.
 //!
-//! So the client's text does not matter, and is not looked at. Nothing here keeps a writer out;
-//! that is done by the trigger. If the injection fails, the transaction has no ticket, and its
-//! writes are refused.
+//! The client's text only tells where a transaction ends within a pipeline. Nothing here keeps a
+//! writer out; that is done by the trigger. If the injection fails, the transaction has no ticket,
+//! and its writes are refused.
 
 use super::idle::{Idle, Transaction};
 use super::messages::{self, close_portal, close_statement};
+use super::progress::Progress;
 use crate::fence::limits::TICKETS_PER_SESSION_MAX;
 
 /// Prepared statement of the portals. Named, because the client may still need its unnamed one.
@@ -55,10 +56,13 @@ pub(super) struct TicketInjection {
     answers: usize,
     /// The open transaction has them.
     injected: bool,
-    /// The open transaction has made a savepoint.
-    savepoint: bool,
-    /// Answers that are still to come.
+    /// The portals were bound after a savepoint, so a rollback to it closes them.
+    in_savepoint: bool,
+    pub(super) progress: Progress,
+    /// Answers to the gateway's own messages that are still to come.
     answers_due: usize,
+    /// Command tags that follow those answers, for statements that the gateway put into a Query.
+    tags_due: usize,
     /// The message behind them is answered by `ReadyForQuery` without a Sync.
     lone: bool,
     /// They have failed, and the server waits for a Sync that the client will not send.
@@ -87,16 +91,17 @@ impl TicketInjection {
         !self.front.is_empty()
     }
 
-    /// What goes in front of a unit that begins with this type of message, if anything does. The
-    /// session is idle.
+    /// Returns the messages that go in front of a message of this type, if the transaction does not
+    /// have the tickets yet. The server must have answered all earlier messages.
     pub(super) fn put_in_front(&mut self, transaction: Transaction, kind: u8) -> Option<Vec<u8>> {
+        self.progress.answered();
+        self.lone = matches!(kind, b'Q' | b'F');
         // Of a transaction that has failed only the end is possible any more.
         if self.injected || !self.is_on() || transaction == Transaction::Failed {
             return None;
         }
-        self.injected = true;
+        (self.injected, self.in_savepoint) = (true, self.progress.has_savepoint);
         self.answers_due = self.answers;
-        self.lone = matches!(kind, b'Q' | b'F');
         Some(self.front.clone())
     }
 
@@ -106,18 +111,36 @@ impl TicketInjection {
         (self.answers_due, self.lone) = (messages - 1, false);
     }
 
+    /// Keeps the answers to so many more of the gateway's own messages from the client.
+    pub(super) fn hide_answers(&mut self, messages: usize) {
+        self.answers_due += messages;
+    }
+
+    /// Keeps the command tags of the next Query's first statements from the client.
+    pub(super) fn hide_tags_of_query(&mut self, statements: usize) {
+        self.tags_due = statements;
+    }
+
     /// Whether a message of this type is an answer to the gateway's own.
     pub(super) fn is_answer(&self, kind: u8) -> bool {
-        self.answers_due > 0 && matches!(kind, b'1' | b'2' | b'3')
+        match kind {
+            b'1' | b'2' | b'3' => self.answers_due > 0,
+            b'C' => self.answers_due > 0 || self.tags_due > 0,
+            _ => false,
+        }
     }
 
-    /// Such an answer has been taken out.
+    /// Records that an answer to the gateway's own message was removed.
     pub(super) fn answered(&mut self) {
-        self.answers_due -= 1;
+        match self.answers_due {
+            0 => self.tags_due -= 1,
+            _ => self.answers_due -= 1,
+        }
     }
 
-    /// The server says that something has failed.
+    /// Records an error of the server.
     pub(super) fn failed(&mut self) {
+        self.tags_due = 0;
         if self.answers_due > 0 {
             // Cancelled, most likely. Everything up to a Sync is thrown away.
             (self.answers_due, self.injected) = (0, false);
@@ -125,24 +148,23 @@ impl TicketInjection {
         }
     }
 
-    /// The server says that a statement is done. Some end a transaction, or close its portals.
+    /// Records a `CommandComplete`. Some commands end the transaction, or close its portals.
     pub(super) fn done(&mut self, tag: &[u8]) {
-        let ends = [&b"COMMIT\0"[..], b"ROLLBACK\0", b"CLOSE CURSOR ALL"];
-        self.injected &= !ends.iter().any(|end| tag.starts_with(end));
-        self.savepoint |= tag.starts_with(b"SAVEPOINT");
+        // Binding the portals again after a savepoint would expose them to the next rollback.
+        let keeps_portals = self.progress.rolls_back_to_savepoint() && !self.in_savepoint;
+        let closes_portals = tag.starts_with(b"COMMIT\0")
+            || tag.starts_with(b"CLOSE CURSOR ALL")
+            || (tag.starts_with(b"ROLLBACK\0") && !keeps_portals);
+        self.injected &= !closes_portals;
+        self.progress.done(tag);
     }
 
-    /// The server says `ReadyForQuery`.
+    /// Records a `ReadyForQuery`.
     pub(super) fn ready(&mut self, transaction: Transaction) {
         self.injected &= transaction != Transaction::None;
-        self.savepoint &= transaction != Transaction::None;
-        // What was sent to a server that threw it away has no answer.
-        self.answers_due = 0;
-    }
-
-    /// Whether the open transaction may go on after a failure, and keeps its locks until then.
-    pub(super) fn has_savepoint(&self) -> bool {
-        self.savepoint
+        self.progress.ready(transaction);
+        // Messages that the server discarded have no answer.
+        (self.answers_due, self.tags_due) = (0, 0);
     }
 
     /// Whether a Sync has to be sent in the client's place.

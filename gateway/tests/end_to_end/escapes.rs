@@ -277,8 +277,8 @@ async fn a_session_with_a_current_ticket_writes_everywhere_and_a_stale_one_nowhe
     for between in [
         "select 1",
         "begin; select 1; commit",
-        "discard all",
-        "reset all",
+        "discard temp",
+        "reset search_path",
     ] {
         old.batch_execute(between).await.unwrap();
         old.batch_execute(write).await.unwrap();

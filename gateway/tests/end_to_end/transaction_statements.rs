@@ -116,7 +116,6 @@ async fn what_cannot_run_in_a_transaction_block_runs() {
             "drop index concurrently i",
             "call in_steps()",
             "do $$ begin insert into mine values (3); commit; end $$",
-            "discard all",
         ] {
             for (sent, ready) in [(query(sql), 1), (unit(sql), 1), (prepared(sql), 2)] {
                 if sql.starts_with("create index") {

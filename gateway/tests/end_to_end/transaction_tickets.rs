@@ -1,1 +1,432 @@
-//! Tickets for one transaction, in PostgreSQL.
+//! Tickets for one transaction, in PostgreSQL: in row mode, in transaction mode, and with PgBouncer
+//! on either side of the gateway.
+
+use std::net::SocketAddr;
+
+use gateway::config::{Unguarded, Upstream};
+use tokio_postgres::Client;
+use tokio_postgres::types::Type;
+
+use crate::common::pgbouncer::PrivatePooler;
+use crate::common::raw::{Raw, bind, execute, msg, parse, pbe, query, sync};
+use crate::common::{Bed, Running, connect, refused, show, ticket};
+use crate::transaction_fence::{holder, ways};
+
+const WRITE: &str = "update orders set v = 'x' where id = 1";
+const PRESENT: &str = "select set_config('fence.ticket', $1, true)";
+
+/// The routes from a client to the server.
+struct Routes {
+    addresses: Vec<(&'static str, SocketAddr)>,
+    _running: (Running, [crate::transaction_fence::Way; 2], PrivatePooler),
+}
+
+async fn routes(bed: &Bed) -> Routes {
+    let (rows, ways) = (bed.gateway().await, ways(bed).await);
+    let front = PrivatePooler::start(rows.address.port(), 2);
+    let pooler = SocketAddr::from(([127, 0, 0, 1], front.config().port));
+    let mut addresses = vec![("row mode", rows.address), ("pooler in front", pooler)];
+    addresses.extend(ways.iter().map(|way| (way.name, way.gateway.address)));
+    Routes {
+        addresses,
+        _running: (rows, ways, front),
+    }
+}
+
+fn local(lock: &str, token: u64) -> String {
+    format!("set local fence.ticket = '{}'", ticket(lock, token))
+}
+
+fn bind_values(name: &str, values: &[&str]) -> Vec<u8> {
+    let mut body = format!("\0{name}\0\0\0").into_bytes();
+    body.extend(u16::try_from(values.len()).unwrap().to_be_bytes());
+    for value in values {
+        body.extend(u32::try_from(value.len()).unwrap().to_be_bytes());
+        body.extend(value.as_bytes());
+    }
+    msg(b'B', &[&body, &b"\0\0"[..]].concat())
+}
+
+/// Returns the messages of each way to present a ticket, without a Sync after extended ones.
+fn forms(token: u64) -> Vec<Vec<u8>> {
+    let ticket = ticket("orders/1", token);
+    let literal = format!("select pg_catalog.set_config('fence.ticket', '{ticket}', true)");
+    let bound =
+        |text, values: &[&str]| [parse("", text), bind_values("", values), execute()].concat();
+    vec![
+        query(&local("orders/1", token)),
+        query(&literal),
+        pbe(&local("orders/1", token)),
+        pbe(&literal),
+        bound(PRESENT, &[&ticket]),
+        bound(
+            "SELECT set_config($1::VARCHAR, $2::VARCHAR, $3::BOOLEAN) AS set_config_1",
+            &["fence.ticket", &ticket, "t"],
+        ),
+        bound(
+            "select set_config('app.user', $1, true), set_config('fence.ticket', $2, true)",
+            &["alice", &ticket],
+        ),
+    ]
+}
+
+/// Sends a form as a unit of its own, and returns the last command tag or error.
+async fn present(raw: &mut Raw, form: &[u8]) -> String {
+    let end = if form[0] == b'Q' { Vec::new() } else { sync() };
+    let said = raw.outcome(&[form, &end].concat(), 1).await;
+    assert_eq!(said.len(), 1, "{said:?}");
+    said[0].clone()
+}
+
+/// Runs each statement as a Query, and returns its SQLSTATE, or `ok`.
+async fn run(raw: &mut Raw, statements: &[&str]) -> String {
+    let mut outcomes = Vec::new();
+    for statement in statements {
+        let said = raw.outcome(&query(statement), 1).await;
+        let last = said.last().unwrap().trim_start_matches("error ").to_owned();
+        outcomes.push(match last.starts_with("done") {
+            true => "ok".to_owned(),
+            false => last.chars().take(5).collect(),
+        });
+    }
+    outcomes.join(" ")
+}
+
+#[tokio::test]
+async fn tickets_end_with_their_transaction() {
+    let bed = Bed::new().await;
+    let routes = routes(&bed).await;
+    for (name, address) in &routes.addresses {
+        let mut raw = bed.raw(address).await;
+        for form in forms(5) {
+            for end in ["commit", "rollback"] {
+                assert_eq!(run(&mut raw, &["begin", "select 1"]).await, "ok ok");
+                let said = present(&mut raw, &form).await;
+                assert!(said.starts_with("done SE"), "{name}: {said}");
+                let said = run(&mut raw, &[WRITE, end, WRITE]).await;
+                assert_eq!(said, "ok ok FN002", "{name}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_stale_ticket_fails_its_transaction() {
+    let bed = Bed::new().await;
+    let routes = routes(&bed).await;
+    for ((name, address), token) in routes.addresses.iter().zip([10, 20, 30, 40]) {
+        let (mut old, mut new) = (bed.raw(address).await, bed.raw(address).await);
+        let said = run(&mut old, &["begin", &local("orders/1", token)]).await;
+        assert_eq!(said, "ok ok");
+        // The admission stands although its transaction rolls back.
+        let admitted = ["begin", &local("orders/1", token + 1), "rollback"];
+        assert_eq!(run(&mut new, &admitted).await, "ok ok ok");
+        assert_eq!(run(&mut old, &[WRITE, "rollback"]).await, "FN001 ok");
+        for form in forms(token) {
+            run(&mut old, &["begin"]).await;
+            let said = present(&mut old, &form).await;
+            assert!(said.starts_with("FN001"), "{name}: {said}");
+            let said = run(&mut old, &[WRITE, "rollback"]).await;
+            assert_eq!(said, "25P02 ok", "{name}");
+        }
+    }
+    assert_eq!(bed.value("orders").await, "start");
+}
+
+#[tokio::test]
+async fn a_ticket_must_precede_a_lasting_snapshot() {
+    let bed = Bed::new().await;
+    let routes = routes(&bed).await;
+    let mut token = 10;
+    for (name, address) in &routes.addresses {
+        let mut raw = bed.raw(address).await;
+        for level in ["repeatable read", "serializable"] {
+            let begin = format!("begin isolation level {level}");
+            for number in 0..forms(1).len() {
+                token += 1;
+                let form = &forms(token)[number];
+                run(&mut raw, &[&begin, "set local work_mem = '5MB'"]).await;
+                assert!(present(&mut raw, form).await.starts_with("done"), "{name}");
+                assert_eq!(run(&mut raw, &[WRITE, "commit"]).await, "ok ok", "{name}");
+                run(&mut raw, &[&begin, "select 1"]).await;
+                let said = present(&mut raw, form).await;
+                let is_explained = said.starts_with("FN005") && said.contains("snapshot");
+                assert!(is_explained, "{name}: {said}");
+                assert_eq!(run(&mut raw, &["rollback"]).await, "ok");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_trigger_reports_a_snapshot_the_gateway_missed() {
+    let bed = Bed::new().await;
+    let gateway = bed.gateway().await;
+    let mut raw = bed.raw(gateway.address).await;
+    run(&mut raw, &["begin isolation level repeatable read"]).await;
+    // A Parse takes the snapshot, and has no command tag.
+    raw.outcome(&[parse("s", "select 1"), sync()].concat(), 1)
+        .await;
+    let said = run(&mut raw, &[&local("orders/1", 5), WRITE]).await;
+    assert_eq!(said, "ok FN005");
+}
+
+#[tokio::test]
+async fn a_driver_may_describe_the_statement_first() {
+    let bed = Bed::new().await;
+    let rows = bed.gateway().await;
+    let (app, direct) = (bed.app(&rows).await, bed.bypass().await);
+    let described = async |client: &Client, text: &str| {
+        let statement = client.prepare(text).await.unwrap();
+        let columns = statement.columns().iter();
+        let columns: Vec<(String, Type)> = columns
+            .map(|column| (column.name().to_owned(), column.type_().clone()))
+            .collect();
+        (statement.params().to_vec(), columns)
+    };
+    for text in [
+        PRESENT,
+        "select set_config($2::varchar, cast($1 as text), $3) As Result",
+        "select set_config('a.b', $1, true) \"A\", set_config('fence.ticket', $2, true)",
+        "set local fence.ticket = 'x'",
+    ] {
+        assert_eq!(described(&app, text).await, described(&direct, text).await);
+    }
+    let mut prepared = None;
+    for token in 5..8 {
+        let begin = "begin isolation level repeatable read";
+        app.batch_execute(begin).await.unwrap();
+        if prepared.is_none() {
+            prepared = Some(app.prepare(PRESENT).await.unwrap());
+        }
+        let (statement, ticket) = (prepared.as_ref().unwrap(), ticket("orders/1", token));
+        let row = app.query_one(statement, &[&ticket]).await.unwrap();
+        // The SDKs recognise a gateway by this value.
+        assert!(row.get::<_, &str>(0).starts_with('{'));
+        app.batch_execute(&format!("{WRITE}; commit"))
+            .await
+            .unwrap();
+    }
+}
+
+#[tokio::test]
+async fn other_settings_pass_through_set_config() {
+    let bed = Bed::new().await;
+    let gateway = bed.gateway().await;
+    let app = bed.app(&gateway).await;
+    let long = "x".repeat(100_000);
+    for value in ["alice", &long] {
+        let text = "select set_config($1, $2, $3)";
+        let row = app.query_one(text, &[&"app.user", &value, &false]).await;
+        assert_eq!(row.unwrap().get::<_, &str>(0), value);
+    }
+    let ticket = ticket("orders/1", 5);
+    let text = "select set_config($1, $2, $3)";
+    let for_session = app.query(text, &[&"fence.ticket", &ticket, &false]).await;
+    assert_eq!(refused(for_session).0, "FN005");
+}
+
+#[tokio::test]
+async fn savepoints_end_only_later_tickets() {
+    let bed = Bed::new().await;
+    let routes = routes(&bed).await;
+    let (orders, stock) = (local("orders/1", 5), local("stock/1", 6));
+    let restock = "update stock set v = 'x'";
+    for (name, address) in &routes.addresses {
+        let mut raw = bed.raw(address).await;
+        run(&mut raw, &["begin", &orders, "savepoint s", &stock]).await;
+        let retry = format!("rollback to s; {WRITE}");
+        let said = run(&mut raw, &[restock, WRITE, &retry, restock, "rollback"]).await;
+        assert_eq!(said, "ok FN002 ok FN002 ok", "{name}");
+    }
+}
+
+#[tokio::test]
+async fn pipelines_and_scripts_present_tickets() {
+    let bed = Bed::new().await;
+    let routes = routes(&bed).await;
+    let expected = |said: Vec<String>, name| {
+        let writes = said.iter().filter(|word| *word == "done UPDATE 1");
+        assert_eq!(writes.count(), 2, "{name}: {said:?}");
+        assert!(
+            said.last().unwrap().starts_with("FN002"),
+            "{name}: {said:?}"
+        );
+    };
+    for ((name, address), token) in routes.addresses.iter().zip([10, 20, 30, 40]) {
+        let mut raw = bed.raw(address).await;
+        let script = |token| format!("begin; {}; {WRITE}; commit", local("orders/1", token));
+        // The gateway inspects only the start of a long message.
+        let padding = format!("/* {} */", "x".repeat(100_000));
+        let text = format!("{}; {}; {padding} {WRITE}", script(token), script(token));
+        expected(raw.outcome(&query(&text), 1).await, name);
+        let form = |token| forms(token).swap_remove(4);
+        let pipeline = |token| [pbe("begin"), form(token), pbe(WRITE), pbe("commit")].concat();
+        let sent = [pipeline(token + 1), pipeline(token + 2), pbe(WRITE), sync()];
+        expected(raw.outcome(&sent.concat(), 1).await, name);
+        // After an error the server skips the ticket, and the session continues.
+        let sent = [pbe("select 1/0"), form(token + 2), pbe(WRITE), sync()];
+        assert_eq!(raw.outcome(&sent.concat(), 1).await.len(), 1);
+        let sent = [pbe("select 1"), form(token + 2), pbe(WRITE), sync()];
+        assert_eq!(raw.outcome(&sent.concat(), 1).await[2], "done UPDATE 1");
+    }
+}
+
+#[tokio::test]
+async fn transaction_tickets_replace_session_tickets() {
+    let bed = Bed::new().await;
+    let [direct, _] = ways(&bed).await;
+    for (gateway, token) in [(&bed.gateway().await, 10), (&direct.gateway, 20)] {
+        let (mut raw, mut other) = (
+            bed.raw(gateway.address).await,
+            bed.raw(gateway.address).await,
+        );
+        let session = show(&[("orders/1", token)]);
+        run(&mut raw, &[&session, "begin", &local("orders/2", token)]).await;
+        run(&mut other, &[&show(&[("orders/2", token + 1)])]).await;
+        let said = run(&mut raw, &[WRITE, "rollback", WRITE]).await;
+        assert_eq!(said, "FN001 ok ok");
+        let none = ["begin", "set local fence.ticket = ''", WRITE, "rollback"];
+        assert_eq!(run(&mut raw, &none).await, "ok ok FN002 ok");
+    }
+}
+
+#[tokio::test]
+async fn a_paused_holder_of_rows_is_ended() {
+    let bed = Bed::new().await;
+    let gateway = bed.gateway().await;
+    let lock_row = "select from orders where id = 1 for update";
+    for (holds, token) in [(WRITE, 10), (lock_row, 20)] {
+        let (mut old, mut new) = (
+            bed.raw(gateway.address).await,
+            bed.raw(gateway.address).await,
+        );
+        let said = run(&mut old, &["begin", &local("orders/1", token), holds]).await;
+        assert_eq!(said, "ok ok ok");
+        let newer = ["begin", &local("orders/1", token + 1), WRITE, "commit"];
+        assert_eq!(run(&mut new, &newer).await, "ok ok ok ok");
+        assert!(old.until(1).await[0].starts_with("error 57P01"));
+    }
+}
+
+#[tokio::test]
+async fn a_read_only_session_writes_under_its_ticket() {
+    let bed = Bed::new().await;
+    let gateway = bed
+        .gateway_with(|config| {
+            let Upstream::Postgres(postgres) = &mut config.upstream else {
+                panic!("not PostgreSQL")
+            };
+            postgres.unguarded = Unguarded::ReadOnly;
+        })
+        .await;
+    let mut raw = bed.raw(gateway.address).await;
+    let free = "update free set v = 'x'";
+    for form in forms(5) {
+        run(&mut raw, &["begin"]).await;
+        assert!(present(&mut raw, &form).await.starts_with("done"));
+        let said = run(&mut raw, &[WRITE, free, "commit", free]).await;
+        assert_eq!(said, "ok ok ok 25006");
+    }
+}
+
+#[tokio::test]
+async fn a_reset_drops_session_tickets() {
+    let bed = Bed::new().await;
+    let [direct, pooled] = ways(&bed).await;
+    let session = show(&[("orders/1", 5)]);
+    for gateway in [&bed.gateway().await, &direct.gateway, &pooled.gateway] {
+        let mut raw = bed.raw(gateway.address).await;
+        let of_asyncpg = "SELECT pg_advisory_unlock_all();\nCLOSE ALL;\nUNLISTEN *;\nRESET ALL;";
+        for reset in [
+            query("discard all"),
+            query("RESET ALL"),
+            query(of_asyncpg),
+            pbe("discard all"),
+        ] {
+            assert_eq!(run(&mut raw, &[&session, WRITE]).await, "ok ok");
+            let end = if reset[0] == b'Q' { Vec::new() } else { sync() };
+            raw.outcome(&[reset, end].concat(), 1).await;
+            assert_eq!(run(&mut raw, &[WRITE]).await, "FN002");
+        }
+        let in_one = format!("reset all; {WRITE}");
+        assert_eq!(run(&mut raw, &[&session, &in_one]).await, "ok FN002");
+        let within = [&session, "begin", WRITE, "reset all", WRITE, "rollback"];
+        assert_eq!(run(&mut raw, &within).await, "ok ok ok ok FN002 ok");
+    }
+}
+
+#[tokio::test]
+async fn a_prepared_reset_drops_session_tickets() {
+    let bed = Bed::new().await;
+    let gateway = bed.gateway().await;
+    let mut raw = bed.raw(gateway.address).await;
+    raw.outcome(&[parse("r", "reset all"), sync()].concat(), 1)
+        .await;
+    run(&mut raw, &[&show(&[("orders/1", 5)])]).await;
+    raw.outcome(&[bind("r"), execute(), sync()].concat(), 1)
+        .await;
+    assert_eq!(run(&mut raw, &[WRITE]).await, "FN002");
+}
+
+#[tokio::test]
+async fn a_reset_returns_to_the_tickets_of_the_login() {
+    let bed = Bed::new().await;
+    let gateway = bed.gateway().await;
+    let options = format!("?options=-c%20fence.ticket%3D{}", ticket("orders/1", 5));
+    let app = connect(&(bed.url("app", gateway.address) + &options)).await;
+    for before in ["select 1", &show(&[("stock/1", 6)])] {
+        app.batch_execute(before).await.unwrap();
+        app.batch_execute("discard all").await.unwrap();
+        app.batch_execute(WRITE).await.unwrap();
+        let restock = app.batch_execute("update stock set v = 'x'").await;
+        assert_eq!(refused(restock).0, "FN002");
+    }
+}
+
+#[tokio::test]
+async fn deallocated_statements_free_their_room() {
+    let bed = Bed::new().await;
+    let gateway = bed.gateway().await;
+    let mut raw = bed.raw(gateway.address).await;
+    let ticket = ticket("orders/1", 5);
+    for number in 0..=2 * gateway::limits::TICKET_STATEMENTS_MAX {
+        let name = format!("s{number}");
+        let dropped = match number > gateway::limits::TICKET_STATEMENTS_MAX {
+            true => "all",
+            false => &name,
+        };
+        let sent = [
+            parse(&name, PRESENT),
+            bind_values(&name, &[&ticket]),
+            execute(),
+            sync(),
+            query(&format!("deallocate {dropped}")),
+        ];
+        let said = raw.outcome(&sent.concat(), 2).await;
+        assert!(said.iter().all(|word| word.starts_with("done")), "{said:?}");
+    }
+}
+
+#[tokio::test]
+async fn session_tickets_cover_each_pipelined_transaction() {
+    let bed = Bed::new().await;
+    for (way, token) in ways(&bed).await.iter().zip([10, 20]) {
+        let mut raw = holder(&bed, way, token).await;
+        let texts = ["begin", WRITE, "commit", "begin", WRITE, "rollback", WRITE];
+        let sent = [texts.map(pbe).concat(), sync()].concat();
+        let said = raw.outcome(&sent, 1).await;
+        let writes = said.iter().filter(|word| *word == "done UPDATE 1");
+        assert_eq!(writes.count(), 3, "{}: {said:?}", way.name);
+        let retry = format!("rollback to s; {WRITE}");
+        let script = ["begin", "savepoint s", "rollback to s", WRITE, &retry];
+        assert_eq!(run(&mut raw, &script).await, "ok ok ok ok ok");
+        let said = run(
+            &mut raw,
+            &["select 1/0", &retry, "rollback and chain", WRITE],
+        )
+        .await;
+        assert_eq!(said, "22012 ok ok ok", "{}", way.name);
+        assert_eq!(run(&mut raw, &["commit"]).await, "ok");
+    }
+}

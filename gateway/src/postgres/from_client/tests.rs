@@ -2,6 +2,7 @@
 
 use super::super::messages::{message, parse, query};
 use super::*;
+use crate::limits::TICKET_STATEMENTS_MAX;
 
 /// Feeds bytes a few at a time; says what went through before the first stop.
 fn feed(from_client: &mut FromClient, idle: &mut Idle, bytes: &[u8], step: usize) -> Vec<u8> {

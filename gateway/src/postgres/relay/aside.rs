@@ -16,6 +16,17 @@ use crate::fence::refusal::Refusal;
 use crate::net::legs::End;
 use crate::telemetry::Refused;
 
+/// The state of the server when the relay wants to add messages of its own.
+pub(super) enum Turn {
+    /// Answers are outstanding.
+    Wait,
+    /// The server discards messages until the next Sync.
+    Skipping,
+    /// The relay cannot tell which message an answer belongs to.
+    Unknown,
+    Ready,
+}
+
 impl Relay {
     /// Refuses the message at the front because of its text. `false`: not yet.
     pub(super) async fn refuse(
@@ -30,8 +41,7 @@ impl Relay {
                 Why::Misplaced => self.session.client.refused(&MISPLACED, ""),
                 Why::ReadOnly => {}
             }
-            self.pass_on(total, form);
-            return Ok(true);
+            return Ok(self.pass_on(total, form));
         }
         let mut text = match self.read_only.stale().filter(|_| why == Why::ReadOnly) {
             Some(stale) => messages::raising_refusal(stale),
@@ -62,18 +72,12 @@ impl Relay {
             self.replace(total, form, text).await?;
             return Ok(true);
         }
-        if self.idle.is_skipping() {
-            // An error has come before it, and the server throws it away.
-            self.pass_on(total, form);
-            return Ok(true);
-        }
-        if !self.idle.is_countable() {
-            // Some error will come of it.
-            self.replace(total, form, text).await?;
-            return Ok(true);
-        }
-        if !self.hear_answers().await? {
-            return Ok(false);
+        match self.turn().await? {
+            Turn::Wait => return Ok(false),
+            Turn::Skipping => return Ok(self.pass_on(total, form)),
+            // The server will report some error for the replacement.
+            Turn::Unknown => return self.replace(total, form, text).await.map(|()| true),
+            Turn::Ready => {}
         }
         if let Form::Parse(name) = form {
             self.from_client.forget(name);
@@ -109,6 +113,21 @@ impl Relay {
         self.from_client.take_out(total);
         self.idle.sent(kind);
         self.legs.tell_server(&message).await
+    }
+
+    /// Asks the server for its outstanding answers, and returns whether the relay may continue.
+    pub(super) async fn turn(&mut self) -> Result<Turn, End> {
+        if !self.idle.can_be_answered() {
+            self.flushed = false;
+            return Ok(Turn::Unknown);
+        }
+        if !self.hear_answers().await? {
+            return Ok(Turn::Wait);
+        }
+        match self.idle.is_skipping() {
+            true => Ok(Turn::Skipping),
+            false => Ok(Turn::Ready),
+        }
     }
 
     /// Whether the server has answered all that it got, and the client has heard it. Asks it once
@@ -161,17 +180,9 @@ impl Relay {
     /// Has the server run a statement of the gateway's own, whose answers go no further. The
     /// session is idle. Returns whether the statement's one row says `true`.
     pub(super) async fn run_aside(&mut self, statement: &str) -> Result<bool, End> {
-        let own = [
-            // Left over from one that was cancelled, perhaps.
-            messages::close_statement(STATEMENT),
-            messages::parse(STATEMENT, statement),
-            messages::bind(STATEMENT, STATEMENT),
-            messages::execute(STATEMENT),
-            messages::close_portal(STATEMENT),
-            messages::close_statement(STATEMENT),
-            messages::message(b'S', b""),
-        ];
-        self.legs.tell_server(&own.concat()).await?;
+        let mut own = own_statement(statement).concat();
+        own.extend(messages::message(b'S', b""));
+        self.legs.tell_server(&own).await?;
         let mut says_true = false;
         let is_own = |kind, body: &[u8]| {
             says_true |= kind == b'D' && body.ends_with(b"t");
@@ -224,6 +235,19 @@ impl Relay {
     }
 }
 
+/// Builds the messages that run a statement of the gateway's own. Each has one answer, besides rows.
+pub(super) fn own_statement(statement: &str) -> [Vec<u8>; 6] {
+    [
+        // Left over from one that was cancelled, perhaps.
+        messages::close_statement(STATEMENT),
+        messages::parse(STATEMENT, statement),
+        messages::bind(STATEMENT, STATEMENT),
+        messages::execute(STATEMENT),
+        messages::close_portal(STATEMENT),
+        messages::close_statement(STATEMENT),
+    ]
+}
+
 /// Prepared statement and portal of what is run aside. Named, because the client may still need its
 /// unnamed ones.
 const STATEMENT: &[u8] = b"lockd_setting";
@@ -236,7 +260,10 @@ const HOLDS_ROWS: &str = "
        and l.mode not in ('AccessShareLock', 'SIReadLock'))";
 
 /// A ticket in a form in which it cannot be taken.
-const MISPLACED: Refusal = Refusal::Misplaced("only SET fence.ticket = '...' takes one");
+const MISPLACED: Refusal = Refusal::Misplaced(
+    "the accepted forms are SET LOCAL fence.ticket = '...', SELECT set_config('fence.ticket', $1, \
+     true), and SET fence.ticket = '...' in a message of its own",
+);
 
 /// Told by the server, with a code that is not the fence's own.
 const PREPARED: Refused = Refused {
