@@ -19,6 +19,7 @@ use crate::handle::Shared;
 use crate::link::Link;
 use crate::session_builder::{SessionChoice, invalid, new_session, new_sessions};
 use crate::sightings::Sightings;
+use crate::source::ConfigSource;
 use crate::task::Task;
 use crate::trace;
 
@@ -78,6 +79,15 @@ impl ClientBuilder {
     /// [`ConfigError`] names the file or the field.
     pub fn config_file(self, path: impl AsRef<Path>) -> Result<ClientBuilder, ConfigError> {
         Ok(self.cells(Cells::load(path)?))
+    }
+
+    /// Reads the configuration from `$LOCKD_IDENTITY` or the file `$LOCKD_CONFIG`, and from
+    /// `./client.toml` if neither is set.
+    ///
+    /// # Errors
+    /// [`ConfigError`] names the file, the field or the variable.
+    pub fn config_from_env(self) -> Result<ClientBuilder, ConfigError> {
+        Ok(self.cells(ConfigSource::from_env()?.load()?))
     }
 
     /// How long the session lives without a renewal: 10 s unless set. Whatever it holds is free
@@ -160,7 +170,7 @@ impl ClientBuilder {
         let settings = self.session.settle()?;
         self.check_timeouts()?;
         let cells = self.cells.as_ref().ok_or_else(|| {
-            let problem = "is missing: give `config`, `cells` or `config_file`";
+            let problem = "is missing: give `config`, `cells`, `config_file` or `config_from_env`";
             invalid("config", problem.to_owned())
         })?;
         let configs = cells.configs().iter();

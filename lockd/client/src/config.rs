@@ -102,7 +102,7 @@ impl ClientConfig {
     /// Reads the same, and which files have the other cells.
     pub(crate) fn load_with_prefixes(path: &Path) -> Result<Loaded, ConfigError> {
         let text = files::read(path).map_err(|source| ConfigError::Read {
-            path: path.display().to_string(),
+            path: files::shown(path),
             field: String::new(),
             source,
         })?;
@@ -208,23 +208,34 @@ fn in_file(error: ConfigError, path: &Path, text: &str) -> ConfigError {
     // These say where a file is, and it is that file which has the problem.
     let named = ["ca", "certificate", "key"].contains(&field);
     let named = named.then(|| files::value_of(text, field)).flatten();
-    let problem = match named {
+    let problem = match named.filter(|file| !files::has_key_material(file)) {
         Some(file) => format!("{place} names {file}, which {problem}"),
         None => format!("{place} {problem}"),
     };
     ConfigError::Field { field, problem }
 }
 
-fn read(directory: &Path, path: &Path, name: &str) -> Result<Vec<u8>, ConfigError> {
-    let path = directory.join(path);
-    files::read_bytes(&path).map_err(|source| ConfigError::Read {
-        path: path.display().to_string(),
-        field: format!(" (named by `{name}`)"),
-        source,
+fn read(directory: &Path, named: &Path, name: &'static str) -> Result<Vec<u8>, ConfigError> {
+    let path = directory.join(named);
+    files::read_bytes(&path).map_err(|source| {
+        if files::has_key_material(&named.to_string_lossy()) {
+            let problem = "must be the path of a file, not its contents; to do without files, set \
+                           LOCKD_IDENTITY to the output of `lockd client export`";
+            return field(name, problem);
+        }
+        ConfigError::Read {
+            path: path.display().to_string(),
+            field: format!(" (named by `{name}`)"),
+            source,
+        }
     })
 }
 
 fn parse_cell(text: &str) -> Result<CellId, ConfigError> {
+    // The parser's message quotes the beginning of the text, too little to be recognised later.
+    if files::has_key_material(text) {
+        return Err(field("cell", "is wrong: it has a key instead of an id"));
+    }
     text.parse()
         .map_err(|error| field("cell", format!("is wrong: {error}")))
 }
@@ -249,7 +260,7 @@ fn parse_keys(keys: &[String]) -> Result<Vec<Vec<u8>>, ConfigError> {
 }
 
 pub(crate) fn field(field: &'static str, problem: impl Into<String>) -> ConfigError {
-    let problem = problem.into();
+    let problem = files::redact(&problem.into());
     ConfigError::Field { field, problem }
 }
 

@@ -47,6 +47,13 @@
 //! That promise holds at the moment of the check. A process can be paused between the check and a
 //! write; so let the storage refuse late writes, by ticket or by token.
 //!
+//! # Writing through a gateway
+//!
+//! Begin a transaction and present [`LockGuard::tickets`] in it, in PostgreSQL as the parameter of
+//! `SELECT set_config('fence.ticket', $1, true)`. The tickets end with the transaction, so this is
+//! safe on a pooled connection. [`FenceRefusal`] classifies the driver's errors. The example
+//! `fenced_transaction` has the whole program.
+//!
 //! # Sessions
 //!
 //! A [`Client`] has a session, renewed in the background; everything it holds or waits for ends
@@ -72,7 +79,7 @@
 //! (`background` says where) and owns the `sessions` and the `watches`, `lease` is what guards read
 //! without blocking. `sightings` are for errors, `check` validates requests, `trace` has the spans.
 //! All timers use the client's `clock`. `cells` has the configurations of a client with several
-//! cells, `routes` its sessions.
+//! cells, `routes` its sessions. `source` finds the configuration.
 
 #![warn(missing_docs)]
 // Without the test kit, an edge of the client has one variant.
@@ -94,6 +101,7 @@ mod dial_error;
 mod dialer;
 mod election;
 mod error;
+mod fence;
 #[doc(hidden)]
 pub mod files;
 mod guard;
@@ -115,6 +123,7 @@ pub mod reach;
 mod routes;
 mod session_builder;
 mod sightings;
+mod source;
 mod task;
 #[cfg(feature = "test-kit")]
 pub mod test_kit;
@@ -136,6 +145,7 @@ pub use error::{
     LostReason, MetadataError, QueryError, ReconfigureError, ReleaseError, ReleaseOutcome,
     WatchError,
 };
+pub use fence::FenceRefusal;
 pub use guard::DowngradeError;
 pub use handle::LockGuard;
 pub use handle::command::Broken;
@@ -149,4 +159,5 @@ pub use lockd_protocol::{EventNumber, Mode};
 pub use lockd_session as core;
 pub use node_reader::{NodeReader, probe, probe_with_certificate};
 pub use session_builder::SessionBuilder;
+pub use source::ConfigSource;
 pub use watch::Watch;

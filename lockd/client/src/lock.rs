@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use lockd_protocol::client::{
-    self as protocol, Acquire, MetadataTooLong, Operation, Owner, Value, Want, Wants,
+    self as protocol, Acquire, EndReason, MetadataTooLong, Operation, Owner, Value, Want, Wants,
 };
 use lockd_protocol::{InvalidName, LockName, Millis, Mode};
 use tokio::sync::{oneshot, watch};
@@ -13,7 +13,7 @@ use tracing::{Instrument as _, field};
 use crate::check::{self, check};
 use crate::clock::Clock;
 use crate::core::RequestId;
-use crate::error::AcquireError;
+use crate::error::{AcquireError, LostReason};
 use crate::handle::command::{Command, Queued, Waiter};
 use crate::handle::{LockGuard, Session};
 use crate::routes::Routes;
@@ -293,6 +293,9 @@ impl LockBuilder {
     }
 }
 
+/// Submits the acquisition, and once more in a new session if the cell answers that the session
+/// had already ended. A client does not notice that earlier if its clocks stood still, as they can
+/// in a frozen virtual machine.
 async fn submit(
     session: Arc<Session>,
     acquire: Acquire,
@@ -300,13 +303,30 @@ async fn submit(
     queued: Option<Queued>,
 ) -> Result<LockGuard, AcquireError> {
     check(&acquire)?;
-    let (reply, mut answer) = oneshot::channel();
-    let (queued, limited) = match wait {
-        Wait::For(span) => {
-            let (queued, times) = counting(queued);
-            (Some(queued), Some((span, times)))
+    let (queued, times) = counting(queued);
+    let mut may_retry = true;
+    loop {
+        let queued = (queued.clone(), times.clone());
+        match attempt(Arc::clone(&session), acquire.clone(), wait, queued).await {
+            // An acquisition that was queued has lost its place, which the caller must learn.
+            Err(AcquireError::SessionLost(LostReason::SessionEnded(
+                EndReason::Expired | EndReason::Unknown,
+            ))) if may_retry && *times.borrow() == 0 => may_retry = false,
+            outcome => return outcome,
         }
-        Wait::Try | Wait::Forever => (queued, None),
+    }
+}
+
+async fn attempt(
+    session: Arc<Session>,
+    acquire: Acquire,
+    wait: Wait,
+    (queued, times): (Queued, watch::Receiver<u64>),
+) -> Result<LockGuard, AcquireError> {
+    let (reply, mut answer) = oneshot::channel();
+    let limited = match wait {
+        Wait::For(span) => Some((span, times)),
+        Wait::Try | Wait::Forever => None,
     };
     let request = session.shared.next_request();
     let command = Command::Submit {
@@ -315,7 +335,7 @@ async fn submit(
         waiter: Waiter::Acquire {
             wants: acquire.wants.clone(),
             session: Arc::clone(&session),
-            queued,
+            queued: Some(queued),
             reply,
         },
         operation: Operation::Acquire(acquire),

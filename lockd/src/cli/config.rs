@@ -1,11 +1,11 @@
-//! Finding `client.toml`, and connecting with it.
+//! Finding the client's configuration, and connecting with it.
 
 use std::convert::Infallible;
 use std::io::IsTerminal as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use lockd_client::{Cells, Client, ClientBuilder, ClientConfig};
+use lockd_client::{Cells, Client, ClientBuilder, ClientConfig, ConfigSource};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::exit::Failure;
@@ -13,16 +13,10 @@ use super::exit::Failure;
 /// How often a program that runs for long looks whether it has a new certificate.
 const READ_AGAIN: Duration = Duration::from_secs(60 * 60);
 
-/// Names the configuration if there is no `--config`.
-const VARIABLE: &str = "LOCKD_CONFIG";
-
-/// Where the configuration is if nothing names it.
-const DEFAULT: &str = "client.toml";
-
 /// The flag of every subcommand that talks to a cell.
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct ConfigArgs {
-    /// The client's configuration; else $LOCKD_CONFIG, else ./client.toml
+    /// The client's configuration; else $LOCKD_IDENTITY or $LOCKD_CONFIG, else ./client.toml
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
 }
@@ -43,12 +37,12 @@ impl ConfigArgs {
 
     /// Reads the configuration of the file's own cell, whatever others it names.
     pub(super) fn load(&self) -> Result<ClientConfig, Failure> {
-        Cells::load_own(self.path()?).map_err(Failure::usage)
+        self.source()?.load_own().map_err(Failure::usage)
     }
 
     /// Reads the configurations of all cells.
     pub(super) fn load_cells(&self) -> Result<Cells, Failure> {
-        Cells::load(self.path()?).map_err(Failure::usage)
+        self.source()?.load().map_err(Failure::usage)
     }
 
     /// Reads the configuration of the cell that has all of these locks, for a question to one node.
@@ -73,22 +67,20 @@ impl ConfigArgs {
         }
     }
 
-    fn path(&self) -> Result<PathBuf, Failure> {
-        let (path, source) = match &self.config {
-            Some(path) => (path.clone(), "--config"),
-            None => match std::env::var_os(VARIABLE).filter(|path| !path.is_empty()) {
-                Some(path) => (path.into(), VARIABLE),
-                None => (DEFAULT.into(), ""),
-            },
-        };
-        if source.is_empty() && !path.exists() {
-            let message = format!(
-                "no client configuration: give --config FILE, set {VARIABLE}, or run where there \
-                 is a {DEFAULT} (`lockd init` and `lockd dev` write one)"
-            );
-            return Err(Failure::usage(message));
+    fn source(&self) -> Result<ConfigSource, Failure> {
+        if let Some(path) = &self.config {
+            return Ok(ConfigSource::File(path.clone()));
         }
-        Ok(path)
+        match ConfigSource::from_env().map_err(Failure::usage)? {
+            ConfigSource::File(path) if path.as_os_str() == "client.toml" && !path.exists() => {
+                Err(Failure::usage(
+                    "no client configuration: give --config FILE, set LOCKD_CONFIG or \
+                     LOCKD_IDENTITY, or run where there is a client.toml (`lockd init` and \
+                     `lockd dev` write one)",
+                ))
+            }
+            source => Ok(source),
+        }
     }
 
     /// The set-up of a client.

@@ -4,6 +4,7 @@
 //! For lockd's own programs, which read their configurations by this; not part of the SDK.
 
 mod pem;
+mod secrets;
 
 use std::io::{Error, ErrorKind, Read as _};
 use std::path::Path;
@@ -11,6 +12,8 @@ use std::path::Path;
 use serde::de::DeserializeOwned;
 
 pub use self::pem::{certificates, private_key};
+pub use self::secrets::redact;
+pub(crate) use self::secrets::{has_key_material, shown};
 
 /// Most bytes of a file that is read: a bundle of all public authorities has 256 KiB.
 const FILE_BYTES_MAX: u64 = 4 << 20;
@@ -71,7 +74,7 @@ fn decode_utf8(bytes: Vec<u8>) -> Result<String, String> {
 /// The line, the field, what is wrong with it, and often what to write instead. Not the value of a
 /// field that may be a secret.
 pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
-    toml::from_str(text).map_err(|error| explain(text, &error))
+    toml::from_str(text).map_err(|error| redact(&explain(text, &error)))
 }
 
 fn explain(text: &str, error: &toml::de::Error) -> String {

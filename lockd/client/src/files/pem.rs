@@ -1,9 +1,9 @@
 //! Certificates and private keys from PEM files.
 
-use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::pem::{Error, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-use super::decode;
+use super::{decode, redact};
 
 /// The certificates of a PEM file, in its order.
 ///
@@ -13,7 +13,7 @@ pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> 
     let text = plain(pem)?;
     let all = CertificateDer::pem_slice_iter(text.as_bytes())
         .collect::<Result<Vec<_>, _>>()
-        .map_err(|error| format!("has a damaged part: {error}"))?;
+        .map_err(|error| damaged(&error))?;
     match all.is_empty() {
         true => Err(format!("has no certificate in it{}", found(&text))),
         false => Ok(all),
@@ -34,11 +34,22 @@ pub fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
         );
     }
     PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| match error {
-        rustls::pki_types::pem::Error::NoItemsFound => {
+        Error::NoItemsFound => {
             format!("has no private key in it{}", found(&text))
         }
-        error => format!("has a damaged part: {error}"),
+        error => damaged(&error),
     })
+}
+
+/// Describes a syntax error. The parser's own message quotes the line, which may be the key.
+fn damaged(error: &Error) -> String {
+    let problem = match error {
+        Error::MissingSectionEnd { .. } => "an END line is missing, or the line breaks are",
+        Error::IllegalSectionStart { .. } => "a BEGIN line is malformed",
+        Error::Base64Decode(_) => "the text between BEGIN and END is not base64",
+        _ => "it is not PEM",
+    };
+    format!("has a damaged part: {problem}")
 }
 
 /// The text without what editors and mail programs have put around its lines.
@@ -63,7 +74,7 @@ fn found(text: &str) -> String {
     });
     match parts.take(3).collect::<Vec<_>>().as_slice() {
         [] => ", nor anything else in PEM".to_owned(),
-        parts => format!(", but {}", parts.join(", ")),
+        parts => format!(", but {}", redact(&parts.join(", "))),
     }
 }
 

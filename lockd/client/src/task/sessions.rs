@@ -160,6 +160,7 @@ impl Sessions {
                 operation,
                 waiter,
             } => {
+                self.end_if_expired(now, slot);
                 self.open(now, slot);
                 let input = Input::Submit {
                     request,
@@ -227,6 +228,15 @@ impl Sessions {
             self.drive(now, id, input);
         }
         true
+    }
+
+    /// Ends a session whose lease ran out before its timer could fire, as in a process that was
+    /// frozen. A new request then opens a new session instead of failing with the old one.
+    fn end_if_expired(&mut self, now: Time, id: SlotId) {
+        let armed = self.slots.get(&id).and_then(|slot| slot.armed);
+        if armed.is_some_and(|due| due <= now) {
+            self.drive(now, id, Input::Tick);
+        }
     }
 
     /// Makes sure that the slot has a session, or is about to.

@@ -14,6 +14,9 @@ mod all_of;
 mod any_of;
 #[path = "../../examples/blocking.rs"]
 mod blocking;
+// Only compiled here, because it needs a gateway.
+#[path = "../../examples/fenced_transaction.rs"]
+mod fenced_transaction;
 #[path = "../../examples/leader_election.rs"]
 mod leader_election;
 #[path = "../../examples/mutex.rs"]

@@ -3,6 +3,7 @@
 mod background;
 mod bad_node;
 mod blocking;
+mod configuration;
 mod contract;
 mod examples;
 mod failures;

@@ -1,14 +1,18 @@
 //! Sessions between a user, whose commands they take, and a node, whose part the tests play.
 
-use lockd_protocol::client::{About, Acquire, Grant as Granted, Outcome, Wait, Want, Wants};
+use lockd_protocol::client::{
+    About, Acquire, EndReason, Grant as Granted, Outcome, Wait, Want, Wants,
+};
 use lockd_protocol::frame::Decoder;
 use lockd_protocol::{CellId, LockName, Mode, Sequence, Token};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+use tokio::task::JoinHandle;
 
 use super::*;
 use crate::error::AcquireError;
 use crate::handle::command::SessionSettings;
 use crate::handle::{Current, LockGuard, Session, Shared};
+use crate::lock::LockBuilder;
 
 const SLOT: SlotId = SlotId(1);
 const ID: SessionId = SessionId(7);
@@ -52,13 +56,30 @@ impl Opened {
             commands,
             sent: Decoder::default(),
         };
-        let nonce = opened.sent().into_iter().find_map(|frame| match frame {
+        opened.accept_open();
+        opened
+    }
+
+    fn accept_open(&mut self) {
+        let nonce = self.sent().into_iter().find_map(|frame| match frame {
             ClientFrame::Open { nonce, .. } => Some(nonce),
             _ => None,
         });
         let (nonce, result) = (nonce.expect("it is to be opened"), Ok(ID));
-        opened.say(NodeFrame::Opened { nonce, result });
-        opened
+        self.say(NodeFrame::Opened { nonce, result });
+    }
+
+    /// Starts an acquisition, and lets it send its command.
+    async fn begin(&self) -> JoinHandle<Result<LockGuard, AcquireError>> {
+        let builder = LockBuilder::new(Arc::clone(&self.session), Ok(Wants::One(want("a"))));
+        let acquiring = tokio::spawn(builder.acquire());
+        tokio::task::yield_now().await;
+        acquiring
+    }
+
+    fn expire(&mut self) {
+        let (session, reason) = (ID, EndReason::Expired);
+        self.say(NodeFrame::SessionEnded { session, reason });
     }
 
     fn say(&mut self, frame: NodeFrame) {
@@ -167,4 +188,43 @@ fn a_downgrade_of_a_lock_that_is_released_meanwhile_leaves_nothing_behind() {
     opened.answer(2, Outcome::Downgraded);
     opened.answer(3, Outcome::Released);
     assert!(opened.sessions.slots[&SLOT].grants.is_empty());
+}
+
+#[tokio::test]
+async fn a_request_after_a_freeze_opens_a_new_session() {
+    let mut opened = Opened::new();
+    let _acquiring = opened.begin().await;
+    let command = opened.commands.try_recv().expect("submitted");
+    let thawed = opened.sessions.clock.now().after(2 * HOUR);
+    opened.sessions.take_command(thawed, command);
+    let is_open = |frame: &ClientFrame| matches!(frame, ClientFrame::Open { .. });
+    assert!(opened.sent().iter().any(is_open));
+}
+
+#[tokio::test]
+async fn an_unnoticed_expiry_is_retried_in_a_new_session() {
+    let mut opened = Opened::new();
+    let acquiring = opened.begin().await;
+    assert_eq!(opened.operations().len(), 1);
+    opened.expire();
+    tokio::task::yield_now().await;
+    opened.accept_open();
+    let granted = Granted {
+        want: 0,
+        token: Token(5),
+        slot: 0,
+    };
+    opened.answer(1, Outcome::Granted(vec![granted]));
+    drop(acquiring.await.expect("no panic").expect("granted"));
+}
+
+#[tokio::test]
+async fn an_expiry_in_the_queue_is_reported() {
+    let mut opened = Opened::new();
+    let acquiring = opened.begin().await;
+    assert_eq!(opened.operations().len(), 1);
+    opened.answer(1, Outcome::Queued { ahead: 0 });
+    opened.expire();
+    let lost = acquiring.await.expect("no panic");
+    assert!(matches!(lost, Err(AcquireError::SessionLost(_))));
 }
