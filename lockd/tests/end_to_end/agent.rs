@@ -9,7 +9,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::cli_support::{Cell, Process, Said, with_config};
+use crate::cli_support::{Cell, Process, Said, lockd, with_config};
 
 /// An agent, and where it listens.
 pub(crate) struct Agent {
@@ -258,6 +258,32 @@ fn owners_that_would_wait_for_each_other_in_lasting_requests_are_refused() {
     let (status, error) = agent.refusal(&circle);
     assert_eq!(status, 409, "{error}");
     assert!(error.contains("deadlock"), "{error}");
+}
+
+#[test]
+fn a_released_lock_can_be_taken_again_at_once() {
+    let cell = Cell::start();
+    let agent = Agent::start(&cell, &[]);
+    for wanted in [
+        json!({ "lock": "a", "owner": "worker", "wait": "60s" }),
+        json!({ "lock": "b", "wait": "0s" }),
+    ] {
+        for _ in 0..100 {
+            // A process that another test is starting may have a copy of the descriptor.
+            let (held, _) = agent.hold(&wanted);
+            held.0.get_ref().shutdown(Shutdown::Both).expect("open");
+        }
+    }
+}
+
+#[test]
+fn an_identity_in_the_environment_replaces_the_files() {
+    let cell = Cell::start();
+    let cells = lockd_client::Cells::load(&cell.config).expect("readable");
+    let mut command = lockd(&["lock", "a", "--", "echo", "runs"]);
+    command.env("LOCKD_IDENTITY", cells.to_identity());
+    let said = Said::of(Process::start(command).wait());
+    assert_eq!(said.out, "runs\n", "{}", said.err);
 }
 
 #[test]

@@ -13,10 +13,16 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::answer::{self, Answer};
 use super::figures::Figures;
+use super::hangups::Lasting;
 
 /// Tells what was granted, then every so often that it is still held, and at last that it is lost.
 /// When the client has hung up, it is given back.
-pub(super) fn answer(guard: LockGuard, tell_every: Duration, figures: Figures) -> Response<Answer> {
+pub(super) fn answer(
+    guard: LockGuard,
+    lasting: Lasting,
+    tell_every: Duration,
+    figures: Figures,
+) -> Response<Answer> {
     let (lines, body) = mpsc::channel(1);
     // There is room for it, and so it leaves with the head.
     let _ = lines.try_send(to_line(&answer::granted(&guard, guard.deadline())));
@@ -24,6 +30,7 @@ pub(super) fn answer(guard: LockGuard, tell_every: Duration, figures: Figures) -
     tokio::spawn(async move {
         let _held = held;
         hold(guard, tell_every, lines, figures).await;
+        drop(lasting);
     });
     let body = ReceiverStream::new(body).map(|line| Ok(Frame::data(line)));
     answer::lasting(StreamBody::new(body).boxed())

@@ -8,17 +8,20 @@
 //! * `request`: what is asked for, and why it is refused.
 //! * `answer`: what is said of a lock. `holding`: the answer that lasts.
 //! * `keeping`: locks that are kept between requests.
+//! * `hangups`: orders a release by a closed connection before later requests.
 //! * `terraform`: the same for Terraform's HTTP backend.
 //! * `figures`: what monitoring systems are told.
 
 mod answer;
 mod figures;
+mod hangups;
 mod holding;
 mod keeping;
 mod request;
 mod terraform;
 
 use std::convert::Infallible;
+use std::io;
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -36,6 +39,7 @@ use tokio::task::JoinSet;
 
 use self::answer::Answer;
 use self::figures::Figures;
+use self::hangups::{ConnectionId, Hangups};
 use self::keeping::Keeping;
 use self::request::{Asked, Refusal, Wanted};
 use super::config::{ConfigArgs, hangups};
@@ -43,7 +47,7 @@ use super::exit::Failure;
 use super::labels::{self, Label};
 use super::{output, run_async};
 use crate::limits::AGENT_REQUEST_TIMEOUT;
-use crate::listen::{Address, Listener};
+use crate::listen::{Accepted, Address, Listener, Stream};
 use crate::logging::{self, LogFormat, Traced};
 
 /// Permissions of a Unix socket's file: its user and its group may take locks.
@@ -121,8 +125,11 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         let add = |client: ClientBuilder, (key, value): &Label| client.label(key, value);
         let client = args.labels.iter().fold(builder, add).connect().await?;
         let figures = Figures::new();
+        let closed = Hangups::new()
+            .map_err(|error| Failure::other(format!("cannot watch connections: {error}")))?;
         let agent = Agent {
             client,
+            hangups: Arc::new(closed),
             labels: Arc::from(args.labels.as_slice()),
             tell_every: args.ttl / 3,
             keeping: Keeping::new(figures.clone()),
@@ -159,6 +166,7 @@ struct Agent {
     /// How often a holder is told that it still is one.
     tell_every: Duration,
     keeping: Keeping,
+    hangups: Arc<Hangups>,
     figures: Figures,
 }
 
@@ -166,20 +174,30 @@ impl Agent {
     async fn serve(&self, listener: &Listener, served: &mut JoinSet<()>) -> Infallible {
         loop {
             while served.try_join_next().is_some() {}
-            match listener.accept_stream().await {
-                Ok(stream) => drop(served.spawn(self.clone().converse(stream))),
+            match self.accept(listener).await {
+                Ok((id, stream)) => drop(served.spawn(self.clone().converse(id, stream))),
                 Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
             }
         }
     }
 
+    async fn accept(&self, listener: &Listener) -> io::Result<(ConnectionId, Box<dyn Stream>)> {
+        match listener.accept().await? {
+            Accepted::Tcp(stream, _) => {
+                stream.set_nodelay(true)?;
+                Ok((self.hangups.watch(&stream)?, Box::new(stream)))
+            }
+            Accepted::Unix(stream) => Ok((self.hangups.watch(&stream)?, Box::new(stream))),
+        }
+    }
+
     /// Answers one request. The connection ends with the answer, and the other way round.
-    async fn converse(self, stream: impl AsyncRead + AsyncWrite + Unpin) {
+    async fn converse(self, id: ConnectionId, mut stream: impl AsyncRead + AsyncWrite + Unpin) {
         let _connected = self.figures.connected();
         let service = service_fn(|request| {
             let agent = self.clone();
             async move {
-                let answer = agent.answer(request).await;
+                let answer = agent.answer(id, request).await;
                 let answer = answer.unwrap_or_else(Refusal::answer);
                 agent.figures.answered(answer.status());
                 Ok::<_, Infallible>(answer)
@@ -190,12 +208,20 @@ impl Agent {
             .timer(TokioTimer::new())
             .header_read_timeout(AGENT_REQUEST_TIMEOUT)
             .keep_alive(false)
-            .serve_connection(TokioIo::new(stream), service)
+            .serve_connection(TokioIo::new(&mut stream), service)
             .await;
+        // Closing the socket removes it from `Hangups`, so it stays open until the release is sent.
+        self.hangups.ended(id).await;
     }
 
-    async fn answer(&self, request: Request<Incoming>) -> Result<Response<Answer>, Refusal> {
-        let wanted = match request::read(request).await? {
+    async fn answer(
+        &self,
+        id: ConnectionId,
+        request: Request<Incoming>,
+    ) -> Result<Response<Answer>, Refusal> {
+        let asked = request::read(request).await?;
+        self.hangups.settle().await;
+        let wanted = match asked {
             Asked::Locks(wanted) => wanted,
             Asked::Renew(key) => return self.keeping.renew(&key).await,
             Asked::GiveBack(key) => return self.keeping.give_back(&key).await,
@@ -203,9 +229,11 @@ impl Agent {
             Asked::TerraformUnlock(lock, run) => return terraform::unlock(self, &lock, &run).await,
         };
         let Some(hold) = wanted.hold()? else {
+            let lasting = self.hangups.lasting(id);
             let guard = wanted.acquire(&self.client, &self.figures).await?;
             return Ok(holding::answer(
                 guard,
+                lasting,
                 self.tell_every,
                 self.figures.clone(),
             ));

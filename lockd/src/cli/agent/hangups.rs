@@ -1,0 +1,117 @@
+//! Orders releases before later requests.
+//!
+//! A program releases a lock by closing a connection, and asks again on another one. The tasks of
+//! the two connections run in any order, so the cell could see the request first and refuse it as
+//! a deadlock. The kernel knows of the hang-up by then, so each acquisition first asks the kernel
+//! for closed connections, and waits until their requests have ended.
+
+use std::collections::HashMap;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use rustix::buffer::spare_capacity;
+use rustix::event::{Timespec, epoll};
+use tokio::sync::watch;
+
+/// Bounds the wait for a request that does not end: hyper overlooks the end of a stream if the
+/// program sent more bytes than its request had.
+const SETTLE_MAX: Duration = Duration::from_secs(2);
+
+/// Room for closed connections in the first call of `epoll_wait`.
+const EVENTS_AT_FIRST: usize = 64;
+
+/// The agent's connections, and the lasting requests on them.
+pub(super) struct Hangups {
+    epoll: OwnedFd,
+    last: AtomicU64,
+    /// Each channel closes when its request has ended.
+    lasting: Mutex<HashMap<ConnectionId, watch::Sender<()>>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct ConnectionId(u64);
+
+/// A request that holds locks or waits for them. Drop it after the guard or the wait.
+pub(super) struct Lasting {
+    hangups: Arc<Hangups>,
+    connection: ConnectionId,
+    _running: watch::Receiver<()>,
+}
+
+impl Hangups {
+    pub(super) fn new() -> io::Result<Hangups> {
+        Ok(Hangups {
+            epoll: epoll::create(epoll::CreateFlags::CLOEXEC)?,
+            last: AtomicU64::new(0),
+            lasting: Mutex::default(),
+        })
+    }
+
+    /// Watches a connection until the agent closes it.
+    pub(super) fn watch(&self, socket: impl AsFd) -> io::Result<ConnectionId> {
+        let id = self.last.fetch_add(1, Ordering::Relaxed);
+        let data = epoll::EventData::new_u64(id);
+        epoll::add(&self.epoll, socket, data, epoll::EventFlags::RDHUP)?;
+        Ok(ConnectionId(id))
+    }
+
+    /// Marks the request on this connection as one that ends with the connection.
+    pub(super) fn lasting(self: &Arc<Hangups>, connection: ConnectionId) -> Lasting {
+        let (ended, running) = watch::channel(());
+        self.requests().insert(connection, ended);
+        Lasting {
+            hangups: Arc::clone(self),
+            connection,
+            _running: running,
+        }
+    }
+
+    /// Waits until the lasting requests on all closed connections have submitted their releases.
+    pub(super) async fn settle(&self) {
+        let until = tokio::time::Instant::now() + SETTLE_MAX;
+        for connection in self.closed() {
+            let ended = tokio::time::timeout_at(until, self.ended(connection));
+            if ended.await.is_err() {
+                // Later requests must not wait for it again.
+                self.requests().remove(&connection);
+            }
+        }
+    }
+
+    /// Waits until the lasting request on this connection has ended, if there is one.
+    pub(super) async fn ended(&self, connection: ConnectionId) {
+        let ended = self.requests().get(&connection).cloned();
+        if let Some(ended) = ended {
+            ended.closed().await;
+        }
+    }
+
+    fn closed(&self) -> Vec<ConnectionId> {
+        let mut room = EVENTS_AT_FIRST;
+        loop {
+            let mut events: Vec<epoll::Event> = Vec::with_capacity(room);
+            let at_once = Timespec::default();
+            // With a valid descriptor and no timeout, the call has no way to fail.
+            let _ = epoll::wait(&self.epoll, spare_capacity(&mut events), Some(&at_once));
+            if events.len() < room {
+                let id = |event: epoll::Event| ConnectionId({ event.data }.u64());
+                return events.into_iter().map(id).collect();
+            }
+            room *= 2;
+        }
+    }
+
+    fn requests(&self) -> MutexGuard<'_, HashMap<ConnectionId, watch::Sender<()>>> {
+        // Nothing can panic while it is locked.
+        self.lasting.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for Lasting {
+    fn drop(&mut self) {
+        self.hangups.requests().remove(&self.connection);
+    }
+}
