@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use lockd_protocol::client::{Operation, Wants};
-use lockd_protocol::{CellId, CellMap, LockName, SessionId};
+use lockd_protocol::{CellId, CellMap, LockName, SessionId, Token};
 use tokio::sync::oneshot;
 
 use crate::cells::Cells;
@@ -185,19 +185,58 @@ impl Client {
         reason: &str,
         at_once: bool,
     ) -> Result<Broken, BreakError> {
-        let lock = name.into().0?;
+        self.submit_break(name.into().0?, None, reason, at_once)
+            .await
+    }
+
+    /// Like [`Client::break_lock`], but only for the grant with this token: other and later
+    /// holders keep the lock.
+    ///
+    /// Upgrade all nodes before the first call. A follower of a release without
+    /// [`NodeReader::report`](crate::NodeReader::report) stops at this entry of the log.
+    ///
+    /// # Errors
+    /// [`BreakError::NothingToBreak`] if that grant has ended; otherwise as [`Client::break_lock`].
+    pub async fn break_grant(
+        &self,
+        name: impl Into<NameArg>,
+        token: Token,
+        reason: &str,
+        at_once: bool,
+    ) -> Result<Broken, BreakError> {
+        self.submit_break(name.into().0?, Some(token), reason, at_once)
+            .await
+    }
+
+    async fn submit_break(
+        &self,
+        lock: LockName,
+        token: Option<Token>,
+        reason: &str,
+        at_once: bool,
+    ) -> Result<Broken, BreakError> {
         check_reason(reason)?;
         let (reply, outcome) = oneshot::channel();
         let session = self.session_of(&lock);
+        let reason = reason.to_owned();
+        let operation = match token {
+            Some(token) => Operation::BreakGrant {
+                lock,
+                token,
+                reason,
+                at_once,
+            },
+            None => Operation::Break {
+                lock,
+                reason,
+                at_once,
+            },
+        };
         let shared = &session.shared;
         let command = Command::Submit {
             slot: session.slot(),
             request: shared.next_request(),
-            operation: Operation::Break {
-                lock,
-                reason: reason.to_owned(),
-                at_once,
-            },
+            operation,
             waiter: Waiter::Break(reply),
         };
         session.send(command).map_err(|_| BreakError::Closed)?;

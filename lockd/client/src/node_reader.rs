@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use lockd_protocol::client::{
-    Answer, ClientFrame, Labels, LockDetail, LockSummary, NodeFrame, Query, SessionSummary, Stale,
-    Status,
+    Answer, ClientFrame, Labels, LockDetail, LockSummary, NodeFrame, Query, Report, SessionSummary,
+    Stale, Status,
 };
 use lockd_protocol::{LockName, SessionId, frame};
 use tokio::sync::Mutex;
@@ -114,6 +114,17 @@ impl NodeReader {
     /// [`QueryError`].
     pub async fn status(&self) -> Result<Status, QueryError> {
         ask::status(self).await
+    }
+
+    /// Returns named facts about the node, such as the keys that it uses.
+    ///
+    /// # Errors
+    /// [`QueryError`]; a node of an earlier release refuses the query.
+    pub async fn report(&self) -> Result<Report, QueryError> {
+        match self.ask(Query::Report).await? {
+            Answer::Report(report) => Ok(report),
+            other => Err(ask::unexpected(other)),
+        }
     }
 
     /// See [`Client::locks`](crate::Client::locks).

@@ -2,7 +2,7 @@
 //! that this node does not know. And those that do not: the node's status, and stale answers.
 
 use lockd_protocol::client::{
-    Age, Answer, EndReason, NodeFrame, NodeStanding, Query, Stale, Status,
+    Age, Answer, EndReason, NodeFrame, NodeStanding, Query, Report, Stale, Status,
 };
 use lockd_protocol::{Millis, NodeId, SessionId, Token};
 use paxos::{Ballot, ConfirmNumber, Time};
@@ -233,8 +233,22 @@ impl Core {
                 labels,
                 limit,
             } => self.state.list_sessions(*after, labels, *limit, observed),
+            Query::Report => Answer::Report(self.report()),
             _ => Answer::Status(self.status(now)),
         }
+    }
+
+    /// Adds a fact that only the shell knows to the answer to [`Query::Report`].
+    pub fn report_fact(&mut self, name: &str, value: String) {
+        self.facts.insert(name.to_owned(), value);
+    }
+
+    fn report(&self) -> Report {
+        let key = self.settings.signer.public_key();
+        let key: String = key.iter().map(|byte| format!("{byte:02x}")).collect();
+        let mut report = self.facts.clone();
+        report.insert("ticket_key".to_owned(), key);
+        report
     }
 
     pub(super) fn status(&self, now: Time) -> Status {

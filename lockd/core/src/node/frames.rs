@@ -124,7 +124,9 @@ impl Core {
         match frame {
             ClientFrame::Query {
                 id, query, stale, ..
-            } if query == Query::Status || (stale && is_question(&query)) => {
+            } if matches!(query, Query::Status | Query::Report)
+                || (stale && is_question(&query)) =>
+            {
                 self.ask_this_node(OwnQuestion {
                     connection,
                     id,
@@ -302,6 +304,12 @@ impl Core {
             lock,
             reason,
             at_once,
+        }
+        | Operation::BreakGrant {
+            lock,
+            reason,
+            at_once,
+            ..
         } = &operation
         {
             if self.state.is_new(session, sequence) {

@@ -162,6 +162,8 @@ pub struct Core {
     gathers_until: Option<Time>,
     /// Questions that this node answers by itself, in its turns.
     own_questions: VecDeque<OwnQuestion>,
+    /// The shell's part of the node's report.
+    facts: BTreeMap<String, String>,
     leading: Option<Leading>,
     watching: Watching,
     effects: Vec<Effect>,
@@ -206,6 +208,7 @@ impl Core {
             proposals: Proposals::default(),
             gathers_until: None,
             own_questions: VecDeque::new(),
+            facts: BTreeMap::new(),
             leading: None,
             watching,
             effects: Vec::new(),

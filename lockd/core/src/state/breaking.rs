@@ -12,9 +12,11 @@ use super::session::Broken;
 use super::{Effect, State, check_text};
 
 impl State {
+    /// Breaks the grant with the token `only`, or every grant of the lock.
     pub(super) fn break_lock(
         &mut self,
         name: &LockName,
+        only: Option<Token>,
         reason: String,
         at_once: bool,
         effects: &mut Vec<Effect>,
@@ -22,10 +24,11 @@ impl State {
         if let Err(refusal) = check_text("the reason", &reason) {
             return Outcome::Refused(refusal);
         }
+        let is_meant = |hold: &Hold| only.is_none_or(|token| hold.token == token);
         let Some(lock) = self
             .locks
             .get_mut(name)
-            .filter(|lock| !lock.holds.is_empty())
+            .filter(|lock| lock.holds.iter().any(is_meant))
         else {
             return Outcome::NothingToBreak;
         };
@@ -34,7 +37,7 @@ impl State {
         };
         self.last_token = fence;
         let mut holders = Vec::new();
-        for hold in &mut lock.holds {
+        for hold in lock.holds.iter_mut().filter(|hold| is_meant(hold)) {
             holders.push((hold.session, hold.token));
             let first_time = hold.breaking().is_none();
             let reason = hold

@@ -349,7 +349,13 @@ impl State {
                 lock,
                 reason,
                 at_once,
-            } => Some(self.break_lock(&lock, reason, at_once, effects)),
+            } => Some(self.break_lock(&lock, None, reason, at_once, effects)),
+            Operation::BreakGrant {
+                lock,
+                token,
+                reason,
+                at_once,
+            } => Some(self.break_lock(&lock, Some(token), reason, at_once, effects)),
             Operation::SetMetadata {
                 acquire,
                 token,
@@ -458,7 +464,9 @@ fn reply(session: SessionId, sequence: Sequence, outcome: Outcome) -> Effect {
 pub fn check_operation(operation: &Operation) -> Result<(), Refusal> {
     match operation {
         Operation::Acquire(acquire) => acquire::check(acquire),
-        Operation::Break { reason, .. } => check_text("the reason", reason),
+        Operation::Break { reason, .. } | Operation::BreakGrant { reason, .. } => {
+            check_text("the reason", reason)
+        }
         _ => Ok(()),
     }
 }

@@ -41,7 +41,7 @@ pub use operation::{Acquire, Operation, Owner, Wait, Want, Wants};
 pub use outcome::{EndReason, Grant, InCircle, Outcome, Quota, Refusal};
 pub use query::{
     Age, Answer, HolderSummary, LockDetail, LockSummary, MemberChange, NodeStanding, Query,
-    ReconfigureRefusal, SessionSummary, Stale, Status, WaiterSummary,
+    ReconfigureRefusal, Report, SessionSummary, Stale, Status, WaiterSummary,
 };
 pub use unknown::refusal_of_unknown;
 pub use watch::{Change, Event, Holder, Metadata, MetadataTooLong, News, Scope, Value};

@@ -149,4 +149,18 @@ pub enum Operation {
         /// What is to be there.
         value: Value,
     },
+    /// Like [`Operation::Break`], for one grant only. Other and later holders keep the lock.
+    ///
+    /// A node that does not answer [`Query::Report`](super::Query::Report) cannot apply this from
+    /// the log, and stops until it is upgraded.
+    BreakGrant {
+        /// The lock to take from its holder.
+        lock: LockName,
+        /// Token of the grant.
+        token: Token,
+        /// As in [`Operation::Break`].
+        reason: String,
+        /// As in [`Operation::Break`].
+        at_once: bool,
+    },
 }

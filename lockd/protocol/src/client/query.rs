@@ -1,5 +1,6 @@
 //! Questions about the state, their answers, and the one thing that an operator asks of a leader.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -56,7 +57,13 @@ pub enum Query {
         /// Also if fewer of the next members can be reached than a quorum takes.
         force: bool,
     },
+    /// The node's [`Report`]. Any node answers it, without a quorum.
+    Report,
 }
+
+/// Named facts about one node. Unlike [`Status`] it can grow, because readers ignore the names
+/// that they do not know.
+pub type Report = BTreeMap<String, String>;
 
 /// How the members of a cell are to change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -194,6 +201,8 @@ pub enum Answer {
     Reconfiguring,
     /// To [`Query::Reconfigure`]: it has not begun, and why.
     NotReconfigured(ReconfigureRefusal),
+    /// To [`Query::Report`].
+    Report(Report),
 }
 
 /// How a node and its cell are.

@@ -7,10 +7,10 @@ use super::{Answer, NodeFrame, Outcome, Refusal};
 use crate::types::{Sequence, SessionId};
 
 /// How many variants [`Operation`](super::Operation) has.
-const OPERATIONS: u32 = 7;
+const OPERATIONS: u32 = 8;
 
 /// How many variants [`Query`](super::Query) has.
-const QUERIES: u32 = 5;
+const QUERIES: u32 = 6;
 
 /// The beginning of a [`ClientFrame`](super::ClientFrame).
 #[derive(Deserialize)]

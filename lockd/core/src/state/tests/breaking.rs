@@ -81,3 +81,26 @@ fn a_break_at_once_moves_the_lock_at_once_and_raises_the_token() {
     let (_, effects) = bench.break_lock(3, "b", true);
     assert_eq!(outcomes(&effects)[0].2, Outcome::NothingToBreak);
 }
+
+#[test]
+fn a_break_by_token_spares_other_and_later_holders() {
+    let mut bench = Bench::new(3);
+    let shared = || Acquire::one(name("a"), Mode::Shared, Wait::Try);
+    let (first, second) = (bench.hold_as(1, shared()), bench.hold_as(2, shared()));
+    let operation = Operation::BreakGrant {
+        lock: name("a"),
+        token: first.token,
+        reason: "stuck".into(),
+        at_once: true,
+    };
+    let (_, effects) = bench.request(3, operation.clone());
+    let broken = Outcome::Broken {
+        holders: vec![(SessionId(1), first.token)],
+        fence: Token(3),
+    };
+    assert_eq!(outcomes(&effects)[0].2, broken);
+    let (_, effects) = bench.request(3, operation);
+    assert_eq!(outcomes(&effects)[0].2, Outcome::NothingToBreak);
+    let (_, effects) = bench.release(2, second);
+    assert_eq!(outcomes(&effects)[0].2, Outcome::Released);
+}
