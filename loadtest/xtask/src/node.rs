@@ -35,7 +35,7 @@ pub(crate) fn check(variables: &[(&'static str, OsString)]) -> Result<(), Failur
     workshop.variables.extend([
         // Of the library that was built just now.
         ("LOCKD_PROFILE", "debug".into()),
-        ("GUIDE", workspace_root().join("docs/clients.md").into()),
+        ("GUIDE", workspace_root().join("docs/node.md").into()),
     ]);
 
     let copy = &workshop.directory;
@@ -50,7 +50,8 @@ pub(crate) fn check(variables: &[(&'static str, OsString)]) -> Result<(), Failur
     workshop.run("cp", &arguments, &workshop.package)?;
 
     let npm = |arguments: &[&str]| workshop.run("npm", arguments, copy);
-    workshop.provide("package-lock.json", || npm(&["ci"]))?;
+    // The script of Prisma would download an engine that the tests do not use.
+    workshop.provide("package-lock.json", || npm(&["ci", "--ignore-scripts"]))?;
     npm(&["run", "build"])?;
     npm(&["run", "lint"])?;
     npm(&["test"])

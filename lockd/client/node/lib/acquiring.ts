@@ -2,15 +2,37 @@
 
 import { type Acquisition, Held, type Options } from './binding.js';
 import { cancelling } from './cancelling.js';
-import { checked } from './errors.js';
+import { checked, InvalidArgument } from './errors.js';
+import { Grant, type Origin } from './grant.js';
 import { Lock } from './lock.js';
+import { checkCount, checkOptions } from './options.js';
 
 export interface AcquireOptions extends Options {
   /** Gives the wait up, and with it the place in the queue. */
   signal?: AbortSignal;
 }
 
-export async function acquire(acquisition: Acquisition, options: AcquireOptions): Promise<Lock> {
+const OPTIONS = ['wait', 'metadata', 'owner', 'reentries', 'barging', 'delayAfterExpiry', 'signal'];
+
+/** Checks the options of `call`, which takes `more` beside the common ones. */
+export function checkAcquire(call: string, options: AcquireOptions, ...more: string[]): void {
+  checkOptions(call, options, [...OPTIONS, ...more]);
+  if (options.reentries !== undefined) {
+    checkCount('reentries', options.reentries);
+    if (options.owner === undefined) {
+      throw new InvalidArgument('`reentries` has no effect without `owner`: name the owner');
+    }
+  }
+  if (options.signal !== undefined && typeof options.signal?.throwIfAborted !== 'function') {
+    throw new InvalidArgument('`signal` must be an AbortSignal');
+  }
+}
+
+export async function acquire(
+  origin: Origin,
+  acquisition: Acquisition,
+  options: AcquireOptions,
+): Promise<Lock> {
   const { signal } = options;
   const outcome = await cancelling(signal, acquisition, () => acquisition.acquire(options));
   if (signal?.aborted) {
@@ -20,5 +42,5 @@ export async function acquire(acquisition: Acquisition, options: AcquireOptions)
     }
     throw signal.reason;
   }
-  return new Lock(checked(outcome));
+  return new Lock(new Grant(checked(outcome), origin));
 }

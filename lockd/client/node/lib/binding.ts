@@ -1,10 +1,11 @@
 /** What the Rust code in `src/` exports. */
 
+import { existsSync } from 'node:fs';
 import { createRequire } from 'node:module';
 
 /** Settings of a client. Times are in milliseconds. */
 export interface Settings {
-  /** The file that `lockd init` made: `$LOCKD_CONFIG` unless set, else `client.toml`. */
+  /** A `client.toml`. Unless set: `$LOCKD_IDENTITY` or `$LOCKD_CONFIG`, else `./client.toml`. */
   config?: string | URL;
   /** How long the session, and with it each lock, outlives a dead client: 10,000 unless set. */
   ttl?: number;
@@ -47,12 +48,37 @@ export interface Leader {
   version: bigint;
 }
 
-/** What errors can be told by. */
+/** The holders of a lock, and its waiters in the order of the queue. */
+export interface Who {
+  holders: Holder[];
+  waiters: Waiter[];
+}
+
+export interface Waiter {
+  session: bigint;
+  /** The name in the client's certificate. */
+  identity: string;
+  description: string;
+  labels: Record<string, string>;
+  owner?: string;
+}
+
+export interface Holder extends Waiter {
+  token: bigint;
+  /** Which permit of a semaphore it holds. */
+  slot: number;
+  metadata?: Buffer;
+}
+
+export type Source = { file: string | URL } | { identity: string };
+
+/** Identifies the class of an error. */
 export type Code =
   | 'DEADLOCK'
   | 'DEFINITE'
   | 'INVALID_ARGUMENT'
   | 'LOCK_LOST'
+  | 'NO_GATEWAY'
   | 'NOT_AVAILABLE'
   | 'RETRY'
   | 'TIMED_OUT'
@@ -70,7 +96,8 @@ export interface Session {
   anyOf(exclusive: string[], shared: string[]): Acquisition;
   leader(election: string): Promise<Leader | null | Failure>;
   observe(election: string): Observer;
-  reload(config: string | URL): Promise<undefined | Failure>;
+  who(name: string): Promise<Who | Failure>;
+  reload(source: Source): Promise<undefined | Failure>;
   close(): Promise<undefined>;
   closeWithin(milliseconds: number): void;
 }
@@ -95,20 +122,33 @@ export interface Observer {
   cancel(): void;
 }
 
-interface Binding {
+export interface Cell {
   connect(settings: Settings): Promise<Session | Failure>;
+  breakLock(name: string): Promise<undefined | Failure>;
+  advance(milliseconds: number): Promise<undefined | Failure>;
+}
+
+interface Binding {
+  connect(source: Source, settings: Settings): Promise<Session | Failure>;
+  startCell(): Promise<Cell | Failure>;
   Failure: abstract new () => Failure;
   Held: abstract new () => Held;
 }
 
 function load(): Binding {
   const machine = `${process.platform}-${process.arch}`;
+  // In the CommonJS build this is a path, and in some bundles it is undefined.
+  const here: string | undefined = import.meta.url;
   try {
-    return createRequire(import.meta.url)(`./lockd.${machine}.node`);
+    return createRequire(here)(`../lockd.${machine}.node`);
   } catch (cause) {
-    const text = `this package of lockd does not work on ${machine}: build it on such a machine`;
+    const isBundled = !here || !existsSync(new URL('binding.js', new URL(here, 'file:')));
+    const text = isBundled
+      ? 'lockd has a native addon and cannot be bundled: mark it as external (esbuild: ' +
+        '--external:lockd; webpack: externals; Next.js: serverExternalPackages)'
+      : `this package of lockd does not work on ${machine}: build it on such a machine`;
     throw new Error(text, { cause });
   }
 }
 
-export const { connect, Failure, Held } = load();
+export const { connect, startCell, Failure, Held } = load();

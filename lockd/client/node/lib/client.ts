@@ -1,12 +1,18 @@
 /** The client: what there is to lock. */
 
 import { basename, resolve } from 'node:path';
-import { type AcquireOptions, acquire } from './acquiring.js';
-import { connect as open, type Session, type Settings } from './binding.js';
+import { type AcquireOptions, acquire, checkAcquire } from './acquiring.js';
+import { connect as open, type Session, type Settings, type Source, type Who } from './binding.js';
 import { Election } from './election.js';
-import { checked } from './errors.js';
+import { checked, DefiniteError, InvalidArgument } from './errors.js';
 import { close, closeAtExit } from './exit.js';
+import type { Origin } from './grant.js';
 import type { Lock } from './lock.js';
+import { type Locked, locked } from './locked.js';
+import { checkCount, checkOptions } from './options.js';
+
+/** @internal */
+export const SETTINGS = ['ttl', 'description', 'labels', 'connectTimeout', 'requestTimeout'];
 
 export interface LockOptions extends AcquireOptions {
   /** Acquire in shared mode, which admits only other shared holders. */
@@ -18,15 +24,40 @@ export interface SeveralOptions extends AcquireOptions {
   shared?: string[];
 }
 
-/** Connects to a cell. */
-export async function connect(settings: Settings = {}): Promise<Client> {
-  const given = settings.config ?? (process.env.LOCKD_CONFIG || 'client.toml');
-  // It is read again where the program may have another working directory.
-  const config = typeof given === 'string' ? resolve(given) : given;
+/** Connects to a cell. Takes settings, the path of a `client.toml`, or the path and settings. */
+export async function connect(settings?: Settings): Promise<Client>;
+export async function connect(
+  config: string | URL,
+  settings?: Omit<Settings, 'config'>,
+): Promise<Client>;
+export async function connect(
+  first: Settings | string | URL = {},
+  second?: Settings,
+): Promise<Client> {
+  const isPath = typeof first === 'string' || typeof (first as URL | null)?.href === 'string';
+  if (!isPath && second !== undefined) {
+    throw new InvalidArgument('`connect` takes a second argument only after a path');
+  }
+  const settings = isPath ? (second ?? {}) : (first as Settings);
+  checkOptions('connect', settings, isPath ? SETTINGS : ['config', ...SETTINGS]);
+  const source = sourceOf(isPath ? (first as string | URL) : settings.config);
   const description = settings.description ?? program();
-  const session = checked(await open({ ...settings, config, description }));
+  const session = checked(await open(source, { ...settings, description }));
   closeAtExit(session);
-  return new Client(session, config);
+  return new Client({ session, isTestCell: false }, source);
+}
+
+function sourceOf(config: string | URL | undefined): Source {
+  const { LOCKD_IDENTITY: identity, LOCKD_CONFIG: named } = process.env;
+  if (config == null && identity) {
+    if (named) {
+      throw new DefiniteError('`LOCKD_IDENTITY` and `LOCKD_CONFIG` are both set: unset one');
+    }
+    return { identity };
+  }
+  const file = config ?? (named || 'client.toml');
+  // `reload` reads the file again, possibly from another working directory.
+  return { file: typeof file === 'string' ? resolve(file) : file };
 }
 
 /** What operators see unless a setting says more. */
@@ -41,17 +72,20 @@ function program(): string {
  */
 export class Client {
   readonly #session: Session;
-  readonly #config: NonNullable<Settings['config']>;
+  readonly #origin: Origin;
+  readonly #source: Source | undefined;
 
   /** @internal */
-  constructor(session: Session, config: NonNullable<Settings['config']>) {
-    this.#session = session;
-    this.#config = config;
+  constructor(origin: Origin, source?: Source) {
+    this.#session = origin.session;
+    this.#origin = origin;
+    this.#source = source;
   }
 
   /** Locks exclusively, or together with other `shared` holders. */
   async lock(name: string, options: LockOptions = {}): Promise<Lock> {
-    return await acquire(this.#session.lock(name, options.shared ?? false), options);
+    checkAcquire('lock', options, 'shared');
+    return await acquire(this.#origin, this.#session.lock(name, options.shared ?? false), options);
   }
 
   /** Locks as long as `work` runs, and returns what it returns. */
@@ -60,6 +94,9 @@ export class Client {
     options: LockOptions,
     work: (lock: Lock) => T | Promise<T>,
   ): Promise<T> {
+    if (typeof work !== 'function') {
+      throw new InvalidArgument('`withLock` takes a name, options and a function');
+    }
     const lock = await this.lock(name, options);
     try {
       const result = await work(lock);
@@ -71,28 +108,53 @@ export class Client {
     }
   }
 
+  /**
+   * Returns a wrapper, also usable as a decorator, that holds a lock during each call. The name may
+   * be computed from the call's arguments. Inside, `currentLock()` returns the lock.
+   */
+  locked<A extends unknown[] = []>(
+    name: string | ((...values: A) => string),
+    options: LockOptions = {},
+  ): Locked<A> {
+    checkAcquire('locked', options, 'shared');
+    return locked((values, work) =>
+      this.withLock(typeof name === 'function' ? name(...(values as A)) : name, options, work),
+    );
+  }
+
   /** Takes one of so many permits. All users of a semaphore have to name the same number. */
   async semaphore(name: string, permits: number, options: AcquireOptions = {}): Promise<Lock> {
-    return await acquire(this.#session.semaphore(name, permits), options);
+    checkAcquire('semaphore', options);
+    checkCount('permits', permits);
+    return await acquire(this.#origin, this.#session.semaphore(name, permits), options);
   }
 
   /** Locks all of these in one step: `names` exclusively, and others as `shared`. */
   async allOf(names: string[], options: SeveralOptions = {}): Promise<Lock> {
-    return await acquire(this.#session.allOf(names, options.shared ?? []), options);
+    checkAcquire('allOf', options, 'shared');
+    return await acquire(this.#origin, this.#session.allOf(names, options.shared ?? []), options);
   }
 
   /** Locks the first of these that is free. The lock's `name` says which one it is. */
   async anyOf(names: string[], options: SeveralOptions = {}): Promise<Lock> {
-    return await acquire(this.#session.anyOf(names, options.shared ?? []), options);
+    checkAcquire('anyOf', options, 'shared');
+    return await acquire(this.#origin, this.#session.anyOf(names, options.shared ?? []), options);
+  }
+
+  /** Returns the holders and waiters of a lock. */
+  async who(name: string): Promise<Who> {
+    return checked(await this.#session.who(name));
   }
 
   election(name: string): Election {
-    return new Election(this.#session, name);
+    return new Election(this.#origin, name);
   }
 
   /** Reads the configuration again, after a certificate was renewed. Locks stay. */
   async reload(): Promise<void> {
-    checked(await this.#session.reload(this.#config));
+    if (this.#source !== undefined) {
+      checked(await this.#session.reload(this.#source));
+    }
   }
 
   /** Gives everything back, and waits for the cell to confirm. */

@@ -1,33 +1,38 @@
 /** Leader election: a lock whose holder leads, with metadata that says where it is. */
 
-import { type AcquireOptions, acquire } from './acquiring.js';
-import type { Leader, Session } from './binding.js';
+import { type AcquireOptions, acquire, checkAcquire } from './acquiring.js';
+import type { Leader } from './binding.js';
 import { cancelling } from './cancelling.js';
 import { checked } from './errors.js';
+import type { Origin } from './grant.js';
 import type { Lock } from './lock.js';
+import { checkOptions } from './options.js';
 
 export class Election {
-  readonly #session: Session;
+  readonly #origin: Origin;
   readonly #name: string;
 
   /** @internal */
-  constructor(session: Session, name: string) {
-    this.#session = session;
+  constructor(origin: Origin, name: string) {
+    this.#origin = origin;
     this.#name = name;
   }
 
   /** Leads as long as the lock is held. Its `metadata` are the leader's value. */
   async campaign(options: AcquireOptions = {}): Promise<Lock> {
-    return await acquire(this.#session.lock(this.#name, false), options);
+    checkAcquire('campaign', options);
+    return await acquire(this.#origin, this.#origin.session.lock(this.#name, false), options);
   }
 
   async leader(): Promise<Leader | null> {
-    return checked(await this.#session.leader(this.#name));
+    return checked(await this.#origin.session.leader(this.#name));
   }
 
   /** Each change of the leader or of its value, from the present one on, until `signal` aborts. */
-  async *observe({ signal }: { signal?: AbortSignal } = {}): AsyncGenerator<Leader | null, never> {
-    const observer = this.#session.observe(this.#name);
+  async *observe(options: { signal?: AbortSignal } = {}): AsyncGenerator<Leader | null, never> {
+    checkOptions('observe', options, ['signal']);
+    const { signal } = options;
+    const observer = this.#origin.session.observe(this.#name);
     while (true) {
       const leader = await cancelling(signal, observer, () => observer.next());
       signal?.throwIfAborted();

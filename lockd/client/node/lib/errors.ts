@@ -51,11 +51,17 @@ export class LockLost extends DefiniteError {
   override readonly code = 'LOCK_LOST';
 }
 
+/** The connection leads directly to the database, where nothing would be fenced. */
+export class NoGateway extends DefiniteError {
+  override readonly code = 'NO_GATEWAY';
+}
+
 const CLASSES: Record<Code, new (message: string) => LockdError> = {
   DEADLOCK: Deadlock,
   DEFINITE: DefiniteError,
   INVALID_ARGUMENT: InvalidArgument,
   LOCK_LOST: LockLost,
+  NO_GATEWAY: NoGateway,
   NOT_AVAILABLE: NotAvailable,
   RETRY: RetryError,
   TIMED_OUT: TimedOut,

@@ -3,16 +3,20 @@
  *
  *     import { connect } from 'lockd';
  *
- *     const client = await connect({ config: 'client.toml' });
- *     await client.withLock('orders/42', { wait: 5000 }, async (lock) => {
- *       await lock.show(connection); // from now on the gateway refuses earlier holders' writes
- *     });
+ *     const client = await connect();
+ *     await client.withLock('orders/42', { wait: 5000 }, (lock) =>
+ *       lock.fenced(pool, (db) => db.query('UPDATE orders SET shipped = true WHERE id = 42')),
+ *     );
  */
 
 export type { AcquireOptions } from './acquiring.js';
-export type { Code, Leader, Settings } from './binding.js';
+export type { Code, Holder, Leader, Settings, Waiter, Who } from './binding.js';
 export { type Client, connect, type LockOptions, type SeveralOptions } from './client.js';
+export type { TransactionOptions } from './drivers/driver.js';
+export type { Fenced } from './drivers/index.js';
 export type { Election } from './election.js';
 export * from './errors.js';
 export type { Lock } from './lock.js';
+export { currentLock, type Locked } from './locked.js';
 export type { Connection } from './tickets.js';
+export type { Transaction } from './transaction.js';

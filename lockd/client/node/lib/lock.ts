@@ -1,9 +1,13 @@
 /** A lock that is held, and its loss. */
 
 import { setMaxListeners } from 'node:events';
-import type { Held } from './binding.js';
-import { checked, LockLost } from './errors.js';
+import type { TransactionOptions } from './drivers/driver.js';
+import type { Fenced } from './drivers/index.js';
+import { checked, InvalidArgument, LockLost } from './errors.js';
+import { fenced, type Work } from './fenced.js';
+import type { Grant } from './grant.js';
 import { type Connection, show } from './tickets.js';
+import { begin, type Transaction } from './transaction.js';
 
 /** A lock is held until it is released, not until the garbage collector finds it. */
 const held = new Set<Lock>();
@@ -11,8 +15,8 @@ const held = new Set<Lock>();
 /**
  * A held lock, or several that were acquired together.
  *
- * The program can be paused just after any look at it. So show the ticket to the gateway in front
- * of the data, or compare the token where the data is.
+ * The program can be paused right after it has checked the lock. So write through `fenced`, or
+ * compare the token where the data is.
  */
 export class Lock {
   /** Of several locks, the first one's. */
@@ -26,34 +30,32 @@ export class Lock {
   /** Which permit of a semaphore this is, counted from 0. */
   readonly slot: number;
 
-  readonly #held: Held;
+  readonly #grant: Grant;
   #lost: AbortController | undefined;
-  #isReleased = false;
-  /** Whether the program was told that the lock is lost. */
-  #isTold = false;
 
   /** @internal */
-  constructor(granted: Held) {
-    const [{ name, token }] = granted.locks as [{ name: string; token: bigint }];
-    this.name = name;
-    this.token = token;
-    this.tokens = new Map(granted.locks.map((lock) => [lock.name, lock.token]));
-    this.ticket = granted.ticket;
-    this.slot = granted.slot;
-    this.#held = granted;
+  constructor(grant: Grant) {
+    this.name = grant.name;
+    this.token = grant.tokens.get(grant.name) as bigint;
+    this.tokens = new Map(grant.tokens);
+    this.ticket = grant.held.ticket;
+    this.slot = grant.held.slot;
+    this.#grant = grant;
     held.add(this);
   }
 
   /**
-   * Lets go of all locks that are lost. Those of a closed client would keep its thread and its
-   * sockets.
+   * Aborts the signals of all lost locks now, and drops the references to these locks. Those of a
+   * closed client would keep its thread and its sockets.
    *
    * @internal
    */
-  static forgetLost(): void {
+  static noticeLosses(): void {
     for (const lock of held) {
-      if (lock.#held.loss() !== null) {
+      const reason = lock.#grant.held.loss();
+      if (reason !== null) {
         held.delete(lock);
+        lock.#lost?.abort(lock.#grant.lost(reason));
       }
     }
   }
@@ -65,10 +67,10 @@ export class Lock {
       // Any number of things can stop with a lock: Node.js would warn of a leak.
       setMaxListeners(0, lost.signal);
       this.#lost = lost;
-      const abort = (reason: string) => lost.abort(this.#loss(reason));
-      const reason = this.#held.loss();
+      const abort = (reason: string) => lost.abort(this.#grant.lost(reason));
+      const reason = this.#grant.held.loss();
       if (reason === null) {
-        this.#held.onLoss(abort);
+        this.#grant.held.onLoss(abort);
       } else {
         abort(reason);
       }
@@ -78,31 +80,58 @@ export class Lock {
 
   /** Throws `LockLost` unless the lock is held: for work in steps. */
   check(): void {
-    const reason = this.#held.loss() ?? (this.#isReleased ? 'it was released' : null);
-    if (reason !== null) {
-      throw this.#loss(reason);
-    }
+    this.#grant.check();
   }
 
   /**
-   * Shows the ticket to the gateway behind a connection, outside of a transaction.
+   * Runs `work` in a transaction that carries the lock's tickets, on a connection of its own.
+   * Commits if `work` resolves, and rolls back if it rejects. Throws `LockLost` if the fence
+   * refuses the work.
+   *
+   * Takes a pool or connection of pg or mysql2, an instance of knex, Drizzle or Prisma, or a client
+   * of ioredis or redis. A nested call joins the enclosing transaction and adds its tickets.
+   */
+  fenced<D extends object, T>(
+    database: D,
+    work: (connection: Fenced<D>) => T | Promise<T>,
+    options?: TransactionOptions,
+  ): Promise<T>;
+  /** Begins a fenced transaction for `await using`. It rolls back unless you call `commit`. */
+  fenced<D extends object>(
+    database: D,
+    options?: TransactionOptions,
+  ): Promise<Transaction<Fenced<D>>>;
+  async fenced(database: object, second?: object, third?: object): Promise<unknown> {
+    if (typeof second === 'function') {
+      return await fenced(this.#grant, database, second as Work<unknown>, optionsOf(third));
+    }
+    if (third !== undefined) {
+      throw new InvalidArgument('`fenced` takes the function before the options');
+    }
+    return await begin(this.#grant, database, optionsOf(second));
+  }
+
+  /**
+   * Presents the ticket on a connection that no other code uses meanwhile. Prefer `fenced`.
    *
    * Takes connections of pg and mysql2, and clients of ioredis and redis.
    */
   async show(connection: Connection): Promise<void> {
-    await show(this.ticket, connection);
+    await show(this.#grant, connection);
   }
 
-  /** Puts something else on the lock for others to read. Returns its version. */
+  /** Replaces the metadata that others can read. Returns its version. */
   async setMetadata(metadata: string | Uint8Array): Promise<bigint> {
-    return checked(await this.#held.setMetadata(metadata));
+    return checked(await this.#grant.held.setMetadata(metadata));
   }
 
-  /** Gives the lock back. Throws `LockLost` if another client may have had it meanwhile. */
+  /**
+   * Releases the lock. Throws `LockLost` if another client may have had it meanwhile. If a fenced
+   * transaction with its ticket is open, the lock is released when that transaction ends.
+   */
   async release(): Promise<void> {
-    this.#isReleased = true;
     held.delete(this);
-    checked(await this.#held.release());
+    await this.#grant.release();
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
@@ -110,14 +139,16 @@ export class Lock {
       await this.release();
     } catch (error) {
       // The block may end with the same error: JavaScript would hide both in a `SuppressedError`.
-      if (!(this.#isTold && error instanceof LockLost)) {
+      if (!(this.#grant.isTold && error instanceof LockLost)) {
         throw error;
       }
     }
   }
+}
 
-  #loss(reason: string): LockLost {
-    this.#isTold = true;
-    return new LockLost(`lock ${this.name}: ${reason}`);
+function optionsOf(given: unknown = {}): TransactionOptions {
+  if (typeof given !== 'object' || given === null) {
+    throw new InvalidArgument('`fenced` takes a function, or an object with options');
   }
+  return given as TransactionOptions;
 }

@@ -1,4 +1,13 @@
-/** Shows tickets on the connections of database drivers, none of which is imported here. */
+/** `show`: tickets that stay on a connection which the application owns. */
+
+import { NO_GATEWAY } from './drivers/driver.js';
+import type { MysqlConnection, MysqlCore } from './drivers/mysql.js';
+import { inTransaction, type PgClient, presentLocally } from './drivers/pg.js';
+import { presentInRedis } from './drivers/redis.js';
+import { literal, mysqlAccepted, presentInMysql } from './drivers/sql.js';
+import { InvalidArgument } from './errors.js';
+import { type Grant, ticketsOf } from './grant.js';
+import { isRefusal } from './refusals.js';
 
 /** A connection of pg or mysql2, or a client of ioredis or redis; not a pool of them. */
 export type Connection = Postgres | Mysql | MysqlOfCallbacks | Ioredis | Redis;
@@ -28,20 +37,190 @@ interface Redis {
   sendCommand(words: string[]): Promise<unknown>;
 }
 
-export async function show(ticket: string, connection: Connection): Promise<void> {
-  const words = ['TICKET', ...ticket.split(' ')];
-  if ('escapeIdentifier' in connection) {
-    await connection.query(`SET fence.ticket = '${ticket}'`);
-  } else if ('threadId' in connection) {
-    const mysql = 'promise' in connection ? connection.promise() : connection;
-    await mysql.query(`SET @fence_ticket = '${ticket}'`);
-  } else if ('isCluster' in connection && !connection.isCluster) {
-    await connection.call('FENCE', ...words);
-  } else if ('isReady' in connection) {
-    await connection.sendCommand(['FENCE', ...words]);
-  } else {
-    const kind = (connection as object).constructor.name;
-    const known = 'pg, mysql2, ioredis or redis';
-    throw new TypeError(`a ${kind} is no connection of ${known}: take one from the pool`);
+/** The gateway's limit for one connection. */
+const TICKETS_MAX = 16;
+
+/** A connection, as `show` needs it. */
+interface Carrier {
+  /** The same object for all wrappers of the connection. */
+  key: object;
+  /** Replaces the tickets. Returns whether a gateway accepted them. */
+  present(tickets: string[]): Promise<boolean>;
+  /** Replaces the tickets if that cannot disturb a transaction. */
+  shrink(tickets: string[]): Promise<unknown>;
+}
+
+/** The locks that were shown on each connection and are not released. */
+const shown = new WeakMap<object, Set<Grant>>();
+
+/** Release functions of pg, and pools of mysql2, that already take tickets back. */
+const hooked = new WeakSet<object>();
+
+/** Connections that have caused a warning. */
+const warned = new WeakSet<object>();
+
+/** @internal */
+export async function show(grant: Grant, connection: Connection): Promise<void> {
+  const carrier = carrierOf(connection);
+  grant.check();
+  if (grant.tickets.length === 0) {
+    return;
   }
+  const grants = shown.get(carrier.key) ?? new Set();
+  shown.set(carrier.key, grants);
+  checkBeside(grant, grants);
+  if (!grants.has(grant)) {
+    grants.add(grant);
+    grant.onRelease.add(() => {
+      // The released ticket will go stale, and would then block the writes of the other locks.
+      // If this fails, they are refused, which is safe.
+      if (grants.delete(grant) && grants.size > 0) {
+        carrier.shrink(ticketsOf(grants)).catch(() => {});
+      }
+    });
+  }
+  const accepted = await carrier.present(ticketsOf(grants)).catch((error) => {
+    grants.delete(grant);
+    throw error;
+  });
+  if (!accepted && !warned.has(carrier.key)) {
+    warned.add(carrier.key);
+    process.emitWarning(NO_GATEWAY, { code: 'LOCKD_NO_GATEWAY' });
+  }
+}
+
+/** Refuses a ticket under which the holder of an older one could continue to write. */
+function checkBeside(grant: Grant, others: Set<Grant>): void {
+  const remedy = 'release it first, or use `fenced`, which takes a connection of its own';
+  for (const other of others) {
+    const isOlder = [...other.tokens].some(
+      ([name, token]) => (grant.tokens.get(name) ?? token) !== token,
+    );
+    if (other !== grant && (isOlder || other.held.loss() !== null)) {
+      throw new InvalidArgument(`the connection is in use for the lock ${other.name}: ${remedy}`);
+    }
+  }
+  if (ticketsOf([...others, grant]).length > TICKETS_MAX && others.size > 0) {
+    throw new InvalidArgument(
+      `the connection is in use for other locks, and carries at most ${TICKETS_MAX} tickets: ` +
+        'use `fenced`, which takes a connection of its own',
+    );
+  }
+}
+
+function carrierOf(connection: Connection): Carrier {
+  if ('escapeIdentifier' in connection) {
+    return postgres(connection as never);
+  }
+  if ('threadId' in connection) {
+    return mysql(('promise' in connection ? connection.promise() : connection) as never);
+  }
+  if ('isCluster' in connection && !connection.isCluster) {
+    return redis(connection, (...words) => connection.call(...words));
+  }
+  if ('isReady' in connection) {
+    return redis(connection, (...words) => connection.sendCommand(words));
+  }
+  const kind = (connection as object).constructor.name;
+  throw new TypeError(
+    `a ${kind} is no connection of pg, mysql2, ioredis or redis: use \`fenced\`, or take one ` +
+      'from the pool',
+  );
+}
+
+function postgres(client: PgClient): Carrier {
+  const set = (tickets: string[]) => client.query(`SET fence.ticket = ${literal(tickets)}`);
+  return {
+    key: client,
+    async present(tickets) {
+      resetOnRelease(client);
+      if (inTransaction(client)) {
+        return await presentLocally(client, tickets);
+      }
+      await set(tickets);
+      // A gateway keeps tickets from the server.
+      const seen = await client.query("SELECT current_setting('fence.ticket', true)");
+      return !JSON.stringify(seen.rows).includes('lk1.');
+    },
+    shrink: async (tickets) => inTransaction(client) || (await set(tickets)),
+  };
+}
+
+/** pg's pool gives the client a new `release` at each checkout. */
+function resetOnRelease(client: PgClient): void {
+  const { release } = client;
+  if (release === undefined || hooked.has(release)) {
+    return;
+  }
+  let isReleased = false;
+  client.release = (destroy) => {
+    if (isReleased) {
+      throw new Error('Release called on client which has already been released to the pool.');
+    }
+    isReleased = true;
+    forget(client);
+    if (destroy || inTransaction(client)) {
+      return release(destroy || true);
+    }
+    // The pool listens for errors only once it has the client.
+    const ignore = () => {};
+    client.on('error', ignore);
+    const reset = client.query('RESET fence.ticket');
+    reset.then(() => {
+      client.off('error', ignore);
+      release();
+    }, release);
+  };
+  hooked.add(client.release);
+}
+
+function mysql(connection: MysqlConnection): Carrier {
+  const set = (tickets: string[]) => connection.query(`SET @fence_ticket = ${literal(tickets)}`);
+  return {
+    key: connection.connection,
+    async present(tickets) {
+      resetInPool(connection.connection);
+      // Only this form reveals a gateway, and only this form works inside a transaction. Outside
+      // of one, the next statement replaces it.
+      const accepted = mysqlAccepted(await connection.query(presentInMysql(tickets)));
+      await set(tickets).catch((error) => {
+        if (!(accepted && isRefusal(error, 'FN005'))) {
+          throw error;
+        }
+      });
+      return accepted;
+    },
+    // Inside a transaction this is refused, without harm to the transaction.
+    shrink: set,
+  };
+}
+
+/** mysql2's event `release` is skipped if a request waits, so this wraps the pool's method. */
+function resetInPool({ _pool: pool }: MysqlCore): void {
+  if (!pool || hooked.has(pool)) {
+    return;
+  }
+  hooked.add(pool);
+  const release = pool.releaseConnection.bind(pool);
+  pool.releaseConnection = (core) => {
+    if (!forget(core) || !core._pool) {
+      return release(core);
+    }
+    const reset = core.promise().query("SET @fence_ticket = ''");
+    reset.then(
+      () => release(core),
+      () => core.destroy(),
+    );
+  };
+}
+
+function redis(key: object, send: Parameters<typeof presentInRedis>[0]): Carrier {
+  const present = (tickets: string[]) => presentInRedis(send, tickets).then(() => true);
+  return { key, present, shrink: present };
+}
+
+/** Returns whether tickets were shown on the connection. */
+function forget(key: object): boolean {
+  shown.get(key)?.clear();
+  return shown.delete(key);
 }

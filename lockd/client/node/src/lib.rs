@@ -8,6 +8,8 @@ pub mod election;
 pub mod failure;
 pub mod held;
 pub mod session;
+pub mod testing;
+pub mod who;
 
 use napi::bindgen_prelude::create_custom_tokio_runtime;
 

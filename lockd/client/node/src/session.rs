@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use lockd_client::{AcquireError, Cells, Client, LockBuilder, LockGuard, Mode, Wait, blocking};
+use lockd_client::{
+    AcquireError, Cells, Client, ClientBuilder, ConfigError, LockBuilder, LockGuard, Mode, Wait,
+    blocking,
+};
 use napi::bindgen_prelude::{Either, Uint8Array};
 use napi_derive::napi;
 
@@ -12,11 +15,11 @@ use crate::cancellation::Cancellation;
 use crate::election::{Leader, Observer};
 use crate::failure::{Code, Failure, outcome, span};
 use crate::held::{Held, bytes};
+use crate::who::Who;
 
 /// Times are in milliseconds, as everywhere in JavaScript.
 #[napi(object, object_to_js = false)]
 pub struct Settings {
-    pub config: PathBuf,
     pub ttl: Option<f64>,
     pub description: Option<String>,
     pub labels: Option<BTreeMap<String, String>>,
@@ -34,35 +37,73 @@ pub struct Options {
     pub delay_after_expiry: Option<f64>,
 }
 
-/// Connects to the cell and opens a session.
-#[napi]
-pub async fn connect(settings: Settings) -> Either<Session, Failure> {
-    outcome(open(settings).await.map(Session))
+/// A file, or the value of `LOCKD_IDENTITY`. JavaScript reads the environment, because worker
+/// threads and test runners have their own copy of it.
+#[napi(object, object_to_js = false)]
+pub struct Source {
+    pub file: Option<PathBuf>,
+    pub identity: Option<String>,
 }
 
-async fn open(settings: Settings) -> Result<Client, Failure> {
-    let config = settings.config;
-    let mut builder = Client::builder().config_file(config)?;
-    if let Some(ttl) = settings.ttl {
-        builder = builder.ttl(span("ttl", ttl)?);
+impl Source {
+    fn load(self) -> Result<Cells, ConfigError> {
+        match self.file {
+            Some(file) => Cells::load(file),
+            None => Cells::from_identity(&self.identity.unwrap_or_default()),
+        }
     }
-    if let Some(description) = settings.description {
-        builder = builder.description(description);
+}
+
+impl Settings {
+    /// Checks the settings, and returns a function that applies them.
+    pub(crate) fn checked(
+        self,
+    ) -> Result<impl FnOnce(ClientBuilder) -> ClientBuilder + Send, Failure> {
+        let optional = |name, value: Option<f64>| value.map(|it| span(name, it)).transpose();
+        let ttl = optional("ttl", self.ttl)?;
+        let connect_timeout = optional("connectTimeout", self.connect_timeout)?;
+        let request_timeout = optional("requestTimeout", self.request_timeout)?;
+        Ok(move |mut builder: ClientBuilder| {
+            if let Some(ttl) = ttl {
+                builder = builder.ttl(ttl);
+            }
+            if let Some(description) = self.description {
+                builder = builder.description(description);
+            }
+            for (key, value) in self.labels.into_iter().flatten() {
+                builder = builder.label(key, value);
+            }
+            if let Some(timeout) = connect_timeout {
+                builder = builder.connect_timeout(timeout);
+            }
+            if let Some(timeout) = request_timeout {
+                builder = builder.request_timeout(timeout);
+            }
+            builder
+        })
     }
-    for (key, value) in settings.labels.into_iter().flatten() {
-        builder = builder.label(key, value);
-    }
-    if let Some(timeout) = settings.connect_timeout {
-        builder = builder.connect_timeout(span("connectTimeout", timeout)?);
-    }
-    if let Some(timeout) = settings.request_timeout {
-        builder = builder.request_timeout(span("requestTimeout", timeout)?);
-    }
+}
+
+/// Connects to the cell and opens a session.
+#[napi]
+pub async fn connect(source: Source, settings: Settings) -> Either<Session, Failure> {
+    outcome(open(source, settings).await.map(Session))
+}
+
+async fn open(source: Source, settings: Settings) -> Result<Client, Failure> {
+    let builder = Client::builder().cells(source.load()?);
+    let builder = settings.checked()?(builder);
     Ok(builder.connect().await?)
 }
 
 #[napi]
 pub struct Session(Client);
+
+impl Session {
+    pub(crate) fn new(client: Client) -> Session {
+        Session(client)
+    }
+}
 
 #[napi]
 impl Session {
@@ -105,10 +146,16 @@ impl Session {
         Observer::new(self.0.election(election).observe())
     }
 
+    #[napi]
+    pub async fn who(&self, name: String) -> Either<Who, Failure> {
+        let detail = self.0.who(name).await.map_err(Failure::from);
+        outcome(detail.map(|detail| detail.map(Who::from).unwrap_or_default()))
+    }
+
     /// Reads the configuration again.
     #[napi]
-    pub async fn reload(&self, config: PathBuf) -> Either<(), Failure> {
-        let cells = Cells::load(config);
+    pub async fn reload(&self, source: Source) -> Either<(), Failure> {
+        let cells = source.load();
         let reloaded = cells.and_then(|cells| self.0.reload_cells(cells));
         outcome(reloaded.map_err(Failure::from))
     }

@@ -13,6 +13,15 @@ const run = promisify(execFile);
 /** Debian's `nobody`: databases refuse to run as root. */
 const USER = process.getuid?.() === 0 ? { uid: 65_534, gid: 65_534 } : {};
 
+/** The port of each database, by the port of its gateway. */
+export const behind = new Map<number, number>();
+
+/** Starts all three databases, and returns the ports of their gateways. */
+export async function servers(): Promise<Record<'postgres' | 'mariadb' | 'redis', number>> {
+  const ports = await Promise.all([postgres(), mariadb(), redis()]);
+  return { postgres: ports[0], mariadb: ports[1], redis: ports[2] };
+}
+
 /** Starts PostgreSQL, and returns the port of the gateway in front of it. */
 export async function postgres(): Promise<number> {
   const directory = makeDirectory(USER);
@@ -22,13 +31,15 @@ export async function postgres(): Promise<number> {
   const programs = `${versions}/${readdirSync(versions).sort().at(-1)}/bin`;
   const accounts = ['--auth=trust', '--username=postgres', '--no-sync'];
   await run(`${programs}/initdb`, ['-D', data, ...accounts], { ...USER, cwd: directory });
-  const serve = [`${programs}/postgres`, '-D', data, '-p', `${port}`, '-k', directory];
+  const serve = [`${programs}/postgres`, '-D', data, '-p', `${port}`, '-k', directory, '-F'];
   await start(serve, /ready to accept/, { ...USER, signal: 'SIGINT' });
   const sql = `
     create role app login;
     create table orders (id bigint primary key, shipped boolean);
     insert into orders values (42, false);
     grant select, update on orders to app;
+    create table ledger (position int generated always as identity, order_id int, token bigint);
+    grant select, insert on ledger to app;
   `;
   const admin = `postgres://postgres@127.0.0.1:${port}/postgres`;
   await run(`${programs}/psql`, [admin, '-c', sql]);
@@ -38,6 +49,9 @@ export async function postgres(): Promise<number> {
     [[guard]]
     table = "public.orders"
     lock = "orders/%"
+    [[guard]]
+    table = "public.ledger"
+    lock = "orders/{order_id}"
   `;
   return await gateway(directory, upstream, admin);
 }
@@ -50,14 +64,20 @@ export async function mariadb(): Promise<number> {
   const accounts = ['--auth-root-authentication-method=normal', '--skip-test-db'];
   await run('mariadb-install-db', [...files, ...accounts], { ...USER, cwd: directory });
   const socket = `--socket=${directory}/socket`;
-  const listen = [socket, '--bind-address=127.0.0.1', `--port=${port}`];
+  const listen = [
+    socket,
+    '--bind-address=127.0.0.1',
+    `--port=${port}`,
+    '--innodb-flush-log-at-trx-commit=0',
+  ];
   await start(['/usr/sbin/mariadbd', ...files, ...listen], /ready for connections/, USER);
   const sql = `
     create database shop;
     create table shop.orders (id bigint primary key, shipped boolean);
     insert into shop.orders values (42, false);
+    create table shop.ledger (position serial primary key, order_id int, token bigint);
     create user app@'%';
-    grant select, update on shop.* to app@'%';
+    grant select, insert, update on shop.* to app@'%';
   `;
   await run('mariadb', ['--no-defaults', socket, '--user=root', '--execute', sql]);
   const upstream = `
@@ -66,6 +86,9 @@ export async function mariadb(): Promise<number> {
     [[guard]]
     table = "orders"
     lock = "orders/%"
+    [[guard]]
+    table = "ledger"
+    lock = "orders/{order_id}"
   `;
   return await gateway(directory, upstream, `mysql://root@127.0.0.1:${port}`);
 }
@@ -89,6 +112,9 @@ export async function redis(): Promise<number> {
     [[guard]]
     keys = "order:*"
     lock = "orders/%"
+    [[guard]]
+    keys = "ledger:{id}"
+    lock = "orders/{id}"
   `;
   return await gateway(directory, upstream, `redis://admin:secret@127.0.0.1:${port}`);
 }
@@ -100,7 +126,9 @@ async function gateway(directory: string, upstream: string, admin: string): Prom
   await run(program('gateway'), ['install', `--config=${file}`, '--admin', admin]);
   const listening = /listening on 127\.0\.0\.1:(\d+)/;
   const { said } = await start([program('gateway'), 'serve', `--config=${file}`], listening);
-  return Number(listening.exec(said)?.[1]);
+  const port = Number(listening.exec(said)?.[1]);
+  behind.set(port, Number(new URL(admin).port));
+  return port;
 }
 
 export async function freePort(): Promise<number> {

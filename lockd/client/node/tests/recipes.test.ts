@@ -18,7 +18,7 @@ test('jobs of one order run one after the other', async () => {
   for (const order of [42, 42, 42]) {
     await queue.add('ship', { order });
   }
-  const manual = join(process.env.GUIDE ?? '../../../docs/clients.md', '../recipes.md');
+  const manual = join(process.env.GUIDE ?? '../../../docs/node.md', '../recipes.md');
   const [, recipe] = /\n## BullMQ.*?```js\n(.*?)```/s.exec(await readFile(manual, 'utf8')) ?? [];
   assert(recipe);
   const work = `

@@ -2,6 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { execFile } from 'node:child_process';
+import { once } from 'node:events';
 import { readFile, writeFile } from 'node:fs/promises';
 import { dirname, join } from 'node:path';
 import { test } from 'node:test';
@@ -12,8 +13,8 @@ import mysql from 'mysql2';
 import mysqlOfPromises from 'mysql2/promise';
 import pg from 'pg';
 import { createClient } from 'redis';
-import { client, config } from './cell.js';
-import { mariadb, postgres, redis } from './databases.js';
+import { breakLock, client, config } from './cell.js';
+import { behind, mariadb, postgres, redis } from './databases.js';
 
 /** A connection by way of a gateway, and what writes by it. */
 interface Opened {
@@ -78,6 +79,89 @@ for (const [driver, open] of Object.entries(drivers)) {
   });
 }
 
+for (const [driver, open] of Object.entries(drivers)) {
+  test(`show by ${driver} refuses a released lock, and a lost holder's connection`, async (test) => {
+    const { connection, write, close } = await open();
+    test.after(close);
+    const early = await own.lock('orders/42');
+    await early.show(connection);
+    await breakLock('orders/42', '--now');
+    await using late = await own.lock('orders/42');
+    await assert.rejects(late.show(connection), /in use for the lock orders\/42/);
+    await early.release().catch(() => {});
+    await assert.rejects(early.show(connection), { name: 'LockLost' });
+    await late.show(connection);
+    await write();
+  });
+
+  test(`show by ${driver} keeps the tickets of held locks only`, async (test) => {
+    const [{ connection, write, close }, other] = [await open(), await open()];
+    test.after(() => Promise.all([close(), other.close()]));
+    await using order = await own.lock('orders/42');
+    await order.show(connection);
+    await own.withLock('stock/1', {}, async (stock) => {
+      await stock.show(connection);
+      await write();
+    });
+    await own.withLock('stock/1', {}, (stock) => stock.show(other.connection));
+    await write();
+  });
+}
+
+test('a pool gets a connection back without the shown ticket', async (test) => {
+  const ofPg = new pg.Pool({ connectionString: postgresUrl, max: 1 });
+  const ofMysql = mysqlOfPromises.createPool({ ...mysqlOptions, connectionLimit: 1 });
+  test.after(() => Promise.all([ofPg.end(), ofMysql.end()]));
+  await using lock = await own.lock('orders/42');
+  const [first, second] = [await ofPg.connect(), await ofMysql.getConnection()];
+  await Promise.all([lock.show(first), lock.show(second)]);
+  const waiting = Promise.all([
+    assert.rejects(ofPg.query(UPDATE), { code: 'FN002' }),
+    assert.rejects(ofMysql.query(UPDATE), { sqlState: 'FN002' }),
+  ]);
+  first.release();
+  second.release();
+  await waiting;
+});
+
+test('show works after a read in a transaction', async (test) => {
+  const ofPg = new pg.Client(postgresUrl);
+  await ofPg.connect();
+  const ofMysql = await mysqlOfPromises.createConnection(mysqlOptions);
+  test.after(() => Promise.all([ofPg.end(), ofMysql.end()]));
+  await ofMysql.query('SET TRANSACTION ISOLATION LEVEL READ COMMITTED');
+  await using lock = await own.lock('orders/42');
+  for (const connection of [ofPg, ofMysql]) {
+    const { query } = connection as { query(text: string): Promise<unknown> };
+    await query.call(connection, 'BEGIN');
+    await query.call(connection, 'SELECT * FROM orders');
+    await lock.show(connection);
+    await query.call(connection, UPDATE);
+    await query.call(connection, 'COMMIT');
+  }
+});
+
+test('show warns where no gateway answers, and only there', async (test) => {
+  await using lock = await own.lock('orders/42');
+  const warnings: unknown[] = [];
+  process.on('warning', (warning) => warnings.push((warning as { code?: string }).code));
+  for (const open of Object.values(drivers)) {
+    const { connection, close } = await open();
+    await lock.show(connection);
+    await close();
+  }
+  assert(!warnings.includes('LOCKD_NO_GATEWAY'));
+  const ofPg = new pg.Client(postgresUrl.replace(`${ofPostgres}`, `${behind.get(ofPostgres)}`));
+  await ofPg.connect();
+  const port = behind.get(ofMariadb) as number;
+  const ofMysql = await mysqlOfPromises.createConnection({ ...mysqlOptions, port });
+  test.after(() => Promise.all([ofPg.end(), ofMysql.end()]));
+  for (const connection of [ofPg, ofMysql]) {
+    const [[warning]] = await Promise.all([once(process, 'warning'), lock.show(connection)]);
+    assert.equal(warning.code, 'LOCKD_NO_GATEWAY');
+  }
+});
+
 test('a pool is refused, whose next statement may use another connection', async () => {
   await using lock = await own.lock('orders/42');
   // @ts-expect-error
@@ -86,22 +170,25 @@ test('a pool is refused, whose next statement may use another connection', async
   await assert.rejects(lock.show(mysql.createPool(mysqlOptions)), /take one from the pool/);
 });
 
-test('the program in the guide ships an order', async () => {
-  const guide = await readFile(process.env.GUIDE ?? '../../../docs/clients.md', 'utf8');
-  const [, program] = /\n## Node\.js\n.*?```js\n(.*?)```/s.exec(guide) ?? [];
-  assert(program);
-  const file = join(import.meta.dirname, 'guide.mjs');
-  await writeFile(file, program);
-  const database = new pg.Client(postgresUrl);
-  await database.connect();
-  await own.withLock('orders/42', {}, async (lock) => {
-    await lock.show(database);
-    await database.query('update orders set shipped = false');
+for (const page of ['clients.md', 'node.md']) {
+  test(`the program in ${page} ships an order`, async () => {
+    const manual = dirname(process.env.GUIDE ?? '../../../docs/node.md');
+    const guide = await readFile(join(manual, page), 'utf8');
+    const [, program] = /```js\n(.*?)```/s.exec(guide) ?? [];
+    assert(program);
+    const file = join(import.meta.dirname, 'guide.mjs');
+    await writeFile(file, program);
+    const database = new pg.Client(postgresUrl);
+    await database.connect();
+    await own.withLock('orders/42', {}, async (lock) => {
+      await lock.show(database);
+      await database.query('update orders set shipped = false');
+    });
+    const to = { PGHOST: '127.0.0.1', PGPORT: `${ofPostgres}`, PGUSER: 'app' };
+    const env = { ...process.env, ...to, PGDATABASE: 'postgres' };
+    await promisify(execFile)(process.execPath, [file], { cwd: dirname(config), env });
+    const { rows } = await database.query('select shipped from orders');
+    assert.deepEqual(rows, [{ shipped: true }]);
+    await database.end();
   });
-  const to = { PGHOST: '127.0.0.1', PGPORT: `${ofPostgres}`, PGUSER: 'app' };
-  const env = { ...process.env, ...to, PGDATABASE: 'postgres' };
-  await promisify(execFile)(process.execPath, [file], { cwd: dirname(config), env });
-  const { rows } = await database.query('select shipped from orders');
-  assert.deepEqual(rows, [{ shipped: true }]);
-  await database.end();
-});
+}

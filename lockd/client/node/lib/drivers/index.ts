@@ -1,0 +1,59 @@
+/** Recognises a database library by the shape of its objects. */
+
+import { InvalidArgument } from '../errors.js';
+import type { Driver } from './driver.js';
+import { mysql } from './mysql.js';
+import { drizzle, knex, prisma } from './orm.js';
+import { pg } from './pg.js';
+import { ioredis, nodeRedis, nodeRedisPool } from './redis.js';
+
+/** The type of the connection or transaction that `fenced` provides for a target. */
+export type Fenced<D> = D extends { $transaction: unknown }
+  ? Omit<D, '$connect' | '$disconnect' | '$on' | '$extends'>
+  : D extends { transaction(body: (transaction: infer T) => never, ...rest: never[]): unknown }
+    ? T
+    : D extends { totalCount: number; on(event: 'connect', on: (client: never) => void): unknown }
+      ? PgCheckout<D>
+      : D extends { promise(): infer P }
+        ? Fenced<P>
+        : D extends { getConnection(): Promise<infer C> }
+          ? C
+          : D extends { totalClients: number; execute(work: (client: infer C) => never): unknown }
+            ? C
+            : D;
+
+/** Inference sees the last overload of `pg.Pool.connect`, which takes a callback. */
+type PgCheckout<D> = D extends {
+  connect(callback: (error: never, client: infer C, done: never) => void): void;
+}
+  ? NonNullable<C>
+  : never;
+
+/** Each entry has the properties that identify a library's object, and its driver. */
+const DRIVERS: [string[], (target: never) => Driver][] = [
+  [['$queryRawUnsafe'], prisma],
+  [['raw', 'transaction', 'client'], knex],
+  [['execute', 'transaction', 'dialect'], drizzle],
+  [['totalCount', 'connect'], pg],
+  [['escapeIdentifier', 'query'], pg],
+  [['getConnection', 'query'], mysql],
+  [['beginTransaction', 'query', 'threadId'], mysql],
+  [['call', 'duplicate', 'options'], ioredis],
+  [['totalClients', 'execute'], nodeRedisPool],
+  [['isReady', 'duplicate', 'sendCommand'], nodeRedis],
+];
+
+export function driverOf(target: unknown): Driver {
+  const object = Object(target) as Record<string, unknown>;
+  if (object.isCluster === true || 'masters' in object || 'getMasterNode' in object) {
+    throw new InvalidArgument('`fenced` needs a client of one gateway, not of a Redis cluster');
+  }
+  const found = DRIVERS.find(([names]) => names.every((name) => object[name] !== undefined));
+  if (found === undefined) {
+    throw new InvalidArgument(
+      `\`fenced\` does not know a ${object.constructor?.name}: it takes pg, mysql2, knex, ` +
+        'Drizzle, Prisma, ioredis and redis',
+    );
+  }
+  return found[1](target as never);
+}

@@ -1,0 +1,23 @@
+/** Reports options that would otherwise be ignored. The addon checks the types of the values. */
+
+import { InvalidArgument } from './errors.js';
+
+export function checkOptions(call: string, options: unknown, known: readonly string[]): void {
+  if (typeof options !== 'object' || options === null || Array.isArray(options)) {
+    const kind = options === null ? 'null' : Array.isArray(options) ? 'an array' : typeof options;
+    throw new InvalidArgument(`the options of ${call} must be an object, not ${kind}`);
+  }
+  for (const [name, value] of Object.entries(options)) {
+    if (value !== undefined && !known.includes(name)) {
+      const allowed = known.length === 0 ? 'it takes none' : `it takes ${known.join(', ')}`;
+      throw new InvalidArgument(`\`${name}\` is not an option of ${call}: ${allowed}`);
+    }
+  }
+}
+
+/** The addon would truncate a fraction and wrap a negative number. */
+export function checkCount(name: string, value: unknown): void {
+  if (!Number.isInteger(value) || (value as number) < 0 || (value as number) >= 2 ** 32) {
+    throw new InvalidArgument(`\`${name}\` must be a positive integer, not ${String(value)}`);
+  }
+}

@@ -1,0 +1,60 @@
+/** Classifies the errors of database libraries, which wrap them in many ways. */
+
+/** Limits the search, since causes can form a cycle. */
+const DEPTH_MAX = 6;
+
+/** The properties in which the supported libraries keep an inner error. */
+const INNER = ['cause', 'meta', 'driverAdapterError', 'previousErrors', 'replies', 'errors'];
+
+/** A terminated session, or the follow-up errors of a stale transaction in PostgreSQL. */
+const SUSPECT_CODES = ['57P01', '40001', '25P02'];
+
+const CLOSED_CODES = ['57P01', 'ECONNRESET', 'EPIPE', 'PROTOCOL_CONNECTION_LOST', 'P1017'];
+
+/** MariaDB's `ER_CONNECTION_KILLED` and `ER_QUERY_INTERRUPTED`. */
+const KILLED_NUMBERS = [1927, 1317];
+
+const CLOSED_TEXT =
+  /connection (terminated|is closed|lost)|not queryable|closed state|(socket|client is) closed/i;
+
+type Fields = Record<string, unknown>;
+
+/** Whether the gateway refused with this code, such as `FN001`. */
+export function isRefusal(error: unknown, code: string): boolean {
+  return some(
+    error,
+    (it) => hasCode(it, [code]) || String(it.message).startsWith(`FENCED ${code}`),
+  );
+}
+
+export function isDisconnection(error: unknown): boolean {
+  return some(
+    error,
+    (it) =>
+      hasCode(it, CLOSED_CODES) ||
+      KILLED_NUMBERS.includes(it.errno as number) ||
+      CLOSED_TEXT.test(String(it.message)),
+  );
+}
+
+/** Whether the fence may have caused the error. Only the state of the lock can confirm it. */
+export function mayBeFencing(error: unknown): boolean {
+  const isSuspect = (it: Fields) =>
+    hasCode(it, SUSPECT_CODES) || String(it.message).startsWith('UNBLOCKED');
+  return isDisconnection(error) || some(error, isSuspect);
+}
+
+function hasCode(error: Fields, codes: string[]): boolean {
+  return [error.code, error.sqlState, error.originalCode].some((it) =>
+    codes.includes(it as string),
+  );
+}
+
+function some(error: unknown, test: (error: Fields) => boolean, depth = 0): boolean {
+  if (typeof error !== 'object' || error === null || depth > DEPTH_MAX) {
+    return false;
+  }
+  const fields = error as Fields;
+  const inner = Array.isArray(error) ? error : INNER.map((name) => fields[name]);
+  return test(fields) || inner.some((it) => some(it, test, depth + 1));
+}
