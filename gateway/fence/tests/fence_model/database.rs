@@ -8,13 +8,14 @@
 //! Among rows a backend may be *told*, as in PostgreSQL's transaction mode: nothing is registered
 //! for it, and its writes find and lock the registration shared by all sessions with that ticket.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use lockd_fence::admission::{Admitted, Era};
 use lockd_fence::set::Shown;
 use lockd_protocol::{LockName, Token};
 
 use crate::rules::{Rule, Rules};
+use crate::transaction::{Epochs, Transaction};
 
 /// How many locks there are.
 pub(crate) const LOCKS: usize = 2;
@@ -103,6 +104,7 @@ pub(crate) struct Serving {
     pub(crate) hung_up: bool,
     /// What its writes are sent under is said with them.
     pub(crate) told: bool,
+    pub(crate) transaction: Transaction,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -125,7 +127,7 @@ pub(crate) struct Database {
     pub(crate) marks: [Mark; LOCKS],
     rows: BTreeMap<(Backend, u8), Row>,
     /// Locks and tokens that backends which are told may write under.
-    epochs: BTreeSet<(u8, u8)>,
+    pub(crate) epochs: Epochs,
     pub(crate) backends: BTreeMap<Backend, Serving>,
     boot: Option<Boot>,
     last_era: i64,
@@ -141,7 +143,7 @@ impl Database {
         Database {
             marks: [Mark::default(); LOCKS],
             rows: BTreeMap::new(),
-            epochs: BTreeSet::new(),
+            epochs: Epochs::new(),
             backends: BTreeMap::new(),
             boot: (!forgetful).then_some(installed),
             last_era: 1,
@@ -193,7 +195,7 @@ impl Database {
         match serving.queue.remove(0) {
             Statement::Write(tickets) => {
                 let passes = match serving.told {
-                    true => known(tickets),
+                    true => known(tickets) && serving.transaction.sees(tickets, rules),
                     false => own.iter().any(|row| !row.stale),
                 };
                 if !passes {
@@ -211,6 +213,7 @@ impl Database {
             Statement::Commit => {
                 let written = serving.open.take();
                 let kept = rules.on(Rule::WritesLockTheirRows)
+                    && rules.on(Rule::AdmissionsCommitApart)
                     && (!serving.told || rules.on(Rule::AdvanceWaitsForWriters));
                 if let Some(tickets) = written.filter(|_| kept) {
                     // Any call that removes a registration has waited for this commit.
@@ -243,6 +246,7 @@ impl Database {
     /// Does a call. `None`: it would have to wait for a writer.
     pub(crate) fn call(&mut self, call: Call, form: Form, rules: Rules) -> Option<Reply> {
         Some(match call {
+            Call::Admit { backend, .. } if self.is_admitting_elsewhere(backend) => return None,
             Call::Admit {
                 backend,
                 tickets,

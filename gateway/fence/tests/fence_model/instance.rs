@@ -5,8 +5,8 @@ use std::time::Instant;
 use stateright::{Checker, HasDiscoveries, Model};
 
 use crate::database::Form;
+use crate::faults::{Fault, LIVE};
 use crate::rules::{Rule, Rules};
-use crate::world::{Fault, LIVE};
 
 /// How often what may happen still does.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -22,6 +22,8 @@ pub(crate) struct Bounds {
     pub(crate) losses: u8,
     pub(crate) restarts: u8,
     pub(crate) floors: u8,
+    pub(crate) rollbacks: u8,
+    pub(crate) snapshots: u8,
 }
 
 /// A world to be explored.
@@ -32,6 +34,8 @@ pub(crate) struct Instance {
     pub(crate) gateways: u8,
     /// From this gateway on they are in transaction mode: they tell what a session carries.
     pub(crate) told_from: u8,
+    /// The clients of those gateways present tickets for one transaction.
+    pub(crate) per_transaction: bool,
     /// For each client the locks that it acquires, together.
     pub(crate) wants: &'static [&'static [usize]],
     pub(crate) bounds: Bounds,

@@ -1,9 +1,9 @@
 //! The instances of the ordinary run, and those that break when a rule is off.
 
 use crate::database::Form;
+use crate::faults::Fault;
 use crate::instance::{Bounds, Instance};
 use crate::rules::{Rule, Rules};
-use crate::world::Fault;
 
 const BOUNDS: Bounds = Bounds {
     grants: 2,
@@ -15,6 +15,8 @@ const BOUNDS: Bounds = Bounds {
     losses: 0,
     restarts: 0,
     floors: 0,
+    rollbacks: 0,
+    snapshots: 0,
 };
 
 const CRASH: Bounds = Bounds {
@@ -42,6 +44,7 @@ fn instance(name: &'static str, wants: &'static [&'static [usize]], bounds: Boun
         form: Form::Rows,
         gateways: 2,
         told_from: u8::MAX,
+        per_transaction: false,
         wants,
         bounds,
         synchronous: true,
@@ -64,6 +67,19 @@ fn told(every: bool, instance: Instance) -> Instance {
     Instance {
         told_from: u8::from(!every),
         ..instance
+    }
+}
+
+/// Every client, or the second one only, presents tickets for one transaction.
+fn per_transaction(every: bool, name: &'static str, bounds: Bounds) -> Instance {
+    let bounds = Bounds {
+        rollbacks: 1,
+        snapshots: 1,
+        ..bounds
+    };
+    Instance {
+        per_transaction: true,
+        ..told(every, instance(name, TWO, bounds))
     }
 }
 
@@ -149,6 +165,8 @@ pub(crate) fn sound() -> Vec<Instance> {
             ),
         ),
         told(false, three("both modes: three holders and gateways", 0)),
+        per_transaction(true, "transaction tickets: a gateway crashes", CRASH),
+        per_transaction(false, "transaction and session tickets", BOUNDS),
         atomic("atomic: two holders", TWO, CRASH),
         atomic("atomic: the server restarts", TWO, RESTART),
         lagging(atomic(
@@ -170,6 +188,7 @@ pub(crate) fn large() -> Vec<Instance> {
     };
     vec![
         three("three holders and gateways, one crashes", 1),
+        per_transaction(true, "transaction tickets: the server restarts", RESTART),
         instance(
             "a second grant on the same connection",
             TWO,
@@ -250,7 +269,17 @@ pub(crate) fn broken() -> Vec<(Instance, &'static str)> {
     };
     let holders = |bounds| instance("two holders", TWO, bounds);
     let told = || told(true, instance("told: two holders", TWO, BOUNDS));
+    let local = || Instance {
+        lively: false,
+        ..per_transaction(true, "transaction tickets", BOUNDS)
+    };
+    let missed = Fault::MissedWrite.property();
     vec![
+        (local().without(&[Rule::AdmissionsCommitApart]), stale),
+        (
+            local().without(&[Rule::PassesAreReadFromTheSnapshot]),
+            missed,
+        ),
         (told().without(&[Rule::WritesLockTheirRows]), stale),
         (told().without(&[Rule::AdvanceWaitsForWriters]), stale),
         (told().without(&[Rule::AdvanceTakesRights]), stale),

@@ -4,10 +4,12 @@
 //! database does is `fence.sql` in other words.
 
 mod database;
+mod faults;
 mod instance;
 mod instances;
 mod rules;
 mod session;
+mod transaction;
 mod world;
 
 use std::sync::Mutex;

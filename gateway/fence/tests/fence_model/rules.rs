@@ -30,10 +30,15 @@ pub(crate) enum Rule {
     TheCellIsAskedAfterwards,
     /// Marks are removed only together with raising the floor above them.
     MarksAreRemovedBelowTheFloor,
+    /// An admission commits on the gateway's connection, so the client's rollback cannot undo it.
+    AdmissionsCommitApart,
+    /// The trigger looks up passes in the writer's snapshot, which refuses a snapshot that is older
+    /// than the admission.
+    PassesAreReadFromTheSnapshot,
 }
 
 impl Rule {
-    pub(crate) const ALL: [Rule; 14] = [
+    pub(crate) const ALL: [Rule; 16] = [
         Rule::WritesLockTheirRows,
         Rule::AdvanceWaitsForWriters,
         Rule::AdvanceTakesRights,
@@ -48,6 +53,8 @@ impl Rule {
         Rule::AnswersAreOfTheEra,
         Rule::TheCellIsAskedAfterwards,
         Rule::MarksAreRemovedBelowTheFloor,
+        Rule::AdmissionsCommitApart,
+        Rule::PassesAreReadFromTheSnapshot,
     ];
 }
 

@@ -82,6 +82,12 @@ impl Session {
         self.go_on(admission, first, if old { cell } else { Cell::default() });
     }
 
+    /// The transaction has ended, and its tickets with it.
+    pub(crate) fn end_transaction(&mut self) {
+        self.shown = Tickets::default();
+        self.phase = Phase::Free { admitted: false };
+    }
+
     /// What the gateway asks the database next, if that is what it does next.
     pub(crate) fn call(&self) -> Option<Call> {
         match &self.phase {

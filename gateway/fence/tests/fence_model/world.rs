@@ -2,46 +2,14 @@
 //! gateways, the database, and all that can go wrong between them. Any step may be late, and most
 //! may never come.
 
-use stateright::{Model, Property};
-
 use crate::database::{Backend, Call, Database, Form, Serving, Statement, Tickets, shown};
+use crate::faults::Fault;
 use crate::instance::{Bounds, Instance};
 use crate::rules::Rule;
 use crate::session::{Cell, Phase, Session};
+use crate::transaction::Transaction;
 
-/// What must never happen.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Fault {
-    /// A write takes effect after a higher token of its lock was admitted.
-    StaleEffect,
-    /// A write takes effect after something was done under a higher token, if only a read.
-    EffectBehindRead,
-    /// A write of the newest admitted holder is refused, although no other session blocks it.
-    ValidHolderRefused,
-    /// The newest holder is told to end.
-    ValidHolderEnded,
-}
-
-impl Fault {
-    pub(crate) const ALL: [Fault; 4] = [
-        Fault::StaleEffect,
-        Fault::EffectBehindRead,
-        Fault::ValidHolderRefused,
-        Fault::ValidHolderEnded,
-    ];
-
-    pub(crate) fn property(self) -> &'static str {
-        match self {
-            Fault::StaleEffect => "no write takes effect after a higher token was admitted",
-            Fault::EffectBehindRead => "no write takes effect behind a read under a higher token",
-            Fault::ValidHolderRefused => "the newest holder is not refused",
-            Fault::ValidHolderEnded => "the newest holder is not ended",
-        }
-    }
-}
-
-/// From every state the newest holder can still be admitted, if nothing more goes wrong.
-pub(crate) const LIVE: &str = "the newest holder can be admitted";
+mod transitions;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct State {
@@ -78,6 +46,9 @@ pub(crate) enum Action {
     Step(usize, bool),
     Write(usize),
     Commit(usize),
+    Rollback(usize),
+    /// The client reads under `REPEATABLE READ`, before or after it presents tickets.
+    Snapshot(usize),
     /// The client's connection ends.
     HangUp(usize),
     /// The backend does the next statement.
@@ -136,6 +107,11 @@ impl Instance {
         if let Call::Evict { tickets, .. } = call {
             self.look_at_victims(state, tickets, call);
         }
+        if let Call::Admit { backend, .. } = call
+            && !self.rules.on(Rule::AdmissionsCommitApart)
+        {
+            state.database.admit_within_transaction(backend);
+        }
         let reply = state.database.call(call, self.form, self.rules)?;
         if let (Call::Admit { tickets, .. }, crate::database::Reply::Admitted(answer)) =
             (call, &reply)
@@ -170,7 +146,14 @@ impl Instance {
     fn execute(&self, state: &mut State, backend: Backend) {
         let newest = state.is_newest_holder(backend);
         state.note_statement(backend);
-        match state.database.execute(backend, self.form, self.rules) {
+        let serving = state.database.backends.get(&backend);
+        let transaction = serving.map(|it| it.transaction.clone()).unwrap_or_default();
+        let commits = serving.is_some_and(|it| it.queue.first() == Some(&Statement::Commit));
+        let executed = state.database.execute(backend, self.form, self.rules);
+        if commits && self.per_transaction {
+            state.end_transaction(backend);
+        }
+        match executed {
             Ok(None) => {}
             Ok(Some(tickets)) => {
                 if self.synchronous {
@@ -178,6 +161,10 @@ impl Instance {
                 }
                 let beyond =
                     |reached: Tickets| shown(tickets).any(|(lock, token)| reached[lock] > token);
+                state.database.record_commit(tickets);
+                if transaction.misses_older_write(tickets) {
+                    state.fault = Some(Fault::MissedWrite);
+                }
                 if beyond(state.done_under) {
                     state.fault = Some(Fault::EffectBehindRead);
                 }
@@ -187,7 +174,8 @@ impl Instance {
             }
             Err(tickets) => {
                 let same = |session: &Session| session.shown == tickets;
-                if newest && state.session_of(backend).is_some_and(same) {
+                let is_late = !transaction.sees(tickets, self.rules);
+                if newest && !is_late && state.session_of(backend).is_some_and(same) {
                     state.fault = Some(Fault::ValidHolderRefused);
                 }
             }
@@ -300,7 +288,17 @@ impl Instance {
             return;
         };
         let Some(serving) = serving else { return };
-        let idle = state.is_idle(session.backend) || !self.rules.on(Rule::ShownWhenIdle);
+        let is_local = self.per_transaction && session.told;
+        let is_answered = is_local && serving.queue.is_empty();
+        if is_answered && state.left.rollbacks > 0 {
+            actions.push(Action::Rollback(at));
+        }
+        let is_fresh = serving.open.is_none() && serving.transaction.snapshot.is_none();
+        if is_answered && is_fresh && state.left.snapshots > 0 {
+            actions.push(Action::Snapshot(at));
+        }
+        let idle =
+            is_answered || state.is_idle(session.backend) || !self.rules.on(Rule::ShownWhenIdle);
         if idle && session.shown != client.holds && client.holds != Tickets::default() {
             actions.push(Action::Show(at));
         }
@@ -323,11 +321,12 @@ impl Instance {
         actions: &mut Vec<Action>,
     ) {
         let room = serving.queue.len() < 2 && !serving.hung_up;
-        if room && state.left.writes > 0 {
+        let commits = serving.queue.contains(&Statement::Commit);
+        let has_tickets = !(commits && self.per_transaction && serving.told);
+        if room && has_tickets && state.left.writes > 0 {
             actions.push(Action::Write(at));
         }
         let writing = serving.open.is_some() || !serving.queue.is_empty();
-        let commits = serving.queue.contains(&Statement::Commit);
         if room && writing && !commits && self.form == Form::Rows {
             actions.push(Action::Commit(at));
         }
@@ -368,6 +367,20 @@ impl State {
                 client.session = None;
             }
         }
+    }
+
+    /// Ends the snapshot and the transaction tickets of a backend that is told its tickets.
+    fn end_transaction(&mut self, backend: Backend) {
+        if let Some(serving) = self.database.backends.get_mut(&backend) {
+            serving.transaction = Transaction::default();
+        }
+        let sessions = self.clients.iter_mut().filter_map(|it| it.session.as_mut());
+        let own = sessions.filter(|session| session.backend == backend && session.told);
+        own.for_each(Session::end_transaction);
+    }
+
+    fn backend_of(&self, client: usize) -> Option<Backend> {
+        self.clients[client].session.as_ref().map(|it| it.backend)
     }
 
     fn session_of(&self, backend: Backend) -> Option<&Session> {
@@ -422,173 +435,5 @@ impl State {
         {
             serving.queue.push(statement(session.shown));
         }
-    }
-}
-
-impl Model for Instance {
-    type State = State;
-    type Action = Action;
-
-    fn init_states(&self) -> Vec<State> {
-        let mut state = State {
-            cell: Cell::default(),
-            database: Database::new(self.forgetful),
-            clients: vec![Client::default(); self.wants.len()],
-            late: Vec::new(),
-            last_backend: 0,
-            left: self.bounds,
-            admitted: Tickets::default(),
-            done_under: Tickets::default(),
-            fault: None,
-        };
-        for (client, gateway) in (0..self.wants.len()).zip((0..self.gateways).cycle()) {
-            self.connect(&mut state, client, gateway);
-        }
-        vec![state]
-    }
-
-    fn actions(&self, state: &State, actions: &mut Vec<Action>) {
-        if state.fault.is_some() {
-            return;
-        }
-        for client in 0..state.clients.len() {
-            self.offer_client(state, client, actions);
-        }
-        for (backend, serving) in &state.database.backends {
-            if !serving.queue.is_empty() {
-                actions.push(Action::Execute(*backend));
-            }
-            if serving.is_ending() {
-                actions.push(Action::End(*backend));
-            }
-        }
-        if state.left.crashes > 0 {
-            actions.extend((0..self.gateways).map(Action::GatewayCrashes));
-        }
-        actions.extend((0..state.late.len()).map(Action::Late));
-        if state.left.restarts > 0 {
-            actions.extend((0..=state.database.volatile()).map(Action::Restart));
-        }
-        if state.left.floors > 0 {
-            actions.push(Action::RaiseFloor);
-        }
-    }
-
-    fn next_state(&self, state: &State, action: Action) -> Option<State> {
-        let mut next = state.clone();
-        match action {
-            Action::Grant(client) => {
-                next.left.grants -= 1;
-                let mut holds = Tickets::default();
-                for lock in self.wants[client] {
-                    next.cell.last += 1;
-                    holds[*lock] = next.cell.last;
-                    next.cell.granted[*lock] = next.cell.last;
-                }
-                next.clients[client].holds = holds;
-            }
-            Action::Return(client) => {
-                next.left.returns -= 1;
-                let none = Tickets::default();
-                for (lock, token) in shown(next.clients[client].holds) {
-                    if next.cell.granted[lock] == token {
-                        next.cell.granted[lock] = 0;
-                    }
-                }
-                next.clients[client].holds = none;
-                if let Some(session) = &mut next.clients[client].session {
-                    session.show(none, Cell::default(), self.rules);
-                }
-            }
-            Action::Connect(client, gateway) => {
-                next.left.connections -= 1;
-                self.connect(&mut next, client, gateway);
-            }
-            Action::Show(client) => self.show(&mut next, client),
-            Action::Step(client, lost) => {
-                next.left.losses -= u8::from(lost);
-                self.step(&mut next, client, lost);
-            }
-            Action::Write(client) => {
-                next.left.writes -= 1;
-                next.send(client, Statement::Write);
-            }
-            Action::Commit(client) => next.send(client, |_| Statement::Commit),
-            Action::HangUp(client) => {
-                next.left.hang_ups -= 1;
-                Instance::leave(&mut next, client);
-            }
-            Action::Execute(backend) => self.execute(&mut next, backend),
-            Action::End(backend) => next.end(backend),
-            Action::GatewayCrashes(gateway) => {
-                next.left.crashes -= 1;
-                for client in 0..next.clients.len() {
-                    let session = next.clients[client].session.clone();
-                    if let Some(session) = session.filter(|it| it.gateway == gateway) {
-                        Instance::leave(&mut next, client);
-                        next.late.retain(|call| {
-                            !matches!(call, Call::GiveBack { backend, .. }
-                                if *backend == session.backend)
-                        });
-                        session
-                            .call()
-                            .into_iter()
-                            .for_each(|call| next.add_late(call));
-                    }
-                }
-            }
-            Action::LinkBreaks(client) => {
-                next.left.losses -= 1;
-                let session = next.clients[client].session.as_ref();
-                if let Some(call) = session.and_then(Session::call) {
-                    next.add_late(call);
-                }
-            }
-            Action::Late(at) => {
-                let call = next.late.remove(at);
-                self.call(&mut next, call)?;
-            }
-            Action::Restart(keep) => {
-                next.left.restarts -= 1;
-                next.database.crash(keep, self.rules);
-                next.late.clear();
-                for client in &mut next.clients {
-                    // An admission under way goes on, over new connections of the gateway's own.
-                    client.session = client
-                        .session
-                        .take()
-                        .filter(|session| matches!(session.phase, Phase::Admitting { .. }));
-                }
-            }
-            Action::RaiseFloor => {
-                next.left.floors -= 1;
-                let granted = next.cell.granted.into_iter().filter(|token| *token > 0);
-                let to = granted.min().unwrap_or(next.cell.last + 1);
-                next.database.raise_floor(to, self.rules);
-            }
-        }
-        next.forget_what_cannot_matter();
-        (next != *state).then_some(next)
-    }
-
-    fn properties(&self) -> Vec<Property<Instance>> {
-        macro_rules! holds {
-            ($($fault:ident),*) => {
-                vec![
-                    $(Property::always(Fault::$fault.property(), |_: &Instance, state: &State| {
-                        state.fault != Some(Fault::$fault)
-                    }),)*
-                    Property::always(LIVE, |world: &Instance, state: &State| {
-                        !world.lively || state.fault.is_some() || world.is_live(state)
-                    }),
-                ]
-            };
-        }
-        holds![
-            StaleEffect,
-            EffectBehindRead,
-            ValidHolderRefused,
-            ValidHolderEnded
-        ]
     }
 }

@@ -1,0 +1,189 @@
+//! The model for `stateright`: initial states, enabled actions, transitions and properties.
+
+use stateright::{Model, Property};
+
+use super::{Action, Client, State};
+use crate::database::{Call, Database, Statement, Tickets, shown};
+use crate::faults::{Fault, LIVE};
+use crate::instance::Instance;
+use crate::session::{Cell, Phase, Session};
+
+impl Model for Instance {
+    type State = State;
+    type Action = Action;
+
+    fn init_states(&self) -> Vec<State> {
+        let mut state = State {
+            cell: Cell::default(),
+            database: Database::new(self.forgetful),
+            clients: vec![Client::default(); self.wants.len()],
+            late: Vec::new(),
+            last_backend: 0,
+            left: self.bounds,
+            admitted: Tickets::default(),
+            done_under: Tickets::default(),
+            fault: None,
+        };
+        for (client, gateway) in (0..self.wants.len()).zip((0..self.gateways).cycle()) {
+            self.connect(&mut state, client, gateway);
+        }
+        vec![state]
+    }
+
+    fn actions(&self, state: &State, actions: &mut Vec<Action>) {
+        if state.fault.is_some() {
+            return;
+        }
+        for client in 0..state.clients.len() {
+            self.offer_client(state, client, actions);
+        }
+        for (backend, serving) in &state.database.backends {
+            if !serving.queue.is_empty() {
+                actions.push(Action::Execute(*backend));
+            }
+            if serving.is_ending() {
+                actions.push(Action::End(*backend));
+            }
+        }
+        if state.left.crashes > 0 {
+            actions.extend((0..self.gateways).map(Action::GatewayCrashes));
+        }
+        actions.extend((0..state.late.len()).map(Action::Late));
+        if state.left.restarts > 0 {
+            actions.extend((0..=state.database.volatile()).map(Action::Restart));
+        }
+        if state.left.floors > 0 {
+            actions.push(Action::RaiseFloor);
+        }
+    }
+
+    fn next_state(&self, state: &State, action: Action) -> Option<State> {
+        let mut next = state.clone();
+        match action {
+            Action::Grant(client) => {
+                next.left.grants -= 1;
+                let mut holds = Tickets::default();
+                for lock in self.wants[client] {
+                    next.cell.last += 1;
+                    holds[*lock] = next.cell.last;
+                    next.cell.granted[*lock] = next.cell.last;
+                }
+                next.clients[client].holds = holds;
+            }
+            Action::Return(client) => {
+                next.left.returns -= 1;
+                let none = Tickets::default();
+                for (lock, token) in shown(next.clients[client].holds) {
+                    if next.cell.granted[lock] == token {
+                        next.cell.granted[lock] = 0;
+                    }
+                }
+                next.clients[client].holds = none;
+                if let Some(session) = &mut next.clients[client].session {
+                    session.show(none, Cell::default(), self.rules);
+                }
+            }
+            Action::Connect(client, gateway) => {
+                next.left.connections -= 1;
+                self.connect(&mut next, client, gateway);
+            }
+            Action::Show(client) => self.show(&mut next, client),
+            Action::Step(client, lost) => {
+                next.left.losses -= u8::from(lost);
+                self.step(&mut next, client, lost);
+            }
+            Action::Write(client) => {
+                next.left.writes -= 1;
+                next.send(client, Statement::Write);
+            }
+            Action::Commit(client) => next.send(client, |_| Statement::Commit),
+            Action::Rollback(client) => {
+                next.left.rollbacks -= 1;
+                let backend = next.backend_of(client)?;
+                next.database.roll_back(backend);
+                next.end_transaction(backend);
+            }
+            Action::Snapshot(client) => {
+                next.left.snapshots -= 1;
+                let backend = next.backend_of(client)?;
+                next.database.take_snapshot(backend);
+            }
+            Action::HangUp(client) => {
+                next.left.hang_ups -= 1;
+                Instance::leave(&mut next, client);
+            }
+            Action::Execute(backend) => self.execute(&mut next, backend),
+            Action::End(backend) => next.end(backend),
+            Action::GatewayCrashes(gateway) => {
+                next.left.crashes -= 1;
+                for client in 0..next.clients.len() {
+                    let session = next.clients[client].session.clone();
+                    if let Some(session) = session.filter(|it| it.gateway == gateway) {
+                        Instance::leave(&mut next, client);
+                        next.late.retain(|call| {
+                            !matches!(call, Call::GiveBack { backend, .. }
+                                if *backend == session.backend)
+                        });
+                        session
+                            .call()
+                            .into_iter()
+                            .for_each(|call| next.add_late(call));
+                    }
+                }
+            }
+            Action::LinkBreaks(client) => {
+                next.left.losses -= 1;
+                let session = next.clients[client].session.as_ref();
+                if let Some(call) = session.and_then(Session::call) {
+                    next.add_late(call);
+                }
+            }
+            Action::Late(at) => {
+                let call = next.late.remove(at);
+                self.call(&mut next, call)?;
+            }
+            Action::Restart(keep) => {
+                next.left.restarts -= 1;
+                next.database.crash(keep, self.rules);
+                next.late.clear();
+                for client in &mut next.clients {
+                    // An admission under way goes on, over new connections of the gateway's own.
+                    client.session = client
+                        .session
+                        .take()
+                        .filter(|session| matches!(session.phase, Phase::Admitting { .. }));
+                }
+            }
+            Action::RaiseFloor => {
+                next.left.floors -= 1;
+                let granted = next.cell.granted.into_iter().filter(|token| *token > 0);
+                let to = granted.min().unwrap_or(next.cell.last + 1);
+                next.database.raise_floor(to, self.rules);
+            }
+        }
+        next.forget_what_cannot_matter();
+        (next != *state).then_some(next)
+    }
+
+    fn properties(&self) -> Vec<Property<Instance>> {
+        macro_rules! holds {
+            ($($fault:ident),*) => {
+                vec![
+                    $(Property::always(Fault::$fault.property(), |_: &Instance, state: &State| {
+                        state.fault != Some(Fault::$fault)
+                    }),)*
+                    Property::always(LIVE, |world: &Instance, state: &State| {
+                        !world.lively || state.fault.is_some() || world.is_live(state)
+                    }),
+                ]
+            };
+        }
+        holds![
+            StaleEffect,
+            EffectBehindRead,
+            ValidHolderRefused,
+            ValidHolderEnded,
+            MissedWrite
+        ]
+    }
+}
