@@ -3,7 +3,7 @@
 //!
 //! To close an epoch and to drain it is one step here. The server does one thing at a time: when
 //! the transaction has been done, each registration with a lower token has lost its write access,
-//! and clients blocked under one have been unblocked. Only what modules write [`late`] needs a
+//! and clients blocked under one have been unblocked. Only what modules write ([`module_writes`]) needs a
 //! second step.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,9 +20,9 @@ use super::hash::{
     mark_field, seal,
 };
 use super::keys::FENCE_KEY;
-use super::late;
 use super::link::{Batch, Link, refused};
 use super::mark::{Mark, Registered};
+use super::module_writes;
 use crate::admission::Fence;
 use crate::config::{RedisConfig, RedisUser};
 use crate::fence::admission::{Admitted, Era};
@@ -375,7 +375,7 @@ impl Registering<'_> {
                 raise_in(&mut closing, set, state.marks);
                 seal(&mut closing, &state.rules);
                 if c.transact(&closing).await? {
-                    late::end(&mut c.link, &change.below).await?;
+                    module_writes::end(&mut c.link, &change.below).await?;
                     drained.extend(change.below);
                     advances |= raises;
                 }

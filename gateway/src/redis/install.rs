@@ -1,12 +1,12 @@
 //! `gateway install`: the fence's users for one configuration, and making them.
 
 use super::acl::{self, restricted, serves_everybody};
-use super::before;
 use super::commands::{self, Unusual};
 use super::hash::{Connected, note_rules};
 use super::keys::FENCE_KEY;
 use super::link::{self, Batch, Link, fact, field, refused};
 use super::resp::Value;
+use super::saved_users;
 use crate::config::{RedisConfig, UpstreamTls};
 use crate::findings::Finding;
 use crate::upstream::{CallError, InstallError};
@@ -99,7 +99,7 @@ pub async fn install(
     let before = users(&mut link, &names).await?;
     let known = commands::parse(&link.ask(&["COMMAND"]).await?);
     let mut batch = Batch::default();
-    before::keep(&mut link, config, &mut batch).await?;
+    saved_users::keep(&mut link, config, &mut batch).await?;
     for command in commands_for(config, &Unusual::of(&known)) {
         batch.add(&command);
     }

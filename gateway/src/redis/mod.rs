@@ -12,15 +12,15 @@
 //! and `from_server`, which walk over commands and replies; `session` shows tickets to the fence
 //! through [`admin`], which changes the fence's `hash` over a `link` of the gateway's own. `keys`
 //! and `acl` express the fence as access list rules, and `commands` finds the rules that a server's
-//! modules need. `mark` is the fence's record of a lock; `late` ends module commands that could
-//! still write. [`install`] sets up the fence, [`check`] looks for ways around it, and `holding`
-//! keeps watch while the gateway serves. `advice` suggests remedies when the server refuses a
+//! modules need. `mark` is the fence's record of a lock; `module_writes` ends module commands that could
+//! still write. [`install`] sets up the fence, [`check`] looks for ways around it, and `monitor`
+//! keeps watch while the gateway serves. `hints` suggests remedies when the server refuses a
 //! command.
 
 use std::sync::Arc;
 
 use self::admin::{Admin, Registering};
-use self::holding::{Holding, Unheld};
+use self::monitor::{Monitor, Unserved};
 use self::relay::Relay;
 use self::session::{Session, Writer};
 use crate::config::{Config, RedisConfig, Upstream};
@@ -38,8 +38,6 @@ use crate::upstream::{CallError, Target};
 
 pub(crate) mod acl;
 pub mod admin;
-mod advice;
-mod before;
 pub mod check;
 mod commands;
 mod from_client;
@@ -47,14 +45,16 @@ mod from_server;
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) mod fuzz;
 mod hash;
-mod holding;
+mod hints;
 pub mod install;
 pub mod keys;
-mod late;
 pub mod link;
 mod mark;
+mod module_writes;
+mod monitor;
 mod relay;
 mod resp;
+mod saved_users;
 mod session;
 pub mod uninstall;
 
@@ -64,7 +64,7 @@ pub type Gateway = fenced::Gateway<Redis>;
 /// What a gateway keeps for Redis.
 pub struct Redis {
     /// None if clients go on to the server whatever is there.
-    holding: Option<Holding>,
+    monitor: Option<Monitor>,
     target: Target,
     /// The guard rules, in words.
     guards: Vec<String>,
@@ -89,7 +89,7 @@ impl Fenced for Redis {
 
     fn new(_: &Config, redis: &RedisConfig) -> Result<Redis, TlsError> {
         Ok(Redis {
-            holding: Some(Holding::new(redis)),
+            monitor: Some(Monitor::new(redis)),
             target: link::target(redis)?,
             guards: redis.guards.iter().map(ToString::to_string).collect(),
         })
@@ -144,8 +144,8 @@ impl Fenced for Redis {
     }
 
     async fn look_after(gateway: &Gateway) {
-        if let Some(holding) = &gateway.server.holding {
-            holding.keep_looking(gateway).await;
+        if let Some(monitor) = &gateway.server.monitor {
+            monitor.keep_looking(gateway).await;
         }
     }
 }
@@ -155,7 +155,7 @@ impl Gateway {
     #[doc(hidden)]
     #[must_use]
     pub fn unchecked(mut self) -> Gateway {
-        self.server.holding = None;
+        self.server.monitor = None;
         self
     }
 
@@ -165,18 +165,18 @@ impl Gateway {
     /// In words, if it cannot.
     #[doc(hidden)]
     pub async fn look_again(&self) -> Result<(), String> {
-        let Some(holding) = &self.server.holding else {
+        let Some(monitor) = &self.server.monitor else {
             return Ok(());
         };
-        let looked = holding.look_again(self).await;
+        let looked = monitor.look_again(self).await;
         looked.map_err(|error| error.to_string())
     }
 
     /// A connection to the server, if the fence holds there.
-    async fn reach(&self) -> Result<Stream, Unheld> {
+    async fn reach(&self) -> Result<Stream, Unserved> {
         let stream = self.server.target.dial().await.map_err(CallError::from)?;
-        match &self.server.holding {
-            Some(holding) => holding.reach(stream, self).await,
+        match &self.server.monitor {
+            Some(monitor) => monitor.reach(stream, self).await,
             None => Ok(stream),
         }
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::acl::REGISTRATION;
 use super::admin::Registering;
 use super::hash::Registration;
-use super::{Gateway, Redis, advice, resp};
+use super::{Gateway, Redis, hints, resp};
 use crate::fence::refusal::Refusal;
 use crate::fence::set::TicketSet;
 use crate::session;
@@ -190,6 +190,6 @@ impl Session {
             _ if user.is_empty() => "default",
             _ => std::str::from_utf8(user).unwrap_or_default(),
         };
-        advice::on(refusal, self.gateway.admin.user(name))
+        hints::on(refusal, self.gateway.admin.user(name))
     }
 }

@@ -2,11 +2,11 @@
 //! they had `before`.
 
 use super::acl::{REGISTRATION, restricted};
-use super::before::{Before, KEPT, Users};
 use super::hash::SEAL_USER;
 use super::install::log_in;
 use super::keys::FENCE_KEY;
 use super::link::{Batch, refused};
+use super::saved_users::{Before, KEPT, Users};
 use crate::config::RedisConfig;
 use crate::findings::Finding;
 use crate::upstream::InstallError;

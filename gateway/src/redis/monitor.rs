@@ -21,7 +21,7 @@ use crate::net::stream::Stream;
 use crate::upstream::CallError;
 
 /// What is known of the server.
-pub(super) struct Holding {
+pub(super) struct Monitor {
     config: RedisConfig,
     /// Held while the server is checked, so that all waiting connections share one check.
     known: Mutex<Option<Known>>,
@@ -35,7 +35,7 @@ struct Known {
 
 /// Why a client's connection does not go on to the server.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Unheld {
+pub(super) enum Unserved {
     /// A client could write there what is under guard.
     #[error("{0}; run `gateway install`")]
     Open(String),
@@ -47,13 +47,13 @@ pub(super) enum Unheld {
     Check(CallError),
 }
 
-impl Unheld {
+impl Unserved {
     /// As a client is told.
     pub(super) fn line(&self) -> Vec<u8> {
         match self {
             // In the server's own words: it loads its data, or has too many clients.
-            Unheld::Link(CallError::Server(text)) => resp::line('-', text),
-            Unheld::Link(CallError::Dial(error)) => resp::line('-', &format!("ERR {error}")),
+            Unserved::Link(CallError::Server(text)) => resp::line('-', text),
+            Unserved::Link(CallError::Dial(error)) => resp::line('-', &format!("ERR {error}")),
             other => {
                 let refusal = Refusal::Unavailable(other.to_string());
                 resp::line('-', &format!("FENCED {} {refusal}", refusal.code()))
@@ -62,22 +62,26 @@ impl Unheld {
     }
 }
 
-impl Holding {
-    pub(super) fn new(config: &RedisConfig) -> Holding {
-        Holding {
+impl Monitor {
+    pub(super) fn new(config: &RedisConfig) -> Monitor {
+        Monitor {
             config: config.clone(),
             known: Mutex::new(None),
         }
     }
 
     /// Lets a fresh connection go on if the fence holds where it has led.
-    pub(super) async fn reach(&self, stream: Stream, gateway: &Gateway) -> Result<Stream, Unheld> {
+    pub(super) async fn reach(
+        &self,
+        stream: Stream,
+        gateway: &Gateway,
+    ) -> Result<Stream, Unserved> {
         let password = self.config.own_password();
         let identified = Link::identify(stream, &self.config.user, &password);
         let identified = tokio::time::timeout(ADMIN_CALL_TIMEOUT, identified).await;
         let (stream, run_id) = match identified.map_err(|_| CallError::Timeout)? {
             Err(CallError::NotInstalled { reason, .. }) => {
-                return Err(Unheld::Open(format!(
+                return Err(Unserved::Open(format!(
                     "the server does not know the gateway's user ({reason}): has it restarted \
                      without its users?"
                 )));
@@ -93,12 +97,12 @@ impl Holding {
             *known = Some(self.look(gateway).await?);
         }
         if let Some(objection) = gateway.standing.objection() {
-            return Err(Unheld::Open(objection));
+            return Err(Unserved::Open(objection));
         }
         match known.as_ref() {
             Some(known) if known.run_id == run_id => Ok(stream),
             // It has restarted meanwhile, or one address leads to several servers.
-            _ => Err(Unheld::Link(CallError::Broken(
+            _ => Err(Unserved::Link(CallError::Broken(
                 "this connection is not on the server that the gateway's own connection reaches; \
                  connect again"
                     .into(),
@@ -117,7 +121,7 @@ impl Holding {
     }
 
     /// Looks at a server that was looked at before.
-    pub(super) async fn look_again(&self, gateway: &Gateway) -> Result<(), Unheld> {
+    pub(super) async fn look_again(&self, gateway: &Gateway) -> Result<(), Unserved> {
         let mut known = self.known.lock().await;
         *known = Some(self.look(gateway).await?);
         drop(known);
@@ -130,10 +134,10 @@ impl Holding {
         Ok(())
     }
 
-    async fn look(&self, gateway: &Gateway) -> Result<Known, Unheld> {
+    async fn look(&self, gateway: &Gateway) -> Result<Known, Unserved> {
         let looked = tokio::time::timeout(FENCE_LOOK_TIMEOUT, check::look(&self.config)).await;
         let report = looked.map_err(|_| CallError::Timeout)?;
-        let report = report.map_err(Unheld::Check)?;
+        let report = report.map_err(Unserved::Check)?;
         gateway.admin.learn(report.unusual);
         gateway.standing.update(report.findings, &gateway.telemetry);
         Ok(Known {
