@@ -1,6 +1,8 @@
 //! Gateways whose locks are in etcd: real holders by `etcdctl lock`, and each kind of server. Only
 //! the holder of a lock can write, whatever has restarted.
 
+mod members;
+
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;

@@ -5,6 +5,7 @@ use std::process::Command;
 use std::sync::Arc;
 
 use crate::common::etcd::Etcd;
+use crate::common::suite::outputs;
 use crate::common::{Bed, GatewayProcess, connect, refused, start_gateway, start_server};
 
 const GUIDE: &str = include_str!("../../../docs/gateway/etcd.md");
@@ -152,19 +153,25 @@ async fn a_database_forgets_its_marks_as_the_guide_says() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "wants Debian's golang-go and golang-etcd-server-dev, and builds for minutes"]
 async fn the_guides_go_gives_the_ticket_that_the_gateway_takes() {
-    const PROGRAM: &str = include_str!("../drivers/go/etcd.go");
+    const PROGRAM: &str = include_str!("../drivers/etcd/main.go");
     let blocks = documented("### In Go", "go");
     let [function] = &blocks[..] else {
         panic!("{blocks:?}")
     };
     assert!(PROGRAM.contains(function), "the guide has another function");
+    let program = outputs("drivers").join("etcd-ticket");
+    let built = Command::new("go")
+        .args(["build", "-buildvcs=false", "-o"])
+        .arg(&program)
+        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/drivers/etcd"))
+        .output()
+        .expect("Go 1.21 or newer is needed: see https://go.dev/dl");
+    assert!(built.status.success(), "{built:?}");
     let shell = Shell::new().await;
-    std::fs::write(shell.bed.dir.path().join("etcd.go"), PROGRAM).unwrap();
-    let ticket = "ticket=$(GO111MODULE=off GOPATH=/usr/share/gocode go run etcd.go)";
+    std::os::unix::fs::symlink(&program, shell.bed.dir.path().join("ticket")).unwrap();
     let psql = "PGOPTIONS=\"-c fence.ticket=$ticket\" psql \
                 \"host=127.0.0.1 port=6543 dbname=shop user=app\" \
                 -c 'update orders set state = 1 where id = 42'";
-    shell.run(&format!("{ticket}\n{psql}")).unwrap();
+    shell.run(&format!("ticket=$(./ticket)\n{psql}")).unwrap();
 }

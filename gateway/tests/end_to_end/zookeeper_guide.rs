@@ -32,9 +32,11 @@ fn the_guides_java_is_what_the_holders_use() {
 async fn the_guides_python_gives_the_ticket_that_the_gateway_takes() {
     let (zookeeper, bed) = (Zookeeper::start(), Bed::new().await);
     let gateway = serve(&zookeeper, &bed);
+    // The lock's node has an unrelated child with a lower number than the holder's.
     let program = format!(
         "{}\nimport time\nfrom kazoo.client import KazooClient\n\
-         client = KazooClient(hosts='{}')\nclient.start()\nlock = client.Lock('/orders/1')\n\
+         client = KazooClient(hosts='{}')\nclient.start()\n\
+         client.ensure_path('/orders/1/0000000000')\nlock = client.Lock('/orders/1')\n\
          lock.acquire()\nprint(ticket(lock), flush=True)\ntime.sleep(600)\n",
         documented("### In Python", "python"),
         zookeeper.address()

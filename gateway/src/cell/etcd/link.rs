@@ -24,19 +24,32 @@ use crate::tls::TlsError;
 /// How much of an answer that is not etcd's is repeated, characters.
 const REASON_CHARS_MAX: usize = 200;
 
-/// A cluster of etcd. Each question has a connection of its own.
+/// A learner's error for any linearizable request. Its HTTP status depends on etcd's version.
+const LEARNER: &str = "rpc not supported for learner";
+
+/// The error for a login before `auth enable`.
+const AUTHENTICATION_OFF: &str = "authentication is not enabled";
+
+/// An etcd cluster. Each request uses a new connection.
 pub(super) struct Link {
     members: Vec<Member>,
     /// Index of the member that answered last.
     current: AtomicUsize,
     login: Option<LockLogin>,
-    /// What etcd gave for user and password.
-    token: Mutex<Option<String>>,
+    /// The result of the last login, until etcd rejects it.
+    credential: Mutex<Option<Credential>>,
 }
 
-/// There is no answer to a question.
+#[derive(Clone)]
+enum Credential {
+    /// No user is configured, or etcd's authentication is off.
+    Anonymous,
+    Token(String),
+}
+
+/// A failed request.
 enum NoAnswer {
-    /// This member has none; another one may.
+    /// This member cannot answer; another one may.
     Here(String),
     Refused(StatusCode, String),
 }
@@ -68,7 +81,7 @@ impl Link {
             members: member::all(config)?,
             current: AtomicUsize::new(0),
             login: config.login.clone(),
-            token: Mutex::default(),
+            credential: Mutex::default(),
         })
     }
 
@@ -81,56 +94,64 @@ impl Link {
     ) -> Result<A, CellError> {
         let failed = |error: NoAnswer| CellError(error.to_string());
         let question = Bytes::from(question.to_string());
-        let token = self.token().await.map_err(failed)?;
-        let mut answer = self.ask_members(path, &question, token.as_deref()).await;
-        // A token ends after a while, and whenever the rights of any user change.
+        let credential = self.credential().await.map_err(failed)?;
+        let mut answer = self.ask_members(path, &question, &credential).await;
+        // Tokens expire, also when any user's rights change. `auth enable` ends anonymous access.
         let outdated = [StatusCode::UNAUTHORIZED, StatusCode::BAD_REQUEST];
-        if token.is_some()
+        if self.login.is_some()
             && matches!(&answer, Err(NoAnswer::Refused(status, _)) if outdated.contains(status))
         {
-            *self.known_token() = None;
-            let token = self.token().await.map_err(failed)?;
-            answer = self.ask_members(path, &question, token.as_deref()).await;
+            *self.cached() = None;
+            let credential = self.credential().await.map_err(failed)?;
+            answer = self.ask_members(path, &question, &credential).await;
         }
         let answer = answer.map_err(failed)?;
         serde_json::from_slice(&answer)
             .map_err(|error| CellError(format!("etcd's answer cannot be understood: {error}")))
     }
 
-    fn known_token(&self) -> std::sync::MutexGuard<'_, Option<String>> {
-        self.token.lock().unwrap_or_else(PoisonError::into_inner)
+    fn cached(&self) -> std::sync::MutexGuard<'_, Option<Credential>> {
+        let credential = self.credential.lock();
+        credential.unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn token(&self) -> Result<Option<String>, NoAnswer> {
+    /// Returns the cached credential, or logs in.
+    async fn credential(&self) -> Result<Credential, NoAnswer> {
         let Some(login) = &self.login else {
-            return Ok(None);
+            return Ok(Credential::Anonymous);
         };
-        if let Some(token) = self.known_token().clone() {
-            return Ok(Some(token));
+        if let Some(credential) = self.cached().clone() {
+            return Ok(credential);
         }
         let question = json!({ "name": login.user, "password": login.current_password() });
         let question = Bytes::from(question.to_string());
-        let answer = self
-            .ask_members("auth/authenticate", &question, None)
-            .await?;
-        let answer: Authenticated = serde_json::from_slice(&answer).map_err(|_| {
-            NoAnswer::Refused(StatusCode::OK, "it gives no token for a password".into())
-        })?;
-        *self.known_token() = Some(answer.token.clone());
-        Ok(Some(answer.token))
+        let answer = self.ask_members("auth/authenticate", &question, &Credential::Anonymous);
+        let credential = match answer.await {
+            Err(NoAnswer::Refused(_, reason)) if reason.contains(AUTHENTICATION_OFF) => {
+                Credential::Anonymous
+            }
+            answer => {
+                let answer: Authenticated = serde_json::from_slice(&answer?).map_err(|_| {
+                    NoAnswer::Refused(StatusCode::OK, "it gives no token for a password".into())
+                })?;
+                Credential::Token(answer.token)
+            }
+        };
+        *self.cached() = Some(credential.clone());
+        Ok(credential)
     }
 
     async fn ask_members(
         &self,
         path: &str,
         question: &Bytes,
-        token: Option<&str>,
+        credential: &Credential,
     ) -> Result<Bytes, NoAnswer> {
         let first = self.current.load(Ordering::Relaxed);
         let mut reasons = Vec::new();
         let members = self.members.iter().enumerate().cycle().skip(first);
         for (index, member) in members.take(self.members.len()) {
-            let asked = member.ask(path, question.clone(), token);
+            let asked = member.ask(path, question.clone(), credential);
             let answer = tokio::time::timeout(LOCK_MEMBER_TIMEOUT, asked).await;
             let late = || format!("nothing for {} s", LOCK_MEMBER_TIMEOUT.as_secs());
             match answer.unwrap_or_else(|_| Err(NoAnswer::Here(late()))) {
@@ -152,13 +173,13 @@ impl Member {
         &self,
         path: &str,
         question: Bytes,
-        token: Option<&str>,
+        credential: &Credential,
     ) -> Result<Bytes, NoAnswer> {
         let here = |error: &dyn fmt::Display| NoAnswer::Here(error.to_string());
         let mut request = Request::post(format!("/v3/{path}"))
             .header(header::HOST, self.url.authority.clone())
             .header(header::CONTENT_TYPE, "application/json");
-        if let Some(token) = token {
+        if let Credential::Token(token) = credential {
             request = request.header(header::AUTHORIZATION, token);
         }
         let request = request.body(Full::new(question)).map_err(|e| here(&e))?;
@@ -166,7 +187,7 @@ impl Member {
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
             .await
             .map_err(|e| here(&e))?;
-        // Ends with this function, however that ends.
+        // Dropping the set closes the connection, also if this future is cancelled.
         let mut driving = JoinSet::new();
         driving.spawn(connection);
         let answer = sender.send_request(request).await.map_err(|e| here(&e))?;
@@ -177,11 +198,11 @@ impl Member {
             return Ok(body);
         }
         match serde_json::from_slice(&body) {
-            Ok(Refusal { message }) if status.is_client_error() => {
+            Ok(Refusal { message }) if status.is_client_error() && !message.contains(LEARNER) => {
                 Err(NoAnswer::Refused(status, message))
             }
             Ok(Refusal { message }) => Err(NoAnswer::Here(message)),
-            // Not of the JSON gateway: in front of it, or no etcd at all.
+            // The answer comes from a proxy, or from a server that is not etcd.
             Err(_) => {
                 let text = String::from_utf8_lossy(&body);
                 let text: String = text.trim().chars().take(REASON_CHARS_MAX).collect();

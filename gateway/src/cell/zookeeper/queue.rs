@@ -5,14 +5,20 @@ use lockd_protocol::types::Token;
 
 use super::message::Children;
 
-/// Digits of such a number, at least.
+/// Minimum length of a sequence number.
 const NUMBER_DIGITS: usize = 10;
 
-/// What stands before it in the names of nodes that want a lock for themselves alone: Curator's
-/// `InterProcessMutex` and the recipe in ZooKeeper's manual; kazoo's `Lock`.
+/// Markers before the number of an exclusive lock's node: Curator's `InterProcessMutex` and the
+/// recipe in ZooKeeper's manual; kazoo's `Lock`.
 const EXCLUSIVE: [&str; 2] = ["lock-", "__lock__"];
 
-/// The name without its number, and that number.
+/// Markers of the other lock recipes: read/write locks of kazoo, Curator and ZooKeeper's manual.
+const READ_WRITE: [&str; 5] = ["__rlock__", "__READ__", "__WRIT__", "read-", "write-"];
+
+/// Minimum length of a random ID that a client puts directly before a marker.
+const ID_DIGITS: usize = 16;
+
+/// Splits a name into its prefix and its sequence number.
 fn numbered(name: &str) -> Option<(&str, u64)> {
     let kind = name.trim_end_matches(|c: char| c.is_ascii_digit());
     let digits = name.get(kind.len()..)?;
@@ -20,20 +26,37 @@ fn numbered(name: &str) -> Option<(&str, u64)> {
     (digits.len() >= NUMBER_DIGITS).then_some((kind, number))
 }
 
+/// Whether a prefix ends with one of these markers, and not with a word such as `block-`.
+fn has_marker(prefix: &str, markers: &[&str]) -> bool {
+    markers.iter().any(|marker| {
+        prefix.strip_suffix(marker).is_some_and(|before| {
+            let word = before.rsplit(|c: char| !c.is_alphanumeric()).next();
+            let word = word.unwrap_or_default();
+            marker.starts_with('_') || word.is_empty() || word.len() >= ID_DIGITS
+        })
+    })
+}
+
+/// Returns the sequence number of a node that holds or waits for a lock.
+fn position(name: &str) -> Option<u64> {
+    let (prefix, number) = numbered(name)?;
+    (has_marker(prefix, &EXCLUSIVE) || has_marker(prefix, &READ_WRITE)).then_some(number)
+}
+
 /// Whether a node of this name holds the lock for itself alone once it is the first. Nodes of read
 /// locks and semaphores do not.
 pub(super) fn is_exclusive(name: &str) -> bool {
-    numbered(name).is_some_and(|(kind, _)| EXCLUSIVE.iter().any(|end| kind.ends_with(end)))
+    numbered(name).is_some_and(|(prefix, _)| has_marker(prefix, &EXCLUSIVE))
 }
 
 impl Children {
-    /// The node that holds the lock. Every kind of node counts, so that a lock which others share
-    /// is not taken for free.
+    /// The node that holds the lock. Nodes of read/write locks count too. Other children, such as
+    /// the lock `/orders/0000000002` under `/orders`, do not.
     pub(super) fn first(&self) -> Option<&str> {
         let numbered = self
             .names
             .iter()
-            .filter_map(|name| Some((numbered(name)?.1, name)));
+            .filter_map(|name| Some((position(name)?, name)));
         numbered.min().map(|(_, name)| name.as_str())
     }
 
@@ -57,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lowest_number_is_first_whatever_stands_before_it() {
+    fn the_lock_node_with_the_lowest_number_is_first() {
         for (names, first) in [
             (
                 &[
@@ -83,6 +106,16 @@ mod tests {
             (
                 &["leases", "lock-1", "_c_a-lock-0000000007"],
                 Some("_c_a-lock-0000000007"),
+            ),
+            (
+                &[
+                    "0000000002",
+                    "order-0000000001",
+                    "block-0000000001",
+                    "thread-0000000001",
+                    "f__lock__0000000003",
+                ],
+                Some("f__lock__0000000003"),
             ),
             (&["leases", "é000000001"], None),
             (&[], None),
