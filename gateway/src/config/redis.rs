@@ -7,7 +7,7 @@ use ring::digest::{SHA256, digest};
 use serde::Deserialize;
 
 use super::server::{Section, UpstreamTls, current_password};
-use super::{RawGuard, Wrong, wrong};
+use super::{RawGuard, TlsFiles, Wrong, wrong};
 use crate::limits::FREE_GLOBS_MAX;
 use crate::redis::keys::{FENCE_KEY, KeyGuard, KeyPattern};
 
@@ -16,7 +16,7 @@ use crate::redis::keys::{FENCE_KEY, KeyGuard, KeyPattern};
 const COMMANDS_DEFAULT: &str =
     "+@all -@admin -@dangerous +info +keys +sort +sort_ro +role +restore";
 
-/// A Redis server, and what is under guard there.
+/// A Redis server and its guard rules.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RedisConfig {
     /// Host name or address, or its Unix socket.
@@ -30,8 +30,10 @@ pub struct RedisConfig {
     pub password_file: Option<PathBuf>,
     /// Whether connections to the server are encrypted, clients' and the gateway's own.
     pub tls: UpstreamTls,
-    /// Certificate authorities of the server, a PEM file; for [`UpstreamTls::VerifyFull`].
+    /// Certificate authorities of the server, a PEM file; for `verify-ca` and `verify-full`.
     pub ca: Option<PathBuf>,
+    /// Client certificate, for a server with `tls-auth-clients yes`.
+    pub identity: Option<TlsFiles>,
     /// Whether an epoch is closed as soon as its lock is granted anew.
     pub eager: bool,
     /// Users that applications log in as.
@@ -52,6 +54,20 @@ impl RedisConfig {
         let now = current_password(self.password_file.as_deref(), Some(&self.password));
         now.unwrap_or_default()
     }
+
+    /// Returns the application with this user name.
+    pub(crate) fn app(&self, name: &str) -> Option<&RedisUser> {
+        self.users.iter().find(|user| user.name == name)
+    }
+
+    /// Returns this configuration for another node of the same deployment.
+    pub(crate) fn of_node(&self, host: &str, port: u16) -> RedisConfig {
+        RedisConfig {
+            host: host.to_owned(),
+            port,
+            ..self.clone()
+        }
+    }
 }
 
 /// A user that applications log in as.
@@ -61,8 +77,7 @@ pub struct RedisUser {
     pub name: String,
     /// A password for `gateway install` to give it; otherwise it keeps those it has.
     pub password: Option<String>,
-    /// What it may run, in the words of an access list. What would get around the fence is taken
-    /// away from it.
+    /// Its commands, as ACL rules. Commands that would get around the fence are removed.
     pub commands: Vec<String>,
     /// Patterns of the channels that it may use.
     pub channels: Vec<String>,
@@ -78,6 +93,8 @@ pub(super) struct Raw {
     password_file: Option<PathBuf>,
     tls: Option<UpstreamTls>,
     ca: Option<PathBuf>,
+    certificate: Option<PathBuf>,
+    key: Option<PathBuf>,
     #[serde(default)]
     eager: bool,
     #[serde(rename = "app")]
@@ -130,6 +147,7 @@ impl Raw {
         let rules = rules(&free, &guards);
         Ok(RedisConfig {
             ca: SECTION.authorities(dir, tls, self.ca)?,
+            identity: SECTION.identity(dir, tls, self.certificate, self.key)?,
             host: self.host,
             port: self.port.unwrap_or(6379),
             user: user_name("user", self.user)?,
@@ -219,7 +237,7 @@ fn own_key() -> Result<KeyPattern, Wrong> {
     })
 }
 
-/// What is under guard is taken out of wider patterns of free keys: `*` is everything else.
+/// Removes the guarded keys from wider free patterns, so that `*` means all other keys.
 fn free_globs(free: &[KeyPattern], guards: &[KeyGuard]) -> Result<Vec<String>, Wrong> {
     let own = own_key()?;
     let closed = || guards.iter().flat_map(KeyGuard::keys).chain([&own]);
@@ -245,7 +263,7 @@ fn free_globs(free: &[KeyPattern], guards: &[KeyGuard]) -> Result<Vec<String>, W
     Ok(globs)
 }
 
-/// Their order does not matter.
+/// Returns a digest that does not depend on the order of the rules.
 fn rules(free: &[KeyPattern], guards: &[KeyGuard]) -> String {
     let free = free.iter().map(ToString::to_string);
     let mut rules: Vec<String> = free.chain(guards.iter().map(ToString::to_string)).collect();

@@ -7,18 +7,23 @@
 //! before each command, each queued command of a transaction and each call of a script, so nothing
 //! that was sent before takes effect afterwards.
 
+use lockd_protocol::types::LockName;
+
 use super::commands::Unusual;
 use super::keys::without_words;
+use super::profile::Profile;
 use super::resp::Value;
 use crate::config::{RedisConfig, RedisUser};
-use crate::fence::set::TicketSet;
 
 /// Names of registrations begin with this, so that they can be found without the fence's key.
 pub(super) const REGISTRATION: &str = "fence:";
 
-/// What no application may run, whatever its configuration says: it would change keys without
-/// naming them, change rights, or take the data from under the fence. PFMERGE with one argument
-/// makes a key that the server does not look at: where it finds no sources, it finds no keys.
+/// Starts the last part of a registration's name if its gateway releases it under the installed
+/// rules. Earlier releases use their own rules, which may be outdated by then.
+const FOLLOWS_RULES: &str = "v2-";
+
+/// Commands forbidden to every application: they change keys without naming them, change rights,
+/// or replace the data. PFMERGE with one argument creates a key that the server does not check.
 const CLOSED: &[&str] = &[
     "-flushall",
     "-flushdb",
@@ -44,7 +49,7 @@ const CLOSED: &[&str] = &[
     "-pfmerge",
 ];
 
-/// What the gateway itself runs on a client's connection.
+/// Commands that the gateway itself sends on a client's connection.
 const NEEDED: &[&str] = &["+echo", "+client|id", "+acl|whoami"];
 
 /// A command that needs a word of its own, and the categories that it is in.
@@ -93,11 +98,11 @@ const READS_DECLARED_AS_WRITES: &[Special] = &[
     ("pfcount", &["read", "hyperloglog", "slow"]),
 ];
 
-/// What a registration keeps when its writes are taken away, whatever else is in the list: this
-/// names no command that a server might not know, so it cannot fail.
+/// Rules that revoke a registration's write access. They name no command, so they cannot fail on
+/// any server.
 pub(super) const STRIPPED: &[&str] = &["resetpass", "resetkeys", "clearselectors", "%R~*"];
 
-/// Users that have fewer rights afterwards.
+/// Returns the users that `install` restricts.
 pub(super) fn restricted(config: &RedisConfig) -> Vec<&str> {
     let mut names: Vec<&str> = config.users.iter().map(|user| user.name.as_str()).collect();
     if !serves_everybody(&config.users) {
@@ -111,32 +116,56 @@ pub(super) fn serves_everybody(users: &[RedisUser]) -> bool {
     users.iter().any(|user| user.name == "default")
 }
 
-/// Rights of an application without a ticket.
-#[must_use]
-pub(super) fn reader(config: &RedisConfig, user: &RedisUser, unusual: &Unusual) -> Vec<String> {
-    rights(user, unusual, &config.free_globs)
+/// Builds a unique name: `fence:<application>:<connection>:<random>`.
+pub(super) fn registration_name(app: &str, connection: u64) -> String {
+    let random = rand::random::<u128>();
+    format!("{REGISTRATION}{app}:{connection}:{FOLLOWS_RULES}{random:032x}")
 }
 
-/// Rights of a connection of an application with these tickets.
+fn name_part(registration: &str, index: usize) -> Option<&str> {
+    let mut parts = registration.strip_prefix(REGISTRATION)?.split(':');
+    parts.nth(index)
+}
+
+/// Returns the application in a registration's name.
+pub(super) fn app_of(registration: &str) -> Option<&str> {
+    name_part(registration, 0)
+}
+
+/// Returns the server's ID of the connection in a registration's name.
+pub(super) fn connection_of(registration: &str) -> Option<u64> {
+    name_part(registration, 1)?.parse().ok()
+}
+
+/// Whether a registration may be kept when other rules are installed.
+pub(super) fn survives_rule_change(registration: &str) -> bool {
+    name_part(registration, 2).is_some_and(|random| random.starts_with(FOLLOWS_RULES))
+}
+
+/// Returns the rights of an application without a ticket.
 #[must_use]
-pub(super) fn writer(
+pub(super) fn reader(config: &RedisConfig, user: &RedisUser, profile: &Profile) -> Vec<String> {
+    writer(config, user, profile, [])
+}
+
+/// Returns the rights of an application's connection that holds these locks.
+#[must_use]
+pub(super) fn writer<'a>(
     config: &RedisConfig,
     user: &RedisUser,
-    unusual: &Unusual,
-    tickets: &TicketSet,
+    profile: &Profile,
+    locks: impl IntoIterator<Item = &'a LockName>,
 ) -> Vec<String> {
     let mut keys = config.free_globs.clone();
-    for ticket in tickets.tickets() {
-        let covered = config.guards.iter().flat_map(|g| g.covered(&ticket.lock));
-        keys.extend(covered);
+    for lock in locks {
+        keys.extend(config.guards.iter().flat_map(|guard| guard.covered(lock)));
     }
-    rights(user, unusual, &keys)
+    profile.with_database_limit(&user.name, rights(user, &profile.unusual, &keys))
 }
 
-/// Alone, a user reads. Selectors are for what writes, and hold only if all keys of a command are
-/// writable. A command whose description asks for no right to its key passes any pattern that
-/// names the key; so no selector has a pattern for reading everything but those of the server's own
-/// commands, which describe themselves.
+/// The user's root permissions only read. Selectors allow writes, and match only if all keys of a
+/// command are writable. A command whose key specification demands no access passes any pattern
+/// that matches its key, so only selectors of built-in commands may have `%R~*`.
 fn rights(user: &RedisUser, unusual: &Unusual, writable: &[String]) -> Vec<String> {
     let mut rules: Vec<String> = ["resetkeys", "resetchannels", "clearselectors", "-@all"]
         .map(str::to_owned)
@@ -168,7 +197,7 @@ fn rights(user: &RedisUser, unusual: &Unusual, writable: &[String]) -> Vec<Strin
         .iter()
         .flat_map(|glob| without_words(glob, OPTIONS));
     let unmistakable = with("~", &unmistakable.collect::<Vec<_>>());
-    // What is left out here only reads, or has another selector.
+    // The excluded commands only read, or have a selector of their own.
     let mut commands = commands.join(" ") + " -georadius -georadiusbymember -sort";
     let is_apart = unmistakable != keys;
     if is_apart {
@@ -192,12 +221,16 @@ fn rights(user: &RedisUser, unusual: &Unusual, writable: &[String]) -> Vec<Strin
     rules
 }
 
-/// The rights of a user, from what the server says of it. None if there is no such user.
+/// Converts the reply to `ACL GETUSER` into rules. Empty if there is no such user.
 pub(super) fn rights_of(user: &Value) -> Vec<String> {
     let words = |of: &Value| {
         let parts = ["commands", "channels", "keys"].into_iter();
         let parts = parts.filter_map(|part| of.member(part)?.text());
-        parts.collect::<Vec<_>>().join(" ")
+        let mut parts: Vec<&str> = parts.collect();
+        if let Some(databases) = of.member("databases").and_then(Value::text) {
+            parts.extend(["resetdbs", databases]);
+        }
+        parts.join(" ").trim().to_owned()
     };
     let selectors = user.member("selectors").map_or(&[][..], Value::items);
     let selectors = selectors.iter().map(|one| format!("({})", words(one)));
@@ -211,8 +244,8 @@ pub(super) fn rights_of(user: &Value) -> Vec<String> {
     before.into_iter().chain(all).collect()
 }
 
-/// The same word, but of the server's own commands only: each of them is fast or slow, and those of
-/// modules are neither unless they say so.
+/// Narrows `+@all` to built-in commands. Each of those is fast or slow; commands of modules are
+/// neither by default.
 fn own(word: &str) -> Vec<String> {
     match word.to_ascii_lowercase().as_str() {
         "+@all" => vec!["+@fast".to_owned(), "+@slow".to_owned()],

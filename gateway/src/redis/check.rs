@@ -1,47 +1,51 @@
-//! `gateway check`: what is missing in a server for its guard rules to hold, and the commands that
-//! mend it. Asks as the gateway's own user; changes nothing.
+//! `gateway check`: finds what keeps a server's guard rules from holding, and names the remedy. It
+//! logs in as the gateway's own user and changes nothing.
 //!
-//! It does not compare texts of access lists, which the server rewrites: it asks the server what
-//! each user may do (ACL DRYRUN), with the commands that this very server has.
+//! The server rewrites access rules, so their text is not compared. Instead `ACL DRYRUN` tells what
+//! each user may do, for every command that this server has.
 
 use super::acl::REGISTRATION;
-use super::commands::{self, Command, Unusual};
+use super::commands::{self, Command};
 use super::hash::{OTHER_RULES, OTHER_RULES_REMEDY, SEAL_USER, installed_rules};
-use super::install;
 use super::keys::{FENCE_KEY, KeyPattern};
 use super::link::{self, Batch, Link, field, refused};
+use super::profile::{self, Profile};
 use super::resp::Value;
+use super::{install, support};
 use crate::config::RedisConfig;
 use crate::findings::{Finding, Severity};
 use crate::upstream::CallError;
 
 type Outcome<T> = Result<T, CallError>;
 
-/// Looks for everything that is missing, problems first.
+const INSTALL: &str = "run `gateway install`";
+
+/// Returns all findings, problems first.
 ///
 /// # Errors
 /// [`CallError`] if the server cannot be asked.
 pub async fn check(config: &RedisConfig) -> Result<Vec<Finding>, CallError> {
-    Ok(look(config).await?.findings)
+    let mut findings = primary(config).await?.findings;
+    findings.sort_by_key(|finding| finding.severity == Severity::Note);
+    Ok(findings)
 }
 
-/// What was found in a server.
+/// The result of checking one server.
 #[derive(Default)]
 pub(super) struct Report {
     pub(super) run_id: String,
     pub(super) findings: Vec<Finding>,
-    pub(super) unusual: Unusual,
+    /// `None` if the check ended early.
+    pub(super) profile: Option<Profile>,
 }
 
-/// The same for the gateway itself.
-pub(super) async fn look(config: &RedisConfig) -> Result<Report, CallError> {
-    let target = link::target(config)?;
-    let link = match Link::connect(&target, &config.user, Some(&config.own_password())).await {
+/// Checks the server that clients are relayed to.
+pub(super) async fn primary(config: &RedisConfig) -> Outcome<Report> {
+    let link = match Link::own(config).await {
         Ok(link) => link,
         Err(CallError::NotInstalled { reason, .. }) => {
-            let what = format!("the user {:?} may not log in: {reason}", config.user);
             return Ok(Report {
-                findings: vec![Finding::problem(what, "run `gateway install`").opening()],
+                findings: vec![without_login(config, &reason).await],
                 ..Report::default()
             });
         }
@@ -58,17 +62,32 @@ pub(super) async fn look(config: &RedisConfig) -> Result<Report, CallError> {
     };
     match checked.everything().await {
         Err(CallError::NotInstalled { reason, .. }) => {
-            let what = format!(
-                "the user {:?} may not look at the fence: {reason}",
-                config.user
-            );
-            checked.gap(what, "run `gateway install`");
+            let user = &config.user;
+            let what = format!("the user {user:?} may not look at the fence: {reason}");
+            checked.problem(what, INSTALL);
         }
         done => done?,
     }
-    let findings = &mut checked.report.findings;
-    findings.sort_by_key(|finding| finding.severity == Severity::Note);
     Ok(checked.report)
+}
+
+/// Explains a failed login. If the server accepts anonymous clients, it may show a reason why
+/// `install` would not help.
+async fn without_login(config: &RedisConfig, reason: &str) -> Finding {
+    let obstacle = async {
+        let mut link = Link::connect(&link::target(config)?, "default", None).await?;
+        if let Some(finding) = support::kind_of_server(&mut link).await? {
+            return Ok(Some(finding));
+        }
+        if let Some(finding) = support::role(&mut link).await? {
+            return Ok(Some(finding));
+        }
+        support::access_list(&mut link).await
+    };
+    obstacle.await.ok().flatten().unwrap_or_else(|| {
+        let what = format!("the user {:?} may not log in: {reason}", config.user);
+        Finding::problem(what, format!("{INSTALL}; {}", support::HOSTED))
+    })
 }
 
 struct Checked<'a> {
@@ -88,13 +107,14 @@ impl Checked<'_> {
         Ok(())
     }
 
+    /// Reports a problem that stops the service.
     fn problem(&mut self, what: impl Into<String>, remedy: impl Into<String>) {
         self.report.findings.push(Finding::problem(what, remedy));
     }
 
-    /// A problem by which writes pass the fence.
-    fn gap(&mut self, what: String, remedy: &str) {
-        let problem = Finding::problem(what, remedy).opening();
+    /// Reports a problem that lets no stale write through.
+    fn harmless(&mut self, what: impl Into<String>, remedy: &str) {
+        let problem = Finding::problem(what, remedy).harmless();
         self.report.findings.push(problem);
     }
 
@@ -103,30 +123,23 @@ impl Checked<'_> {
         self.report.findings.push(note);
     }
 
-    /// Whether the rest can be looked at.
+    /// Returns whether the server can have the fence at all.
     async fn server(&mut self) -> Outcome<bool> {
-        let version = self.link.version.clone();
-        let major = version
-            .split('.')
-            .next()
-            .and_then(|part| part.parse::<u32>().ok());
-        if major.is_none_or(|major| major < 7) {
-            let what = format!("the server is Redis {version}; the fence needs 7.0 or newer");
-            self.problem(what, "upgrade the server");
+        let obstacle = match support::kind_of_server(&mut self.link).await? {
+            None => support::access_list(&mut self.link).await?,
+            obstacle => obstacle,
+        };
+        if let Some(obstacle) = obstacle {
+            self.report.findings.push(obstacle);
             return Ok(false);
         }
-        let info = self.link.ask(&["INFO", "replication"]).await?;
-        if field(info.text().unwrap_or_default(), "role") != Some("master") {
-            // What is missing here would be missing once it is promoted.
-            self.problem(
-                "this server is a replica",
-                "let the gateway connect to the primary",
-            );
-        }
+        // The check continues on a replica, whose users count once it is promoted.
+        let role = support::role(&mut self.link).await?;
+        self.report.findings.extend(role);
         Ok(true)
     }
 
-    /// Whether the gateway's user may do what the fence needs, and not more.
+    /// Whether the gateway's user has the rights that the fence needs.
     async fn own_rights(&mut self) -> Outcome<bool> {
         let needed = [
             &["HSET", FENCE_KEY, "f", "v"][..],
@@ -148,7 +161,7 @@ impl Checked<'_> {
         if !missing.is_empty() {
             let user = &self.config.user;
             let what = format!("the user {user:?} may not run {}", missing.join(", "));
-            self.gap(what, "run `gateway install`");
+            self.problem(what, INSTALL);
         }
         Ok(missing.is_empty())
     }
@@ -157,27 +170,27 @@ impl Checked<'_> {
     async fn rules(&mut self) -> Outcome<()> {
         let user = self.link.ask(&["ACL", "GETUSER", SEAL_USER]).await?;
         if installed_rules(&user).is_some_and(|rules| rules != self.config.rules) {
-            self.problem(OTHER_RULES, OTHER_RULES_REMEDY);
+            // Each admission compares the rules itself, and refuses the ticket.
+            self.harmless(OTHER_RULES, OTHER_RULES_REMEDY);
         }
         Ok(())
     }
 
-    /// Each user of an application reads everything, writes free keys, and nothing that is under
-    /// guard, with any command.
+    /// Checks that no command lets an application write a guarded key without a ticket.
     async fn applications(&mut self) -> Outcome<()> {
-        let commands = commands::parse(&self.link.ask(&["COMMAND"]).await?);
-        if commands.is_empty() {
-            let text = "COMMAND does not answer with a list of commands";
-            return Err(CallError::Server(text.into()));
-        }
-        self.report.unusual = Unusual::of(&commands);
+        let (profile, commands) = Profile::read(&mut self.link, self.config).await?;
+        self.report.profile = Some(profile);
         let writes: Vec<_> = commands.iter().filter(|of| of.may_write()).collect();
         for user in &self.config.users {
             let name = user.name.as_str();
-            if !self.exists(name).await? {
-                let what = format!("there is no user {name:?}");
-                self.problem(what, "run `gateway install`");
+            let rights = self.link.ask(&["ACL", "GETUSER", name]).await?;
+            if rights == Value::Nil {
+                self.harmless(format!("there is no user {name:?}"), INSTALL);
                 continue;
+            }
+            if profile::has_unlimited_selector(&rights) {
+                let what = format!("a selector lifts the database limit of the user {name:?}");
+                self.harmless(what, INSTALL);
             }
             let mut around = self.ways_around(name, &writes).await?;
             around.sort();
@@ -189,13 +202,13 @@ impl Checked<'_> {
                     around.len(),
                     first.join(", ")
                 );
-                self.gap(what, "run `gateway install`");
+                self.problem(what, INSTALL);
             }
             let needed = [&["ECHO", "x"][..], &["CLIENT", "ID"], &["ACL", "WHOAMI"]];
             let may = self.may_each(name, &words_of(&needed)).await?;
             for (words, _) in needed.iter().zip(may).filter(|(_, may)| !may) {
                 let what = format!("the user {name:?} may not run {}", words.join(" "));
-                self.problem(what, "run `gateway install`");
+                self.harmless(what, INSTALL);
             }
         }
         Ok(())
@@ -245,8 +258,8 @@ impl Checked<'_> {
             if !self.is_on(name).await? {
                 self.switched_off(name).await?;
             } else if name == "default" {
-                let what = "the user \"default\" is on: who does not log in gets around the fence";
-                self.gap(what.into(), "run `gateway install`");
+                let what = "the user \"default\" is on: anonymous clients get around the fence";
+                self.problem(what, INSTALL);
             } else {
                 let what = format!("the user {name:?} can get around the fence");
                 let remedy = "use it for administration only, or `ACL SETUSER .. off`";
@@ -256,7 +269,8 @@ impl Checked<'_> {
         Ok(())
     }
 
-    /// A disabled user cannot log in, but connections that are already logged in keep its rights.
+    /// A disabled user cannot log in, but its open connections keep its rights. As for enabled users,
+    /// only `default` is a problem: any other may be an administrator.
     async fn switched_off(&mut self, name: &str) -> Outcome<()> {
         let clients = self.link.ask(&["CLIENT", "LIST"]).await?;
         let of_user = format!(" user={name} ");
@@ -268,21 +282,18 @@ impl Checked<'_> {
                  get around the fence"
             );
             let remedy = format!("ACL SETUSER {name} -@all");
-            self.problem(what, remedy);
+            match name {
+                "default" => self.problem(what, remedy),
+                _ => self.note(what, Some(&remedy)),
+            }
         }
         Ok(())
     }
 
     async fn settings(&mut self) -> Outcome<()> {
-        let setting = |reply: Value| match reply {
-            Value::Array(pair) => pair.get(1).and_then(Value::text).map(str::to_owned),
-            _ => None,
-        };
-        let policy = setting(
-            self.link
-                .ask(&["CONFIG", "GET", "maxmemory-policy"])
-                .await?,
-        );
+        let info = self.link.ask(&["INFO", "memory", "modules"]).await?;
+        let info = info.text().unwrap_or_default();
+        let policy = field(info, "maxmemory_policy");
         if let Some(policy) = policy.filter(|policy| policy.starts_with("allkeys")) {
             self.note(
                 format!(
@@ -292,17 +303,21 @@ impl Checked<'_> {
                 Some("CONFIG SET maxmemory-policy noeviction (or a volatile one)"),
             );
         }
-        self.report
-            .findings
-            .push(install::unsaved(&mut self.link).await?);
-        let Value::Array(modules) = self.link.ask(&["MODULE", "LIST"]).await? else {
-            return Ok(());
-        };
-        if !modules.is_empty() {
+        if self.config.identity.is_some() {
+            let what = "the server sees the gateway's client certificate on every connection, so \
+                        clients of the gateway need only a password";
+            self.note(what, Some("restrict who can reach `listen`"));
+        }
+        let notes = install::notes(&mut self.link, self.config).await?;
+        self.report.findings.extend(notes);
+        // Valkey 9.1 lists its built-in Lua engine as a module.
+        let modules = info.lines().filter_map(|line| line.strip_prefix("module:"));
+        let modules = modules
+            .filter(|module| !module.starts_with("name=lua,"))
+            .count();
+        if modules > 0 {
             let what = format!(
-                "{} modules are loaded; what they write by themselves is not looked \
-                at by the access list",
-                modules.len()
+                "{modules} modules are loaded; the access list does not check their own writes"
             );
             self.note(what, None);
         }
@@ -315,8 +330,8 @@ impl Checked<'_> {
         patterns.map(KeyPattern::example).collect()
     }
 
-    /// Whether the server would let a user run each of these. They are asked together: a server
-    /// that has much to do answers a single question as late as hundreds.
+    /// Returns whether the server would let a user run each command. The requests are pipelined,
+    /// because round trips to a busy server dominate the time.
     async fn may_each(&mut self, user: &str, commands: &[Vec<String>]) -> Outcome<Vec<bool>> {
         let mut replies = Vec::new();
         for some in commands.chunks(ASKED_AT_ONCE) {
@@ -336,10 +351,6 @@ impl Checked<'_> {
         replies.iter().map(open).collect()
     }
 
-    async fn exists(&mut self, user: &str) -> Outcome<bool> {
-        Ok(self.link.ask(&["ACL", "GETUSER", user]).await? != Value::Nil)
-    }
-
     async fn is_on(&mut self, user: &str) -> Outcome<bool> {
         let Value::Array(fields) = self.link.ask(&["ACL", "GETUSER", user]).await? else {
             return Ok(false);
@@ -354,15 +365,15 @@ fn words_of(commands: &[&[&str]]) -> Vec<Vec<String>> {
     commands.iter().map(owned).collect()
 }
 
-/// Questions in one batch. It is written before the first answer is read, and a proxy in between
-/// may not hold more answers than these.
+/// Requests in one pipeline. No reply is read until all are written, and a proxy in between may not
+/// buffer more replies than these.
 const ASKED_AT_ONCE: usize = 200;
 
-/// Guard rules are many in some servers, and the ways to write are some hundreds: beyond so many
-/// keys one way stands for all.
+/// Number of guarded keys that are tried with each of the hundreds of write commands. Further keys
+/// are tried with SET only.
 const KEYS_TRIED_WITH_EACH_COMMAND: usize = 50;
 
-/// What no application may run.
+/// Commands that no application may run.
 const CLOSED_FORMS: &[&[&str]] = &[
     &["flushall"],
     &["flushdb"],

@@ -1,10 +1,10 @@
-//! The client's side of a relay: walks over commands in the read buffer, says how much of it may
-//! go to the server, and stops where a ticket is shown. No I/O.
+//! Scans a client's commands in the read buffer, clears them for forwarding, and stops at those that
+//! the gateway intercepts. No I/O.
 //!
-//! Only names of commands are looked at. Bytes that are not the protocol's go through as they are,
-//! and the server refuses them with its own error. The only cost is that the gateway misses a
-//! ticket that follows them.
+//! Only the names of most commands are read. Malformed bytes are forwarded unchanged, and the server
+//! answers them with its own error and closes the connection.
 
+use super::intercept::{self, Filter, Intercepted};
 use super::resp::{HEADER_BYTES_MAX, first_line, number, pass_line};
 use crate::limits::{COMMAND_LOOK_BYTES, RELAY_BUFFER_BYTES};
 use crate::net::buffer::Buffer;
@@ -12,19 +12,23 @@ use crate::net::buffer::Buffer;
 /// Most arguments that the server takes in one command.
 const ARGUMENTS_MAX: i64 = i32::MAX as i64;
 
-/// Longest name of a command that is anything to the gateway.
-const NAME_BYTES_MAX: i64 = 8;
+/// Longest name of a command that the gateway reads.
+const NAME_BYTES_MAX: i64 = 10;
 
-/// A command that shows tickets, at the front once all before it has been sent.
+/// An intercepted command. It is at the front of the buffer once all before it has been sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Show {
-    /// As written, several separated by spaces. Empty: they are given back.
-    pub(super) tickets: String,
-    /// Length of the command.
+pub(super) struct Stop {
+    pub(super) command: Intercepted,
+    /// Length of the command in bytes.
     pub(super) total: usize,
 }
 
-/// What a client has sent and the server has not got yet.
+const UNREADABLE: Look = Look::Stop(Stop {
+    command: Intercepted::Unreadable,
+    total: 0,
+});
+
+/// A client's bytes that have not been forwarded yet.
 #[derive(Debug)]
 pub(super) struct FromClient {
     pub(super) buffer: Buffer,
@@ -36,14 +40,15 @@ pub(super) struct FromClient {
     blind: bool,
     /// Nothing more will come.
     ended: bool,
-    stop: Option<Show>,
+    stop: Option<Stop>,
     modes: Modes,
     commands: u64,
 }
 
-/// What earlier commands have changed about how the next ones are answered.
+/// The state of the connection, as far as earlier commands show it.
 #[derive(Debug, Default)]
 struct Modes {
+    filter: Filter,
     /// MULTI has been sent and no end of it.
     in_multi: bool,
     /// Replies have been switched off.
@@ -52,7 +57,7 @@ struct Modes {
     names: Names,
 }
 
-/// Names that a client has said. Whether the server took them was not looked at.
+/// Names that a client has sent, whether or not the server accepted them.
 #[derive(Debug, Default)]
 struct Names {
     user: Vec<u8>,
@@ -91,7 +96,7 @@ impl Names {
     }
 }
 
-/// What is at the front.
+/// The classification of the next bytes.
 enum Look {
     /// Not enough to tell.
     More,
@@ -99,12 +104,12 @@ enum Look {
     Pass(usize, u64),
     /// A line of which no end is in sight.
     Line,
-    Show(Show),
+    Stop(Stop),
     Blind,
 }
 
 impl FromClient {
-    pub(super) fn new() -> FromClient {
+    pub(super) fn new(filter: Filter) -> FromClient {
         FromClient {
             buffer: Buffer::new(RELAY_BUFFER_BYTES),
             arguments: 0,
@@ -112,7 +117,10 @@ impl FromClient {
             blind: false,
             ended: false,
             stop: None,
-            modes: Modes::default(),
+            modes: Modes {
+                filter,
+                ..Modes::default()
+            },
             commands: 0,
         }
     }
@@ -123,7 +131,7 @@ impl FromClient {
     }
 
     /// Where the scan has stopped, if everything before it has been sent.
-    pub(super) fn stopped(&self) -> Option<&Show> {
+    pub(super) fn stopped(&self) -> Option<&Stop> {
         self.stop.as_ref().filter(|_| self.buffer.all_sent())
     }
 
@@ -134,9 +142,16 @@ impl FromClient {
 
     /// Goes on after a stop; the command itself is taken out.
     pub(super) fn take_out(&mut self) {
-        if let Some(Show { total, .. }) = self.stop.take() {
+        if let Some(Stop { total, .. }) = self.stop.take() {
             self.buffer.consume(total);
         }
+    }
+
+    /// Replaces the intercepted command by another one.
+    pub(super) fn replace(&mut self, command: &[u8]) {
+        self.take_out();
+        self.buffer.put_ahead(command);
+        self.commands += 1;
     }
 
     /// Whether all that has come is with the server.
@@ -164,7 +179,7 @@ impl FromClient {
         (&self.modes.names.user, &self.modes.names.application)
     }
 
-    /// Walks over what has come in.
+    /// Scans the bytes that have arrived.
     pub(super) fn scan(&mut self) {
         while self.stop.is_none() {
             let rest = self.buffer.rest();
@@ -195,7 +210,7 @@ impl FromClient {
                     self.arguments -= 1;
                 }
                 Look::Line => self.line = true,
-                Look::Show(show) => self.stop = Some(show),
+                Look::Stop(stop) => self.stop = Some(stop),
                 Look::Blind => self.blind = true,
             }
         }
@@ -214,41 +229,44 @@ impl Modes {
         let arguments = match number(line) {
             Some(count) if count <= 0 => return Look::Pass(header, 0),
             Some(count) if count <= ARGUMENTS_MAX => count as u64,
-            _ => return Look::Blind,
+            _ => return malformed(rest),
         };
         let behind = rest.get(header..).unwrap_or_default();
         let name = match peek(behind) {
             Peek::More => return Look::More,
             Peek::Long => return Look::Pass(header, arguments),
-            Peek::Blind => return Look::Blind,
+            Peek::Blind => return malformed(behind),
             Peek::Argument(name) => name,
         };
         // Allocates nothing for the rest: it sees every command that passes.
-        let looked_at = [&b"fence"[..], b"client", b"auth", b"hello"];
-        if !looked_at.iter().any(|own| own.eq_ignore_ascii_case(name)) {
+        if !self.filter.reads(name) {
             if arguments == 1 {
                 self.note(name);
             }
             return Look::Pass(header, arguments);
         }
+        let unread = match intercept::may_log_in(name) {
+            true => UNREADABLE,
+            false => Look::Pass(header, arguments),
+        };
         let mut words = Vec::new();
         let mut at = 0;
         for _ in 0..arguments {
             let Some(next) = behind.get(at..).filter(|_| at <= COMMAND_LOOK_BYTES) else {
-                return Look::Pass(header, arguments);
+                return unread;
             };
             match whole(next) {
                 Some(Ok((word, length))) => {
                     words.push(word);
                     at += length;
                 }
-                Some(Err(())) => return Look::Pass(header, arguments),
+                Some(Err(())) => return unread,
                 None => return Look::More,
             }
         }
         match self.words(&words) {
-            Some(tickets) => Look::Show(Show {
-                tickets,
+            Some(command) => Look::Stop(Stop {
+                command,
                 total: header + at,
             }),
             None => Look::Pass(header, arguments),
@@ -260,6 +278,8 @@ impl Modes {
         let Some(end) = rest.iter().position(|&byte| byte == b'\n') else {
             return if rest.len() < COMMAND_LOOK_BYTES {
                 Look::More
+            } else if intercept::may_begin_login(rest) {
+                UNREADABLE
             } else {
                 Look::Line
             };
@@ -272,9 +292,13 @@ impl Modes {
         if let [name] = words.as_slice() {
             self.note(name);
         }
-        match self.words(&words) {
-            Some(tickets) => Look::Show(Show {
-                tickets,
+        let command = match self.filter.is_own_inline_login(line) {
+            true => Some(Intercepted::OwnLogin),
+            false => self.words(&words),
+        };
+        match command {
+            Some(command) => Look::Stop(Stop {
+                command,
                 total: end + 1,
             }),
             None => Look::Pass(end + 1, 0),
@@ -286,13 +310,13 @@ impl Modes {
         match name.to_ascii_uppercase().as_slice() {
             b"MULTI" => self.in_multi = true,
             b"EXEC" | b"DISCARD" => self.in_multi = false,
-            b"RESET" => *self = Modes::default(),
+            b"RESET" => (self.in_multi, self.muted, self.names) = Default::default(),
             _ => {}
         }
     }
 
-    /// Tickets, if the command shows any.
-    fn words(&mut self, words: &[&[u8]]) -> Option<String> {
+    /// Tracks the effect of a complete command, and decides whether it is intercepted.
+    fn words(&mut self, words: &[&[u8]]) -> Option<Intercepted> {
         let is = |at: usize, word: &str| {
             words
                 .get(at)
@@ -302,12 +326,7 @@ impl Modes {
         if is(0, "client") && is(1, "reply") {
             self.muted = (self.muted || is(2, "off")) && !is(2, "on");
         }
-        if !is(0, "fence") || !is(1, "ticket") {
-            return None;
-        }
-        let tickets = words.get(2..).unwrap_or_default().join(&b' ');
-        // What is no text is no ticket either, and is told so.
-        Some(String::from_utf8_lossy(&tickets).into_owned())
+        self.filter.intercept(words)
     }
 }
 
@@ -366,7 +385,7 @@ fn argument(rest: &[u8]) -> Look {
     };
     match number(line).filter(|_| line.first() == Some(&b'$')) {
         Some(length) if length >= 0 => Look::Pass(line.len() + 2, length as u64 + 2),
-        _ => Look::Blind,
+        _ => malformed(rest),
     }
 }
 
@@ -374,143 +393,22 @@ fn more_or_blind(rest: &[u8]) -> Look {
     if rest.len() < HEADER_BYTES_MAX {
         Look::More
     } else {
-        Look::Blind
+        malformed(rest)
+    }
+}
+
+/// Classifies an invalid header. Some versions of Redis accept any byte after its `\r`, and would
+/// run commands that the gateway has not read. All other invalid headers end the connection there.
+fn malformed(header: &[u8]) -> Look {
+    let mut after_number = header
+        .iter()
+        .take(HEADER_BYTES_MAX)
+        .skip_while(|&&byte| byte != b'\r');
+    match after_number.nth(1) {
+        None | Some(b'\n') => Look::Blind,
+        Some(_) => UNREADABLE,
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::super::resp::command;
-    use super::*;
-
-    /// Feeds bytes a few at a time; says what went through before the first stop.
-    fn feed(from_client: &mut FromClient, bytes: &[u8], step: usize) -> Vec<u8> {
-        let mut out = Vec::new();
-        for mut chunk in bytes.chunks(step) {
-            while !chunk.is_empty() {
-                let taken = from_client.buffer.push(chunk);
-                chunk = &chunk[taken..];
-                from_client.scan();
-                out.extend_from_slice(from_client.buffer.cleared());
-                from_client.buffer.sent(from_client.buffer.cleared().len());
-                assert!(from_client.buffer.filled().len() <= RELAY_BUFFER_BYTES);
-                if from_client.stopped().is_some() && taken == 0 {
-                    return out;
-                }
-            }
-        }
-        out
-    }
-
-    #[test]
-    fn commands_of_every_form_go_through_unchanged_in_any_pieces() {
-        let mut bytes = command(&["SET", "k", "v"]);
-        bytes.extend(b"PING\r\nget \"a b\"\r\n\r\n*0\r\n*-1\r\n");
-        bytes.extend(command(&["SET", "k", &"x".repeat(100_000)]));
-        bytes.extend(command(&["FENCE"]));
-        bytes.extend(command(&["FENCE", "TICKET", &"x".repeat(50_000)]));
-        bytes.extend(command(&["CLIENT", "SETNAME", "FENCE"]));
-        bytes.extend(command(&["", ""]));
-        bytes.extend(vec![b'x'; 50_000]);
-        bytes.extend(b"\nPING\r\n");
-        for step in [1, 3, 7, 4096, bytes.len()] {
-            let mut from_client = FromClient::new();
-            assert!(
-                feed(&mut from_client, &bytes, step) == bytes,
-                "in steps of {step}"
-            );
-            assert!(!from_client.blind);
-        }
-    }
-
-    #[test]
-    fn a_ticket_is_seen_behind_a_command_with_a_million_arguments() {
-        const COUNT: usize = 1_100_000;
-        let mut bytes = format!("*{COUNT}\r\n").into_bytes();
-        bytes.extend(b"$1\r\nx\r\n".repeat(COUNT));
-        let before = bytes.len();
-        bytes.extend(command(&["FENCE", "TICKET", "lk1.a"]));
-        let mut from_client = FromClient::new();
-        assert_eq!(feed(&mut from_client, &bytes, 4096).len(), before);
-        assert_eq!(from_client.stopped().unwrap().tickets, "lk1.a");
-    }
-
-    #[test]
-    fn the_scan_stops_at_a_ticket_and_what_is_behind_it_stays() {
-        for show in [
-            command(&["FENCE", "TICKET", "lk1.a"]),
-            command(&["fence", "Ticket", "lk1.a"]),
-            b"fence ticket lk1.a\r\n".to_vec(),
-        ] {
-            let before = command(&["GET", "k"]);
-            let after = command(&["SET", "k", "v"]);
-            let mut from_client = FromClient::new();
-            let bytes = [before.clone(), show, after.clone()].concat();
-            assert_eq!(feed(&mut from_client, &bytes, 5), before);
-            assert_eq!(from_client.stopped().unwrap().tickets, "lk1.a");
-            from_client.take_out();
-            from_client.scan();
-            assert_eq!(from_client.buffer.cleared(), after);
-        }
-    }
-
-    #[test]
-    fn several_tickets_are_one_set_and_none_gives_them_back() {
-        for (words, tickets) in [
-            (&["FENCE", "TICKET", "lk1.a", "lk1.b"][..], "lk1.a lk1.b"),
-            (&["FENCE", "TICKET", "lk1.a lk1.b"], "lk1.a lk1.b"),
-            (&["FENCE", "TICKET"], ""),
-            (&["FENCE", "TICKET", ""], ""),
-        ] {
-            let mut from_client = FromClient::new();
-            from_client.buffer.push(&command(words));
-            from_client.scan();
-            assert_eq!(from_client.stopped().unwrap().tickets, tickets);
-        }
-    }
-
-    #[test]
-    fn transactions_and_muted_replies_are_noted() {
-        let mut from_client = FromClient::new();
-        let mut after = |words: &[&str]| {
-            from_client.buffer.push(&command(words));
-            from_client.scan();
-            from_client.buffer.sent(from_client.buffer.cleared().len());
-            (from_client.in_multi(), from_client.is_muted())
-        };
-        assert_eq!(after(&["multi"]), (true, false));
-        assert_eq!(after(&["EXEC", "x"]), (true, false));
-        assert_eq!(after(&["EXEC"]), (false, false));
-        assert_eq!(after(&["CLIENT", "REPLY", "off"]), (false, true));
-        assert_eq!(after(&["CLIENT", "REPLY", "skip"]), (false, true));
-        assert_eq!(after(&["CLIENT", "REPLY", "ON"]), (false, false));
-        after(&["MULTI"]);
-        assert_eq!(after(&["RESET"]), (false, false));
-    }
-
-    #[test]
-    fn what_is_not_the_protocol_goes_through_unread_and_takes_no_memory() {
-        for hostile in [
-            &b"*1\r\n:5\r\n"[..],
-            b"*99999999999\r\n",
-            b"*1\r\n$-5\r\n",
-            b"*+1\r\n",
-            b"*11111111111111111111111111111111111111111",
-            b"*1\r\n$99999999999999999999999999999999999",
-            b"*2\r\n$3\r\nGET\r\n$x\r\n",
-        ] {
-            let mut from_client = FromClient::new();
-            let bytes = [hostile, &command(&["FENCE", "TICKET", "x"])].concat();
-            assert_eq!(feed(&mut from_client, &bytes, 3), bytes);
-            assert!(from_client.blind);
-        }
-        let mut from_client = FromClient::new();
-        let bomb = [
-            b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$536870912\r\n".to_vec(),
-            vec![1; 300_000],
-        ];
-        let bomb = bomb.concat();
-        assert_eq!(feed(&mut from_client, &bomb, 1000).len(), bomb.len());
-        assert!(from_client.buffer.is_passing());
-    }
-}
+mod tests;

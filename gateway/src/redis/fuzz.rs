@@ -2,10 +2,11 @@
 
 use super::from_client::FromClient;
 use super::from_server::{Awaited, FromServer, Stop};
+use super::intercept::{Filter, Intercepted};
 use super::resp;
 use crate::fuzz::pieces::{Flow, PIECES_BYTES_MAX};
 
-/// What a client says: commands that show tickets are taken out, all else goes on.
+/// Scans a client's bytes: the result must not depend on how they are split.
 pub(crate) fn client(input: &[u8]) {
     let whole = shown(input, usize::MAX);
     if input.len() <= PIECES_BYTES_MAX {
@@ -14,18 +15,21 @@ pub(crate) fn client(input: &[u8]) {
     }
 }
 
-/// Where tickets are shown, and which.
-fn shown(input: &[u8], step: usize) -> Vec<(usize, String)> {
-    let (mut from_client, mut flow) = (FromClient::new(), Flow::new(input));
+/// Returns the intercepted commands with their offsets.
+fn shown(input: &[u8], step: usize) -> Vec<(usize, Intercepted)> {
+    let (mut from_client, mut flow) = (FromClient::new(Filter::new("gw")), Flow::new(input));
     let mut shown = Vec::new();
     loop {
         from_client.scan();
         if flow.write(&mut from_client.buffer) {
             continue;
         }
-        if let Some(show) = from_client.stopped() {
-            shown.push((flow.gone, show.tickets.clone()));
-            flow.gone += show.total;
+        if let Some(stop) = from_client.stopped() {
+            shown.push((flow.gone, stop.command.clone()));
+            if stop.command == Intercepted::Unreadable {
+                return shown;
+            }
+            flow.gone += stop.total;
             from_client.take_out();
         } else if flow.is_read() {
             if from_client.is_empty() {

@@ -1,24 +1,24 @@
-//! The fence's memory in a Redis server: marks, registrations, eras.
+//! The fence's state in a Redis server: marks, registrations and eras.
 //!
-//! All of it is one hash, [`FENCE_KEY`]: `run` (which incarnation of the server it was written
-//! under), `era`, `horizon`, and a [`Mark`] for each lock. Each change is one transaction that is
-//! done only if the hash has not changed since it was looked at (WATCH), and that changes the hash
-//! itself: so changes have an order, and a late copy of one has no effect.
+//! The state is one hash, [`FENCE_KEY`], with the fields `run` (the server process and replication
+//! ID under which the era began), `era`, `horizon`, and a [`Mark`] for each lock. Each change is a
+//! transaction that watches the hash and modifies it, so changes are ordered and a delayed copy of
+//! one has no effect.
 //!
-//! A key can be set back without a restart: by a dump that is restored, or by a primary that was a
-//! replica for a while. So each transaction that raises a mark or registers a connection puts a new
-//! random `seal` into the hash and into the access list, where a user without rights keeps it. The
-//! two are never restored together; where they differ, the hash is not believed.
+//! The hash can be rolled back without a restart, by a restored dump or by replication. So each
+//! transaction that raises a mark or registers a connection writes a new random `seal` to both the
+//! hash and the access list. The two are never restored together; if they differ, the hash is not
+//! trusted.
 //!
-//! Rights of registrations are made from a gateway's rules, so all gateways need the same ones. The
-//! seal's user also records which rules are installed; `rules` in the hash records the rules from
-//! which the registrations were made.
+//! The seal's user also records which rules are installed. `rules` in the hash records the rules
+//! from which the registrations were made.
 
 use std::collections::BTreeSet;
 
 use lockd_protocol::types::{LockName, Token};
 
-use super::acl::REGISTRATION;
+use super::acl::{REGISTRATION, connection_of};
+use super::history;
 use super::keys::FENCE_KEY;
 use super::link::{Batch, Link, field, refused};
 use super::mark::{Damaged, Mark};
@@ -52,35 +52,37 @@ impl From<LockMark> for LockFence {
 /// A user that stands for one admission of one connection.
 #[derive(Clone, Debug)]
 pub(super) struct Registration {
-    /// The user's name: `fence:<application>:<connection>:<random>`.
     pub(super) name: String,
-    /// Its password: a random one.
     pub(super) password: String,
     /// The application's user whose rights it has.
     pub(super) app: String,
-    /// What it is registered for.
     pub(super) set: TicketSet,
+    /// The server process that the connection has reached. The user must be created there.
+    pub(super) run_id: String,
 }
 
-/// A connection to the server, and the hash by way of it.
+/// A connection that reads and changes the fence's state.
 pub(super) struct Connected {
     pub(super) link: Link,
     /// Admissions since leftovers were last looked for.
     unswept: u32,
 }
 
-/// What the fence's hash says.
+/// A snapshot of the fence's state.
 pub(super) struct State {
-    /// Names this incarnation of the server and of its data.
-    pub(super) run: String,
-    /// None if the hash is another incarnation's, was set back, or is not there.
+    /// The server's run ID and replication ID.
+    run: String,
+    /// The era and its horizon. `None` if the hash is missing or not trusted.
     pub(super) era: Option<(Era, Token)>,
+    /// The server was promoted, or its hash was replaced, since the era began. Holders that are
+    /// registered here may have been superseded on another server.
+    pub(super) is_superseded: bool,
     pub(super) marks: Vec<Option<Mark>>,
     seals: Both,
     pub(super) rules: Both,
 }
 
-/// What is in the hash, and what is in the access list.
+/// A value that is stored both in the hash and in the access list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Both {
     hash: Option<String>,
@@ -94,9 +96,9 @@ impl Both {
 }
 
 impl State {
-    /// Whether the hash or the access list is older than the other.
-    pub(super) fn is_set_back(&self) -> bool {
-        self.seals.differ()
+    /// Whether the seal has been invalidated, and no era has begun since.
+    pub(super) fn is_revoked(&self) -> bool {
+        self.seals.user.as_deref() == Some(REVOKED_SEAL)
     }
 }
 
@@ -108,12 +110,12 @@ impl Connected {
         }
     }
 
-    /// An admission has been done.
+    /// Counts an admission towards the next sweep.
     pub(super) fn admitted(&mut self) {
         self.unswept += 1;
     }
 
-    /// Looks at the hash, and has the server notice if it is changed from now on.
+    /// Reads the hash and watches it. On a replica, revokes all registrations and fails.
     pub(super) async fn look(&mut self, locks: &[&LockName]) -> Result<State, CallError> {
         let mut state = self.look_once(locks).await?;
         for _ in 0..LOOKS_MAX {
@@ -141,16 +143,15 @@ impl Connected {
         batch.add(&["ACL", "GETUSER", SEAL_USER]);
         batch.add(&fields);
         let replies = self.link.send(&batch).await?;
-        for reply in &replies {
-            refused(reply)?;
-        }
         let info = replies.get(2).and_then(Value::text).unwrap_or_default();
-        if field(info, "role") != Some("master") {
+        // Before other errors: a replica that is loading its primary's data refuses HMGET.
+        if field(info, "role").is_some_and(|role| role != "master") {
+            history::revoke_all(self).await?;
             let text = "this server is a replica: let the gateway connect to the primary";
             return Err(CallError::Server(text.into()));
         }
-        // The second number is for gateways that know no seals: a process that was a replica for a
-        // while has another one. So has a primary after a backup by way of replication.
+        replies.iter().try_for_each(refused)?;
+        let was_promoted = history::was_promoted(info);
         let run = format!(
             "{} {}",
             self.link.run_id,
@@ -175,14 +176,19 @@ impl Connected {
             Both { hash, user }
         };
         let (seals, rules) = (both(seal), both(rules));
-        let is_this_run = |written: &str| match (&seals.hash, &seals.user) {
-            (None, None) => written == run,
-            (hash, user) => {
-                hash == user && written.split(' ').next() == Some(self.link.run_id.as_str())
-            }
+        let written = written.as_ref().and_then(Value::text);
+        let is_same_process = |written: &str| written.split(' ').next() == run.split(' ').next();
+        // A backup through replication changes the replication ID too, but not the data. A fence of
+        // the first release has no seals to prove that.
+        let is_continuous = written.is_some_and(|written| {
+            written == run || is_same_process(written) && !was_promoted && seals.hash.is_some()
+        });
+        let is_superseded = match written {
+            Some(_) => !is_continuous || seals.differ(),
+            None => was_promoted,
         };
-        let era = match (written.as_ref().and_then(Value::text), era, horizon) {
-            (Some(written), Some(era), Some(horizon)) if is_this_run(written) => {
+        let era = match (era, horizon) {
+            (Some(era), Some(horizon)) if is_continuous && seals.hash == seals.user => {
                 let horizon = u64::try_from(horizon).unwrap_or(u64::MAX);
                 Some((Era(era), Token(horizon)))
             }
@@ -200,13 +206,14 @@ impl Connected {
         Ok(State {
             run,
             era,
+            is_superseded,
             marks,
             seals,
             rules,
         })
     }
 
-    /// Does these commands as one, unless the hash has changed since it was looked at.
+    /// Runs the commands atomically. Returns `false` if the hash has changed since the last look.
     pub(super) async fn transact(&mut self, commands: &Batch) -> Result<bool, CallError> {
         let replies = self.link.send(&commands.as_transaction()).await?;
         match replies.last() {
@@ -217,7 +224,7 @@ impl Connected {
                 }
                 Ok(true)
             }
-            // The first refusal says more than the last, which is that of the whole.
+            // The first error names the cause; the last one is only EXECABORT.
             _ => {
                 for reply in &replies {
                     refused(reply)?;
@@ -227,25 +234,20 @@ impl Connected {
         }
     }
 
+    /// Deletes a registration, which closes a connection that is still logged in as it.
     pub(super) async fn forget(&mut self, registration: &Registration) -> Result<(), CallError> {
-        let (locks, name) = (locks(&registration.set), registration.name.as_str());
         loop {
-            let state = self.look(&locks).await?;
+            let state = self.look(&locks(&registration.set)).await?;
             let mut batch = Batch::default();
-            batch.add(&["ACL", "DELUSER", name]);
-            for (lock, mark) in locks.iter().zip(state.marks) {
-                if let Some(mark) = mark {
-                    let text = mark.without(name).text();
-                    batch.add(&["HSET", FENCE_KEY, &mark_field(lock), &text]);
-                }
-            }
+            batch.add(&["ACL", "DELUSER", &registration.name]);
+            unlist(&mut batch, registration, state.marks);
             if self.transact(&batch).await? {
                 return Ok(());
             }
         }
     }
 
-    /// Begins an era: whatever was registered so far is ended, known to the hash or not.
+    /// Begins an era, and deletes all registrations, whether the hash lists them or not.
     pub(super) async fn begin_era(&mut self) -> Result<Era, CallError> {
         loop {
             let state = self.look(&[]).await?;
@@ -253,7 +255,10 @@ impl Connected {
                 return Ok(era);
             }
             let fresh = Era(rand::random::<i64>() >> 2);
-            let mut batch = self.ending_all().await?;
+            let mut batch = Batch::default();
+            for name in self.registrations().await? {
+                batch.add(&["ACL", "DELUSER", &name]);
+            }
             let era = fresh.0.to_string();
             let unknown = i64::MAX.to_string();
             let hset = [
@@ -265,31 +270,6 @@ impl Connected {
                 return Ok(fresh);
             }
         }
-    }
-
-    /// Ends what was registered by other rules than those that are installed now.
-    pub(super) async fn end_other_rules(&mut self) -> Result<(), CallError> {
-        loop {
-            let rules = self.look(&[]).await?.rules;
-            if !rules.differ() {
-                return Ok(());
-            }
-            let mut batch = self.ending_all().await?;
-            let installed = rules.user.unwrap_or_default();
-            batch.add(&["HSET", FENCE_KEY, "rules", &installed]);
-            if self.transact(&batch).await? {
-                return Ok(());
-            }
-        }
-    }
-
-    /// What ends all registrations.
-    async fn ending_all(&mut self) -> Result<Batch, CallError> {
-        let mut batch = Batch::default();
-        for name in self.registrations().await? {
-            batch.add(&["ACL", "DELUSER", &name]);
-        }
-        Ok(batch)
     }
 
     pub(super) async fn set_horizon(&mut self, era: Era, horizon: Token) -> Result<(), CallError> {
@@ -331,9 +311,8 @@ impl Connected {
         }
     }
 
-    /// A gateway that ended without a word leaves registrations behind. They go once the server
-    /// says that their connections are gone, which it never says too early: it gives no number
-    /// twice.
+    /// Deletes registrations whose connections are gone, which a crashed gateway leaves behind. This
+    /// is safe because the server never reuses a connection ID.
     pub(super) async fn sweep_if_due(&mut self) -> Result<(), CallError> {
         if self.unswept < SWEEP_AFTER_ADMISSIONS {
             return Ok(());
@@ -368,7 +347,7 @@ impl Connected {
     }
 
     /// All registrations that the server knows.
-    async fn registrations(&mut self) -> Result<Vec<String>, CallError> {
+    pub(super) async fn registrations(&mut self) -> Result<Vec<String>, CallError> {
         let Value::Array(users) = self.link.ask(&["ACL", "USERS"]).await? else {
             return Err(CallError::Server(
                 "ACL USERS does not answer with a list".into(),
@@ -381,69 +360,75 @@ impl Connected {
             .collect())
     }
 
+    /// Returns about `most` marks, in no particular order.
     pub(super) async fn marks(&mut self, most: usize) -> Result<Vec<LockMark>, CallError> {
-        let (mut marks, mut cursor) = (Vec::new(), "0".to_owned());
-        loop {
-            cursor = self.scan(&cursor, |mark| marks.push(mark)).await?;
-            if cursor == "0" || marks.len() >= most {
-                return Ok(marks);
-            }
-        }
+        let mut marks = Vec::new();
+        let note = |lock: &str, mark: Mark| {
+            marks.push(LockMark {
+                lock: lock.to_owned(),
+                token: mark.token,
+                sessions: mark.registered.len(),
+            });
+        };
+        self.scan(most, note).await?;
+        Ok(marks)
     }
 
-    /// The highest token of all marks.
+    /// Returns the highest token of all marks.
     pub(super) async fn highest(&mut self) -> Result<Token, CallError> {
-        let (mut highest, mut cursor) = (Token(0), "0".to_owned());
-        loop {
-            let higher = |mark: LockMark| highest = highest.max(mark.token);
-            cursor = self.scan(&cursor, higher).await?;
-            if cursor == "0" {
-                return Ok(highest);
-            }
-        }
+        let mut highest = Token(0);
+        let note = |_: &str, mark: Mark| highest = highest.max(mark.token);
+        self.scan(usize::MAX, note).await?;
+        Ok(highest)
     }
 
-    /// Looks at some marks from `cursor` on, and says where the next ones are: at 0 if there are no
-    /// more.
-    async fn scan(
+    /// Visits the marks page by page, until at least `most` were seen. A mark may be visited twice.
+    pub(super) async fn scan(
         &mut self,
-        cursor: &str,
-        mut look: impl FnMut(LockMark),
-    ) -> Result<String, CallError> {
-        let scan = ["HSCAN", FENCE_KEY, cursor, "MATCH", "m:*", "COUNT", "1000"];
-        let Value::Array(page) = self.link.ask(&scan).await? else {
-            return Err(CallError::Server(
-                "HSCAN does not answer with a list".into(),
-            ));
-        };
-        let Some((Some(next), Some(Value::Array(fields)))) =
-            page.first().map(|next| (next.text(), page.get(1)))
-        else {
-            return Err(CallError::Server(
-                "HSCAN's answer cannot be understood".into(),
-            ));
-        };
-        for pair in fields.chunks_exact(2) {
-            let lock = pair
-                .first()
-                .and_then(Value::text)
-                .and_then(|f| f.strip_prefix("m:"));
-            let mark = pair.get(1).and_then(Value::text).map(Mark::parse);
-            if let (Some(lock), Some(Ok(mark))) = (lock, mark) {
-                look(LockMark {
-                    lock: lock.to_owned(),
-                    token: mark.token,
-                    sessions: mark.registered.len(),
-                });
+        most: usize,
+        mut visit: impl FnMut(&str, Mark),
+    ) -> Result<(), CallError> {
+        let malformed = || CallError::Server("HSCAN's answer cannot be understood".into());
+        let (mut cursor, mut seen) = ("0".to_owned(), 0);
+        loop {
+            let scan = ["HSCAN", FENCE_KEY, &cursor, "MATCH", "m:*", "COUNT", "1000"];
+            let page = self.link.ask(&scan).await?;
+            let [next, Value::Array(fields)] = page.items() else {
+                return Err(malformed());
+            };
+            for pair in fields.chunks_exact(2) {
+                let field = pair.first().and_then(Value::text);
+                let lock = field.and_then(|field| field.strip_prefix("m:"));
+                let mark = pair.get(1).and_then(Value::text).map(Mark::parse);
+                if let (Some(lock), Some(Ok(mark))) = (lock, mark) {
+                    visit(lock, mark);
+                    seen += 1;
+                }
+            }
+            next.text().ok_or_else(malformed)?.clone_into(&mut cursor);
+            if cursor == "0" || seen >= most {
+                return Ok(());
             }
         }
-        Ok(next.to_owned())
     }
 }
 
-/// The user of the server's access list that keeps the seal, as the pattern of a key, and which
-/// rules are installed, as that of a channel. It cannot log in, and may do nothing.
+/// Adds commands that remove a registration from the marks of its locks.
+pub(super) fn unlist(batch: &mut Batch, registration: &Registration, marks: Vec<Option<Mark>>) {
+    for (lock, mark) in locks(&registration.set).into_iter().zip(marks) {
+        if let Some(mark) = mark {
+            let text = mark.without(&registration.name).text();
+            batch.add(&["HSET", FENCE_KEY, &mark_field(lock), &text]);
+        }
+    }
+}
+
+/// A disabled user that stores the seal as a key pattern, and the digest of the installed rules as
+/// a channel pattern.
 pub(super) const SEAL_USER: &str = FENCE_KEY;
+
+/// A seal that matches no hash.
+pub(super) const REVOKED_SEAL: &str = "revoked";
 
 /// Prefix of the channel pattern that records the installed rules.
 const RULES: &str = "&rules:";
@@ -452,14 +437,14 @@ const RULES: &str = "&rules:";
 pub(super) const OTHER_RULES: &str =
     "other rules (`free`, `[[guard]]`) are installed in the server than this gateway has";
 
-/// What to do about it.
+/// The remedy for [`OTHER_RULES`].
 pub(super) const OTHER_RULES_REMEDY: &str =
     "reload the gateway with the installed rules, or run `gateway install`";
 
-/// Most looks for two seals that are alike, while other gateways go on changing them.
+/// Maximum number of reads while other gateways keep changing the seals.
 const LOOKS_MAX: u32 = 8;
 
-/// Has a transaction leave its seal, and by which rules it registers.
+/// Adds a new seal to a transaction, and records the rules that its registrations follow.
 pub(super) fn seal(batch: &mut Batch, rules: &Both) {
     let seal = format!("{:032x}", rand::random::<u128>());
     let rules = rules.user.as_deref().unwrap_or_default();
@@ -468,7 +453,7 @@ pub(super) fn seal(batch: &mut Batch, rules: &Both) {
     batch.add(&["ACL", "SETUSER", SEAL_USER, "resetkeys", &key]);
 }
 
-/// The seal in what the server says of its user.
+/// Extracts the seal from the reply to `ACL GETUSER`.
 fn sealed(user: &Value) -> Option<String> {
     let keys = user.member("keys")?.text()?;
     Some(keys.strip_prefix('~')?.to_owned())
@@ -482,7 +467,7 @@ pub(super) fn note_rules(rules: &str) -> Vec<String> {
         .to_vec()
 }
 
-/// The rules in what the server says of that user. None if an earlier release was installed.
+/// Extracts the rules' digest from the reply to `ACL GETUSER`. The first release stored none.
 pub(super) fn installed_rules(user: &Value) -> Option<String> {
     let channels = user.member("channels")?.text()?;
     Some(channels.strip_prefix(RULES)?.to_owned())
@@ -494,13 +479,4 @@ pub(super) fn locks(set: &TicketSet) -> Vec<&LockName> {
 
 pub(super) fn mark_field(lock: &LockName) -> String {
     format!("m:{lock}")
-}
-
-/// The connection in a registration's name.
-pub(super) fn connection_of(name: &str) -> Option<u64> {
-    name.strip_prefix(REGISTRATION)?
-        .split(':')
-        .nth(1)?
-        .parse()
-        .ok()
 }

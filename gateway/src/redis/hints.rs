@@ -1,12 +1,12 @@
-//! What to do about a command that the server does not let a user run. Pure.
+//! Hints that the gateway appends when the server forbids a command. Pure.
 
 use super::acl;
 use crate::config::RedisUser;
 
-/// Begins what the gateway adds to a line of the server's.
+/// Starts a hint.
 const OPENING: &str = " (lockd: ";
 
-/// What to add to the server's refusal, for this user of an application.
+/// Returns the text to append to the server's refusal, or nothing.
 pub(super) fn on(refusal: &[u8], user: Option<&RedisUser>) -> Vec<u8> {
     let text = String::from_utf8_lossy(refusal);
     let advice = match command(&text) {

@@ -1,19 +1,22 @@
-//! `gateway install`: the fence's users for one configuration, and making them.
+//! `gateway install`: creates the fence's users. It changes nothing until all checks have passed.
 
 use super::acl::{self, restricted, serves_everybody};
-use super::commands::{self, Unusual};
 use super::hash::{Connected, note_rules};
 use super::keys::FENCE_KEY;
 use super::link::{self, Batch, Link, fact, field, refused};
+use super::profile::Profile;
 use super::resp::Value;
-use super::saved_users;
+use super::{preflight, rule_change, saved_users, support};
 use crate::config::{RedisConfig, UpstreamTls};
 use crate::findings::Finding;
 use crate::upstream::{CallError, InstallError};
 
-/// What the gateway's own user may run: on the fence's key, on users and on other connections.
+/// Rights of the gateway's own user. Its passwords are not reset, because other gateways may log
+/// in with them.
 const GATEWAY_RIGHTS: &[&str] = &[
-    "reset",
+    "resetkeys",
+    "resetchannels",
+    "clearselectors",
     "on",
     "-@all",
     "+multi",
@@ -41,9 +44,9 @@ const GATEWAY_RIGHTS: &[&str] = &[
     "+module|list",
 ];
 
-/// The commands, each as its arguments, for a server with these commands of modules. They may be
-/// run again.
-fn commands_for(config: &RedisConfig, unusual: &Unusual) -> Vec<Vec<String>> {
+/// Builds the idempotent commands of an installation. Those for the user `runner` come last,
+/// because they may take away its right to run the others.
+fn commands_for(config: &RedisConfig, profile: &Profile, runner: &str) -> Vec<Vec<String>> {
     let mut gateway = set_user(&config.user);
     gateway.extend(GATEWAY_RIGHTS.iter().map(|&word| word.to_owned()));
     gateway.push(format!("~{}", FENCE_KEY));
@@ -55,15 +58,16 @@ fn commands_for(config: &RedisConfig, unusual: &Unusual) -> Vec<Vec<String>> {
         if let Some(password) = &user.password {
             command.extend(["resetpass".to_owned(), format!(">{password}")]);
         }
-        command.extend(acl::reader(config, user, unusual));
+        command.extend(acl::reader(config, user, profile));
         command
     }));
     if !serves_everybody(&config.users) {
-        // Connections of this user that are there already go on without its rights.
+        // `off` alone would leave open connections their rights.
         let mut off = set_user("default");
         off.extend(["off", "clearselectors", "-@all"].map(str::to_owned));
         commands.push(off);
     }
+    commands.sort_by_key(|command| command.get(2).is_some_and(|user| user == runner));
     commands
 }
 
@@ -71,11 +75,11 @@ fn set_user(name: &str) -> Vec<String> {
     ["ACL", "SETUSER", name].map(str::to_owned).to_vec()
 }
 
-/// The commands as lines for `redis-cli`. Nothing is known of a server's modules there.
+/// Returns the commands as lines for `redis-cli`, for a server without modules or database limits.
 #[must_use]
 pub fn text(config: &RedisConfig) -> String {
     let mut text = String::new();
-    for command in commands_for(config, &Unusual::default()) {
+    for command in commands_for(config, &Profile::default(), "default") {
         let words: Vec<_> = command.iter().map(|word| quoted(word)).collect();
         text += &words.join(" ");
         text.push('\n');
@@ -83,8 +87,8 @@ pub fn text(config: &RedisConfig) -> String {
     text
 }
 
-/// Runs them as the administrator of `admin`, or as the gateway's own user if that may. Says what
-/// is left to do.
+/// Installs the fence as the administrator of `admin`, or else as the gateway's own user. Returns
+/// notes for the operator.
 ///
 /// # Errors
 /// [`InstallError`].
@@ -92,31 +96,59 @@ pub async fn install(
     config: &RedisConfig,
     admin: Option<&str>,
 ) -> Result<Vec<Finding>, InstallError> {
-    let target = link::target(config)?;
-    let mut link = log_in(config, admin).await?;
-    insist_on_administrator(&mut link, config).await?;
-    let names = restricted(config);
-    let before = users(&mut link, &names).await?;
-    let known = commands::parse(&link.ask(&["COMMAND"]).await?);
-    let mut batch = Batch::default();
-    saved_users::keep(&mut link, config, &mut batch).await?;
-    for command in commands_for(config, &Unusual::of(&known)) {
-        batch.add(&command);
+    let mut plan = Plan::new(config, admin).await?;
+    preflight::require(support::role(&mut plan.link).await?)?;
+    let mut link = plan.apply(config).await?;
+    let notes = notes(&mut link, config).await?;
+    // On failure, the next admission applies the rules.
+    let _ = rule_change::apply(&mut Connected::new(link), config, &plan.profile).await;
+    Ok(notes)
+}
+
+/// The checked commands for one server, and the administrator's connection to it.
+struct Plan {
+    link: Link,
+    profile: Profile,
+    commands: Vec<Vec<String>>,
+}
+
+impl Plan {
+    async fn new(config: &RedisConfig, admin: Option<&str>) -> Result<Plan, InstallError> {
+        let mut link = log_in(config, admin).await?;
+        preflight::require(support::kind_of_server(&mut link).await?)?;
+        preflight::require(support::access_list(&mut link).await?)?;
+        preflight::administrator_remains(&mut link, config).await?;
+        preflight::replication_continues(&mut link, config).await?;
+        let (profile, _) = Profile::read(&mut link, config).await?;
+        preflight::rules_are_valid(&mut link, config, &profile).await?;
+        let runner = link.ask(&["ACL", "WHOAMI"]).await?;
+        let commands = commands_for(config, &profile, runner.text().unwrap_or_default());
+        Ok(Plan {
+            link,
+            profile,
+            commands,
+        })
     }
-    for reply in link.send(&batch).await? {
-        refused(&reply)?;
+
+    /// Changes the users. Returns a connection of the gateway's own user, since the administrator
+    /// may have lost its rights.
+    async fn apply(&mut self, config: &RedisConfig) -> Result<Link, CallError> {
+        let names = restricted(config);
+        let before = users(&mut self.link, &names).await?;
+        let mut batch = Batch::default();
+        saved_users::keep(&mut self.link, config, &mut batch).await?;
+        for command in &self.commands {
+            batch.add(command);
+        }
+        self.link.send(&batch).await?.iter().try_for_each(refused)?;
+        let mut link = Link::own(config).await?;
+        let after = users(&mut link, &names).await?;
+        let changed = names.iter().zip(before.iter().zip(&after));
+        let changed = changed.filter(|(_, (before, after))| before != after);
+        let changed: Vec<&str> = changed.map(|(name, _)| *name).collect();
+        unblock(&mut link, &changed).await?;
+        Ok(link)
     }
-    // The administrator may be `default`, which has lost its rights by now.
-    let mut link = Link::connect(&target, &config.user, Some(&config.own_password())).await?;
-    let after = users(&mut link, &names).await?;
-    let changed = names.iter().zip(before.iter().zip(&after));
-    let changed = changed.filter(|(_, (before, after))| before != after);
-    let changed: Vec<&str> = changed.map(|(name, _)| *name).collect();
-    unblock(&mut link, &changed).await?;
-    let unsaved = unsaved(&mut link).await?;
-    // What cannot be done now, in a replica, is done before the next holder is admitted.
-    let _ = Connected::new(link).end_other_rules().await;
-    Ok(vec![unsaved])
 }
 
 /// Connects as an administrator, whose password may be percent-encoded, as in any URL.
@@ -125,12 +157,11 @@ pub(super) async fn log_in(
     admin: Option<&str>,
 ) -> Result<Link, InstallError> {
     let Some(url) = admin else {
-        let target = link::target(config)?;
-        return Ok(Link::connect(&target, &config.user, Some(&config.own_password())).await?);
+        return Ok(Link::own(config).await?);
     };
     let mut encrypted = config.clone();
     if url.starts_with("rediss://") {
-        // What the URL asks for is done at least: a password may be sent.
+        // Never send a password in the clear if the URL asks for TLS.
         encrypted.tls = config.tls.max(UpstreamTls::Require);
     }
     let target = &link::target(&encrypted)?;
@@ -143,54 +174,12 @@ pub(super) async fn log_in(
     };
     let decoded = decoded(&password);
     match Link::connect(target, &user, Some(&decoded)).await {
-        // It was written as it is, with something in it that looks like an escape.
+        // The password may be unencoded, and merely contain something like `%41`.
         Err(CallError::NotInstalled { .. }) if decoded != password => {
             Ok(Link::connect(target, &user, Some(&password)).await?)
         }
         linked => Ok(linked?),
     }
-}
-
-/// Refuses to take its rights from the last user that may administer the server.
-async fn insist_on_administrator(
-    link: &mut Link,
-    config: &RedisConfig,
-) -> Result<(), InstallError> {
-    let users = link.ask(&["ACL", "USERS"]).await?;
-    let names = users.items().iter().filter_map(Value::text);
-    let lose = restricted(config);
-    let mut last = None;
-    for name in names.filter(|name| *name != config.user && !name.starts_with(acl::REGISTRATION)) {
-        if !administers(link, name).await? {
-            continue;
-        }
-        if !lose.contains(&name) {
-            return Ok(());
-        }
-        last = Some(name.to_owned());
-    }
-    match last {
-        Some(name) => Err(InstallError::Missing(format!(
-            "{name:?} is the only user that administers this server, and would lose its rights: \
-             make another one first, with `ACL SETUSER admin on >password ~* &* +@all`, and name \
-             it in --admin; nothing was changed"
-        ))),
-        // There has been none before.
-        None => Ok(()),
-    }
-}
-
-/// Whether this user can log in and change users.
-async fn administers(link: &mut Link, name: &str) -> Result<bool, CallError> {
-    let user = link.ask(&["ACL", "GETUSER", name]).await?;
-    let flags = user.member("flags").map_or(&[][..], Value::items);
-    let has = |flag: &str| flags.iter().any(|of| of.text() == Some(flag));
-    let passwords = user.member("passwords").map_or(&[][..], Value::items);
-    if !has("on") || passwords.is_empty() && !has("nopass") {
-        return Ok(false);
-    }
-    let may = ["ACL", "DRYRUN", name, "ACL", "SETUSER", "x"];
-    Ok(link.ask(&may).await?.text() == Some("OK"))
 }
 
 async fn users(link: &mut Link, names: &[&str]) -> Result<Vec<Value>, CallError> {
@@ -203,8 +192,7 @@ async fn users(link: &mut Link, names: &[&str]) -> Result<Vec<Value>, CallError>
     Ok(users)
 }
 
-/// A client that waits in a blocking command was let in with the rights of that moment, and would
-/// still be served.
+/// Ends the blocked commands of these users, which the server checked against their previous rights.
 async fn unblock(link: &mut Link, users: &[&str]) -> Result<(), CallError> {
     if users.is_empty() {
         return Ok(());
@@ -222,18 +210,31 @@ async fn unblock(link: &mut Link, users: &[&str]) -> Result<(), CallError> {
     link.send(&batch).await?.iter().try_for_each(refused)
 }
 
-/// That users do not last by themselves, and what makes them.
-pub(super) async fn unsaved(link: &mut Link) -> Result<Finding, CallError> {
-    let how = how_to_save_users(link).await?;
+/// Returns the notes that both `install` and `check` print.
+pub(super) async fn notes(
+    link: &mut Link,
+    config: &RedisConfig,
+) -> Result<Vec<Finding>, CallError> {
     let what = "the server forgets its users when it restarts, unless they were saved";
-    Ok(Finding::note(what, Some(how)))
+    let mut notes = vec![Finding::note(what, Some(how_to_save_users(link).await?))];
+    let name = &config.user;
+    let user = link.ask(&["ACL", "GETUSER", name]).await?;
+    if user.member("passwords").map_or(0, |all| all.items().len()) > 1 {
+        let what = format!("the user {name:?} has other passwords than the configured one");
+        let remedy = format!(
+            "once no gateway uses them, run `ACL SETUSER {name} resetpass >PASSWORD` with the \
+             current one"
+        );
+        notes.push(Finding::note(what, Some(remedy)));
+    }
+    Ok(notes)
 }
 
 async fn how_to_save_users(link: &mut Link) -> Result<String, CallError> {
-    let files = link.ask(&["CONFIG", "GET", "aclfile"]).await?;
-    let has_list = files.member("aclfile").and_then(Value::text);
-    if has_list.is_some_and(|file| !file.is_empty()) {
-        return Ok("run `ACL SAVE` as an administrator".into());
+    match link.setting("aclfile").await?.as_deref() {
+        None => return Ok("set `aclfile`, and run `ACL SAVE` as an administrator".into()),
+        Some("") => {}
+        Some(_) => return Ok("run `ACL SAVE` as an administrator".into()),
     }
     let info = link.ask(&["INFO", "server"]).await?;
     let file = field(info.text().unwrap_or_default(), "config_file");
@@ -245,7 +246,7 @@ async fn how_to_save_users(link: &mut Link) -> Result<String, CallError> {
     })
 }
 
-/// User and password of a URL, as they are written there. What stands behind them is not looked at.
+/// Returns the user and the still encoded password of a URL.
 fn login(url: &str) -> Option<(String, Option<String>)> {
     let rest = url
         .strip_prefix("redis://")

@@ -28,21 +28,26 @@ impl From<Malformed> for CallError {
     }
 }
 
-/// Where the server of a configuration is.
+/// Returns the address and TLS settings of the configured server. A server that demands a client
+/// certificate does so on clients' connections too; [`Link::identify`] drops any login that the
+/// certificate brings.
 pub(super) fn target(config: &RedisConfig) -> Result<Target, TlsError> {
     let place = Place::new(&config.host, config.port, |path: &Path, _| path.into());
     let ca = config.ca.as_deref();
-    Target::new("Redis", place, &config.host, config.tls, ca)
+    Target::new("Redis", place, &config.host, config.tls, ca)?
+        .with_identity(config.identity.as_ref())
 }
 
 /// A connection that is logged in.
 pub(super) struct Link {
     stream: Stream,
     received: Vec<u8>,
-    /// Names the server's process.
+    /// Identifies the server process; a restart changes it.
     pub(super) run_id: String,
     /// The server's version, as it writes it.
     pub(super) version: String,
+    /// `standalone`, `cluster` or `sentinel`.
+    pub(super) mode: String,
 }
 
 /// Commands to be sent together.
@@ -58,7 +63,14 @@ impl Batch {
         self.count += 1;
     }
 
-    /// The same between MULTI and EXEC.
+    /// Adds `ACL SETUSER`.
+    pub(super) fn set_user<A: AsRef<str>>(&mut self, name: &str, rules: &[A]) {
+        let mut words = vec!["ACL", "SETUSER", name];
+        words.extend(rules.iter().map(AsRef::as_ref));
+        self.add(&words);
+    }
+
+    /// Wraps the commands in MULTI and EXEC.
     pub(super) fn as_transaction(&self) -> Batch {
         let mut whole = Batch::default();
         whole.add(&["MULTI"]);
@@ -70,6 +82,11 @@ impl Batch {
 }
 
 impl Link {
+    /// Connects to the configured server as the gateway's own user.
+    pub(super) async fn own(config: &RedisConfig) -> Result<Link, CallError> {
+        Link::connect(&target(config)?, &config.user, Some(&config.own_password())).await
+    }
+
     /// Connects and logs in.
     pub(super) async fn connect(
         target: &Target,
@@ -81,13 +98,17 @@ impl Link {
         if let Some(password) = password {
             batch.add(&["AUTH", user, password]);
         }
-        batch.add(&["CLIENT", "SETNAME", "lockd-gateway"]);
         batch.add(&["INFO", "server"]);
-        link.learn(&batch).await?;
+        batch.add(&["CLIENT", "SETNAME", "lockd-gateway"]);
+        let mut replies = link.send(&batch).await?;
+        // The name is optional, and some providers forbid CLIENT.
+        replies.pop();
+        link.learn(&replies)?;
         Ok(link)
     }
 
-    /// Asks a fresh connection which process it has reached, and leaves it as fresh as it was.
+    /// Returns the run ID of the server that a new connection has reached. `RESET` then logs the
+    /// connection out, so the client does not inherit the gateway's login.
     pub(super) async fn identify(
         stream: Stream,
         user: &str,
@@ -98,7 +119,8 @@ impl Link {
         batch.add(&["AUTH", user, password]);
         batch.add(&["INFO", "server"]);
         batch.add(&["RESET"]);
-        link.learn(&batch).await?;
+        let replies = link.send(&batch).await?;
+        link.learn(&replies)?;
         if !link.received.is_empty() {
             return Err(Malformed.into());
         }
@@ -111,21 +133,34 @@ impl Link {
             received: Vec::new(),
             run_id: String::new(),
             version: String::new(),
+            mode: String::new(),
         }
     }
 
-    /// Sends the first commands, among them the question for the server's own facts.
-    async fn learn(&mut self, batch: &Batch) -> Result<(), CallError> {
-        let replies = self.send(batch).await?;
-        for reply in &replies {
-            refused(reply)?;
-        }
+    /// Checks the replies to a login, and keeps the facts from `INFO server` among them.
+    fn learn(&mut self, replies: &[Value]) -> Result<(), CallError> {
+        replies.iter().try_for_each(refused)?;
         let mut texts = replies.iter().filter_map(Value::text);
         let info = texts.find(|text| field(text, "run_id").is_some());
         let info = info.ok_or(Malformed)?;
         let fact = |name: &str| field(info, name).unwrap_or_default().to_owned();
         (self.run_id, self.version) = (fact("run_id"), fact("redis_version"));
+        let mode = field(info, "redis_mode").or_else(|| field(info, "server_mode"));
+        mode.unwrap_or_default().clone_into(&mut self.mode);
         Ok(())
+    }
+
+    pub(super) async fn is_primary(&mut self) -> Result<bool, CallError> {
+        let info = self.ask(&["INFO", "replication"]).await?;
+        Ok(field(info.text().unwrap_or_default(), "role") == Some("master"))
+    }
+
+    /// Returns a setting of the server, or `None` where CONFIG is disabled or forbidden.
+    pub(super) async fn setting(&mut self, name: &str) -> Result<Option<String>, CallError> {
+        let mut batch = Batch::default();
+        batch.add(&["CONFIG", "GET", name]);
+        let reply = self.send(&batch).await?.pop().ok_or(Malformed)?;
+        Ok(reply.member(name).and_then(Value::text).map(str::to_owned))
     }
 
     /// Sends commands and reads as many replies; errors among them are for the caller.
@@ -158,7 +193,7 @@ impl Link {
         }
     }
 
-    /// Sends one command; its reply, unless that is an error.
+    /// Sends one command. An error reply becomes an error.
     pub(super) async fn ask(&mut self, arguments: &[&str]) -> Result<Value, CallError> {
         let mut batch = Batch::default();
         batch.add(arguments);
@@ -169,7 +204,7 @@ impl Link {
     }
 }
 
-/// An error reply as an error.
+/// Converts an error reply into a [`CallError`].
 pub(super) fn refused(reply: &Value) -> Result<(), CallError> {
     match reply {
         Value::Error(text) => Err(
@@ -185,13 +220,13 @@ pub(super) fn refused(reply: &Value) -> Result<(), CallError> {
     }
 }
 
-/// A line of INFO's answer.
+/// Returns a field of the reply to INFO.
 pub(super) fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
     let mut lines = info.lines();
     lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
 }
 
-/// What a line of CLIENT LIST says of its client under this name.
+/// Returns a field of one line of CLIENT LIST.
 pub(super) fn fact<'a>(client: &'a str, name: &str) -> Option<&'a str> {
     let mut facts = client.split(' ').filter_map(|fact| fact.split_once('='));
     facts.find_map(|(of, value)| (of == name).then_some(value))

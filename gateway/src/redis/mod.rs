@@ -8,19 +8,22 @@
 //! mark: the server looks at rights before each command, each queued command, each call of a
 //! script.
 //!
-//! From the outside in: [`Gateway`] takes connections, `relay` moves bytes between `from_client`
-//! and `from_server`, which walk over commands and replies; `session` shows tickets to the fence
-//! through [`admin`], which changes the fence's `hash` over a `link` of the gateway's own. `keys`
-//! and `acl` express the fence as access list rules, and `commands` finds the rules that a server's
-//! modules need. `mark` is the fence's record of a lock; `module_writes` ends module commands that could
-//! still write. [`install`] sets up the fence, [`check`] looks for ways around it, and `monitor`
-//! keeps watch while the gateway serves. `hints` suggests remedies when the server refuses a
-//! command.
+//! | modules | job |
+//! |---|---|
+//! | `relay`, `from_client`, `from_server`, `intercept`, `hints` | move a client's bytes |
+//! | `session`, [`admin`], `registering`, `module_writes` | admit and release tickets |
+//! | `hash`, `mark`, `history`, `rule_change` | keep the fence's state in the server |
+//! | [`keys`], `acl`, `commands`, `profile` | express guard rules as access rules |
+//! | [`install`], `preflight`, [`uninstall`], `saved_users` | create and remove the fence |
+//! | [`check`], `support`, `monitor` | find ways around the fence |
+//! | [`link`], `resp` | the gateway's own connections |
 
 use std::sync::Arc;
 
-use self::admin::{Admin, Registering};
-use self::monitor::{Monitor, Unserved};
+use self::admin::Admin;
+use self::intercept::Filter;
+use self::monitor::Monitor;
+use self::registering::Registering;
 use self::relay::Relay;
 use self::session::{Session, Writer};
 use crate::config::{Config, RedisConfig, Upstream};
@@ -46,25 +49,31 @@ mod from_server;
 pub(crate) mod fuzz;
 mod hash;
 mod hints;
+mod history;
 pub mod install;
+mod intercept;
 pub mod keys;
 pub mod link;
 mod mark;
 mod module_writes;
 mod monitor;
+mod preflight;
+mod profile;
+mod registering;
 mod relay;
 mod resp;
+mod rule_change;
 mod saved_users;
 mod session;
+mod support;
 pub mod uninstall;
 
 /// A gateway in front of one Redis server.
 pub type Gateway = fenced::Gateway<Redis>;
 
-/// What a gateway keeps for Redis.
+/// The Redis-specific state of a gateway.
 pub struct Redis {
-    /// None if clients go on to the server whatever is there.
-    monitor: Option<Monitor>,
+    monitor: Monitor,
     target: Target,
     /// The guard rules, in words.
     guards: Vec<String>,
@@ -89,7 +98,7 @@ impl Fenced for Redis {
 
     fn new(_: &Config, redis: &RedisConfig) -> Result<Redis, TlsError> {
         Ok(Redis {
-            monitor: Some(Monitor::new(redis)),
+            monitor: Monitor::default(),
             target: link::target(redis)?,
             guards: redis.guards.iter().map(ToString::to_string).collect(),
         })
@@ -128,8 +137,8 @@ impl Fenced for Redis {
             Ok(Err(error)) => return tracing::debug!(%peer, %error, "no TLS session"),
             Err(_) => return tracing::debug!(%peer, "the TLS handshake took too long"),
         };
-        let server = match gateway.reach().await {
-            Ok(server) => server,
+        let (server, run_id) = match gateway.server.monitor.connect(&gateway).await {
+            Ok(connected) => connected,
             Err(error) => {
                 tracing::warn!(%peer, %error, "a client could not be served");
                 return gateway.dismiss(client, &error.line()).await;
@@ -138,47 +147,26 @@ impl Fenced for Redis {
         // The client's names are unknown until it logs in.
         let who = Who::new(peer, b"", b"");
         let seen = Client::new(Arc::clone(&gateway.telemetry), who);
-        let session = Session::new(gateway, Writer::default(), seen);
-        let end = Relay::new(client, server, session).run().await;
+        let filter = Filter::new(&gateway.admin.config.user);
+        let session = Session::new(gateway, Writer::new(run_id), seen);
+        let end = Relay::new(client, server, session, filter).run().await;
         tracing::debug!(%peer, %end, "a connection ended");
     }
 
     async fn look_after(gateway: &Gateway) {
-        if let Some(monitor) = &gateway.server.monitor {
-            monitor.keep_looking(gateway).await;
-        }
+        gateway.server.monitor.run(gateway).await;
     }
 }
 
 impl Gateway {
-    /// The same without a look at the server, for suites that want to do everything there.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn unchecked(mut self) -> Gateway {
-        self.server.monitor = None;
-        self
-    }
-
-    /// Looks now for what the gateway looks for from time to time.
+    /// Runs the periodic check now.
     ///
     /// # Errors
-    /// In words, if it cannot.
+    /// A message, if the server cannot be asked.
     #[doc(hidden)]
     pub async fn look_again(&self) -> Result<(), String> {
-        let Some(monitor) = &self.server.monitor else {
-            return Ok(());
-        };
-        let looked = monitor.look_again(self).await;
-        looked.map_err(|error| error.to_string())
-    }
-
-    /// A connection to the server, if the fence holds there.
-    async fn reach(&self) -> Result<Stream, Unserved> {
-        let stream = self.server.target.dial().await.map_err(CallError::from)?;
-        match &self.server.monitor {
-            Some(monitor) => monitor.reach(stream, self).await,
-            None => Ok(stream),
-        }
+        let checked = self.server.monitor.check_again(self).await;
+        checked.map_err(|error| error.to_string())
     }
 
     async fn open(&self, stream: Wire) -> std::io::Result<Stream> {

@@ -1,22 +1,20 @@
-//! Commands of modules that write after they were let in, as `VADD .. CAS` does once a thread of
-//! the module has found the place. The server looks at rights before a command and not again, and
-//! CLIENT UNBLOCK does not end such a command. Only closing its connection does.
+//! Ends module commands that write asynchronously, such as `VADD .. CAS`. The server checks rights
+//! only before a command starts, and CLIENT UNBLOCK does not end such a command. Only closing its
+//! connection does.
 
 use std::collections::BTreeSet;
 
-use super::hash::connection_of;
+use super::acl::connection_of;
 use super::link::{Batch, Link, fact, refused};
-use super::mark::Registered;
 use super::resp::Value;
 use crate::upstream::CallError;
 
-/// Ends the connections of these registrations that would still write, though their rights are
-/// gone: a connection that cannot be unblocked waits for a module.
+/// Closes those connections of these registrations that are blocked in a module.
 ///
-/// The marks list the registrations until this is done. If it breaks off, the next admission finds
-/// them again.
-pub(super) async fn end(link: &mut Link, below: &[Registered]) -> Result<(), CallError> {
-    let numbers = below.iter().filter_map(|one| connection_of(&one.name));
+/// An admission keeps the registrations in the marks until this has returned, so the next
+/// admission repeats it after a failure.
+pub(super) async fn end(link: &mut Link, registrations: &[&str]) -> Result<(), CallError> {
+    let numbers = registrations.iter().filter_map(|name| connection_of(name));
     let numbers: Vec<String> = numbers.map(|number| number.to_string()).collect();
     if numbers.is_empty() {
         return Ok(());
@@ -32,11 +30,8 @@ pub(super) async fn end(link: &mut Link, below: &[Registered]) -> Result<(), Cal
     refused(&clients)?;
     let writing = blocked(clients.text().unwrap_or_default());
     let mut batch = Batch::default();
-    for one in below
-        .iter()
-        .filter(|one| writing.contains(one.name.as_str()))
-    {
-        batch.add(&["ACL", "DELUSER", &one.name]);
+    for name in registrations.iter().filter(|name| writing.contains(*name)) {
+        batch.add(&["ACL", "DELUSER", name]);
     }
     link.send(&batch).await?.iter().try_for_each(refused)
 }

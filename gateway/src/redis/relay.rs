@@ -11,6 +11,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::from_client::FromClient;
 use super::from_server::{Awaited, FromServer, Stop};
+use super::intercept::{Filter, Intercepted};
 use super::resp::{self, Value};
 use super::session::Session;
 use crate::fence::refusal::Refusal;
@@ -28,10 +29,10 @@ pub(super) struct Relay {
 }
 
 impl Relay {
-    pub(super) fn new(client: Stream, server: Stream, session: Session) -> Relay {
+    pub(super) fn new(client: Stream, server: Stream, session: Session, filter: Filter) -> Relay {
         Relay {
             legs: Legs::new(client, server),
-            from_client: FromClient::new(),
+            from_client: FromClient::new(filter),
             from_server: FromServer::new(),
             session,
         }
@@ -51,8 +52,14 @@ impl Relay {
 
     async fn relay(&mut self) -> End {
         loop {
-            let went = match self.from_client.stopped() {
-                Some(_) => self.show().await,
+            let intercepted = self.from_client.stopped().map(|stop| stop.command.clone());
+            let went = match intercepted {
+                Some(Intercepted::Tickets(tickets)) => self.show(&tickets).await,
+                Some(Intercepted::OwnLogin) => {
+                    self.refuse_own_login();
+                    Ok(())
+                }
+                Some(Intercepted::Unreadable) => Err(self.refuse_unreadable().await),
                 None => self.advance().await,
             };
             if let Err(end) = went {
@@ -61,7 +68,7 @@ impl Relay {
         }
     }
 
-    /// One step that is nothing special: moves bytes, or puts a refusal into better words.
+    /// Moves bytes, or rewrites one of the server's refusals.
     async fn advance(&mut self) -> Result<(), End> {
         self.from_client.scan();
         self.from_server.scan();
@@ -73,14 +80,26 @@ impl Relay {
                 Ok(())
             }
             None if self.from_client.stopped().is_some() => Ok(()),
+            None if self.needs_confirmation() => {
+                let confirmed = self.session.confirm().await;
+                confirmed.map_err(|error| End::Told(error.to_string()))
+            }
             None => poll_fn(|cx| self.poll_relay(cx)).await,
         }
     }
 
-    /// Moves bytes until there is more to do than that.
+    /// Whether a holder's bytes are waiting, and the server's history must be confirmed first.
+    fn needs_confirmation(&self) -> bool {
+        !self.from_client.buffer.all_sent() && self.session.needs_confirmation()
+    }
+
+    /// Moves bytes until a scanner stops or a confirmation is needed.
     fn poll_relay(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), End>> {
         let mut silent = Silent::default();
         loop {
+            if self.needs_confirmation() {
+                return Poll::Ready(Ok(()));
+            }
             ready!(self.poll_move(cx, &mut silent))?;
             self.from_client.scan();
             self.from_server.scan();
@@ -108,11 +127,29 @@ impl Relay {
         went
     }
 
-    /// The client shows tickets, and all before that is with the server.
-    async fn show(&mut self) -> Result<(), End> {
-        let Some(tickets) = self.from_client.stopped().map(|show| show.tickets.clone()) else {
-            return Ok(());
-        };
+    /// Substitutes a login that must fail, so the server refuses it in order with the other replies.
+    fn refuse_own_login(&mut self) {
+        self.client().refused_by_server(Refused {
+            code: "WRONGPASS",
+            resource: "",
+            lock: "",
+            text: "the gateway's own user cannot log in through the gateway",
+        });
+        let failing = resp::command(&["AUTH", "lockd:refused", "refused"]);
+        self.from_client.replace(&failing);
+    }
+
+    /// Substitutes an invalid header, so the server answers the earlier commands, reports a protocol
+    /// error and closes the connection.
+    async fn refuse_unreadable(&mut self) -> End {
+        if self.legs.tell_server(b"*invalid\r\n").await.is_ok() {
+            let _ = tokio::time::timeout(LAST_WORDS_WAIT, self.last_words()).await;
+        }
+        End::Told("its login is too long or malformed".into())
+    }
+
+    /// Handles `FENCE TICKET`. All earlier commands have been sent to the server.
+    async fn show(&mut self, tickets: &str) -> Result<(), End> {
         let unfit = self.from_client.in_multi() || self.from_client.is_muted();
         if unfit || self.from_server.is_blind() {
             self.give_back().await?;
@@ -131,7 +168,7 @@ impl Relay {
             (Value::Number(connection), Some(user)) => {
                 let connection = u64::try_from(*connection).unwrap_or(0);
                 self.session.is_known_as(connection, user);
-                self.session.show(&tickets).await
+                self.session.show(tickets).await
             }
             _ => {
                 self.give_back().await?;
@@ -198,7 +235,7 @@ impl Relay {
         }
     }
 
-    /// What is waited for, as soon as it is there. May be given up at any point.
+    /// Relays until the awaited reply arrives. Cancel safe.
     async fn awaited(&mut self) -> Result<Stop, End> {
         loop {
             self.from_server.scan();
@@ -224,14 +261,14 @@ impl Relay {
         }
     }
 
-    /// Says in the fence's words what the server has refused, if the fence is why.
+    /// Rewrites a refusal of the server as a fence error, or appends a hint.
     async fn reword(&mut self) -> Result<(), End> {
         let refusal = match self.from_server.stopped() {
             Some(Stop::Denied) => self.session.why_denied().await,
             Some(Stop::Forbidden(line)) => {
                 let line = line.clone();
                 self.forbidden(&line);
-                let advice = self.session.advice_on(&line, self.from_client.names().0);
+                let advice = self.session.hint_for(&line, self.from_client.names().0);
                 let told = [line.as_slice(), &advice, b"\r\n"].concat();
                 self.from_server.replace(&told);
                 return Ok(());
@@ -282,8 +319,7 @@ impl Relay {
         Ok(())
     }
 
-    /// The server has ended: what it has still said goes to the client. Our own write may have
-    /// noticed before its last words were read.
+    /// Forwards the server's remaining replies. A write may have failed before they were read.
     async fn last_words(&mut self) -> io::Result<()> {
         loop {
             self.from_server.scan();

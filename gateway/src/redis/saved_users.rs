@@ -1,5 +1,5 @@
-//! The rights that users had before the fence. For each user that it restricts, `gateway install`
-//! saves them in the server's access list, as a second user that cannot log in.
+//! Saves the rights that users had before the fence, for `gateway uninstall`. Each saved user is a
+//! disabled copy in the server's access list.
 
 use super::acl::restricted;
 use super::link::{Batch, Link};
@@ -7,11 +7,10 @@ use super::resp::Value;
 use crate::config::RedisConfig;
 use crate::upstream::CallError;
 
-/// Names of users that keep the rights of others begin with this; then comes a [`Before`], `:` and
-/// the other's name.
+/// Prefix of a saved copy's name. A [`Before`], `:` and the original name follow.
 pub(super) const KEPT: &str = "lockd:before:";
 
-/// What a user was before the fence.
+/// A user's state before the fence was installed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Before {
     On,
@@ -35,15 +34,15 @@ impl Before {
     }
 }
 
-/// Adds the commands that keep the rights of users which are about to lose them. Rights that an
-/// earlier installation has taken already are not known any more.
+/// Adds commands that save the users about to be restricted. The first release saved none, so
+/// their original rights are unknown after an upgrade from it.
 pub(super) async fn keep(
     link: &mut Link,
     config: &RedisConfig,
     batch: &mut Batch,
 ) -> Result<(), CallError> {
     let lines = match link.ask(&["ACL", "LIST"]).await {
-        // The gateway's own user installs anew, and has nothing to keep.
+        // The gateway's own user is reinstalling, so the users were saved earlier.
         Err(CallError::NotInstalled { .. }) => return Ok(()),
         lines => lines?,
     };
@@ -98,7 +97,7 @@ impl<'a> Users<'a> {
             .map(|(_, rules)| rules.clone())
     }
 
-    /// What a user was before, and its rules then.
+    /// Returns a user's saved state and rules.
     pub(super) fn kept(&self, name: &str) -> Option<(Before, Vec<&'a str>)> {
         let mut all = Before::ALL.into_iter();
         all.find_map(|before| Some((before, self.rules(&before.keeper(name))?)))

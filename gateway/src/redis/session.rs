@@ -3,9 +3,12 @@
 
 use std::sync::Arc;
 
-use super::acl::REGISTRATION;
-use super::admin::Registering;
+use lockd_client::{Time, now};
+
+use super::acl::{self, REGISTRATION};
+use super::admin::OTHER_SERVER;
 use super::hash::Registration;
+use super::registering::Registering;
 use super::{Gateway, Redis, hints, resp};
 use crate::fence::refusal::Refusal;
 use crate::fence::set::TicketSet;
@@ -15,20 +18,24 @@ use crate::upstream::CallError;
 /// The fence's side of a connection.
 pub(super) type Session = session::Session<Writer>;
 
-/// The connection to the server.
+/// A client's connection, as the server identifies it.
 #[derive(Default)]
 pub(super) struct Writer {
-    /// The server's number for it.
+    /// The server process that the connection has reached.
+    run_id: String,
+    /// The expiry of the last confirmation of that server's history.
+    confirmed: Option<Time>,
+    /// The reply to `CLIENT ID`.
     connection: u64,
-    /// As which user it is logged in.
+    /// The reply to `ACL WHOAMI`.
     user: String,
-    /// The last registration that it was logged in as.
+    /// The last registration that the connection logged in as.
     current: Option<Registration>,
-    /// Whether it carries its tickets still.
+    /// Whether the tickets of `current` have not been released.
     carries: bool,
-    /// A registration that it has to be logged in as next.
+    /// A new registration that the connection has not yet logged in as.
     next: Option<Registration>,
-    /// One of the tickets carried has gone stale. It stays so.
+    /// The cached refusal for a stale ticket.
     stale: Option<Refusal>,
 }
 
@@ -36,6 +43,13 @@ pub(super) struct Writer {
 const RULES_NAMED: usize = 4;
 
 impl Writer {
+    pub(super) fn new(run_id: String) -> Writer {
+        Writer {
+            run_id,
+            ..Writer::default()
+        }
+    }
+
     fn carried(&self) -> Option<&Registration> {
         self.current.as_ref().filter(|_| self.carries)
     }
@@ -50,7 +64,7 @@ impl session::Writer for Writer {
         let user = &self.user;
         let app = match &self.current {
             Some(current) if current.name == *user => current.app.clone(),
-            _ if user.starts_with(REGISTRATION) || gateway.admin.user(user).is_none() => {
+            _ if user.starts_with(REGISTRATION) || gateway.admin.config.app(user).is_none() => {
                 let reason = "log in as a user that the gateway is configured for";
                 return Err(Refusal::Misplaced(reason));
             }
@@ -58,10 +72,11 @@ impl session::Writer for Writer {
         };
         let random = || format!("{:032x}", rand::random::<u128>());
         let new = Registration {
-            name: format!("{REGISTRATION}{app}:{}:{}", self.connection, random()),
+            name: acl::registration_name(&app, self.connection),
             password: format!("{}{}", random(), random()),
             app,
             set: set.clone(),
+            run_id: self.run_id.clone(),
         };
         let fence = Registering {
             admin: &gateway.admin,
@@ -79,7 +94,7 @@ impl session::Writer for Writer {
 
     async fn release(&mut self, gateway: &Gateway) -> Result<(), CallError> {
         if let Some(current) = self.carried() {
-            gateway.admin.strip(current).await?;
+            gateway.admin.release(current).await?;
             self.carries = false;
         }
         Ok(())
@@ -106,21 +121,32 @@ fn forget(gateway: &Arc<Gateway>, registration: Registration) {
 }
 
 impl Session {
-    /// The server knows the connection by this number and as this user.
+    /// Whether [`Session::confirm`] must be called before more of the client's bytes are forwarded.
+    pub(super) fn needs_confirmation(&self) -> bool {
+        self.writer.carries && self.writer.confirmed.is_none_or(|expiry| expiry <= now())
+    }
+
+    /// Ensures that the server has not changed its role or history: see [`super::history`].
+    pub(super) async fn confirm(&mut self) -> Result<(), CallError> {
+        let expiry = self.gateway.admin.confirm(&self.writer.run_id).await?;
+        self.writer.confirmed = Some(expiry);
+        Ok(())
+    }
+
+    /// Records the connection's ID and user, as the server reports them.
     pub(super) fn is_known_as(&mut self, connection: u64, user: &str) {
         self.writer.connection = connection;
         user.clone_into(&mut self.writer.user);
     }
 
-    /// What the connection has to send, and nothing of its client before, once it has shown
-    /// tickets. [`Session::admitted`] has to be told whether the server took it.
+    /// Returns the AUTH command for a new registration. The relay must send it before anything of
+    /// the client's, and report the result to [`Session::admitted`].
     pub(super) fn login(&self) -> Option<Vec<u8>> {
         let next = self.writer.next.as_ref()?;
         Some(resp::command(&["AUTH", &next.name, &next.password]))
     }
 
-    /// Whether the server took the login as the new registration. If it did not, a newer holder
-    /// was faster, or the connection is not on the server where the registration was made.
+    /// Completes an admission. The login fails if the registration was revoked in the meantime.
     pub(super) async fn admitted(&mut self, taken: bool) -> Result<(), Refusal> {
         let writer = &mut self.writer;
         let Some(next) = writer.next.take() else {
@@ -140,14 +166,10 @@ impl Session {
         if let Ok(Some(stale)) = stale {
             return Err(stale);
         }
-        Err(Refusal::Unavailable(
-            "this connection is not on the server that the gateway's own connection reaches \
-             (a failover, or an address of several servers); connect again"
-                .into(),
-        ))
+        Err(Refusal::Unavailable(OTHER_SERVER.into()))
     }
 
-    /// Why does the server refuse a key?
+    /// Explains why the server has refused a key.
     pub(super) async fn why_denied(&mut self) -> Refusal {
         if let Some(current) = self.writer.carried() {
             if let Some(stale) = &self.writer.stale {
@@ -182,14 +204,13 @@ impl Session {
         }
     }
 
-    /// What to do about a command that the server does not let this user run, which has logged in
-    /// under this name.
-    pub(super) fn advice_on(&self, refusal: &[u8], user: &[u8]) -> Vec<u8> {
+    /// Returns a hint for a command that the server has forbidden to `user`.
+    pub(super) fn hint_for(&self, refusal: &[u8], user: &[u8]) -> Vec<u8> {
         let name = match self.writer.carried() {
             Some(current) => current.app.as_str(),
             _ if user.is_empty() => "default",
             _ => std::str::from_utf8(user).unwrap_or_default(),
         };
-        hints::on(refusal, self.gateway.admin.user(name))
+        hints::on(refusal, self.gateway.admin.config.app(name))
     }
 }

@@ -2,19 +2,15 @@
 //! ticket goes stale.
 
 mod commands;
+mod history;
+mod installing;
+mod modules;
 
 use rustix::process::Signal;
 use tokio::io::AsyncWriteExt;
 
-use crate::common::redis::{Client, RedisBed, command, show};
-use crate::common::{granted, ticket};
-
-fn assert_code(said: &str, code: &str) {
-    assert!(
-        said.starts_with(&format!("-FENCED {code} ")),
-        "{said} is not {code}"
-    );
-}
+use crate::common::redis::{Client, RedisBed, assert_code, command, show};
+use crate::common::{granted, ticket, until};
 
 fn command_of(line: &str) -> Vec<&str> {
     line.split(' ').collect()
@@ -273,8 +269,22 @@ async fn a_ticket_is_taken_where_it_can_be_and_refused_in_its_place_where_not() 
         .concat(),
     )
     .await;
-    tokio::time::sleep(std::time::Duration::from_millis(700)).await;
-    bed.root().await.ask(&["RPUSH", "free:q", "x"]).await;
+    // The gateway sends ECHO behind the blocked command, and later an unknown command as well.
+    let mut root = bed.root().await;
+    let text_of_echo = "0".repeat(32);
+    let both = [
+        command(&["ECHO", &text_of_echo]),
+        command(&[&format!("FENCE-{text_of_echo}")]),
+    ];
+    let queued = format!(" qbuf={} ", both.concat().len());
+    until(async || {
+        let clients = root.ask(&["CLIENT", "LIST"]).await;
+        clients
+            .lines()
+            .any(|line| line.contains("cmd=blpop") && line.contains(&queued))
+    })
+    .await;
+    root.ask(&["RPUSH", "free:q", "x"]).await;
     for wanted in ["[$free:q $x]", "+OK", "+OK"] {
         assert_eq!(app.reply().await, wanted);
     }

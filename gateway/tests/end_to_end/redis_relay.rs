@@ -3,13 +3,12 @@
 //! malformed input harms no other client.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use gateway::config::UpstreamTls;
 use tokio::io::AsyncWriteExt;
 
 use crate::common::redis::{Client, RedisBed, command};
-use crate::common::{certificate, ticket};
+use crate::common::{certificate, ticket, until};
 
 const MARKER: &str = "the end of this part";
 
@@ -318,20 +317,50 @@ async fn a_client_that_does_not_read_stops_its_own_connection_only() {
     let bed = RedisBed::new().await;
     let gateway = bed.gateway().await;
     let mut deaf = bed.app(gateway.address).await;
-    deaf.ask(&["SET", "free:big", &"x".repeat(2_000)]).await;
-    let many = command(&["GET", "free:big"]).repeat(2000);
-    let stuck = async {
-        loop {
-            deaf.stream.write_all(&many).await.unwrap();
-        }
-    };
-    assert!(
-        tokio::time::timeout(Duration::from_millis(300), stuck)
-            .await
-            .is_err()
-    );
+    deaf.ask(&["SET", "free:big", &"x".repeat(1_000_000)]).await;
+    // More replies than the socket buffers hold, so they pile up in the server.
+    let many = command(&["GET", "free:big"]).repeat(50);
+    deaf.send(&many).await;
+    let mut root = bed.root().await;
+    until(async || {
+        let clients = root.ask(&["CLIENT", "LIST"]).await;
+        let mut lines = clients.lines();
+        lines.any(|line| line.contains("cmd=get ") && line.contains(" events=rw "))
+    })
+    .await;
     let mut other = bed.app(gateway.address).await;
     assert_eq!(other.ask(&["GET", "free:none"]).await, "nil");
+    for _ in 0..50 {
+        assert_eq!(deaf.reply().await.len(), 1_000_001);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_gateways_own_user_cannot_log_in_through_it() {
+    let bed = RedisBed::new().await;
+    let gateway = bed.gateway().await;
+    let (user, password) = ("lockd-gateway", "gateway's");
+    Client::log_in(bed.direct(), user, password).await;
+    let mut app = bed.app(gateway.address).await;
+    for login in [
+        command(&["AUTH", user, password]),
+        command(&["HELLO", "2", "AUTH", user, password]),
+        b"auth \"lockd\\x2dgateway\" \"gateway's\"\r\n".to_vec(),
+    ] {
+        let bytes = [command(&["PING"]), login, command(&["ACL", "WHOAMI"])];
+        app.send(&bytes.concat()).await;
+        assert_eq!(app.reply().await, "+PONG");
+        assert!(app.reply().await.starts_with("-WRONGPASS"));
+        assert_eq!(app.reply().await, "$app");
+    }
+    let name = "x".repeat(17_000);
+    let long = ["HELLO", "2", "SETNAME", &name, "AUTH", user, password];
+    let said = app.ask(&long).await;
+    assert!(
+        said.starts_with("-ERR Protocol error") || said == "closed",
+        "{said}"
+    );
+    assert_eq!(app.ask(&["PING"]).await, "closed");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -409,11 +438,12 @@ async fn both_legs_may_be_encrypted() {
         "--tls-ca-cert-file",
         certificate,
         "--tls-auth-clients",
-        "no",
+        "yes",
     ];
     let bed = RedisBed::with(&settings).await;
     for (mode, trusted) in [
         (UpstreamTls::Require, None),
+        (UpstreamTls::VerifyCa, Some(&files.certificate)),
         (UpstreamTls::VerifyFull, Some(&files.certificate)),
     ] {
         let gateway = bed
@@ -423,6 +453,7 @@ async fn both_legs_may_be_encrypted() {
                     redis.port = port;
                     redis.tls = mode;
                     redis.ca = trusted.cloned();
+                    redis.identity = Some(files.clone());
                 }
             })
             .await;

@@ -7,15 +7,9 @@ use std::sync::Arc;
 use gateway::findings::Severity;
 use gateway::redis::{check, install, uninstall};
 use gateway::upstream::InstallError;
-use tokio::io::AsyncWriteExt;
 
 use crate::common::granted;
-use crate::common::redis::{Client, RedisBed, command, run, with_invoices};
-
-fn assert_code(said: &str, code: &str) {
-    let begins = said.starts_with(&format!("-FENCED {code} "));
-    assert!(begins, "{said} is not {code}");
-}
+use crate::common::redis::{Client, RedisBed, assert_code, command, run, with_invoices};
 
 /// Asks again and again until the answer is this one.
 async fn until(address: std::net::SocketAddr, words: &[&str], wanted: &str) {
@@ -354,71 +348,6 @@ async fn uninstalling_gives_everything_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_module_only_reads_needs_no_ticket_and_what_it_writes_does() {
-    let bed = RedisBed::new().await;
-    let gateway = bed.gateway().await;
-    let mut root = bed.root().await;
-    let add = |key| ["VADD", key, "VALUES", "2", "1", "1", "e"];
-    let mut app = bed.app(gateway.address).await;
-    if root.ask(&["COMMAND", "INFO", "vadd"]).await == "[nil]" {
-        // Nothing of the kind is in this server.
-        assert!(
-            app.ask(&add("orders:v"))
-                .await
-                .starts_with("-ERR unknown command")
-        );
-        return;
-    }
-    assert_eq!(root.ask(&add("orders:v")).await, ":1");
-    assert_eq!(app.ask(&["VSIM", "orders:v", "ELE", "e"]).await, "[$e]");
-    assert_eq!(app.ask(&["VCARD", "orders:v"]).await, ":1");
-    assert_code(&app.ask(&add("orders:w")).await, "FN002");
-    assert_eq!(app.ask(&add("free:v")).await, ":1");
-    app.show(&[("orders/1", 5)]).await;
-    assert_eq!(app.ask(&add("orders:w")).await, ":1");
-}
-
-/// A thread of the module looks for the place of a new element, and the write comes after that.
-#[tokio::test(flavor = "multi_thread")]
-async fn what_a_module_writes_later_does_not_come_after_a_newer_holder() {
-    const ELEMENTS: i64 = 20_000;
-    let bed = RedisBed::new().await;
-    let mut root = bed.root().await;
-    if root.ask(&["COMMAND", "INFO", "vadd"]).await == "[nil]" {
-        // Nothing of the kind is in this server.
-        return;
-    }
-    // Of elements that are spread like these, the last one takes long if it is compared with all.
-    let add = |number: i64, options: &str| {
-        let [a, b, c, d] = [1009, 1013, 1019, 1021]
-            .map(|prime| number * 7919 * (number + prime) % prime - prime / 2);
-        let line = format!("VADD orders:v VALUES 4 {a} {b} {c} {d} e{number} M 8 EF {options}");
-        command(&line.split(' ').collect::<Vec<_>>())
-    };
-    let all: Vec<u8> = (0..ELEMENTS).flat_map(|number| add(number, "8")).collect();
-    let mut filling = bed.root().await;
-    let (sent, ()) = tokio::join!(filling.stream.write_all(&all), async {
-        while root.ask(&["VCARD", "orders:v"]).await != format!(":{ELEMENTS}") {}
-    });
-    sent.unwrap();
-
-    let (one, two) = (bed.gateway().await, bed.gateway().await);
-    let mut idle = bed.holder(one.address, &[("orders/1", 5)]).await;
-    let mut old = bed.holder(one.address, &[("orders/1", 5)]).await;
-    let mut new = bed.app(two.address).await;
-    old.send(&add(ELEMENTS, "1000000 CAS")).await;
-    let is_in = "cmd=VADD user=fence:app:";
-    while !root.ask(&["CLIENT", "LIST"]).await.contains(is_in) {}
-    assert_eq!(new.show(&[("orders/1", 6)]).await, "+OK");
-    let seen = new.ask(&["VCARD", "orders:v"]).await;
-    old.reply().await;
-    assert_eq!(new.ask(&["VCARD", "orders:v"]).await, seen);
-    // Others of the older holder stay connected.
-    assert_eq!(idle.ask(&["SET", "free:1", "x"]).await, "+OK");
-    assert_code(&idle.ask(&["SET", "orders:1", "x"]).await, "FN001");
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_refusal_says_which_setting_lets_it_pass() {
     let bed = RedisBed::new().await;
     let gateway = bed.gateway().await;
@@ -474,8 +403,11 @@ async fn a_gateway_with_other_rules_than_the_installed_ones_admits_no_holder() {
 
     install(&more).await;
     assert!(problems(&fewer).await && !problems(&more).await);
-    // Its rights were made from the rules before.
-    assert_eq!(before.ask(&["SET", "invoice:1", "late"]).await, "closed");
+    // The holder keeps its own keys, and loses those that are guarded now, also after a release.
+    assert_code(&before.ask(&["SET", "invoice:1", "late"]).await, "FN002");
+    assert_eq!(before.ask(&["SET", "stock:1", "still"]).await, "+OK");
+    assert_eq!(before.ask(&["FENCE", "TICKET"]).await, "+OK");
+    assert_code(&before.ask(&["SET", "invoice:1", "late"]).await, "FN002");
     let two = bed.gateway_of(&more, |_| {}).await;
     let mut holder = bed.holder(two.address, &[("invoices/1", 6)]).await;
     assert_eq!(holder.ask(&["SET", "invoice:1", "new"]).await, "+OK");
@@ -494,7 +426,7 @@ async fn a_gateway_with_other_rules_than_the_installed_ones_admits_no_holder() {
 
     install(&fewer).await;
     assert!(problems(&more).await && !problems(&fewer).await);
-    assert_eq!(holder.ask(&["SET", "invoice:1", "late"]).await, "closed");
+    assert_eq!(holder.ask(&["SET", "invoice:1", "free"]).await, "+OK");
     let mut other = bed.app(two.address).await;
     assert_code(&other.show(&[("invoices/1", 6)]).await, "FN004");
     assert_eq!(app.show(&[("stock/1", 7)]).await, "+OK");

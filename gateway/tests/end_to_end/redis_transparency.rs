@@ -33,11 +33,13 @@ use std::fs;
 use std::net::SocketAddr;
 use std::process::Command;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use lockd_servers::redis;
+use tokio::net::{TcpListener, TcpStream};
 
 use crate::common::Running;
-use crate::common::redis::{RedisBed, run};
+use crate::common::redis::RedisBed;
 use crate::common::suite::{Drivers, outputs};
 
 /// Both suites change settings that a server keeps to itself unless it is told otherwise.
@@ -50,16 +52,45 @@ const OPEN: &[&str] = &[
     "yes",
 ];
 
-/// A server with the fence in it, and a gateway in front. As in front of the suites' own servers, a
-/// client that does not log in may do everything.
+/// A server with the fence in it, and a gateway in front. As on the suites' own servers, a client
+/// that does not log in may do everything. A gateway would refuse to serve such a server, so its
+/// own connections are cut once it has checked the fence.
 async fn guarded() -> (RedisBed, Running) {
     let bed = RedisBed::with(OPEN).await;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = |port: u16| format!("port = {port}\n");
+    let between = port(listener.local_addr().unwrap().port());
+    let text = bed
+        .config_text()
+        .replace(&port(bed.server.port()), &between);
+    let is_cut = Arc::new(AtomicBool::new(false));
+    tokio::spawn(forward(listener, bed.direct(), Arc::clone(&is_cut)));
+    let gateway = bed.gateway_of(&text, |_| {}).await;
+    bed.app(gateway.address).await;
+    is_cut.store(true, Ordering::SeqCst);
     let everything = ["on", "nopass", "~*", "&*", "+@all"];
     let words = [&["ACL", "SETUSER", "default", "reset"], &everything[..]].concat();
     assert_eq!(bed.root().await.ask(&words).await, "+OK");
-    let gateway = bed.make_gateway(&bed.config_text(), |_| {}).unchecked();
-    let gateway = run(Arc::new(gateway)).await;
     (bed, gateway)
+}
+
+/// Forwards connections to the server. Only the gateway's own ones begin by naming themselves.
+async fn forward(listener: TcpListener, server: SocketAddr, is_cut: Arc<AtomicBool>) {
+    loop {
+        let (mut near, _) = listener.accept().await.unwrap();
+        let is_cut = is_cut.load(Ordering::SeqCst);
+        tokio::spawn(async move {
+            let mut first = [0; 512];
+            let length = near.peek(&mut first).await?;
+            if is_cut && String::from_utf8_lossy(&first[..length]).contains("SETNAME") {
+                return Ok((0, 0));
+            }
+            let mut far = TcpStream::connect(server).await?;
+            near.set_nodelay(true)?;
+            far.set_nodelay(true)?;
+            tokio::io::copy_bidirectional(&mut near, &mut far).await
+        });
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

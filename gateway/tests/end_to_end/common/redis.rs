@@ -15,10 +15,23 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::{Running, verifier, write_client_config};
+use super::{Running, until, verifier, write_client_config};
 
 /// How long a reply may take before a test fails.
 const PATIENCE: Duration = Duration::from_secs(30);
+
+/// The administrator's URL.
+pub const ROOT: Option<&str> = Some("redis://root:root@127.0.0.1");
+
+/// Settings for a server that replicates as the administrator, without delay.
+pub const REPLICATING: &[&str] = &[
+    "--masteruser",
+    "root",
+    "--masterauth",
+    "root",
+    "--repl-diskless-sync-delay",
+    "0",
+];
 
 /// Keys `orders:*` (guarded by `orders/%`), `stock:*` (by `stock/%`), `item:{id}` and
 /// `item:{id}:*` (by `items/{id}`), and free ones `free:*`.
@@ -35,34 +48,61 @@ impl RedisBed {
     }
 
     pub async fn with(settings: &[&str]) -> RedisBed {
+        let bed = RedisBed::bare(settings);
+        bed.make_users().await;
+        bed
+    }
+
+    /// A fresh server without the fence and without an administrator.
+    pub fn bare(settings: &[&str]) -> RedisBed {
         let bed = RedisBed {
             server: lockd_servers::redis::start(settings).unwrap_or_else(|error| panic!("{error}")),
             dir: tempfile::tempdir().unwrap(),
             cell: StaticCell::default(),
         };
         write_client_config(&bed.dir.path().join("client.toml"));
-        bed.make_users().await;
         bed
     }
 
     /// After a restart of a server that does not keep its users.
     pub async fn make_users(&self) {
+        self.make_root().await;
+        self.make_users_as_root().await;
+    }
+
+    /// Creates the administrator on a server without the fence.
+    pub async fn make_root(&self) {
         let mut anybody = Client::connect(self.direct()).await;
         let made = anybody
             .ask(&["ACL", "SETUSER", "root", "on", ">root", "~*", "&*", "+@all"])
             .await;
         assert_eq!(made, "+OK");
-        self.make_users_as_root().await;
     }
 
     /// Once there is an administrator.
     pub async fn make_users_as_root(&self) {
-        install::install(&self.redis(), Some("redis://root:root@127.0.0.1"))
-            .await
-            .unwrap();
+        install::install(&self.redis(), ROOT).await.unwrap();
     }
 
-    /// What `gateway check` objects to.
+    /// Makes this server a replica of another one, and waits for the synchronisation.
+    pub async fn follow(&self, primary: &RedisBed) {
+        let port = primary.server.port().to_string();
+        let said = self
+            .root()
+            .await
+            .ask(&["REPLICAOF", "127.0.0.1", &port])
+            .await;
+        assert_eq!(said, "+OK");
+        self.await_replication("master_link_status:up").await;
+    }
+
+    /// Waits until `INFO replication` contains this text.
+    pub async fn await_replication(&self, text: &str) {
+        let mut root = self.root().await;
+        until(async || root.ask(&["INFO", "replication"]).await.contains(text)).await;
+    }
+
+    /// Returns the problems that `gateway check` finds.
     pub async fn problems(&self) -> Vec<String> {
         let found = gateway::redis::check::check(&self.redis()).await.unwrap();
         let problems = found
@@ -152,6 +192,12 @@ impl RedisBed {
 pub fn with_invoices(text: &str) -> String {
     let rule = "[[guard]]\nkeys = \"invoice:*\"\nlock = \"invoices/%\"\n";
     text.replacen("[[guard]]", &format!("{rule}[[guard]]"), 1)
+}
+
+#[track_caller]
+pub fn assert_code(said: &str, code: &str) {
+    let begins = said.starts_with(&format!("-FENCED {code} "));
+    assert!(begins, "{said} is not {code}");
 }
 
 pub async fn run(gateway: Arc<Gateway>) -> Running {

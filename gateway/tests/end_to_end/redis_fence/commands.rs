@@ -1,7 +1,10 @@
 //! What `gateway check`, `install` and `fences` say of a Redis, and what they mend.
 
+use gateway::findings::Severity;
+use gateway::redis::check::check;
+
 use super::command_of;
-use crate::common::redis::RedisBed;
+use crate::common::redis::{Client, RedisBed};
 use crate::common::run_gateway;
 
 fn gateway(bed: &RedisBed, arguments: &[&str]) -> (Option<i32>, String) {
@@ -86,9 +89,12 @@ async fn the_commands_say_what_is_missing_and_mend_it() {
         assert!(!root.ask(spoil).await.starts_with('-'), "{spoil:?}");
         let (code, text) = gateway(&bed, &["check"]);
         assert!(code == Some(1) && text.contains(named), "{spoil:?}: {text}");
-        let (code, text) = gateway(&bed, &["serve"]);
-        assert!(code == Some(1) && text.contains("gateway check"), "{text}");
-        let (code, text) = gateway(&bed, &["install", "--admin", "redis://root:root@h"]);
+        // The gateway starts in spite of harmless problems.
+        if !named.contains("ECHO") && !named.contains("no user") {
+            let (code, text) = gateway(&bed, &["serve"]);
+            assert!(code == Some(1) && text.contains("gateway check"), "{text}");
+        }
+        let (code, text) = gateway(&bed, &["install", "--admin", "redis://root:root@127.0.0.1"]);
         assert!(code == Some(0) && text.contains("3 guard rules"), "{text}");
         let (code, text) = gateway(&bed, &["check"]);
         assert_eq!(code, Some(0), "{text}");
@@ -118,4 +124,86 @@ async fn the_commands_say_what_is_missing_and_mend_it() {
         .replace(&format!("port = {}", bed.server.port()), "port = 1");
     std::fs::write(&file, text).unwrap();
     assert_eq!(gateway(&bed, &["serve"]).0, Some(3));
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Class {
+    Stops,
+    Harmless,
+    Note,
+}
+
+/// Unsupported servers are in `installing`, and findings on other nodes in `redis_topology`.
+#[tokio::test(flavor = "multi_thread")]
+async fn each_finding_has_its_class() {
+    use Class::{Harmless, Note, Stops};
+    let bed = RedisBed::bare(&[]);
+    let _anonymous = Client::connect(bed.direct()).await;
+    bed.make_users().await;
+    let mut root = bed.root().await;
+    root.ask(&command_of("ACL SETUSER tool on >tool ~* +@all"))
+        .await;
+    let _tool = Client::log_in(bed.direct(), "tool", "tool").await;
+    let follow_itself = format!("REPLICAOF 127.0.0.1 {}", bed.server.port());
+    for (change, words, class) in [
+        ("ACL SETUSER lockd-gateway off", "may not log in", Stops),
+        (
+            "ACL SETUSER lockd-gateway -acl|setuser",
+            "refuses ACL SETUSER",
+            Stops,
+        ),
+        ("ACL SETUSER lockd-gateway -hset", "may not run HSET", Stops),
+        (
+            "ACL SETUSER lockd-gateway -acl|dryrun",
+            "may not look at the fence",
+            Stops,
+        ),
+        (
+            "ACL SETUSER app (+set ~orders:*)",
+            "\"app\" gets around the fence",
+            Stops,
+        ),
+        ("ACL SETUSER default on +@all", "\"default\" is on", Stops),
+        (
+            "ACL SETUSER default +@all",
+            "connections of the user \"default\"",
+            Stops,
+        ),
+        (follow_itself.as_str(), "is a replica", Stops),
+        (
+            "ACL SETUSER lockd:fence resetchannels &rules:x",
+            "other rules",
+            Harmless,
+        ),
+        ("ACL DELUSER app", "there is no user", Harmless),
+        (
+            "ACL SETUSER app clearselectors -echo",
+            "may not run ECHO",
+            Harmless,
+        ),
+        ("PING", "\"root\" can get around", Note),
+        ("PING", "forgets its users", Note),
+        (
+            "ACL SETUSER tool off",
+            "connections of the user \"tool\"",
+            Note,
+        ),
+        ("ACL SETUSER lockd-gateway >older", "other passwords", Note),
+        ("CONFIG SET maxmemory-policy allkeys-lru", "may evict", Note),
+    ] {
+        let said = root.ask(&command_of(change)).await;
+        assert!(!said.starts_with('-'), "{change}: {said}");
+        let findings = check(&bed.redis()).await.unwrap();
+        let finding = findings.iter().find(|one| one.what.contains(words));
+        let found = finding.map(|one| match (one.severity, one.opens) {
+            (_, true) => Stops,
+            (Severity::Problem, false) => Harmless,
+            (Severity::Note, false) => Note,
+        });
+        assert_eq!(found, Some(class), "{change}: {findings:?}");
+        let stops = findings.iter().any(|one| one.opens);
+        assert_eq!(stops, class == Stops, "{change}: {findings:?}");
+        root.ask(&["REPLICAOF", "NO", "ONE"]).await;
+        bed.make_users_as_root().await;
+    }
 }

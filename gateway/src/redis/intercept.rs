@@ -1,0 +1,98 @@
+//! Decides which of a client's commands the gateway does not forward. Pure.
+
+/// A command that the gateway handles itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Intercepted {
+    /// `FENCE TICKET`, with its tickets separated by spaces. Empty releases the tickets.
+    Tickets(String),
+    /// A login as the gateway's own user, which may change every user's rights.
+    OwnLogin,
+    /// Bytes that may be a login, but are too long or too malformed to tell whose.
+    Unreadable,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Filter {
+    own_user: String,
+}
+
+impl Filter {
+    pub(super) fn new(own_user: &str) -> Filter {
+        Filter {
+            own_user: own_user.to_owned(),
+        }
+    }
+
+    /// Whether the scanner must read the arguments of the command with this name.
+    pub(super) fn reads(&self, name: &[u8]) -> bool {
+        may_log_in(name) || is(name, "fence") || is(name, "client")
+    }
+
+    /// Classifies a complete command. `None` lets it pass.
+    pub(super) fn intercept(&self, words: &[&[u8]]) -> Option<Intercepted> {
+        match words {
+            [fence, ticket, tickets @ ..] if is(fence, "fence") && is(ticket, "ticket") => {
+                // Invalid UTF-8 is refused later as a malformed ticket.
+                let tickets = String::from_utf8_lossy(&tickets.join(&b' ')).into_owned();
+                Some(Intercepted::Tickets(tickets))
+            }
+            _ => self.is_own_login(words).then_some(Intercepted::OwnLogin),
+        }
+    }
+
+    /// Whether an inline command, which may contain quotes and escapes, logs in as the gateway.
+    pub(super) fn is_own_inline_login(&self, line: &[u8]) -> bool {
+        let line = unquoted(line);
+        let words: Vec<&[u8]> = line.split(is_space).filter(|w| !w.is_empty()).collect();
+        self.is_own_login(&words)
+    }
+
+    fn is_own_login(&self, words: &[&[u8]]) -> bool {
+        let names_own_user = |three: &[&[u8]]| match three {
+            [auth, user, _password] => is(auth, "auth") && *user == self.own_user.as_bytes(),
+            _ => false,
+        };
+        words.first().is_some_and(|name| may_log_in(name)) && words.windows(3).any(names_own_user)
+    }
+}
+
+/// Whether the command with this name can carry a login.
+pub(super) fn may_log_in(name: &[u8]) -> bool {
+    is(name, "auth") || is(name, "hello")
+}
+
+/// Whether an inline command that starts with these bytes can be a login.
+pub(super) fn may_begin_login(start: &[u8]) -> bool {
+    let start = unquoted(start);
+    let name = start.split(is_space).find(|word| !word.is_empty());
+    // A short name may be cut off, and continue in the next bytes.
+    name.is_none_or(|name| may_log_in(name) || name.len() < 8 && start.ends_with(name))
+}
+
+fn is(word: &[u8], name: &str) -> bool {
+    word.eq_ignore_ascii_case(name.as_bytes())
+}
+
+/// C's `isspace`, which includes the vertical tab.
+fn is_space(byte: &u8) -> bool {
+    byte.is_ascii_whitespace() || *byte == 0x0b
+}
+
+/// Removes quotes and resolves escapes. This is exact only for words such as command and user names,
+/// which contain neither quotes nor spaces.
+fn unquoted(mut line: &[u8]) -> Vec<u8> {
+    let digit = |byte: &u8| char::from(*byte).to_digit(16);
+    let mut plain = Vec::with_capacity(line.len());
+    while let [byte, rest @ ..] = line {
+        line = rest;
+        if let (b'\\', [b'x', high, low, after @ ..]) = (byte, rest)
+            && let (Some(high), Some(low)) = (digit(high), digit(low))
+        {
+            plain.push((high * 16 + low) as u8);
+            line = after;
+        } else if !b"\"'\\".contains(byte) {
+            plain.push(*byte);
+        }
+    }
+    plain
+}

@@ -1,0 +1,138 @@
+//! An old holder cannot write after the servers have changed roles, whether or not its gateway saw
+//! that happen.
+
+use rustix::process::Signal;
+
+use crate::common::redis::{REPLICATING, RedisBed, assert_code, command, show};
+use crate::common::{granted, start_gateway};
+
+/// A primary and its replica, each with the fence.
+async fn pair() -> (RedisBed, RedisBed) {
+    let (one, two) = (RedisBed::with(REPLICATING), RedisBed::with(REPLICATING));
+    let (one, two) = (one.await, two.await);
+    two.follow(&one).await;
+    (one, two)
+}
+
+async fn switch_over(primary: &RedisBed) {
+    primary.await_replication("state=online").await;
+    assert_eq!(primary.root().await.ask(&["FAILOVER"]).await, "+OK");
+    primary.await_replication("master_link_status:up").await;
+}
+
+async fn promote(replica: &RedisBed) {
+    let said = replica.root().await.ask(&["REPLICAOF", "NO", "ONE"]).await;
+    assert_eq!(said, "+OK");
+}
+
+/// Admits token 6 and writes under it.
+async fn write_as_successor(primary: &RedisBed) {
+    let gateway = primary.gateway().await;
+    let mut new = primary.holder(gateway.address, &[("orders/1", 6)]).await;
+    assert_eq!(new.ask(&["SET", "orders:1", "new"]).await, "+OK");
+}
+
+async fn has_registrations(bed: &RedisBed) -> bool {
+    let users = bed.root().await.ask(&["ACL", "USERS"]).await;
+    users.contains("fence:app:")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_successor_revokes_holders_on_the_former_primary() {
+    let (one, two) = pair().await;
+    // The first admission draws a token, and the process has no lock service to draw it from.
+    let other = one.gateway().await;
+    one.holder(other.address, &[("stock/1", 1)]).await;
+    drop(other);
+    let paused = start_gateway(&one.config_file());
+    let mut old = one.holder(paused.address, &[("orders/1", 5)]).await;
+    assert_eq!(old.ask(&["SET", "orders:1", "old"]).await, "+OK");
+    paused.signal(Signal::STOP);
+    old.send(&command(&["SET", "orders:1", "stale"])).await;
+
+    switch_over(&one).await;
+    write_as_successor(&two).await;
+    // The server itself would refuse the write, without any help from the paused gateway.
+    assert!(!has_registrations(&one).await);
+    switch_over(&two).await;
+    paused.signal(Signal::CONT);
+    assert_eq!(old.reply().await, "closed");
+    assert_eq!(one.root().await.ask(&["GET", "orders:1"]).await, "$new");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_paused_gateway_forwards_nothing_to_another_history() {
+    let (one, two) = pair().await;
+    let other = one.gateway().await;
+    one.holder(other.address, &[("stock/1", 1)]).await;
+    drop(other);
+    let paused = start_gateway(&one.config_file());
+    let mut old = one.holder(paused.address, &[("orders/1", 5)]).await;
+    paused.signal(Signal::STOP);
+    old.send(&command(&["SET", "orders:1", "stale"])).await;
+
+    // The former primary is no replica yet when the successor is admitted, so it is not visited.
+    promote(&two).await;
+    write_as_successor(&two).await;
+    one.follow(&two).await;
+    promote(&one).await;
+    assert!(has_registrations(&one).await);
+    paused.signal(Signal::CONT);
+    assert_eq!(old.reply().await, "closed");
+    assert_eq!(one.root().await.ask(&["GET", "orders:1"]).await, "$new");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_promotion_begins_an_era_even_with_unchanged_marks() {
+    let (mut one, two) = pair().await;
+    let gateway = one.gateway().await;
+    let mut old = one.holder(gateway.address, &[("orders/1", 5)]).await;
+    switch_over(&one).await;
+    // An idle holder is closed as soon as the gateway sees the replica.
+    assert_eq!(old.reply().await, "closed");
+    drop(gateway);
+    switch_over(&two).await;
+
+    one.cell = granted(&[("orders/1", 6)], 100);
+    let gateway = one.gateway().await;
+    let mut app = one.app(gateway.address).await;
+    assert_code(&app.show(&[("orders/1", 5)]).await, "FN001");
+    assert_eq!(app.show(&[("orders/1", 6)]).await, "+OK");
+    // The first replica of a promoted primary must not begin yet another era.
+    let three = RedisBed::with(REPLICATING).await;
+    three.follow(&one).await;
+    one.holder(gateway.address, &[("stock/1", 101)]).await;
+    assert_eq!(app.ask(&["SET", "orders:1", "new"]).await, "+OK");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_session_is_never_admitted_on_another_server() {
+    let (one, two) = (RedisBed::new().await, RedisBed::new().await);
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = |port: u16| format!("port = {port}\n");
+    let moving = port(listener.local_addr().unwrap().port());
+    let text = one.config_text().replace(&port(one.server.port()), &moving);
+    let (address, current) = tokio::sync::watch::channel(one.direct());
+    tokio::spawn(async move {
+        while let Ok((mut near, _)) = listener.accept().await {
+            let server = *current.borrow();
+            let mut far = tokio::net::TcpStream::connect(server).await.unwrap();
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut near, &mut far).await });
+        }
+    });
+    let gateway = one.gateway_of(&text, |_| {}).await;
+    let mut before = one.holder(gateway.address, &[("orders/1", 5)]).await;
+    address.send_replace(two.direct());
+
+    // The gateway's own connections follow a session that has reached the other server.
+    let mut after = two.holder(gateway.address, &[("orders/1", 6)]).await;
+    assert_eq!(after.ask(&["SET", "orders:1", "new"]).await, "+OK");
+    // The first session can be neither admitted nor released any more, so it is closed.
+    before.send(&show(&[("orders/1", 7)])).await;
+    assert_code(&before.reply().await, "FN004");
+    assert_eq!(before.reply().await, "closed");
+    let mut root = two.root().await;
+    let mark = ["HGET", "lockd:fence", "m:orders/1"];
+    assert!(root.ask(&mark).await.starts_with("$6 "));
+    assert_eq!(after.ask(&["SET", "orders:1", "newer"]).await, "+OK");
+}
