@@ -11,7 +11,7 @@ use std::process::Command;
 
 use crate::{Failure, packages, step, workspace_root};
 
-/// What the package needs of others.
+/// The tools and libraries that the checks need.
 const REQUIREMENTS: &str = "tests/requirements.txt";
 
 /// Builds and checks the package, with these variables for all that is started.
@@ -51,7 +51,7 @@ pub(crate) fn check(variables: &[(&'static str, OsString)]) -> Result<(), Failur
     run("ruff", &["check"])?;
     run("ruff", &["format", "--check"])?;
     run("mypy", &[])?;
-    // That what mypy believes of the Rust code is true.
+    // Checks that the type stub matches the Rust code.
     run("stubtest", &["lockd._lockd", "--ignore-disjoint-bases"])?;
     run("pytest", &["--quiet"])
 }

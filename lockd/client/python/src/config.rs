@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use lockd_client::{Cells, Client, ClientBuilder};
+use lockd_client::{Cells, ClientBuilder, ConfigSource};
 use pyo3::prelude::*;
 
 use crate::errors::Exception;
@@ -14,50 +14,85 @@ use crate::seconds::Seconds;
 #[pyclass(frozen)]
 pub(crate) struct Config {
     pub(crate) cells: Cells,
-    settings: ClientBuilder,
-    description: Option<String>,
+    /// `None` if an environment variable holds the identity.
+    path: Option<PathBuf>,
 }
 
 #[pymethods]
 impl Config {
+    /// Reads a file, or without one the configuration that the environment names.
+    #[new]
+    fn load(path: Option<PathBuf>) -> Result<Config, Exception> {
+        let source = match path {
+            Some(path) => ConfigSource::File(path),
+            None => ConfigSource::from_env()?,
+        };
+        let ConfigSource::File(path) = source else {
+            let cells = source.load()?;
+            return Ok(Config { cells, path: None });
+        };
+        // A daemon has another working directory when it reloads.
+        let path = std::path::absolute(path).map_err(PyErr::from)?;
+        Ok(Config {
+            cells: Cells::load(&path)?,
+            path: Some(path),
+        })
+    }
+
+    /// Reads the same source again.
+    fn reload(&self) -> Result<Config, Exception> {
+        Config::load(self.path.clone())
+    }
+}
+
+#[pyclass(frozen)]
+#[derive(Clone)]
+pub(crate) struct Settings {
+    ttl: Option<Seconds>,
+    description: Option<String>,
+    labels: Option<BTreeMap<String, String>>,
+    connect_timeout: Option<Seconds>,
+    request_timeout: Option<Seconds>,
+}
+
+#[pymethods]
+impl Settings {
     #[new]
     #[pyo3(signature = (
-        path, *, ttl=None, description=None, labels=None, connect_timeout=None, request_timeout=None
+        *, ttl=None, description=None, labels=None, connect_timeout=None, request_timeout=None
     ))]
-    fn load(
-        path: PathBuf,
+    fn new(
         ttl: Option<Seconds>,
         description: Option<String>,
         labels: Option<BTreeMap<String, String>>,
         connect_timeout: Option<Seconds>,
         request_timeout: Option<Seconds>,
-    ) -> Result<Config, Exception> {
-        let cells = Cells::load(path)?;
-        let mut settings = Client::builder().cells(cells.clone());
-        if let Some(Seconds(ttl)) = ttl {
-            settings = settings.ttl(ttl);
-        }
-        for (key, value) in labels.into_iter().flatten() {
-            settings = settings.label(key, value);
-        }
-        if let Some(Seconds(timeout)) = connect_timeout {
-            settings = settings.connect_timeout(timeout);
-        }
-        if let Some(Seconds(timeout)) = request_timeout {
-            settings = settings.request_timeout(timeout);
-        }
-        Ok(Config {
-            cells,
-            settings,
+    ) -> Settings {
+        Settings {
+            ttl,
             description,
-        })
+            labels,
+            connect_timeout,
+            request_timeout,
+        }
     }
 }
 
-impl Config {
-    /// The settings of a client. The program describes it unless a setting does.
-    pub(crate) fn settings(&self, program: String) -> ClientBuilder {
-        let description = self.description.clone().unwrap_or(program);
-        self.settings.clone().description(description)
+impl Settings {
+    /// Applies the settings. `program` describes the client unless a setting does.
+    pub(crate) fn apply(self, mut builder: ClientBuilder, program: String) -> ClientBuilder {
+        if let Some(Seconds(ttl)) = self.ttl {
+            builder = builder.ttl(ttl);
+        }
+        for (key, value) in self.labels.into_iter().flatten() {
+            builder = builder.label(key, value);
+        }
+        if let Some(Seconds(timeout)) = self.connect_timeout {
+            builder = builder.connect_timeout(timeout);
+        }
+        if let Some(Seconds(timeout)) = self.request_timeout {
+            builder = builder.request_timeout(timeout);
+        }
+        builder.description(self.description.unwrap_or(program))
     }
 }

@@ -11,7 +11,7 @@ use crate::operation::Operation;
 #[derive(Clone)]
 pub(crate) struct Connected {
     pub(crate) client: Client,
-    runtime: Handle,
+    pub(crate) runtime: Handle,
 }
 
 impl Connected {
@@ -25,7 +25,7 @@ impl Connected {
     pub(crate) fn operation<T>(
         &self,
         work: impl Future<Output = Result<T, Exception>> + Send + 'static,
-    ) -> PyResult<Operation>
+    ) -> Operation
     where
         T: for<'py> IntoPyObject<'py> + Send + 'static,
     {
@@ -43,7 +43,7 @@ impl Connected {
     pub(crate) fn background<T>(
         &self,
         work: impl Future<Output = Result<T, Exception>> + Send + 'static,
-    ) -> PyResult<Operation>
+    ) -> Operation
     where
         T: for<'py> IntoPyObject<'py> + Send + 'static,
     {

@@ -40,6 +40,6 @@ impl Observer {
         Ok(connected.operation(async move {
             let leader = observer.lock().await.next().await?;
             Ok(leader.map(Leader::from))
-        })?)
+        }))
     }
 }

@@ -7,6 +7,7 @@ use lockd_client::{
     AcquireError, ConfigError, ConnectError, ErrorKind, MetadataError, QueryError, ReleaseError,
     WatchError,
 };
+use lockd_testkit::KitError;
 use pyo3::{PyErr, Python};
 
 pyo3::import_exception!(lockd._errors, DefiniteError);
@@ -118,6 +119,15 @@ impl From<MetadataError> for Exception {
             MetadataError::TooLong(_) => Exception::invalid(&error),
             MetadataError::Lost(_) => Exception::lost(error),
             _ => Exception::of_kind(error.kind(), &error),
+        }
+    }
+}
+
+impl From<KitError> for Exception {
+    fn from(error: KitError) -> Exception {
+        match error {
+            KitError::Connect(error) => error.into(),
+            _ => Exception::of_kind(ErrorKind::Definite, &error),
         }
     }
 }

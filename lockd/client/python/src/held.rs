@@ -46,6 +46,8 @@ struct Hold {
     /// Why the lock was lost before it was released.
     loss: OnceLock<String>,
     released: watch::Sender<bool>,
+    /// Set when Python declares the lock lost.
+    abandoned: watch::Sender<bool>,
 }
 
 impl Held {
@@ -62,6 +64,7 @@ impl Held {
                 guard: RwLock::new(Some(guard)),
                 loss: OnceLock::new(),
                 released: watch::Sender::new(false),
+                abandoned: watch::Sender::new(false),
             })),
         }
     }
@@ -80,7 +83,6 @@ impl Hold {
 
     async fn release(&self) -> Result<Option<bool>, Exception> {
         self.loss();
-        self.released.send_replace(true);
         let Some(guard) = self.guard.write().await.take() else {
             return Ok(None);
         };
@@ -118,16 +120,26 @@ impl Held {
         let guard = held.guard.try_read().ok();
         let lost = guard.and_then(|guard| guard.as_ref().map(LockGuard::lost_owned));
         let mut released = held.released.subscribe();
+        let mut abandoned = held.abandoned.subscribe();
         let hold = Arc::downgrade(held);
         Ok(held.connected.operation(async move {
             if let Some(lost) = lost {
                 tokio::select! {
                     reason = lost => return Ok(Some(reason.to_string())),
                     _ = released.wait_for(|released| *released) => {}
+                    _ = abandoned.wait_for(|abandoned| *abandoned) => {}
                 }
             }
             Ok(hold.upgrade().and_then(|hold| hold.loss()))
-        })?)
+        }))
+    }
+
+    /// Reports the lock as lost from now on, although the session still holds it.
+    fn abandon(&self, reason: String) {
+        if let Ok(hold) = self.hold.get() {
+            hold.loss.get_or_init(|| reason);
+            hold.abandoned.send_replace(true);
+        }
     }
 
     fn set_metadata(&self, metadata: Metadata) -> Result<Operation, Exception> {
@@ -139,16 +151,17 @@ impl Held {
                 Some(guard) => Ok(guard.set_metadata(metadata).await?.0),
                 None => Err(Exception::lost("it was released")),
             }
-        })?)
+        }))
     }
 
     /// Gives the lock back, and waits for the cell to confirm. A child process that was forked
     /// within a `with` block leaves the lock with its parent.
     fn release(&self) -> Result<Operation, Exception> {
         let Ok(hold) = self.hold.get().cloned() else {
-            return Ok(Operation::new(None, async { Ok(None::<bool>) })?);
+            return Ok(Operation::new(None, async { Ok(None::<bool>) }));
         };
+        hold.released.send_replace(true);
         let connected = hold.connected.clone();
-        Ok(connected.background(async move { hold.release().await })?)
+        Ok(connected.background(async move { hold.release().await }))
     }
 }

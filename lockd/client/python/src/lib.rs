@@ -9,10 +9,13 @@ mod connected;
 mod election;
 mod errors;
 mod held;
+mod memory_cell;
 mod operation;
 mod process;
 mod seconds;
 mod session;
+mod wakeups;
+mod who;
 
 use pyo3::prelude::*;
 
@@ -21,17 +24,21 @@ mod _lockd {
     use pyo3::prelude::*;
 
     #[pymodule_export]
-    use super::config::Config;
+    use super::config::{Config, Settings};
     #[pymodule_export]
     use super::election::Observer;
     #[pymodule_export]
     use super::held::Held;
+    #[pymodule_export]
+    use super::memory_cell::MemoryCell;
     #[pymodule_export]
     use super::operation::Operation;
     #[pymodule_export]
     use super::process::{after_fork, after_fork_in_child, before_fork, generation};
     #[pymodule_export]
     use super::session::{Acquisition, Session};
+    #[pymodule_export]
+    use super::wakeups::Wakeups;
 
     #[pymodule_init]
     fn init(py: Python<'_>) {

@@ -6,6 +6,7 @@ use pyo3::prelude::*;
 
 use crate::errors::InvalidArgument;
 
+#[derive(Clone, Copy)]
 pub(crate) struct Seconds(pub(crate) Duration);
 
 impl FromPyObject<'_, '_> for Seconds {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use lockd_client::{AcquireError, Client, LockBuilder, Mode, Wait};
 use pyo3::prelude::*;
 
-use crate::config::Config;
+use crate::config::{Config, Settings};
 use crate::connected::Connected;
 use crate::election::{Leader, Observer};
 use crate::errors::{Exception, TimedOut};
@@ -13,11 +13,16 @@ use crate::held::{Held, Metadata};
 use crate::operation::Operation;
 use crate::process::ProcessLocal;
 use crate::seconds::Seconds;
+use crate::who::Who;
 
 #[pyclass(frozen)]
 pub(crate) struct Session(ProcessLocal<Connected>);
 
 impl Session {
+    pub(crate) fn new(connected: Connected) -> Session {
+        Session(ProcessLocal::new(connected))
+    }
+
     fn acquisition(
         &self,
         names: String,
@@ -36,11 +41,11 @@ impl Session {
 impl Session {
     /// Connects to the cell and opens a session.
     #[staticmethod]
-    fn connect(config: &Config, program: String) -> PyResult<Operation> {
-        let settings = config.settings(program);
+    fn connect(config: &Config, settings: &Settings, program: String) -> Operation {
+        let builder = Client::builder().cells(config.cells.clone());
+        let builder = settings.clone().apply(builder, program);
         Operation::new(None, async {
-            let connected = Connected::new(settings.connect().await?)?;
-            Ok(Session(ProcessLocal::new(connected)))
+            Ok(Session::new(Connected::new(builder.connect().await?)?))
         })
     }
 
@@ -75,10 +80,16 @@ impl Session {
         self.acquisition(names, |client| client.any_of(wants(exclusive, shared)))
     }
 
+    fn who(&self, name: String) -> Result<Operation, Exception> {
+        let connected = self.0.get()?;
+        let client = connected.client.clone();
+        Ok(connected.operation(async move { Ok(client.who(name).await?.map(Who::from)) }))
+    }
+
     fn leader(&self, name: String) -> Result<Operation, Exception> {
         let connected = self.0.get()?;
         let election = connected.client.election(name);
-        Ok(connected.operation(async move { Ok(election.leader().await?.map(Leader::from)) })?)
+        Ok(connected.operation(async move { Ok(election.leader().await?.map(Leader::from)) }))
     }
 
     fn observe(&self, name: String) -> Result<Observer, Exception> {
@@ -95,7 +106,7 @@ impl Session {
         Ok(connected.operation(async move {
             client.close().await;
             Ok(None::<bool>)
-        })?)
+        }))
     }
 }
 
@@ -161,6 +172,6 @@ impl Acquisition {
                 }
                 (guard, _) => Ok(Held::new(guard?, held_by)),
             }
-        })?)
+        }))
     }
 }

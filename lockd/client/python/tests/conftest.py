@@ -1,20 +1,22 @@
-"""A cell of three nodes for all tests, and clients of it."""
+"""A cell of three nodes for all tests, clients of it, and databases behind gateways."""
 
 from __future__ import annotations
 
+import functools
 import subprocess
 import sys
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+import databases
 import pytest
 from programs import program
 
 import lockd
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
     from pathlib import Path
 from subprocess import PIPE, STDOUT, Popen
 
@@ -62,6 +64,15 @@ def cell(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cell]:
         assert is_ready, (directory / "log").read_text()
         yield Cell(directory / "cell", process)
         process.terminate()
+
+
+@pytest.fixture(scope="session")
+def servers(cell: Cell) -> Iterator[Callable[[str], databases.Server]]:
+    """Return a function that starts "postgres", "mariadb" or "redis" at its first use."""
+    with ExitStack() as running:
+        yield functools.cache(
+            lambda kind: running.enter_context(getattr(databases, kind)(cell.directory))
+        )
 
 
 @pytest.fixture

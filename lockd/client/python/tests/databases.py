@@ -11,7 +11,7 @@ import tempfile
 import time
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from programs import program
 
@@ -24,9 +24,18 @@ USER = "nobody" if os.geteuid() == 0 else None
 START_SECONDS_MAX = 60
 
 
+class Server(NamedTuple):
+    """A database behind a gateway."""
+
+    kind: str
+    # The gateway's port, and the server's own.
+    port: int
+    direct: int
+
+
 @contextmanager
-def postgres(cell: Path) -> Iterator[int]:
-    """The port of a gateway in front of PostgreSQL."""
+def postgres(cell: Path) -> Iterator[Server]:
+    """Run a gateway in front of PostgreSQL."""
     with _directory() as directory:
         # Debian keeps the server's programs out of the PATH.
         server = shutil.which("postgres") or max(Path("/usr/lib/postgresql").glob("*/bin/postgres"))
@@ -34,13 +43,15 @@ def postgres(cell: Path) -> Iterator[int]:
         data, port = f"{directory}/data", str(_free_port())
         make = [f"{binaries}/initdb", "-D", data, "-A", "trust", "-U", "postgres", "--no-sync"]
         subprocess.run(make, user=USER, check=True, capture_output=True)
-        serve = [f"{binaries}/postgres", "-D", data, "-p", port, "-k", str(directory)]
+        serve = [f"{binaries}/postgres", "-D", data, "-p", port, "-k", str(directory), "-F"]
         with _running(serve, "ready to accept", directory, user=USER, end=signal.SIGINT):
             sql = """
                 create role app login;
                 create table orders (id bigint primary key, shipped boolean);
                 insert into orders values (42, false);
                 grant select, update on orders to app;
+                create table writes (n bigint generated always as identity, id int, token bigint);
+                grant select, insert on writes to app;
             """
             psql = [f"{binaries}/psql", "-h", "127.0.0.1", "-p", port, "-U", "postgres"]
             subprocess.run([*psql, "-c", sql], check=True, capture_output=True)
@@ -50,15 +61,18 @@ def postgres(cell: Path) -> Iterator[int]:
                 [[guard]]
                 table = "public.orders"
                 lock = "orders/%"
+                [[guard]]
+                table = "public.writes"
+                lock = "orders/%"
             """
             admin = f"postgres://postgres@127.0.0.1:{port}/postgres"
             with _gateway(cell, directory, upstream, admin) as address:
-                yield address
+                yield Server("postgres", address, int(port))
 
 
 @contextmanager
-def mariadb(cell: Path) -> Iterator[int]:
-    """The port of a gateway in front of MariaDB."""
+def mariadb(cell: Path) -> Iterator[Server]:
+    """Run a gateway in front of MariaDB."""
     with _directory() as directory:
         port, socket_file = _free_port(), directory / "socket"
         files = ["--no-defaults", f"--datadir={directory}/data", f"--tmpdir={directory}"]
@@ -67,13 +81,15 @@ def mariadb(cell: Path) -> Iterator[int]:
         subprocess.run(make, user=USER, check=True, capture_output=True)
         found = shutil.which("mariadbd") or "/usr/sbin/mariadbd"
         listen = [f"--socket={socket_file}", "--bind-address=127.0.0.1", f"--port={port}"]
-        with _running([found, *files, *listen], "ready for connections", directory, user=USER):
+        serve = [found, *files, *listen, "--innodb-flush-log-at-trx-commit=0"]
+        with _running(serve, "ready for connections", directory, user=USER):
             sql = """
                 create database shop;
                 create table shop.orders (id bigint primary key, shipped boolean);
                 insert into shop.orders values (42, false);
                 create user app@'%';
-                grant select, update on shop.* to app@'%';
+                create table shop.writes (n serial, id int, token bigint);
+                grant select, insert, update on shop.* to app@'%';
             """
             mysql = ["mariadb", "--no-defaults", f"--socket={socket_file}", "-u", "root"]
             subprocess.run([*mysql, "-e", sql], check=True, capture_output=True)
@@ -83,15 +99,18 @@ def mariadb(cell: Path) -> Iterator[int]:
                 [[guard]]
                 table = "orders"
                 lock = "orders/%"
+                [[guard]]
+                table = "writes"
+                lock = "orders/%"
             """
             admin = f"mysql://root@127.0.0.1:{port}"
             with _gateway(cell, directory, upstream, admin) as address:
-                yield address
+                yield Server("mariadb", address, port)
 
 
 @contextmanager
-def redis(cell: Path) -> Iterator[int]:
-    """The port of a gateway in front of Redis."""
+def redis(cell: Path) -> Iterator[Server]:
+    """Run a gateway in front of Redis."""
     with _directory() as directory:
         port = _free_port()
         settings = f'bind 127.0.0.1\nport {port}\nsave ""\nuser admin on >secret ~* &* +@all\n'
@@ -113,7 +132,7 @@ def redis(cell: Path) -> Iterator[int]:
             """
             admin = f"redis://admin:secret@127.0.0.1:{port}"
             with _gateway(cell, directory, upstream, admin) as address:
-                yield address
+                yield Server("redis", address, port)
 
 
 @contextmanager

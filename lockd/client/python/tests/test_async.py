@@ -93,6 +93,6 @@ def test_a_client_can_be_connected_and_closed_by_a_task(client: lockd.Client, ce
             assert await lock.aset_metadata("busy") > 0
         with pytest.raises(lockd.LockLost, match="closed"):
             lock.check()
-        await client.lock("own", wait=0)
+        await (await client.lock("own", wait=0)).arelease()
 
     asyncio.run(main())

@@ -52,7 +52,8 @@ def test_a_lock_without_a_block_is_held_until_it_is_released_or_forgotten(
     lock.release()  # nothing is left to give back
     forgotten = other.lock("loose", wait=0).acquire()
     forgotten.lost.add_callback(print)
-    del forgotten
+    with pytest.warns(RuntimeWarning, match="lock loose was released by garbage collection"):
+        del forgotten
     client.lock("loose", wait=30).acquire().release()
 
 

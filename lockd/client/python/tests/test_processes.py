@@ -214,7 +214,8 @@ def test_a_program_ends_although_threads_wait(cell: Cell, client: lockd.Client) 
     source = """
 import threading
 threading.Thread(target=lambda: client.lock("held").acquire(), daemon=True).start()
-client.lock("mine").acquire().lost.add_callback(print)
+mine = client.lock("mine").acquire()
+mine.lost.add_callback(print)
 """
     with client.lock("held"), cell.python(source) as process:
         said, _ = process.communicate(timeout=PATIENCE)

@@ -1,7 +1,8 @@
-"""The recipes of the manual for shells and Python, with the programs that they are for."""
+"""The manual's recipes for shells and Python, and the examples of its page on Python."""
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 import sys
@@ -9,17 +10,22 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import asyncpg
 import celery.exceptions
-import databases
 import psycopg
 import pytest
 from celery.contrib.testing.worker import start_worker
+from libraries import conninfo
 from programs import program
 
-if TYPE_CHECKING:
-    from conftest import Cell
+import lockd
+import lockd.testing
 
-    import lockd
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from conftest import Cell
+    from databases import Server
 
 GUIDE = Path(__file__).parents[4] / "docs/recipes.md"
 
@@ -107,12 +113,65 @@ def test_a_task_of_celery_is_tried_again_while_another_one_has_the_lock(
         result.get(timeout=60)
 
 
-def test_a_view_of_django_writes_through_the_gateway(cell: Cell, here: Path) -> None:
-    with databases.postgres(cell.directory) as port:
-        server = {"ENGINE": "django.db.backends.postgresql", "HOST": "127.0.0.1", "PORT": port}
-        settings = {"DATABASES": {"default": server | {"NAME": "postgres", "USER": "app"}}}
-        configure = f"from django.conf import settings\nsettings.configure(**{settings})"
-        (here / "shop.py").write_text(f"{configure}\n{recipe('Django')}\nship(None, 42)\n")
-        subprocess.run([sys.executable, "shop.py"], check=True)
-        with psycopg.connect(f"host=127.0.0.1 port={port} dbname=postgres user=app") as connection:
-            assert connection.execute("select shipped from orders").fetchone() == (True,)
+@pytest.fixture
+def port(servers: Callable[[str], Server], client: lockd.Client) -> int:
+    """Return the port of a gateway, behind which the order 42 is not shipped."""
+    port = servers("postgres").port
+    with psycopg.connect(conninfo(port)) as connection:
+        with client.lock("orders/42") as lock, lock.fenced(connection):
+            connection.execute("update orders set shipped = false")
+    return port
+
+
+def is_shipped(port: int) -> bool:
+    with psycopg.connect(conninfo(port)) as connection:
+        return connection.execute("select shipped from orders").fetchall() == [(True,)]
+
+
+@pytest.mark.parametrize("options", [{}, {"ATOMIC_REQUESTS": True, "CONN_MAX_AGE": 60}])
+def test_a_view_of_django_writes_through_the_gateway(
+    here: Path, port: int, options: dict[str, object]
+) -> None:
+    server = {"ENGINE": "django.db.backends.postgresql", "HOST": "127.0.0.1", "PORT": port}
+    database = server | {"NAME": "postgres", "USER": "app"} | options
+    settings = {
+        "DATABASES": {"default": database},
+        "ROOT_URLCONF": "__main__",
+        "ALLOWED_HOSTS": ["*"],
+    }
+    configure = f"from django.conf import settings\nsettings.configure(**{settings})"
+    request = """
+import django.test, django.urls
+django.setup()
+urlpatterns = [django.urls.path("ship/<int:order>", ship)]
+assert django.test.Client().post("/ship/42").content == b"shipped"
+assert client.who("orders/42") is None
+"""
+    (here / "shop.py").write_text(f"{configure}\n{recipe('Django')}{request}")
+    subprocess.run([sys.executable, "shop.py"], check=True)
+    assert is_shipped(port)
+
+
+def test_the_examples_of_the_python_page_work(port: int) -> None:
+    page = GUIDE.with_name("python.md").read_text()
+    first, coroutine, decorator, test = [
+        it.partition("```")[0] for it in page.split("```python\n")[1:]
+    ]
+    names: dict[str, Any] = {"DATABASE_URL": conninfo(port).replace("://", "+psycopg://")}
+
+    async def ship() -> None:
+        async with asyncpg.create_pool(conninfo(port), min_size=1) as pool:
+            await names["ship"](pool, 42)
+
+    exec(first, names)
+    assert is_shipped(port)
+    exec(decorator, names)
+    assert not is_shipped(port)
+    exec(coroutine, names)
+    asyncio.run(ship())
+    assert is_shipped(port)
+    exec(test, names)
+    with lockd.testing.Cell() as cell:
+        names["test_a_lost_lock_stops_the_work"](cell)
+    names["client"].close()
+    names["engine"].dispose()

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import asyncpg
-import databases
 import django
 import django.conf
 import django.db.utils
@@ -25,9 +24,10 @@ import sqlalchemy.ext.asyncio
 import sqlalchemy.orm
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
+    from collections.abc import Awaitable, Callable
 
     from conftest import Cell
+    from databases import Server
 
     import lockd
 
@@ -41,22 +41,19 @@ GUIDE = Path(__file__).parents[4] / "docs/clients.md"
 UPDATE = "update orders set shipped = true where id = 42"
 
 
-@pytest.fixture(scope="module")
-def postgres(cell: Cell) -> Iterator[int]:
-    with databases.postgres(cell.directory) as port:
-        yield port
+@pytest.fixture
+def postgres(servers: Callable[[str], Server]) -> int:
+    return servers("postgres").port
 
 
-@pytest.fixture(scope="module")
-def mariadb(cell: Cell) -> Iterator[int]:
-    with databases.mariadb(cell.directory) as port:
-        yield port
+@pytest.fixture
+def mariadb(servers: Callable[[str], Server]) -> int:
+    return servers("mariadb").port
 
 
-@pytest.fixture(scope="module")
-def redis_server(cell: Cell) -> Iterator[int]:
-    with databases.redis(cell.directory) as port:
-        yield port
+@pytest.fixture
+def redis_server(servers: Callable[[str], Server]) -> int:
+    return servers("redis").port
 
 
 def dbapi(connection: Any) -> Opened:

@@ -2,9 +2,9 @@
 
     import lockd
 
-    client = lockd.connect("client.toml")
-    with client.lock("orders/42", wait=5) as lock:
-        lock.show(connection)  # the gateway refuses the writes of earlier holders from now on
+    client = lockd.Client()
+    with client.lock("orders/42", wait=5) as lock, lock.fenced(engine) as session:
+        ...  # one transaction, which the database refuses if the lock has a newer holder
 
 Methods that wait have an async twin whose name begins with `a`; `with` and `async with` take the
 same locks.
@@ -19,12 +19,16 @@ from lockd._errors import (
     Error,
     InvalidArgument,
     LockLost,
+    NoGateway,
     NotAvailable,
     RetryError,
     TimedOut,
     UnknownError,
 )
-from lockd._lock import Lock, Lost
+from lockd._fenced import Fenced
+from lockd._lock import Lock
+from lockd._lost import Lost
+from lockd._who import Holder, Waiter, Who
 
 __all__ = [
     "Acquisition",
@@ -33,14 +37,19 @@ __all__ = [
     "DefiniteError",
     "Election",
     "Error",
+    "Fenced",
+    "Holder",
     "InvalidArgument",
     "Leader",
     "Lock",
     "LockLost",
     "Lost",
+    "NoGateway",
     "NotAvailable",
     "RetryError",
     "TimedOut",
     "UnknownError",
+    "Waiter",
+    "Who",
     "connect",
 ]

@@ -1,92 +1,164 @@
-"""How locks are acquired: by `with` or `async with`, or by `acquire()` or `await`."""
+"""How locks are acquired: by `with` or `async with`, by `acquire()` or `await`, or by decorator."""
 
 from __future__ import annotations
 
 import threading
-from contextlib import contextmanager
-from typing import TYPE_CHECKING, TypedDict
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from weakref import WeakSet
 
+from lockd._decorator import decorate
 from lockd._errors import Error
+from lockd._hold import Hold, check_not_deferred
 from lockd._lock import Lock
-from lockd._waiting import wait, wait_async
+from lockd._refusals import is_stale, lock_lost_and_driver_error, may_be_fence
+from lockd._waiting import current_actor, wait, wait_async
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator, Iterator
+    from collections.abc import Callable, Generator, Iterator, Mapping
 
     from lockd import _lockd
     from lockd._sessions import Sessions
 
+T = TypeVar("T")
 
-class Options(TypedDict, total=False):
-    """How to acquire. Times are in seconds."""
 
-    # How long to wait for a lock that is taken: 0 does not wait; no limit unless set.
-    wait: float | None
-    # For others to read while the lock is held, at most 4 KiB.
-    metadata: str | bytes
-    # The actor within this client, such as a thread. A wait that would close a circle of owners
-    # raises `Deadlock`.
-    owner: str
-    # How often the owner can hold the lock at the same time: once unless set.
-    reentries: int
-    # Takes a lock that is free although others wait for it.
-    barging: bool
-    # Keeps the lock closed for this long if its holder dies.
-    delay_after_expiry: float
+class Wanted(NamedTuple):
+    """The locks of an acquisition."""
+
+    # Takes a session and the two lists of names.
+    begin: Callable[[_lockd.Session, list[str], list[str]], _lockd.Acquisition]
+    names: list[str]
+    shared: list[str]
+    # Whether one of several locks or permits is enough.
+    is_any: bool = False
 
 
 class Acquisition:
     """Locks that are not held yet. Make one for each `with` block."""
 
-    def __init__(
-        self,
-        sessions: Sessions,
-        begin: Callable[[_lockd.Session], _lockd.Acquisition],
-        options: Options,
-    ) -> None:
+    def __init__(self, sessions: Sessions, wanted: Wanted, options: dict[str, Any]) -> None:
+        for name in [*wanted.names, *wanted.shared]:
+            if not isinstance(name, str):
+                raise TypeError(f"the name of a lock is a str, not {type(name).__name__}")
         self._sessions = sessions
-        self._begin = begin
+        self._wanted = wanted
         self._options = options
-        self._lock: Lock | None = None
+        self._hold: Hold | None = None
         # Held from before the lock is waited for until the end of the block.
         self._block = threading.Lock()
+        # The results of `acquire()` and `await`, each with the thread or task that asked.
+        self._kept: dict[Hold, object] = {}
+        self._actors: WeakSet[object] = WeakSet()
 
     def acquire(self) -> Lock:
-        """Acquire until `release()`, or until the lock is not referred to any more."""
-        begun = self._begin(self._sessions.get())
-        return Lock(wait(begun.acquire(**self._options)), self._sessions)
+        """Acquire until `release()` is called on this object or on the result."""
+        return self._keep(self._acquire())
 
     def __await__(self) -> Generator[object, None, Lock]:
-        return self._acquire_async().__await__()
+        return self._keep_async().__await__()
 
-    async def _acquire_async(self) -> Lock:
-        begun = self._begin(await self._sessions.get_async())
-        return Lock(await wait_async(begun.acquire(**self._options)), self._sessions)
+    def release(self) -> None:
+        """Release the lock that `acquire()` took. Raises `LockLost` as `Lock.release` does."""
+        self._take_kept().release()
+
+    async def arelease(self) -> None:
+        await self._take_kept().arelease()
+
+    def __call__(self, function: Callable[..., T]) -> Callable[..., T]:
+        """Decorate a function or coroutine function, so that each call holds the lock.
+
+        `{order}` in a name stands for the argument `order`. A parameter called `lock` receives the
+        held lock.
+        """
+        wanted = self._wanted
+
+        def for_call(arguments: Mapping[str, object]) -> Acquisition:
+            names = [name.format_map(arguments) for name in wanted.names]
+            shared = [name.format_map(arguments) for name in wanted.shared]
+            filled = wanted._replace(names=names, shared=shared)
+            return Acquisition(self._sessions, filled, self._options)
+
+        return decorate(function, [*wanted.names, *wanted.shared], for_call)
 
     def __enter__(self) -> Lock:
         with self._entering():
-            self._lock = self.acquire()
-        return self._lock
+            self._hold = self._acquire()
+        return Lock(self._hold)
 
-    def __exit__(self, kind: object, *_: object) -> None:
+    def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
+        hold = self._take()
+        if error is None:
+            hold.release()
+            return
         try:
-            self._take().release()
-        except Error:
-            # What the block raised says more.
-            if kind is None:
-                raise
+            if hold.is_shown and (
+                is_stale(error) or (may_be_fence(error) and hold.is_taken_away())
+            ):
+                raise lock_lost_and_driver_error(hold, error) from error
+        finally:
+            # The block's exception says more than an error of the release.
+            with suppress(Error):
+                hold.release()
 
     async def __aenter__(self) -> Lock:
         with self._entering():
-            self._lock = await self
-        return self._lock
+            self._hold = await self._acquire_async()
+        return Lock(self._hold)
 
-    async def __aexit__(self, kind: object, *_: object) -> None:
+    async def __aexit__(self, _: object, error: BaseException | None, __: object) -> None:
+        hold = self._take()
+        if error is None:
+            await hold.arelease()
+            return
         try:
-            await self._take().arelease()
-        except Error:
-            if kind is None:
-                raise
+            if hold.is_shown and (
+                is_stale(error) or (may_be_fence(error) and await hold.is_taken_away_async())
+            ):
+                raise lock_lost_and_driver_error(hold, error) from error
+        finally:
+            with suppress(Error):
+                await hold.arelease()
+
+    def _acquire(self) -> Hold:
+        session = self._sessions.get()
+        return Hold(wait(self._request(session)), session, self._sessions)
+
+    async def _acquire_async(self) -> Hold:
+        session = await self._sessions.get_async()
+        return Hold(await wait_async(self._request(session)), session, self._sessions)
+
+    def _request(self, session: _lockd.Session) -> _lockd.Operation[_lockd.Held]:
+        begin, names, shared, is_any = self._wanted
+        if not is_any and self._options.get("owner") is None:
+            check_not_deferred([*names, *shared])
+        return begin(session, names, shared).acquire(**self._options)
+
+    def _keep(self, hold: Hold) -> Lock:
+        actor = current_actor()
+        for earlier, its_actor in self._kept.copy().items():
+            if earlier.is_released or (its_actor is actor and earlier.lost.is_set()):
+                self._kept.pop(earlier, None)
+        self._kept[hold] = actor
+        self._actors.add(actor)
+        return Lock(hold)
+
+    async def _keep_async(self) -> Lock:
+        return self._keep(await self._acquire_async())
+
+    def _take_kept(self) -> Hold:
+        """Choose the caller's own hold, so that a late holder cannot release its successor's."""
+        actor = current_actor()
+        kept = [(hold, its) for hold, its in self._kept.copy().items() if not hold.is_released]
+        if actor in self._actors:
+            holds = [hold for hold, its_actor in reversed(kept) if its_actor is actor]
+        else:
+            # As with `threading.Lock`, one thread may release for another.
+            holds = [hold for hold, _ in kept]
+        if not holds:
+            raise RuntimeError("the lock is not held: call `acquire()` first")
+        self._kept.pop(holds[0], None)
+        return holds[0]
 
     @contextmanager
     def _entering(self) -> Iterator[None]:
@@ -99,9 +171,9 @@ class Acquisition:
             self._block.release()
             raise
 
-    def _take(self) -> Lock:
-        lock, self._lock = self._lock, None
-        if lock is None:
+    def _take(self) -> Hold:
+        hold, self._hold = self._hold, None
+        if hold is None:
             raise RuntimeError("it was not entered")
         self._block.release()
-        return lock
+        return hold

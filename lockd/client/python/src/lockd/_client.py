@@ -1,39 +1,26 @@
-"""The client: what there is to lock."""
+"""The client, and the kinds of locks that it offers."""
 
 from __future__ import annotations
 
-import os
-from pathlib import Path
-from typing import TYPE_CHECKING, TypedDict
+from typing import TYPE_CHECKING
 
-from lockd._acquisition import Acquisition
+from lockd import _lockd
+from lockd._acquisition import Acquisition, Wanted
 from lockd._election import Election
 from lockd._errors import InvalidArgument
-from lockd._lockd import Config
+from lockd._options import check_options, check_settings, count
 from lockd._sessions import Sessions
 from lockd._waiting import wait, wait_async
+from lockd._who import who
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    import os
+    from collections.abc import Iterable
 
     from typing_extensions import Self, Unpack
 
-    from lockd._acquisition import Options
-
-
-class Settings(TypedDict, total=False):
-    """Settings of a client. Times are in seconds."""
-
-    # How long the session, and with it each lock, outlives a client that has died: 10 unless set.
-    ttl: float
-    # What operators see of the session: the program's name and process id unless set.
-    description: str
-    # More for operators to tell it by.
-    labels: Mapping[str, str]
-    # How long it may take to connect: 5 unless set.
-    connect_timeout: float
-    # How long the cell may leave a request without an answer: 10 unless set.
-    request_timeout: float
+    from lockd._options import Options, Settings
+    from lockd._who import Who
 
 
 class Client:
@@ -47,41 +34,54 @@ class Client:
     def __init__(
         self, config: str | os.PathLike[str] | None = None, **settings: Unpack[Settings]
     ) -> None:
-        """Read `config`, else the file that `$LOCKD_CONFIG` names, else `client.toml`."""
-        path = Path(config or os.environ.get("LOCKD_CONFIG") or "client.toml")
-        # It is read again where the program may have another working directory, as a daemon has.
-        self._path = path.absolute()
-        self._settings = settings
-        self._sessions = Sessions(Config(self._path, **settings))
+        """Read the file `config`.
+
+        Without one, use `$LOCKD_IDENTITY`, the file that `$LOCKD_CONFIG` names, or `client.toml`.
+        These need not exist until the client is first used.
+        """
+        self._sessions = Sessions(config or None, _lockd.Settings(**check_settings(settings)))
 
     def lock(self, name: str, *, shared: bool = False, **options: Unpack[Options]) -> Acquisition:
         """Lock exclusively, or together with other shared holders."""
-        return Acquisition(self._sessions, lambda it: it.lock(name, shared), options)
+        wanted = Wanted(lambda it, names, _: it.lock(names[0], shared), [name], [])
+        return Acquisition(self._sessions, wanted, check_options(options))
 
     def semaphore(self, name: str, permits: int, **options: Unpack[Options]) -> Acquisition:
         """Take one of so many permits. All users of a semaphore have to name the same number."""
-        return Acquisition(self._sessions, lambda it: it.semaphore(name, permits), options)
+        count("permits", permits)
+        wanted = Wanted(
+            lambda it, names, _: it.semaphore(names[0], permits), [name], [], is_any=True
+        )
+        return Acquisition(self._sessions, wanted, check_options(options))
 
     def all_of(
         self, names: Iterable[str], *, shared: Iterable[str] = (), **options: Unpack[Options]
     ) -> Acquisition:
         """Lock all of these in one step: `names` exclusively, and others as `shared`."""
-        exclusive, beside = _names(names), _names(shared)
-        return Acquisition(self._sessions, lambda it: it.all_of(exclusive, beside), options)
+        wanted = Wanted(_lockd.Session.all_of, _names(names), _names(shared))
+        return Acquisition(self._sessions, wanted, check_options(options))
 
     def any_of(
         self, names: Iterable[str], *, shared: Iterable[str] = (), **options: Unpack[Options]
     ) -> Acquisition:
         """Lock the first of these that is free. The lock's `name` says which one it is."""
-        exclusive, beside = _names(names), _names(shared)
-        return Acquisition(self._sessions, lambda it: it.any_of(exclusive, beside), options)
+        wanted = Wanted(_lockd.Session.any_of, _names(names), _names(shared), is_any=True)
+        return Acquisition(self._sessions, wanted, check_options(options))
 
     def election(self, name: str) -> Election:
         return Election(self._sessions, name)
 
+    def who(self, name: str) -> Who | None:
+        """Return the holders and waiters of a lock, or `None` if it has neither."""
+        return who(wait(self._sessions.get().who(name)))
+
+    async def awho(self, name: str) -> Who | None:
+        session = await self._sessions.get_async()
+        return who(await wait_async(session.who(name)))
+
     def reload(self) -> None:
         """Read the configuration again, after a certificate was renewed. Locks stay."""
-        self._sessions.reload(Config(self._path, **self._settings))
+        self._sessions.reload()
 
     def close(self) -> None:
         """Give everything back, and wait for the cell to confirm."""
@@ -117,4 +117,6 @@ def connect(config: str | os.PathLike[str] | None = None, **settings: Unpack[Set
 def _names(names: Iterable[str]) -> list[str]:
     if isinstance(names, str):
         raise InvalidArgument(f"{names!r} is one name: give a list of names")
+    if isinstance(names, bool):
+        raise TypeError(f"give a list of names, not {names}")
     return list(names)

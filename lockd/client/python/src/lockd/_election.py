@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from lockd._acquisition import Acquisition
+from lockd._acquisition import Acquisition, Wanted
+from lockd._options import check_options
 from lockd._waiting import wait, wait_async
 
 if TYPE_CHECKING:
@@ -12,7 +13,7 @@ if TYPE_CHECKING:
 
     from typing_extensions import Unpack
 
-    from lockd._acquisition import Options
+    from lockd._options import Options
     from lockd._sessions import Sessions
 
 
@@ -34,7 +35,8 @@ class Election:
 
     def campaign(self, **options: Unpack[Options]) -> Acquisition:
         """Lead as long as the lock is held. Its `metadata` are the leader's value."""
-        return Acquisition(self._sessions, lambda it: it.lock(self._name, shared=False), options)
+        wanted = Wanted(lambda it, names, _: it.lock(names[0], shared=False), [self._name], [])
+        return Acquisition(self._sessions, wanted, check_options(options))
 
     def leader(self) -> Leader | None:
         return _leader(wait(self._sessions.get().leader(self._name)))

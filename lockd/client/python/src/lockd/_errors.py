@@ -1,4 +1,4 @@
-"""What can go wrong: a class for each kind of error, and some for what programs look for."""
+"""A class for each kind of error, and some for specific errors that programs catch."""
 
 
 class Error(Exception):
@@ -31,6 +31,10 @@ class TimedOut(NotAvailable, TimeoutError):
 
 class Deadlock(DefiniteError):
     """The wait would never have ended: its owners wait for each other."""
+
+
+class NoGateway(DefiniteError):
+    """The connection leads to the database itself, so nothing would fence its writes."""
 
 
 class LockLost(DefiniteError):

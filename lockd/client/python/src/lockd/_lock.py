@@ -1,35 +1,30 @@
-"""A lock that is held, and its loss."""
+"""A lock that is held."""
 
 from __future__ import annotations
 
-import threading
 from typing import TYPE_CHECKING
 
-from lockd._errors import LockLost
-from lockd._tickets import show, show_async
-from lockd._waiting import ending, wait, wait_async
+from lockd import _drivers
+from lockd._fenced import Fenced
+from lockd._waiting import wait, wait_async
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator
-
-    from lockd._lockd import Held
-    from lockd._sessions import Sessions
+    from lockd._hold import Hold
 
 
 class Lock:
     """A held lock, or several that were acquired together.
 
-    The program can be paused just after any look at it. So show the ticket to the gateway in front
-    of the data, or compare the token where the data is.
+    The program can be paused just after any check of the lock. So write in `lock.fenced(..)`, or
+    compare the token where the data is.
     """
 
-    def __init__(self, held: Held, sessions: Sessions) -> None:
-        self._held = held
-        # The end of the program closes them as long as there is a lock, even without a client.
-        self._sessions = sessions
-        self.lost = Lost(held)
+    def __init__(self, hold: Hold) -> None:
+        self._hold = hold
+        self._held = hold.held
+        self.lost = hold.lost
         # The fencing token of each lock.
-        self.tokens = dict(held.tokens)
+        self.tokens = dict(hold.tokens)
 
     @property
     def name(self) -> str:
@@ -43,7 +38,7 @@ class Lock:
 
     @property
     def ticket(self) -> str:
-        """What a gateway takes; of several locks, all tickets."""
+        """The ticket for a gateway; of several locks, all tickets."""
         return self._held.ticket
 
     @property
@@ -51,29 +46,43 @@ class Lock:
         """Which permit of a semaphore this is, counted from 0."""
         return self._held.slot
 
-    def show(self, connection: object) -> None:
-        """Show the ticket to the gateway behind a connection, outside of a transaction.
+    def fenced(self, database: object) -> Fenced:
+        """Run a `with` or `async with` block as one transaction under this lock's tickets.
 
-        Takes connections of psycopg, psycopg2 and PyMySQL, clients of redis-py, and what SQLAlchemy
-        and Django make of them.
+        Takes a pool or a connection of SQLAlchemy, Django, psycopg, psycopg2, asyncpg, PyMySQL or
+        redis-py, and yields the session, connection or client to use in the block. Commits at the
+        end of the block, and rolls back on an exception. Raises `LockLost` if the lock is lost or
+        the fence refuses its ticket, and `NoGateway` if the connection bypasses the gateway.
         """
-        show(self.ticket, connection)
+        return Fenced(self._hold, database)
+
+    def show(self, connection: object) -> None:
+        """Present the ticket for the rest of a connection's session. Prefer `fenced`.
+
+        The ticket outlasts the lock, so the connection must not be shared. Inside a transaction,
+        it lasts until that transaction ends.
+        """
+        driver, is_async = _drivers.find(connection)
+        if is_async:
+            raise TypeError(f"{type(connection)} belongs to asyncio: use `await lock.ashow(..)`")
+        self.check()
+        if not self._hold.is_test:
+            self._hold.is_shown = True
+            driver.show(connection, self._hold)
 
     async def ashow(self, connection: object) -> None:
-        """Show it to the gateway behind a connection of an asyncio service.
-
-        Takes connections of asyncpg, and those that psycopg, redis-py and SQLAlchemy have for
-        asyncio.
-        """
-        await show_async(self.ticket, connection)
+        """Do the same as `show` for asyncpg, or the asyncio classes of the other libraries."""
+        driver, is_async = _drivers.find(connection)
+        if not is_async:
+            raise TypeError(f"{type(connection)} does not belong to asyncio: use `lock.show(..)`")
+        self.check()
+        if not self._hold.is_test:
+            self._hold.is_shown = True
+            await driver.show_async(connection, self._hold)
 
     def check(self) -> None:
         """Raise `LockLost` unless the lock is held: for work in steps."""
-        reason = self.lost.reason
-        if reason is None and self._held.is_released:
-            reason = "it was released"
-        if reason is not None:
-            raise LockLost(f"lock {self.name}: {reason}")
+        self._hold.check()
 
     def set_metadata(self, metadata: str | bytes) -> int:
         """Put something else on the lock for others to read. Returns its version."""
@@ -83,48 +92,14 @@ class Lock:
         return await wait_async(self._held.set_metadata(metadata))
 
     def release(self) -> None:
-        """Give the lock back. Raises `LockLost` if another client may have had it meanwhile."""
-        wait(self._held.release())
+        """Release the lock. Raises `LockLost` if another client may have had it meanwhile.
+
+        If a fenced transaction under this lock is still open, the release follows its end.
+        """
+        self._hold.release()
 
     async def arelease(self) -> None:
-        await wait_async(self._held.release())
+        await self._hold.arelease()
 
     def __repr__(self) -> str:
         return f"<lockd.Lock {self.name} token={self.token}>"
-
-
-class Lost:
-    """Set when the lock is lost before it is released. `await` waits for either."""
-
-    def __init__(self, held: Held) -> None:
-        self._held = held
-
-    @property
-    def reason(self) -> str | None:
-        return self._held.loss()
-
-    def is_set(self) -> bool:
-        return self.reason is not None
-
-    def wait(self, timeout: float | None = None) -> bool:
-        """Whether the lock was lost within so many seconds."""
-        if self.is_set():
-            return True
-        try:
-            return wait(self._held.lost(), timeout) is not None
-        except TimeoutError:
-            return False
-
-    def __await__(self) -> Generator[object, None, str | None]:
-        return wait_async(self._held.lost()).__await__()
-
-    def add_callback(self, call: Callable[[str], object]) -> None:
-        """Have `call(reason)` run on a thread of its own if the lock is lost."""
-        lost = self._held.lost()
-
-        def watch() -> None:
-            reason = wait(lost)
-            if reason is not None and not ending.is_set():
-                call(reason)
-
-        threading.Thread(target=watch, name="lockd-lost", daemon=True).start()

@@ -2,24 +2,31 @@
 
 from __future__ import annotations
 
-import atexit
+import asyncio
 import contextlib
 import os
 import sys
-import time
 from pathlib import Path
-from typing import TYPE_CHECKING
-from weakref import WeakSet
+from typing import TYPE_CHECKING, ClassVar
 
-from lockd import _lockd
-from lockd._errors import Error
-from lockd._waiting import ending, wait, wait_async
+from lockd import _exit, _lockd
+from lockd._errors import DefiniteError
+from lockd._lockd import Config
+from lockd._waiting import wait, wait_async
 
 if TYPE_CHECKING:
-    from lockd._lockd import Config, Operation, Session
+    from lockd._lockd import MemoryCell, Operation, Session, Settings
 
-# A program that ends waits at most this long for the cell to confirm that it has given all back.
-EXIT_SECONDS_MAX = 1.0
+
+class TestSessions:
+    """The sessions that clients have opened in one cell of `lockd.testing`."""
+
+    # The running cells. Clients without a configuration file of their own use the last one.
+    running: ClassVar[list[TestSessions]] = []
+
+    def __init__(self, cell: MemoryCell) -> None:
+        self.cell = cell
+        self.of_clients: dict[Sessions, dict[int, Session]] = {}
 
 
 class Sessions:
@@ -28,76 +35,94 @@ class Sessions:
     A child made by `fork` finds its parent's session here, and opens another.
     """
 
-    def __init__(self, config: Config) -> None:
-        self._config = config
+    def __init__(
+        self,
+        path: str | os.PathLike[str] | None,
+        settings: Settings,
+        test: TestSessions | None = None,
+    ) -> None:
+        self._settings = settings
+        self._own_test = test
+        self._has_path = path is not None
+        self._config: Config | None = None
         self._of_processes: dict[int, Session] = {}
-        _ALL.add(self)
+        self._connecting: dict[asyncio.AbstractEventLoop, asyncio.Future[Session]] = {}
+        if path is not None:
+            self._config = Config(path)
+        else:
+            # Read it now if possible, because the process may give up its rights later. A failure
+            # is reported at the first use, so that a module with a client can always be imported.
+            with contextlib.suppress(DefiniteError):
+                self._config = Config(None)
+        _exit.clients.add(self)
+
+    @property
+    def test(self) -> TestSessions | None:
+        """The test cell that this client uses, if any."""
+        if self._own_test is None and not self._has_path and TestSessions.running:
+            return TestSessions.running[-1]
+        return self._own_test
 
     def current(self) -> Session | None:
-        return self._of_processes.get(_lockd.generation())
+        return self._open().get(_lockd.generation())
 
     def get(self) -> Session:
         return self.current() or self._keep(wait(self._connect()))
 
     async def get_async(self) -> Session:
-        return self.current() or self._keep(await wait_async(self._connect()))
+        if session := self.current():
+            return session
+        # Tasks share one attempt, because each attempt has a socket and a thread.
+        loop = asyncio.get_running_loop()
+        if loop not in self._connecting:
+            self._connecting[loop] = loop.create_task(self._keep_async(self._connect()))
+            self._connecting[loop].add_done_callback(self._attempt_ended)
+        return await asyncio.shield(self._connecting[loop])
 
-    def _connect(self) -> Operation[Session]:
-        return _lockd.Session.connect(self._config, _program())
-
-    def reload(self, config: Config) -> None:
+    def reload(self) -> None:
+        if self.test is not None:
+            return
+        config = Config(None) if self._config is None else self._config.reload()
         session = self.current()
         if session is not None:
             session.reload(config)
         self._config = config
 
+    def _open(self) -> dict[int, Session]:
+        test = self.test
+        return self._of_processes if test is None else test.of_clients.setdefault(self, {})
+
+    def _connect(self) -> Operation[Session]:
+        if test := self.test:
+            return test.cell.connect(self._settings, _program())
+        if self._config is None:
+            self._config = Config(None)
+        return _lockd.Session.connect(self._config, self._settings, _program())
+
     def _keep(self, session: Session) -> Session:
-        generation = _lockd.generation()
-        if generation not in _FINALIZED:
-            _FINALIZED.add(generation)
-            _close_with_child()
+        _exit.watch_this_process()
         # Of two threads that connect at the same time, both use the session of the first.
-        return self._of_processes.setdefault(generation, session)
+        return self._open().setdefault(_lockd.generation(), session)
+
+    async def _keep_async(self, connecting: Operation[Session]) -> Session:
+        return self._keep(await wait_async(connecting))
+
+    def _attempt_ended(self, attempt: asyncio.Future[Session]) -> None:
+        del self._connecting[attempt.get_loop()]
+        if not attempt.cancelled():
+            # Marks the error as seen, in case all waiting tasks were cancelled.
+            attempt.exception()
 
 
 def _program() -> str:
-    """What operators see unless a setting says more."""
-    # A program that has Python within it may have no arguments.
+    """Return the default description of a session."""
+    # A program that embeds Python may have no arguments.
     path = Path(sys.argv[0] if sys.argv else "")
     # `python -m` runs this file of a package.
     name = path.parent.name if path.name == "__main__.py" else path.name
     return f"{name[:60] or 'python'}[{os.getpid()}]"
 
 
-_ALL: WeakSet[Sessions] = WeakSet()
-
-# The processes that close their sessions when they end as children do.
-_FINALIZED: set[int] = set()
-
-
-def _close_with_child() -> None:
-    """Have `_close_all` called in children that end without what `atexit` has."""
-    for module in map(sys.modules.get, ("multiprocessing.util", "billiard.util")):
-        if module is not None:
-            # At the very end: before that, the process waits for its own children.
-            module.Finalize(None, _close_all, exitpriority=-1)
-    celery = sys.modules.get("celery.signals")
-    if celery is not None:
-        # The workers of its pools end without finalizers as well.
-        celery.worker_process_shutdown.connect(_close_all)
-
-
-def _close_all(**_: object) -> None:
-    """Give everything back, which others would else get only when the leases end."""
-    ending.set()
-    deadline = time.monotonic() + EXIT_SECONDS_MAX
-    for session in [sessions.current() for sessions in _ALL]:
-        if session is not None:
-            with contextlib.suppress(Error, TimeoutError):
-                wait(session.close(), deadline - time.monotonic())
-
-
-atexit.register(_close_all)
 os.register_at_fork(
     before=_lockd.before_fork,
     after_in_parent=_lockd.after_fork,

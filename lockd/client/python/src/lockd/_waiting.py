@@ -1,4 +1,4 @@
-"""Waits for what the Rust client does: in a thread, or in an event loop of asyncio."""
+"""Waits for operations of the Rust client: in a thread, or in an event loop of asyncio."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ import asyncio
 import select
 import threading
 import time
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from lockd._errors import Error
+from lockd._lockd import Wakeups
 
 if TYPE_CHECKING:
     from lockd._lockd import Operation
@@ -22,46 +23,86 @@ POLL_SECONDS_MAX = 1_000_000
 ending = threading.Event()
 
 
+def current_actor() -> asyncio.Task[Any] | threading.Thread:
+    """Return the running task, or outside of asyncio the running thread."""
+    try:
+        task = asyncio.current_task()
+    except RuntimeError:
+        task = None
+    return task or threading.current_thread()
+
+
 def wait(operation: Operation[T], timeout: float | None = None) -> T:
-    """Block this thread only. Signals are handled meanwhile: an exception gives the wait up."""
+    """Block this thread only. Signals are handled meanwhile: an exception cancels the wait."""
     deadline = None if timeout is None else time.monotonic() + timeout
     try:
-        while (outcome := operation.poll()) is None:
+        wakeups = Wakeups()
+        while (outcome := operation.poll(wakeups, 0)) is None:
             left = None if deadline is None else deadline - time.monotonic()
             if left is not None and left <= 0:
                 raise TimeoutError
-            _wait_readable(operation, left)
+            _wait_readable(wakeups, left)
+            wakeups.take()
         return outcome[0]
     except Error:
         if ending.is_set() and threading.current_thread().daemon:
-            # It ends with the program, as daemons do: without a word.
+            # The thread ends with the program, without a traceback.
             threading.Event().wait()
         raise
     finally:
         operation.cancel()
 
 
-def _wait_readable(operation: Operation[T], seconds: float | None) -> None:
-    """Return when there is a reason to go on, or earlier."""
+def _wait_readable(wakeups: Wakeups, seconds: float | None) -> None:
+    """Return when the operation should be polled again, or earlier."""
     if not hasattr(select, "poll"):
-        # `eventlet` has taken it away.
-        select.select([operation], [], [], seconds)
+        # `eventlet` has removed it.
+        select.select([wakeups], [], [], seconds)
         return
     readable = select.poll()
-    readable.register(operation, select.POLLIN)
+    readable.register(wakeups, select.POLLIN)
     readable.poll(None if seconds is None else min(seconds, POLL_SECONDS_MAX) * 1000)
 
 
 async def wait_async(operation: Operation[T]) -> T:
-    """Give the wait up when the task is cancelled."""
+    """Cancel the operation when the task is cancelled."""
     loop = asyncio.get_running_loop()
-    ready = asyncio.Event()
-    loop.add_reader(operation.fileno(), ready.set)
+    waiters = _WAITERS.get(loop) or _Waiters(loop)
+    key = id(operation)
+    ready = waiters.events[key] = asyncio.Event()
     try:
-        while (outcome := operation.poll()) is None:
+        while (outcome := operation.poll(waiters.wakeups, key)) is None:
             await ready.wait()
             ready.clear()
         return outcome[0]
     finally:
-        loop.remove_reader(operation.fileno())
+        waiters.remove(key)
         operation.cancel()
+
+
+class _Waiters:
+    """The waiting tasks of one event loop, which share a file descriptor."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.wakeups = Wakeups()
+        self.events: dict[int, asyncio.Event] = {}
+        self._loop = loop
+        loop.add_reader(self.wakeups.fileno(), self._wake)
+        # A loop that was closed under its tasks would otherwise keep them, and their locks.
+        for closed in [other for other in list(_WAITERS) if other.is_closed()]:
+            _WAITERS.pop(closed, None)
+        _WAITERS[loop] = self
+
+    def remove(self, key: int) -> None:
+        del self.events[key]
+        if not self.events:
+            _WAITERS.pop(self._loop, None)
+            self._loop.remove_reader(self.wakeups.fileno())
+
+    def _wake(self) -> None:
+        for key in self.wakeups.take():
+            if event := self.events.get(key):
+                event.set()
+
+
+_WAITERS: dict[asyncio.AbstractEventLoop, _Waiters] = {}

@@ -1,0 +1,140 @@
+"""Tracks the open fenced transactions, and the locks whose tickets each one carries.
+
+A lock stays held until its transaction ends, also if the program releases it earlier. Otherwise the
+next holder could read before the commit, and would then have this transaction aborted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import TYPE_CHECKING, Any
+
+from lockd import _lockd
+from lockd._errors import Error
+from lockd._waiting import current_actor
+
+if TYPE_CHECKING:
+    from lockd._hold import Hold
+
+
+class Transaction:
+    """A database transaction, or for Redis the loan of a connection."""
+
+    def __init__(self, source: object, keys: list[object]) -> None:
+        # The argument of `fenced` is kept so that its `id` stays unique.
+        self.source = source
+        self.handle: Any = None
+        self.actor = current_actor()
+        # The blocks whose tickets are presented.
+        self.blocks: list[Block] = []
+        # The keys of this transaction in `_OPEN`.
+        self.keys = keys
+
+    def tickets(self) -> str:
+        holds = [block.hold for block in self.blocks if not block.hold.is_test]
+        # A reentrant lock has the same token in each of its holds.
+        unique = {(hold.name, hold.tokens[hold.name]): hold.held.ticket for hold in holds}
+        return " ".join(unique.values())
+
+    def end(self) -> None:
+        _release(self.close())
+
+    async def end_async(self) -> None:
+        await _release_async(self.close())
+
+    def close(self) -> list[Hold]:
+        """Return the locks that are due to be released."""
+        for key in self.keys:
+            _OPEN.pop(key, None)
+        blocks, self.blocks, self.keys = self.blocks, [], []
+        return [block.hold for block in blocks if block.hold.unpin(block)]
+
+
+# By the `_key` of the connection that a block yields, and by that of its pool plus the actor.
+_OPEN: dict[object, Transaction] = {}
+
+
+def _key(target: object) -> object:
+    return _lockd.generation(), id(target)
+
+
+class Block:
+    """One `with lock.fenced(..)` block. A nested block joins the transaction of the outer one."""
+
+    def __init__(self, hold: Hold, target: object, is_pool: bool) -> None:
+        hold.check()
+        self.hold = hold
+        key = (_key(target), current_actor()) if is_pool else _key(target)
+        new = Transaction(target, [key])
+        self.transaction = _OPEN.setdefault(key, new)
+        self.is_nested = self.transaction is not new
+        # Only the code in the outer block can know a connection that `fenced` took from a pool.
+        is_shared = self.is_nested and self.transaction.source is target
+        if is_shared and self.transaction.actor is not current_actor():
+            raise RuntimeError(
+                f"another thread or task is using this {type(target).__name__} in `fenced`: "
+                "pass a pool, or give each its own connection"
+            )
+        self.target = self.transaction.handle if self.is_nested else target
+        # Set by a driver that will end the transaction later, with the caller's own.
+        self.is_joined = False
+        self._has_begun = False
+        self.transaction.blocks.append(self)
+        hold.pin(self)
+
+    @property
+    def holds(self) -> list[Hold]:
+        holds = [block.hold for block in self.transaction.blocks]
+        return list(dict.fromkeys([*holds, self.hold]))
+
+    def tickets(self) -> str:
+        """Return the tickets to present. They are empty for the locks of a test cell."""
+        return self.transaction.tickets()
+
+    def begin(self, handle: object) -> None:
+        """Note that the tickets were accepted."""
+        self._has_begun = True
+        if not self.is_nested:
+            self.transaction.handle = handle
+            if handle is not self.transaction.source:
+                self.transaction.keys.append(_key(handle))
+                _OPEN[_key(handle)] = self.transaction
+
+    def check(self) -> None:
+        for hold in self.holds:
+            hold.check_not_lost()
+
+    def withdraw(self) -> None:
+        """Take this block's tickets out of the set, because no uncommitted write needs them."""
+        if self in self.transaction.blocks:
+            self.transaction.blocks.remove(self)
+
+    def end(self) -> None:
+        _release(self._close())
+
+    async def end_async(self) -> None:
+        await _release_async(self._close())
+
+    def _close(self) -> list[Hold]:
+        if not self.is_nested and not (self.is_joined and self._has_begun):
+            return self.transaction.close()
+        if not self._has_begun:
+            self.withdraw()
+        is_due = self not in self.transaction.blocks and self.hold.unpin(self)
+        return [self.hold] if is_due else []
+
+
+# The transaction is over, so a loss that these two find cannot have affected its writes.
+
+
+def _release(holds: list[Hold]) -> None:
+    for hold in holds:
+        with contextlib.suppress(Error):
+            hold.release()
+
+
+async def _release_async(holds: list[Hold]) -> None:
+    if holds:
+        releases = asyncio.gather(*(hold.arelease() for hold in holds), return_exceptions=True)
+        await asyncio.shield(releases)

@@ -1,0 +1,311 @@
+"""Clients and pools of redis-py.
+
+Redis has no transaction that could carry a ticket. So a block borrows one connection from the pool,
+and works with a copy of the client that is bound to it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import threading
+from contextlib import asynccontextmanager, contextmanager, suppress
+from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
+
+import redis
+import redis.asyncio
+
+from lockd._drivers import sql
+from lockd._shown import Shown, claim
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Iterator
+
+    from lockd._block import Block, Transaction
+    from lockd._hold import Hold
+
+
+# Before 5.3, a pool needs the name of a command. Later versions warn about it.
+_COMMAND = ("FENCE",) if redis.VERSION[:2] < (5, 3) else ()
+
+
+def resolve(target: Any) -> tuple[object, bool]:
+    if not isinstance(target, (redis.Redis, redis.asyncio.Redis)) and not _is_pool(target):
+        raise TypeError(f"{type(target)} is neither a `Redis` client nor a connection pool")
+    if hasattr(target, "command_stack"):
+        raise TypeError("pass the client, and make the pipeline from the client of the block")
+    return target, not isinstance(getattr(target, "connection_pool", None), _Loan)
+
+
+@contextmanager
+def transaction(target: Any, block: Block) -> Iterator[Any]:
+    if block.is_nested:
+        loan = target.connection_pool
+        try:
+            loan.present_again()
+            yield target
+        finally:
+            # The inner lock's writes are complete, so it need not wait for the outer block.
+            block.withdraw()
+            with suppress(redis.RedisError):
+                loan.present_again()
+        return
+    client = redis.Redis(connection_pool=target) if _is_pool(target) else target
+    pool = client.connection_pool
+    loan = _SyncLoan(pool, pool.get_connection(*_COMMAND), block.transaction)
+    is_clean = False
+    try:
+        loan.present(loan.connection)
+        loan.connection.register_connect_callback(loan.present)
+        yield _bind(client, loan)
+        if loan.close() and block.tickets():
+            with suppress(redis.RedisError):
+                _send(loan.connection, "")
+                is_clean = True
+    finally:
+        loan.close()
+        if not is_clean and block.tickets():
+            loan.connection.disconnect()
+        pool.release(loan.connection)
+
+
+@asynccontextmanager
+async def transaction_async(target: Any, block: Block) -> AsyncIterator[Any]:
+    if block.is_nested:
+        loan = target.connection_pool
+        try:
+            await loan.present_again()
+            yield target
+        finally:
+            block.withdraw()
+            with suppress(redis.RedisError):
+                await loan.present_again()
+        return
+    client = redis.asyncio.Redis(connection_pool=target) if _is_pool(target) else target
+    pool = client.connection_pool
+    loan = _AsyncLoan(pool, await pool.get_connection(*_COMMAND), block.transaction)
+    is_clean = False
+    try:
+        await loan.present(loan.connection)
+        loan.connection.register_connect_callback(loan.present)
+        yield _bind(client, loan)
+        if loan.close() and block.tickets():
+            with suppress(redis.RedisError):
+                await _send_async(loan.connection, "")
+                is_clean = True
+    finally:
+        loan.close()
+        if not is_clean and block.tickets():
+            await loan.connection.disconnect(nowait=True)
+        await asyncio.shield(pool.release(loan.connection))
+
+
+def _is_pool(target: Any) -> bool:
+    return isinstance(target, (redis.ConnectionPool, redis.asyncio.ConnectionPool))
+
+
+def _bind(client: Any, loan: _Loan) -> Any:
+    bound = copy.copy(client)
+    bound.connection_pool, bound.connection = loan, None
+    bound.auto_close_connection_pool = False
+    for flag in ("single_connection_client", "_single_connection_client"):
+        if flag in vars(bound):
+            setattr(bound, flag, False)
+    return bound
+
+
+class _Loan:
+    """Stands in for the pool of a bound client, and hands out the borrowed connection only."""
+
+    def __init__(self, pool: Any, connection: Any, transaction: Transaction) -> None:
+        self.connection = connection
+        self._pool = pool
+        self._transaction = transaction
+        self._is_closed = False
+        # Commands and pipelines that have the connection now.
+        self._users = 0
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._pool, name)
+
+    def close(self) -> bool:
+        """End the loan. Return whether the connection is idle, and not subscribed or watching."""
+        self._is_closed = True
+        self.connection.deregister_connect_callback(self.present)
+        return self._users == 0
+
+    def _check_open(self) -> None:
+        if self._is_closed:
+            raise RuntimeError("this client belongs to a `lock.fenced(..)` block that has ended")
+
+
+class _SyncLoan(_Loan):
+    def __init__(self, pool: Any, connection: Any, transaction: Transaction) -> None:
+        super().__init__(pool, connection, transaction)
+        self._turn = threading.RLock()
+
+    def get_connection(self, *_: object, **__: object) -> Any:
+        self._turn.acquire()
+        self._users += 1
+        try:
+            self._check_open()
+        except RuntimeError:
+            self.release(self.connection)
+            raise
+        return self.connection
+
+    def release(self, _: object) -> None:
+        self._users -= 1
+        self._turn.release()
+
+    def present(self, connection: Any) -> None:
+        """Present the tickets. redis-py calls this after a reconnect too."""
+        if tickets := self._transaction.tickets():
+            _send(connection, tickets)
+
+    def present_again(self) -> None:
+        with self._turn:
+            self._check_open()
+            self.present(self.connection)
+
+
+class _AsyncLoan(_Loan):
+    def __init__(self, pool: Any, connection: Any, transaction: Transaction) -> None:
+        super().__init__(pool, connection, transaction)
+        self._turn = asyncio.Lock()
+        self._task: object = None
+
+    async def get_connection(self, *_: object, **__: object) -> Any:
+        # Reentrant, because a task may send commands while its pipeline watches keys.
+        if self._task is not asyncio.current_task():
+            await self._turn.acquire()
+            self._task = asyncio.current_task()
+        self._users += 1
+        try:
+            self._check_open()
+        except RuntimeError:
+            await self.release(self.connection)
+            raise
+        return self.connection
+
+    async def release(self, _: object) -> None:
+        self._users -= 1
+        if self._users == 0:
+            self._task = None
+            self._turn.release()
+
+    async def present(self, connection: Any) -> None:
+        if tickets := self._transaction.tickets():
+            await _send_async(connection, tickets)
+
+    async def present_again(self) -> None:
+        connection = await self.get_connection()
+        try:
+            await self.present(connection)
+        finally:
+            await self.release(connection)
+
+
+def _send(connection: Any, tickets: str) -> None:
+    with _through_gateway():
+        connection.send_command("FENCE", "TICKET", *tickets.split())
+        connection.read_response()
+
+
+async def _send_async(connection: Any, tickets: str) -> None:
+    with _through_gateway():
+        await connection.send_command("FENCE", "TICKET", *tickets.split())
+        await connection.read_response()
+
+
+@contextmanager
+def _through_gateway() -> Iterator[None]:
+    try:
+        yield
+    except redis.ResponseError as error:
+        if "unknown command" in str(error):
+            # The server's message repeats the ticket.
+            raise sql.no_gateway("Redis") from None
+        raise
+
+
+# The pooled connections on which `show` has presented a ticket.
+_CARRIERS: WeakKeyDictionary[object, list[Shown]] = WeakKeyDictionary()
+
+
+def show(client: Any, hold: Hold) -> None:
+    pool = _shared_pool(client)
+    tickets = claim(_carrier(client), hold)
+    if pool is None:
+        client.execute_command("FENCE", "TICKET", *tickets.split())
+        return
+    _hook(pool, is_async=False)
+    connection = pool.get_connection(*_COMMAND)
+    try:
+        _CARRIERS.setdefault(connection, []).append(Shown(hold, None))
+        _send(connection, tickets)
+    finally:
+        pool.release(connection)
+
+
+async def show_async(client: Any, hold: Hold) -> None:
+    pool = _shared_pool(client)
+    tickets = claim(_carrier(client), hold)
+    if pool is None:
+        await client.execute_command("FENCE", "TICKET", *tickets.split())
+        return
+    _hook(pool, is_async=True)
+    connection = await pool.get_connection(*_COMMAND)
+    try:
+        _CARRIERS.setdefault(connection, []).append(Shown(hold, None))
+        await _send_async(connection, tickets)
+    finally:
+        await pool.release(connection)
+
+
+def _carrier(client: Any) -> object:
+    """Return the object whose users would all write under a ticket that `client` presents."""
+    return client.connection or client.connection_pool
+
+
+def _shared_pool(client: Any) -> Any:
+    """Return the client's pool, or `None` if the client stands for one connection."""
+    pool = client.connection_pool
+    is_single = client.connection or getattr(client, "single_connection_client", False)
+    return (
+        None if is_single or pool.max_connections == 1 or hasattr(client, "command_stack") else pool
+    )
+
+
+def _hook(pool: Any, *, is_async: bool) -> None:
+    """Drop the tickets of released locks at checkout: a connection returns after each command."""
+    get_connection = pool.get_connection
+    if hasattr(get_connection, "takes_tickets_back"):
+        return
+
+    def get(*args: Any, **kwargs: Any) -> Any:
+        connection = get_connection(*args, **kwargs)
+        if _forget_released(connection):
+            # The next command connects again, without tickets.
+            connection.disconnect()
+        return connection
+
+    async def get_async(*args: Any, **kwargs: Any) -> Any:
+        connection = await get_connection(*args, **kwargs)
+        if _forget_released(connection):
+            await connection.disconnect(nowait=True)
+        return connection
+
+    wrapper: Any = get_async if is_async else get
+    wrapper.takes_tickets_back = True
+    pool.get_connection = wrapper
+
+
+def _forget_released(connection: object) -> bool:
+    """Return whether the connection carries tickets of released locks only."""
+    shown = _CARRIERS.get(connection)
+    if shown is None:
+        return False
+    shown[:] = [entry for entry in shown if entry.unreleased()]
+    return not shown and _CARRIERS.pop(connection, None) is not None

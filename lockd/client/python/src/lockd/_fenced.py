@@ -1,0 +1,101 @@
+"""`lock.fenced(..)`: one transaction under the tickets of one or more locks.
+
+This module tracks which locks a transaction has, and translates errors. The modules in `_drivers`
+talk to the libraries.
+"""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager, contextmanager
+from typing import TYPE_CHECKING, Any
+
+from lockd import _drivers
+from lockd._block import Block
+from lockd._refusals import is_stale, lock_lost, may_be_fence
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Iterator
+    from contextlib import AbstractAsyncContextManager, AbstractContextManager
+    from types import TracebackType
+
+    from lockd._hold import Hold
+
+
+class Fenced:
+    """A fenced transaction, for one `with` or `async with` block."""
+
+    def __init__(self, hold: Hold, target: object) -> None:
+        self._sync: AbstractContextManager[Any] = _fenced(hold, target)
+        self._async: AbstractAsyncContextManager[Any] = _fenced_async(hold, target)
+        self._is_entered = False
+
+    def __enter__(self) -> Any:
+        self._enter()
+        return self._sync.__enter__()
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        self._sync.__exit__(kind, error, traceback)
+
+    async def __aenter__(self) -> Any:
+        self._enter()
+        return await self._async.__aenter__()
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        await self._async.__aexit__(kind, error, traceback)
+
+    def _enter(self) -> None:
+        if self._is_entered:
+            raise RuntimeError("call `lock.fenced(..)` again for each `with` block")
+        self._is_entered = True
+
+
+@contextmanager
+def _fenced(hold: Hold, target: object) -> Iterator[Any]:
+    driver, is_async = _drivers.find(target)
+    if is_async:
+        raise TypeError(f"{type(target)} belongs to asyncio: use `async with lock.fenced(..)`")
+    block = Block(hold, *driver.resolve(target))
+    try:
+        with driver.transaction(block.target, block) as handle:
+            block.begin(handle)
+            yield handle
+            block.check()
+    except Exception as error:
+        if is_stale(error) or (
+            may_be_fence(error) and any(it.is_taken_away() for it in block.holds)
+        ):
+            raise lock_lost(block.holds, error) from error
+        raise
+    finally:
+        block.end()
+
+
+@asynccontextmanager
+async def _fenced_async(hold: Hold, target: object) -> AsyncIterator[Any]:
+    driver, is_async = _drivers.find(target)
+    if not is_async:
+        raise TypeError(f"{type(target)} does not belong to asyncio: use `with lock.fenced(..)`")
+    block = Block(hold, *driver.resolve(target))
+    try:
+        async with driver.transaction_async(block.target, block) as handle:
+            block.begin(handle)
+            yield handle
+            block.check()
+    except Exception as error:
+        if is_stale(error) or (
+            may_be_fence(error) and any([await it.is_taken_away_async() for it in block.holds])
+        ):
+            raise lock_lost(block.holds, error) from error
+        raise
+    finally:
+        await block.end_async()

@@ -1,0 +1,113 @@
+"""Reports the loss of a lock, and its release by garbage collection."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import threading
+import warnings
+import weakref
+from typing import TYPE_CHECKING
+
+from lockd._options import seconds
+from lockd._waiting import ending, wait, wait_async
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Container, Generator
+    from datetime import timedelta
+
+    from lockd._lockd import Held
+
+_ENDING = "the program is ending"
+
+
+class Lost:
+    """Set when the lock is lost before it is released. `await` waits for either."""
+
+    def __init__(self, held: Held) -> None:
+        self._held = held
+        self._thread = threading.current_thread()
+        self._callbacks: list[threading.Thread] = []
+        _ALL[id(self)] = weakref.ref(self)
+
+    @property
+    def reason(self) -> str | None:
+        return self._held.loss()
+
+    def is_set(self) -> bool:
+        return self.reason is not None
+
+    def wait(self, timeout: float | timedelta | None = None) -> bool:
+        """Return whether the lock was lost within so many seconds."""
+        if self.is_set():
+            return True
+        try:
+            return wait(self._held.lost(), seconds("timeout", timeout)) is not None
+        except TimeoutError:
+            return False
+
+    def __await__(self) -> Generator[object, None, str | None]:
+        return wait_async(self._held.lost()).__await__()
+
+    def add_callback(self, call: Callable[[str], object]) -> None:
+        """Have `call(reason)` run on a thread of its own if the lock is lost."""
+        if not callable(call) or inspect.iscoroutinefunction(call):
+            raise TypeError("a callback is a plain function: in a task, use `await lock.lost`")
+        lost = self._held.lost()
+
+        def watch() -> None:
+            reason = wait(lost)
+            # At the end of the program, the close of the session is not a loss.
+            if reason == _ENDING or (reason is not None and not ending.is_set()):
+                call(reason)
+
+        thread = threading.Thread(target=watch, name="lockd-lost", daemon=True)
+        thread.start()
+        self._callbacks.append(thread)
+
+    def _is_held(self) -> bool:
+        return not self._held.is_released and self.reason in (None, _ENDING)
+
+    def __del__(self) -> None:
+        # The `Lock` refers to this object, so this is the last reference to the hold.
+        _ALL.pop(id(self), None)
+        if ending.is_set() or not self._is_held():
+            return
+        message = (
+            f"lock {self._held.tokens[0][0]} was released by garbage collection: keep a reference "
+            "to it and call `release()`, or use a `with` block"
+        )
+        try:
+            warnings.warn(message, RuntimeWarning, stacklevel=2)
+        except RuntimeWarning:
+            # Warnings are configured as errors, which a finalizer cannot raise.
+            logging.getLogger("lockd").warning(message)
+
+
+# Unlike a `WeakSet`, a dictionary can be copied while other threads add to it.
+_ALL: dict[int, weakref.ref[Lost]] = {}
+
+
+def _held() -> list[Lost]:
+    found = (reference() for reference in _ALL.copy().values())
+    return [lost for lost in found if lost is not None and lost._is_held()]
+
+
+def is_any_held() -> bool:
+    return bool(_held())
+
+
+def holding(name: str) -> dict[int, Lost]:
+    """Return the holds of a lock in this process, by token."""
+    tokens = ((dict(lost._held.tokens).get(name), lost) for lost in _held())
+    return {token: lost for token, lost in tokens if token is not None}
+
+
+def abandon_at_exit(threads: Container[threading.Thread]) -> list[threading.Thread]:
+    """Report the locks that these threads acquired as lost. Return the callbacks' threads."""
+    callbacks = []
+    for lost in _held():
+        if lost._thread in threads:
+            lost._held.abandon(_ENDING)
+            callbacks += lost._callbacks
+    return callbacks

@@ -1,0 +1,91 @@
+"""Options of acquisitions and settings of clients, and their validation."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, TypedDict
+
+from lockd._errors import InvalidArgument
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+
+class Options(TypedDict, total=False):
+    """How to acquire. Times are seconds or a `timedelta`."""
+
+    # How long to wait for a lock that is taken: 0 does not wait; no limit unless set.
+    wait: float | timedelta | None
+    # For others to read while the lock is held, at most 4 KiB.
+    metadata: str | bytes
+    # The actor within this client, such as a thread. A wait that would close a cycle of owners
+    # raises `Deadlock`.
+    owner: str
+    # How often the `owner` can hold the lock at the same time: once unless set.
+    reentries: int
+    # Skips the queue if the lock is free.
+    barging: bool
+    # Keeps the lock closed for this long if its holder dies.
+    delay_after_expiry: float | timedelta
+
+
+class Settings(TypedDict, total=False):
+    """Settings of a client. Times are seconds or a `timedelta`."""
+
+    # How long the session, and with it each lock, outlives a client that has died: 10 unless set.
+    ttl: float | timedelta
+    # Describes the session to operators: the program's name and process id unless set.
+    description: str
+    # Labels by which operators can filter sessions.
+    labels: Mapping[str, str]
+    # How long it may take to connect: 5 unless set.
+    connect_timeout: float | timedelta
+    # How long the cell may leave a request without an answer: 10 unless set.
+    request_timeout: float | timedelta
+
+
+_TIMES = {"wait", "delay_after_expiry", "ttl", "connect_timeout", "request_timeout"}
+
+
+def check_options(options: Options) -> dict[str, Any]:
+    """Return the options with all times in seconds."""
+    given: dict[str, Any] = dict(options)
+    if given.get("wait") is False:
+        # Unlike `True`, this has only one possible meaning.
+        given["wait"] = 0
+    checked = _check(given, list(Options.__annotations__))
+    reentries = count("reentries", checked.get("reentries", 1))
+    if reentries != 1 and checked.get("owner") is None:
+        raise InvalidArgument("`reentries` has no effect without `owner`: name the owner too")
+    return checked
+
+
+def check_settings(settings: Settings) -> dict[str, Any]:
+    """Return the settings with all times in seconds."""
+    return _check(settings, list(Settings.__annotations__))
+
+
+def seconds(name: str, value: Any) -> float | None:
+    if value is None:
+        return None
+    if isinstance(value, timedelta):
+        return value.total_seconds()
+    if isinstance(value, bool) or not hasattr(value, "__float__"):
+        hint = ": leave it out to wait without a limit" if name == "wait" else ""
+        raise TypeError(f"`{name}` takes seconds or a timedelta, not {value!r}{hint}")
+    return float(value)
+
+
+def count(name: str, value: int) -> int:
+    if isinstance(value, bool) or not hasattr(value, "__index__"):
+        raise TypeError(f"`{name}` takes an integer, not {value!r}")
+    if not 0 <= value < 2**32:
+        raise InvalidArgument(f"`{name}` is {value}, which is out of range")
+    return value
+
+
+def _check(given: Mapping[str, object], known: list[str]) -> dict[str, Any]:
+    for name in given:
+        if name not in known:
+            raise TypeError(f"unknown option `{name}`: the options are {', '.join(known)}")
+    return {name: seconds(name, it) if name in _TIMES else it for name, it in given.items()}

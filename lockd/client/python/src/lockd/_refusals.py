@@ -1,0 +1,98 @@
+"""Recognizes the fence's refusals among the errors of database libraries."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from lockd import _drivers
+from lockd._errors import Error, LockLost
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from lockd._hold import Hold
+
+# Libraries wrap the driver's error, and a failed rollback replaces it, but only a few times.
+CAUSES_MAX = 8
+
+# Terminated by the fence, and a conflict on the fence's rows under REPEATABLE READ.
+_POSTGRES_ENDED = ("57P01", "40001")
+# Closed, changed since last read, interrupted, killed, server gone, and lost during a query.
+_MYSQL_ENDED = (0, 1020, 1317, 1927, 2006, 2013)
+_MYSQL_REFUSED = 1644
+
+
+def is_stale(error: BaseException) -> bool:
+    """Return whether the fence has refused a stale ticket (FN001)."""
+    return any(map(_is_stale, _driver_errors(error)))
+
+
+def may_be_fence(error: BaseException) -> bool:
+    """Return whether the error is one that a session gets when the fence ends it."""
+    return any(map(_is_ended, _driver_errors(error)))
+
+
+def lock_lost(holds: list[Hold], error: BaseException) -> LockLost:
+    names = ", ".join(dict.fromkeys(hold.name for hold in holds))
+    what = "refused a stale ticket" if is_stale(error) else "ended the session of an earlier holder"
+    return LockLost(f"lock {names}: the fence has {what}")
+
+
+def lock_lost_and_driver_error(hold: Hold, error: BaseException) -> BaseException:
+    """Return a `LockLost` that handlers of the driver's exception class catch as well.
+
+    Programs that call `show` may have such a handler around the lock's `with` block.
+    """
+    lost = lock_lost([hold], error)
+    members = {it: getattr(error, it) for it in ("sqlstate", "pgcode") if hasattr(error, it)}
+    members["__str__"] = lambda _: f"{lost}: {error}"
+    members["__reduce__"] = lambda _: (LockLost, lost.args)
+    kind: Any = type("LockLost", (LockLost, type(error)), {"__module__": "lockd", **members})
+    both: BaseException = kind.__new__(kind)
+    both.args = error.args
+    vars(both).update(vars(error))
+    return both
+
+
+def _driver_errors(error: BaseException) -> Iterator[BaseException]:
+    """Yield the error and its causes, as long as they come from a library or its socket."""
+    found: BaseException | None = error
+    for _ in range(CAUSES_MAX):
+        if found is None or isinstance(found, Error):
+            return
+        if _drivers.package_of(found) is None and not isinstance(found, ConnectionError):
+            return
+        yield found
+        found = found.__cause__ or found.__context__
+
+
+def _is_stale(error: BaseException) -> bool:
+    package = _drivers.package_of(error)
+    if package == "redis":
+        return "FENCED FN001" in str(error)
+    if package in _drivers.MYSQL:
+        # These drivers drop the SQLSTATE.
+        return error.args[:1] == (_MYSQL_REFUSED,) and str(error.args[-1]).startswith(
+            "stale ticket"
+        )
+    return _sqlstate(error) == "FN001"
+
+
+def _is_ended(error: BaseException) -> bool:
+    package, kind = _drivers.package_of(error), type(error).__name__
+    if package == "redis":
+        return kind in ("ConnectionError", "WatchError") or "UNBLOCKED" in str(error)
+    if package in _drivers.MYSQL:
+        return bool(error.args) and error.args[0] in _MYSQL_ENDED
+    if package in ("django", "sqlalchemy"):
+        # The driver's error follows as the cause.
+        return False
+    if sqlstate := _sqlstate(error):
+        return sqlstate in _POSTGRES_ENDED or sqlstate.startswith("08")
+    # A connection that is closed has no SQLSTATE.
+    closed = ("DatabaseError", "InterfaceError", "InternalClientError", "OperationalError")
+    return isinstance(error, ConnectionError) or kind in closed
+
+
+def _sqlstate(error: BaseException) -> str | None:
+    return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)

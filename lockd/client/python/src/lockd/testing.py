@@ -1,0 +1,89 @@
+"""A cell in the test's own process, and a pytest fixture for it.
+
+    def test_the_import_stops_when_its_lock_is_lost(lockd_cell):
+        with pytest.raises(lockd.LockLost):
+            run_import(after_first_row=lambda: lockd_cell.lose("import"))
+
+While a cell runs, every `lockd.Client()` that was made without a file uses it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import TYPE_CHECKING
+
+from lockd import _lockd
+from lockd._client import Client
+from lockd._errors import DefiniteError
+from lockd._lost import holding
+from lockd._options import check_settings
+from lockd._sessions import Sessions, TestSessions
+from lockd._waiting import wait
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from typing_extensions import Self, Unpack
+
+    from lockd._options import Settings
+
+__all__ = ["Cell", "lockd_cell"]
+
+# Bounds the wait for a holder to learn of its loss, which takes milliseconds.
+_LOSS_SECONDS_MAX = 30
+
+
+class Cell:
+    """Three real nodes in memory, without network, files or certificates.
+
+    No gateway accepts its tickets. So `lock.fenced(..)` runs its transaction without presenting
+    them, on any database, and still rolls back if the lock is lost.
+    """
+
+    def __init__(self) -> None:
+        self._test = TestSessions(_lockd.MemoryCell())
+        TestSessions.running.append(self._test)
+
+    def client(self, **settings: Unpack[Settings]) -> Client:
+        """Return a new client with a session of its own, for example to play a competitor."""
+        client = Client.__new__(Client)
+        client._sessions = Sessions(None, _lockd.Settings(**check_settings(settings)), self._test)
+        return client
+
+    def lose(self, name: str, reason: str = "lost in a test") -> None:
+        """Take a lock from its holders. When this returns they know, and the lock is free."""
+        with self.client() as observer:
+            found = observer.who(name)
+        if found is None or not found.holders:
+            raise DefiniteError(f"cannot lose lock {name}: nobody holds it")
+        holds = holding(name)
+        wait(self._test.cell.break_lock(name, reason))
+        for holder in found.holders:
+            if lost := holds.get(holder.token):
+                lost.wait(_LOSS_SECONDS_MAX)
+
+    def close(self) -> None:
+        """Close all sessions. Clients without a file return to their own configuration."""
+        if self._test in TestSessions.running:
+            TestSessions.running.remove(self._test)
+            for sessions in list(self._test.of_clients.values()):
+                for session in sessions.values():
+                    wait(session.close())
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+def lockd_cell() -> Iterator[Cell]:
+    """Run a lockd cell in memory for one test."""
+    with Cell() as cell:
+        yield cell
+
+
+with contextlib.suppress(ImportError):
+    import pytest
+
+    lockd_cell = pytest.fixture(lockd_cell)

@@ -1,0 +1,104 @@
+"""`lockd.testing`, and with its help the decorator and `who`."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from concurrent.futures import ThreadPoolExecutor
+from typing import TYPE_CHECKING
+
+import pytest
+import sqlalchemy
+
+import lockd
+import lockd.testing
+
+if TYPE_CHECKING:
+    from lockd.testing import Cell
+
+# As in an application's module: made at import time, without a configuration.
+client = lockd.Client()
+
+
+def test_a_module_level_client_uses_each_new_cell() -> None:
+    for _ in range(2):
+        with lockd.testing.Cell() as cell:
+            lock = client.lock("job", wait=0).acquire()
+            with pytest.raises(lockd.TimedOut):
+                cell.client().lock("job", wait=0.05).acquire()
+        assert lock.lost.is_set()
+    with pytest.raises(lockd.DefiniteError, match=r"client\.toml"):
+        client.lock("job").acquire()
+
+
+def test_lose_takes_the_lock_at_once(lockd_cell: Cell) -> None:
+    with pytest.raises(lockd.LockLost), client.lock("job") as lock:
+        lockd_cell.lose("job")
+        assert lock.lost.is_set()
+        with lockd_cell.client().lock("job", wait=0) as successor:
+            assert successor.token > lock.token
+    with pytest.raises(lockd.DefiniteError, match="nobody holds it"):
+        lockd_cell.lose("job")
+
+
+def test_fenced_needs_no_gateway_and_rolls_back(lockd_cell: Cell) -> None:
+    engine = sqlalchemy.create_engine("sqlite://")
+    with client.lock("job") as lock, lock.fenced(engine) as session:
+        session.execute(sqlalchemy.text("create table jobs as select 1 as id"))
+    with pytest.raises(lockd.LockLost), client.lock("job") as lock, lock.fenced(engine) as session:
+        session.execute(sqlalchemy.text("delete from jobs"))
+        lockd_cell.lose("job")
+    with engine.connect() as connection:
+        assert connection.exec_driver_sql("select id from jobs").all() == [(1,)]
+    engine.dispose()
+
+
+def test_who_lists_holders_and_waiters(lockd_cell: Cell) -> None:
+    first = lockd_cell.client(description="first", labels={"team": "billing"})
+    assert client.who("job") is None
+    with ThreadPoolExecutor() as threads, first.lock("job", metadata="import", owner="me") as lock:
+        threads.submit(
+            lambda: lockd_cell.client(description="second").lock("job").acquire().release()
+        )
+        while not (found := client.who("job")).waiters:
+            pass
+    (holder,), (waiter,) = found
+    assert (holder.token, holder.metadata, holder.owner) == (lock.token, b"import", "me")
+    assert (holder.description, holder.labels) == ("first", {"team": "billing"})
+    assert waiter.description == "second"
+
+
+@pytest.mark.usefixtures("lockd_cell")
+def test_a_decorator_locks_each_call() -> None:
+    @client.lock("orders/{order}/{part}", wait=0)
+    def ship(lock: lockd.Lock, order: int, part: str = "all", *notes: str) -> tuple[object, ...]:
+        lock.check()
+        return lock.name, order, part, notes
+
+    assert ship(42) == ("orders/42/all", 42, "all", ())
+    assert ship(42, "box", "fragile") == ("orders/42/box", 42, "box", ("fragile",))
+    assert list(inspect.signature(ship).parameters) == ["order", "part", "notes"]
+    with client.lock("orders/42/all"), pytest.raises(lockd.NotAvailable):
+        ship(order=42)
+
+
+@pytest.mark.usefixtures("lockd_cell")
+def test_a_decorated_coroutine_holds_the_lock() -> None:
+    @client.lock("job")
+    async def holders(**options: object) -> tuple[int, object]:
+        await asyncio.sleep(0)
+        return len((await client.awho("job")).holders), options
+
+    async def main() -> list[tuple[int, object]]:
+        return await asyncio.gather(holders(), holders(a=1))
+
+    assert asyncio.run(main()) == [(1, {}), (1, {"a": 1})]
+
+
+def test_a_decorator_reports_misuse_at_import() -> None:
+    with pytest.raises(lockd.InvalidArgument, match=r"no parameter for \{id\}"):
+        client.lock("orders/{id}")(lambda order: order)
+    with pytest.raises(TypeError, match="generator"):
+        client.lock("job")(lambda: (yield))
+    with pytest.raises(TypeError, match="name of a lock is a str"):
+        client.lock(lambda: None)
