@@ -72,7 +72,7 @@ def written(server: Server, order: int) -> list[int]:
 
 
 def django_alias(port: int, **settings: Any) -> str:
-    """Add a PostgreSQL database to Django's settings."""
+    """Add a database to Django's settings, by default PostgreSQL."""
     if not django.conf.settings.configured:
         django.conf.settings.configure()
         django.setup()
@@ -260,8 +260,11 @@ class DjangoAtomicRequests(DjangoPool):
 class DjangoMaxAge(DjangoPool):
     """Requests take turns on two persistent connections, as on a server with two threads."""
 
+    def database(self) -> dict[str, Any]:
+        return {}
+
     def open(self) -> None:
-        self.alias = django_alias(self.port, CONN_MAX_AGE=600)
+        self.alias = django_alias(self.port, CONN_MAX_AGE=600, **self.database())
         self.idle: queue.Queue[Any] = queue.Queue()
         for _ in range(POOL_SIZE):
             connection = django.db.connections.create_connection(self.alias)
@@ -278,6 +281,15 @@ class DjangoMaxAge(DjangoPool):
         finally:
             del django.db.connections[self.alias]
             self.idle.put(connection)
+
+
+class DjangoMariaDb(DjangoMaxAge, DjangoAtomicRequests):
+    kind = "mariadb"
+
+    def database(self) -> dict[str, Any]:
+        pymysql.install_as_MySQLdb()
+        options = {"ssl_disabled": True}
+        return {"ENGINE": "django.db.backends.mysql", "NAME": "shop", "OPTIONS": options}
 
 
 class Psycopg(Sync):
@@ -405,6 +417,7 @@ ALL = [
     DjangoPool,
     DjangoAtomicRequests,
     DjangoMaxAge,
+    DjangoMariaDb,
     Psycopg,
     PsycopgAsync,
     Psycopg2,

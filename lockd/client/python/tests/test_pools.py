@@ -98,6 +98,8 @@ class Run:
             while not self.has_failed and (self.breaking.locked() or not self.is_done()):
                 assert time.monotonic() < self.deadline
                 await step()
+                # Some pools are unfair: a worker that returns at once would starve the others.
+                await self.library.pause()
         except BaseException:
             self.has_failed = True
             raise
@@ -153,7 +155,6 @@ class Run:
         except Exception as error:
             if not is_refusal(error):
                 raise
-        await self.library.pause()
 
 
 class RunWithSessionTickets(Run):

@@ -153,6 +153,7 @@ def test_a_refusal_leaves_the_block_as_both_errors(
         libraries.SqlAlchemyMariaDb,
         libraries.DjangoPool,
         libraries.DjangoMaxAge,
+        libraries.DjangoMariaDb,
         libraries.Psycopg,
         libraries.Redis,
     ],
@@ -196,5 +197,26 @@ def test_an_async_pool_takes_the_ticket_back(
         for _ in range(POOL_SIZE):
             with pytest.raises(Exception, match="needs a ticket"):
                 await library.plain(library.insert(order, 0))
+
+    library.run(scenario())
+
+
+@pytest.mark.parametrize("kind", libraries.ALL)
+def test_refusals_of_all_libraries_become_lock_lost(
+    client: lockd.Client, servers: Servers, connection: Any, kind: Any
+) -> None:
+    library, order = kind(servers(kind.kind).port), next(ORDERS)
+
+    async def scenario() -> None:
+        async with library.lock(client, order) as stale:
+            pass
+        with pytest.raises(lockd.LockLost, match="stale ticket") as caught:
+            async with library.lock(client, order) as lock:
+                async with library.fenced(lock):
+                    pass
+                lock.show(connection)
+                await library.plain(library.session_set(stale.ticket))
+        assert isinstance(caught.value, type(caught.value.__cause__))
+        assert repr(caught.value)
 
     library.run(scenario())

@@ -44,11 +44,14 @@ def lock_lost_and_driver_error(hold: Hold, error: BaseException) -> BaseExceptio
     Programs that call `show` may have such a handler around the lock's `with` block.
     """
     lost = lock_lost([hold], error)
-    members = {it: getattr(error, it) for it in ("sqlstate", "pgcode") if hasattr(error, it)}
-    members["__str__"] = lambda _: f"{lost}: {error}"
-    members["__reduce__"] = lambda _: (LockLost, lost.args)
-    kind: Any = type("LockLost", (LockLost, type(error)), {"__module__": "lockd", **members})
-    both: BaseException = kind.__new__(kind)
+    kind: Any = type("LockLost", (LockLost, type(error)), {"__module__": "lockd"})
+    # Set afterwards, because asyncpg registers each class that is created with a `sqlstate`.
+    for name in ("sqlstate", "pgcode"):
+        if hasattr(error, name):
+            setattr(kind, name, getattr(error, name))
+    kind.__str__ = lambda _: f"{lost}: {error}"
+    kind.__reduce__ = lambda _: (LockLost, lost.args)
+    both = type(error).__new__(kind)
     both.args = error.args
     vars(both).update(vars(error))
     return both
