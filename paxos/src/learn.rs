@@ -3,6 +3,9 @@
 //! This serves followers that are far behind, members that missed the end of an epoch, learners,
 //! and nodes whose disk damaged an entry. One request is open at a time. Entries that have been cut
 //! off every log arrive as a snapshot, part by part.
+//!
+//! A peer that failed to help is avoided, but never for good: each mark against a peer expires, and
+//! a marked peer is still asked if there is no other.
 
 #[cfg(test)]
 mod tests;
@@ -26,11 +29,11 @@ pub(crate) struct Learning {
     helper: Option<NodeId>,
     /// When a node without a vote turned to another helper last.
     turned_at: Time,
-    /// The peer that last failed to help. It is skipped until another one fails too.
-    unhelpful: Option<NodeId>,
-    /// The snapshot of which a part did not come, and from whom: it was replaced by a newer one, or
-    /// cannot be read.
-    broken_off: Option<(NodeId, SnapshotMeta)>,
+    /// The peer that last failed to help. Other peers are asked in its place.
+    unhelpful: Option<Mark<NodeId>>,
+    /// A peer and the snapshot that it failed to send, because the snapshot was replaced by a newer
+    /// one or cannot be read. An offer of the same snapshot is declined.
+    broken_off: Option<Mark<(NodeId, SnapshotMeta)>>,
     /// Round-robin counter over the peers that might help.
     turn: usize,
     /// When a node that only learns asks again.
@@ -53,6 +56,27 @@ struct Asked {
     at: Time,
 }
 
+/// A failure that counts against a peer for one leader timeout.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Mark<T> {
+    against: T,
+    expires: Time,
+}
+
+impl<T> Mark<T> {
+    fn new(core: &Core, against: T) -> Mark<T> {
+        let expires = core.now.plus_micros(core.timing.leader_timeout_micros);
+        Mark { against, expires }
+    }
+
+    fn applies_to(&self, core: &Core, other: &T) -> bool
+    where
+        T: PartialEq,
+    {
+        self.against == *other && core.now < self.expires
+    }
+}
+
 #[cfg_attr(feature = "sim", planted::bugs)]
 impl Learning {
     pub(crate) fn new(now: Time, end: Slot) -> Learning {
@@ -73,7 +97,7 @@ impl Learning {
 
     /// A peer knows more than this replica.
     pub(crate) fn offered(&mut self, core: &mut Core, from: NodeId) {
-        self.helper = Some(from).filter(|from| self.unhelpful != Some(*from));
+        self.helper = Some(from).filter(|from| !self.avoids(core, *from));
         if self.asked.is_none() && self.transfer.is_none() {
             self.ask_for_more(core);
         }
@@ -135,7 +159,7 @@ impl Learning {
         // Avoid a peer that cannot send the entries it knows of; stop asking one that is not ahead.
         let useful = decided > before || repaired;
         let more = more || self.next_damaged(core).is_some();
-        self.unhelpful = (more && !useful).then_some(from);
+        self.unhelpful = (more && !useful).then(|| Mark::new(core, from));
         self.helper = (more && useful).then_some(from);
         let patience = 4 * core.timing.leader_timeout_micros;
         let long = core.now.micros_since(self.turned_at) >= patience;
@@ -156,11 +180,16 @@ impl Learning {
             return;
         }
         let offered = (from, offer.meta);
-        if self.broken_off.as_ref() == Some(&offered) {
-            // The peer has no newer snapshot and cannot send this one; try another peer.
-            self.unhelpful = Some(from);
+        let broken_off = self.broken_off.as_ref();
+        if broken_off.is_some_and(|mark| mark.applies_to(core, &offered)) {
+            // The peer has no newer snapshot and cannot send this one; try another peer. The only
+            // peer is asked again at the next heartbeat, so that the two do not spin.
+            self.unhelpful = Some(Mark::new(core, from));
             self.helper = None;
-            return self.ask_for_more(core);
+            if candidates(core).any(|node| node != from) {
+                self.ask_for_more(core);
+            }
+            return;
         }
         let transfer = Transfer::begin(core, from, offered.1);
         self.transfer = Some(transfer);
@@ -171,7 +200,7 @@ impl Learning {
             && !transfer.on_chunk(core, from, chunk)
         {
             let meta = self.transfer.take().map(|transfer| transfer.meta().clone());
-            self.broken_off = meta.map(|meta| (from, meta));
+            self.broken_off = meta.map(|meta| Mark::new(core, (from, meta)));
             self.ask_for_more(core);
         }
     }
@@ -364,25 +393,40 @@ impl Learning {
         );
     }
 
-    /// Picks the next peer or seed to ask, round-robin.
+    /// Picks the next peer or seed to ask, round-robin. Returns `None` only if there is none.
     fn choose_helper(&mut self, core: &Core) -> Option<NodeId> {
-        let candidates = core.peers.iter().chain(&core.seeds);
-        let mut candidates: Vec<NodeId> = candidates.copied().collect();
-        if candidates.len() > 1 {
-            candidates.retain(|node| self.unhelpful != Some(*node));
+        // The avoided peer keeps its place in the round. In a list that changed with each failure,
+        // the round could pass over a good peer for ever.
+        let candidates: Vec<NodeId> = candidates(core).collect();
+        for _ in 0..candidates.len() {
+            self.turn = self.turn.wrapping_add(1);
+            let node = candidates[self.turn % candidates.len()];
+            if !self.avoids(core, node) {
+                return Some(node);
+            }
         }
-        self.turn = self.turn.wrapping_add(1);
-        let index = self.turn.checked_rem(candidates.len())?;
-        candidates.get(index).copied()
+        candidates.first().copied()
+    }
+
+    fn avoids(&self, core: &Core, node: NodeId) -> bool {
+        let mark = self.unhelpful.as_ref();
+        mark.is_some_and(|mark| mark.applies_to(core, &node))
     }
 }
 
-/// Not whose turn it is nor when: a checker asks whom and when it likes.
+/// The nodes that can be asked. A node that is both a peer and a seed appears twice.
+fn candidates(core: &Core) -> impl Iterator<Item = NodeId> {
+    core.peers.iter().chain(&core.seeds).copied()
+}
+
+/// Leaves out the round-robin counter and all times: the checker decides whom to ask and when.
 #[cfg(feature = "model")]
 impl std::hash::Hash for Learning {
     fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
         let asked = self.asked.map(|asked| (asked.node, asked.first));
-        (asked, self.helper, self.unhelpful, &self.broken_off).hash(state);
+        let unhelpful = self.unhelpful.as_ref().map(|mark| mark.against);
+        let broken_off = self.broken_off.as_ref().map(|mark| &mark.against);
+        (asked, self.helper, unhelpful, broken_off).hash(state);
         (&self.transfer, &self.damaged, &self.unknown, self.reread_at).hash(state);
     }
 }

@@ -13,6 +13,9 @@ use super::fault::Kind;
 
 const MS: u64 = 1_000;
 
+/// Lower seeds keep their plans, because tests rely on them to find the planted bugs.
+const SMALL_CELLS_FROM_SEED: u64 = 5_200;
+
 /// Everything that a run draws once. Times are in microseconds, probabilities per mille.
 #[derive(Clone, Debug)]
 pub(super) struct Plan {
@@ -201,6 +204,16 @@ impl Plan {
         self.notices_ends = seed % 16 == 12;
         if self.notices_ends {
             self.weights[Kind::HandOver as usize] = 10;
+        }
+    }
+
+    /// Some runs start with one or two nodes, and grow. Such a cell cannot lose a disk.
+    pub(super) fn draw_small_cell(&mut self, seed: u64) {
+        if seed >= SMALL_CELLS_FROM_SEED && matches!(seed % 13, 1 | 2) {
+            self.nodes = (seed % 13) as usize;
+            self.weights[Kind::DiskDamage as usize] = 0;
+            self.weights[Kind::DiskSetBack as usize] = 0;
+            self.weights[Kind::MembershipChange as usize] = 4;
         }
     }
 

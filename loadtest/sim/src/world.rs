@@ -81,6 +81,7 @@ impl World {
         plan.draw_batches(options.seed);
         plan.draw_set_backs(options.seed);
         plan.draw_changes_of_leaders(options.seed);
+        plan.draw_small_cell(options.seed);
         story.landmark(0, || format!("{plan:?}"));
         let nodes = (0..plan.nodes)
             .map(|node| {

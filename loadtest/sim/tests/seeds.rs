@@ -23,6 +23,15 @@ fn no_seed_breaks_a_promise_and_everything_that_can_happen_does() {
     assert_eq!(summary.coverage.missing(), Vec::<&str>::new());
 }
 
+#[test]
+fn cells_that_start_with_one_or_two_nodes_serve() {
+    for seed in (5_200..5_720).filter(|seed| matches!(seed % 13, 1 | 2)) {
+        if let Err(failure) = run(Options::seed(seed)) {
+            panic!("\n{failure}");
+        }
+    }
+}
+
 /// Each bug, a seed from which on it is soon found, and by what: the numbers of invariants. Each is
 /// found within 3,000 seeds from 0 on, too, which takes longer: `loadtest sim --planted all`.
 const FOUND_BY: [(Planted, u64, &[&str]); 23] = [

@@ -40,7 +40,7 @@ struct Arguments {
     #[arg(long, value_name = "N", default_value_t = 1000)]
     count: u64,
     /// How many nodes the cell has; each seed chooses for itself if this is not given.
-    #[arg(long, value_name = "3|5", value_parser = parse_nodes)]
+    #[arg(long, value_name = "1..5", value_parser = parse_nodes)]
     nodes: Option<usize>,
     /// Plant this bug, to see that it is found.
     #[arg(long, value_name = "NAME", value_parser = parse_planted)]
@@ -211,10 +211,9 @@ fn processor_time() -> Duration {
 }
 
 fn parse_nodes(text: &str) -> Result<usize, String> {
-    match text {
-        "3" => Ok(3),
-        "5" => Ok(5),
-        _ => Err("a simulated cell has 3 or 5 nodes".to_owned()),
+    match text.parse() {
+        Ok(nodes @ 1..=5) => Ok(nodes),
+        _ => Err("a simulated cell has 1 to 5 nodes".to_owned()),
     }
 }
 

@@ -120,6 +120,62 @@ fn a_peer_that_failed_to_help_is_asked_again_when_the_others_are_silent() {
     assert_eq!(asked(&mut core)[0].0, 2);
 }
 
+/// A voter whose only peer is also its only seed.
+fn voter_with_one_peer() -> (Core, Learning) {
+    let (mut core, learning) = voter();
+    (core.peers, core.seeds) = (vec![NodeId(2)], vec![NodeId(2)]);
+    (core, learning)
+}
+
+#[test]
+fn the_only_peer_is_asked_again_after_a_failure() {
+    let (mut core, mut learning) = voter_with_one_peer();
+    learning.offered(&mut core, NodeId(2));
+    learning.on_learned(&mut core, NodeId(2), answer(Vec::new(), 9));
+    sent(&mut core);
+    learning.offered(&mut core, NodeId(2));
+    assert_eq!(asked(&mut core), [(2, 4, 4 + OPEN_SLOTS_MAX)]);
+}
+
+#[test]
+fn a_failed_snapshot_is_fetched_again_after_a_timeout() {
+    let (mut core, mut learning) = voter_with_one_peer();
+    learning.offered(&mut core, NodeId(2));
+    assert!(takes(&mut core, &mut learning, 2, 99));
+    let meta = snapshot(99, 1);
+    learning.on_chunk_stored(&mut core, &meta, 0);
+    let nothing = Chunk {
+        slot: meta.slot,
+        crc: meta.crc,
+        offset: 0,
+        bytes: bytes::Bytes::new(),
+    };
+    learning.on_chunk(&mut core, NodeId(2), nothing);
+    sent(&mut core);
+    learning.on_offer(&mut core, NodeId(2), offer(meta));
+    assert_eq!(sent(&mut core), [], "no request before the next heartbeat");
+    later(&mut core, timing().leader_timeout_micros);
+    learning.offered(&mut core, NodeId(2));
+    assert!(takes(&mut core, &mut learning, 2, 99));
+}
+
+#[test]
+fn every_peer_gets_its_turn_while_all_of_them_fail() {
+    for peers in 1..=8 {
+        let (mut core, mut learning) = learner();
+        core.seeds = (2..2 + peers).map(NodeId).collect();
+        let mut turns = BTreeSet::new();
+        for _ in 0..peers {
+            learning.tick(&mut core);
+            let (node, ..) = asked(&mut core)[0];
+            turns.insert(node);
+            learning.on_learned(&mut core, NodeId(node), answer(Vec::new(), 9));
+            later(&mut core, timing().heartbeat_micros);
+        }
+        assert_eq!(turns.len() as u64, peers, "{turns:?}");
+    }
+}
+
 #[test]
 fn only_who_does_not_give_what_it_knows_is_passed_over_when_it_offers_again() {
     let (mut core, mut learning) = voter();

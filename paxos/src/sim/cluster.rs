@@ -56,8 +56,10 @@ pub(super) struct Change {
 impl Cluster {
     pub(super) fn new(options: Options, story: Story) -> Cluster {
         let mut dice = Dice::new(options.seed);
-        let mut plan = Plan::draw(&mut dice, options.nodes);
+        let nodes = options.nodes.or(Plan::small_cell(options.seed));
+        let mut plan = Plan::draw(&mut dice, nodes);
         plan.draw_marks(options.seed);
+        plan.draw_growth();
         Cluster::with_plan(options, story, dice, plan)
     }
 
@@ -97,7 +99,7 @@ impl Cluster {
         self.report.simulated_micros = self.now;
         self.report.trace_hash = self.trace.value();
         self.report.coverage.add(&self.invariants.coverage);
-        recovery::check_not_vacuous(&self.report)?;
+        recovery::check_not_vacuous(&self.report, self.nodes.len())?;
         Ok(self.report)
     }
 

@@ -118,10 +118,14 @@ impl Cluster {
         let read = store.map_or(Ok(Default::default()), |store| {
             store.read(first, last, bytes_max)
         });
-        let read = match read {
+        let mut read = match read {
             Ok(read) => read,
             Err(error) => return self.disk_failed(node, &error),
         };
+        // The snapshot replaces such an entry, so this damage needs no room in the budget.
+        if first <= self.nodes[node].shadow.covered() && self.read_fails() {
+            (read.entries, read.damaged) = (Vec::new(), Some(first));
+        }
         for entry in &read.entries {
             self.check_read(node, entry)?;
         }
@@ -140,6 +144,12 @@ impl Cluster {
             },
         );
         Ok(())
+    }
+
+    /// Draws whether a read for a peer fails.
+    fn read_fails(&mut self) -> bool {
+        let odds = self.plan.failed_reads;
+        odds > 0.0 && !self.healed && self.dice.chance(odds)
     }
 
     /// What a store gives back is what was written.
@@ -226,7 +236,10 @@ impl Cluster {
         (offset, bytes): (u64, usize),
     ) -> Result<(), Violation> {
         self.report.coverage.branch(Branch::ChunkSent);
-        let bytes = self.nodes[node].storage.chunk(slot, offset, bytes);
+        let bytes = match self.read_fails() {
+            true => Bytes::new(),
+            false => self.nodes[node].storage.chunk(slot, offset, bytes),
+        };
         let (at, boot) = (self.read_delay(node), self.nodes[node].boot);
         let loaded = Event::ChunkLoaded {
             node,

@@ -60,7 +60,7 @@ use crate::sim::cluster::Cluster;
 pub struct Options {
     /// Everything else follows from it.
     pub seed: u64,
-    /// How many nodes; the seed chooses between 3 and 5 if this is `None`.
+    /// How many nodes; the seed chooses between 1 and 5 if this is `None`.
     pub nodes: Option<usize>,
     /// A bug to plant in every node.
     pub planted: Option<Planted>,

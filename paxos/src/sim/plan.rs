@@ -48,9 +48,12 @@ pub(crate) struct Plan {
     pub(crate) marks: bool,
     /// Nodes remember how far the disks of their peers were, and disks are set back as a whole.
     pub(crate) remembers: bool,
+    /// Probability that a read for a peer fails in a way that the node can overcome alone.
+    pub(crate) failed_reads: f64,
 }
 
-/// From this seed on, timeouts may adapt. The lower ones stay as `tests/planted.md` lists them.
+/// From this seed on, timeouts may adapt and cells may be small. The lower seeds stay as
+/// `tests/planted.md` lists them.
 const ADAPTS_FROM_SEED: u64 = 2_000;
 
 impl Plan {
@@ -110,6 +113,7 @@ impl Plan {
             clock_rate_ppm: dice.pick(&[0, 100, 10_000]),
             marks: false,
             remembers: false,
+            failed_reads: 0.0,
         }
     }
 
@@ -152,6 +156,23 @@ impl Plan {
         }
     }
 
+    /// The size of the cell, if this seed starts with one or two nodes.
+    pub(super) fn small_cell(seed: u64) -> Option<usize> {
+        match seed % 13 {
+            size @ (1 | 2) if seed >= ADAPTS_FROM_SEED => Some(size as usize),
+            _ => None,
+        }
+    }
+
+    /// A cell of one or two nodes grows. A new node then has hardly any choice of peers, so it must
+    /// recover from a failed request to its only one.
+    pub(super) fn draw_growth(&mut self) {
+        if self.nodes <= 2 {
+            self.weights[Fault::AddMember as usize] = 2;
+            self.failed_reads = 0.3;
+        }
+    }
+
     /// A run without faults, the same for every seed but for the jitter.
     pub(super) fn calm(nodes: usize) -> Plan {
         let timing = Timing {
@@ -190,6 +211,7 @@ impl Plan {
             clock_rate_ppm: 0,
             marks: false,
             remembers: false,
+            failed_reads: 0.0,
         }
     }
 }

@@ -54,7 +54,12 @@ impl Cluster {
 
     fn boot(&mut self, node: usize, mut recovered: Recovered) -> Result<(), Violation> {
         let id = self.nodes[node].id;
-        let newest = self.invariants.epochs.newest().members.clone();
+        let mut newest = self.invariants.epochs.newest().members.clone();
+        if newest.len() == 1 {
+            // The only member may still need its predecessor, which its configuration names.
+            let others = self.nodes.iter().filter(|other| !other.gone);
+            newest.extend(others.map(|other| other.id));
+        }
         let config = Config {
             node: id,
             seeds: newest,

@@ -19,8 +19,9 @@ use crate::types::{CellId, NodeId, Slot};
 pub enum StoreError {
     /// There is no store where one was expected.
     #[error(
-        "{}: no store here; a node that lost its disk must be replaced by a new node, because an \
-         empty one would break the promises of the old one", path.display()
+        "{}: no store here; if its volume is not mounted yet, mount it and start again; a node \
+         that lost its disk must be replaced by a new node, because an empty one would break the \
+         promises of the old one", path.display()
     )]
     Missing {
         /// Where it was looked for.

@@ -41,6 +41,16 @@ fn no_seed_breaks_an_invariant_and_together_they_reach_everything() {
 }
 
 #[test]
+fn cells_of_one_and_two_nodes_grow_and_recover() {
+    for (seed, nodes) in (0..100).flat_map(|seed| [(seed, Some(1)), (seed, Some(2))]) {
+        let options = Options::seed(seed);
+        if let Err(failure) = run(Options { nodes, ..options }) {
+            panic!("\n{failure}");
+        }
+    }
+}
+
+#[test]
 fn the_same_seed_gives_the_same_run() {
     let hash = |seed| run_quietly(Options::seed(seed)).unwrap().trace_hash;
     let mut hashes = BTreeSet::new();

@@ -36,8 +36,13 @@ impl World {
             return self.lose_node(node, &set_back);
         }
         let seed = self.dice.any();
-        let seeds = self.members.iter().map(|node| *node as u64 + 1);
-        let seeds = seeds.map(paxos::NodeId).collect();
+        let mut seeds = self.members.clone();
+        if seeds.len() == 1 {
+            // The only member may still need its predecessor, which its configuration names.
+            seeds.extend((0..self.nodes.len()).filter(|other| !self.nodes[*other].gone));
+        }
+        let seeds = seeds.iter().map(|node| paxos::NodeId(*node as u64 + 1));
+        let seeds = seeds.collect();
         self.nodes[node].start(self.now, found, seeds, &self.plan, seed);
         self.scrub_soon(node);
         self.turn_soon(node);

@@ -23,12 +23,12 @@ pub(crate) fn too_late(what: &str, bound: u64) -> Violation {
     Violation::of(Check::Recovery, format!("{what} within {bound} us"))
 }
 
-pub(crate) fn check_not_vacuous(report: &Report) -> Result<(), Violation> {
+pub(crate) fn check_not_vacuous(report: &Report, nodes: usize) -> Result<(), Violation> {
     let nothing = [
         (report.elections == 0, "no leader was elected"),
         (report.decided == 0, "nothing was decided"),
         (report.confirms == 0, "nothing was confirmed"),
-        (report.messages == 0, "no message was sent"),
+        (report.messages == 0 && nodes > 1, "no message was sent"),
     ];
     match nothing.into_iter().find(|(is_nothing, _)| *is_nothing) {
         Some((_, what)) => Err(Violation::new("a run does something", what.to_owned())),
