@@ -112,8 +112,8 @@ pub const CLIENT_CONNECTIONS_MAX: usize = 16 * 1024;
 /// time is then certain to have been read.
 pub const EXPIRY_GRACE: Duration = Duration::from_millis(50);
 
-/// A gap between two turns of the node's loop beyond which it gives every session its full TTL
-/// again: it did not listen, so it must not judge.
+/// A leader whose loop is later than this has stalled. It could not read renewals meanwhile, so it
+/// extends every session by the delay.
 pub const STALL: Duration = Duration::from_millis(250);
 
 /// Most expiries proposed in one turn, so that a mass expiry does not starve renewals.
@@ -122,6 +122,10 @@ pub const EXPIRIES_PER_TURN_MAX: usize = 1024;
 /// A session that is not heard is noted as silent in the log each time that so small a part of its
 /// TTL has passed: leaderships that last as long as that bring its end nearer.
 pub const SILENCE_PART: u32 = 8;
+
+/// A new leader notes a session that it has not heard after this long at the latest. Leaderships of
+/// this length therefore end a dead session, however long its TTL is.
+pub const SILENCE_FIRST_NOTE: Duration = Duration::from_secs(2);
 
 /// Entries of the log since the last snapshot after which another one is made, if they are longer
 /// than that one.

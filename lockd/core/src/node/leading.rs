@@ -2,6 +2,7 @@
 //! its full TTL when its leadership begins.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use lockd_protocol::EventNumber;
 use lockd_protocol::client::{ClientFrame, NodeFrame, Query, Scope};
@@ -73,19 +74,24 @@ impl Leading {
 
 #[cfg_attr(feature = "sim", planted::bugs)]
 impl Core {
-    /// Proposes what the clock decides. A node that did not listen for a while must not judge.
+    /// Returns the delay of this turn, if it is long enough to count as a stall.
+    pub(super) fn stall(&self, now: Time) -> Option<Duration> {
+        let late = Duration::from_micros(now.micros_since(self.due));
+        (late > STALL).then_some(late)
+    }
+
+    /// Proposes the expiries and timeouts that are due. A stall does not count against sessions.
     pub(super) fn judge_by_the_clock(&mut self, now: Time) {
+        let stall = self.stall(now);
         let Some(leading) = self.leading.as_mut().filter(|leading| leading.established) else {
             return;
         };
-        let late = now.micros_since(self.due);
-        if late > STALL.as_micros() as u64 {
+        if let Some(stall) = stall {
             tracing::warn!(
-                late_ms = late / 1000,
-                "the node stood still: sessions start anew"
+                late_ms = stall.as_millis(),
+                "the node stood still: sessions are extended by that time"
             );
-            leading.leases.restart_all(now);
-            return;
+            leading.leases.extend_all(now, stall);
         }
         let leadership = leading.leadership;
         let judged = leading.leases.judge(now).into_iter();

@@ -21,7 +21,7 @@ use paxos::{ConfirmNumber, Time};
 use super::clients::ConnectionId;
 use crate::limits::{
     ALARMS_FEW, EXPIRIES_PER_TURN_MAX, EXPIRY_GRACE, PENDING_RENEWALS_MAX,
-    RENEWALS_PER_SESSION_MAX, SILENCE_PART,
+    RENEWALS_PER_SESSION_MAX, SILENCE_FIRST_NOTE, SILENCE_PART,
 };
 
 /// The leases that one leadership keeps. Dropped with it.
@@ -47,6 +47,8 @@ struct Timer {
     heard: bool,
     /// For how long the log says that it was silent, or will once an entry on its way is decided.
     noted: Option<Duration>,
+    /// The part of that silence which earlier leaderships noted.
+    inherited: Duration,
     /// An entry that says that it was heard is on its way into the log.
     hearing: bool,
     /// An entry that ends the session is on its way into the log: nothing renews it any more.
@@ -94,6 +96,7 @@ impl Timer {
             ends: after(now, ttl),
             heard: false,
             noted: None,
+            inherited: Duration::ZERO,
             hearing: false,
             ending: false,
             expired: false,
@@ -101,15 +104,21 @@ impl Timer {
         }
     }
 
-    /// For how long the session is to have been silent when that is noted next. One that was
-    /// renewed under this leadership is given more than the time between two renewals; one that
-    /// was not has had a failover to come back from.
+    /// Returns the length of silence at which the next note is due.
+    ///
+    /// A session that this leader has heard gets more than the time between two renewals. For any
+    /// other session the first note comes soon and the intervals then double, so that short
+    /// leaderships count towards a long TTL too.
     fn next_note(&self) -> Option<Duration> {
         let part = self.ttl / SILENCE_PART;
         let next = match self.noted {
-            Some(noted) => noted + part,
+            Some(noted) if self.heard => noted + part,
             None if self.heard => self.ttl / 2 + part,
-            None => part,
+            noted => {
+                let noted = noted.unwrap_or_default();
+                let own = noted.saturating_sub(self.inherited);
+                noted + own.max(SILENCE_FIRST_NOTE).min(part)
+            }
         };
         (next < self.ttl && !self.hearing && !self.ending).then_some(next)
     }
@@ -161,7 +170,7 @@ impl Leases {
                 if !timer.heard {
                     timer.ends = before(timer.ends, spent);
                 }
-                timer.noted = Some(spent);
+                (timer.noted, timer.inherited) = (Some(spent), spent);
                 any = true;
             }
         }
@@ -189,10 +198,14 @@ impl Leases {
         self.unheard.remove(&session)
     }
 
-    /// Nothing was heard for a while, for which the sessions are not to blame: all start anew.
-    pub(super) fn restart_all(&mut self, now: Time) {
+    /// Postpones every deadline by the length of a stall, in which no renewal could be read.
+    ///
+    /// Safety needs no extension at all, because an unread renewal is also unanswered. A full TTL
+    /// would let repeated stalls keep a dead session alive.
+    pub(super) fn extend_all(&mut self, now: Time, stall: Duration) {
         for timer in self.timers.values_mut().filter(|timer| !timer.ending) {
-            timer.ends = after(now, timer.ttl);
+            // A renewal that was read since the stall has already restarted its timer.
+            timer.ends = after(timer.ends, stall).min(after(now, timer.ttl));
         }
     }
 
@@ -339,8 +352,8 @@ impl Leases {
                 judged.push(Judgement::Silent(session, Millis(millis)));
             }
             // Of one that is about to end, or be heard, there is nothing to note for a while.
-            let part = timer.ttl / SILENCE_PART;
-            let next = timer.note_due().max(after(now, part / 4));
+            let soonest = (timer.ttl / SILENCE_PART).min(SILENCE_FIRST_NOTE) / 4;
+            let next = timer.note_due().max(after(now, soonest));
             self.notes.push(Reverse((next, session)));
         }
     }
@@ -365,6 +378,9 @@ impl Leases {
             (timer.ending, timer.expired).hash(hasher);
             if !crate::planted::has(crate::planted::Planted::SilenceNotNoted) {
                 (timer.heard, timer.noted, timer.hearing).hash(hasher);
+                if timer.ttl / SILENCE_PART > SILENCE_FIRST_NOTE {
+                    timer.inherited.hash(hasher);
+                }
             }
         }
         let mut queue = self.queue.clone().into_sorted_vec();

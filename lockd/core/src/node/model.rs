@@ -70,7 +70,8 @@ impl Core {
     /// it had been over for that long.
     pub fn hash_at<H: Hasher>(&self, now: Time, opening: Nonce, hasher: &mut H) {
         let oldest = -((EXPIRY_GRACE + STALL).as_micros() as i64) - 1;
-        let relative = |time: Time| (time.0 as i64 - now.0 as i64).max(oldest);
+        let relative_to = |base: Time, time: Time| (time.0 as i64 - base.0 as i64).max(oldest);
+        let relative = |time| relative_to(now, time);
         (&self.replica, &self.membership, self.applied, self.origin).hash(hasher);
         (self.state.digest(), &self.proposals, self.removed).hash(hasher);
         self.clients.is_opening(opening).hash(hasher);
@@ -78,7 +79,10 @@ impl Core {
             return;
         };
         (leading.leadership, leading.established).hash(hasher);
-        leading.leases.hash(relative, hasher);
+        // The next turn takes a stall out of every lease, so its length makes no difference.
+        let stalled = leading.established && self.stall(now).is_some();
+        let base = if stalled { self.due } else { now };
+        leading.leases.hash(|time| relative_to(base, time), hasher);
         let alarms = leading.timers.next().map(relative);
         let due = leading.established.then(|| relative(self.due));
         (alarms, due, leading.pending.len()).hash(hasher);

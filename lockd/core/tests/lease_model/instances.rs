@@ -168,7 +168,7 @@ pub(crate) fn broken() -> Vec<(Instance, Fault)> {
         off(&[Planted::MarginOfOneClock], "1/1/3", TwoHolders),
         off(&[Planted::MarginOfOneClock], "1/1/l", TwoHolders),
         // Ten ticks of a clock that is a tenth fast are the life of a session. A tick that went far
-        // past its end would look like a stall, after which a leader begins anew.
+        // past its end would look like a stall, for which a leader extends the session.
         off(&[Planted::SlewedClock], "1/1/11", TwoHolders),
         off(&[Planted::LeaseFromOpened], "1/1/1/o3", TwoHolders),
         replica_off(ReplicaBug::EchoBelowPromise, "12/1/2", TwoHolders),

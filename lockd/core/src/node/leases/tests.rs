@@ -93,11 +93,29 @@ fn a_retry_of_the_opening_saves_no_session_whose_end_is_on_its_way_into_the_log(
 }
 
 #[test]
-fn after_a_stall_every_session_has_its_full_ttl_again() {
+fn a_stall_extends_a_session_by_its_length() {
     let mut leases = leases();
-    leases.restart_all(ms(5000));
-    assert_eq!(expired(&mut leases, ms(6000)), []);
+    leases.extend_all(ms(5000), Duration::from_millis(4400));
+    assert_eq!(expired(&mut leases, ms(5449)), []);
+    assert_eq!(expired(&mut leases, ms(5450)), [SessionId(1)]);
+}
+
+#[test]
+fn a_stall_gives_no_session_more_than_its_ttl() {
+    let mut leases = leases();
+    leases.renew(ms(5000), CONNECTION, SessionId(1), 1, ConfirmNumber(1));
+    leases.extend_all(ms(5000), Duration::from_millis(4400));
+    assert_eq!(expired(&mut leases, ms(6049)), []);
     assert_eq!(expired(&mut leases, ms(6050)), [SessionId(1)]);
+}
+
+#[test]
+fn notes_of_a_long_ttl_start_early_and_then_double() {
+    let mut leases = Leases::default();
+    leases.start(ms(0), SessionId(1), Millis(80_000));
+    leases.silent_before([(SessionId(1), Millis(30_000))].into_iter());
+    let noted = (0..50).filter(|second| !leases.judge(ms(second * 1000)).is_empty());
+    assert_eq!(noted.collect::<Vec<_>>(), [2, 4, 8, 16, 26, 36, 46]);
 }
 
 #[test]

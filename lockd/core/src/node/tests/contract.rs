@@ -242,6 +242,39 @@ fn leaders_that_change_all_the_time_free_a_dead_holders_lock_and_no_live_ones() 
     }
 }
 
+#[test]
+fn repeated_stalls_do_not_keep_a_dead_session_alive() {
+    const STALL_MS: u64 = 400;
+    let mut cell = Cell::with(Timing {
+        leader_timeout_micros: 2_000_000,
+        ..Timing::default()
+    });
+    let leader = cell.elect();
+    let (_, dead) = cell.open(leader, 1);
+    let mut ran = 0;
+    while !cell.has_ended(dead) {
+        assert!(ran < 2 * TTL.0, "alive after {ran} ms without the stalls");
+        cell.run(TTL.0 / 4);
+        ran += TTL.0 / 4;
+        cell.now = cell.now.plus_micros(STALL_MS * 1000);
+    }
+    assert!(ran >= TTL.0 * 3 / 4, "expired after only {ran} ms");
+}
+
+#[test]
+fn short_leaderships_end_a_dead_session_with_a_long_ttl() {
+    const LONG: Millis = Millis(60_000);
+    let (mut cell, mut leader) = Cell::led();
+    let (_, dead) = cell.open_for(leader, 1, LONG);
+    let died = cell.now;
+    while !cell.has_ended(dead) {
+        assert!(cell.now.micros_since(died) / 1000 < 2 * LONG.0);
+        leader = cell.depose(leader);
+        cell.pass(4_500);
+    }
+    assert!(cell.now.micros_since(died) / 1000 >= LONG.0);
+}
+
 /// How long a session lives that was called silent, was renewed, and fell silent again; and whether
 /// the log still called it so when it was told of the renewal.
 fn lives_after_coming_back() -> (u64, bool) {
