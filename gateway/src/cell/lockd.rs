@@ -183,8 +183,9 @@ fn failed(error: impl std::fmt::Display) -> CellError {
     CellError(error.to_string())
 }
 
+/// Whether the cell vouches for a holder with this token.
 async fn holds(client: &Client, lock: &LockName, token: Token) -> Result<bool, CellError> {
     let detail = client.who(lock).await.map_err(failed)?;
     let mut holders = detail.iter().flat_map(|detail| &detail.holders);
-    Ok(holders.any(|holder| holder.token == token))
+    Ok(holders.any(|holder| holder.token == token && !holder.is_lost()))
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use gateway::cell::{Cell as _, LockdCell};
 use gateway::config::{Config, LockService};
 use gateway::server;
 use lockd::backup::Backup;
@@ -9,7 +10,7 @@ use lockd::dev::DevCell;
 use lockd::restore::{RestoreOptions, restore};
 use lockd::server::config::NodeConfig;
 use lockd_client::{AcquireError, Client, LockGuard, Wait};
-use lockd_protocol::types::Millis;
+use lockd_protocol::types::{LockName, Millis};
 
 use crate::common::{Bed, connect, refused};
 
@@ -70,4 +71,43 @@ async fn a_restored_cell_fences_off_the_holders_of_the_lost_one() {
     assert_eq!(refused(app.batch_execute(write).await).0, "FN001");
     assert_eq!(refused(app.batch_execute(&show(&late)).await).0, "FN001");
     serving.abort();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_cell_does_not_vouch_for_a_lost_holder() {
+    let dir = tempfile::tempdir().unwrap();
+    let place = |name: &str| dir.path().join(name);
+    let cell = DevCell::start(Some(place("cell"))).unwrap();
+    let (config, lock) = (cell.gateway_config(), LockName::new("orders/1").unwrap());
+    let client = Client::builder().config_file(cell.client_config()).unwrap();
+    let client = client.ttl(Duration::from_secs(600)).connect().await;
+    let client = client.unwrap();
+    let held = acquire(&client, "orders/1").await;
+    let vouches = async || {
+        let cell = LockdCell::new(config.clone());
+        cell.grants(&lock, held.token()).await.unwrap()
+    };
+    assert!(vouches().await);
+
+    // At least two of the three nodes have the grant.
+    let backups = (1..=3).map(|node| {
+        let config = NodeConfig::load(&place(&format!("cell/node-{node}/node.toml"))).unwrap();
+        let to = place(&format!("backup-{node}"));
+        let backup = Backup::take(&config, Some(&place("cell")), &to).unwrap();
+        (backup.state.lock_count(), to)
+    });
+    let (_, backup) = backups.max().unwrap();
+    drop(cell);
+    let options = RestoreOptions {
+        longest_ttl: Some(Millis(600_000)),
+        ..RestoreOptions::default()
+    };
+    let restored = restore(&backup, &place("new"), &options).unwrap();
+    let _cell = DevCell::run(restored.layout).unwrap();
+
+    let observer = Client::builder().config_file(&config).unwrap();
+    let observer = observer.connect().await.unwrap();
+    let detail = observer.who(&lock).await.unwrap().unwrap();
+    assert_eq!(detail.holders[0].token, held.token());
+    assert!(!vouches().await);
 }

@@ -138,6 +138,15 @@ pub enum AcquireError {
         /// How long it was tried.
         within: Duration,
     },
+    /// The cell was restored after a loss, and grants nothing until the old leases have ended.
+    #[error(
+        "the cell was restored after a loss, and grants nothing for another {} s",
+        left.as_secs() + 1
+    )]
+    Paused {
+        /// The rest of the pause.
+        left: Duration,
+    },
     /// The client was closed, or the runtime it ran on is gone.
     #[error("the client is closed")]
     Closed,
@@ -154,6 +163,7 @@ impl AcquireError {
         match self {
             AcquireError::Over
             | AcquireError::SessionLost(_)
+            | AcquireError::Paused { .. }
             | AcquireError::Unavailable { .. } => ErrorKind::Retry,
             AcquireError::Refused(refusal) if refusal.is_momentary() => ErrorKind::Retry,
             _ => ErrorKind::Definite,

@@ -115,6 +115,7 @@ mod listing;
 mod lock;
 mod node_reader;
 mod owners;
+mod pause;
 mod query;
 #[doc(hidden)]
 pub mod quic;

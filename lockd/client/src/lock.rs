@@ -16,6 +16,7 @@ use crate::core::RequestId;
 use crate::error::{AcquireError, LostReason};
 use crate::handle::command::{Command, Queued, Waiter};
 use crate::handle::{LockGuard, Session};
+use crate::pause::await_grant;
 use crate::routes::Routes;
 use crate::trace::{self, Asked, Names};
 
@@ -353,9 +354,7 @@ async fn attempt(
         None => (&mut answer).await,
         Some(within) => tokio::select! {
             biased;
-            answered = shared.clock.timeout(within, &mut answer) => {
-                answered.ok_or(AcquireError::Unavailable { within })?
-            }
+            answered = await_grant(&pending.session, within, &mut answer) => answered?,
             () = overdue(&shared.clock, limited) => return Err(AcquireError::TimedOut),
         },
     };

@@ -145,7 +145,9 @@ impl From<AcquireError> for Failure {
             | AcquireError::TimedOut
             | AcquireError::Deadlock(_)
             | AcquireError::Over => NOT_ACQUIRED,
-            AcquireError::SessionLost(_) | AcquireError::Unavailable { .. } => UNREACHABLE,
+            AcquireError::SessionLost(_)
+            | AcquireError::Unavailable { .. }
+            | AcquireError::Paused { .. } => UNREACHABLE,
             AcquireError::Refused(_) => REFUSED,
             _ => OTHER,
         };

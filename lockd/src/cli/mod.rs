@@ -21,6 +21,7 @@ mod completions;
 mod config;
 mod console;
 mod dev;
+mod end_pause;
 mod exit;
 mod init;
 mod key;
@@ -66,6 +67,7 @@ enum Command {
     Member(member::Args),
     Backup(backup::Args),
     Restore(restore::Args),
+    EndPause(end_pause::Args),
     Client(client::Args),
     Cert(cert::Args),
     Key(key::Args),
@@ -108,6 +110,7 @@ fn run(command: Command) -> ExitCode {
         Command::Member(args) => member::run(args),
         Command::Backup(args) => backup::run(&args),
         Command::Restore(args) => restore::run(&args),
+        Command::EndPause(args) => end_pause::run(&args),
         Command::Client(args) => client::run(&args),
         Command::Cert(args) => cert::run(&args),
         Command::Key(args) => key::run(&args),

@@ -125,6 +125,7 @@ fn the_guide_has_the_kind_of_every_error_of_an_acquisition_and_its_end() {
         AcquireError::Refused(Refusal::NoSession),
         AcquireError::Refused(Refusal::Busy),
         AcquireError::Unavailable { within: WITHIN },
+        AcquireError::Paused { left: WITHIN },
         AcquireError::Closed,
         AcquireError::CannotBlock(CannotBlock::InsideRuntime),
     ];

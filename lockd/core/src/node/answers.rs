@@ -2,7 +2,7 @@
 //! that this node does not know. And those that do not: the node's status, and stale answers.
 
 use lockd_protocol::client::{
-    Age, Answer, EndReason, NodeFrame, NodeStanding, Query, Report, Stale, Status,
+    Age, Answer, EndReason, NodeFrame, NodeStanding, Query, REPORT_PAUSE_MS, Report, Stale, Status,
 };
 use lockd_protocol::{Millis, NodeId, SessionId, Token};
 use paxos::{Ballot, ConfirmNumber, Time};
@@ -233,7 +233,7 @@ impl Core {
                 labels,
                 limit,
             } => self.state.list_sessions(*after, labels, *limit, observed),
-            Query::Report => Answer::Report(self.report()),
+            Query::Report => Answer::Report(self.report(now)),
             _ => Answer::Status(self.status(now)),
         }
     }
@@ -243,11 +243,13 @@ impl Core {
         self.facts.insert(name.to_owned(), value);
     }
 
-    fn report(&self) -> Report {
+    pub(super) fn report(&self, now: Time) -> Report {
         let key = self.settings.signer.public_key();
         let key: String = key.iter().map(|byte| format!("{byte:02x}")).collect();
         let mut report = self.facts.clone();
         report.insert("ticket_key".to_owned(), key);
+        let pause = self.pause_left(now);
+        report.extend(pause.map(|left| (REPORT_PAUSE_MS.to_owned(), left.0.to_string())));
         report
     }
 

@@ -1,6 +1,7 @@
 //! A node's metrics. It counts in plain fields while it works, on its one thread, and copies them
 //! out when it is asked. This module does not format them.
 
+use lockd_protocol::Millis;
 use lockd_protocol::client::{
     Answer, Change, EndReason, News, NodeFrame, Outcome, Refusal, Status,
 };
@@ -157,6 +158,8 @@ pub struct Figures {
     pub status: Status,
     /// It leads, and can commit.
     pub established: bool,
+    /// The rest of the pause after a restore.
+    pub pause: Option<Millis>,
     pub counts: Counts,
     pub refusals: Refusals,
     /// Entries that are known to be decided, and that it has not applied.
@@ -198,6 +201,7 @@ impl Core {
         let (snapshot_bytes, log_bytes) = self.compaction.bytes();
         Figures {
             established: self.is_established(),
+            pause: self.pause_left(now),
             counts: self.counts,
             refusals: self.clients.refusals(),
             missing: known.saturating_sub(status.applied),

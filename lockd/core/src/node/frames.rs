@@ -14,14 +14,12 @@ use lockd_protocol::roles;
 use lockd_protocol::{CellId, NodeId, Sequence, SessionId};
 use paxos::{Role, Time};
 
+use super::Core;
 use super::answers::OwnQuestion;
 use super::clients::ConnectionId;
 use super::leading::{Asked, Pending};
 use super::members::Wanted;
-use super::{AUDIT, Core};
-use crate::limits::{
-    AUDIT_CHARS_MAX, PENALTY_PART, PENALTY_PAUSE, PENALTY_PAUSE_MAX, PENDING_QUERIES_MAX,
-};
+use crate::limits::{PENALTY_PART, PENALTY_PAUSE, PENALTY_PAUSE_MAX, PENDING_QUERIES_MAX};
 use crate::state::check_operation;
 use crate::state::command::Command;
 
@@ -273,22 +271,6 @@ impl Core {
         }
     }
 
-    /// Logs a request that only operators may make. Of another client only the first one on each
-    /// connection is logged, so that it cannot flood the log.
-    fn audit(&mut self, connection: ConnectionId, what: &str) {
-        let who = match self.clients.is_operator(connection) {
-            true => "an operator",
-            false if self.clients.note_trespass(connection) => "refused: a client",
-            false => return,
-        };
-        let identity = self.clients.identity(connection);
-        let address = self.clients.address(connection);
-        let what: String = what.chars().take(AUDIT_CHARS_MAX).collect();
-        // An address or a reason must not look like another line of the log.
-        let what = what.replace(char::is_control, " ");
-        tracing::info!(target: AUDIT, identity, address, "{who} asks to {what}");
-    }
-
     /// Takes a request of a session that belongs to the connection's identity.
     fn request(&mut self, connection: ConnectionId, frame: ClientFrame) {
         let ClientFrame::Request {
@@ -499,6 +481,10 @@ impl Core {
     }
 
     fn query(&mut self, now: Time, connection: ConnectionId, id: u64, query: Query) {
+        if let Query::EndPause { reason } = &query {
+            let answer = self.end_pause(now, connection, reason);
+            return self.tell(connection, id, answer);
+        }
         if let Query::Reconfigure {
             epoch,
             change,
@@ -596,5 +582,5 @@ impl Core {
 
 /// Whether it asks about the state, and for nothing to be done.
 fn is_question(query: &Query) -> bool {
-    !matches!(query, Query::Reconfigure { .. })
+    !matches!(query, Query::Reconfigure { .. } | Query::EndPause { .. })
 }

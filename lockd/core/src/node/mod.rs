@@ -11,6 +11,7 @@
 //! * [`quota`]: what one client may take at most.
 //! * [`ages`]: for how long locks have been held and waited for.
 //! * [`answers`]: renewals and questions that wait for a confirmation.
+//! * [`pause`]: the pause of a restored cell. [`audit`]: the log of operators' requests.
 //! * [`succession`]: the successor of a leader that stops.
 //! * [`leases`]: session timers and renewals.
 //! * [`timers`]: ends of waits and breaks.
@@ -25,6 +26,7 @@
 
 mod ages;
 mod answers;
+mod audit;
 pub mod clients;
 pub mod compaction;
 pub mod figures;
@@ -36,6 +38,7 @@ mod leases;
 pub mod members;
 #[cfg(feature = "model")]
 mod model;
+mod pause;
 mod proposals;
 pub mod quota;
 pub mod replay;

@@ -11,17 +11,15 @@
 //! advances by 2^17 numbers a second. So a restore sets each counter to the clock. A cell whose
 //! tokens have to be above those of another one begins in the next era, at the clock as well.
 
-use lockd_protocol::client::{About, EndReason};
+use lockd_protocol::client::{About, EndReason, LOST_PREFIX};
 use lockd_protocol::limits::TOKEN_COUNTER_BITS;
 use lockd_protocol::{EventNumber, Millis, Nonce, SessionId, Token};
 
 use super::State;
 
-/// Stands before the identity of each session of the lost cell. No certificate names such a one.
-const LOST: &str = "lost: ";
-
 /// Whose session stands for the pause.
 const PAUSE: &str = "lost: all others";
+const PAUSE_NONCE: Nonce = Nonce(u128::MAX);
 
 /// The beginning of 2026, seconds since 1970. Numbers of cells that are made later begin higher.
 const FIRST_SECOND: u64 = 1_767_225_600;
@@ -73,11 +71,18 @@ impl State {
         self.sessions_of(PAUSE) > 0
     }
 
+    /// Returns the session that stands for the pause, while that lasts.
+    #[must_use]
+    pub fn pause_session(&self) -> Option<SessionId> {
+        let session = self.nonces.get(&PAUSE_NONCE).copied();
+        session.filter(|session| self.identity_of(*session) == Some(PAUSE))
+    }
+
     /// Whether it is a session of the lost cell, with which no client can go on.
     #[must_use]
     pub fn is_disowned(&self, session: SessionId) -> bool {
         let identity = self.identity_of(session);
-        identity.is_some_and(|identity| identity.starts_with(LOST))
+        identity.is_some_and(|identity| identity.starts_with(LOST_PREFIX))
     }
 
     fn disowned(mut self, counters: State) -> State {
@@ -89,7 +94,7 @@ impl State {
             ..counters
         };
         for (id, mut session) in self.sessions {
-            let identity = state.count_identity(&format!("{LOST}{}", session.identity()));
+            let identity = state.count_identity(&format!("{LOST_PREFIX}{}", session.identity()));
             let nonce = Nonce(!u128::from(id.0));
             session.disown(nonce, identity);
             state.nonces.insert(nonce, id);
@@ -100,7 +105,7 @@ impl State {
 
     fn paused(mut self, pause: Millis) -> Result<State, &'static str> {
         let about = About::described("no lock is granted until this session has ended");
-        let opened = self.open(Nonce(u128::MAX), pause, PAUSE, about);
+        let opened = self.open(PAUSE_NONCE, pause, PAUSE, about);
         opened.map_err(|_| "there is no room for another session")?;
         Ok(self)
     }

@@ -1,4 +1,4 @@
-//! Questions about the state, their answers, and the one thing that an operator asks of a leader.
+//! Questions about the state, their answers, and what an operator asks of a leader.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -59,11 +59,25 @@ pub enum Query {
     },
     /// The node's [`Report`]. Any node answers it, without a quorum.
     Report,
+    /// An operator ends the pause of a restored cell. The answer is the leader's [`Report`] from
+    /// before the end is decided. Repeating it does no harm.
+    EndPause {
+        /// Why, for the audit log.
+        reason: String,
+    },
 }
 
 /// Named facts about one node. Unlike [`Status`] it can grow, because readers ignore the names
 /// that they do not know.
 pub type Report = BTreeMap<String, String>;
+
+/// In a [`Report`]: the milliseconds for which a restored cell still grants nothing. Absent if the
+/// cell is not paused.
+pub const REPORT_PAUSE_MS: &str = "pause_ms";
+
+/// Stands before the identity of each session that a restored cell took from its backup. No
+/// certificate can name such an identity.
+pub const LOST_PREFIX: &str = "lost: ";
 
 /// How the members of a cell are to change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -348,6 +362,15 @@ pub struct HolderSummary {
     pub breaking: Option<String>,
     /// What the holder has put on it.
     pub metadata: Option<Metadata>,
+}
+
+impl HolderSummary {
+    /// Whether a restored cell knows this grant only from its backup. The lost cell may have given
+    /// the lock to another holder since, so the grant does not prove that its token is current.
+    #[must_use]
+    pub fn is_lost(&self) -> bool {
+        self.identity.starts_with(LOST_PREFIX)
+    }
 }
 
 /// One in the queue.

@@ -10,7 +10,7 @@ use crate::types::{Sequence, SessionId};
 const OPERATIONS: u32 = 8;
 
 /// How many variants [`Query`](super::Query) has.
-const QUERIES: u32 = 6;
+const QUERIES: u32 = 7;
 
 /// The beginning of a [`ClientFrame`](super::ClientFrame).
 #[derive(Deserialize)]

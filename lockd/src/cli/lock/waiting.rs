@@ -8,6 +8,7 @@ use lockd_client::protocol::{LockName, SessionId};
 use lockd_client::{AcquireError, Client, LockBuilder, LockGuard};
 
 use super::signals::{Sent, Signals};
+use crate::cli::end_pause::in_seconds;
 use crate::cli::reading::age_to_text;
 use crate::logging::say;
 
@@ -48,9 +49,17 @@ pub(super) async fn acquire(
 /// waited for, too.
 async fn tell_who_has_it(names: &[LockName], client: &Client) {
     for name in names {
+        let cell = client.in_cell(client.cell_map().cell_of(name.as_str()));
+        if let Some(cell) = &cell
+            && let Ok(Some(left)) = cell.pause_left().await
+        {
+            let left = in_seconds(left);
+            return say(format_args!(
+                "waiting for {name}: the cell was restored, and grants nothing for another {left}"
+            ));
+        }
         let first = client.who_page(name, 0, 0, 1).await.ok().flatten();
-        let cell = client.cell_map().cell_of(name.as_str());
-        let own = client.in_cell(cell).and_then(|cell| cell.session_id());
+        let own = cell.and_then(|cell| cell.session_id());
         if let Some(line) = first.and_then(|first| in_the_way(&first, own)) {
             say(format_args!("waiting for {name}: {line}"));
             return;

@@ -31,6 +31,9 @@ pub(super) fn registry(figures: &Figures, shared: &Shared) -> Registry {
     for (name, help, value) in counts(figures) {
         all.register(name, help, ConstCounter::new(value));
     }
+    let help = "Time for which a restored cell still grants nothing; else 0";
+    let pause = ConstGauge::new(figures.pause.map_or(0, |left| left.0 / 1000 + 1));
+    all.register_with_unit("pause_remaining", help, Unit::Seconds, pause);
     let help = "Grants that ended without their holder giving them back";
     all.register("losses", help, losses(figures));
     let help = "Requests refused by this node";

@@ -38,3 +38,41 @@ fn a_restored_cell_ends_lost_sessions_and_grants_nothing_until_the_pause_is_over
     let frames = cell.ask(&mut client, acquire(session, 1, Wait::Forever));
     assert!(granted(&frames).expect("the pause is over") > before);
 }
+
+#[test]
+fn only_an_operator_ends_the_pause_early() {
+    const PAUSE: Millis = Millis(3_600_000);
+    let mut cell = Cell::new();
+    let state = State::default().restored(0, Some(PAUSE)).expect("room");
+    for core in cell.cores.values_mut() {
+        core.state = state.clone();
+        core.watching.start_anew(state.last_event());
+    }
+    let leader = cell.elect();
+    cell.run(3_000);
+    for core in cell.cores.values() {
+        let left = core.figures(cell.now).pause.expect("a pause");
+        assert!((PAUSE.0 - 4_000..=PAUSE.0 - 2_000).contains(&left.0));
+    }
+    let end = || ClientFrame::Query {
+        id: 1,
+        query: Query::EndPause {
+            reason: "all clients are stopped".to_owned(),
+        },
+        stale: false,
+    };
+    let mut client = cell.connect_as(leader, &Role::Client("a".to_owned()));
+    let frames = cell.ask(&mut client, end());
+    let Some(NodeFrame::Answer { answer, .. }) = frames.last() else {
+        panic!("{frames:?}");
+    };
+    assert!(matches!(answer, Answer::Refused(_)), "{answer:?}");
+    cell.run(100);
+    assert!(cell.cores[&leader].state.is_paused());
+
+    let (mut operator, session) = cell.open(leader, 1);
+    cell.ask(&mut operator, end());
+    cell.run(100);
+    assert!(cell.cores.values().all(|core| !core.state.is_paused()));
+    assert!(granted(&cell.ask(&mut operator, acquire(session, 1, Wait::Try))).is_some());
+}
