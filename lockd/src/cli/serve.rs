@@ -60,7 +60,10 @@ pub fn exit_code(error: &ServeError) -> u8 {
             exit::DISK_FULL
         }
         ServeError::Disk(_) => exit::DISK_FAILED,
-        ServeError::OtherDisk { .. } | ServeError::OtherCell { .. } => exit::NOT_ITSELF,
+        ServeError::Verdict(verdict) if verdict.disk_failed => exit::DISK_FAILED,
+        ServeError::Verdict(_) | ServeError::OtherDisk { .. } | ServeError::OtherCell { .. } => {
+            exit::NOT_ITSELF
+        }
         ServeError::Store(
             StoreError::Missing { .. }
             | StoreError::Copied { .. }

@@ -104,6 +104,12 @@ impl PeerIncarnations {
     }
 }
 
+/// Whether a peer's reason for refusing a disk is a rollback of this very disk. Released nodes use
+/// one error code for that and for an unknown disk, so only the text tells them apart.
+pub(super) fn is_rollback(reason: &str) -> bool {
+    reason.contains("set back")
+}
+
 fn refusal(code: VarInt, reason: String) -> Refusal {
     Refusal { code, reason }
 }
@@ -185,6 +191,24 @@ mod tests {
         assert_eq!(honest, Ok(false), "it was not met since the restart");
         let prepared_again = admit(4, hello(4, 41, 1, 3), log(1, 1));
         assert_eq!(prepared_again, Ok(false), "it never had a vote");
+    }
+
+    #[test]
+    fn a_rollback_is_told_apart_from_an_unknown_disk() {
+        let own = hello(1, 10, 5, 100);
+        let mut met = PeerIncarnations::default();
+        let mut refused = |hello, writes| {
+            let log = LogProgress {
+                writes_at_start: writes,
+                writes,
+            };
+            let admitted = met.admit(&own, &members(), NodeId(2), &hello, Some(log));
+            admitted.err().map(|refusal| is_rollback(&refusal.reason))
+        };
+        assert_eq!(refused(hello(2, 20, 7, 1), 50), None);
+        assert_eq!(refused(hello(2, 20, 7, 2), 50), Some(true), "fewer starts");
+        assert_eq!(refused(hello(2, 20, 8, 2), 49), Some(true), "fewer writes");
+        assert_eq!(refused(hello(2, 21, 8, 2), 50), Some(false));
     }
 
     #[test]

@@ -7,10 +7,12 @@
 //!   other file work, for making snapshots, for reading everything again, and for the store's
 //!   marker; `memory` for what is remembered of the peers' disks. Each is a `worker`, and `report`
 //!   is what they tell the loop.
-//! * `store`: what a node starts from.
+//! * `store`: what a node starts from. `verdict`: the record that it must not vote again.
+//!   `addresses`: its peers' last addresses, for backups.
 //! * `monitoring`: what monitoring systems are told.
 
 mod accept;
+pub(crate) mod addresses;
 mod clock;
 mod compactor;
 pub mod config;
@@ -34,6 +36,7 @@ pub(crate) mod store;
 pub(crate) mod subject;
 pub(crate) mod tls;
 mod transport;
+mod verdict;
 mod worker;
 
 use std::future::Future;
@@ -59,6 +62,7 @@ use tokio::task::{LocalSet, spawn_local};
 
 use crate::limits::BATCH_WAIT;
 use crate::monitoring::Site;
+use addresses::AddressBook;
 use compactor::Compactor;
 use config::{ConfigError, NodeConfig};
 use dial::Dialler;
@@ -70,6 +74,7 @@ use shell::{Shell, Threads};
 use tls::NodeTls;
 
 pub use tls::TlsError;
+pub use verdict::Verdict;
 
 /// Why a node does not start, or stops.
 #[derive(Debug, thiserror::Error)]
@@ -88,6 +93,15 @@ pub enum ServeError {
     /// The log cannot be opened.
     #[error("the node's log cannot be used: {0}")]
     Store(StoreError),
+    /// The operating system denies access to the node's files.
+    #[error(
+        "{0}. The disk has not failed: check the owner and the permissions of the data directory, \
+         its mount, and the limits of the process; then start the node again"
+    )]
+    Denied(StoreError),
+    /// An earlier run ended because of a rollback or a failed disk.
+    #[error(transparent)]
+    Verdict(Verdict),
     /// A snapshot was written by another version, or holds what no version would write.
     #[error("{0}")]
     Unreadable(String),
@@ -247,14 +261,31 @@ fn run_with(
     };
     let tls = NodeTls::load(config)?;
     let signer = load_signer(config)?;
-    let store = store::open(&config.data, config.cell(), NodeId(config.node))?;
-    let core = make_core(config, &store, signer)?;
+    let record_failure = |error: &ServeError| verdict::record_failure(&config.data, error);
+    let store = store::open(&config.data, config.cell(), NodeId(config.node));
+    let store = store.inspect_err(record_failure)?;
+    let core = make_core(config, &store, signer).inspect_err(record_failure)?;
+    let stopping = std::cell::Cell::new(false);
+    let mut stop = std::pin::pin!(async {
+        shutdown.await;
+        stopping.set(true);
+    });
+    let shutdown = stop.as_mut();
     let opened = Opened { store, core };
     let tasks = LocalSet::new();
     let node = run_node(config, tls, hangups, edges, opened, ready, shutdown);
     let ended = tasks.block_on(&runtime, node);
     // The names of peers may still be looked up, which can take long.
     drop(tasks);
+    if let Err(error) = &ended {
+        record_failure(error);
+        let stop = async {
+            if !stopping.get() {
+                stop.await;
+            }
+        };
+        runtime.block_on(verdict::record_rollback(&config.data, error, stop));
+    }
     runtime.shutdown_background();
     ended
 }
@@ -341,6 +372,7 @@ async fn run_node(
         compactor: Compactor::start(store.clone(), reports.clone())?,
         _scrubber: scrubber::start(store.clone(), reports.clone(), config.scrub.rate())?,
         memory: memory::start(store.clone(), reports.clone())?,
+        addresses: AddressBook::start(config)?.into(),
         _marker: marker::start(store, reports.clone(), told_writes)?,
         reports,
     };

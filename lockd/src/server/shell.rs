@@ -27,17 +27,16 @@ use tokio::sync::{Notify, watch};
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::ServeError;
-use super::clock;
+use super::addresses::AddressBook;
 use super::compactor::Compactor;
 use super::files::FileJob;
-use super::incarnations::{PeerIncarnations, Refusal};
+use super::incarnations::{PeerIncarnations, Refusal, is_rollback};
 use super::monitoring::Monitoring;
 use super::peers::Links;
 use super::report::{Done, Reports};
 use super::revoked::Revoked;
-use super::transport;
 use super::worker::Worker;
+use super::{ServeError, clock, store, transport};
 use crate::limits::{CATCH_UP_MAX, HAND_OVER_MAX, HAND_OVER_RETRY, LAST_REDIRECTS};
 
 /// The threads that do the node's file work.
@@ -46,6 +45,7 @@ pub(super) struct Threads {
     pub(super) files: Worker<FileJob>,
     pub(super) compactor: Compactor,
     pub(super) memory: Worker<PeerMemory>,
+    pub(super) addresses: RefCell<AddressBook>,
     pub(super) _scrubber: Worker<Infallible>,
     /// Takes no orders. Ends after the disk's thread: its last marker covers the last write.
     pub(super) _marker: Worker<Infallible>,
@@ -167,6 +167,8 @@ impl Shell {
             core.out_of_reach(peer);
         }
         if let Some(address) = own.filter(HostPort::is_reachable) {
+            let mut addresses = self.threads.addresses.borrow_mut();
+            addresses.note(peer, &address, core.members());
             core.announced(peer, address);
         }
         if let Some(address) = yours.filter(HostPort::is_reachable) {
@@ -196,9 +198,20 @@ impl Shell {
         }
     }
 
-    /// A peer knows this node with another disk: it does not remember what that one promised.
+    /// Ends this node because a peer refuses its disk, unless the peer must be wrong.
+    ///
+    /// A member's disk never changes. So if this node's own log names this disk, a peer that knows
+    /// another one belongs to a lost cell of the same id, or to the cell that replaced this one.
     pub(super) fn refused_as_other_disk(&self, peer: NodeId, reason: String) {
-        self.refuse(ServeError::OtherDisk { peer, reason });
+        let own = self.links.hello();
+        let logged = self
+            .core()
+            .members()
+            .get(&own.node)
+            .map(|it| it.incarnation);
+        if is_rollback(&reason) || logged != Some(own.incarnation) {
+            self.refuse(ServeError::OtherDisk { peer, reason });
+        }
     }
 
     /// Every peer belongs to another cell.
@@ -212,7 +225,7 @@ impl Shell {
     }
 
     fn refuse(&self, error: ServeError) {
-        *self.refused.borrow_mut() = Some(error);
+        self.refused.borrow_mut().get_or_insert(error);
         self.wake();
     }
 
@@ -368,7 +381,7 @@ fn hand_in(core: &mut Core, now: Time, done: Done) -> Result<(), ServeError> {
         Done::NotTaken(failure) => core.compact_failed(now, &failure),
         Done::Diverged(slot) => core.diverged(slot),
         Done::Unreadable(reason) => return Err(ServeError::Unreadable(reason)),
-        Done::Failed(error) => return Err(ServeError::Disk(error)),
+        Done::Failed(error) => return Err(store::failed(error)),
     }
     Ok(())
 }

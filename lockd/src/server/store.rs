@@ -1,5 +1,7 @@
 //! Where a node keeps its log and its snapshots.
 
+use std::fs::{self, File};
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -10,9 +12,10 @@ use paxos::store::{FileStore, LogStore as _, StoreError};
 use paxos::{
     Ballot, Identity, Incarnation, Membership, PersistId, Recovered, Slot, SnapshotMeta, WriteBatch,
 };
+use rustix::fs::{Access, Advice, AtFlags, CWD};
+use rustix::io::Errno;
 
-use super::ServeError;
-use super::files;
+use super::{ServeError, files, verdict};
 
 /// Bytes of log entries read at once while a node replays its log.
 const REPLAY_BYTES: usize = 4 << 20;
@@ -20,8 +23,15 @@ const REPLAY_BYTES: usize = 4 << 20;
 /// Slot of the snapshot that a new log begins with.
 const FIRST_SLOT: Slot = Slot(1);
 
-/// Number of the error that a device failed.
-const EIO: i32 = rustix::io::Errno::IO.raw_os_error();
+/// Errors that come from permissions or from limits of the process, and say nothing about the disk.
+const DENIALS: [Errno; 6] = [
+    Errno::ACCESS,
+    Errno::PERM,
+    Errno::MFILE,
+    Errno::NFILE,
+    Errno::NOMEM,
+    Errno::FBIG,
+];
 
 /// Makes a node's store in `data`, which must not exist. It begins with `state`, if there is one,
 /// as all members' stores have to.
@@ -80,8 +90,14 @@ fn restart_behind(snapshot: SnapshotMeta) -> WriteBatch {
 /// # Errors
 /// If it is not this node's, or cannot be used.
 pub(super) fn open(data: &Path, cell: CellId, node: NodeId) -> Result<Arc<FileStore>, ServeError> {
+    verdict::check(data)?;
+    drop_cached_pages(data).map_err(refused)?;
     let opened = FileStore::open(data, paxos::CellId(cell.0), paxos::NodeId(node.0));
     let store = opened.map_err(refused)?;
+    // Otherwise the node would serve until its first snapshot or segment, and so would its peers.
+    let needed = Access::WRITE_OK | Access::EXEC_OK;
+    rustix::fs::accessat(CWD, data, needed, AtFlags::empty())
+        .map_err(|errno| ServeError::Denied(io_error(data, errno.into())))?;
     let report = store.report();
     for damage in &report.damaged {
         let (file, offset, slot) = (damage.file.display(), damage.offset, damage.slot);
@@ -95,13 +111,59 @@ pub(super) fn open(data: &Path, cell: CellId, node: NodeId) -> Result<Arc<FileSt
     Ok(Arc::new(store))
 }
 
-/// A disk that fails while the store is opened is no better than one that fails later.
-fn refused(error: StoreError) -> ServeError {
-    match &error {
-        StoreError::Io { source, .. } if source.raw_os_error() == Some(EIO) => {
-            ServeError::Disk(error)
+/// Makes the next reads of the store come from the device.
+///
+/// After a failed sync, Linux keeps the unwritten pages in its cache and marks them clean. A node
+/// that restarted on the same machine would take them for durable, and acknowledge them. Without
+/// the cache, the failed write looks like one that a power failure interrupted.
+fn drop_cached_pages(data: &Path) -> Result<(), StoreError> {
+    // The store reports a directory or file that it needs and cannot open.
+    for entry in fs::read_dir(data).into_iter().flatten().flatten() {
+        let path = entry.path();
+        let Some(file) = path.is_file().then(|| File::open(&path).ok()).flatten() else {
+            continue;
+        };
+        // Dirty pages are not dropped, so write them first.
+        let dropped = file.sync_data().and_then(|()| {
+            rustix::fs::fadvise(&file, 0, None, Advice::DontNeed).map_err(io::Error::from)
+        });
+        let error = dropped.err().map(|source| io_error(&path, source));
+        if let Some(error) = error.filter(StoreError::is_of_device) {
+            return Err(error);
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn io_error(path: &Path, source: io::Error) -> StoreError {
+    let (path, source) = (path.into(), Arc::new(source));
+    StoreError::Io { path, source }
+}
+
+fn errno_of(error: &StoreError) -> Option<Errno> {
+    match error {
+        StoreError::Io { source, .. } => Errno::from_io_error(source),
+        _ => None,
+    }
+}
+
+/// Classifies an error at the start. A read-only file system is a wrong mount here, but later it
+/// means that the kernel has found errors.
+pub(super) fn refused(error: StoreError) -> ServeError {
+    match errno_of(&error) {
+        Some(Errno::IO) => ServeError::Disk(error),
+        Some(errno) if errno == Errno::ROFS || DENIALS.contains(&errno) => {
+            ServeError::Denied(error)
         }
         _ => ServeError::Store(error),
+    }
+}
+
+/// Classifies an error of a running node's store.
+pub(super) fn failed(error: StoreError) -> ServeError {
+    match errno_of(&error) {
+        Some(errno) if DENIALS.contains(&errno) => ServeError::Denied(error),
+        _ => ServeError::Disk(error),
     }
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs;
 use std::net::UdpSocket;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
 use bytes::Bytes;
@@ -19,7 +20,7 @@ use paxos::{
 };
 
 use crate::cli_support::{Process, Said, lockd, wait_until};
-use crate::nodes::{Load, Nodes, files};
+use crate::nodes::{Load, Nodes, files, trouble};
 
 const NOT_ITSELF: i32 = 117;
 const REMOVED: i32 = 118;
@@ -169,6 +170,60 @@ fn a_volume_that_is_set_back_ends_its_node_because_the_others_remember() {
     is_refused(&mut nodes);
     load.go_on(5);
     load.finish();
+}
+
+#[test]
+fn a_rolled_back_node_stays_out_without_its_witnesses() {
+    let mut nodes = Nodes::started();
+    let load = Load::start(&nodes.layout.clients[0]);
+    load.go_on(5);
+    let backup = nodes.dir.path().join("backup");
+    let writes = back_up(&mut nodes, &backup);
+    set_back_volume(&mut nodes, [1, 2], &backup, writes);
+    load.finish();
+    is_refused(&mut nodes);
+    [1, 2].into_iter().for_each(|node| nodes.kill(node));
+    let (home, config) = (nodes.home(3), nodes.home(3).join("node.toml"));
+    let adopt = ["member", "adopt-data", "--config", config.to_str().unwrap()];
+    assert_eq!(Said::of(Process::start(lockd(&adopt)).wait()).code, 0);
+    assert_eq!(nodes.run_to_end(&home, 3), NOT_ITSELF, "{}", nodes.log(3));
+    assert!(nodes.log(3).contains("must not vote again"));
+}
+
+#[test]
+fn a_volume_that_is_mounted_late_does_no_harm() {
+    let mut nodes = Nodes::started_with(1);
+    nodes.kill(1);
+    let (home, data) = (nodes.home(1), nodes.home(1).join("data"));
+    fs::rename(&data, home.join("volume")).unwrap();
+    fs::create_dir(&data).unwrap();
+    assert_eq!(nodes.run_to_end(&home, 1), NOT_ITSELF, "{}", nodes.log(1));
+    assert!(nodes.log(1).contains("not mounted yet"), "{}", nodes.log(1));
+    // This fails unless the mount point is still empty.
+    fs::rename(home.join("volume"), &data).unwrap();
+    nodes.start(1);
+    nodes.wait_for_leader();
+}
+
+#[test]
+fn an_unwritable_directory_is_reported_at_the_start() {
+    let mut nodes = Nodes::started_with(1);
+    nodes.kill(1);
+    let (config, data) = (nodes.home(1).join("node.toml"), nodes.home(1).join("data"));
+    let set_mode = |mode| fs::set_permissions(&data, fs::Permissions::from_mode(mode)).unwrap();
+    set_mode(0o555);
+    let mut serve = lockd(&["serve", "--config", config.to_str().unwrap()]);
+    if rustix::process::geteuid().is_root() {
+        let mut unprivileged = std::process::Command::new("setpriv");
+        unprivileged.args(["--bounding-set=-dac_override", "--inh-caps=-dac_override"]);
+        serve = trouble::wrap(unprivileged, &serve);
+    }
+    let said = Said::of(Process::start(serve).wait());
+    set_mode(0o755);
+    assert_eq!(said.code, 125, "{}", said.err);
+    assert!(said.err.contains("permissions"), "{}", said.err);
+    nodes.start(1);
+    nodes.wait_for_leader();
 }
 
 #[test]

@@ -152,6 +152,10 @@ fn after_a_failed_sync_nothing_is_acknowledged_and_the_node_is_to_be_replaced() 
         log.contains("the disk failed") && log.contains("replace the node"),
         "{log}"
     );
+    let home = nodes.home(failing);
+    let restarted = nodes.run_to_end(&home, failing);
+    assert_eq!(restarted, DISK_FAILED, "{}", nodes.log(failing));
+    assert!(nodes.log(failing).contains("must not vote again"));
     assert!(
         !holdings.try_within("undecided too", A_WHILE),
         "nor without it"

@@ -69,7 +69,12 @@ async fn keep_dialling(
         let reason = ended.reason.as_str();
         let news = !complaints.contains(reason);
         match ended.refused {
-            Refused::OtherDisk => return shell.refused_as_other_disk(peer, ended.reason),
+            // `Shell::parted` has decided whether that ends this node.
+            Refused::OtherDisk if news => tracing::warn!(
+                %peer,
+                reason,
+                "a peer refuses this node's disk; after a restore, stop all nodes of the lost cell"
+            ),
             Refused::OtherCell if shell.links().all_are_foreign() => {
                 return shell.refused_as_foreign(peer, ended.reason);
             }
@@ -84,13 +89,13 @@ async fn keep_dialling(
             Refused::No if news => {
                 tracing::info!(%peer, reason, "cannot reach a peer, trying on");
             }
-            Refused::OtherCell | Refused::No => {}
+            Refused::OtherCell | Refused::OtherDisk | Refused::No => {}
         }
         if connected && ended.refused == Refused::No || complaints.len() > COMPLAINTS_MAX {
             complaints.clear();
         }
         complaints.insert(ended.reason);
-        let pause = match foreign.get() {
+        let pause = match foreign.get() || ended.refused == Refused::OtherDisk {
             true => FOREIGN_REDIAL,
             false => PEER_REDIAL,
         };
