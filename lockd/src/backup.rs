@@ -1,8 +1,8 @@
 //! Backups of a cell, which `lockd restore` makes a new cell of.
 //!
 //! A backup is a directory. `state` is a snapshot of one node's state. `keys/` has the authority
-//! and the ticket key, so that clients trust new nodes. `backup.toml` is written last: it names the
-//! cell, and seals the state.
+//! and the ticket key, so that clients trust new nodes, and `keys/cell/` the records in the cell's
+//! directory. `backup.toml` is written last: it names the cell, and seals the state.
 //!
 //! The state is read from a copy of the node's data, so the node may run meanwhile. An entry that
 //! the node has accepted counts as decided, because clients may know its outcome.
@@ -26,9 +26,10 @@ use crate::authority::{
     AUTHORITY_FILE, AUTHORITY_KEY_FILE, Authority, REVOKED_FILE, read, write, write_secret,
 };
 use crate::identities::unusable;
-use crate::init::{InitError, TICKET_KEY_FILE, to_toml};
+use crate::init::{InitError, NEWEST_NODE_FILE, TICKET_KEY_FILE, to_toml};
+use crate::restore::credentials::{RETIRED_KEYS_FILE, check_cell_directory};
 use crate::server::config::NodeConfig;
-use crate::server::{ServeError, store};
+use crate::server::{ServeError, addresses, store};
 
 /// Version of the directory, which `backup.toml` names.
 const VERSION: u32 = 1;
@@ -36,6 +37,18 @@ const VERSION: u32 = 1;
 const MANIFEST_FILE: &str = "backup.toml";
 const STATE_FILE: &str = "state";
 const KEYS: &str = "keys";
+const CELL_COPY: &str = "cell";
+
+/// The node's certificate, in `keys/`. It shows which authority certifies the nodes.
+pub(crate) const NODE_CERTIFICATE_FILE: &str = "cert.pem";
+
+/// Files of the cell's directory that may be newer than the node's, or that no node has.
+const CELL_RECORDS: [&str; 4] = [
+    TICKET_KEY_FILE,
+    RETIRED_KEYS_FILE,
+    REVOKED_FILE,
+    NEWEST_NODE_FILE,
+];
 
 /// Copy of the node's data, while it is read.
 const COPY: &str = "copy";
@@ -68,6 +81,19 @@ pub enum BackupError {
         humantime::format_duration((*longest).into())
     )]
     Unconfirmed { loss: Loss, longest: Millis },
+    /// The pause would end while a client of the lost cell may still believe in its lock.
+    #[error(
+        "--longest-ttl is too short: a session in this backup has a TTL of {ttl}. Give at least \
+         {ttl}; once all old clients are stopped, `lockd end-pause` ends the pause early",
+        ttl = humantime::format_duration((*longest).into())
+    )]
+    ShortPause { longest: Millis },
+    /// The backup and the cell's directory disagree, and neither knows the other's key.
+    #[error(
+        "{0} and {1} are different ticket keys, and nothing records which one replaced the \
+         other: give the newer file with --ticket-key"
+    )]
+    TwoTicketKeys(PathBuf, PathBuf),
     /// The backup is from the future.
     #[error(
         "the clock of this machine is behind that of the backup: set it first, because the new \
@@ -150,7 +176,7 @@ impl Backup {
         dir: &Path,
     ) -> Result<Backup, BackupError> {
         let backup = Backup::of_node(config, &dir.join(COPY))?;
-        copy_keys(config, cell, &keys_in(dir))?;
+        copy_keys(config, cell, dir)?;
         let path = dir.join(STATE_FILE);
         write_state(&backup.state, &path).map_err(|source| file(&path, source))?;
         let manifest = Manifest {
@@ -224,10 +250,9 @@ impl Backup {
         if membership == Membership::none() {
             return Err(BackupError::NoMember);
         }
-        let members = decode_members(&membership).into_values();
         Ok(Backup {
             cell: config.cell(),
-            addresses: members.filter_map(|m| m.address.parse().ok()).collect(),
+            addresses: addresses::last_known(config, &decode_members(&membership)),
             taken: seconds_now(),
             newest_node: NodeId(membership.newest.0),
             epoch: membership.epoch,
@@ -246,6 +271,11 @@ pub(crate) fn keys_in(dir: &Path) -> PathBuf {
     dir.join(KEYS)
 }
 
+/// The directory of a backup's copy of the cell's records. Only a backup with `--cell` has it.
+pub(crate) fn cell_copy_in(dir: &Path) -> PathBuf {
+    keys_in(dir).join(CELL_COPY)
+}
+
 fn read_copy(config: &NodeConfig, copy: &Path) -> Result<(Replay, Membership), BackupError> {
     let data = &config.data;
     for entry in fs::read_dir(data).map_err(|source| file(data, source))? {
@@ -257,24 +287,33 @@ fn read_copy(config: &NodeConfig, copy: &Path) -> Result<(Replay, Membership), B
     store::read_copy(copy, config.cell(), NodeId(config.node)).map_err(BackupError::Node)
 }
 
-fn copy_keys(config: &NodeConfig, cell: Option<&Path>, keys: &Path) -> Result<(), BackupError> {
-    make_directory(keys)?;
-    let ca = read(&config.ca)?;
-    write_secret(&keys.join(AUTHORITY_FILE), &ca)?;
-    write_secret(&keys.join(TICKET_KEY_FILE), &read(&config.ticket_key)?)?;
+fn copy_keys(config: &NodeConfig, cell: Option<&Path>, dir: &Path) -> Result<(), BackupError> {
+    let copy = |from: &Path, to: PathBuf| write_secret(&to, &read(from)?);
+    let keys = keys_in(dir);
+    make_directory(&keys)?;
+    copy(&config.ca, keys.join(AUTHORITY_FILE))?;
+    copy(&config.ticket_key, keys.join(TICKET_KEY_FILE))?;
+    if config.certificate.exists() {
+        copy(&config.certificate, keys.join(NODE_CERTIFICATE_FILE))?;
+    }
     if let Some(revoked) = &config.crl {
-        write_secret(&keys.join(REVOKED_FILE), &read(revoked)?)?;
+        copy(revoked, keys.join(REVOKED_FILE))?;
     }
     let Some(cell) = cell else {
         return Ok(());
     };
-    let authority = Authority::load(cell, config.cell())?;
-    if !ca.contains(authority.certificate().trim()) {
-        let reason = "it is of another cell than the node";
-        return Err(unusable(&cell.join(AUTHORITY_FILE), reason).into());
+    check_cell_directory(cell, config.cell())?;
+    Authority::load(cell, config.cell())?;
+    copy(
+        &cell.join(AUTHORITY_KEY_FILE),
+        keys.join(AUTHORITY_KEY_FILE),
+    )?;
+    let records = cell_copy_in(dir);
+    make_directory(&records)?;
+    for name in CELL_RECORDS.iter().filter(|name| cell.join(name).exists()) {
+        copy(&cell.join(name), records.join(name))?;
     }
-    let key = read(&cell.join(AUTHORITY_KEY_FILE))?;
-    Ok(write_secret(&keys.join(AUTHORITY_KEY_FILE), &key)?)
+    Ok(())
 }
 
 fn make_directory(path: &Path) -> Result<(), BackupError> {

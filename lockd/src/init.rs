@@ -36,7 +36,7 @@ const OPERATOR: &str = "operator";
 pub(crate) const TICKET_KEY_FILE: &str = "ticket.key";
 
 /// The highest number that a prepared node was given, beside the authority's key.
-const NEWEST_NODE_FILE: &str = "newest-node";
+pub(crate) const NEWEST_NODE_FILE: &str = "newest-node";
 
 /// Ports for addresses that name none: below those that the kernel gives to outgoing connections,
 /// so that a node which is started again finds its own still free.
@@ -213,8 +213,7 @@ pub fn prepare(dir: &Path, options: &PrepareOptions) -> Result<(PathBuf, HostPor
         address: address.clone(),
     });
     // First, because the directory may be moved away as soon as it is there.
-    let newest = newest_prepared(dir)?.max(options.node);
-    replace(&dir.join(NEWEST_NODE_FILE), &format!("{newest}\n"))?;
+    note_newest(dir, options.node)?;
     let node = NewNode {
         cell: options.cell,
         id: options.node,
@@ -224,6 +223,12 @@ pub fn prepare(dir: &Path, options: &PrepareOptions) -> Result<(PathBuf, HostPor
         state: None,
     };
     Ok((node.make(dir, &authority, &ticket_key)?, address))
+}
+
+/// Notes in `dir` that the numbers up to `node` have been given.
+pub(crate) fn note_newest(dir: &Path, node: NodeId) -> Result<(), InitError> {
+    let newest = newest_prepared(dir)?.max(node);
+    replace(&dir.join(NEWEST_NODE_FILE), &format!("{newest}\n"))
 }
 
 /// The highest number that [`prepare`] has given in `dir`, whether or not that node has joined; 0

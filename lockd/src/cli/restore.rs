@@ -1,18 +1,19 @@
 //! `lockd restore`: makes a new cell from a backup.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use lockd_client::ClientConfig;
+use lockd_client::{Cells, ClientConfig, ConnectError, probe};
 use lockd_protocol::{HostPort, Millis, NodeId};
+use tokio::task::JoinSet;
 
 use super::backup::failure;
 use super::exit::{self, Failure};
 use super::init::{describe, ttl};
-use super::status::ask_leader;
 use super::{audit, output, run_async};
-use crate::restore::{RestoreOptions, Restored, restore};
+use crate::restore::{Restore, RestoreOptions, Restored};
 
 /// How long a node of the lost cell gets to answer.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -30,15 +31,23 @@ pub(super) struct Args {
     /// Address of each node, in order of their numbers; those of the lost cell if not given
     #[arg(long, value_name = "HOST:PORT")]
     address: Vec<HostPort>,
-    /// The directory that `lockd init` made, if it is at hand: the keys and the revoked
-    /// certificates are then those of today, not those of the backup
+    /// The directory that `lockd init` made, if it is at hand. Its revocations are united with
+    /// those of the backup, and the newer ticket key is taken
     #[arg(long, value_name = "DIR")]
     cell: Option<PathBuf>,
+    /// The current ticket key, if the command cannot tell which of two is newer
+    #[arg(long, value_name = "FILE")]
+    ticket_key: Option<PathBuf>,
+    /// The `client.toml` with which to ask whether the cell still has a leader; needed only with
+    /// your own authority
+    #[arg(long, value_name = "FILE")]
+    ask_as: Option<PathBuf>,
     /// No client of the lost cell is left that could believe in a lock: begin without locks, and
     /// grant at once
     #[arg(long)]
     without_locks: bool,
-    /// The longest TTL or `hold` that any client had, for which nothing is granted
+    /// The longest TTL or `hold` that any client had, for which nothing is granted; at least the
+    /// longest one in the backup
     #[arg(long, value_name = "TIME", value_parser = ttl, conflicts_with = "without_locks")]
     longest_ttl: Option<Millis>,
 }
@@ -47,21 +56,58 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let options = RestoreOptions {
         addresses: args.address.clone(),
         cell: args.cell.clone(),
+        ticket_key: args.ticket_key.clone(),
         without_locks: args.without_locks,
         longest_ttl: args.longest_ttl,
     };
-    let restored = restore(&args.backup, &args.dir, &options).map_err(failure)?;
-    if let Some(leader) = leader_of_lost(&restored)? {
-        std::fs::remove_dir_all(&args.dir).map_err(Failure::other)?;
-        return Err(Failure::new(
-            exit::REFUSED,
-            format!(
-                "the cell is not lost: node {leader} leads it. Replace its dead nodes with `lockd \
-                 member replace`, or stop all of them"
-            ),
-        ));
-    }
+    let restore = Restore::check(&args.backup, &options).map_err(failure)?;
+    let identity = args.ask_as.as_ref().map(Cells::load_own).transpose();
+    let client = restore.client(identity.map_err(Failure::usage)?);
+    let client = client.map_err(Failure::other)?;
+    let newest = run_async(look_for_survivors(client, restore.has_own_authority()))?;
+    let restored = restore.finish(&args.dir, newest).map_err(failure)?;
     audit::note(&args.dir);
+    output::print(&report(args, &restored))?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Fails if the cell that is said to be lost may have a leader, because two cells with the same id
+/// would both grant. Returns the highest node number that a surviving node knows.
+async fn look_for_survivors(client: ClientConfig, own_authority: bool) -> Result<NodeId, Failure> {
+    let (mut asked, mut asking) = (BTreeSet::new(), JoinSet::new());
+    let (mut next, mut newest) = (client.nodes.clone(), NodeId(0));
+    loop {
+        for address in next.drain(..).filter(|it| asked.insert(it.clone())) {
+            let client = client.clone();
+            asking.spawn(async move { (probe(&client, &address, PATIENCE).await, address) });
+        }
+        let Some(answer) = asking.join_next().await else {
+            return Ok(newest);
+        };
+        let refusal = match answer.map_err(Failure::other)? {
+            (Ok(status), _) if status.leading => format!(
+                "the cell is not lost: node {} leads it. Replace its dead nodes with `lockd \
+                 member replace`, or stop all of them",
+                status.node
+            ),
+            (Ok(status), _) => {
+                newest = newest.max(status.newest).max(status.node);
+                next.extend(status.members.into_iter().map(|(_, address)| address));
+                continue;
+            }
+            (Err(ConnectError::Unreachable { .. }), _) => continue,
+            // The lost cell would have accepted this client, so another cell has that address.
+            (Err(_), _) if !own_authority => continue,
+            (Err(error), address) => format!(
+                "the cell may not be lost: a node at {address} cannot be asked ({error}). Stop \
+                 it, or give a client that it accepts with --ask-as"
+            ),
+        };
+        return Err(Failure::new(exit::REFUSED, refusal));
+    }
+}
+
+fn report(args: &Args, restored: &Restored) -> String {
     let mut text = describe(&restored.layout, restored.pause);
     text.push_str(&format!("{}\n", restored.loss));
     if args.cell.is_none() {
@@ -70,15 +116,20 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
              `lockd client revoke` and `lockd key rotate` that came later\n",
         );
     }
-    output::print(&text)?;
-    Ok(ExitCode::SUCCESS)
-}
-
-/// The leader of the cell that is said to be lost: two cells with the same id would both grant.
-fn leader_of_lost(restored: &Restored) -> Result<Option<NodeId>, Failure> {
-    let mut config = ClientConfig::load(&restored.layout.operator).map_err(Failure::other)?;
-    config.nodes = restored.lost.iter().map(HostPort::to_string).collect();
-    let status = run_async(ask_leader(&config, PATIENCE)).ok();
-    let leader = status.filter(|status| status.leading);
-    Ok(leader.map(|status| status.node))
+    if !restored.numbers_noted {
+        text.push_str(
+            "the new node numbers could not be noted in the backup: give --cell with the new \
+             directory if you restore it again\n",
+        );
+    }
+    if !restored.requests.is_empty() {
+        text.push_str(
+            "the cell uses your own authority: before you start the nodes, have it sign each of \
+             these requests, and save the certificate as cert.pem beside the request\n",
+        );
+    }
+    for (path, names) in &restored.requests {
+        text.push_str(&format!("  {}  for {}\n", path.display(), names.join(", ")));
+    }
+    text
 }

@@ -70,6 +70,8 @@ fn after_a_loss_without_a_backup_nothing_is_granted_for_the_longest_ttl() {
     let lock = ["lock", "a", "--wait", "1s", "--", "echo", "granted"];
     let said = Said::of(Process::start(with_config(&nodes.layout.clients[0], &lock)).wait());
     assert!(said.code != 0 && said.out.is_empty(), "{}", said.err);
+    let error = said.err.lines().last().unwrap();
+    assert!(error.contains("grants nothing for another 35"), "{error}");
 }
 
 #[test]
@@ -108,7 +110,9 @@ fn a_backup_of_a_running_node_brings_the_cell_back_for_its_clients() {
 
     (1..=3).for_each(|node| nodes.kill(node));
     fs::rename(&cell, &lost).unwrap();
-    let said = run(&["restore", &backup, &cell, "--longest-ttl", "1s"]);
+    let short = run(&["restore", &backup, &cell, "--longest-ttl", "9m"]);
+    assert!(short.one_line(125).contains("TTL of 10m"), "{}", short.err);
+    let said = run(&["restore", &backup, &cell, "--longest-ttl", "10m"]);
     assert_eq!(said.code, 0, "{}", said.err);
     (101..=103).for_each(|node| nodes.start(node));
     nodes.wait_for_leader();
@@ -116,6 +120,14 @@ fn a_backup_of_a_running_node_brings_the_cell_back_for_its_clients() {
 
     // The holder is told, and no other client gets its lock before its lease must have ended.
     assert_eq!(Said::of(holder.wait()).code, 121);
+    let end = ["end-pause", "--reason", "all clients are stopped"];
+    let refused = Said::of(Process::start(with_config(&client, &end)).wait());
+    assert!(refused.err.contains("only an operator"), "{}", refused.err);
+    assert!(nodes.succeed(&end).out.contains("the pause has ended"));
+    assert!(nodes.succeed(&end).out.contains("not paused"));
+    let logs: String = (101..=103).map(|node| nodes.log(node)).collect();
+    let audited = "an operator asks to end the pause: all clients are stopped";
+    assert!(logs.contains(audited), "{logs}");
     let who = nodes.succeed(&["who", "precious", "--json"]).out;
     assert!(who.contains("lost: client"), "{who}");
     // A client goes on with the files that it has.
@@ -194,8 +206,8 @@ fn a_restored_cell_has_the_keys_and_revocations_of_today_or_the_date_of_the_back
     assert!(said.contains("those of the backup"), "{said}");
     assert!(said.contains("the backup is of 20"), "{said}");
     for file in ["ticket.key", "crl.pem"] {
-        let read = |root: &str| fs::read(format!("{root}/node-101/{file}")).unwrap();
+        let read = |root: &str, node| fs::read(format!("{root}/node-{node}/{file}")).unwrap();
         let now = fs::read(format!("{cell}/{file}")).unwrap();
-        assert!(read(&today) == now && read(&old) != now, "{file}");
+        assert!(read(&today, 101) == now && read(&old, 201) != now, "{file}");
     }
 }

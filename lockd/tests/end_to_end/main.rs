@@ -29,6 +29,7 @@ mod members;
 mod monitoring;
 mod nodes;
 mod owners;
+mod restore_inputs;
 mod session_contract;
 mod several_cells;
 mod snapshots;

@@ -1,0 +1,222 @@
+//! `lockd restore` with inputs that are outdated, foreign or used before.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use lockd::init::{InitOptions, any_port, init};
+use lockd::server::config::NodeConfig;
+use lockd_protocol::NodeId;
+use lockd_protocol::roles::Role;
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
+
+use crate::cli_support::{Process, Said, lockd, wait_until, with_config};
+use crate::nodes::Nodes;
+
+const REFUSED: i32 = 123;
+const OTHER: i32 = 125;
+
+/// Runs a command line in the directory that contains `cell`.
+fn run(nodes: &Nodes, line: &str) -> Said {
+    let mut command = lockd(&line.split(' ').collect::<Vec<_>>());
+    command.current_dir(nodes.dir.path());
+    Said::of(Process::start(command).wait())
+}
+
+fn succeed(nodes: &Nodes, line: &str) -> String {
+    let said = run(nodes, line);
+    assert_eq!(said.code, 0, "{line}: {}", said.err);
+    said.out
+}
+
+fn at(nodes: &Nodes, path: &str) -> PathBuf {
+    nodes.dir.path().join(path)
+}
+
+fn read(nodes: &Nodes, path: &str) -> String {
+    fs::read_to_string(at(nodes, path)).unwrap()
+}
+
+fn copy(nodes: &Nodes, from: &str, to: &str) {
+    let mut copy = Command::new("cp");
+    copy.arg("-r").args([at(nodes, from), at(nodes, to)]);
+    assert!(copy.status().unwrap().success());
+}
+
+fn one_node(clients: &[&str]) -> Nodes {
+    Nodes::made_with(&InitOptions {
+        addresses: vec![any_port()],
+        clients: clients.iter().map(|name| (*name).to_owned()).collect(),
+        ..InitOptions::default()
+    })
+}
+
+fn is_granted(config: &Path) -> bool {
+    let lock = ["lock", "a", "--wait", "0s", "--", "true"];
+    Said::of(Process::start(with_config(config, &lock)).wait()).code == 0
+}
+
+const BACK_UP: &str = "backup --config cell/node-1/node.toml --to backup";
+
+#[test]
+fn revocations_of_backup_and_directory_are_united() {
+    let mut nodes = one_node(&["first", "second", "third"]);
+    copy(&nodes, "cell", "safe");
+    succeed(&nodes, "client revoke cell first");
+    succeed(&nodes, "client revoke safe second");
+    succeed(&nodes, BACK_UP);
+    succeed(&nodes, "restore backup new --cell safe --without-locks");
+    nodes.start_at(&at(&nodes, "new/node-101"), 101);
+    let clients = &nodes.layout.clients;
+    wait_until("the third client is served", || is_granted(&clients[2]));
+    assert!(!is_granted(&clients[0]) && !is_granted(&clients[1]));
+}
+
+#[test]
+fn a_replaced_ticket_key_does_not_come_back() {
+    let nodes = one_node(&[]);
+    copy(&nodes, "cell", "safe");
+    succeed(&nodes, "key rotate cell");
+    succeed(&nodes, "key rotate cell --sign");
+    let current = read(&nodes, "cell/ticket.key");
+
+    succeed(&nodes, BACK_UP);
+    let restore = "restore backup asked --cell safe --without-locks";
+    let refused = run(&nodes, restore);
+    assert!(refused.one_line(OTHER).contains("--ticket-key"));
+    succeed(&nodes, &format!("{restore} --ticket-key cell/ticket.key"));
+    assert_eq!(read(&nodes, "asked/ticket.key"), current);
+
+    // This backup has the record of replaced keys.
+    succeed(&nodes, &format!("{BACK_UP}-full --cell cell"));
+    let restore = "restore backup-full known --cell safe --without-locks";
+    let refused = run(&nodes, &format!("{restore} --ticket-key safe/ticket.key"));
+    assert!(refused.one_line(OTHER).contains("was replaced"));
+    succeed(&nodes, restore);
+    assert_eq!(read(&nodes, "known/ticket.key"), current);
+}
+
+#[test]
+fn the_directory_of_another_cell_is_refused() {
+    let nodes = one_node(&[]);
+    init(&at(&nodes, "other"), &InitOptions::default()).unwrap();
+    succeed(&nodes, BACK_UP);
+    let is_refused = |dir: &str| {
+        let said = run(
+            &nodes,
+            &format!("restore backup new --cell {dir} --without-locks"),
+        );
+        assert!(said.one_line(OTHER).contains("another cell"));
+        assert!(!at(&nodes, "new").exists());
+    };
+    is_refused("other");
+    copy(&nodes, "other/ca-key.pem", "cell/ca-key.pem");
+    is_refused("cell");
+}
+
+#[test]
+fn a_node_that_moved_is_restored_at_its_new_address() {
+    let mut nodes = Nodes::new();
+    let config = nodes.home(3).join("node.toml");
+    let old = NodeConfig::load(&config)
+        .unwrap()
+        .address()
+        .unwrap()
+        .to_string();
+    let new = old.replace("127.0.0.1", "127.0.0.3");
+    fs::write(
+        &config,
+        fs::read_to_string(&config).unwrap().replace(&old, &new),
+    )
+    .unwrap();
+    (1..=3).for_each(|node| nodes.start(node));
+    wait_until("node 1 has noted the new address", || {
+        let noted = fs::read_to_string(nodes.home(1).join("data/told-addresses"));
+        noted.is_ok_and(|noted| noted.contains(&new))
+    });
+    (1..=3).for_each(|node| nodes.kill(node));
+    succeed(&nodes, BACK_UP);
+    succeed(&nodes, "restore backup new --cell cell --without-locks");
+    let restored = NodeConfig::load(&at(&nodes, "new/node-103/node.toml")).unwrap();
+    assert_eq!(restored.address().unwrap().to_string(), new);
+}
+
+#[test]
+fn a_second_restore_gives_new_node_numbers() {
+    let mut nodes = Nodes::new();
+    succeed(&nodes, &format!("{BACK_UP} --cell cell"));
+    copy(&nodes, "backup", "copy");
+    succeed(&nodes, "restore backup first --without-locks");
+    succeed(&nodes, "restore backup second --without-locks");
+    assert!(at(&nodes, "second/node-201").exists());
+    // The copy has no note of these numbers, but a surviving node tells them.
+    nodes.start_at(&at(&nodes, "second/node-203"), 203);
+    wait_until("it listens", || nodes.log(203).contains("listening"));
+    succeed(&nodes, "restore copy third --without-locks");
+    assert!(at(&nodes, "third/node-301").exists());
+}
+
+#[test]
+fn a_leftover_node_does_not_end_new_nodes() {
+    let mut nodes = Nodes::new();
+    succeed(&nodes, &format!("{BACK_UP} --cell cell"));
+    copy(&nodes, "backup", "copy");
+    succeed(&nodes, "restore backup first --without-locks");
+    succeed(&nodes, "restore copy second --without-locks");
+    nodes.start_at(&at(&nodes, "first/node-103"), 103);
+    for node in [101, 102] {
+        nodes.start_at(&at(&nodes, &format!("second/node-{node}")), node);
+    }
+    wait_until("both new nodes have met the leftover", || {
+        let has_met = |node| nodes.log(node).contains("with another disk");
+        has_met(101) && has_met(102)
+    });
+    wait_until("the new cell grants", || is_granted(&nodes.layout.operator));
+    assert_eq!((nodes.has_ended(101), nodes.has_ended(102)), (None, None));
+}
+
+/// Has `authority` certify the key in `home`.
+fn certify(authority: &CertifiedIssuer<'_, KeyPair>, home: &Path, role: &Role) {
+    let key = KeyPair::from_pem(&fs::read_to_string(home.join("key.pem")).unwrap()).unwrap();
+    let params = CertificateParams::new(role.dns_names()).unwrap();
+    let certificate = params.signed_by(&key, authority).unwrap();
+    fs::write(home.join("cert.pem"), certificate.pem()).unwrap();
+}
+
+#[test]
+fn a_cell_of_an_own_authority_is_restored() {
+    let mut nodes = one_node(&[]);
+    let mut params = CertificateParams::new(Vec::new()).unwrap();
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    let authority = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+    let operator = Role::Operator("operator".to_owned());
+    for (home, role) in [("node-1", &Role::Node(NodeId(1))), ("operator", &operator)] {
+        let home = nodes.root().join(home);
+        certify(&authority, &home, role);
+        fs::write(home.join("ca.pem"), authority.pem()).unwrap();
+    }
+    let config = read(&nodes, "cell/node-1/node.toml").replace("crl = \"crl.pem\"\n", "");
+    fs::write(&nodes.layout.nodes[0], config).unwrap();
+    nodes.start(1);
+    nodes.wait_for_leader();
+    succeed(&nodes, BACK_UP);
+
+    let restore = "restore backup new --without-locks";
+    assert!(run(&nodes, restore).one_line(REFUSED).contains("--ask-as"));
+    let asking = run(
+        &nodes,
+        &format!("{restore} --ask-as cell/operator/client.toml"),
+    );
+    assert!(asking.one_line(REFUSED).contains("node 1 leads it"));
+    nodes.kill(1);
+    let said = succeed(&nodes, restore);
+    assert!(said.contains("101.node.lockd.internal"), "{said}");
+    assert!(read(&nodes, "new/node-101/cert.csr").contains("CERTIFICATE REQUEST"));
+
+    let home = at(&nodes, "new/node-101");
+    certify(&authority, &home, &Role::Node(NodeId(101)));
+    nodes.start_at(&home, 101);
+    wait_until("the old client is served", || {
+        is_granted(&nodes.layout.operator)
+    });
+}
