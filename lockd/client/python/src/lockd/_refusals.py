@@ -51,7 +51,7 @@ def lock_lost_and_driver_error(hold: Hold, error: BaseException) -> BaseExceptio
             setattr(kind, name, getattr(error, name))
     kind.__str__ = lambda _: f"{lost}: {error}"
     kind.__reduce__ = lambda _: (LockLost, lost.args)
-    both = type(error).__new__(kind)
+    both: BaseException = type(error).__new__(kind)
     both.args = error.args
     vars(both).update(vars(error))
     return both
