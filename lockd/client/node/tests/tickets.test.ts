@@ -80,7 +80,7 @@ for (const [driver, open] of Object.entries(drivers)) {
 }
 
 for (const [driver, open] of Object.entries(drivers)) {
-  test(`show by ${driver} refuses a released lock, and a lost holder's connection`, async (test) => {
+  test(`show by ${driver} refuses released locks and lost holders`, async (test) => {
     const { connection, write, close } = await open();
     test.after(close);
     const early = await own.lock('orders/42');
