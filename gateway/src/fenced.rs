@@ -1,10 +1,11 @@
 //! A gateway in front of a server that has a fence of its own: the code shared by PostgreSQL,
 //! MariaDB and Redis. Their differences are behind [`Fenced`].
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use tokio::io::AsyncWriteExt;
+use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 
 use crate::admission::{self, Fence};
@@ -13,9 +14,11 @@ use crate::config::{Config, Policy, Upstream};
 use crate::eager::Epochs;
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{Shown, TicketSet};
+use crate::limits::LOGIN_HOLD;
 use crate::listen::{Entrance, Peer, Serving};
 use crate::monitoring::{Listing, Looking, Watched};
 use crate::net::accept;
+use crate::net::phase::Phase;
 use crate::net::stream::Stream;
 use crate::net::wire::Wire;
 use crate::rules::{Guard, LockPattern};
@@ -23,6 +26,7 @@ use crate::standing::Standing;
 use crate::telemetry::{LockFence, Telemetry};
 use crate::tickets::Tickets;
 use crate::tls::{self, TlsError};
+use crate::topology::Primary;
 use crate::upstream::CallError;
 
 /// A kind of server that has a fence, and what a gateway keeps for this kind only.
@@ -93,6 +97,14 @@ pub struct Gateway<S: Fenced> {
     admission_timeout: Duration,
     pub(crate) telemetry: Arc<Telemetry>,
     pub(crate) standing: Arc<Standing>,
+    pub(crate) primary: Arc<Primary>,
+    newest: Arc<Mutex<Option<Newest<S>>>>,
+}
+
+/// The generation that takes new clients. A reload or a new primary starts another one.
+struct Newest<S: Fenced> {
+    gateway: Weak<Gateway<S>>,
+    phase: watch::Sender<Phase>,
 }
 
 /// Why a client got no session.
@@ -126,7 +138,11 @@ impl<S: Fenced> Gateway<S> {
     ) -> Result<Gateway<S>, TlsError> {
         let seen = (Arc::clone(&self.telemetry), Arc::clone(&self.standing));
         let (tickets, cell) = (self.tickets.clone(), Arc::clone(&self.cell));
-        let next = Gateway::with(config, section, tickets, cell, seen)?;
+        let next = Gateway {
+            primary: Arc::clone(&self.primary),
+            newest: Arc::clone(&self.newest),
+            ..Gateway::with(config, section, tickets, cell, seen)?
+        };
         self.telemetry.count_by(in_words::<S>(section));
         Ok(next)
     }
@@ -156,6 +172,8 @@ impl<S: Fenced> Gateway<S> {
             admission_timeout: config.admission_timeout,
             telemetry,
             standing,
+            primary: Arc::default(),
+            newest: Arc::default(),
         })
     }
 
@@ -171,11 +189,39 @@ impl<S: Fenced> Gateway<S> {
     }
 
     fn accept(self: Arc<Gateway<S>>, entrance: Entrance) -> Serving {
+        *self.newest.lock().unwrap_or_else(PoisonError::into_inner) = Some(Newest {
+            gateway: Arc::downgrade(&self),
+            phase: entrance.phase.clone(),
+        });
         Box::pin(async move {
             let converse = |stream, peer| S::converse(Arc::clone(&self), stream, peer);
             let accept = accept::serve(entrance, self.connections, self.as_ref(), converse);
-            tokio::join!(accept, S::look_after(&self));
+            let chores = async {
+                S::look_after(&self).await;
+                std::future::pending().await
+            };
+            tokio::select! {
+                () = accept => {}
+                () = chores => {}
+            }
         })
+    }
+
+    /// Holds a new client until there is a primary, and returns the generation that serves it
+    /// there. Fails with the reason if no primary appears in time.
+    pub(crate) async fn at_primary(
+        self: &Arc<Gateway<S>>,
+        client: &mut Wire,
+    ) -> Result<Arc<Gateway<S>>, String> {
+        self.primary.present(LOGIN_HOLD).await?;
+        let newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(newest) = newest.as_ref()
+            && let Some(gateway) = newest.gateway.upgrade()
+        {
+            client.set_phases(newest.phase.subscribe());
+            return Ok(gateway);
+        }
+        Ok(Arc::clone(self))
     }
 
     /// Returns whether a client must be refused because it came over TCP without TLS.
@@ -220,7 +266,14 @@ impl<S: Fenced> Gateway<S> {
         registration: i64,
     ) -> Result<(), Refusal> {
         let (cell, timeout) = (self.cell.as_ref(), self.admission_timeout);
-        admission::admit(fence, cell, session, set, registration, timeout).await
+        if let Some(reason) = self.primary.absence() {
+            return Err(Refusal::Unavailable(reason));
+        }
+        let admitted = admission::admit(fence, cell, session, set, registration, timeout).await;
+        if matches!(admitted, Err(Refusal::Unavailable(_))) {
+            self.primary.suspect();
+        }
+        admitted
     }
 }
 
@@ -272,5 +325,9 @@ impl<S: Fenced> Watched for Gateway<S> {
 
     fn standing(&self) -> Option<&Arc<Standing>> {
         Some(&self.standing)
+    }
+
+    fn primary(&self) -> Option<&Arc<Primary>> {
+        Some(&self.primary)
     }
 }

@@ -39,11 +39,12 @@
 //! [`mysql`] has the same fence in MariaDB, [`redis`] has it in a server's access list. [`http`] is
 //! for servers that can have none: it keeps the order of writes itself, which is weaker.
 //! `fenced` and `session` are what the first three have in common. [`config`], [`rules`],
-//! [`tickets`], [`cell`], [`findings`], [`upstream`], `standing`, `admission`, `eager` and `net`
-//! are what all share; [`server`] and [`cli`] make processes of them.
+//! [`tickets`], [`cell`], [`findings`], [`upstream`], `topology`, `standing`, `admission`, `eager`
+//! and `net` are shared by all; [`server`] and [`cli`] make processes of them.
 
 pub(crate) mod admission;
 pub mod cell;
+mod certificates;
 pub mod cli;
 pub mod config;
 pub(crate) mod draining;
@@ -71,6 +72,7 @@ pub mod store;
 pub mod telemetry;
 pub mod tickets;
 pub mod tls;
+mod topology;
 pub mod upstream;
 
 pub use lockd_fence as fence;

@@ -35,6 +35,39 @@ pub const KEEPALIVE_PAUSE: Duration = Duration::from_secs(15);
 /// How many of them stay unanswered until the connection is given up.
 pub const KEEPALIVE_PROBES: u32 = 4;
 
+/// How long data sent to a server may stay unacknowledged. Keepalive does not apply meanwhile.
+pub const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(120);
+
+/// Pause between two warnings about a certificate that expires soon.
+pub const EXPIRY_REPORT_PAUSE: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// Most hosts in one configuration.
+pub const HOSTS_MAX: usize = 16;
+
+/// Most addresses of one name that are probed.
+pub const ADDRESSES_PER_HOST_MAX: usize = 16;
+
+/// Pause between two rounds of probes while there is a primary.
+pub const SURVEY_PAUSE: Duration = Duration::from_secs(1);
+
+/// Pause between two rounds of probes while there is no primary, or calls to it fail.
+pub const SURVEY_PAUSE_MIN: Duration = Duration::from_millis(200);
+
+/// How long a round of probes waits for a slow server before it decides without it.
+pub const SURVEY_PATIENCE: Duration = Duration::from_secs(1);
+
+/// How long a server may leave a probe unanswered before it counts as unreachable.
+pub const SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a login waits for a primary.
+pub const LOGIN_HOLD: Duration = Duration::from_secs(3);
+
+/// Logins no longer wait once there has been no primary for this long.
+pub const LOGIN_HOLD_OUTAGE_MAX: Duration = Duration::from_secs(60);
+
+/// How long a load balancer may take to send its PROXY header.
+pub const PROXY_HEADER_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Bytes buffered per direction of a relayed connection.
 pub const RELAY_BUFFER_BYTES: usize = 32 * 1024;
 

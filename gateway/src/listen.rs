@@ -11,6 +11,7 @@ pub use lockd::listen::{Address, Listener, Socket};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
+use crate::config::Network;
 use crate::net::phase::{Phase, Phases};
 use crate::net::wire::{self, Wire};
 
@@ -22,13 +23,22 @@ pub type Serving = Pin<Box<dyn Future<Output = ()> + Send>>;
 pub struct Entrance {
     pub(crate) listener: Listener,
     pub(crate) phases: Phases,
+    /// The sender of `phases`, for connections that an earlier generation hands over.
+    pub(crate) phase: watch::Sender<Phase>,
+    /// Connections from these addresses begin with a PROXY header.
+    pub(crate) proxies: Vec<Network>,
 }
 
 impl From<Listener> for Entrance {
     /// Open as long as the gateway runs.
     fn from(listener: Listener) -> Entrance {
-        let (_, phases) = watch::channel(Phase::Serving);
-        Entrance { listener, phases }
+        let (phase, phases) = watch::channel(Phase::Serving);
+        Entrance {
+            listener,
+            phases,
+            phase,
+            proxies: Vec::new(),
+        }
     }
 }
 

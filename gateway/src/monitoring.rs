@@ -15,6 +15,7 @@ use crate::limits::{PROBE_PAUSE, PROBE_TIMEOUT};
 use crate::listen::Listener;
 use crate::standing::Standing;
 use crate::telemetry::{LockFence, Telemetry};
+use crate::topology::Primary;
 
 const PATHS: &[&str] = &[
     "/metrics", "/healthz", "/readyz", "/clients", "/fences", "/drain", DRAIN,
@@ -36,6 +37,11 @@ pub(crate) trait Watched: Send + Sync {
 
     /// Whether the fence still holds, where it is something that others can open.
     fn standing(&self) -> Option<&Arc<Standing>> {
+        None
+    }
+
+    /// Whether there is a primary, for servers that can fail over.
+    fn primary(&self) -> Option<&Arc<Primary>> {
         None
     }
 }
@@ -91,7 +97,11 @@ pub(crate) async fn serve(
 async fn watch(watched: &dyn Watched, cell: &dyn Cell, seen: &Seen) {
     let figures = &watched.telemetry().figures;
     loop {
-        let server = tokio::time::timeout(PROBE_TIMEOUT, watched.look());
+        let changed = watched.primary().map(|primary| primary.changed());
+        let server = tokio::time::timeout(PROBE_TIMEOUT, async {
+            absence(watched).map_or(Ok(()), Err)?;
+            watched.look().await
+        });
         let cell = tokio::time::timeout(PROBE_TIMEOUT, look_at(cell));
         let (server, cell) = tokio::join!(server, cell);
         let late = |_| Err("it does not answer".to_owned());
@@ -102,8 +112,15 @@ async fn watch(watched: &dyn Watched, cell: &dyn Cell, seen: &Seen) {
         figures.server_up.set(i64::from(found.server.is_none()));
         figures.cell_up.set(i64::from(found.cell.is_none()));
         *seen.lock().unwrap_or_else(PoisonError::into_inner) = Some(found);
-        tokio::time::sleep(PROBE_PAUSE).await;
+        match changed {
+            Some(changed) => drop(tokio::time::timeout(PROBE_PAUSE, changed).await),
+            None => tokio::time::sleep(PROBE_PAUSE).await,
+        }
     }
+}
+
+fn absence(watched: &dyn Watched) -> Option<String> {
+    watched.primary()?.absence()
 }
 
 /// A question that changes nothing, about a name that the gateway must have a right to anyway.
@@ -143,10 +160,11 @@ fn page(path: &str, watched: &dyn Watched, seen: &Seen) -> Page {
         },
         "/readyz" => {
             let objection = watched.standing().and_then(|standing| standing.objection());
-            ready(
-                &seen.lock().unwrap_or_else(PoisonError::into_inner),
-                objection,
-            )
+            let mut state = seen.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            if let Some(reason) = absence(watched) {
+                state.get_or_insert_default().server = Some(reason);
+            }
+            ready(&state, objection)
         }
         _ => Page::state(true, "ok\n".into()),
     }

@@ -1,9 +1,11 @@
 //! A gateway process from its configuration: runtime, listeners, upstream, signals.
 //!
 //! On SIGHUP a new gateway, built from the current configuration, takes new clients; the old one
-//! keeps its sessions until they end. `served` is the interface to a gateway of any kind.
+//! keeps its sessions until they end. `following` does the same for a new primary. `served` is the
+//! interface to a gateway of any kind.
 
 pub(crate) mod error;
+mod following;
 mod served;
 
 use std::sync::Arc;
@@ -14,6 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 pub use self::error::ServeError;
+use self::following::{Following, pinned};
 use self::served::{Served, make};
 use crate::config::{Config, Policy, Upstream};
 use crate::draining::Draining;
@@ -24,7 +27,8 @@ use crate::locks::Locks;
 use crate::monitoring;
 use crate::net::phase::Phase;
 use crate::signals::{self, Ends};
-use crate::{http, mysql, postgres, redis};
+use crate::topology::{self, Choice};
+use crate::{certificates, http, mysql, postgres, redis};
 
 /// How long sessions that end after `drain_timeout` may take to say so.
 const GRACE: Duration = Duration::from_secs(1);
@@ -84,7 +88,12 @@ pub async fn bind(config: &Config) -> Result<(Address, Serving), ServeError> {
 /// # Errors
 /// [`ServeError`] if the server cannot be asked.
 pub async fn check(upstream: &Upstream) -> Result<Vec<Finding>, ServeError> {
-    Ok(match upstream {
+    let upstream = match upstream {
+        // Its check covers the replicas as well.
+        Upstream::Redis(_) => upstream.clone(),
+        _ => topology::locate(upstream).await?,
+    };
+    Ok(match &upstream {
         Upstream::Postgres(config) => postgres::check::check(config).await?,
         Upstream::Mysql(config) => mysql::check::check(config).await?,
         Upstream::Redis(config) => redis::check::check(config).await?,
@@ -106,6 +115,8 @@ struct Server {
     draining: Arc<Draining>,
     metrics: Option<Listener>,
     gateway: Arc<dyn Served>,
+    /// None for a kind of server that does not fail over.
+    following: Option<Following>,
     /// Of each gateway that has sessions, the newest last.
     phases: Vec<watch::Sender<Phase>>,
     /// One task for each of them.
@@ -117,9 +128,22 @@ struct Server {
 impl Server {
     async fn bind(config: &Config) -> Result<(Address, Server), ServeError> {
         let locks = Locks::new(&config.locks)?;
+        let following = Following::new(&config.upstream).await;
+        let at_primary = pinned(config, following.as_ref());
+        // The fence is checked once there is a primary.
+        let waits = matches!(
+            following.as_ref().map(Following::choice),
+            Some(Choice::Standbys(_) | Choice::Several(_))
+        );
         // A rule that the server does not know would be worse than none.
-        let known = insist(check(&config.upstream).await?)?;
-        let gateway = make(config, &locks).await?;
+        let known = match waits {
+            true => Vec::new(),
+            false => insist(check(&at_primary.upstream).await?)?,
+        };
+        let gateway = make(&at_primary, &locks)?;
+        if !waits {
+            gateway.ping().await?;
+        }
         let inherited = Listener::inherited()?;
         let is_inherited = inherited.is_some();
         let listener = match inherited {
@@ -149,10 +173,12 @@ impl Server {
             draining: Arc::default(),
             metrics,
             gateway,
+            following,
             phases: Vec::new(),
             serving: JoinSet::new(),
             beside: JoinSet::new(),
         };
+        server.follow().await;
         server.begin();
         Ok((address, server))
     }
@@ -161,7 +187,12 @@ impl Server {
     fn begin(&mut self) {
         let (phase, phases) = watch::channel(Phase::Serving);
         if let Some(listener) = self.listener.clone() {
-            let serving = Arc::clone(&self.gateway).serve(Entrance { listener, phases });
+            let serving = Arc::clone(&self.gateway).serve(Entrance {
+                listener,
+                phases,
+                phase: phase.clone(),
+                proxies: self.config.proxy_protocol_from.clone(),
+            });
             self.serving.spawn(serving);
             self.phases.push(phase);
         }
@@ -172,6 +203,8 @@ impl Server {
             self.beside.spawn(Arc::clone(&self.gateway).follow(cell));
         }
         let shown = Arc::clone(self.gateway.telemetry());
+        self.beside
+            .spawn(certificates::watch(self.config.clone(), Arc::clone(&shown)));
         self.beside.spawn(async move { shown.keep_logging().await });
         if let Some(metrics) = self.metrics.clone() {
             let (gateway, cell) = (Arc::clone(&self.gateway), Arc::clone(&self.locks.cell));
@@ -184,6 +217,7 @@ impl Server {
     /// Serves until the future is dropped.
     async fn serve(&mut self) {
         let mut hangups = signals::hangups();
+        let mut next_look = Instant::now() + RECHECK_PAUSE;
         loop {
             let hangup = async {
                 match &mut hangups {
@@ -191,8 +225,12 @@ impl Server {
                     None => std::future::pending().await,
                 }
             };
-            let is_renewed = tokio::select! {
-                () = tokio::time::sleep(RECHECK_PAUSE) => false,
+            let is_checked = tokio::select! {
+                () = tokio::time::sleep_until(next_look) => false,
+                () = self.has_to_follow() => {
+                    self.follow().await;
+                    true
+                }
                 _ = hangup => self.renew().await,
                 () = self.draining.due() => {
                     self.close();
@@ -201,8 +239,13 @@ impl Server {
                 () = self.left() => false,
                 () = turn_away(self.refusing.as_ref()) => false,
             };
-            if !is_renewed {
-                self.look_again().await;
+            if !is_checked {
+                // A server that has vanished must not delay the switch to its successor.
+                let changed = Following::changed(self.following.as_ref());
+                tokio::select! {
+                    () = self.look_again() => next_look = Instant::now() + RECHECK_PAUSE,
+                    () = changed => {}
+                }
             }
             self.phases.retain(|phase| !phase.is_closed());
             while self.serving.try_join_next().is_some() {}
@@ -245,27 +288,45 @@ impl Server {
         }
     }
 
-    /// Looks whether the fence still holds, where it is something that others can open.
+    /// Has another generation take the clients, and moves the previous one to this phase.
+    fn replace(&mut self, next: Arc<dyn Served>, previous: Phase) {
+        self.tell(previous);
+        self.gateway = next;
+        self.begin();
+    }
+
+    /// Checks whether the fence still holds, where it is something that others can open.
     async fn look_again(&mut self) {
-        let Some(standing) = self.gateway.standing().cloned() else {
+        let has_no_primary = self
+            .gateway
+            .primary()
+            .is_some_and(|it| it.absence().is_some());
+        if self.gateway.standing().is_none() || has_no_primary {
             return;
-        };
-        let found = tokio::time::timeout(RECHECK_TIMEOUT, check(&self.config.upstream)).await;
-        // What it found last stands: a server that cannot be asked takes no writes either.
-        let Ok(Ok(mut found)) = found else {
+        }
+        let upstream = pinned(&self.config, self.following.as_ref()).upstream;
+        let found = tokio::time::timeout(RECHECK_TIMEOUT, check(&upstream)).await;
+        // The last findings stand: a server that cannot be asked takes no writes either.
+        let Ok(Ok(found)) = found else {
             return tracing::debug!("the fence cannot be looked at for now");
         };
+        // An operator may have changed the rules, and the fence with them.
+        let is_open = self.config.policy == Policy::Require && found.iter().any(|it| it.opens);
+        if !(is_open && self.renew().await) {
+            self.take_findings(found);
+        }
+    }
+
+    fn take_findings(&self, mut found: Vec<Finding>) {
         for finding in &mut found {
             finding.opens &= self.config.policy == Policy::Require;
         }
-        // An operator may have changed the rules, and the fence with them.
-        if found.iter().any(|finding| finding.opens) && self.renew().await {
-            return;
+        if let Some(standing) = self.gateway.standing() {
+            standing.update(found, self.gateway.telemetry());
         }
-        standing.update(found, self.gateway.telemetry());
     }
 
-    /// Goes on with the configuration as it is now, if that has changed and can be used.
+    /// Reloads the configuration. Returns whether it has changed and is in use now.
     async fn renew(&mut self) -> bool {
         let Some(file) = &self.config.file else {
             return false;
@@ -285,7 +346,9 @@ impl Server {
         for setting in self.config.lasting_changes(&config) {
             tracing::warn!("{setting} has changed: restart the gateway to use it");
         }
-        let found = tokio::time::timeout(RECHECK_TIMEOUT, check(&config.upstream)).await;
+        let following = Following::new(&config.upstream).await;
+        let at_primary = pinned(&config, following.as_ref());
+        let found = tokio::time::timeout(RECHECK_TIMEOUT, check(&at_primary.upstream)).await;
         let found = match found.map(|found| found.and_then(insist)) {
             Ok(Ok(found)) => found,
             Ok(Err(error)) => {
@@ -297,7 +360,7 @@ impl Server {
                 return false;
             }
         };
-        let next = match self.gateway.successor(&config) {
+        let next = match self.gateway.successor(&at_primary) {
             Some(Ok(next)) => next,
             Some(Err(error)) => {
                 tracing::error!(%error, "the configuration stays as it was");
@@ -308,24 +371,33 @@ impl Server {
                 return false;
             }
         };
-        let before = match &config.upstream {
-            // What its sessions may write is made from the rules that they began with.
+        let previous = match &config.upstream {
+            // A session's rights there are made from the rules that it began with.
             Upstream::Redis(_) => self.stopping(),
             // A connection is no session there: its next request is for the new gateway.
             Upstream::Http(_) | Upstream::Store(_) => self.stopping(),
-            // The fence of the server before is not looked at any more.
-            server if server.place() != self.config.upstream.place() => self.stopping(),
+            // The fence of the previous server is not checked any more.
+            server if !self.has_fence_of(server, following.as_ref()) => self.stopping(),
             _ => Phase::Replaced,
         };
-        self.tell(before);
-        if let Some(standing) = next.standing() {
-            standing.update(found, next.telemetry());
-        }
-        self.gateway = next;
-        self.config = config;
-        self.begin();
+        (self.config, self.following) = (config, following);
+        self.replace(next, previous);
+        self.take_findings(found);
         tracing::info!("read the configuration again: new sessions follow it");
+        self.follow().await;
         true
+    }
+
+    /// Returns whether another configuration leads to the database that is served now.
+    fn has_fence_of(&self, other: &Upstream, following: Option<&Following>) -> bool {
+        let (own, other) = (self.config.upstream.place(), other.place());
+        match (&self.following, following) {
+            (Some(current), Some(next)) => {
+                let [own, other] = [own, other].map(|it| it.map(|(_, _, database)| database));
+                current.incarnation() == next.incarnation() && own == other
+            }
+            _ => own == other,
+        }
     }
 
     fn stopping(&self) -> Phase {
@@ -388,7 +460,9 @@ fn announce(address: &Address) -> std::io::Result<()> {
     use std::io::Write;
     let mut out = std::io::stdout().lock();
     writeln!(out, "listening on {address}")?;
-    out.flush()
+    out.flush()?;
+    lockd::supervisor::notify_ready();
+    Ok(())
 }
 
 /// Fails for a finding that opens the fence, and logs all others.

@@ -1,16 +1,11 @@
-//! What signals mean to a gateway: SIGTERM and SIGINT end it, SIGHUP has it read its files again.
-//! At a terminal, SIGHUP means that the terminal was closed, and ends the gateway like any other
-//! program.
+//! Signals to a gateway: SIGTERM and SIGINT end it, and SIGHUP has it read its files again.
 
-use std::io::{self, IsTerminal as _};
+use std::io;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// Each SIGHUP from now on; `None` where it ends the program.
+/// Returns the stream of SIGHUPs from now on, or `None` if the handler cannot be installed.
 pub(crate) fn hangups() -> Option<Signal> {
-    if io::stdin().is_terminal() {
-        return None;
-    }
     let hangups = signal(SignalKind::hangup());
     hangups
         .inspect_err(|error| tracing::error!(%error, "SIGHUP cannot be received"))

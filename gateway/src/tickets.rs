@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use dashmap::DashMap;
+use lockd::reload::Reloads;
 use lockd_client::files;
 use lockd_protocol::cell_map::InvalidPrefix;
 use lockd_protocol::ticket::Verifier;
@@ -21,7 +22,6 @@ use crate::fence::set::{Shown, TicketSet};
 use crate::fence::tickets;
 use crate::fence::verifiers::Verifiers;
 use crate::limits::{TICKETS_CONFIRMED_TIMEOUT, VERIFIED_SETS_MAX, VERIFIED_TEXT_BYTES_MAX};
-use crate::signals;
 
 /// How a gateway knows that a ticket is genuine.
 #[derive(Clone)]
@@ -39,14 +39,15 @@ impl From<Verifier> for Tickets {
 }
 
 impl Tickets {
-    /// Those that are signed with the keys in a client configuration, which is read again at each
-    /// SIGHUP. Needs a runtime.
+    /// Those that are signed with the keys in a client configuration, which is read again when it
+    /// changes and at each SIGHUP. Needs a runtime.
     ///
     /// # Errors
     /// Those of [`verifiers`].
     pub(crate) fn signed(client_config: &Path) -> Result<Tickets, ConfigError> {
+        let reloads = Reloads::of_client(client_config.to_owned());
         let (keys, known) = watch::channel(Keys::new(verifiers(client_config)?));
-        tokio::spawn(read_on_hangup(client_config.to_owned(), keys));
+        tokio::spawn(reload(client_config.to_owned(), reloads, keys));
         Ok(Tickets::Signed(known))
     }
 
@@ -113,13 +114,10 @@ async fn confirm(witness: &dyn Witness, tickets: &[&str]) -> Result<Vec<Shown>, 
     })
 }
 
-async fn read_on_hangup(client_config: PathBuf, keys: watch::Sender<Keys>) {
-    let Some(mut hangups) = signals::hangups() else {
-        return;
-    };
+async fn reload(client_config: PathBuf, mut reloads: Reloads, keys: watch::Sender<Keys>) {
     loop {
         tokio::select! {
-            _ = hangups.recv() => {}
+            () = reloads.next() => {}
             () = keys.closed() => return,
         }
         match verifiers(&client_config) {

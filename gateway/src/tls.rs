@@ -2,8 +2,9 @@
 //! explicitly, so that no process-wide default matters.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock, Weak};
+use std::sync::{Arc, PoisonError, RwLock};
 
+use lockd::reload::Reloads;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::{CryptoProvider, verify_tls13_signature_with_raw_key};
@@ -16,11 +17,12 @@ use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig,
     SignatureScheme,
 };
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
 use tokio_rustls::TlsConnector;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::config::{TlsFiles, UpstreamTls};
-use crate::signals;
 
 /// Certificates or keys that cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -42,13 +44,10 @@ fn provider() -> Arc<CryptoProvider> {
 }
 
 /// How the gateway presents itself to clients. `protocols` are offered by ALPN. The files are read
-/// again at each SIGHUP for as long as this is used, for the connections that come after it.
+/// again when they change and at each SIGHUP, for the connections that come afterwards.
 ///
 /// # Errors
 /// [`TlsError`] names the file that cannot be read or does not fit.
-///
-/// # Panics
-/// Outside of a runtime.
 pub fn acceptor(files: &TlsFiles, protocols: &[&[u8]]) -> Result<Arc<ServerConfig>, TlsError> {
     let identity = Identity::new(files)?;
     let mut config = ServerConfig::builder_with_provider(provider())
@@ -104,19 +103,25 @@ fn certified_key(files: &TlsFiles) -> Result<Arc<CertifiedKey>, TlsError> {
 /// Certificates are renewed every few weeks, and sessions last longer than that.
 #[derive(Debug)]
 struct Identity {
-    files: TlsFiles,
-    key: RwLock<Arc<CertifiedKey>>,
+    key: Arc<RwLock<Arc<CertifiedKey>>>,
+    /// The task that reloads the files; it ends with the identity.
+    _reloading: JoinSet<()>,
 }
 
 impl Identity {
-    /// As the files are now, and again after each SIGHUP. Needs a runtime.
+    /// Reads the files. Within a runtime they are read again when they change, and at SIGHUP.
     fn new(files: &TlsFiles) -> Result<Arc<Identity>, TlsError> {
-        let identity = Arc::new(Identity {
-            key: RwLock::new(certified_key(files)?),
-            files: files.clone(),
-        });
-        tokio::spawn(renew_on_hangup(Arc::downgrade(&identity)));
-        Ok(identity)
+        let paths = vec![files.certificate.clone(), files.key.clone()];
+        let reloads = Handle::try_current().ok().map(|_| Reloads::of_files(paths));
+        let key = Arc::new(RwLock::new(certified_key(files)?));
+        let mut reloading = JoinSet::new();
+        if let Some(reloads) = reloads {
+            reloading.spawn(reload(files.clone(), reloads, Arc::clone(&key)));
+        }
+        Ok(Arc::new(Identity {
+            key,
+            _reloading: reloading,
+        }))
     }
 
     fn current(&self) -> Arc<CertifiedKey> {
@@ -142,17 +147,12 @@ impl ResolvesClientCert for Identity {
     }
 }
 
-async fn renew_on_hangup(identity: Weak<Identity>) {
-    let Some(mut hangups) = signals::hangups() else {
-        return;
-    };
-    while hangups.recv().await.is_some() {
-        let Some(identity) = identity.upgrade() else {
-            return;
-        };
-        match certified_key(&identity.files) {
-            Ok(key) => {
-                *identity.key.write().unwrap_or_else(PoisonError::into_inner) = key;
+async fn reload(files: TlsFiles, mut reloads: Reloads, key: Arc<RwLock<Arc<CertifiedKey>>>) {
+    loop {
+        reloads.next().await;
+        match certified_key(&files) {
+            Ok(read) => {
+                *key.write().unwrap_or_else(PoisonError::into_inner) = read;
                 tracing::info!("read the certificate again");
             }
             Err(error) => tracing::error!(%error, "the certificate stays as it was"),

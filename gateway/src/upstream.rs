@@ -2,6 +2,7 @@
 //! fence.
 
 use std::io;
+use std::net::IpAddr;
 use std::path::Path;
 
 use rustls::pki_types::ServerName;
@@ -94,6 +95,16 @@ pub enum InstallError {
     NoAdministrator,
 }
 
+impl CallError {
+    /// Returns whether the server has left the call or the connection attempt unanswered.
+    pub(crate) fn is_timeout(&self) -> bool {
+        matches!(
+            self,
+            CallError::Timeout | CallError::Dial(DialError::Timeout { .. })
+        )
+    }
+}
+
 /// A fence that cannot be asked admits nothing.
 impl From<CallError> for Refusal {
     fn from(error: CallError) -> Refusal {
@@ -121,6 +132,14 @@ impl Target {
             place,
             tls: tls::outgoing(tls, host, ca)?,
         })
+    }
+
+    /// Dials this address instead of resolving the host. TLS still verifies the host's name.
+    pub(crate) fn at(mut self, address: Option<IpAddr>) -> Target {
+        if let (Place::Tcp(host, _), Some(address)) = (&mut self.place, address) {
+            *host = address.to_string();
+        }
+        self
     }
 
     /// Presents this client certificate to the server. Only for the gateway's own logins: on a

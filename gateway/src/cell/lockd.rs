@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::time::{Duration, SystemTime};
 
+use lockd::reload::Reloads;
 use lockd_client::{Cells, Client, LockGuard, Wait};
 use lockd_protocol::limits::TOKEN_END;
 use lockd_protocol::types::{LockName, Token};
@@ -13,7 +14,6 @@ use tokio::task::JoinSet;
 
 use super::{Answer, Cell, CellError, Hold};
 use crate::limits::ACTIVE_TTL;
-use crate::signals;
 
 /// TTL of the session that draws a token. It holds its lock for a moment only.
 const DRAW_TTL: Duration = Duration::from_secs(5);
@@ -43,6 +43,7 @@ impl LockdCell {
         let connected = self
             .client
             .get_or_try_init(|| async {
+                let reloads = Reloads::of_client(self.config.clone());
                 let cells = Cells::load(&self.config).map_err(failed)?;
                 let builder = Client::builder()
                     .cells(cells)
@@ -50,7 +51,7 @@ impl LockdCell {
                     .ttl(DRAW_TTL);
                 let client = builder.without_session().connect().await.map_err(failed)?;
                 let mut reading = JoinSet::new();
-                reading.spawn(read_on_hangup(self.config.clone(), client.clone()));
+                reading.spawn(reload(self.config.clone(), reloads, client.clone()));
                 Ok((client, reading))
             })
             .await;
@@ -58,12 +59,10 @@ impl LockdCell {
     }
 }
 
-/// At each SIGHUP the gateway takes its new certificate for the cell, and goes on.
-async fn read_on_hangup(config: PathBuf, client: Client) {
-    let Some(mut hangups) = signals::hangups() else {
-        return;
-    };
-    while hangups.recv().await.is_some() {
+/// Reloads the gateway's certificate for the cell when its files change, and at each SIGHUP.
+async fn reload(config: PathBuf, mut reloads: Reloads, client: Client) {
+    loop {
+        reloads.next().await;
         let read = Cells::load(&config).and_then(|cells| client.reload_cells(cells));
         match read {
             Ok(()) => tracing::info!("read the cell's client configuration again"),

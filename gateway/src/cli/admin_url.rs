@@ -53,7 +53,10 @@ pub(crate) fn require_one_of(url: &str, servers: &[(String, u16)]) -> Result<(),
 /// Returns the hosts (or sockets) and ports of a configuration.
 fn configured(upstream: &Upstream) -> Vec<(String, u16)> {
     match upstream {
-        Upstream::Postgres(config) => vec![(config.host.clone(), config.port)],
+        Upstream::Postgres(config) => {
+            let hosts = config.endpoints().into_iter();
+            hosts.map(|it| (it.host, it.port)).collect()
+        }
 
         Upstream::Mysql(config) => vec![(config.host.clone(), config.port)],
 

@@ -20,11 +20,12 @@ use crate::redis::Redis;
 use crate::server::ServeError;
 use crate::store::engine::Store;
 use crate::telemetry::{Carried, LockFence, Report};
+use crate::topology;
 use crate::upstream::CallError;
 
 /// Prints the highest token admitted for each lock.
 pub(super) fn run(file: &Path, as_json: bool) -> Result<(), Failure> {
-    let config = Config::load(file)?;
+    let config = at_primary(Config::load(file)?)?;
     let fences = match &config.upstream {
         Upstream::Postgres(server) => of_server::<Postgres>(&config, server)?,
         Upstream::Mysql(server) => of_server::<Mysql>(&config, server)?,
@@ -44,7 +45,7 @@ pub(super) fn run(file: &Path, as_json: bool) -> Result<(), Failure> {
 
 /// Prints the highest token of all, for `lockd init --tokens-above`.
 pub(super) fn highest(file: &Path) -> Result<(), Failure> {
-    let config = Config::load(file)?;
+    let config = at_primary(Config::load(file)?)?;
     let highest = match &config.upstream {
         Upstream::Postgres(server) => {
             ask(own_connections::<Postgres>(&config, server)?.highest())?.to_string()
@@ -68,6 +69,12 @@ pub(super) fn highest(file: &Path) -> Result<(), Failure> {
         }
     };
     writeln!(std::io::stdout(), "{highest}").map_err(unreachable)
+}
+
+/// Returns the configuration with its current primary as the only server.
+pub(super) fn at_primary(config: Config) -> Result<Config, Failure> {
+    let upstream = ask(topology::locate(&config.upstream))?;
+    Ok(Config { upstream, ..config })
 }
 
 /// Connections to the server of a gateway that need not run.

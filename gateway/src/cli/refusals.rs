@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::json;
 
-use super::fences::{ask, clients, own_connections};
+use super::fences::{ask, at_primary, clients, own_connections};
 use super::report::unreachable;
 use super::{Failure, UNREACHABLE};
 use crate::config::{Config, Policy, Upstream};
@@ -17,7 +17,10 @@ use crate::telemetry::{Listed, Report};
 
 /// Prints refusals, the most frequent first.
 pub(super) fn run(file: &Path, as_json: bool) -> Result<(), Failure> {
-    let config = Config::load(file)?;
+    let mut config = Config::load(file)?;
+    if config.policy == Policy::Observe {
+        config = at_primary(config)?;
+    }
     let mut refusals = Vec::new();
     let mut noted_elsewhere = false;
     if let (Policy::Observe, Upstream::Postgres(server)) = (config.policy, &config.upstream) {

@@ -6,13 +6,15 @@ use super::{CHECK_FAILED, CONFIG, Failure, UNREACHABLE, nothing_to_install, runt
 use crate::config::{Config, HttpConfig, Policy, Upstream};
 use crate::findings::{Finding, Severity};
 use crate::http::control::{Question, Reply};
-use crate::{http, server};
+use crate::{certificates, http, server};
 
 /// Prints what is missing and what mends it.
 pub(super) fn check(file: &Path) -> Result<(), Failure> {
+    let config = Config::load(file)?;
+    let expiring = certificates::findings(&config);
     let Config {
         upstream, policy, ..
-    } = Config::load(file)?;
+    } = config;
     let rules = match &upstream {
         Upstream::Postgres(config) => config.guards.len(),
         Upstream::Mysql(config) => config.guards.len(),
@@ -20,7 +22,8 @@ pub(super) fn check(file: &Path) -> Result<(), Failure> {
         Upstream::Http(config) => config.rules.count(),
         Upstream::Store(_) => return Err(nothing_to_install(file)),
     };
-    let findings = runtime()?.block_on(server::check(&upstream))?;
+    let mut findings = runtime()?.block_on(server::check(&upstream))?;
+    findings.extend(expiring);
     print_findings(&findings);
     let problems = findings
         .iter()

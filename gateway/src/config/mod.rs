@@ -4,6 +4,7 @@
 //! This module has the settings common to all gateways. Each kind of upstream has a file for its
 //! own section and guard rules, and `server` has the settings that those sections share.
 
+mod endpoint;
 mod http;
 mod http_url;
 mod locks;
@@ -14,6 +15,8 @@ mod postgres_url;
 mod redis;
 mod server;
 mod store;
+#[cfg(test)]
+mod tests;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -23,6 +26,7 @@ use lockd::logging::LogFormat;
 use lockd_client::files;
 use serde::Deserialize;
 
+pub use self::endpoint::{Endpoint, Network};
 pub use self::http::HttpConfig;
 pub use self::http_url::HttpUrl;
 pub use self::locks::{LockLogin, LockServers, LockService, ZookeeperConfig};
@@ -45,6 +49,8 @@ pub struct Config {
     /// Where it came from, if it can be read again there.
     pub file: Option<PathBuf>,
     pub listen: Address,
+    /// Connections from these addresses begin with a header of the PROXY protocol.
+    pub proxy_protocol_from: Vec<Network>,
     /// Permissions of the files of Unix sockets.
     pub socket_mode: u32,
     /// Where figures can be read, if anywhere.
@@ -232,6 +238,8 @@ impl Config {
 #[serde(deny_unknown_fields)]
 struct Raw {
     listen: String,
+    #[serde(default)]
+    proxy_protocol_from: Vec<String>,
     socket_mode: Option<String>,
     metrics: Option<String>,
     #[serde(default)]
@@ -366,6 +374,7 @@ impl Raw {
         Ok(Config {
             file: None,
             listen: address(dir, "listen", &self.listen)?,
+            proxy_protocol_from: networks(&self.proxy_protocol_from)?,
             socket_mode: socket_mode(self.socket_mode.as_deref())?,
             metrics: match self.metrics.as_deref() {
                 Some(text) => Some(address(dir, "metrics", text)?),
@@ -405,6 +414,17 @@ fn address(dir: &Path, field: &str, text: &str) -> Result<Address, Wrong> {
     Address::parse(dir, text).or_else(|reason| wrong(field, reason))
 }
 
+fn networks(texts: &[String]) -> Result<Vec<Network>, Wrong> {
+    let parse = |text: &String| match Network::parse(text) {
+        Some(network) => Ok(network),
+        None => wrong(
+            "proxy_protocol_from",
+            format!("{text:?} is no IP address or network; write for example \"10.0.0.0/8\""),
+        ),
+    };
+    texts.iter().map(parse).collect()
+}
+
 fn socket_mode(text: Option<&str>) -> Result<u32, Wrong> {
     let Some(text) = text else {
         return Ok(SOCKET_MODE_DEFAULT);
@@ -433,157 +453,5 @@ impl RawGuard {
             field: "guard.lock".into(),
             reason: error.to_string(),
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    pub(super) const POSTGRES: &str = r#"
-        listen = "127.0.0.1:0"
-        [postgres]
-        url = "postgres://gw:secret@db.example:5433/shop"
-        [[guard]]
-        table = "public.orders"
-        lock = "orders/%"
-        [cell]
-        client_config = "client.toml"
-    "#;
-
-    pub(super) fn parse(text: &str) -> Result<Config, ConfigError> {
-        Config::parse(Path::new("/etc/gateway/gateway.toml"), text)
-    }
-
-    #[test]
-    fn what_is_wrong_is_named_with_its_field() {
-        for (from, to, named) in [
-            ("listen =", "lisen =", "lisen"),
-            ("lock = \"orders/%\"", "lock = \"a%b\"", "guard.lock"),
-            (
-                "table = \"public.orders\"",
-                "table = \"a.b.c\"",
-                "guard.table",
-            ),
-            ("table = ", "key = ", "guard"),
-            (
-                "url = \"postgres://gw:secret@db.example:5433/shop\"",
-                "host = \"h\"",
-                "database",
-            ),
-            ("url = \"postgres:", "url = \"http:", "postgres.url"),
-            (
-                "[postgres]",
-                "[postgres]\ntls = \"verify-full\"",
-                "postgres.ca",
-            ),
-            (
-                "[postgres]",
-                "[postgres]\npassword_file = \"none\"",
-                "postgres.password_file",
-            ),
-            (
-                "[postgres]",
-                "[store]\ndata = \"d\"\n[postgres]",
-                "exactly one",
-            ),
-            (
-                "listen",
-                "handshake_timeout = \"soon\"\nlisten",
-                "handshake_timeout",
-            ),
-            ("listen", "threads = 0\nlisten", "threads"),
-            ("listen", "metrics = \"localhost\"\nlisten", "metrics"),
-            ("listen", "socket_mode = \"rw\"\nlisten", "socket_mode"),
-            ("client_config = \"client.toml\"", "", "client_config"),
-            ("listen", "policy = \"perhaps\"\nlisten", "policy"),
-        ] {
-            assert!(POSTGRES.contains(from), "{from}");
-            let error = parse(&POSTGRES.replacen(from, to, 1))
-                .unwrap_err()
-                .to_string();
-            assert!(error.contains(named), "{named}: {error}");
-            assert!(error.contains("gateway.toml"), "{error}");
-        }
-    }
-
-    #[test]
-    fn no_secret_is_printed_with_what_is_wrong_about_it() {
-        let url = "url = \"postgres://gw:secret@db.example:5433/shop\"";
-        for (line, named) in [
-            ("password = \"s3cr\"et\"", "line 4, `password`"),
-            ("password = \"s3cret", "line 4, `password`"),
-            ("password = 's3cret' 's3cret'", "line 4, `password`"),
-            ("pasword = \"s3cret\"", "unknown field `pasword`"),
-            ("password = 53", "line 4, `password`: expected a string"),
-            ("password = { s3cret = 53 }", "expected a string"),
-            ("url = \"postgres://gw:s3cret@53@h/d\"", "%40"),
-            ("url = \"postgres://gw:s3cret@h:53x/d\"", "port"),
-        ] {
-            let error = parse(&POSTGRES.replacen(url, line, 1))
-                .unwrap_err()
-                .to_string();
-            assert!(error.contains(named), "{line}: {error}");
-            assert!(
-                !error.contains("s3cr") && !error.contains("53"),
-                "{line}: {error}"
-            );
-        }
-    }
-
-    #[test]
-    fn rules_are_limited_in_number_and_one_to_a_table() {
-        let rule = "[[guard]]\ntable = \"public.orders\"\nlock = \"a\"\n";
-        let twice = format!("{POSTGRES}\n{rule}");
-        assert!(parse(&twice).unwrap_err().to_string().contains("two rules"));
-        let many = format!("{POSTGRES}\n{}", rule.repeat(GUARD_RULES_MAX));
-        assert!(
-            parse(&many)
-                .unwrap_err()
-                .to_string()
-                .contains("more than 1000")
-        );
-    }
-    /// What a parser says that it knows, when it meets a key that it does not know.
-    fn known_keys(problem: &str) -> Vec<&str> {
-        let (_, known) = problem.split_once("expected").expect(problem);
-        known.split('`').skip(1).step_by(2).collect()
-    }
-
-    #[test]
-    fn every_key_of_every_configuration_is_in_the_manual() {
-        let manual = include_str!("../../../docs/configuration.md");
-        let mut problems = Vec::new();
-        for section in [
-            "",
-            "[tls]",
-            "[postgres]",
-            "[postgres.pooler]",
-            "[mysql]",
-            "[redis]",
-            "[[redis.app]]",
-            "[store]",
-            "[http]",
-            "[[guard]]",
-            "[cell]",
-            "[locks]",
-        ] {
-            let text = format!("{section}\nunknown = 1\n");
-            problems.push(files::parse::<Raw>(&text).err().expect(section));
-        }
-        for section in ["", "[[member]]", "[snapshot]", "[scrub]", "[quota]"] {
-            let text = format!("{section}\nunknown = 1\n");
-            let node = files::parse::<lockd::server::config::NodeConfig>(&text);
-            problems.push(node.expect_err(section));
-        }
-        for problem in &problems {
-            let known = known_keys(problem);
-            assert!(!known.is_empty(), "{problem}");
-            for key in known {
-                let (named, section) = (format!("`{key}`"), format!("{key}]"));
-                let is_there = manual.contains(&named) || manual.contains(&section);
-                assert!(is_there, "{key}: {problem}");
-            }
-        }
     }
 }

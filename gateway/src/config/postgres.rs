@@ -1,14 +1,17 @@
 //! `[postgres]`: a PostgreSQL server, and the guard rules for its tables.
 
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
-use tokio_postgres::config::{ChannelBinding, Host};
+use tokio_postgres::config::{ChannelBinding, Host, TargetSessionAttrs};
 
 use super::postgres_url::PostgresUrl;
 use super::server::{Section, UpstreamTls};
-use super::{Policy, RawGuard, TlsFiles, Wrong, wrong};
+use super::{Endpoint, Policy, RawGuard, TlsFiles, Wrong, wrong};
 use crate::rules::TableRule;
+
+const PORT_DEFAULT: u16 = 5432;
 
 /// How the database identifies a writer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -51,6 +54,10 @@ pub struct PostgresConfig {
     pub host: String,
     /// Port, which is also in the name of the socket.
     pub port: u16,
+    /// The one address of `host` to dial, once the gateway has found the primary there.
+    pub address: Option<IpAddr>,
+    /// Further servers that may be the primary.
+    pub other_hosts: Vec<Endpoint>,
     /// The one database that this gateway serves.
     pub database: String,
     /// Role of the gateway's own connections.
@@ -84,6 +91,16 @@ pub struct PostgresConfig {
     /// Where clients' sessions go, if not straight to the server.
     pub pooler: Option<PoolerConfig>,
     pub guards: Vec<TableRule>,
+}
+
+impl PostgresConfig {
+    /// Returns all servers that may be the primary.
+    #[must_use]
+    pub fn endpoints(&self) -> Vec<Endpoint> {
+        let mut first = Endpoint::new(&self.host, self.port);
+        first.address = self.address;
+        [&[first], self.other_hosts.as_slice()].concat()
+    }
 }
 
 #[derive(Deserialize, Default)]
@@ -166,9 +183,24 @@ impl Raw {
         }
         let (certificate, key) = from_url.identity.map(|it| (it.certificate, it.key)).unzip();
         let (certificate, key) = (self.certificate.or(certificate), self.key.or(key));
+        // As in libpq, one port applies to all hosts.
+        let port_of = |at: usize| {
+            let in_url = from_url.ports.get(at).or(from_url.ports.first());
+            self.port.or(in_url.copied()).unwrap_or(PORT_DEFAULT)
+        };
+        let (first, other_hosts) = match &self.host {
+            Some(hosts) => section.hosts(hosts, port_of(0))?,
+            None => {
+                let hosts = from_url.hosts.iter().enumerate();
+                let hosts = hosts.map(|(at, host)| Endpoint::new(host, port_of(at)));
+                section.first_and_others(hosts.collect())?
+            }
+        };
         Ok(PostgresConfig {
-            host: needed("host", self.host.or(from_url.host))?,
-            port: self.port.or(from_url.port).unwrap_or(5432),
+            host: needed("host", Some(first.host))?,
+            port: first.port,
+            address: None,
+            other_hosts,
             database: needed("database", self.database.or(from_url.database))?,
             user: needed("user", self.user.or(from_url.user))?,
             password: password.or(from_url.password),
@@ -196,8 +228,8 @@ impl Raw {
 /// What a URL says about a server.
 #[derive(Default)]
 struct UrlParts {
-    host: Option<String>,
-    port: Option<u16>,
+    hosts: Vec<String>,
+    ports: Vec<u16>,
     database: Option<String>,
     user: Option<String>,
     password: Option<String>,
@@ -219,20 +251,24 @@ impl UrlParts {
             Ok(url) => url,
             Err(reason) => return wrong(field, reason),
         };
-        let host = match login.get_hosts() {
-            [] => None,
-            [Host::Tcp(host)] => Some(host.clone()),
-            [Host::Unix(directory)] => Some(directory.to_string_lossy().into_owned()),
-            _ => return wrong(field, "names several hosts; name the primary only"),
-        };
+        if login.get_target_session_attrs() == TargetSessionAttrs::ReadOnly {
+            return wrong(
+                field,
+                "target_session_attrs: the gateway serves only the primary",
+            );
+        }
+        let hosts = login.get_hosts().iter().map(|host| match host {
+            Host::Tcp(host) => host.clone(),
+            Host::Unix(directory) => directory.to_string_lossy().into_owned(),
+        });
         let password = match login.get_password().map(|p| String::from_utf8(p.to_vec())) {
             Some(Err(_)) => return wrong(field, "the password is not UTF-8"),
             Some(Ok(password)) => Some(password),
             None => None,
         };
         Ok(UrlParts {
-            host,
-            port: login.get_ports().first().copied(),
+            hosts: hosts.collect(),
+            ports: login.get_ports().to_vec(),
             database: login.get_dbname().map(str::to_owned),
             user: login.get_user().map(str::to_owned),
             password,
@@ -269,6 +305,32 @@ mod tests {
             panic!("not lockd")
         };
         assert_eq!(client_config, Path::new("/etc/gateway/client.toml"));
+    }
+
+    #[test]
+    fn host_and_url_accept_several_hosts() {
+        let url = "db.example:5433/shop\"";
+        for several in [
+            "one:5433,two:5434/shop?target_session_attrs=read-write\"",
+            "other:5433/shop\"\nhost = \"one, two:5434\"",
+        ] {
+            let config = parse(&POSTGRES.replacen(url, several, 1)).unwrap();
+            let Upstream::Postgres(postgres) = config.upstream else {
+                panic!("not PostgreSQL")
+            };
+            let both = [Endpoint::new("one", 5433), Endpoint::new("two", 5434)];
+            assert_eq!(postgres.endpoints(), both);
+        }
+        for (wrong, named) in [
+            (
+                "one,two/shop?target_session_attrs=read-only\"",
+                "target_session_attrs",
+            ),
+            ("one/shop\"\nhost = \"one,,two\"", "postgres.host"),
+        ] {
+            let error = parse(&POSTGRES.replacen(url, wrong, 1)).unwrap_err();
+            assert!(error.to_string().contains(named), "{error}");
+        }
     }
 
     #[test]

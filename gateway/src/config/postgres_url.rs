@@ -41,6 +41,8 @@ impl PostgresUrl {
                 Some(("sslrootcert", value)) => root = Some(decoded(value)?),
                 Some(("sslcert", value)) => certificate = Some(decoded(value)?),
                 Some(("sslkey", value)) => key = Some(decoded(value)?),
+                // The driver does not know this spelling of libpq's.
+                Some(("target_session_attrs", "primary")) => {}
                 _ => others.push(parameter),
             }
         }

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use lockd_client::files;
 use serde::Deserialize;
 
-use super::{RawGuard, TlsFiles, Wrong, wrong};
-use crate::limits::ADMIN_CONNECTIONS_DEFAULT;
+use super::{Endpoint, RawGuard, TlsFiles, Wrong, wrong};
+use crate::limits::{ADMIN_CONNECTIONS_DEFAULT, HOSTS_MAX};
 use crate::rules::TableRule;
 
 /// Encryption of the connections to the server, the weakest first.
@@ -75,6 +75,31 @@ impl Section {
     /// A field of this section is wrong.
     pub(super) fn wrong<T>(self, field: &str, reason: impl Into<String>) -> Result<T, Wrong> {
         wrong(format!("{}.{field}", self.0), reason)
+    }
+
+    /// Parses hosts with commas between them, and returns the first and the others. A host without
+    /// a port of its own gets `port`.
+    pub(super) fn hosts(self, text: &str, port: u16) -> Result<(Endpoint, Vec<Endpoint>), Wrong> {
+        let hosts = text.split(',').map(|it| Endpoint::parse(it.trim(), port));
+        match hosts.collect::<Option<Vec<_>>>() {
+            Some(hosts) => self.first_and_others(hosts),
+            None => self.wrong("host", "write \"name\", or several as \"one,two:5433\""),
+        }
+    }
+
+    /// Splits a list of hosts, which must have between 1 and [`HOSTS_MAX`] entries.
+    pub(super) fn first_and_others(
+        self,
+        mut hosts: Vec<Endpoint>,
+    ) -> Result<(Endpoint, Vec<Endpoint>), Wrong> {
+        match hosts.len() {
+            0 => self.wrong(
+                "host",
+                format!("is missing: write it here or in {}.url", self.0),
+            ),
+            1..=HOSTS_MAX => Ok((hosts.remove(0), hosts)),
+            _ => self.wrong("host", format!("names more than {HOSTS_MAX} hosts")),
+        }
     }
 
     /// A password, written here or in a file.

@@ -6,5 +6,6 @@ pub(crate) mod buffer;
 pub(crate) mod h1;
 pub(crate) mod legs;
 pub(crate) mod phase;
+mod proxy_protocol;
 pub(crate) mod stream;
 pub(crate) mod wire;

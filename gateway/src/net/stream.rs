@@ -19,6 +19,15 @@ pub(crate) enum Stream {
 }
 
 impl Stream {
+    /// Returns the connection below the encryption.
+    pub(crate) fn wire_mut(&mut self) -> &mut Wire {
+        match self {
+            Stream::Plain(wire) => wire,
+            Stream::Client(stream) => stream.get_mut().0,
+            Stream::Server(stream) => stream.get_mut().0,
+        }
+    }
+
     /// The phases of the gateway, if this is a client's leg.
     pub(crate) fn take_phases(&mut self) -> Option<Phases> {
         match self {

@@ -11,7 +11,7 @@ use rustix::net::sockopt;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 
-use crate::limits::{KEEPALIVE_IDLE, KEEPALIVE_PAUSE, KEEPALIVE_PROBES};
+use crate::limits::{KEEPALIVE_IDLE, KEEPALIVE_PAUSE, KEEPALIVE_PROBES, UNACKNOWLEDGED_MAX};
 use crate::net::phase::Phases;
 
 /// Where a server listens.
@@ -35,6 +35,9 @@ impl Place {
             Place::Tcp(host, port) => {
                 let stream = TcpStream::connect((host.as_str(), *port)).await?;
                 prepare(&stream)?;
+                // Not for clients: the limit also ends a peer that merely stops reading.
+                let millis = u32::try_from(UNACKNOWLEDGED_MAX.as_millis()).unwrap_or(u32::MAX);
+                sockopt::set_tcp_user_timeout(&stream, millis)?;
                 Ok(stream.into())
             }
             Place::Unix(path) => UnixStream::connect(path).await.map(Wire::from),
@@ -118,6 +121,11 @@ impl Wire {
     pub(crate) fn of_client(mut self, traffic: &Traffic, phases: Phases) -> Wire {
         (self.traffic, self.phases) = (Some(traffic.clone()), Some(phases));
         self
+    }
+
+    /// Hands a client's connection over to the generation of the gateway that has these phases.
+    pub(crate) fn set_phases(&mut self, phases: Phases) {
+        self.phases = Some(phases);
     }
 
     /// The phases of the gateway that it is a client's connection to.
@@ -232,7 +240,10 @@ mod tests {
         let place = Place::new("127.0.0.1", port, |_, _| PathBuf::new());
         let listener = Listener::from(listener);
         let (to_server, from_client) = tokio::join!(place.connect(), listen::accept(&listener));
-        for wire in [to_server.unwrap(), from_client.unwrap().0] {
+        let to_server = to_server.unwrap();
+        let limit = sockopt::tcp_user_timeout(to_server.tcp().unwrap()).unwrap();
+        assert_eq!(u128::from(limit), UNACKNOWLEDGED_MAX.as_millis());
+        for wire in [to_server, from_client.unwrap().0] {
             let stream = wire.tcp().unwrap();
             assert!(sockopt::socket_keepalive(stream).unwrap());
             assert_eq!(sockopt::tcp_keepidle(stream).unwrap(), KEEPALIVE_IDLE);

@@ -5,6 +5,10 @@
 //! connection breaks, its backend is ended before a new one is used, so no call in flight can take
 //! effect later. Each call is one statement and one transaction, so a call whose answer was lost is
 //! simply repeated.
+//!
+//! A call for a session names the server that the session is on, and is never sent to another.
+
+mod values;
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -12,16 +16,18 @@ use std::time::SystemTime;
 use lockd_protocol::types::Token;
 use tokio::sync::Mutex;
 use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation};
-use tokio_postgres::error::SqlState;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Row, Statement};
 
+use self::values::ends_connection;
+pub(super) use self::values::{columns, get, server_error, signed};
 use super::binding::AsItIs;
 use super::bounded::Bounded;
+use super::incarnation::{self, Incarnation};
 use super::upstream;
 use crate::config::{PostgresConfig, current_password};
 use crate::fence::set::{Shown, TicketSet};
-use crate::limits::ADMIN_CALL_TIMEOUT;
+use crate::limits::{ADMIN_CALL_TIMEOUT, HOSTS_MAX};
 use crate::telemetry::{Cause, Listed, LockFence, Telemetry};
 use crate::upstream::{CallError, Target};
 
@@ -36,6 +42,9 @@ const SETTINGS: &str = "-c default_transaction_isolation=read\\ committed \
 /// What every login of the gateway's role is pinned to: nothing that others may create is found by
 /// its name alone.
 const PATH: &str = "-c search_path=pg_catalog,pg_temp";
+
+const ELSEWHERE: &str = "this session is on another server than the one that the gateway's own \
+    connections reach; connect again";
 
 /// The functions of the fence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,6 +90,7 @@ const CALLS: [&str; 15] = [
 /// A backend that serves a client, as the server knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Backend {
+    pub(super) server: Incarnation,
     pub(super) pid: i32,
     pub(super) started: SystemTime,
     pub(super) port: i32,
@@ -133,13 +143,14 @@ pub struct Admin {
 #[derive(Default)]
 struct Link {
     connected: Option<Arc<Connected>>,
-    /// Backend of the connection that was here last, if it may still be alive.
-    previous: Option<(i32, SystemTime)>,
+    /// Backends of earlier connections that may still be alive, at most one for each server.
+    previous: Vec<Backend>,
 }
 
 struct Connected {
     client: Client,
     statements: Vec<Statement>,
+    server: Incarnation,
 }
 
 impl Admin {
@@ -161,15 +172,26 @@ impl Admin {
         &self.telemetry
     }
 
-    /// Identifies the backend with this process ID.
-    pub(super) async fn identify(&self, pid: i32) -> Result<Option<Identity>, CallError> {
-        let row = self.row(pid, Call::Identify, &[&pid]).await?;
+    /// Identifies the backend with this process ID on this server.
+    pub(super) async fn identify(
+        &self,
+        server: Incarnation,
+        pid: i32,
+    ) -> Result<Option<Identity>, CallError> {
+        let row = self
+            .row_on(Some(server), pid, Call::Identify, &[&pid])
+            .await?;
         let Some(started) = get::<Option<SystemTime>>(&row, 0)? else {
             return Ok(None);
         };
         let port = get::<Option<i32>>(&row, 2)?.unwrap_or(-1);
         Ok(Some(Identity {
-            backend: Backend { pid, started, port },
+            backend: Backend {
+                server,
+                pid,
+                started,
+                port,
+            },
             superuser: get(&row, 1)?,
             here: get::<Option<bool>>(&row, 3)?.unwrap_or(false),
         }))
@@ -182,9 +204,14 @@ impl Admin {
         registration: i64,
     ) -> Result<(), CallError> {
         let Backend { pid, started, .. } = backend;
-        self.row(pid, Call::GiveBack, &[&pid, &started, &registration])
-            .await
-            .map(drop)
+        self.row_on(
+            Some(backend.server),
+            pid,
+            Call::GiveBack,
+            &[&pid, &started, &registration],
+        )
+        .await
+        .map(drop)
     }
 
     /// The same after the client's connection has ended.
@@ -194,9 +221,14 @@ impl Admin {
         registration: i64,
     ) -> Result<(), CallError> {
         let Backend { pid, started, .. } = backend;
-        self.row(pid, Call::Forget, &[&pid, &started, &registration])
-            .await
-            .map(drop)
+        self.row_on(
+            Some(backend.server),
+            pid,
+            Call::Forget,
+            &[&pid, &started, &registration],
+        )
+        .await
+        .map(drop)
     }
 
     /// Whether any session may still write under a lower token of this lock.
@@ -221,7 +253,14 @@ impl Admin {
     /// Whether a backend carries tickets, and none that is stale.
     pub(super) async fn is_current(&self, backend: Backend) -> Result<bool, CallError> {
         let Backend { pid, started, .. } = backend;
-        let row = self.row(pid, Call::IsCurrent, &[&pid, &started]).await?;
+        let row = self
+            .row_on(
+                Some(backend.server),
+                pid,
+                Call::IsCurrent,
+                &[&pid, &started],
+            )
+            .await?;
         get(&row, 0)
     }
 
@@ -230,7 +269,7 @@ impl Admin {
     /// # Errors
     /// [`CallError`] if the server cannot be asked.
     pub async fn marks(&self, most: i32) -> Result<Vec<Mark>, CallError> {
-        let rows = self.rows(0, Call::Marks, &[&most]).await?;
+        let rows = self.rows(None, 0, Call::Marks, &[&most]).await?;
         rows.iter()
             .map(|row| {
                 Ok(Mark {
@@ -259,7 +298,7 @@ impl Admin {
     /// # Errors
     /// [`CallError`] if the server cannot be asked.
     pub async fn refusals(&self, most: i32) -> Result<Vec<(Listed, String)>, CallError> {
-        let rows = self.rows(0, Call::Refusals, &[&most]).await?;
+        let rows = self.rows(None, 0, Call::Refusals, &[&most]).await?;
         rows.iter()
             .map(|row| {
                 let cause = Cause {
@@ -285,7 +324,7 @@ impl Admin {
     /// # Errors
     /// [`CallError`] says why not.
     pub async fn ping(&self) -> Result<(), CallError> {
-        self.rows(0, Call::Marks, &[&0_i32]).await.map(drop)
+        self.rows(None, 0, Call::Marks, &[&0_i32]).await.map(drop)
     }
 
     /// Calls a function that gives one row, over the connection that is this session's.
@@ -295,7 +334,18 @@ impl Admin {
         call: Call,
         parameters: &[&(dyn ToSql + Sync)],
     ) -> Result<Row, CallError> {
-        let mut rows = self.rows(pid, call, parameters).await?;
+        self.row_on(None, pid, call, parameters).await
+    }
+
+    /// Calls a function as [`Admin::row`] does, and only on `server` if that is given.
+    pub(super) async fn row_on(
+        &self,
+        server: Option<Incarnation>,
+        pid: i32,
+        call: Call,
+        parameters: &[&(dyn ToSql + Sync)],
+    ) -> Result<Row, CallError> {
+        let mut rows = self.rows(server, pid, call, parameters).await?;
         rows.pop()
             .ok_or_else(|| CallError::Server("a function of the fence gave no row".into()))
     }
@@ -303,6 +353,7 @@ impl Admin {
     /// Calls a function over the connection that is this session's, reconnecting once.
     async fn rows(
         &self,
+        server: Option<Incarnation>,
         pid: i32,
         call: Call,
         parameters: &[&(dyn ToSql + Sync)],
@@ -314,9 +365,15 @@ impl Admin {
         let Some(link) = self.links.get(place) else {
             return Err(CallError::Broken("no connection is configured".into()));
         };
-        let mut broken = None;
+        let mut failure = CallError::Broken(String::new());
         for _ in 0..2 {
             let connected = self.connected(link).await?;
+            if server.is_some_and(|server| server != connected.server) {
+                // A name or a load balancer may lead a new connection to the session's server.
+                forsake(link, &connected).await;
+                failure = CallError::Unsupported(ELSEWHERE.into());
+                continue;
+            }
             let Some(statement) = connected.statements.get(call as usize) else {
                 break;
             };
@@ -324,7 +381,7 @@ impl Admin {
             match tokio::time::timeout(ADMIN_CALL_TIMEOUT, answer).await {
                 Ok(Ok(rows)) => return Ok(rows),
                 Ok(Err(error)) if ends_connection(&error) => {
-                    broken = Some(error);
+                    failure = CallError::Broken(error.to_string());
                     forsake(link, &connected).await;
                 }
                 Ok(Err(error)) => return Err(server_error(&error)),
@@ -334,9 +391,7 @@ impl Admin {
                 }
             }
         }
-        Err(CallError::Broken(
-            broken.map_or_else(String::new, |error| error.to_string()),
-        ))
+        Err(failure)
     }
 
     async fn connected(&self, link: &Mutex<Link>) -> Result<Arc<Connected>, CallError> {
@@ -347,20 +402,20 @@ impl Admin {
             }
             link.connected = None;
         }
-        let connecting = self.connect(link.previous);
+        let connecting = self.connect(&link.previous);
         let (connected, backend) = tokio::time::timeout(ADMIN_CALL_TIMEOUT, connecting)
             .await
             .map_err(|_| CallError::Timeout)??;
         let connected = Arc::new(connected);
         link.connected = Some(Arc::clone(&connected));
-        link.previous = Some(backend);
+        link.previous
+            .retain(|earlier| earlier.server != backend.server);
+        link.previous.insert(0, backend);
+        link.previous.truncate(HOSTS_MAX);
         Ok(connected)
     }
 
-    async fn connect(
-        &self,
-        previous: Option<(i32, SystemTime)>,
-    ) -> Result<(Connected, (i32, SystemTime)), CallError> {
+    async fn connect(&self, previous: &[Backend]) -> Result<(Connected, Backend), CallError> {
         let mut login = login(&self.config);
         let client = log_in(&self.target, login.options(SETTINGS)).await?;
         let mut statements = Vec::with_capacity(CALLS.len());
@@ -372,8 +427,18 @@ impl Admin {
                     .map_err(|error| server_error(&error))?,
             );
         }
-        let connected = Connected { client, statements };
-        if let Some((pid, started)) = previous {
+        let own = format!("select pg_backend_pid(), {}", incarnation::EXPRESSION);
+        let own = client.query_one(&own, &[]).await;
+        let own = own.map_err(|error| server_error(&error))?;
+        let server = Incarnation::parse(get(&own, 1)?)
+            .ok_or_else(|| CallError::Broken("the server's start time is malformed".into()))?;
+        let connected = Connected {
+            client,
+            statements,
+            server,
+        };
+        if let Some(&Backend { pid, started, .. }) = previous.iter().find(|it| it.server == server)
+        {
             let gone: bool = get(&connected.ask(Call::Retire, &[&pid, &started]).await?, 0)?;
             if !gone {
                 return Err(CallError::Server(format!(
@@ -381,13 +446,21 @@ impl Admin {
                 )));
             }
         }
-        let own = connected
-            .client
-            .query_one("select pg_backend_pid()", &[])
-            .await;
-        let pid: i32 = get(&own.map_err(|error| server_error(&error))?, 0)?;
-        let started = get(&connected.ask(Call::Identify, &[&pid]).await?, 0)?;
-        Ok((connected, (pid, started)))
+        let pid: i32 = get(&own, 0)?;
+        let identity = connected.ask(Call::Identify, &[&pid]).await?;
+        let (started, port) = (
+            get(&identity, 0)?,
+            get::<Option<i32>>(&identity, 2)?.unwrap_or(-1),
+        );
+        Ok((
+            connected,
+            Backend {
+                server,
+                pid,
+                started,
+                port,
+            },
+        ))
     }
 }
 
@@ -412,7 +485,7 @@ pub(super) async fn log_in(
     target: &Target,
     config: &tokio_postgres::Config,
 ) -> Result<Client, CallError> {
-    let (stream, _) = upstream::dial(target).await?;
+    let stream = upstream::dial(target).await?;
     let mut config = config.clone();
     config
         .ssl_mode(SslMode::Require)
@@ -453,73 +526,4 @@ async fn forsake(link: &Mutex<Link>, used: &Arc<Connected>) {
     {
         link.connected = None;
     }
-}
-
-/// Whether the server ended the connection along with the statement, or sent a message that cannot
-/// be parsed, after which its output is unpredictable.
-fn ends_connection(error: &tokio_postgres::Error) -> bool {
-    error.as_db_error().is_none_or(|reason| {
-        [SqlState::ADMIN_SHUTDOWN, SqlState::CRASH_SHUTDOWN].contains(reason.code())
-    })
-}
-
-pub(super) fn server_error(error: &tokio_postgres::Error) -> CallError {
-    match error.as_db_error() {
-        Some(reason)
-            if [
-                SqlState::INVALID_SCHEMA_NAME,
-                SqlState::UNDEFINED_FUNCTION,
-                SqlState::UNDEFINED_TABLE,
-                SqlState::INSUFFICIENT_PRIVILEGE,
-            ]
-            .contains(reason.code()) =>
-        {
-            CallError::NotInstalled {
-                what: "the fence is not installed in this database, or not for this role",
-                reason: reason.message().to_owned(),
-            }
-        }
-        Some(reason) => {
-            let hint = reason
-                .hint()
-                .map(|hint| format!(" ({hint})"))
-                .unwrap_or_default();
-            let code = reason.code().code();
-            CallError::Server(format!("{} [{code}]{hint}", reason.message()))
-        }
-        None => CallError::Broken(with_sources(error)),
-    }
-}
-
-fn with_sources(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        text.push_str(": ");
-        text.push_str(&cause.to_string());
-        source = cause.source();
-    }
-    text
-}
-
-/// A column of an answer.
-pub(super) fn get<'a, T: tokio_postgres::types::FromSql<'a>>(
-    row: &'a Row,
-    column: usize,
-) -> Result<T, CallError> {
-    row.try_get(column)
-        .map_err(|error| CallError::Server(with_sources(&error)))
-}
-
-/// A set as two columns.
-pub(super) fn columns(set: &TicketSet) -> (Vec<&str>, Vec<i64>) {
-    set.tickets()
-        .iter()
-        .map(|ticket| (ticket.lock.as_str(), signed(ticket.token)))
-        .unzip()
-}
-
-/// Tokens stay below 2^63, which is checked where tickets are verified.
-pub(super) fn signed(token: Token) -> i64 {
-    i64::try_from(token.0).unwrap_or(i64::MAX)
 }

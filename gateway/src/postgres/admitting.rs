@@ -12,6 +12,7 @@ use lockd_protocol::types::{LockName, Token};
 use tokio_postgres::Row;
 
 use super::admin::{Admin, Backend, Call, columns, get, signed};
+use super::incarnation::Incarnation;
 use crate::admission::Fence;
 use crate::fence::admission::{Admitted, Era};
 use crate::fence::set::{Shown, TicketSet};
@@ -26,6 +27,8 @@ pub(super) struct Admitting<'a> {
     /// nothing overtakes.
     link: i32,
     backend: Option<Backend>,
+    /// The server that the session is on. No other may admit it.
+    server: Option<Incarnation>,
     told: OnceLock<String>,
 }
 
@@ -35,6 +38,7 @@ impl<'a> Admitting<'a> {
             admin,
             link: backend.pid,
             backend: Some(backend),
+            server: Some(backend.server),
             told: OnceLock::new(),
         }
     }
@@ -47,8 +51,14 @@ impl<'a> Admitting<'a> {
             admin,
             link: i32::try_from(first & 0xffff).unwrap_or(0),
             backend: None,
+            server: None,
             told: OnceLock::new(),
         }
+    }
+
+    /// Admits only on this server, if one is given.
+    pub(super) fn on(self, server: Option<Incarnation>) -> Admitting<'a> {
+        Admitting { server, ..self }
     }
 
     /// What to tell each transaction of the session, once it is admitted. Empty: nothing.
@@ -114,7 +124,8 @@ impl Fence for Admitting<'_> {
         let port = self.backend.map(|backend| backend.port);
         let row = self
             .admin
-            .row(
+            .row_on(
+                self.server,
                 self.link,
                 Call::Admit,
                 &[&locks, &tokens, &pid, &started, &port, &registration, &wait],
@@ -130,7 +141,10 @@ impl Fence for Admitting<'_> {
         let parameters: [&(dyn tokio_postgres::types::ToSql + Sync); 4] =
             [&locks, &tokens, &pid, &wait];
         get(
-            &self.admin.row(self.link, Call::Evict, &parameters).await?,
+            &self
+                .admin
+                .row_on(self.server, self.link, Call::Evict, &parameters)
+                .await?,
             0,
         )
     }

@@ -5,8 +5,8 @@ use tokio_postgres::error::SqlState;
 
 use super::admin::{self, server_error};
 use super::check;
+use super::primary;
 use super::sql;
-use super::upstream;
 use crate::config::{PostgresConfig, PostgresUrl, UpstreamTls};
 use crate::findings::Finding;
 use crate::upstream::InstallError;
@@ -32,7 +32,7 @@ pub(super) async fn administrator(
 ) -> Result<Client, InstallError> {
     let client = match url {
         Some(url) => log_in_by_url(config, url).await?,
-        None => admin::log_in(&upstream::server(config)?, &admin::login(config)).await?,
+        None => primary::log_in(config, &admin::login(config)).await?,
     };
     // So that statements to be run elsewhere name tables with their schema.
     let path = "set search_path = pg_catalog, pg_temp";
@@ -59,7 +59,7 @@ async fn log_in_by_url(config: &PostgresConfig, url: &str) -> Result<Client, Ins
         return Err(InstallError::Url(reason.into()));
     }
     login.dbname(&config.database);
-    Ok(admin::log_in(&upstream::server(&encrypted)?, &login).await?)
+    Ok(primary::log_in(&encrypted, &login).await?)
 }
 
 /// Runs statements in one transaction. The gateway's password is a parameter of its own: a server

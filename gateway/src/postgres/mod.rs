@@ -36,9 +36,11 @@
 use std::sync::Arc;
 
 use tokio::io::AsyncWriteExt;
+use tokio::time::Instant;
 
 use self::admin::{Admin, Backend};
 use self::admitting::Admitting;
+use self::incarnation::Reached;
 use self::messages::Severity;
 use self::relay::Relay;
 use self::session::{Session, Writer, WriterIdentity};
@@ -47,7 +49,7 @@ use crate::config::{Config, FenceMode, Policy, PostgresConfig, Unguarded, Upstre
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{Shown, TicketSet};
 use crate::fenced::{self, Fenced, NoSession};
-use crate::limits::{FENCES_LISTED_MAX, OBSERVED_FOLD_PAUSE};
+use crate::limits::{FENCES_LISTED_MAX, LOGIN_HOLD, OBSERVED_FOLD_PAUSE, SURVEY_PAUSE_MIN};
 use crate::listen::Peer;
 use crate::net::stream::Stream;
 use crate::net::wire::Wire;
@@ -66,11 +68,13 @@ mod from_server;
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) mod fuzz;
 mod idle;
+mod incarnation;
 pub mod install;
 mod local_tickets;
 mod login;
 mod messages;
 mod prepared;
+mod primary;
 mod progress;
 mod read_only;
 mod relay;
@@ -184,24 +188,64 @@ impl Gateway {
         stream: Wire,
         peer: Peer,
     ) -> Result<Option<Relay>, NoSession> {
-        let quiet = |error: &dyn std::fmt::Display| NoSession::Quiet(error.to_string());
         let (mut client, mut startup) = match startup::open(stream, self.tls.as_ref()).await {
             Ok(Opening::Login(client, startup)) => (client, startup),
             Ok(Opening::Cancel(client, bytes)) => {
                 let done = self.cancel(&bytes).await;
                 drop(client);
-                return done.map(|()| None).map_err(|error| quiet(&error));
+                return done.map(|()| None).map_err(NoSession::Quiet);
             }
-            Err(error) => return Err(quiet(&error)),
+            Err(error) => return Err(NoSession::Quiet(error.to_string())),
         };
-        // To pg_isready a server that cannot be reached has this one code; all others mean that it
-        // takes connections. It asks of this database, whichever it names.
-        let (mut unreachable, mut broken) = ("08001", "08006");
-        if startup.asks_for_readiness() {
-            (unreachable, broken) = ("57P03", "57P03");
+        // pg_isready asks about the served database, whichever it names.
+        let is_probe = startup.asks_for_readiness();
+        if is_probe {
             startup.set_database(&self.server.database);
         }
-        if let Some((text, hint)) = self.forbids(&client, &startup) {
+        let (gateway, server) = match self.reach(&mut client, is_probe).await {
+            Ok(reached) => reached,
+            Err(reason) => return Err(cannot_connect_now(client, &reason)),
+        };
+        gateway.open_session(client, server, &startup, peer).await
+    }
+
+    /// Connects to the primary, and returns the generation that serves it. A failover that is under
+    /// way is waited for, unless the client only asks whether the server is ready.
+    async fn reach(
+        self: &Arc<Gateway>,
+        client: &mut Stream,
+        is_probe: bool,
+    ) -> Result<(Arc<Gateway>, Stream), String> {
+        let deadline = Instant::now() + LOGIN_HOLD;
+        if is_probe && let Some(reason) = self.primary.absence() {
+            return Err(reason);
+        }
+        loop {
+            let gateway = self.at_primary(client.wire_mut()).await?;
+            let dialled = tokio::select! {
+                dialled = upstream::dial(&gateway.server.target) => dialled,
+                () = self.primary.changed() => continue,
+            };
+            match dialled {
+                Ok(server) => return Ok((gateway, server)),
+                Err(error) if is_probe || gateway.server.pooled || Instant::now() > deadline => {
+                    return Err(error.to_string());
+                }
+                Err(_) => self.primary.suspect(),
+            }
+            tokio::time::sleep(SURVEY_PAUSE_MIN).await;
+        }
+    }
+
+    /// Relays the login, and admits the tickets in the start-up packet.
+    async fn open_session(
+        self: &Arc<Gateway>,
+        mut client: Stream,
+        mut server: Stream,
+        startup: &Startup,
+        peer: Peer,
+    ) -> Result<Option<Relay>, NoSession> {
+        if let Some((text, hint)) = self.forbids(&client, startup) {
             return Err(refused(client, "28000", text, hint));
         }
         if startup.database() != self.server.database.as_bytes() {
@@ -210,40 +254,27 @@ impl Gateway {
                 self.server.database,
                 String::from_utf8_lossy(startup.database())
             );
-            return Err(refused(
-                client,
-                "3D000",
-                &text,
-                "Name that database in the connection.",
-            ));
+            let hint = "Name that database in the connection.";
+            return Err(refused(client, "3D000", &text, hint));
         }
         if let Some(objection) = self.standing.objection() {
             let hint = "Ask the operator of the gateway to run `gateway check`.";
             return Err(refused(client, "FN004", &objection, hint));
         }
-        let (mut server, port) = match upstream::dial(&self.server.target).await {
-            Ok(dialled) => dialled,
-            Err(error) => {
-                return Err(refused(
-                    client,
-                    unreachable,
-                    &error.to_string(),
-                    "Try again later.",
-                ));
-            }
-        };
-        let logged_in = match self.log_in(&mut client, &mut server, &startup).await {
+        let (logged_in, reached) = match self.log_in(&mut client, &mut server, startup).await {
             Ok(logged_in) => logged_in,
             Err(login::LoginError::Server(error)) => {
+                // A load balancer without a server accepts the connection, and closes it.
+                self.primary.suspect();
                 let text = format!("the PostgreSQL server broke off the login: {error}");
-                return Err(refused(client, broken, &text, "Try again later."));
+                return Err(cannot_connect_now(client, &text));
             }
             Err(login::LoginError::Violation(text)) => {
                 return Err(refused(client, "08P01", &text, "Is this PostgreSQL?"));
             }
-            Err(error) => return Err(quiet(&error)),
+            Err(error) => return Err(NoSession::Quiet(error.to_string())),
         };
-        let writer = match self.identify(&logged_in, port).await {
+        let identity = match self.identify(&logged_in, reached).await {
             Ok(backend) if self.server.mode == FenceMode::Row => WriterIdentity::Backend(backend),
             Ok(_) => WriterIdentity::Injected,
             Err(("FN004", _)) if self.server.observes => WriterIdentity::Backend(None),
@@ -252,9 +283,10 @@ impl Gateway {
                 return Err(refused(client, code, &text, hint));
             }
         };
+        let writer = Writer::new(identity, reached.map(|reached| reached.server));
         let who = Who::new(peer, startup.user(), startup.application());
         let seen = Client::new(Arc::clone(&self.telemetry), who);
-        let mut session = Session::new(Arc::clone(self), Writer::new(writer), seen);
+        let mut session = Session::new(Arc::clone(self), writer, seen);
         if let Some(tickets) = &startup.tickets
             && let Err(refusal) = session.show(tickets).await
         {
@@ -290,26 +322,28 @@ impl Gateway {
         ))
     }
 
+    /// Relays the login, and asks which server the connection has reached.
     async fn log_in(
         &self,
         client: &mut Stream,
         server: &mut Stream,
         startup: &Startup,
-    ) -> Result<login::LoggedIn, login::LoginError> {
+    ) -> Result<(login::LoggedIn, Option<Reached>), login::LoginError> {
         server
             .write_all(&startup.encode())
             .await
             .map_err(login::LoginError::Server)?;
         server.flush().await.map_err(login::LoginError::Server)?;
-        login::relay(client, server).await
+        let mut logged_in = login::relay(client, server).await?;
+        let reached = incarnation::ask(server, &mut logged_in.server_ahead).await?;
+        Ok((logged_in, reached))
     }
 
-    /// Identifies this session's backend. Compares the result with the gateway's own data, because
-    /// on another server the same process ID may belong to another client.
+    /// Identifies the session's backend, over a connection to the server that the session is on.
     async fn identify(
         &self,
         login: &login::LoggedIn,
-        port: Option<u16>,
+        reached: Option<Reached>,
     ) -> Result<Option<Backend>, (&'static str, String)> {
         let superuser = || {
             let text = "superusers are refused here: they could switch the fence off".to_owned();
@@ -318,22 +352,26 @@ impl Gateway {
         if login.superuser && !self.server.allow_superusers {
             return superuser();
         }
-        let Some(pid) = login.pid.filter(|_| !self.server.pooled) else {
-            return Ok(None);
+        let Some(Reached { server, pid, port }) = reached else {
+            return Err(("FN004", incarnation::UNKNOWN.to_owned()));
         };
-        // What the server has in place of the port of a Unix socket.
-        let port = port.map_or(-1, i32::from);
-        let identity = match self.admin.identify(pid).await {
-            Ok(Some(identity)) if identity.backend.port == port && identity.here => identity,
+        if self.server.pooled {
+            return Ok(None);
+        }
+        let identity = match self.admin.identify(server, pid).await {
+            // A pooler makes up the process ID that it announces at the login.
+            Ok(Some(it)) if login.pid == Some(pid) && it.backend.port == port && it.here => it,
             Ok(_) => {
                 tracing::warn!(
                     pid,
-                    "a session cannot be identified: its backend is not on the server that the \
-                     gateway's own connections reach, or its port is translated on the way"
+                    "a session has no backend of its own: is there a pooler?"
                 );
                 return Ok(None);
             }
-            Err(error) => return Err(("FN004", format!("the fence is not available: {error}"))),
+            Err(error) => {
+                self.primary.suspect();
+                return Err(("FN004", format!("the fence is not available: {error}")));
+            }
         };
         if identity.superuser && !self.server.allow_superusers {
             return superuser();
@@ -343,7 +381,7 @@ impl Gateway {
 
     /// A cancel request goes to the server as it came: the key in it is the server's own.
     async fn cancel(&self, bytes: &[u8]) -> Result<(), String> {
-        let (mut server, _) = upstream::dial(&self.server.target)
+        let mut server = upstream::dial(&self.server.target)
             .await
             .map_err(|error| error.to_string())?;
         let sent = async {
@@ -360,6 +398,11 @@ impl Gateway {
 fn significant(name: &[u8]) -> &[u8] {
     const NAME_BYTES_MAX: usize = 63;
     name.get(..NAME_BYTES_MAX).unwrap_or(name)
+}
+
+/// Refuses with the one code after which libpq tries its next host, and `pg_isready` fails.
+fn cannot_connect_now(client: Stream, text: &str) -> NoSession {
+    refused(client, "57P03", text, "Try again later.")
 }
 
 fn refused(client: Stream, code: &str, text: &str, hint: &str) -> NoSession {

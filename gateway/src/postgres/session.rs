@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::admin::Backend;
 use super::admitting::Admitting;
+use super::incarnation::Incarnation;
 use super::{Gateway, Postgres};
 use crate::config::Unguarded;
 use crate::fence::refusal::Refusal;
@@ -28,6 +29,8 @@ pub(super) enum WriterIdentity {
 /// The writer, and what is registered for it.
 pub(super) struct Writer {
     identity: WriterIdentity,
+    /// The server that the session's connection reached at its login.
+    server: Option<Incarnation>,
     /// What goes in front of each transaction, in the words of `fence.admit`. Empty: nothing.
     told: String,
     /// Number of the last registration that was asked for.
@@ -35,9 +38,10 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    pub(super) fn new(identity: WriterIdentity) -> Writer {
+    pub(super) fn new(identity: WriterIdentity, server: Option<Incarnation>) -> Writer {
         Writer {
             identity,
+            server,
             told: String::new(),
             registration: 0,
         }
@@ -59,7 +63,7 @@ impl session::Writer for Writer {
     async fn register(&mut self, gateway: &Arc<Gateway>, set: &TicketSet) -> Result<(), Refusal> {
         let admitting = match self.identity {
             WriterIdentity::Backend(Some(backend)) => Admitting::backend(&gateway.admin, backend),
-            WriterIdentity::Injected => Admitting::epoch(&gateway.admin, set),
+            WriterIdentity::Injected => Admitting::epoch(&gateway.admin, set).on(self.server),
             WriterIdentity::Backend(None) => {
                 return Err(Refusal::Unavailable(
                     "the server has not told the number of this session's backend; behind a \
@@ -116,7 +120,7 @@ impl Session {
         text: &str,
     ) -> Result<(String, TicketSet), Refusal> {
         let set = self.gateway.tickets.read(text).await?;
-        let mut writer = Writer::new(WriterIdentity::Injected);
+        let mut writer = Writer::new(WriterIdentity::Injected, self.writer.server);
         if !set.is_empty() {
             writer.register(&self.gateway, &set).await?;
         }

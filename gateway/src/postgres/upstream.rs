@@ -20,7 +20,8 @@ pub(super) fn server(config: &PostgresConfig) -> Result<Target, TlsError> {
 
 fn anonymous(config: &PostgresConfig) -> Result<Target, TlsError> {
     let (host, ca) = (&config.host, config.ca.as_deref());
-    Target::new("PostgreSQL", place(host, config.port), host, config.tls, ca)
+    let target = Target::new("PostgreSQL", place(host, config.port), host, config.tls, ca)?;
+    Ok(target.at(config.address))
 }
 
 /// Where clients' sessions go: a pooler, if there is one in between.
@@ -32,11 +33,11 @@ pub(super) fn for_clients(config: &PostgresConfig) -> Result<Target, TlsError> {
     Target::new("PostgreSQL", place(host, pooler.port), host, pooler.tls, ca)
 }
 
-/// Connects. Also says from which of our ports, as [`Target::connect`] does.
-pub(super) async fn dial(target: &Target) -> Result<(Stream, Option<u16>), DialError> {
+/// Connects, and negotiates TLS if it is configured.
+pub(super) async fn dial(target: &Target) -> Result<Stream, DialError> {
     let failed = |source| target.failed(source);
     let dialling = async {
-        let (mut stream, port) = target.connect().await.map_err(failed)?;
+        let (mut stream, _) = target.connect().await.map_err(failed)?;
         if target.wants_tls() {
             let mut request = [0, 0, 0, 8, 0, 0, 0, 0];
             request[4..].copy_from_slice(&SSL_REQUEST.to_be_bytes());
@@ -46,7 +47,7 @@ pub(super) async fn dial(target: &Target) -> Result<(Stream, Option<u16>), DialE
                 return Err(DialError::NoTls(target.address()));
             }
         }
-        Ok((target.encrypt(stream).await.map_err(failed)?, port))
+        target.encrypt(stream).await.map_err(failed)
     };
     target.in_time(dialling).await?
 }

@@ -19,6 +19,7 @@ use crate::store::http::Service;
 use crate::telemetry::Telemetry;
 use crate::tickets::Tickets;
 use crate::tls::{self, TlsError};
+use crate::topology::Call;
 
 /// A gateway in front of one server.
 pub(crate) trait Served: Watched + 'static {
@@ -31,15 +32,20 @@ pub(crate) trait Served: Watched + 'static {
     /// A gateway with another configuration that takes the clients from now on, while this one
     /// keeps its sessions. `None` if the configuration is for another kind of server.
     fn successor(&self, config: &Config) -> Option<Result<Arc<dyn Served>, TlsError>>;
+
+    /// Fails if the gateway's own connections cannot use the fence.
+    fn ping(&self) -> Call<'_, ()> {
+        Box::pin(async { Ok(()) })
+    }
 }
 
-/// The gateway of this configuration, not yet serving.
-pub(super) async fn make(config: &Config, locks: &Locks) -> Result<Arc<dyn Served>, ServeError> {
+/// Builds the gateway of this configuration, not yet serving.
+pub(super) fn make(config: &Config, locks: &Locks) -> Result<Arc<dyn Served>, ServeError> {
     let (tickets, cell) = (locks.tickets.clone(), Arc::clone(&locks.cell));
     Ok(match &config.upstream {
-        Upstream::Postgres(postgres) => fenced::<Postgres>(config, postgres, locks).await?,
-        Upstream::Mysql(mysql) => fenced::<Mysql>(config, mysql, locks).await?,
-        Upstream::Redis(redis) => fenced::<Redis>(config, redis, locks).await?,
+        Upstream::Postgres(postgres) => fenced::<Postgres>(config, postgres, locks)?,
+        Upstream::Mysql(mysql) => fenced::<Mysql>(config, mysql, locks)?,
+        Upstream::Redis(redis) => fenced::<Redis>(config, redis, locks)?,
         Upstream::Http(http) => Arc::new(http::Gateway::new(config, http, tickets, cell)?),
         Upstream::Store(store) => {
             let (opened, _writer) = Store::open(&store.data)?;
@@ -69,20 +75,23 @@ fn service(
     }))
 }
 
-async fn fenced<S: Fenced>(
+fn fenced<S: Fenced>(
     config: &Config,
     section: &S::Section,
     locks: &Locks,
 ) -> Result<Arc<dyn Served>, ServeError> {
     let (tickets, cell) = (locks.tickets.clone(), Arc::clone(&locks.cell));
     let gateway = Gateway::<S>::new(config, section, tickets, cell)?;
-    S::ping(gateway.admin()).await?;
     Ok(Arc::new(gateway))
 }
 
 impl<S: Fenced> Served for Gateway<S> {
     fn serve(self: Arc<Self>, entrance: Entrance) -> Serving {
         Gateway::serve(self, entrance)
+    }
+
+    fn ping(&self) -> Call<'_, ()> {
+        Box::pin(S::ping(self.admin()))
     }
 
     fn follow(self: Arc<Self>, cell: Arc<LockdCell>) -> Serving {

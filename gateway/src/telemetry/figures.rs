@@ -3,6 +3,7 @@
 //! from the configuration or from this program.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use prometheus_client::encoding::EncodeLabelSet;
@@ -24,6 +25,11 @@ struct OutcomeLabel {
 struct RefusalLabels {
     code: String,
     locks: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct CertificateLabel {
+    certificate: &'static str,
 }
 
 /// What became of tickets that were shown.
@@ -59,9 +65,12 @@ pub(crate) struct Figures {
     pub(crate) evictions: Counter,
     refusals: Family<RefusalLabels, Counter>,
     eager: Histogram,
+    expiries: Family<CertificateLabel, Gauge>,
     /// Whether the server, and the lock service, could be reached when they were last tried.
     pub(crate) server_up: Gauge,
     pub(crate) cell_up: Gauge,
+    /// Switches to another primary, or to a restarted one.
+    pub(crate) primary_changes: Counter,
     /// What `gateway check` would object to, and whether writes pass without the fence.
     pub(crate) problems: Gauge,
     pub(crate) fence_open: Gauge,
@@ -96,8 +105,10 @@ impl Figures {
             evictions: Counter::default(),
             refusals: Family::default(),
             eager: times(),
+            expiries: Family::default(),
             server_up: Gauge::default(),
             cell_up: Gauge::default(),
+            primary_changes: Counter::default(),
             problems: Gauge::default(),
             fence_open: Gauge::default(),
             active: Gauge::default(),
@@ -145,6 +156,13 @@ impl Figures {
         all.register("server_up", help, self.server_up.clone());
         let help = "Whether the lock service could be reached when it was last tried";
         all.register("cell_up", help, self.cell_up.clone());
+        let help = "Switches to another primary, or to a restarted one";
+        all.register("primary_changes", help, self.primary_changes.clone());
+        let (name, help) = (
+            "certificate_expiry_timestamp",
+            "Unix time of a certificate's expiry",
+        );
+        all.register_with_unit(name, help, Unit::Seconds, self.expiries.clone());
         let help = "Problems that `gateway check` would name now";
         all.register("problems", help, self.problems.clone());
         let help = "Whether writes would pass without the fence, so that clients are refused";
@@ -162,6 +180,15 @@ impl Figures {
         all.register("doubts", help, self.doubts.clone());
         let help = "Locks whose newer tokens wait for a write in doubt";
         all.register("quarantined", help, self.quarantined.clone());
+    }
+
+    /// Replaces the expiry times of the certificates, by label.
+    pub(crate) fn set_expiries(&self, expiries: &BTreeMap<&'static str, i64>) {
+        self.expiries.clear();
+        for (&certificate, &until) in expiries {
+            let label = CertificateLabel { certificate };
+            self.expiries.get_or_create(&label).set(until);
+        }
     }
 
     /// Tickets were shown, and answered after this time.

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use gateway::config::{TlsFiles, UpstreamTls};
-use rustix::process::Signal;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -97,7 +96,7 @@ async fn psql_logs_in_over_tls_with_a_password_and_shows_a_ticket() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_renewed_certificate_is_shown_to_whoever_comes_after_a_hangup() {
+async fn a_renewed_certificate_is_used_without_a_signal() {
     let bed = Bed::new().await;
     let files = certificate(bed.dir.path());
     let file = bed.dir.path().join("gateway.toml");
@@ -113,9 +112,8 @@ async fn a_renewed_certificate_is_shown_to_whoever_comes_after_a_hangup() {
         psql(&bed, address, &extra, &["select 1"]).0
     };
     let session = connect(&bed.url("app", address)).await;
+    assert!(trusts(&old));
     let renewed = certificate(bed.dir.path()).certificate;
-    assert!(trusts(&old) && !trusts(&renewed));
-    gateway.signal(Signal::HUP);
     let begun = Instant::now();
     while !trusts(&renewed) {
         assert!(begun.elapsed() < Duration::from_secs(30), "it is not shown");

@@ -1,1 +1,371 @@
-//! PostgreSQL with several hosts, failovers and load balancers.
+//! PostgreSQL with standbys, failovers and load balancers.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Instant;
+
+use gateway::config::{Config, FenceMode, LockService, Upstream};
+use gateway::postgres::install::install;
+use gateway::server;
+use lockd::dev::DevCell;
+use lockd_client::LockGuard;
+use lockd_servers::Server;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpStream, UnixStream};
+use tokio_postgres::{Client, NoTls};
+
+use crate::common::haproxy::Haproxy;
+use crate::common::pgbouncer::PrivatePooler;
+use crate::common::{
+    Bed, Running, certificate, connect, refused, run_gateway, show, start_server_with, ticket,
+    try_connect, until,
+};
+
+const WRITE: &str = "update orders set v = 'x' where id = 1";
+
+/// A primary with the fence, and its standby.
+struct Pair {
+    bed: Bed,
+    standby: Server,
+}
+
+impl Pair {
+    async fn new() -> Pair {
+        let replication = "host replication all 127.0.0.1/32 trust".to_owned();
+        let server = start_server_with(|options| options.access.push(replication));
+        let bed = Bed::on(Arc::new(server)).await;
+        let standby = lockd_servers::postgres::replica(&bed.server).unwrap();
+        Pair { bed, standby }
+    }
+
+    /// Returns both servers as a URL names them, the standby first.
+    fn hosts(&self) -> String {
+        format!("{},{}", self.standby.address(), self.bed.server.address())
+    }
+
+    async fn promote(&self) {
+        let admin = connect(&self.standby.url("postgres", "postgres")).await;
+        admin
+            .batch_execute("select pg_promote(false)")
+            .await
+            .unwrap();
+        let is_primary = "select not pg_is_in_recovery()";
+        until(async || admin.query_one(is_primary, &[]).await.unwrap().get(0)).await;
+    }
+
+    fn crash_primary(&mut self) {
+        Arc::get_mut(&mut self.bed.server).unwrap().crash();
+    }
+}
+
+/// Writes the bed's configuration with other hosts, and with a socket for monitoring.
+fn configure(bed: &Bed, hosts: &str, top: &str) -> PathBuf {
+    let text = bed.config_text().replace(&bed.server.address(), hosts);
+    let file = bed.dir.path().join("gateway.toml");
+    std::fs::write(&file, format!("metrics = \"unix:metrics\"\n{top}\n{text}")).unwrap();
+    file
+}
+
+async fn serve(config: &Config) -> Running {
+    let (address, serving) = server::bind(config).await.unwrap();
+    let address = address.to_string().parse().unwrap();
+    let task = tokio::spawn(serving);
+    Running { address, task }
+}
+
+async fn serve_at(bed: &Bed, hosts: &str) -> Running {
+    serve(&Config::load(&configure(bed, hosts, "")).unwrap()).await
+}
+
+/// Waits until a monitoring page has all these words.
+async fn page_says(bed: &Bed, path: &str, words: &[&str]) {
+    let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
+    until(async || {
+        let socket = bed.dir.path().join("metrics");
+        let mut stream = UnixStream::connect(socket).await.unwrap();
+        let mut page = String::new();
+        // A switch to another primary restarts the listener's task.
+        let is_read = stream.write_all(request.as_bytes()).await.is_ok()
+            && stream.read_to_string(&mut page).await.is_ok();
+        is_read && words.iter().all(|word| page.contains(word))
+    })
+    .await;
+}
+
+async fn set_read_only(server: &Server, is_read_only: bool) {
+    let admin = connect(&server.url("postgres", "postgres")).await;
+    let set = format!("alter system set default_transaction_read_only = {is_read_only}");
+    for sql in [set.as_str(), "select pg_reload_conf()"] {
+        admin.batch_execute(sql).await.unwrap();
+    }
+}
+
+async fn port_of(session: &Client) -> u16 {
+    let row = session.query_one("select inet_server_port()", &[]).await;
+    row.unwrap().get::<_, i32>(0).try_into().unwrap()
+}
+
+/// Logs in, presents the ticket and writes.
+async fn write(url: &str, ticket: &str) -> Result<Client, tokio_postgres::Error> {
+    let session = try_connect(url).await?;
+    let show = format!("set fence.ticket = '{ticket}'");
+    session.batch_execute(&show).await?;
+    session.batch_execute(WRITE).await?;
+    Ok(session)
+}
+
+/// Kills the primary and promotes the standby, while the lock changes hands.
+async fn fail_over(mut pair: Pair, hosts: &str) {
+    let cell = DevCell::start(None).unwrap();
+    let locks = lockd_client::Client::builder().config_file(cell.client_config());
+    let locks = locks.unwrap().connect().await.unwrap();
+    let ticket_of = |guard: &LockGuard| guard.ticket().unwrap().to_string();
+    let mut config = Config::load(&configure(&pair.bed, hosts, "")).unwrap();
+    config.locks = LockService::Lockd(cell.gateway_config());
+    let gateway = serve(&config).await;
+    let url = pair.bed.url("app", gateway.address);
+
+    let first = locks.lock("orders/1").acquire().await.unwrap();
+    let stale = ticket_of(&first);
+    write(&url, &stale).await.unwrap();
+    pair.crash_primary();
+    first.release().await.unwrap();
+    let second = locks.lock("orders/1").acquire().await.unwrap();
+    page_says(&pair.bed, "/readyz", &[" 503 ", "there is no primary"]).await;
+    assert_eq!(refused(try_connect(&url).await).0, "57P03");
+
+    pair.promote().await;
+    let promoted = Instant::now();
+    until(async || write(&url, &ticket_of(&second)).await.is_ok()).await;
+    println!("first fenced write after {:?}", promoted.elapsed());
+    assert_eq!(refused(write(&url, &stale).await).0, "FN001");
+    page_says(&pair.bed, "/readyz", &[" 200 "]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_promoted_standby_takes_over_without_a_signal() {
+    let pair = Pair::new().await;
+    // A name instead of an address, which may resolve to a second one where nothing listens.
+    let hosts = pair.hosts().replace("127.0.0.1", "localhost");
+    fail_over(pair, &hosts).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failover_behind_a_load_balancer_is_followed() {
+    let pair = Pair::new().await;
+    let (primary, standby) = (pair.bed.server.address(), pair.standby.address());
+    let balancer = Haproxy::start(&format!(
+        "server a {primary} check inter 100ms fall 1\nserver b {standby} backup\n\
+         timeout check 60s"
+    ));
+    fail_over(pair, &balancer.address.to_string()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn of_two_primaries_neither_is_used() {
+    let pair = Pair::new().await;
+    let gateway = serve_at(&pair.bed, &pair.hosts()).await;
+    let url = pair.bed.url("app", gateway.address);
+    let session = write(&url, &ticket("orders/1", 5)).await.unwrap();
+    pair.promote().await;
+    page_says(&pair.bed, "/readyz", &[" 503 ", "several servers"]).await;
+    until(async || session.is_closed()).await;
+    let (code, message) = refused(try_connect(&url).await);
+    assert!(code == "57P03" && message.contains("several"), "{message}");
+
+    set_read_only(&pair.bed.server, true).await;
+    page_says(&pair.bed, "/readyz", &[" 200 "]).await;
+    assert_eq!(port_of(&connect(&url).await).await, pair.standby.port());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_held_login_is_served_by_the_next_primary() {
+    let pair = Pair::new().await;
+    let gateway = serve_at(&pair.bed, &pair.hosts()).await;
+    let (mut old, mut new) = (pair.bed.server.as_ref(), &pair.standby);
+    let lingering = pair.bed.app(&gateway).await;
+    set_read_only(new, true).await;
+    set_read_only(old, true).await;
+    pair.promote().await;
+    let url = pair.bed.url("app", gateway.address);
+    // On a busy machine a switchover may outlast the hold; then it is repeated the other way.
+    until(async || {
+        page_says(&pair.bed, "/readyz", &[" 503 ", "there is no primary"]).await;
+        let (login, ()) = tokio::join!(try_connect(&url), set_read_only(new, false));
+        if let Ok(session) = login {
+            until(async || lingering.is_closed()).await;
+            assert_eq!(port_of(&session).await, new.port());
+            return true;
+        }
+        page_says(&pair.bed, "/readyz", &[" 200 "]).await;
+        set_read_only(new, true).await;
+        std::mem::swap(&mut old, &mut new);
+        false
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_gateway_at_a_standby_waits_for_the_promotion() {
+    let pair = Pair::new().await;
+    let gateway = serve_at(&pair.bed, &pair.standby.address()).await;
+    page_says(&pair.bed, "/readyz", &[" 503 ", "is a standby"]).await;
+    pair.promote().await;
+    page_says(&pair.bed, "/readyz", &[" 200 "]).await;
+    let session = pair.bed.app(&gateway).await;
+    assert_eq!(refused(session.batch_execute(WRITE).await).0, "FN002");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_find_the_primary_among_several_hosts() {
+    let mut pair = Pair::new().await;
+    write_directly(&pair.bed).await;
+    let file = configure(&pair.bed, &pair.hosts(), "");
+    let Upstream::Postgres(config) = Config::load(&file).unwrap().upstream else {
+        panic!("not PostgreSQL")
+    };
+    let admin = pair.bed.server.url("postgres", &pair.bed.database);
+    install(&config, Some(&admin)).await.unwrap();
+    for command in [&["check"][..], &["install", "--admin", &admin]] {
+        let (code, said) = run_gateway(command, &file);
+        assert_eq!(code, Some(0), "{said}");
+    }
+    // No gateway listens at the socket for monitoring.
+    let text = std::fs::read_to_string(&file).unwrap();
+    std::fs::write(&file, text.replace("metrics = \"unix:metrics\"", "")).unwrap();
+    let (code, said) = run_gateway(&["fences"], &file);
+    assert!(code == Some(0) && said.contains("orders/1"), "{said}");
+    pair.crash_primary();
+    let (code, said) = run_gateway(&["check"], &file);
+    assert!(code != Some(0) && said.contains("is a standby"), "{said}");
+}
+
+async fn write_directly(bed: &Bed) {
+    let gateway = bed.gateway().await;
+    let url = bed.url("app", gateway.address);
+    write(&url, &ticket("orders/1", 5)).await.unwrap();
+}
+
+async fn marks(bed: &Bed) -> i64 {
+    let (admin, count) = (bed.admin().await, "select count(*) from fence.hw");
+    admin.query_one(count, &[]).await.unwrap().get(0)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_session_is_admitted_on_another_server() {
+    let pair = Pair::new().await;
+    pair.promote().await;
+    // The gateway's own connections stay with the old primary, and clients reach the new one.
+    let role: String = b"fence_gateway".map(|byte| format!("{byte:02X}")).concat();
+    let balancer = Haproxy::start(&format!(
+        "tcp-request inspect-delay 60s\ntcp-request content accept if {{ req.len gt 8 }}\n\
+         use-server old if {{ req.payload(0,0),hex -m sub {role} }}\n\
+         server old {} weight 0\nserver new {}",
+        pair.bed.server.address(),
+        pair.standby.address()
+    ));
+    for mode in [FenceMode::Row, FenceMode::Transaction] {
+        let through_balancer = |config: &mut Config| {
+            if let Upstream::Postgres(postgres) = &mut config.upstream {
+                (postgres.port, postgres.mode) = (balancer.address.port(), mode);
+            }
+        };
+        let gateway = pair.bed.gateway_with(through_balancer).await;
+        let url = pair.bed.url("app", gateway.address);
+        let (code, message) = refused(write(&url, &ticket("orders/1", 5)).await);
+        assert!(
+            code == "FN004" && message.contains("another server"),
+            "{message}"
+        );
+    }
+    assert_eq!(marks(&pair.bed).await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_ticket_is_admitted_behind_a_stray_pooler() {
+    let pair = Pair::new().await;
+    pair.promote().await;
+    let pooler = PrivatePooler::start(pair.standby.port(), 2);
+    let gateway = pair.bed.transaction_gateway(Some(&pooler)).await;
+    let url = pair.bed.url("app", gateway.address);
+    let option = format!("?options=-cfence.ticket%3D{}", ticket("orders/1", 5));
+    assert_eq!(
+        refused(try_connect(&format!("{url}{option}")).await).0,
+        "FN004"
+    );
+    let session = connect(&url).await;
+    let for_session = show(&[("orders/1", 5)]);
+    let for_transaction = format!("begin; {}", for_session.replace("set ", "set local "));
+    for sql in [for_session, for_transaction] {
+        let (code, message) = refused(session.batch_execute(&sql).await);
+        assert!(
+            code == "FN004" && message.contains("another server"),
+            "{message}"
+        );
+    }
+    assert_eq!(marks(&pair.bed).await, 0);
+}
+
+/// Logs in, and returns the session with the address that it comes from.
+async fn log_in_from(bed: &Bed, to: SocketAddr) -> (Client, String) {
+    let stream = TcpStream::connect(to).await.unwrap();
+    let from = stream.local_addr().unwrap().to_string();
+    let config: tokio_postgres::Config = bed.url("app", to).parse().unwrap();
+    let (session, connection) = config.connect_raw(stream, NoTls).await.unwrap();
+    tokio::spawn(connection);
+    (session, from)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_proxy_protocol_names_the_real_client() {
+    let bed = Bed::new().await;
+    let trusted = "proxy_protocol_from = [\"127.0.0.2/31\"]";
+    let file = configure(&bed, &bed.server.address(), trusted);
+    let gateway = serve(&Config::load(&file).unwrap()).await;
+    let balancer =
+        |options| Haproxy::start(&format!("server gateway {} {options}", gateway.address));
+    let (v1, v2) = (
+        balancer("source 127.0.0.2 send-proxy"),
+        balancer("source 127.0.0.3 send-proxy-v2"),
+    );
+    for to in [v1.address, v2.address, gateway.address] {
+        let (session, from) = log_in_from(&bed, to).await;
+        session
+            .batch_execute(&show(&[("orders/1", 5)]))
+            .await
+            .unwrap();
+        page_says(&bed, "/clients", &[&from]).await;
+    }
+    // A trusted address must send the header, and no other may.
+    for options in ["source 127.0.0.2", "send-proxy"] {
+        let balancer = balancer(options);
+        let login = try_connect(&bed.url("app", balancer.address)).await;
+        assert!(login.is_err(), "{options}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_expiry_of_a_certificate_is_reported() {
+    let bed = Bed::new().await;
+    let files = certificate(bed.dir.path());
+    let file = configure(&bed, &bed.server.address(), "");
+    let tls = "[tls]\ncertificate = \"cert.pem\"\nkey = \"key.pem\"\n";
+    std::fs::write(&file, std::fs::read_to_string(&file).unwrap() + tls).unwrap();
+    let _gateway = serve(&Config::load(&file).unwrap()).await;
+    let metric = "lockd_gateway_certificate_expiry_timestamp_seconds{";
+    page_says(&bed, "/metrics", &[metric, "certificate=\"listener\""]).await;
+    let (code, said) = run_gateway(&["check"], &file);
+    assert!(
+        code == Some(0) && said.contains("cert.pem expires"),
+        "{said}"
+    );
+
+    let mut params = rcgen::CertificateParams::default();
+    params.not_after = rcgen::date_time_ymd(2020, 1, 1);
+    let expired = params.self_signed(&rcgen::KeyPair::generate().unwrap());
+    std::fs::write(&files.certificate, expired.unwrap().pem()).unwrap();
+    page_says(&bed, "/metrics", &["} 1577836800\n"]).await;
+    let (code, said) = run_gateway(&["check"], &file);
+    assert!(code != Some(0) && said.contains("has expired"), "{said}");
+}

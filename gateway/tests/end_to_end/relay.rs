@@ -355,7 +355,7 @@ async fn a_server_that_refuses_or_is_not_there_is_told_in_the_clients_own_protoc
         .await;
     let (code, message) = refused(try_connect(&bed.url("app", gateway.address)).await);
     assert!(
-        code == "08001" && message.contains(&nobody.to_string()),
+        code == "57P03" && message.contains(&nobody.to_string()),
         "{code} {message}"
     );
     assert_eq!(readiness(gateway.address).await, "57P03");
@@ -402,7 +402,7 @@ async fn a_server_that_goes_in_mid_statement_leaves_a_clear_error_and_a_working_
         "{said:?}"
     );
     let (code, _) = refused(try_connect(&bed.url(&gateway)).await);
-    assert_eq!(code, "08001");
+    assert_eq!(code, "57P03");
     server.run().unwrap();
     let app = connect(&bed.url(&gateway)).await;
     app.batch_execute("select 1").await.unwrap();

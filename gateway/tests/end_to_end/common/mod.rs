@@ -4,6 +4,7 @@
 
 pub mod etcd;
 pub mod flood;
+pub mod haproxy;
 pub mod http;
 pub mod mysql;
 pub mod mysql_raw;

@@ -1,0 +1,213 @@
+//! Decides from one round of probes which server to use. No I/O.
+
+use super::{Probe, Role};
+use crate::config::Endpoint;
+
+/// The latest result of probing one address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Report {
+    Answered(Probe),
+    /// The server is up, but refuses the gateway's login or query.
+    Refused(String),
+    Unreachable(String),
+    /// The probe is still in flight.
+    Late {
+        was_primary: bool,
+    },
+}
+
+/// The server that the gateway uses.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Found {
+    pub(crate) endpoint: Endpoint,
+    pub(crate) incarnation: String,
+}
+
+/// The outcome of a round. Each variant without a primary has the reason, for clients and the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Choice {
+    Primary(Found),
+    /// Some servers answer, and none takes writes.
+    Standbys(String),
+    /// No server answers a probe.
+    Unreachable(String),
+    /// More than one server takes writes.
+    Several(String),
+}
+
+impl Report {
+    pub(super) fn is_primary(&self) -> bool {
+        matches!(self, Report::Answered(probe) if probe.role == Role::Primary)
+    }
+
+    fn in_words(&self) -> &str {
+        match self {
+            Report::Answered(probe) => match probe.role {
+                Role::Primary => "takes writes",
+                Role::ReadOnly => "is read-only",
+                Role::Standby => "is a standby that takes no writes",
+            },
+            Report::Refused(reason) | Report::Unreachable(reason) => reason,
+            Report::Late { .. } => "has not answered yet",
+        }
+    }
+}
+
+/// Chooses among the addresses of `hosts` configured hosts. `last` is the previous choice.
+pub(super) fn choose(
+    last: Option<&Choice>,
+    hosts: usize,
+    reports: &[(&Endpoint, &Report)],
+) -> Choice {
+    let current = match last {
+        Some(Choice::Primary(found)) => Some(found),
+        _ => None,
+    };
+    let with_role = |role: Role| -> Vec<Found> {
+        let answers = reports
+            .iter()
+            .filter_map(|(endpoint, report)| match report {
+                Report::Answered(probe) if probe.role == role => Some(Found {
+                    endpoint: (*endpoint).clone(),
+                    incarnation: probe.incarnation.clone(),
+                }),
+                _ => None,
+            });
+        answers.collect()
+    };
+    let (writable, read_only) = (with_role(Role::Primary), with_role(Role::ReadOnly));
+    let only = one_server(&writable, current);
+    if only.is_none() && !writable.is_empty() {
+        let all: Vec<_> = writable.iter().map(|it| it.endpoint.to_string()).collect();
+        return Choice::Several(format!(
+            "several servers take writes ({}), so the gateway uses none: stop or demote all but one",
+            all.join(", ")
+        ));
+    }
+    // A slow answer does not show that one of two primaries has gone.
+    let is_late_primary = |report: &Report| *report == Report::Late { was_primary: true };
+    if let Some(several @ Choice::Several(_)) = last
+        && reports.iter().any(|(_, report)| is_late_primary(report))
+    {
+        return several.clone();
+    }
+    // A primary that is slow, or has no room for the probe, still serves its sessions.
+    let is_undecided = |found: &&Found| {
+        reports.iter().any(|(endpoint, report)| {
+            **endpoint == found.endpoint
+                && matches!(report, Report::Late { .. } | Report::Refused(_))
+        })
+    };
+    let standbys = with_role(Role::Standby);
+    let is_alone = hosts == 1 && standbys.is_empty();
+    let chosen = only
+        .or(current.filter(is_undecided))
+        .or(one_server(&read_only, current).filter(|_| is_alone));
+    if let Some(found) = chosen {
+        return Choice::Primary(found.clone());
+    }
+    let describe = |(endpoint, report): &(&Endpoint, &Report)| match report {
+        Report::Answered(_) | Report::Late { .. } => format!("{endpoint} {}", report.in_words()),
+        _ => format!("{endpoint}: {}", report.in_words()),
+    };
+    let all: Vec<_> = reports.iter().map(describe).collect();
+    let reason = format!("there is no primary: {}", all.join("; "));
+    match standbys.is_empty() && read_only.is_empty() {
+        true => Choice::Unreachable(reason),
+        false => Choice::Standbys(reason),
+    }
+}
+
+/// Returns one address if all lead to the same server, preferably the address in use.
+fn one_server<'a>(all: &'a [Found], current: Option<&Found>) -> Option<&'a Found> {
+    let first = all.first()?;
+    let is_one = all.iter().all(|it| it.incarnation == first.incarnation);
+    let kept = all.iter().find(|it| Some(*it) == current);
+    is_one.then_some(kept.unwrap_or(first))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn answer(incarnation: &str, role: Role) -> Report {
+        let incarnation = incarnation.to_owned();
+        Report::Answered(Probe { incarnation, role })
+    }
+
+    /// Returns the port that is chosen after each round, or the kind of absence.
+    fn play(hosts: usize, rounds: &[[Report; 2]]) -> Vec<String> {
+        let endpoints = [Endpoint::new("db", 1), Endpoint::new("db", 2)];
+        let mut last = None;
+        let round = |reports: &[Report; 2]| {
+            let reports: Vec<_> = endpoints.iter().zip(reports).collect();
+            let choice = choose(last.as_ref(), hosts, &reports);
+            match last.insert(choice) {
+                Choice::Primary(found) => found.endpoint.port.to_string(),
+                Choice::Standbys(_) => "standbys".to_owned(),
+                Choice::Unreachable(_) => "unreachable".to_owned(),
+                Choice::Several(_) => "several".to_owned(),
+            }
+        };
+        rounds.iter().map(round).collect()
+    }
+
+    fn down() -> Report {
+        Report::Unreachable("refused".into())
+    }
+
+    const LATE: Report = Report::Late { was_primary: true };
+
+    #[test]
+    fn the_one_writable_server_is_chosen() {
+        let rounds = [
+            [answer("a", Role::Primary), answer("b", Role::Standby)],
+            [answer("a", Role::ReadOnly), answer("b", Role::Standby)],
+            [down(), down()],
+            [answer("a", Role::ReadOnly), answer("b", Role::Primary)],
+        ];
+        assert_eq!(play(2, &rounds), ["1", "standbys", "unreachable", "2"]);
+    }
+
+    #[test]
+    fn two_primaries_are_unused_until_one_is_gone() {
+        let rounds = [
+            [answer("a", Role::Primary), answer("b", Role::Primary)],
+            [LATE, answer("b", Role::Primary)],
+            [down(), answer("b", Role::Primary)],
+        ];
+        assert_eq!(play(2, &rounds), ["several", "several", "2"]);
+    }
+
+    #[test]
+    fn two_addresses_of_one_server_are_one_primary() {
+        let rounds = [
+            [down(), answer("a", Role::Primary)],
+            [answer("a", Role::Primary), answer("a", Role::Primary)],
+        ];
+        assert_eq!(play(1, &rounds), ["2", "2"]);
+    }
+
+    #[test]
+    fn a_slow_primary_is_kept_until_another_appears() {
+        let rounds = [
+            [answer("a", Role::Primary), answer("b", Role::Standby)],
+            [Report::Refused("full".into()), answer("b", Role::Standby)],
+            [LATE, answer("b", Role::Standby)],
+            [LATE, answer("b", Role::Primary)],
+            [LATE, answer("b", Role::Primary)],
+        ];
+        assert_eq!(play(2, &rounds), ["1", "1", "1", "2", "2"]);
+    }
+
+    #[test]
+    fn a_read_only_server_is_used_only_when_alone() {
+        let rounds = [[down(), answer("a", Role::ReadOnly)]];
+        assert_eq!(play(1, &rounds), ["2"]);
+        assert_eq!(play(2, &rounds), ["standbys"]);
+        assert_eq!(
+            play(1, &[[down(), answer("a", Role::Standby)]]),
+            ["standbys"]
+        );
+    }
+}
