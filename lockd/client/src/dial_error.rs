@@ -36,7 +36,7 @@ impl DialError {
         match self {
             DialError::Unreachable(detail) => detail.clone(),
             DialError::Busy => "busy with other clients".to_owned(),
-            DialError::CertificateRefused(_) => "refused our certificate".to_owned(),
+            DialError::CertificateRefused(detail) => format!("refused our certificate ({detail})"),
             DialError::Expired(_) => "says that our certificate has expired".to_owned(),
             DialError::NodeNotTrusted(_) => "is not trusted".to_owned(),
             DialError::OtherCell(_) => "belongs to another cell".to_owned(),
@@ -102,6 +102,7 @@ impl DialErrors {
 /// First TLS alert as a QUIC error code, and the alerts that speak of a certificate
 /// (RFC 8446, 6.2; RFC 9001, 4.8).
 const CRYPTO_ERROR: u64 = 0x100;
+const ALERT_CERTIFICATE_REVOKED: u64 = 44;
 const ALERT_CERTIFICATE_EXPIRED: u64 = 45;
 const ALERTS_ABOUT_CERTIFICATES: std::ops::RangeInclusive<u64> = 42..=49;
 const ALERT_CERTIFICATE_REQUIRED: u64 = 116;
@@ -134,6 +135,9 @@ pub(crate) fn classify(error: ConnectionError) -> DialError {
             match code {
                 ALERT_NO_APPLICATION_PROTOCOL => DialError::Version(detail),
                 ALERT_CERTIFICATE_REQUIRED => DialError::CertificateRefused(detail),
+                ALERT_CERTIFICATE_REVOKED => {
+                    DialError::CertificateRefused("the certificate has been revoked".to_owned())
+                }
                 ALERT_CERTIFICATE_EXPIRED => DialError::Expired(detail),
                 code if ALERTS_ABOUT_CERTIFICATES.contains(&code) => {
                     DialError::CertificateRefused(detail)

@@ -206,7 +206,7 @@ impl Dialer {
         let dialled = self.dial_unseen(address).await;
         match &dialled {
             Ok(_) => self.sightings.welcomed(address),
-            Err(error) => self.sightings.failed(address, error.describe()),
+            Err(error) => self.sightings.dial_failed(address, error),
         }
         dialled
     }

@@ -131,6 +131,10 @@ pub enum AcquireError {
     /// The cell refused.
     #[error("the cell refused: {0}")]
     Refused(Refusal),
+    /// The nodes refuse this client's certificate, because it is revoked or has expired. The client
+    /// keeps trying, and recovers when it is given a valid one.
+    #[error("{0}")]
+    CertificateRefused(String),
     /// The cell gave no answer in time. The acquisition is taken back as soon as the cell can
     /// be reached, or ends with its session.
     #[error("the cell gave no answer within {within:?}")]
@@ -163,6 +167,7 @@ impl AcquireError {
         match self {
             AcquireError::Over
             | AcquireError::SessionLost(_)
+            | AcquireError::CertificateRefused(_)
             | AcquireError::Paused { .. }
             | AcquireError::Unavailable { .. } => ErrorKind::Retry,
             AcquireError::Refused(refusal) if refusal.is_momentary() => ErrorKind::Retry,
@@ -329,6 +334,10 @@ pub enum QueryError {
     /// The cell refused.
     #[error("the cell refused: {0}")]
     Refused(Refusal),
+    /// The nodes refuse this client's certificate, because it is revoked or has expired. The client
+    /// keeps trying, and recovers when it is given a valid one.
+    #[error("{0}")]
+    CertificateRefused(String),
     /// The cell gave no answer in time.
     #[error("the cell gave no answer within {within:?}")]
     Unavailable {
@@ -351,7 +360,7 @@ impl QueryError {
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
-            QueryError::Unavailable { .. } => ErrorKind::Retry,
+            QueryError::Unavailable { .. } | QueryError::CertificateRefused(_) => ErrorKind::Retry,
             QueryError::Refused(refusal) if refusal.is_momentary() => ErrorKind::Retry,
             _ => ErrorKind::Definite,
         }
@@ -386,7 +395,10 @@ impl ReconfigureError {
                 ErrorKind::Retry
             }
             ReconfigureError::Query(
-                QueryError::Unavailable { .. } | QueryError::Unexpected | QueryError::Closed,
+                QueryError::Unavailable { .. }
+                | QueryError::CertificateRefused(_)
+                | QueryError::Unexpected
+                | QueryError::Closed,
             ) => ErrorKind::Unknown,
             ReconfigureError::Query(_) => ErrorKind::Definite,
         }

@@ -344,6 +344,8 @@ async fn attempt(
     session.send(command).map_err(|_| AcquireError::Closed)?;
     let pending = Pending { session, request };
     let shared = &pending.session.shared;
+    let sightings = shared.sightings.clone();
+    let explain = |error| sightings.explain_acquire(error);
     let patience = shared.request_timeout;
     let limit = match wait {
         Wait::Try => Some(patience),
@@ -354,12 +356,16 @@ async fn attempt(
         None => (&mut answer).await,
         Some(within) => tokio::select! {
             biased;
-            answered = await_grant(&pending.session, within, &mut answer) => answered?,
+            answered = await_grant(&pending.session, within, &mut answer) => {
+                answered.map_err(explain)?
+            }
             () = overdue(&shared.clock, limited) => return Err(AcquireError::TimedOut),
         },
     };
     pending.answered();
-    answered.unwrap_or(Err(AcquireError::Closed))
+    answered
+        .unwrap_or(Err(AcquireError::Closed))
+        .map_err(explain)
 }
 
 /// Calls `queued`, and counts how often the cell has said that the acquisition waits.

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use crate::error::ConnectError;
+use crate::dial_error::DialError;
+use crate::error::{AcquireError, ConnectError, QueryError};
 use crate::reach::NO_ANSWER;
 
 /// Most addresses that are remembered: more than a client ever tries.
@@ -21,6 +22,25 @@ struct Seen {
     failed: BTreeMap<String, String>,
     /// Where the leader is, by a node that does not lead.
     leader: Option<String>,
+    /// The last refusal of this client's certificate, unless a node has accepted it since.
+    refusal: Option<CertificateRefusal>,
+}
+
+#[derive(Clone, Debug)]
+struct CertificateRefusal {
+    address: String,
+    detail: String,
+    is_expired: bool,
+}
+
+impl From<CertificateRefusal> for ConnectError {
+    fn from(refusal: CertificateRefusal) -> ConnectError {
+        let (address, detail) = (refusal.address, refusal.detail);
+        match refusal.is_expired {
+            true => ConnectError::CertificateExpired { address, detail },
+            false => ConnectError::CertificateRefused { address, detail },
+        }
+    }
 }
 
 impl Sightings {
@@ -40,9 +60,47 @@ impl Sightings {
         }
     }
 
+    /// Records why a node could not be dialled.
+    pub(crate) fn dial_failed(&self, address: &str, error: &DialError) {
+        self.failed(address, error.describe());
+        let (DialError::CertificateRefused(detail) | DialError::Expired(detail)) = error else {
+            return;
+        };
+        let refusal = CertificateRefusal {
+            address: address.to_owned(),
+            detail: detail.clone(),
+            is_expired: matches!(error, DialError::Expired(_)),
+        };
+        self.seen().refusal = Some(refusal);
+    }
+
+    /// Replaces an error that blames the network, if the nodes refuse this client's certificate.
+    pub(crate) fn explain_acquire(&self, error: AcquireError) -> AcquireError {
+        match error {
+            AcquireError::Unavailable { .. } | AcquireError::SessionLost(_) => self
+                .refusal()
+                .map_or(error, AcquireError::CertificateRefused),
+            error => error,
+        }
+    }
+
+    /// Returns the error for a query that got no answer within this time.
+    pub(crate) fn unanswered(&self, within: Duration) -> QueryError {
+        let unavailable = QueryError::Unavailable { within };
+        self.refusal()
+            .map_or(unavailable, QueryError::CertificateRefused)
+    }
+
+    fn refusal(&self) -> Option<String> {
+        let refusal = self.seen().refusal.clone()?;
+        Some(ConnectError::from(refusal).to_string())
+    }
+
     /// The node at an address has welcomed this client.
     pub(crate) fn welcomed(&self, address: &str) {
-        self.seen().failed.remove(address);
+        let mut seen = self.seen();
+        seen.failed.remove(address);
+        seen.refusal = None;
     }
 
     /// A node that does not lead has named the leader's address, or none.
@@ -69,6 +127,9 @@ impl Sightings {
     /// Why no leader has served this client within this time.
     pub(crate) fn no_leader(&self, within: Duration) -> ConnectError {
         let seen = self.seen();
+        if let Some(refusal) = seen.refusal.clone() {
+            return refusal.into();
+        }
         let leader = seen.leader.as_ref();
         match leader.and_then(|leader| Some((leader, seen.failed.get(leader)?))) {
             Some((leader, reason)) => ConnectError::LeaderUnreachable {
@@ -121,6 +182,19 @@ mod tests {
         assert_eq!(seen.describe(), Some(text));
         seen.served();
         assert_eq!(seen.describe(), None);
+    }
+
+    #[test]
+    fn a_refused_certificate_is_not_called_an_outage() {
+        let seen = Sightings::default();
+        let acquire = || seen.explain_acquire(AcquireError::Unavailable { within: WITHIN });
+        seen.trying("a:1");
+        seen.dial_failed("a:1", &DialError::CertificateRefused("revoked".to_owned()));
+        assert!(acquire().to_string().contains("revoked"));
+        assert!(seen.unanswered(WITHIN).to_string().contains("revoked"));
+        assert!(seen.no_leader(WITHIN).to_string().contains("revoked"));
+        seen.welcomed("b:1");
+        assert!(matches!(acquire(), AcquireError::Unavailable { .. }));
     }
 
     #[test]

@@ -148,7 +148,7 @@ impl From<AcquireError> for Failure {
             AcquireError::SessionLost(_)
             | AcquireError::Unavailable { .. }
             | AcquireError::Paused { .. } => UNREACHABLE,
-            AcquireError::Refused(_) => REFUSED,
+            AcquireError::Refused(_) | AcquireError::CertificateRefused(_) => REFUSED,
             _ => OTHER,
         };
         Failure::new(code, error)
@@ -159,7 +159,7 @@ impl From<QueryError> for Failure {
     fn from(error: QueryError) -> Failure {
         let code = match &error {
             QueryError::Name(_) => USAGE,
-            QueryError::Refused(_) => REFUSED,
+            QueryError::Refused(_) | QueryError::CertificateRefused(_) => REFUSED,
             QueryError::Unavailable { .. } => UNREACHABLE,
             _ => OTHER,
         };
