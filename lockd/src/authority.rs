@@ -14,7 +14,10 @@ use rcgen::{BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose
 use rcgen::{CertificateRevocationListParams, KeyIdMethod, KeyPair, KeyUsagePurpose};
 use rcgen::{PublicKeyData, RevokedCertParams, SanType, SerialNumber, date_time_ymd};
 
+use crate::identities::Revocations;
 use crate::init::error::InitError;
+use crate::register;
+use crate::revoked_names::{current_generation, generation_uri};
 
 /// Where the authority's private key is, in the directory that `lockd init` made.
 pub(crate) const AUTHORITY_KEY_FILE: &str = "ca-key.pem";
@@ -25,6 +28,7 @@ pub(crate) const AUTHORITY_FILE: &str = "ca.pem";
 pub(crate) const REVOKED_FILE: &str = "crl.pem";
 
 pub(crate) struct Authority {
+    cell: CellId,
     issuer: Issuer<'static, KeyPair>,
     pem: String,
 }
@@ -34,6 +38,7 @@ impl Authority {
         let (params, key) = (params(cell)?, KeyPair::generate()?);
         let pem = params.self_signed(&key)?.pem();
         Ok(Authority {
+            cell,
             issuer: Issuer::new(params, key),
             pem,
         })
@@ -50,6 +55,7 @@ impl Authority {
         let key = KeyPair::from_pem(&key)?;
         let pem = read(&dir.join(AUTHORITY_FILE))?;
         Ok(Authority {
+            cell,
             issuer: Issuer::new(params(cell)?, key),
             pem,
         })
@@ -94,8 +100,20 @@ impl Authority {
         key: &impl PublicKeyData,
         until: Option<SystemTime>,
     ) -> Result<String, rcgen::Error> {
+        self.certify_generation(role, rights, 0, key, until)
+    }
+
+    /// Like [`Authority::certify`], for a name that may have been revoked before.
+    pub(crate) fn certify_generation(
+        &self,
+        role: &Role,
+        rights: &Rights,
+        generation: u32,
+        key: &impl PublicKeyData,
+        until: Option<SystemTime>,
+    ) -> Result<String, rcgen::Error> {
         let mut params = CertificateParams::new(role.dns_names())?;
-        for uri in rights.uris() {
+        for uri in rights.uris().into_iter().chain(generation_uri(generation)) {
             let uri = SanType::URI(uri.try_into()?);
             params.subject_alt_names.push(uri);
         }
@@ -137,19 +155,28 @@ fn params(cell: CellId) -> Result<CertificateParams, rcgen::Error> {
     Ok(params)
 }
 
-/// Makes the directory `home` with the certificate and the key of `role`.
+/// Makes the directory `home` with the certificate and the key of `role`, and records the
+/// certificate in the register of the parent directory.
 pub(crate) fn make_identity(
     home: &Path,
     authority: &Authority,
     role: &Role,
     rights: &Rights,
 ) -> Result<(), InitError> {
+    let dir = home.parent().unwrap_or(Path::new("."));
+    let generation = match role {
+        Role::Node(_) => 0,
+        Role::Client(name) | Role::Operator(name) => {
+            current_generation(&Revocations::load(dir, authority.cell)?.serials(), name)
+        }
+    };
+    let key = KeyPair::generate()?;
+    let certificate = authority.certify_generation(role, rights, generation, &key, None)?;
+    register::record(dir, &certificate)?;
     fs::create_dir(home).map_err(|source| InitError::Write {
         path: home.into(),
         source,
     })?;
-    let key = KeyPair::generate()?;
-    let certificate = authority.certify(role, rights, &key, None)?;
     write(&home.join(AUTHORITY_FILE), &authority.pem)?;
     write(&home.join("cert.pem"), &certificate)?;
     write_secret(&home.join("key.pem"), &key.serialize_pem())

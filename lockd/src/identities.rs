@@ -21,6 +21,8 @@ use crate::authority::{
     Authority, REVOKED_FILE, authority_name, make_identity, read, write, write_secret,
 };
 use crate::init::error::InitError;
+use crate::register::{Entry, Register, in_directories};
+use crate::{cell_directory, revoked_names};
 
 pub(crate) const CLIENT_FILE: &str = "client.toml";
 
@@ -31,7 +33,7 @@ const LOCK_FILE: &str = ".lock";
 const LIST_END: &str = "-----END X509 CRL-----";
 
 /// Makes the directory of a further client or operator, with these rights, in `dir` where
-/// `lockd init` put the cell's authority. Returns its `client.toml`, a copy of the operator's.
+/// `lockd init` put the cell's authority. Returns its `client.toml`.
 ///
 /// # Errors
 /// [`InitError`] says what is in the way.
@@ -43,7 +45,8 @@ pub fn add(dir: &Path, cell: CellId, role: &Role, rights: &Rights) -> Result<Pat
         return Err(InitError::ClientName(name.clone()));
     }
     let authority = Authority::load(dir, cell)?;
-    let about_the_cell = read(&dir.join("operator").join(CLIENT_FILE))?;
+    let _turn = take_turn(dir)?;
+    let about_the_cell = read(&cell_directory::template(dir)?)?;
     let home = dir.join(name);
     if home.exists() {
         return Err(InitError::Taken(home));
@@ -54,40 +57,74 @@ pub fn add(dir: &Path, cell: CellId, role: &Role, rights: &Rights) -> Result<Pat
     Ok(path)
 }
 
-/// Revokes the certificate in the directory `name`: adds it to the list, and copies the list to the
-/// directories of nodes in `dir`. Returns the files that were written.
+/// The result of a revocation.
+#[derive(Clone, Debug)]
+pub struct Revoked {
+    /// How many certificates of the name are known by their serial numbers.
+    pub known: usize,
+    /// The copies of the revocation list that were written.
+    pub written: Vec<PathBuf>,
+}
+
+/// Revokes all certificates of `name`, and copies the new list to the directories of nodes in
+/// `dir`. Refuses a name that a complete register does not have, since it is probably misspelt.
 ///
 /// # Errors
 /// [`InitError`] says what is in the way.
-pub fn revoke(dir: &Path, cell: CellId, name: &str) -> Result<Vec<PathBuf>, InitError> {
+pub fn revoke(dir: &Path, cell: CellId, name: &str) -> Result<Revoked, InitError> {
+    revoke_name(dir, cell, name, false)
+}
+
+/// Like [`revoke`]; with `unlisted` also for a name that the register does not have.
+pub(crate) fn revoke_name(
+    dir: &Path,
+    cell: CellId,
+    name: &str,
+    unlisted: bool,
+) -> Result<Revoked, InitError> {
     let authority = Authority::load(dir, cell)?;
     let _turn = take_turn(dir)?;
-    let Revocations { mut own, others } = Revocations::load(dir, cell)?;
-    let serial = serial_of(&dir.join(name).join("cert.pem"))?;
-    if !own.iter().any(|entry| entry.serial_number == serial) {
-        own.push(RevokedCertParams {
-            serial_number: serial,
+    let mut revocations = Revocations::load(dir, cell)?;
+    let register = Register::load_with_files(dir)?;
+    let entries = register.entries.iter().filter(|entry| entry.name == name);
+    let mut serials: Vec<SerialNumber> = entries.filter_map(Entry::serial).collect();
+    // The directory may have been named after something else than its certificate.
+    let file = dir.join(name).join("cert.pem");
+    if file.exists() {
+        let serial = serial_of(&file)?;
+        serials.retain(|other| *other != serial);
+        serials.push(serial);
+    }
+    let known = serials.len();
+    let number = name.strip_prefix("node-");
+    let is_node = number.is_some_and(|number| number.parse::<u64>().is_ok());
+    let by_name = is_client_name(name) && !is_node;
+    if known == 0 && (!by_name || (register.complete && !unlisted)) {
+        return Err(InitError::NotIssued(name.to_owned()));
+    }
+    if by_name {
+        let generation = revoked_names::current_generation(&revocations.serials(), name);
+        serials.push(revoked_names::serial(name, generation).into());
+    }
+    let listed = revocations.serials();
+    serials.retain(|serial| !listed.contains(serial));
+    revocations
+        .own
+        .extend(serials.into_iter().map(|serial_number| RevokedCertParams {
+            serial_number,
             revocation_time: SystemTime::now().into(),
             reason_code: None,
             invalidity_date: None,
-        });
-    }
-    let lists = authority.list_revoked(own)? + &others;
-    let mut places = vec![dir.join(REVOKED_FILE)];
-    let entries = fs::read_dir(dir).map_err(|source| InitError::Read {
-        path: dir.into(),
-        source,
-    })?;
-    for entry in entries.flatten() {
-        if entry.path().join("node.toml").exists() {
-            places.push(entry.path().join(REVOKED_FILE));
-        }
-    }
-    places.sort();
-    for place in &places {
+        }));
+    let lists = authority.list_revoked(revocations.own)? + &revocations.others;
+    let nodes = in_directories(dir, "node.toml")?.into_iter();
+    let mut written = vec![dir.join(REVOKED_FILE)];
+    written.extend(nodes.map(|config| config.with_file_name(REVOKED_FILE)));
+    register.save(dir)?;
+    for place in &written {
         replace(place, &lists)?;
     }
-    Ok(places)
+    Ok(Revoked { known, written })
 }
 
 /// The revocation lists beside the authority's key.
@@ -127,6 +164,12 @@ impl Revocations {
             }
         }
         Ok(all)
+    }
+
+    /// The serial numbers that the cell's own authority has revoked.
+    pub(crate) fn serials(&self) -> Vec<SerialNumber> {
+        let entries = self.own.iter();
+        entries.map(|entry| entry.serial_number.clone()).collect()
     }
 }
 

@@ -24,7 +24,9 @@ use serde::Serialize;
 
 use crate::authority::{Authority, REVOKED_FILE, hex, make_identity, read, write, write_secret};
 use crate::backup::seconds_now;
+use crate::cell_directory::TEMPLATE_FILE;
 use crate::identities::{replace, unusable};
+use crate::register::Register;
 use crate::server::config::{MemberConfig, NodeConfig};
 use crate::server::store;
 
@@ -114,7 +116,12 @@ pub fn init(dir: &Path, options: &InitOptions) -> Result<CellLayout, InitError> 
         epoch: Epoch::FIRST,
         state: options.predecessor.map(first_state).transpose()?,
     };
-    found(dir, options, &founding)
+    let layout = found(dir, options, &founding)?;
+    // Only a new authority has issued nothing else.
+    let mut register = Register::load(dir)?;
+    register.complete = true;
+    register.save(dir)?;
+    Ok(layout)
 }
 
 /// The identity and first state of a cell: new, or from a backup of a lost one.
@@ -170,6 +177,7 @@ pub(crate) fn found(
         nodes.push(node.make(dir, authority, &ticket_key)?);
     }
     let client_file = to_toml(&ClientFile::new(cell, &members, &public_key))?;
+    write(&dir.join(TEMPLATE_FILE), &client_file)?;
     let make_client = |role: &Role, name: &str| {
         let home = dir.join(name);
         make_identity(&home, authority, role, &Rights::default())?;

@@ -4,6 +4,7 @@
 //! * [`init`]: makes a cell.
 //! * [`backup`], [`restore`]: the way back after a cell is lost.
 //! * [`identities`], [`renewal`], [`ticket_keys`]: further clients; new certificates and keys.
+//! * [`register`]: the certificates that were issued.
 //! * [`dev`]: a whole cell in this process.
 //! * [`cli`]: the `lockd` command line.
 //! * [`logging`], [`monitoring`]: the log, and the address for monitoring systems.
@@ -12,6 +13,7 @@
 
 mod authority;
 pub mod backup;
+mod cell_directory;
 pub mod cli;
 pub mod dev;
 pub mod identities;
@@ -21,9 +23,11 @@ pub mod listen;
 pub mod logging;
 pub mod manual;
 pub mod monitoring;
+pub mod register;
 pub mod reload;
 pub mod renewal;
 pub mod restore;
+mod revoked_names;
 pub mod server;
 pub mod supervisor;
 pub mod ticket_keys;

@@ -115,6 +115,9 @@ pub const AGENT_HOLD_MAX: Duration = Duration::from_secs(12 * 3600);
 /// Locks, sessions, holders or waiters that a page of `lockd console` shows.
 pub const CONSOLE_ITEMS_MAX: u32 = 200;
 
+/// Holders of one lock in the page's list of locks. The lock's own view shows all.
+pub const CONSOLE_HOLDERS_MAX: u32 = 20;
+
 /// Bytes of what the page asks.
 pub const CONSOLE_REQUEST_BYTES_MAX: usize = 64 * 1024;
 

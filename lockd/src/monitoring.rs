@@ -3,6 +3,8 @@
 //! A slow or hostile client costs little: there are few connections at once, each serves one short
 //! request, and each is closed after some seconds.
 
+mod hosts;
+
 use std::convert::Infallible;
 use std::error::Error;
 use std::pin::Pin;
@@ -27,6 +29,7 @@ use crate::limits::{
     MONITORING_CONNECTIONS_MAX, MONITORING_REQUEST_BYTES_MAX,
 };
 use crate::listen::{self, Accepted, Address, Listener, Stream};
+use hosts::Exposure;
 
 /// Pause before connections are accepted again if there are too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -134,6 +137,11 @@ where
     Making: Future<Output = Page> + Send + 'static,
 {
     let places = Arc::new(Semaphore::new(MONITORING_CONNECTIONS_MAX));
+    let exposure = match listener.address() {
+        Ok(Address::Unix(_)) => Exposure::Socket,
+        Ok(Address::Tcp(address)) if !address.is_local() => Exposure::Network,
+        _ => Exposure::Loopback,
+    };
     loop {
         let place = Arc::clone(&places).acquire_owned().await;
         match listener.accept().await {
@@ -153,7 +161,8 @@ where
                 let (page, site) = (page.clone(), site.clone());
                 tokio::spawn(async move {
                     let _place = place;
-                    let conversing = converse(stream, is_local, paths, page, site.as_deref());
+                    let conversing =
+                        converse(stream, is_local, exposure, paths, page, site.as_deref());
                     // A connection that takes too long is closed.
                     let _ = tokio::time::timeout(time, conversing).await;
                 });
@@ -211,6 +220,7 @@ async fn ask<T: DeserializeOwned>(
 async fn converse<F, Making>(
     stream: Box<dyn Stream>,
     is_local: bool,
+    exposure: Exposure,
     paths: &'static [&'static str],
     page: F,
     site: Option<&dyn Site>,
@@ -218,8 +228,18 @@ async fn converse<F, Making>(
     F: Fn(&'static str) -> Making,
     Making: Future<Output = Page>,
 {
+    let allowed = std::env::var(hosts::VARIABLE).unwrap_or_default();
     let service = service_fn(|request: Request<Incoming>| {
-        let found = find(&request, is_local, paths).map(&page);
+        let is_accepted = hosts::accepts(&request, exposure, &allowed);
+        let site = site.filter(|_| is_accepted);
+        let found = match is_accepted {
+            true => find(&request, is_local, paths).map(&page),
+            false => {
+                let variable = hosts::VARIABLE;
+                let text = format!("unknown Host: use the IP address, or list it in {variable}\n");
+                Err(Page::plain(StatusCode::FORBIDDEN, text))
+            }
+        };
         async move {
             let page = match (site.filter(|site| site.has(request.uri().path())), found) {
                 (Some(site), _) if is_local => return Ok(site.answer(request).await),
@@ -355,7 +375,15 @@ mod tests {
             let (mut browser, stream) = UnixStream::pair().unwrap();
             browser.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
             let page = |_| async { Page::state(false, String::new()) };
-            converse(Box::new(stream), is_local, PATHS, page, Some(&Root)).await;
+            converse(
+                Box::new(stream),
+                is_local,
+                Exposure::Network,
+                PATHS,
+                page,
+                Some(&Root),
+            )
+            .await;
             let answer = rest(browser).await;
             assert!(answer.starts_with(status), "{answer}");
         }

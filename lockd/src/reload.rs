@@ -38,20 +38,32 @@ impl Reloads {
     /// Watches these files.
     #[must_use]
     pub fn of_files(paths: Vec<PathBuf>) -> Reloads {
-        Reloads::new(Arc::new(move || paths.clone()))
+        Reloads::without_hangups(paths).with_hangups()
     }
 
     /// Watches a `client.toml` and the files that it names, also for the cells of its prefixes.
     #[must_use]
     pub fn of_client(config: PathBuf) -> Reloads {
-        Reloads::new(Arc::new(move || client_files(&config, true)))
+        Reloads::new(Arc::new(move || client_files(&config, true))).with_hangups()
     }
 
-    fn new(paths: Arc<Paths>) -> Reloads {
+    /// Watches these files, and leaves SIGHUP alone.
+    pub(crate) fn without_hangups(paths: Vec<PathBuf>) -> Reloads {
+        Reloads::new(Arc::new(move || paths.clone()))
+    }
+
+    fn with_hangups(self) -> Reloads {
         let hangups = signal(SignalKind::hangup());
         let hangups = hangups.inspect_err(|error| tracing::error!(%error, "cannot handle SIGHUP"));
         Reloads {
             hangups: hangups.ok(),
+            ..self
+        }
+    }
+
+    fn new(paths: Arc<Paths>) -> Reloads {
+        Reloads {
+            hangups: None,
             changes: Changes::new(digests(paths.as_ref())),
             paths,
             next_poll: Instant::now() + POLL_INTERVAL,

@@ -3,7 +3,6 @@
 //! This needs only the old certificate, which is no secret. The private key stays where it is, and
 //! one file is replaced atomically.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -18,8 +17,10 @@ use rustls::server::WebPkiClientVerifier;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::authority::{Authority, read};
-use crate::identities::{Revocations, replace, serial_of, unusable};
+use crate::identities::{Revocations, replace, serial_of, take_turn, unusable};
 use crate::init::InitError;
+use crate::register::{self, in_directories};
+use crate::revoked_names::{self, generation_of};
 use crate::server::subject::Subject;
 
 /// A certificate that was replaced.
@@ -41,12 +42,12 @@ pub fn renew(
     until: Option<SystemTime>,
 ) -> Result<Vec<Renewed>, InitError> {
     let authority = Authority::load(dir, cell)?;
-    let revoked = Revocations::load(dir, cell)?.own.into_iter();
-    let revoked: Vec<SerialNumber> = revoked.map(|one| one.serial_number).collect();
+    let _turn = take_turn(dir)?;
+    let revoked = Revocations::load(dir, cell)?.serials();
     let mut paths = certificates.to_vec();
     if paths.is_empty() {
         for path in find(dir)? {
-            if !revoked.contains(&serial_of(&path)?) {
+            if !is_revoked(&revoked, &path)? {
                 paths.push(path);
             }
         }
@@ -56,6 +57,7 @@ pub fn renew(
         .map(|path| renew_one(&authority, &revoked, path, until))
         .collect();
     let replaced = renewed?.into_iter().map(|(renewed, pem)| {
+        register::record(dir, &pem)?;
         replace(&renewed.path, &pem)?;
         Ok(renewed)
     });
@@ -64,18 +66,26 @@ pub fn renew(
 
 /// The certificates in the subdirectories of `dir`.
 fn find(dir: &Path) -> Result<Vec<PathBuf>, InitError> {
-    let unreadable = |source| InitError::Read {
-        path: dir.into(),
-        source,
-    };
-    let entries = fs::read_dir(dir).map_err(unreadable)?.flatten();
-    let paths = entries.map(|entry| entry.path().join("cert.pem"));
-    let mut found: Vec<PathBuf> = paths.filter(|path| path.exists()).collect();
-    found.sort();
+    let found = in_directories(dir, "cert.pem")?;
     match found.is_empty() {
         true => Err(unusable(dir, "there are no certificates in it: name them")),
         false => Ok(found),
     }
+}
+
+/// Whether the certificate in a file is revoked, by its serial number or by its name.
+fn is_revoked(revoked: &[SerialNumber], path: &Path) -> Result<bool, InitError> {
+    let by_serial = revoked.contains(&serial_of(path)?);
+    let chain = files::certificates(read(path)?.as_bytes()).unwrap_or_default();
+    let by_name = chain
+        .first()
+        .is_some_and(|own| match Subject::of(own).role {
+            Some(Role::Client(name) | Role::Operator(name)) => {
+                revoked_names::is_revoked(revoked, &name, generation_of(own))
+            }
+            _ => false,
+        });
+    Ok(by_serial || by_name)
 }
 
 fn renew_one(
@@ -95,7 +105,7 @@ fn renew_one(
     if !is_signed_by(&chain, parsed.validity().not_before.timestamp(), authority) {
         return Err(no_good("it is not of this cell's authority"));
     }
-    if revoked.contains(&serial_of(&path)?) {
+    if is_revoked(revoked, &path)? {
         return Err(no_good("it has been revoked: add the client again"));
     }
     let Subject { role, rights, .. } = Subject::of(own);
@@ -103,7 +113,7 @@ fn renew_one(
     let key = parsed.public_key();
     let key = PublicKey::of(key.raw, &key.subject_public_key.data);
     let key = key.ok_or_else(|| no_good("it has a key of a kind that is not known here"))?;
-    let pem = authority.certify(&role, &rights, &key, until)?;
+    let pem = authority.certify_generation(&role, &rights, generation_of(own), &key, until)?;
     Ok((Renewed { path, role }, pem))
 }
 

@@ -5,18 +5,23 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use lockd_client::{Cells, files};
+use lockd_client::files;
 use lockd_protocol::CellId;
 use lockd_protocol::ticket::Signer;
 use ring::rand::SystemRandom;
 
 use crate::authority::{hex, read};
+use crate::cell_directory::{self, TEMPLATE_FILE};
 use crate::identities::{CLIENT_FILE, replace, replace_secret, take_turn, unusable};
 use crate::init::{InitError, TICKET_KEY_FILE, draw};
+use crate::register::in_directories;
 use crate::server::decode_hex;
 
 /// The key that the nodes will sign with.
 const NEXT_KEY_FILE: &str = "ticket-next.key";
+
+/// The public halves of the replaced keys, one on each line. A restore never returns to them.
+pub(crate) const RETIRED_KEYS_FILE: &str = "retired-keys";
 
 /// The field of a client configuration.
 const FIELD: &str = "ticket_keys";
@@ -63,6 +68,7 @@ pub fn rotate(dir: &Path, cell: CellId, step: Step) -> Result<Vec<PathBuf>, Init
                 let reason = "it is no ticket key: make another one, without --sign";
                 unusable(&next, reason)
             })?;
+            retire(dir, cell)?;
             let mut places = in_directories(dir, TICKET_KEY_FILE)?;
             // The cell's own last: until then the step can be taken again.
             places.push(dir.join(TICKET_KEY_FILE));
@@ -83,6 +89,39 @@ pub fn rotate(dir: &Path, cell: CellId, step: Step) -> Result<Vec<PathBuf>, Init
     }
 }
 
+/// Returns the public key that all nodes must sign with before [`Step::Finish`]; `None` before
+/// [`Step::Sign`].
+pub(crate) fn signing_key(dir: &Path, cell: CellId) -> Result<Option<String>, InitError> {
+    match dir.join(NEXT_KEY_FILE).exists() {
+        true => Ok(None),
+        false => public_half(&dir.join(TICKET_KEY_FILE), cell).map(Some),
+    }
+}
+
+/// Returns the line `ticket_keys` that gateways need now.
+pub(crate) fn line_for_gateways(dir: &Path) -> Result<String, InitError> {
+    let keys = cell_directory::strings(&cell_directory::template(dir)?, FIELD)?;
+    Ok(line_of(&keys))
+}
+
+/// Notes the key that the next one replaces.
+fn retire(dir: &Path, cell: CellId) -> Result<(), InitError> {
+    let next = public_half(&dir.join(NEXT_KEY_FILE), cell)?;
+    // A damaged key can still be replaced; an interrupted step may have replaced it already.
+    let outgoing = public_half(&dir.join(TICKET_KEY_FILE), cell).ok();
+    let Some(outgoing) = outgoing.filter(|key| *key != next) else {
+        return Ok(());
+    };
+    let path = dir.join(RETIRED_KEYS_FILE);
+    let retired = match path.exists() {
+        true => read(&path)?,
+        false => String::new(),
+    };
+    let mut keys: Vec<&str> = retired.lines().filter(|key| *key != outgoing).collect();
+    keys.push(&outgoing);
+    replace(&path, &(keys.join("\n") + "\n"))
+}
+
 fn public_half(path: &Path, cell: CellId) -> Result<String, InitError> {
     let seed = decode_hex(read(path)?.trim());
     let signer = seed.and_then(|seed| Signer::from_seed(cell, &seed).ok());
@@ -95,10 +134,10 @@ fn in_each_client(
     dir: &Path,
     change: impl Fn(&mut Vec<String>),
 ) -> Result<Vec<PathBuf>, InitError> {
-    let paths = in_directories(dir, CLIENT_FILE)?;
+    let mut paths = in_directories(dir, CLIENT_FILE)?;
+    paths.extend(Some(dir.join(TEMPLATE_FILE)).filter(|path| path.exists()));
     for path in &paths {
-        let config = Cells::load_own(path).map_err(|error| unusable(path, error))?;
-        let mut keys: Vec<String> = config.ticket_keys.iter().map(|key| hex(key)).collect();
+        let mut keys = cell_directory::strings(path, FIELD)?;
         change(&mut keys);
         let text = read(path)?;
         let changed = with_keys(&text, &keys);
@@ -131,18 +170,6 @@ fn with_keys(text: &str, keys: &[String]) -> Option<String> {
 fn line_of(keys: &[String]) -> String {
     let keys: Vec<String> = keys.iter().map(|key| format!("\"{key}\"")).collect();
     format!("{FIELD} = [{}]", keys.join(", "))
-}
-
-/// The files of this name in the directories of nodes and clients.
-fn in_directories(dir: &Path, name: &str) -> Result<Vec<PathBuf>, InitError> {
-    let entries = fs::read_dir(dir).map_err(|source| InitError::Read {
-        path: dir.into(),
-        source,
-    })?;
-    let paths = entries.flatten().map(|entry| entry.path().join(name));
-    let mut found: Vec<PathBuf> = paths.filter(|path| path.exists()).collect();
-    found.sort();
-    Ok(found)
 }
 
 #[cfg(test)]

@@ -2,10 +2,13 @@
 
 use std::process::ExitCode;
 
+use lockd_client::{BreakError, Broken, Client};
+use lockd_protocol::Token;
 use serde_json::json;
 
-use super::config::ConfigArgs;
-use super::exit::Failure;
+use super::config::{About, ConfigArgs};
+use super::exit::{self, Failure};
+use super::survey::{Facts, survey};
 use super::{output, run_async};
 
 /// Takes a lock from its holder; only with an operator's identity
@@ -16,6 +19,10 @@ pub(super) struct Args {
     /// Why, for the holder and for the log
     #[arg(long, value_name = "TEXT")]
     reason: String,
+    /// Break only the grant with this token, as `lockd who` shows it. Without it the lock is taken
+    /// from all its holders at that moment, who may be later ones
+    #[arg(long, value_name = "N")]
+    token: Option<u64>,
     /// Let the lock move at once. Otherwise the holder is told, and the lock moves when it has
     /// let go or its lease must have ended. With --now it may go on believing that it holds the
     /// lock for the rest of its lease: only the fence at the data protects you then
@@ -32,18 +39,15 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let broken = run_async(async {
         let client = args.config.client()?.description("lockd break");
         let client = client.connect().await?;
-        let broken = client
-            .break_lock(&args.name, &args.reason, args.now)
-            .await
-            .map_err(|error| match error {
-                lockd_client::BreakError::NothingToBreak => {
-                    let message = format!("nobody holds {:?}", args.name);
-                    Failure::new(super::exit::NOT_HELD, message)
-                }
-                error => error.into(),
-            })?;
+        let request = Break {
+            name: &args.name,
+            token: args.token.map(Token),
+            reason: &args.reason,
+            now: args.now,
+        };
+        let broken = request.send(&args.config, &client).await;
         client.close().await;
-        Ok(broken)
+        broken
     })?;
     let holders: Vec<_> = broken
         .holders
@@ -78,4 +82,64 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         output::print(&text)?;
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// A request to break a lock, from the command line or the console.
+pub(super) struct Break<'a> {
+    pub(super) name: &'a str,
+    /// The grant to break; all grants if `None`.
+    pub(super) token: Option<Token>,
+    pub(super) reason: &'a str,
+    pub(super) now: bool,
+}
+
+impl Break<'_> {
+    pub(super) async fn send(
+        &self,
+        config: &ConfigArgs,
+        client: &Client,
+    ) -> Result<Broken, Failure> {
+        let Break {
+            name,
+            token,
+            reason,
+            now,
+        } = *self;
+        let broken = match token {
+            Some(token) => {
+                require_upgraded_nodes(config, name).await?;
+                client.break_grant(name, token, reason, now).await
+            }
+            None => client.break_lock(name, reason, now).await,
+        };
+        broken.map_err(|error| match (error, token) {
+            (BreakError::NothingToBreak, Some(token)) => Failure::new(
+                exit::NOT_HELD,
+                format!("nobody holds {name:?} with token {token}: nothing was broken"),
+            ),
+            (BreakError::NothingToBreak, None) => {
+                Failure::new(exit::NOT_HELD, format!("nobody holds {name:?}"))
+            }
+            (error, _) => error.into(),
+        })
+    }
+}
+
+/// Refuses if a node runs a release that could not apply a break by token from the log.
+async fn require_upgraded_nodes(config: &ConfigArgs, lock: &str) -> Result<(), Failure> {
+    let nodes = survey(&config.load_for(About::Lock(lock))?).await;
+    match nodes
+        .iter()
+        .find(|it| matches!(it.facts, Facts::Unsupported))
+    {
+        Some(old) => Err(Failure::new(
+            exit::REFUSED,
+            format!(
+                "{} runs a release that cannot break by token: upgrade it, or use `lockd break` \
+                 without --token",
+                old.name()
+            ),
+        )),
+        None => Ok(()),
+    }
 }

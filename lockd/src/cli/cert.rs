@@ -29,7 +29,7 @@ enum Command {
 
 /// Puts new certificates in the place of old ones, for the same keys, names and rights
 ///
-/// A program reads its new certificate when it gets a SIGHUP, and goes on meanwhile.
+/// Nodes, gateways and agents notice the new file within seconds, without a restart.
 #[derive(Debug, clap::Args)]
 struct RenewArgs {
     /// The directory that `lockd init` made, with the authority's key in it
@@ -71,7 +71,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         ));
     }
     text.push_str(
-        "now:           put each in the place of the old one, and send its program a SIGHUP\n",
+        "now:           put each in the place of the old one; servers reload it by themselves\n",
     );
     output::print(&text)?;
     Ok(ExitCode::SUCCESS)

@@ -74,7 +74,7 @@ fn explain_client(path: &Path) -> Result<Table, Failure> {
     Ok(table)
 }
 
-/// The client's certificate, if its key goes with it.
+/// The client's certificate, if its key goes with it and it has a client's role.
 fn check_identity(
     path: &Path,
     config: &ClientConfig,
@@ -90,12 +90,34 @@ fn check_identity(
         );
         Failure::usage(message)
     })?;
+    if let Some(problem) = chain.first().and_then(unfit_for_clients) {
+        return Err(Failure::usage(format!(
+            "{}: `certificate` for cell {} {problem}: a client needs the usage clientAuth, and \
+             exactly one DNS name NAME.client.lockd.internal or NAME.operator.lockd.internal \
+             (docs/credentials.md)",
+            path.display(),
+            config.cell
+        )));
+    }
     Ok(chain)
+}
+
+/// Says why nodes would refuse this certificate from a client, whoever has signed it.
+fn unfit_for_clients(certificate: &CertificateDer<'_>) -> Option<&'static str> {
+    match Subject::of(certificate).role {
+        None => return Some("has no role in a cell"),
+        Some(Role::Node(_)) => return Some("is a node's"),
+        Some(Role::Client(_) | Role::Operator(_)) => {}
+    }
+    let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
+    let usages = parsed.extended_key_usage().ok()??;
+    (!usages.value.client_auth).then_some("is not for clients")
 }
 
 fn explain_node(path: &Path) -> Result<Table, Failure> {
     let config = NodeConfig::load(path).map_err(Failure::usage)?;
     server::check(&config).map_err(Failure::usage)?;
+    tls::verify_own(&config).map_err(Failure::usage)?;
     super::console::of_node(path, &config)?;
     let chain = tls::certificates(&config.certificate).map_err(Failure::usage)?;
     let mut table = head(path, Kind::Node);
@@ -137,7 +159,7 @@ fn explain_certificate(table: &mut Table, chain: &[CertificateDer<'_>]) {
         Some(Role::Operator(name)) => {
             format!("the operator {name:?}, who may change members and break locks")
         }
-        None => "no role in a cell: it was not made by `lockd`".to_owned(),
+        None => "no role in a cell".to_owned(),
     };
     table.row(["certificate of".to_owned(), speaks_for]);
     let Rights { take, read } = rights;

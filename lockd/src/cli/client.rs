@@ -1,19 +1,27 @@
-//! `lockd client`: makes and revokes identities of further clients and operators.
+//! `lockd client`: makes, lists, exports and revokes identities of further clients and operators.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::SystemTime;
 
-use lockd_client::Cells;
 use lockd_protocol::CellId;
 use lockd_protocol::rights::{LockRights, Rights};
 use lockd_protocol::roles::Role;
+use serde_json::{Value, json};
 
+use super::audit;
+use super::config::ConfigArgs;
 use super::exit::Failure;
-use super::{audit, output};
-use crate::identities;
+use super::output::{self, Table};
+use crate::identities::{self, Revocations};
 use crate::init::InitError;
+use crate::register::{Entry, Register};
+use crate::{cell_directory, revoked_names};
 
-/// Makes identities for further clients, and takes them back
+/// Digits of a serial number in a table.
+const SERIAL_DIGITS: usize = 8;
+
+/// Adds, lists, exports and revokes the identities of clients
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     #[command(subcommand)]
@@ -23,6 +31,8 @@ pub(super) struct Args {
 #[derive(Debug, clap::Subcommand)]
 enum Command {
     Add(AddArgs),
+    Ls(LsArgs),
+    Export(ExportArgs),
     Revoke(RevokeArgs),
 }
 
@@ -46,18 +56,47 @@ struct AddArgs {
     operator: bool,
 }
 
-/// Revokes a certificate, so that the nodes refuse it
+/// Lists the certificates that the cell's authority has issued
+#[derive(Debug, clap::Args)]
+struct LsArgs {
+    /// The directory that `lockd init` made
+    dir: PathBuf,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// Prints a client's whole identity as the value of the environment variable LOCKD_IDENTITY
+///
+/// The value contains the private key: keep it in a store for secrets.
+#[derive(Debug, clap::Args)]
+struct ExportArgs {
+    /// The directory that `lockd init` made, with NAME; or the client's own directory
+    #[arg(conflicts_with = "config")]
+    dir: Option<PathBuf>,
+    /// The client's name
+    name: Option<String>,
+    #[command(flatten)]
+    config: ConfigArgs,
+}
+
+/// Revokes all certificates of a name, so that the nodes refuse them
 #[derive(Debug, clap::Args)]
 struct RevokeArgs {
     /// The directory that `lockd init` made, with the authority's key in it
     dir: PathBuf,
-    /// Whose: the name of the directory there that has its `cert.pem`
+    /// The name, as `lockd client ls` shows it. Its files are not needed
     name: String,
+    /// Revoke the name although the register does not have it
+    #[arg(long)]
+    unlisted: bool,
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     match &args.command {
         Command::Add(args) => add(args),
+        Command::Ls(args) => ls(args),
+        Command::Export(args) => export(args),
         Command::Revoke(args) => revoke(args),
     }
 }
@@ -85,30 +124,110 @@ fn add(args: &AddArgs) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
+fn ls(args: &LsArgs) -> Result<ExitCode, Failure> {
+    let revocations = Revocations::load(&args.dir, cell(&args.dir)?).map_err(failure)?;
+    let revoked = revocations.serials();
+    let mut register = Register::load_with_files(&args.dir).map_err(failure)?;
+    register
+        .entries
+        .sort_by(|one, other| one.name.cmp(&other.name));
+    // Times in this format compare as text.
+    let now = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
+    let state = |entry: &Entry| {
+        let by_serial = entry.serial().is_some_and(|it| revoked.contains(&it));
+        let by_name =
+            !entry.is_node() && revoked_names::is_revoked(&revoked, &entry.name, entry.generation);
+        match (by_serial || by_name, entry.expires < now) {
+            (true, _) => "revoked",
+            (false, true) => "expired",
+            (false, false) => "valid",
+        }
+    };
+    if args.json {
+        let entries = register.entries.iter().map(|entry| {
+            let mut value = json!(entry);
+            value["state"] = state(entry).into();
+            value
+        });
+        output::print_json(&Value::Array(entries.collect()))?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let mut table = Table::new([
+        "NAME", "ROLE", "STATE", "ISSUED", "EXPIRES", "SERIAL", "LOCKS",
+    ]);
+    let date = |time: &str| time.split('T').next().unwrap_or(time).to_owned();
+    for entry in &register.entries {
+        table.row([
+            entry.name.clone(),
+            entry.role.clone(),
+            state(entry).to_owned(),
+            entry.issued.as_deref().map_or_else(|| "?".to_owned(), date),
+            date(&entry.expires),
+            entry.serial.chars().take(SERIAL_DIGITS).collect(),
+            match &entry.locks {
+                _ if entry.is_node() => "-".to_owned(),
+                Some(patterns) => patterns.join(" "),
+                None => "all".to_owned(),
+            },
+        ]);
+    }
+    let mut text = table.render();
+    if !register.complete {
+        text.push_str(
+            "the register is younger than the cell, so certificates may be missing; `lockd client \
+             revoke` works for them too\n",
+        );
+    }
+    output::print(&text)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+fn export(args: &ExportArgs) -> Result<ExitCode, Failure> {
+    let config = match (&args.dir, &args.name) {
+        (Some(dir), Some(name)) => ConfigArgs::of(dir.join(name).join(identities::CLIENT_FILE)),
+        (Some(file), None) if file.is_file() => ConfigArgs::of(file.clone()),
+        (Some(home), None) => ConfigArgs::of(home.join(identities::CLIENT_FILE)),
+        (None, _) => args.config.clone(),
+    };
+    output::print(&format!("{}\n", config.load_cells()?.to_identity()))?;
+    Ok(ExitCode::SUCCESS)
+}
+
 fn revoke(args: &RevokeArgs) -> Result<ExitCode, Failure> {
-    let revoked = identities::revoke(&args.dir, cell(&args.dir)?, &args.name);
-    let places = revoked.map_err(failure)?;
-    audit::note(&args.dir);
-    let mut text = String::new();
-    for place in places {
+    let RevokeArgs {
+        dir,
+        name,
+        unlisted,
+    } = args;
+    let revoked = identities::revoke_name(dir, cell(dir)?, name, *unlisted).map_err(failure)?;
+    audit::note(dir);
+    let mut text = match revoked.known {
+        0 => format!(
+            "revoked:       the name {name:?}, of which no certificate is known here: check the \
+             spelling, and upgrade nodes whose list `lockd status --wide` does not show\n"
+        ),
+        known => format!("revoked:       all certificates of {name:?} ({known} known)\n"),
+    };
+    for place in revoked.written {
         text.push_str(&format!("written:       {}\n", place.display()));
     }
     text.push_str(
-        "now:           put it beside `node.toml` of every node, and send each node a SIGHUP\n",
+        "now:           put it beside `node.toml` of every node; `lockd status` warns until all \
+         have the same list\n",
     );
     output::print(&text)?;
     Ok(ExitCode::SUCCESS)
 }
 
 pub(super) fn cell(dir: &Path) -> Result<CellId, Failure> {
-    let operator = Cells::load_own(dir.join("operator/client.toml"));
-    Ok(operator.map_err(Failure::usage)?.cell)
+    cell_directory::cell_id(dir).map_err(failure)
 }
 
 pub(super) fn failure(error: InitError) -> Failure {
     match error {
         InitError::ClientName(_)
         | InitError::Taken(_)
+        | InitError::NotIssued(_)
         | InitError::Read { .. }
         | InitError::Unusable { .. } => Failure::usage(error),
         error => Failure::other(error),

@@ -1,14 +1,13 @@
 //! Finding the client's configuration, and connecting with it.
 
 use std::convert::Infallible;
-use std::io::IsTerminal as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use lockd_client::{Cells, Client, ClientBuilder, ClientConfig, ConfigSource};
-use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::exit::Failure;
+use crate::reload::Reloads;
 
 /// How often a program that runs for long looks whether it has a new certificate.
 const READ_AGAIN: Duration = Duration::from_secs(60 * 60);
@@ -100,43 +99,17 @@ impl ConfigArgs {
         }
     }
 
-    /// The same at each of these SIGHUPs, which the log tells.
-    pub(super) async fn read_on_hangup(
-        &self,
-        hangups: Option<Signal>,
-        client: &Client,
-    ) -> Infallible {
-        let Some(mut hangups) = hangups else {
-            return std::future::pending().await;
-        };
-        loop {
-            hangups.recv().await;
-            let reloaded = self.load_cells().and_then(|cells| {
-                let reloaded = client.reload_cells(cells);
-                reloaded.map_err(Failure::usage)
-            });
-            match reloaded {
-                Ok(()) => tracing::info!("read the configuration again"),
-                Err(error) => {
-                    let error = error.message;
-                    tracing::error!(error, "the configuration stays as it was");
-                }
-            }
-        }
+    /// Starts to watch the files of the configuration, and to handle SIGHUP. Needs a runtime.
+    pub(super) fn reloads(&self) -> Result<Reloads, Failure> {
+        Ok(match self.source()? {
+            ConfigSource::File(path) => Reloads::of_client(path),
+            _ => Reloads::of_files(Vec::new()),
+        })
     }
 
     /// A client that only asks questions.
     pub(super) async fn observer(&self) -> Result<Client, Failure> {
         let client = self.client()?.without_session();
         Ok(client.connect().await?)
-    }
-}
-
-/// Each SIGHUP from now on. At a terminal there is none: the signal ends the program, as it does
-/// others.
-pub(super) fn hangups() -> Option<Signal> {
-    match std::io::stdin().is_terminal() {
-        true => None,
-        false => signal(SignalKind::hangup()).ok(),
     }
 }

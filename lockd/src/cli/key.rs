@@ -1,12 +1,19 @@
 //! `lockd key`: another key for the tickets of a cell.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::{Duration, Instant};
 
 use super::client::{cell, failure};
 use super::exit::Failure;
-use super::{audit, output};
-use crate::ticket_keys::{Step, rotate};
+use super::survey::{Facts, Node, survey};
+use super::{audit, output, run_async};
+use crate::cell_directory;
+use crate::init::TICKET_KEY_FILE;
+use crate::ticket_keys::{Step, line_for_gateways, rotate, signing_key};
+
+/// How long nodes get to notice a key that was just put in place.
+const RELOAD_TIME: Duration = Duration::from_secs(4);
 
 /// Replaces the key that signs tickets
 #[derive(Debug, clap::Args)]
@@ -34,6 +41,9 @@ struct RotateArgs {
     /// The third step: tickets of the old key are refused
     #[arg(long, conflicts_with = "sign")]
     finish: bool,
+    /// Finish although a node signs with the old key, or does not answer
+    #[arg(long, requires = "finish")]
+    force: bool,
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
@@ -41,27 +51,77 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let (step, now) = match (args.sign, args.finish) {
         (true, _) => (
             Step::Sign,
-            "put the key beside `node.toml` of every node that `lockd member ls` shows, and send \
-             each a SIGHUP; then go on with --finish",
+            "put the key beside `node.toml` of every node that `lockd member ls` shows; then go on \
+             with --finish",
         ),
         (_, true) => (
             Step::Finish,
-            "put the line `ticket_keys` into the `client.toml` of each gateway, and send it a \
-             SIGHUP",
+            "put this line into the `client.toml` of each gateway",
         ),
         _ => (
             Step::Announce,
-            "put the line `ticket_keys` into the `client.toml` of each gateway, and send it a \
-             SIGHUP; then go on with --sign",
+            "put this line into the `client.toml` of each gateway; then go on with --sign",
         ),
     };
-    let changed = rotate(&args.dir, cell(&args.dir)?, step).map_err(failure)?;
+    let cell = cell(&args.dir)?;
+    let mut text = String::new();
+    if step == Step::Finish
+        && !args.force
+        && let Some(key) = signing_key(&args.dir, cell).map_err(failure)?
+    {
+        text = check_signers(&args.dir, &key)?;
+    }
+    let changed = rotate(&args.dir, cell, step).map_err(failure)?;
     audit::note(&args.dir);
-    let written = changed.iter();
-    let written = written.map(|path| format!("written:       {}\n", path.display()));
-    output::print(&format!(
-        "{}now:           {now}\n",
-        written.collect::<String>()
-    ))?;
+    for path in changed {
+        text.push_str(&format!("written:       {}\n", path.display()));
+    }
+    text.push_str(&format!("now:           {now}\n"));
+    if step != Step::Sign {
+        text.push_str(&(line_for_gateways(&args.dir).map_err(failure)? + "\n"));
+    }
+    output::print(&text)?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Refuses if a node may still sign with another key than `key`: when it leads, gateways would
+/// refuse every ticket. Returns a line for each thing that could not be checked.
+fn check_signers(dir: &Path, key: &str) -> Result<String, Failure> {
+    let config = cell_directory::inspector(dir).map_err(failure)?;
+    let nodes = run_async(async {
+        let end = Instant::now() + RELOAD_TIME;
+        loop {
+            let nodes = survey(&config).await;
+            let mut keys = nodes.iter().filter_map(Node::ticket_key);
+            if keys.all(|used| used == key) || Instant::now() >= end {
+                return Ok(nodes);
+            }
+            tokio::time::sleep(RELOAD_TIME / 8).await;
+        }
+    })?;
+    // The authority's key is often kept on a machine without access to the cell.
+    if nodes.iter().all(|node| node.status.is_err()) {
+        let line = "not checked:   no node answers; first see that `lockd status` does not warn";
+        return Ok(format!("{line}\n"));
+    }
+    let (mut problems, mut unchecked) = (Vec::new(), String::new());
+    for node in &nodes {
+        let name = node.name();
+        match (&node.facts, node.ticket_key()) {
+            (_, Some(used)) if used == key => {}
+            (_, Some(_)) => problems.push(format!("{name} signs with the old key")),
+            (Facts::Unsupported, _) => unchecked.push_str(&format!(
+                "not checked:   {name} runs an earlier release, which needs a SIGHUP\n"
+            )),
+            _ => problems.push(format!("{name} does not say which key it signs with")),
+        }
+    }
+    match problems.is_empty() {
+        true => Ok(unchecked),
+        false => Err(Failure::usage(format!(
+            "{}: put {} beside `node.toml` there and try again, or give --force",
+            problems.join(", "),
+            dir.join(TICKET_KEY_FILE).display()
+        ))),
+    }
 }

@@ -3,6 +3,7 @@
 //! * `exit`: exit codes, and errors as one line on stderr.
 //! * `config`: finding `client.toml`, and connecting with it. `check_config` explains such a file.
 //! * `output`: tables and JSON. `reading`: where a listing comes from. `labels`: of sessions.
+//! * `survey`: asks every node, for `status`, `key` and `break`.
 //! * `audit`: notes what was done with a cell's keys.
 //! * `mistakes`: what is wrong with the flags, and what would be right.
 //! * `lock` runs a command under a lock.
@@ -37,6 +38,7 @@ mod restore;
 mod serve;
 mod sessions;
 mod status;
+mod survey;
 mod watch;
 mod who;
 
@@ -198,6 +200,8 @@ mod tests {
             include_str!("../../../docs/agent.md"),
             include_str!("../../../docs/cli.md"),
             include_str!("../../../docs/clients.md"),
+            include_str!("../../../docs/credentials.md"),
+            include_str!("../../../docs/kubernetes.md"),
             include_str!("../../../docs/operations.md"),
             include_str!("../../../docs/quickstart.md"),
         ];

@@ -3,8 +3,9 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use lockd_client::protocol::client::Status;
-use lockd_client::{ClientConfig, files, probe, probe_with_certificate};
+use lockd_client::protocol::client::{REPORT_PAUSE_MS, Status};
+use lockd_client::{ClientConfig, files, probe};
+use lockd_protocol::Millis;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
@@ -13,10 +14,8 @@ use super::exit::{self, Failure};
 use super::output::{self, Table};
 use super::reading::span_to_text;
 use super::run_async;
+use super::survey::{Node, ask_all, differences, fingerprint, newest, survey};
 use crate::validity::Validity;
-
-/// How long a node gets to answer.
-const PATIENCE: Duration = Duration::from_secs(3);
 
 /// Shows how every node of the cell is
 #[derive(Debug, clap::Args)]
@@ -37,33 +36,37 @@ pub(super) struct Args {
     json: bool,
 }
 
-/// What one address said.
-struct Node {
-    address: String,
-    status: Result<Status, Failure>,
-    /// Until when the certificate is good that it has shown.
-    certificate: Option<Validity>,
+/// Returns the warning about a node's certificate, if it expires soon.
+fn expiry_warning(node: &Node) -> Option<String> {
+    node.certificate?
+        .warning(&format!("the certificate of {}", node.name()))
 }
 
-impl Node {
-    /// What is to be said of its certificate.
-    fn warning(&self) -> Option<String> {
-        let node = self.status.as_ref().ok()?.node;
-        self.certificate?
-            .warning(&format!("the certificate of node {node}"))
-    }
+/// Returns for how much longer a restored cell grants nothing, as this node knows it.
+fn pause(node: &Node) -> Option<Millis> {
+    let left = node.fact(REPORT_PAUSE_MS)?.parse().ok();
+    left.map(Millis).filter(|left| left.0 > 0)
+}
+
+fn pause_warning(nodes: &[Node]) -> Option<String> {
+    // Only the leader counts the time down.
+    let left = span_to_text(nodes.iter().filter_map(pause).min()?);
+    Some(format!(
+        "paused: the cell grants nothing for another {left} after a restore; `lockd end-pause` \
+         ends the pause"
+    ))
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let config = args.config.load()?;
     let nodes = run_async(async {
         Ok(match &args.node {
-            Some(address) => ask_all(&config, std::slice::from_ref(address), PATIENCE).await,
-            None => survey(&config, PATIENCE).await,
+            Some(address) => ask_all(&config, std::slice::from_ref(address)).await,
+            None => survey(&config).await,
         })
     })?;
     match args.json {
-        true => output::print_json(&Value::Array(nodes.iter().map(to_json).collect()))?,
+        true => output::print_json(&Value::Array(all_to_json(&nodes)))?,
         false => {
             let mut text = to_text(&nodes, args.wide);
             text.extend(all_warnings(&nodes, &config));
@@ -79,11 +82,16 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
 
 /// What all nodes say, as JSON.
 pub(super) async fn all(config: &ClientConfig) -> Vec<Value> {
-    let nodes = survey(config, PATIENCE).await;
-    nodes.iter().map(to_json).collect()
+    all_to_json(&survey(config).await)
 }
 
-/// What is to be said of the certificates of nodes, of this client and of the authority: lines.
+fn all_to_json(nodes: &[Node]) -> Vec<Value> {
+    let mut of_cell = differences(nodes);
+    of_cell.extend(pause_warning(nodes));
+    nodes.iter().map(|node| to_json(node, &of_cell)).collect()
+}
+
+/// Returns lines about expiring certificates, and about credentials that differ between nodes.
 fn all_warnings(nodes: &[Node], config: &ClientConfig) -> Vec<String> {
     let of = |pem: &[u8], whose: &str| {
         let chain = files::certificates(pem).unwrap_or_default();
@@ -92,27 +100,16 @@ fn all_warnings(nodes: &[Node], config: &ClientConfig) -> Vec<String> {
         warnings.collect::<Vec<_>>()
     };
     let own = of(&config.certificate, "the certificate of this client");
-    let renewable = nodes.iter().filter_map(Node::warning).chain(own);
+    let renewable = nodes.iter().filter_map(expiry_warning).chain(own);
     let renewable =
         renewable.map(|warning| format!("{warning}: renew it with `lockd cert renew`\n"));
     let authority = of(&config.ca, "the certificate of the cell's authority");
-    let authority = authority.iter().map(|warning| format!("{warning}\n"));
-    renewable.chain(authority).collect()
-}
-
-/// Asks the configured nodes, then the members that they name. Configured nodes that are silent and
-/// no members are left out, unless none answers.
-async fn survey(config: &ClientConfig, patience: Duration) -> Vec<Node> {
-    let mut nodes = ask_all(config, &config.nodes, patience).await;
-    let Some(newest) = newest(&nodes) else {
-        return nodes;
-    };
-    let members: Vec<String> = newest.members.iter().map(|(_, a)| a.clone()).collect();
-    nodes.retain(|node| node.status.is_ok() || members.contains(&node.address));
-    let unasked = |address: &&String| nodes.iter().all(|node| node.address != **address);
-    let others: Vec<String> = members.iter().filter(unasked).cloned().collect();
-    nodes.extend(ask_all(config, &others, patience).await);
-    nodes
+    let others = authority
+        .into_iter()
+        .chain(differences(nodes))
+        .chain(pause_warning(nodes));
+    let others = others.map(|warning| format!("{warning}\n"));
+    renewable.chain(others).collect()
 }
 
 /// The status of the leader, as soon as it answers. Otherwise that of the node with the newest
@@ -150,36 +147,6 @@ pub(super) async fn ask_leader(
         let nobody = "no node knows the members of the cell";
         failure.unwrap_or_else(|| Failure::new(exit::UNREACHABLE, nobody))
     })
-}
-
-/// The status with the newest membership, preferably the leader's.
-fn newest(nodes: &[Node]) -> Option<&Status> {
-    let statuses = nodes.iter().filter_map(|node| node.status.as_ref().ok());
-    let known = statuses.filter(|status| !status.members.is_empty());
-    known.max_by_key(|status| (status.epoch, status.leading))
-}
-
-async fn ask_all(config: &ClientConfig, addresses: &[String], patience: Duration) -> Vec<Node> {
-    let mut asking = JoinSet::new();
-    for (at, address) in addresses.iter().cloned().enumerate() {
-        let config = config.clone();
-        asking.spawn(async move {
-            let probed = probe_with_certificate(&config, &address, patience).await;
-            let (status, certificate) = match probed {
-                Ok((status, certificate)) => (Ok(status), Validity::of(&certificate)),
-                Err(error) => (Err(Failure::from(error)), None),
-            };
-            let node = Node {
-                address,
-                status,
-                certificate,
-            };
-            (at, node)
-        });
-    }
-    let mut nodes = asking.join_all().await;
-    nodes.sort_by_key(|(at, _)| *at);
-    nodes.into_iter().map(|(_, node)| node).collect()
 }
 
 /// A cell with a leader is well enough to be used.
@@ -236,8 +203,23 @@ fn to_table(nodes: &[Node]) -> Table {
 
 fn to_wide_table(nodes: &[Node]) -> Table {
     let mut table = Table::new([
-        "NODE", "ADDRESS", "ROLE", "EPOCH", "ROUND", "DECIDED", "APPLIED", "SNAPSHOT", "LOG",
-        "DAMAGED", "REPAIRED", "SESSIONS", "LOCKS", "UPTIME", "VERSION",
+        "NODE",
+        "ADDRESS",
+        "ROLE",
+        "EPOCH",
+        "ROUND",
+        "DECIDED",
+        "APPLIED",
+        "SNAPSHOT",
+        "LOG",
+        "DAMAGED",
+        "REPAIRED",
+        "SESSIONS",
+        "LOCKS",
+        "UPTIME",
+        "VERSION",
+        "TICKET-KEY",
+        "REVOKED",
     ]);
     for node in nodes {
         match &node.status {
@@ -257,6 +239,9 @@ fn to_wide_table(nodes: &[Node]) -> Table {
                 status.locks.to_string(),
                 span_to_text(status.uptime),
                 status.program.clone(),
+                node.ticket_key()
+                    .map_or_else(|| "?".to_owned(), fingerprint),
+                node.revocations().unwrap_or_else(|| "?".to_owned()),
             ]),
             Err(failure) => table.row(silent(node, failure, nodes)),
         }
@@ -277,7 +262,9 @@ fn silent(node: &Node, failure: &Failure, nodes: &[Node]) -> [String; 3] {
     [id, node.address.clone(), how.to_owned()]
 }
 
-fn to_json(node: &Node) -> Value {
+fn to_json(node: &Node, of_cell: &[String]) -> Value {
+    let mut warnings = Vec::from_iter(expiry_warning(node));
+    warnings.extend_from_slice(of_cell);
     match &node.status {
         Ok(status) => json!({
             "address": node.address,
@@ -301,7 +288,11 @@ fn to_json(node: &Node) -> Value {
             "uptime_ms": status.uptime.0,
             "version": status.program,
             "certificate_expires": node.certificate.map(Validity::to_rfc3339),
-            "warnings": node.warning().into_iter().collect::<Vec<_>>(),
+            "ticket_key": node.ticket_key(),
+            "revoked": node.fact("revoked").and_then(|count| count.parse::<u64>().ok()),
+            "revocation_list": node.fact("revocation_list"),
+            "pause_ms": pause(node).map(|left| left.0),
+            "warnings": warnings,
         }),
         Err(failure) => json!({ "address": node.address, "error": failure.message }),
     }

@@ -22,6 +22,12 @@ pub enum InitError {
     /// The name is taken.
     #[error("{0} exists: give another name, it never overwrites an identity")]
     Taken(PathBuf),
+    /// No certificate of this name is known.
+    #[error(
+        "no certificate of {0:?} is in the register, and there is no {0}/cert.pem: `lockd client \
+         ls` shows the names; --unlisted revokes a client's name anyway"
+    )]
+    NotIssued(String),
     /// Two nodes share an address.
     #[error("address {0} is given twice")]
     Address(HostPort),

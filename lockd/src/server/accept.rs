@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::crowd::{Crowd, Guests};
 use super::dial::{expired, is_of_tls};
 use super::incarnations::Refusal;
-use super::revoked::close_when_revoked;
+use super::revoked::{close_as_revoked, close_when_any_is_revoked, serials_of};
 use super::shell::Shell;
 use super::subject::Subject;
 use super::transport::{protocol_of, speaks_of_addresses};
@@ -96,7 +96,12 @@ async fn serve_connection(shell: Rc<Shell>, incoming: Incoming, turn: OwnedSemap
         tracing::warn!(%address, "the certificate of a client has expired on {at}");
         return connection.close(transport::CLOSE_EXPIRED, format!("on {at}").as_bytes());
     }
-    let revocable = close_when_revoked(shell.revoked(), connection.clone(), serial);
+    // TLS has checked the serial number only, not the name.
+    let serials = serials_of(&connection, role.as_ref(), serial);
+    if shell.revoked().borrow().has_any(&serials) {
+        return close_as_revoked(&connection);
+    }
+    let revocable = close_when_any_is_revoked(shell.revoked(), connection.clone(), serials);
     spawn_local(revocable);
     let protocol = protocol_of(&connection);
     let speaks = |alpn: &[u8]| protocol.as_deref() == Some(alpn);
@@ -140,7 +145,8 @@ fn tell_failure(address: SocketAddr, error: &ConnectionError) {
     if let Some(reason) = expired(error) {
         tracing::warn!(%address, reason, "a handshake failed");
     } else if is_of_tls(error) {
-        let message = "a handshake failed: the other side is not of this cell's authority";
+        let message =
+            "a handshake failed: the other side is not of this cell's authority, or is revoked";
         tracing::warn!(%address, %error, message);
     } else {
         tracing::info!(%address, %error, "a handshake failed");

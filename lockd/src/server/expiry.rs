@@ -20,16 +20,19 @@ pub(super) async fn warn_in_time(config: NodeConfig) {
     loop {
         let files = config.clone();
         // No file is touched on the loop's thread.
-        let looked = spawn_blocking(move || {
-            let renew = "make a new one with `lockd cert renew`";
-            warn(&files.certificate, "the node's certificate", renew);
-            let sign = "have the authority sign a new one with its key";
-            warn(&files.ca, "the authority's certificate", sign);
-        });
+        let looked = spawn_blocking(move || warn_now(&files));
         // One that cannot be read is complained of where it is needed.
         let _ = looked.await;
         sleep(DAY).await;
     }
+}
+
+/// Reads the certificates, and logs their warnings.
+pub(super) fn warn_now(config: &NodeConfig) {
+    let renew = "make a new one with `lockd cert renew`";
+    warn(&config.certificate, "the node's certificate", renew);
+    let sign = "have the authority sign a new one with its key";
+    warn(&config.ca, "the authority's certificate", sign);
 }
 
 fn warn(path: &Path, whose: &str, remedy: &str) {
@@ -42,12 +45,12 @@ fn warn(path: &Path, whose: &str, remedy: &str) {
         match validity.is_over() {
             true => tracing::error!(
                 %path,
-                "{warning}: other nodes and clients refuse this one; {remedy}, put it in its \
-                 place and send this process a SIGHUP"
+                "{warning}: other nodes and clients refuse this one; {remedy} and put it in its \
+                 place"
             ),
             false => tracing::warn!(
                 %path,
-                "{warning}: {remedy}, put it in its place and send this process a SIGHUP"
+                "{warning}: {remedy} and put it in its place"
             ),
         }
     }

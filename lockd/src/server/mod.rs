@@ -40,7 +40,6 @@ mod verdict;
 mod worker;
 
 use std::future::Future;
-use std::io::IsTerminal as _;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -56,12 +55,13 @@ use lockd_protocol::ticket::Signer;
 use paxos::store::{FileStore, StoreError};
 use paxos::{Config, Replica, Timing};
 use ring::rand::{SecureRandom as _, SystemRandom};
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Notify, watch};
 use tokio::task::{LocalSet, spawn_local};
 
 use crate::limits::BATCH_WAIT;
 use crate::monitoring::Site;
+use crate::reload::Reloads;
 use addresses::AddressBook;
 use compactor::Compactor;
 use config::{ConfigError, NodeConfig};
@@ -184,10 +184,8 @@ pub fn serve_config(
     console: Option<Arc<dyn Site>>,
     ready: impl FnOnce(SocketAddr),
 ) -> Result<(), ServeError> {
-    // At a terminal the signal says that it was closed, and ends the node with it.
-    let renews = !std::io::stdin().is_terminal();
     let edges = Edges {
-        renews,
+        renews: true,
         console,
         ..Edges::default()
     };
@@ -225,7 +223,7 @@ struct Opened {
 
 /// What differs between a node in a process of its own, and one inside a program or a test.
 struct Edges {
-    /// On SIGHUP it reads its certificates again.
+    /// The node has a process of its own: it handles SIGHUP, and reports to systemd.
     renews: bool,
     /// Drives its socket.
     driver: Arc<dyn quinn::Runtime>,
@@ -252,12 +250,9 @@ fn run_with(
         .enable_all()
         .build()?;
     // Received from the start: the log may take long to read, and the signal would end the node.
-    let hangups = {
+    let reloads = {
         let _inside = runtime.enter();
-        edges
-            .renews
-            .then(|| signal(SignalKind::hangup()))
-            .transpose()?
+        renewal::watch(config, edges.renews)
     };
     let tls = NodeTls::load(config)?;
     let signer = load_signer(config)?;
@@ -273,7 +268,7 @@ fn run_with(
     let shutdown = stop.as_mut();
     let opened = Opened { store, core };
     let tasks = LocalSet::new();
-    let node = run_node(config, tls, hangups, edges, opened, ready, shutdown);
+    let node = run_node(config, tls, reloads, edges, opened, ready, shutdown);
     let ended = tasks.block_on(&runtime, node);
     // The names of peers may still be looked up, which can take long.
     drop(tasks);
@@ -340,7 +335,7 @@ fn make_core(config: &NodeConfig, store: &FileStore, signer: Signer) -> Result<C
 async fn run_node(
     config: &NodeConfig,
     tls: NodeTls,
-    hangups: Option<Signal>,
+    reloads: Reloads,
     edges: Edges,
     opened: Opened,
     ready: impl FnOnce(SocketAddr),
@@ -380,15 +375,16 @@ async fn run_node(
     let met = PeerIncarnations::new(peers);
     let shell = Shell::new(core, wake, threads, links, met, tls.revoked, monitoring);
     let shell = Rc::new(shell);
-    if let Some(hangups) = hangups {
-        let (config, shell, endpoint) = (config.clone(), shell.clone(), endpoint.clone());
-        spawn_local(renewal::renew_on_hangup(hangups, config, shell, endpoint));
-    }
+    let renewing = renewal::keep_current(reloads, config.clone(), shell.clone(), endpoint.clone());
+    spawn_local(renewing);
     spawn_local(expiry::warn_in_time(config.clone()));
     spawn_local(accept::accept_connections(shell.clone(), endpoint.clone()));
     spawn_local(peers::dialling::dial_members(shell.clone()));
     tracing::info!(node = config.node, cell = %config.cell(), %address, "listening");
     ready(address);
+    if edges.renews {
+        crate::supervisor::notify_ready();
+    }
     let ended = shell.run(shutdown).await;
     endpoint.close(transport::CLOSE_STOPPING, b"the node stops");
     // Lets the farewells leave; a peer that does not answer is not waited for.

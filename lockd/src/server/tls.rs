@@ -5,12 +5,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use lockd_client::files;
+use lockd_protocol::NodeId;
 use lockd_protocol::limits::{CLIENT_ALPN, PEER_ALPN, PEER_ALPN_WITH_ADDRESSES, SESSION_TICKETS};
 use lockd_protocol::roles::Role;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
-use rustls::client::{Resumption, WebPkiServerVerifier};
+use rustls::client::danger::ServerCertVerifier as _;
+use rustls::client::{Resumption, VerifierBuilderError, WebPkiServerVerifier};
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, UnixTime};
+use rustls::pki_types::{
+    CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName, UnixTime,
+};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig, version::TLS13};
 
@@ -36,7 +40,8 @@ pub enum TlsError {
     /// The certificate has another role.
     #[error(
         "{path}: the certificate is {found}, but the configuration says node {wanted}: use the \
-         files that `lockd init` made for that node"
+         files that `lockd init` made for that node, or a certificate with the DNS names \
+         node.lockd.internal and {wanted}.node.lockd.internal (docs/credentials.md)"
     )]
     WrongRole {
         path: PathBuf,
@@ -108,7 +113,10 @@ impl Trust {
                 error @ (CertificateError::Revoked | CertificateError::UnknownRevocationStatus),
             )) = verifier.verify_client_cert(own, chain, UnixTime::now())
         {
-            let reason = format!("by this list the node's own certificate is not good: {error}");
+            let reason = format!(
+                "by this list the node's own certificate is not good: {error}; the file needs a \
+                 list from each authority of the chain"
+            );
             return Err(crl_error(config, reason));
         }
         let mut server = ServerConfig::builder_with_provider(provider)
@@ -150,6 +158,46 @@ impl Trust {
         peer.alpn_protocols = of_peers();
         peer.resumption = Resumption::disabled();
         Ok(peer)
+    }
+}
+
+/// Verifies the node's certificate as its peers and clients will: as a server's and as a client's.
+/// An expired one passes, because its expiry is reported separately.
+pub(crate) fn verify_own(config: &NodeConfig) -> Result<(), TlsError> {
+    let trust = Trust::load(config)?;
+    let Some((own, chain)) = trust.chain.split_first() else {
+        return Ok(());
+    };
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let no_verifier = |error: VerifierBuilderError| TlsError::Unusable(error.to_string());
+    let of_servers =
+        WebPkiServerVerifier::builder_with_provider(trust.roots.clone(), provider.clone());
+    let of_servers = of_servers.build().map_err(no_verifier)?;
+    let of_clients = WebPkiClientVerifier::builder_with_provider(trust.roots.clone(), provider);
+    let of_clients = of_clients.build().map_err(no_verifier)?;
+    let verify = |name: String| {
+        let name =
+            ServerName::try_from(name).map_err(|it| rustls::Error::General(it.to_string()))?;
+        of_servers.verify_server_cert(own, chain, &name, &[], UnixTime::now())?;
+        of_clients
+            .verify_client_cert(own, chain, UnixTime::now())
+            .map(drop)
+    };
+    let names = Role::Node(NodeId(config.node)).dns_names();
+    match names.iter().cloned().try_for_each(verify) {
+        Ok(())
+        | Err(rustls::Error::InvalidCertificate(
+            CertificateError::Expired | CertificateError::ExpiredContext { .. },
+        )) => Ok(()),
+        Err(error) => {
+            let reason = format!(
+                "peers and clients would refuse it ({error}): it needs the DNS names {}, the \
+                 usages serverAuth and clientAuth, and its intermediates up to `ca` behind it in \
+                 the file (docs/credentials.md)",
+                names.join(" and ")
+            );
+            Err(file_error(&config.certificate, reason))
+        }
     }
 }
 

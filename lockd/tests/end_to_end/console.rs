@@ -150,3 +150,34 @@ fn a_node_serves_the_console_beside_its_metrics_once_it_has_an_address_and_a_key
     assert_eq!(console.told(&take), json!({ "moved": true }));
     assert!(!nodes.log(1).contains(KEY));
 }
+
+#[test]
+fn the_console_lists_all_holders_and_breaks_one() {
+    let cell = Cell::start();
+    let console = Console::start(&cell);
+    let _holders = [(); 2].map(|()| cell.lock(&["a", "--shared"], "sleep 600"));
+    let locks = console.told(&json!({ "ask": "locks", "prefix": "" }));
+    let held_by = locks["locks"][0]["held_by"].as_array().expect("holders");
+    assert_eq!(held_by.len(), 2, "{locks}");
+    let token = &held_by[0]["token"];
+    let take = json!({ "ask": "break", "name": "a", "token": token, "reason": "x", "now": true });
+    assert_eq!(console.told(&take), json!({ "moved": true }));
+    assert_eq!(console.ask(&take).0, 502);
+    let left = console.told(&json!({ "ask": "lock", "name": "a" }));
+    assert_eq!(left["holders"].as_array().map(Vec::len), Some(1), "{left}");
+    assert_eq!(left["holders"][0]["token"], held_by[1]["token"]);
+}
+
+#[test]
+fn a_request_for_a_foreign_host_is_refused() {
+    let cell = Cell::start();
+    let console = Console::start(&cell);
+    for path in ["/", "/healthz"] {
+        let mut stream = TcpStream::connect(&console.address).expect("it listens");
+        let request = format!("GET {path} HTTP/1.1\r\nhost: other.example\r\n\r\n");
+        stream.write_all(request.as_bytes()).expect("it reads");
+        let answer = std::io::read_to_string(stream).expect("text");
+        assert!(answer.starts_with("HTTP/1.1 403"), "{answer}");
+        assert!(answer.contains("LOCKD_MONITORING_HOSTS"), "{answer}");
+    }
+}

@@ -29,6 +29,7 @@ pub(super) struct Figures {
     refusals: Family<[(&'static str, String); 1], Counter>,
     acquisitions: Histogram,
     cell_up: Gauge,
+    certificates: Family<[(&'static str, String); 1], Gauge>,
 }
 
 /// Something that is counted for as long as it is there.
@@ -59,6 +60,7 @@ impl Figures {
             // From 1 ms to 4.4 min, each four times the one before.
             acquisitions: Histogram::new(exponential_buckets(0.001, 4.0, 10)),
             cell_up: Gauge::default(),
+            certificates: Family::default(),
         }
     }
 
@@ -91,6 +93,12 @@ impl Figures {
         }
     }
 
+    /// Records when a certificate in use expires, in seconds since 1970.
+    pub(super) fn certificate_expires(&self, certificate: &str, timestamp: i64) {
+        let label = [("certificate", certificate.to_owned())];
+        self.certificates.get_or_create(&label).set(timestamp);
+    }
+
     fn registry(&self) -> Registry {
         let mut all = Registry::with_prefix("lockd_agent");
         let help = "Connections of programs now";
@@ -107,6 +115,9 @@ impl Figures {
         all.register_with_unit("acquire", help, Unit::Seconds, self.acquisitions.clone());
         let help = "Whether the cell answered when it was last asked";
         all.register("cell_up", help, self.cell_up.clone());
+        let help = "When the certificates that the agent uses expire, since 1970";
+        let ends = self.certificates.clone();
+        all.register_with_unit("certificate_expiry_timestamp", help, Unit::Seconds, ends);
         let version = vec![("version", env!("CARGO_PKG_VERSION"))];
         all.register("build", "The program", Info::new(version));
         all
@@ -158,7 +169,10 @@ async fn look_again_and_again(client: &Client, cell_up: &Gauge, seen: &Seen) -> 
     loop {
         let found = match tokio::time::timeout(AGENT_PROBE_TIME_MAX, leader_answers(client)).await {
             Ok(answer) => answer.map_err(|error| error.to_string()),
-            Err(_) => Err("no node that leads has answered".to_owned()),
+            Err(_) => Err(match client.trouble() {
+                Some(trouble) => format!("no node that leads has answered ({trouble})"),
+                None => "no node that leads has answered".to_owned(),
+            }),
         };
         cell_up.set(found.is_ok().into());
         *seen.lock().unwrap_or_else(PoisonError::into_inner) = Some(found);

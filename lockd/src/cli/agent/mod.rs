@@ -13,6 +13,7 @@
 //! * `figures`: what monitoring systems are told.
 
 mod answer;
+mod credentials;
 mod figures;
 mod hangups;
 mod holding;
@@ -38,11 +39,12 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 
 use self::answer::Answer;
+use self::credentials::Credentials;
 use self::figures::Figures;
 use self::hangups::{ConnectionId, Hangups};
 use self::keeping::Keeping;
 use self::request::{Asked, Refusal, Wanted};
-use super::config::{ConfigArgs, hangups};
+use super::config::ConfigArgs;
 use super::exit::Failure;
 use super::labels::{self, Label};
 use super::{output, run_async};
@@ -119,12 +121,20 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         let failed = |error| Failure::other(format!("cannot wait for signals: {error}"));
         let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
         let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
-        let hangups = hangups();
+        let reloads = args.config.reloads()?;
+        // Read again, now that no change can be missed.
+        let cells = args.config.load_cells()?;
+        let credentials = Credentials {
+            source: &args.config,
+            reloads,
+            current: cells.own().clone(),
+        };
+        let figures = Figures::new();
+        credentials.report_expiry(&figures);
         let builder = Client::builder().cells(cells).ttl(args.ttl);
         let builder = builder.description(description());
         let add = |client: ClientBuilder, (key, value): &Label| client.label(key, value);
         let client = args.labels.iter().fold(builder, add).connect().await?;
-        let figures = Figures::new();
         let closed = Hangups::new()
             .map_err(|error| Failure::other(format!("cannot watch connections: {error}")))?;
         let agent = Agent {
@@ -139,14 +149,15 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             Some(address) => Some(listen(address).await?),
             None => None,
         };
-        let monitored = figures.serve(metrics, agent.client.clone());
+        let monitored = figures.clone().serve(metrics, agent.client.clone());
         let (listener, bound) = listen(&args.listen).await?;
         output::print(&format!("listening on {bound}\n"))?;
+        crate::supervisor::notify_ready();
         let mut served = JoinSet::new();
         tokio::select! {
             never = agent.serve(&listener, &mut served) => match never {},
             never = monitored => match never {},
-            never = args.config.read_on_hangup(hangups, &agent.client) => match never {},
+            never = credentials.keep_current(&agent.client, &figures) => match never {},
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }

@@ -14,6 +14,7 @@ use hyper::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTE
 use hyper::{Method, Request, Response, StatusCode};
 use lockd_client::files;
 use lockd_client::protocol::client::Labels;
+use lockd_protocol::Token;
 use ring::digest::{Digest, SHA256, digest};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::Deserialize;
@@ -23,14 +24,15 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::agent::local;
+use super::break_lock::Break;
 use super::config::ConfigArgs;
 use super::exit::{self, Failure};
 use super::reading::Reader;
 use super::{ls, output, run_async, sessions, status, who};
 use crate::authority::hex;
 use crate::limits::{
-    CONSOLE_ANSWER_TIME_MAX, CONSOLE_ITEMS_MAX, CONSOLE_KEY_CHARS_MIN, CONSOLE_QUESTIONS_MAX,
-    CONSOLE_REQUEST_BYTES_MAX,
+    CONSOLE_ANSWER_TIME_MAX, CONSOLE_HOLDERS_MAX, CONSOLE_ITEMS_MAX, CONSOLE_KEY_CHARS_MIN,
+    CONSOLE_QUESTIONS_MAX, CONSOLE_REQUEST_BYTES_MAX,
 };
 use crate::listen::{Address, Listener};
 use crate::monitoring::{self, Answering, Page, Site};
@@ -144,6 +146,8 @@ enum Question {
     Gateways,
     Break {
         name: String,
+        /// The token that the page has shown; as text, because it needs 64 bits.
+        token: Option<String>,
         reason: String,
         now: bool,
     },
@@ -197,7 +201,7 @@ impl Console {
             Ok(question) => question,
             Err(error) => return refuse(StatusCode::BAD_REQUEST, &error),
         };
-        match timeout(CONSOLE_ANSWER_TIME_MAX, self.find_out(question)).await {
+        match timeout(CONSOLE_ANSWER_TIME_MAX, Box::pin(self.find_out(question))).await {
             Ok(Ok(value)) => respond(StatusCode::OK, "application/json", value.to_string().into()),
             Ok(Err(failure)) => refuse(StatusCode::BAD_GATEWAY, &failure.message),
             Err(_) => refuse(StatusCode::GATEWAY_TIMEOUT, "the cell does not answer"),
@@ -214,16 +218,8 @@ impl Console {
         let most = Some(CONSOLE_ITEMS_MAX);
         match question {
             Question::Nodes => Ok(Value::Array(status::all(&self.config.load()?).await)),
-            Question::Locks { prefix } => {
-                let page = self.reader().await?.locks(&prefix, None, most).await?;
-                let locks: Vec<Value> = page.items.iter().map(ls::to_json).collect();
-                Ok(json!({ "locks": locks, "more": page.more }))
-            }
-            Question::Lock { name } => {
-                let page = Some((0, CONSOLE_ITEMS_MAX));
-                let detail = self.reader().await?.who(&name, page).await?;
-                Ok(detail.as_ref().map_or(Value::Null, who::to_json))
-            }
+            Question::Locks { prefix } => self.locks(&prefix).await,
+            Question::Lock { name } => self.lock(&name).await,
             Question::Sessions => {
                 let page = self
                     .reader()
@@ -241,20 +237,68 @@ impl Console {
                 }
                 Ok(Value::Array(told))
             }
-            Question::Break { name, reason, now } => {
+            Question::Break {
+                name,
+                token,
+                reason,
+                now,
+            } => {
+                let token = token.map(|token| token.parse().map(Token)).transpose();
+                let token = token.map_err(|_| Failure::usage("a token is a number"))?;
                 let client = self.config.client()?.description("lockd console");
                 let client = client.without_session().connect().await?;
-                let broken = client.break_lock(name.as_str(), &reason, now).await;
+                let request = Break {
+                    name: &name,
+                    token,
+                    reason: &reason,
+                    now,
+                };
+                let broken = request.send(&self.config, &client).await;
                 client.close().await;
                 match broken {
                     Ok(_) => Ok(json!({ "moved": now })),
-                    Err(lockd_client::BreakError::NothingToBreak) => {
+                    Err(failure) if failure.code == exit::NOT_HELD && token.is_none() => {
                         Err(Failure::new(exit::NOT_HELD, "nobody holds it any more"))
                     }
-                    Err(error) => Err(error.into()),
+                    Err(failure) => Err(failure),
                 }
             }
         }
+    }
+
+    /// Lists locks. A lock with several holders also gets the first of them as `held_by`.
+    async fn locks(&self, prefix: &str) -> Result<Value, Failure> {
+        let reader = self.reader().await?;
+        let page = reader.locks(prefix, None, Some(CONSOLE_ITEMS_MAX)).await?;
+        let mut locks = Vec::new();
+        for summary in &page.items {
+            let mut lock = ls::to_json(summary);
+            if summary.holders > 1 {
+                let first = Some((0, CONSOLE_HOLDERS_MAX));
+                if let Some(detail) = reader.who(summary.lock.as_str(), first).await? {
+                    lock["held_by"] = who::to_json(&detail)["holders"].clone();
+                }
+            }
+            locks.push(lock);
+        }
+        Ok(json!({ "locks": locks, "more": page.more }))
+    }
+
+    /// Describes a lock with all its holders and the head of its queue.
+    async fn lock(&self, name: &str) -> Result<Value, Failure> {
+        let reader = self.reader().await?;
+        let Some(mut detail) = reader.who(name, Some((0, CONSOLE_ITEMS_MAX))).await? else {
+            return Ok(Value::Null);
+        };
+        while detail.more_holders {
+            let seen = u32::try_from(detail.holders.len()).unwrap_or(u32::MAX);
+            let next = reader.who(name, Some((seen, CONSOLE_ITEMS_MAX))).await?;
+            detail.more_holders = next.as_ref().is_some_and(|next| next.more_holders);
+            detail
+                .holders
+                .extend(next.into_iter().flat_map(|next| next.holders));
+        }
+        Ok(who::to_json(&detail))
     }
 }
 

@@ -4,13 +4,13 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use lockd_client::Cells;
 use lockd_client::protocol::NodeId;
 use lockd_client::protocol::client::Status;
 use lockd_protocol::HostPort;
 use paxos::store::FileStore;
 
 use super::PATIENCE;
+use crate::cell_directory;
 use crate::cli::exit::Failure;
 use crate::cli::status::ask_leader;
 use crate::cli::{output, run_async};
@@ -40,8 +40,7 @@ pub(super) struct AdoptArgs {
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
-    let path = args.dir.join("operator/client.toml");
-    let config = Cells::load_own(&path).map_err(Failure::usage)?;
+    let config = cell_directory::inspector(&args.dir).map_err(Failure::usage)?;
     let address = args.address.clone().unwrap_or_else(any_port);
     // Which numbers its members had, and where the cell is, only the cell knows.
     let status = run_async(ask_leader(&config, PATIENCE))?;

@@ -1,0 +1,164 @@
+//! Asks every node of a cell for its status and its report, and compares their credentials.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use lockd_client::protocol::client::{Refusal, Report, Status};
+use lockd_client::{ClientConfig, NodeReader, QueryError, probe_with_certificate};
+use tokio::task::JoinSet;
+
+use super::exit::Failure;
+use crate::validity::Validity;
+
+/// How long a node gets to answer.
+const PATIENCE: Duration = Duration::from_secs(3);
+
+/// Digits of a key or digest that are shown to people.
+const FINGERPRINT_DIGITS: usize = 8;
+
+/// The answers from one address.
+pub(super) struct Node {
+    pub(super) address: String,
+    pub(super) status: Result<Status, Failure>,
+    /// The expiry of the certificate that the node has shown.
+    pub(super) certificate: Option<Validity>,
+    pub(super) facts: Facts,
+}
+
+/// A node's report, or the reason why there is none.
+pub(super) enum Facts {
+    Known(Report),
+    /// The node runs a release without reports.
+    Unsupported,
+    Unanswered,
+}
+
+impl Node {
+    pub(super) fn name(&self) -> String {
+        match &self.status {
+            Ok(status) => format!("node {}", status.node),
+            Err(_) => format!("the node at {}", self.address),
+        }
+    }
+
+    pub(super) fn fact(&self, name: &str) -> Option<&str> {
+        match &self.facts {
+            Facts::Known(report) => report.get(name).map(String::as_str),
+            Facts::Unsupported | Facts::Unanswered => None,
+        }
+    }
+
+    /// The public key of the tickets that the node signs, as in `ticket_keys`.
+    pub(super) fn ticket_key(&self) -> Option<&str> {
+        self.fact("ticket_key")
+    }
+
+    /// The size and the fingerprint of the node's revocation list.
+    pub(super) fn revocations(&self) -> Option<String> {
+        let (count, list) = (self.fact("revoked")?, self.fact("revocation_list")?);
+        Some(format!("{count} ({})", fingerprint(list)))
+    }
+}
+
+pub(super) fn fingerprint(hex: &str) -> String {
+    hex.chars().take(FINGERPRINT_DIGITS).collect()
+}
+
+/// Asks the configured nodes, then the members that have not answered yet. Each node appears once,
+/// under however many addresses it is known. Silent addresses that belong to no member are left
+/// out, unless no node answers.
+pub(super) async fn survey(config: &ClientConfig) -> Vec<Node> {
+    let mut nodes = ask_all(config, &config.nodes).await;
+    let Some(members) = newest(&nodes).map(|status| status.members.clone()) else {
+        return nodes;
+    };
+    let statuses = nodes.iter().filter_map(|node| node.status.as_ref().ok());
+    let answered: BTreeSet<_> = statuses.map(|status| status.node).collect();
+    let missing = members.into_iter().filter(|(id, _)| !answered.contains(id));
+    let mut missing: Vec<String> = missing.map(|(_, address)| address).collect();
+    nodes.retain(|node| node.status.is_ok() || missing.contains(&node.address));
+    missing.retain(|address| nodes.iter().all(|node| node.address != *address));
+    nodes.extend(ask_all(config, &missing).await);
+    let mut listed = BTreeSet::new();
+    nodes.retain(|node| {
+        node.status
+            .as_ref()
+            .map_or(true, |it| listed.insert(it.node))
+    });
+    nodes
+}
+
+/// Returns the status with the newest membership, preferably the leader's.
+pub(super) fn newest(nodes: &[Node]) -> Option<&Status> {
+    let statuses = nodes.iter().filter_map(|node| node.status.as_ref().ok());
+    let known = statuses.filter(|status| !status.members.is_empty());
+    known.max_by_key(|status| (status.epoch, status.leading))
+}
+
+/// Returns a warning for each kind of credential that is not the same at all nodes.
+pub(super) fn differences(nodes: &[Node]) -> Vec<String> {
+    let keys = groups(nodes, |node| node.ticket_key().map(fingerprint)).map(|groups| {
+        format!("the nodes sign with different ticket keys ({groups}): copy `ticket.key` to all")
+    });
+    let lists = groups(nodes, Node::revocations).map(|groups| {
+        format!("the nodes have different revocation lists ({groups}): copy `crl.pem` to all")
+    });
+    keys.into_iter().chain(lists).collect()
+}
+
+/// Names the nodes that have each value, if there are several values.
+fn groups(nodes: &[Node], value: impl Fn(&Node) -> Option<String>) -> Option<String> {
+    let mut groups = BTreeMap::<String, Vec<String>>::new();
+    for node in nodes {
+        if let Some(value) = value(node) {
+            groups.entry(value).or_default().push(node.name());
+        }
+    }
+    let each = groups.iter();
+    let each = each.map(|(value, names)| format!("{}: {value}", names.join(", ")));
+    (groups.len() > 1).then(|| each.collect::<Vec<_>>().join("; "))
+}
+
+pub(super) async fn ask_all(config: &ClientConfig, addresses: &[String]) -> Vec<Node> {
+    let mut asking = JoinSet::new();
+    for (at, address) in addresses.iter().cloned().enumerate() {
+        let config = config.clone();
+        asking.spawn(async move { (at, Box::pin(ask(&config, address)).await) });
+    }
+    let mut nodes = asking.join_all().await;
+    nodes.sort_by_key(|(at, _)| *at);
+    nodes.into_iter().map(|(_, node)| node).collect()
+}
+
+async fn ask(config: &ClientConfig, address: String) -> Node {
+    let probed = probe_with_certificate(config, &address, PATIENCE).await;
+    let (status, certificate) = match probed {
+        Ok((status, certificate)) => (Ok(status), Validity::of(&certificate)),
+        Err(error) => (Err(Failure::from(error)), None),
+    };
+    let facts = match &status {
+        // That release closes the connection at a query that it does not know.
+        Ok(status) if status.program.starts_with("0.1.") => Facts::Unsupported,
+        Ok(_) => report(config, &address).await,
+        Err(_) => Facts::Unanswered,
+    };
+    Node {
+        address,
+        status,
+        certificate,
+        facts,
+    }
+}
+
+async fn report(config: &ClientConfig, address: &str) -> Facts {
+    let Ok(reader) = NodeReader::connect(config, address, PATIENCE).await else {
+        return Facts::Unanswered;
+    };
+    let report = reader.report().await;
+    reader.close().await;
+    match report {
+        Ok(report) => Facts::Known(report),
+        Err(QueryError::Refused(Refusal::Unsupported { .. })) => Facts::Unsupported,
+        Err(_) => Facts::Unanswered,
+    }
+}

@@ -1,0 +1,130 @@
+//! The Helm chart, checked by `helm` and by a real API server. conda-forge has the programs, in
+//! `kubernetes-helm`, `kubernetes-server` and `kubernetes-client`.
+
+use std::fs;
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use crate::cli_support::{Process, Said, wait_until};
+
+fn deploy() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy")
+}
+
+fn shell(dir: &Path, script: &str) -> Command {
+    let mut command = Command::new("sh");
+    command
+        .args(["-ec", script])
+        .current_dir(dir)
+        .stdin(Stdio::null());
+    command
+        .env("DEPLOY", deploy())
+        .env("LOCKD", env!("CARGO_BIN_EXE_lockd"));
+    // Never the cluster or the caches of the person who runs the tests.
+    command
+        .env("KUBECONFIG", dir.join("kubeconfig"))
+        .env("HOME", dir);
+    command
+}
+
+fn run(dir: &Path, script: &str) -> Said {
+    Said::of(Process::start(shell(dir, script)).wait())
+}
+
+fn succeed(dir: &Path, script: &str) -> Said {
+    let said = run(dir, script);
+    assert_eq!(said.code, 0, "{script}: {}{}", said.out, said.err);
+    said
+}
+
+#[test]
+#[ignore = "needs helm on the PATH"]
+fn the_chart_lints_and_its_rendered_copy_is_current() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let all = "--set certManager.enabled=true,serviceMonitor.enabled=true,nodes.ids={1,4,3}";
+    succeed(dir, &format!("helm lint --strict $DEPLOY/helm/lockd {all}"));
+    let rendered = succeed(
+        dir,
+        &format!("helm template lockd $DEPLOY/helm/lockd {all}"),
+    )
+    .out;
+    assert_eq!(rendered.matches("kind: Certificate\n").count(), 4);
+    assert_eq!(rendered.matches("kind: ServiceMonitor\n").count(), 2);
+    assert!(rendered.contains(" 4.node.lockd.internal]"), "{rendered}");
+    let misspelt = run(
+        dir,
+        "helm template $DEPLOY/helm/lockd --set nodes.storag=1Gi",
+    );
+    assert!(misspelt.err.contains("storag"), "{}", misspelt.err);
+    succeed(dir, "$DEPLOY/helm/render.sh .");
+    succeed(
+        dir,
+        "for file in *.yaml; do diff $file $DEPLOY/kubernetes/$file; done",
+    );
+}
+
+#[test]
+#[ignore = "needs helm, kubectl and kube-apiserver on the PATH"]
+fn a_restricted_namespace_admits_the_chart() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    let ports = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+    let [store, peer, api] = ports.map(|port| port.local_addr().unwrap().port());
+    fs::write(dir.join("tokens"), "token,admin,1,system:masters\n").unwrap();
+    succeed(dir, "openssl genrsa -out accounts.key 2048");
+    let etcd = format!(
+        "exec etcd --listen-client-urls http://127.0.0.1:{store} --advertise-client-urls \
+         http://127.0.0.1:{store} --listen-peer-urls http://127.0.0.1:{peer} >etcd.log 2>&1"
+    );
+    let _etcd = Process::start(shell(dir, &etcd));
+    let server = format!(
+        "exec kube-apiserver --etcd-servers http://127.0.0.1:{store} --cert-dir . \
+         --bind-address 127.0.0.1 --advertise-address 127.0.0.1 --secure-port {api} \
+         --endpoint-reconciler-type none --service-cluster-ip-range 10.96.0.0/24 \
+         --token-auth-file tokens --service-account-issuer https://lockd.invalid \
+         --service-account-key-file accounts.key --service-account-signing-key-file accounts.key \
+         >server.log 2>&1"
+    );
+    let _server = Process::start(shell(dir, &server));
+    let login = format!(
+        "kubectl config set-cluster c --server https://127.0.0.1:{api} --insecure-skip-tls-verify
+         kubectl config set-credentials u --token token
+         kubectl config set-context x --cluster c --user u --namespace locks
+         kubectl config use-context x"
+    );
+    succeed(dir, &login);
+    wait_until("the API server is ready", || {
+        std::thread::sleep(std::time::Duration::from_secs(1));
+        run(dir, "kubectl get --raw /readyz").code == 0
+    });
+    succeed(
+        dir,
+        "kubectl create namespace locks
+         kubectl label namespace locks pod-security.kubernetes.io/enforce=restricted \
+             pod-security.kubernetes.io/warn=restricted
+         $LOCKD init cell --address lockd-1.lockd:7400 --address lockd-2.lockd:7400 \
+             --address lockd-3.lockd:7400
+         $DEPLOY/kubernetes/secrets.sh credentials cell | kubectl apply -f -
+         $DEPLOY/kubernetes/secrets.sh data cell/node-* | kubectl apply -f -",
+    );
+    // The server warns of each workload whose pods it would refuse.
+    let open = succeed(
+        dir,
+        "kubectl create deployment open --image x --dry-run=server",
+    );
+    assert!(
+        open.err.contains("would violate PodSecurity"),
+        "{}",
+        open.err
+    );
+    let applied = succeed(dir, "kubectl apply --dry-run=server -f $DEPLOY/kubernetes");
+    assert!(!applied.err.contains("Warning"), "{}", applied.err);
+    let installed = succeed(dir, "helm install lockd $DEPLOY/helm/lockd");
+    assert!(!installed.err.contains("PodSecurity"), "{}", installed.err);
+    succeed(
+        dir,
+        "helm upgrade lockd $DEPLOY/helm/lockd --set image.tag=next",
+    );
+}
