@@ -1,5 +1,6 @@
 # Alerts for cells, gateways and agents: name this file in `rule_files` of prometheus.yml.
-# The job of the nodes is called `lockd` there. docs/monitoring.md explains the figures.
+# The jobs must be called `lockd`, `lockd-gateway` and `lockd-agent`. Each `runbook_url` is relative
+# to the source tree: put the address of your copy in front.
 groups:
   - name: lockd
     rules:
@@ -9,16 +10,41 @@ groups:
         labels:
           severity: critical
         annotations:
+          runbook_url: docs/operations.md#loss-of-a-majority
           summary: Cell {{ $labels.cell }} has no leader, so it grants and renews nothing
           description: >-
             Fewer than a majority of its nodes run and reach each other. `lockd status` asks each of
             them.
+      - alert: LockdCellDown
+        expr: >-
+          max without (instance, pod) (up{job="lockd"}) == 0
+          or
+          (max by (cell) (max_over_time(lockd_node_leading[1h]))
+          unless max by (cell) (lockd_node_leading)
+          and on () max(up{job="lockd"}) == 1)
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          runbook_url: docs/operations.md#a-node-has-ended
+          summary: No node of a cell answers, so no lock is granted or renewed
+          description: Start the nodes again. Their exit codes say why they ended.
+      - alert: LockdCellAbsent
+        expr: absent(up{job="lockd"})
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          runbook_url: docs/monitoring.md#alerts
+          summary: Prometheus knows no node of any cell
+          description: The pods or machines are gone, or the job is not called `lockd`.
       - alert: LockdNodeDown
         expr: up{job="lockd"} == 0
         for: 1m
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/operations.md#a-node-has-ended
           summary: The node at {{ $labels.instance }} does not answer
           description: >-
             Its exit code says why it ended and whether it may be started again: docs/operations.md.
@@ -28,6 +54,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/operations.md#check-the-cell
           summary: The leader of cell {{ $labels.cell }} does not hear node {{ $labels.peer }}
           description: The cell has one node less to lose until it is back, or replaced.
       - alert: LockdNodeBehind
@@ -36,17 +63,9 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/operations.md#the-disk-is-full-or-slow
           summary: Node {{ $labels.node }} of cell {{ $labels.cell }} does not catch up
           description: It lacks {{ $value }} entries. Its disk or its network is slower than the others'.
-      - alert: LockdCertificateExpires
-        expr: lockd_node_certificate_expiry_timestamp_seconds - time() < 14 * 86400
-        labels:
-          severity: warning
-        annotations:
-          summary: >-
-            The certificate of the {{ $labels.certificate }} at node {{ $labels.node }} expires in
-            {{ $value | humanizeDuration }}
-          description: Put a new one in its place, and send the node a SIGHUP.
       - alert: LockdDiskSlow
         expr: >-
           histogram_quantile(0.99,
@@ -55,6 +74,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/operations.md#the-disk-is-full-or-slow
           summary: >-
             The disk of node {{ $labels.node }} takes {{ $value | humanizeDuration }} for a write of
             the log
@@ -64,6 +84,7 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/operations.md#a-file-is-damaged
           summary: Node {{ $labels.node }} of cell {{ $labels.cell }} found damage on its disk
           description: It is put right from other copies. If it happens again, replace the node.
       - alert: LockdManyElections
@@ -71,23 +92,74 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/operations.md#the-disk-is-full-or-slow
           summary: Cell {{ $labels.cell }} changes its leader again and again
           description: Look for slow disks, overloaded machines, and a network that loses packets.
   - name: lockd-gateway
     rules:
-      - alert: LockdGatewayNotReady
-        expr: lockd_gateway_server_up == 0 or lockd_gateway_fence_open == 1
+      - alert: LockdGatewayDown
+        expr: up{job="lockd-gateway"} == 0
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: The gateway at {{ $labels.instance }} lets no writes through
-          description: It cannot use its server, or the fence is open there. Run `gateway check`.
+          runbook_url: docs/monitoring.md#alerts
+          summary: The gateway at {{ $labels.instance }} does not answer
+          description: Its clients cannot reach the database. The last line of its log says why.
+      - alert: LockdGatewaysAbsent
+        expr: >-
+          max by (job) (max_over_time(up{job="lockd-gateway"}[1d]))
+          unless on (job) up{job="lockd-gateway"}
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          runbook_url: docs/monitoring.md#alerts
+          summary: All gateways have disappeared from Prometheus
+          description: Their pods or machines are gone.
+      - alert: LockdGatewayNotReady
+        expr: lockd_gateway_server_up == 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          runbook_url: docs/monitoring.md#alerts
+          summary: The gateway at {{ $labels.instance }} cannot use its database
+          description: It lets no writes through. Its /readyz has the reason.
+      - alert: LockdGatewayWithoutCell
+        expr: lockd_gateway_cell_up == 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          runbook_url: docs/monitoring.md#alerts
+          summary: The gateway at {{ $labels.instance }} cannot use its lock service
+          description: >-
+            After a restart of the database it will refuse new holders. Its /readyz has the reason.
+      - alert: LockdFenceOpen
+        expr: lockd_gateway_fence_open == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          runbook_url: docs/monitoring.md#alerts
+          summary: The fence does not hold behind the gateway at {{ $labels.instance }}
+          description: A stale holder could write. Run `gateway check`, then `gateway install`.
+      - alert: LockdFenceProblem
+        expr: lockd_gateway_problems > 0 unless lockd_gateway_fence_open == 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          runbook_url: docs/monitoring.md#alerts
+          summary: The gateway at {{ $labels.instance }} has found a problem with the fence
+          description: Run `gateway check`.
       - alert: LockdStaleWritesRefused
         expr: sum by (instance, locks) (increase(lockd_gateway_refusals_total{code="FN001"}[5m])) > 0
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/monitoring.md#alerts
           summary: A former holder of {{ $labels.locks }} went on writing, and was refused
           description: The data is safe. `gateway refusals` names the client, which has a fault.
   - name: lockd-agent
@@ -98,5 +170,43 @@ groups:
         labels:
           severity: warning
         annotations:
+          runbook_url: docs/monitoring.md#alerts
           summary: The agent at {{ $labels.instance }} cannot reach its cell
           description: The programs of its machine get no locks.
+      - alert: LockdAgentDown
+        expr: up{job="lockd-agent"} == 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          runbook_url: docs/monitoring.md#alerts
+          summary: The agent at {{ $labels.instance }} does not answer
+          description: The programs of its machine get no locks.
+  - name: lockd-certificates
+    rules:
+      - alert: LockdCertificateExpires
+        expr: >-
+          lockd_node_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+          or lockd_gateway_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+          or lockd_agent_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        labels:
+          severity: warning
+        annotations:
+          runbook_url: docs/credentials.md#renew-certificates
+          summary: >-
+            The {{ $labels.certificate }} certificate at {{ $labels.instance }} expires in {{ $value
+            | humanizeDuration }}
+          description: Put a renewed one in its place. The program reloads it by itself.
+      - alert: LockdCertificateExpiresSoon
+        expr: >-
+          lockd_node_certificate_expiry_timestamp_seconds - time() < 3 * 86400
+          or lockd_gateway_certificate_expiry_timestamp_seconds - time() < 3 * 86400
+          or lockd_agent_certificate_expiry_timestamp_seconds - time() < 3 * 86400
+        labels:
+          severity: critical
+        annotations:
+          runbook_url: docs/credentials.md#renew-certificates
+          summary: >-
+            The {{ $labels.certificate }} certificate at {{ $labels.instance }} expires in {{ $value
+            | humanizeDuration }}
+          description: New connections will be refused from then on. Renew it now.

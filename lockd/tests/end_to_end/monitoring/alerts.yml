@@ -20,7 +20,13 @@ tests:
       - { series: 'lockd_node_damages_total{cell="a", node="1"}', values: "4+0x19 5+0x40" }
       - { series: 'lockd_node_elections_total{cell="a", node="1"}', values: "7+0x19 8+1x40" }
       - { series: 'lockd_gateway_server_up{instance="gateway:9187"}', values: "1+0x19 0+0x40" }
-      - { series: 'lockd_gateway_fence_open{instance="gateway:9187"}', values: "0+0x60" }
+      - { series: 'lockd_gateway_cell_up{instance="gateway:9187"}', values: "1+0x19 0+0x40" }
+      - { series: 'lockd_gateway_fence_open{instance="gateway:9187"}', values: "0+0x19 1+0x40" }
+      - { series: 'lockd_gateway_problems{instance="gateway:9187"}', values: "0+0x19 1+0x40" }
+      - { series: 'lockd_gateway_problems{instance="other:9187"}', values: "0+0x19 1+0x40" }
+      - { series: 'up{job="lockd-gateway", instance="third:9187"}', values: "1+0x19 0+0x40" }
+      - { series: 'up{job="lockd-agent", instance="other:9189"}', values: "1+0x19 0+0x40" }
+      - { series: 'up{job="lockd", instance="node-2:9188"}', values: "1+0x60" }
       - series: 'lockd_gateway_refusals_total{instance="gateway:9187", locks="a/%", code="FN001"}'
         values: "3+0x19 4+1x40"
       - { series: 'lockd_agent_cell_up{instance="host:9189"}', values: "1+0x19 0+0x40" }
@@ -40,3 +46,63 @@ tests:
           - { labels: '{alertname="LockdGatewayNotReady"}', value: 1 }
           - { labels: '{alertname="LockdStaleWritesRefused"}', value: 1 }
           - { labels: '{alertname="LockdAgentNotReady"}', value: 1 }
+          - { labels: '{alertname="LockdGatewayDown"}', value: 1 }
+          - { labels: '{alertname="LockdGatewayWithoutCell"}', value: 1 }
+          - { labels: '{alertname="LockdFenceOpen"}', value: 1 }
+          - { labels: '{alertname="LockdFenceProblem"}', value: 1 }
+          - { labels: '{alertname="LockdAgentDown"}', value: 1 }
+
+  - name: all nodes are down
+    interval: 1m
+    input_series:
+      - { series: 'up{job="lockd", instance="n1", pod="lockd-1"}', values: "1+0x19 0+0x200" }
+      - { series: 'up{job="lockd", instance="n2", pod="lockd-2"}', values: "1+0x19 0+0x200" }
+      - { series: 'lockd_node_leading{cell="a", node="1"}', values: "1+0x19 stale" }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 19m, exp_samples: [] }
+      - &cell-down
+        expr: 'count by (alertname) (ALERTS{alertstate="firing", severity="critical"})'
+        eval_time: 22m
+        exp_samples: [{ labels: '{alertname="LockdCellDown"}', value: 1 }]
+      - { <<: *cell-down, eval_time: 200m }
+
+  - name: one of two cells is down
+    interval: 1m
+    input_series:
+      - { series: 'up{job="lockd", instance="a1"}', values: "1+0x19 0+0x40" }
+      - { series: 'up{job="lockd", instance="b1"}', values: "1+0x60" }
+      - { series: 'lockd_node_leading{cell="a", node="1"}', values: "1+0x19 stale" }
+      - { series: 'lockd_node_leading{cell="b", node="1"}', values: "1+0x60" }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 19m, exp_samples: [] }
+      - *cell-down
+
+  - name: all pods are gone
+    interval: 1m
+    input_series:
+      - { series: 'up{job="lockd", instance="n1"}', values: "1+0x19 stale" }
+      - { series: 'up{job="lockd-gateway", instance="g1"}', values: "1+0x19 stale" }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 19m, exp_samples: [] }
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing", severity="critical"})'
+        eval_time: 23m
+        exp_samples:
+          - { labels: '{alertname="LockdCellAbsent"}', value: 1 }
+          - { labels: '{alertname="LockdGatewaysAbsent"}', value: 1 }
+
+  # 3 days and 20 minutes after the beginning.
+  - name: certificates are about to expire
+    interval: 1m
+    input_series:
+      - { series: 'up{job="lockd", instance="n1"}', values: "1+0x60" }
+      - series: 'lockd_node_certificate_expiry_timestamp_seconds{instance="node"}'
+        values: "260400+0x60"
+      - series: 'lockd_gateway_certificate_expiry_timestamp_seconds{instance="gateway"}'
+        values: "260400+0x60"
+      - series: 'lockd_agent_certificate_expiry_timestamp_seconds{instance="agent"}'
+        values: "260400+0x60"
+    promql_expr_test:
+      - { expr: 'ALERTS{severity="critical"}', eval_time: 19m, exp_samples: [] }
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing", severity="critical"})'
+        eval_time: 21m
+        exp_samples: [{ labels: '{alertname="LockdCertificateExpiresSoon"}', value: 3 }]

@@ -126,7 +126,8 @@ fn prometheus_takes_the_alerts_and_finds_what_the_dashboard_shows_of_a_cell() {
         }
         rules.len() > 10 && rules.iter().all(|rule| rule["health"] == "ok")
     });
-    let firing = prometheus.query("ALERTS{alertstate=\"firing\"}");
+    // The target of the gateway's job is down on purpose.
+    let firing = prometheus.query("ALERTS{alertstate=\"firing\", job!=\"lockd-gateway\"}");
     assert!(firing.is_empty(), "{firing:?}");
 
     let dashboard: Value = serde_json::from_str(DASHBOARD).expect("JSON");
@@ -166,6 +167,18 @@ fn each_alert_fires_when_its_trouble_has_lasted_and_not_before() {
     assert!(output.status.success(), "{said}");
     let alerts = std::fs::read_to_string(deployed("alerts.yml")).expect("alerts");
     let tests = std::fs::read_to_string(&tests).expect("tests");
+    let links = alerts
+        .lines()
+        .filter_map(|line| line.split_once("runbook_url: "));
+    let links: Vec<&str> = links.map(|(_, link)| link).collect();
+    assert_eq!(links.len(), alerts.matches("- alert: ").count());
+    for link in links {
+        let (page, anchor) = link.split_once('#').expect("a section");
+        let page = std::fs::read_to_string(deployed("../..").join(page)).expect(link);
+        let mut headings = page.lines().filter_map(|line| line.strip_prefix("## "));
+        let found = headings.any(|heading| heading.to_lowercase().replace(' ', "-") == anchor);
+        assert!(found, "{link}");
+    }
     for line in alerts.lines() {
         if let Some((_, alert)) = line.split_once("- alert: ") {
             assert!(tests.contains(&format!("{alert:?}")), "{alert} has no test");
