@@ -1,9 +1,10 @@
 //! The Kubernetes manifests in `deploy/`: what their pods run, in network namespaces, where a pod
 //! that comes back has another address.
 
+use std::collections::BTreeMap;
 use std::fs;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::path::Path;
+use std::process::{Command, Stdio};
 
 use rustix::process::Signal;
 use tempfile::TempDir;
@@ -20,11 +21,11 @@ fn manifest(name: &str) -> Vec<Yaml> {
 }
 
 /// The command of a container, with paths as they are here.
-fn command(container: &Yaml, paths: &[(&str, &str)]) -> Vec<String> {
+fn command(container: &Yaml, paths: &[(String, String)]) -> Vec<String> {
     let words = container["command"].as_vec().expect("a command").iter();
     let here = |word: &Yaml| {
         let word = word.as_str().expect("text").to_owned();
-        let replaced = |word: String, (there, here): &(&str, &str)| word.replace(there, here);
+        let replaced = |word: String, (there, here): &(String, String)| word.replace(there, here);
         paths.iter().fold(word, replaced)
     };
     words.map(here).collect()
@@ -119,14 +120,36 @@ impl Cluster {
     }
 }
 
-/// The secrets of the cell, each with one file.
-struct Secrets {
-    nodes: PathBuf,
-    data: PathBuf,
+/// Runs `secrets.sh`, and stores each item as `secrets/NAME/KEY`, like `kubectl apply`.
+fn apply_secrets(dir: &Path, arguments: &str) {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/kubernetes/secrets.sh");
+    let mut command = Command::new(script);
+    command.args(arguments.split(' ')).current_dir(dir);
+    let said = Said::of(Process::start(command).wait());
+    assert_eq!(said.code, 0, "{}", said.err);
+    for secret in YamlLoader::load_from_str(&said.out).expect("YAML") {
+        let home = dir.join("secrets").join(text(&secret["metadata"]["name"]));
+        fs::create_dir_all(&home).expect("a directory");
+        for (key, value) in secret["data"].as_hash().expect("items") {
+            let mut decode = Command::new("base64");
+            decode.arg("-d").stdin(Stdio::piped());
+            let mut decode = Process::start(decode);
+            decode.write(text(value).as_bytes());
+            fs::write(home.join(text(key)), decode.wait().stdout).expect("written");
+        }
+    }
 }
 
-/// Makes a cell and its secrets as the manifest says.
-fn make_cell(dir: &Path) -> Secrets {
+fn text(value: &Yaml) -> &str {
+    value.as_str().expect("text")
+}
+
+fn list(value: &Yaml) -> &[Yaml] {
+    value.as_vec().map_or(&[], Vec::as_slice)
+}
+
+/// Makes a cell and its secrets as the documentation says.
+fn make_cell(dir: &Path) {
     let names = [1, 2, 3].map(|node| format!("lockd-{node}.lockd:7400"));
     let mut init = lockd(&["init"]);
     init.arg(dir.join("cell"));
@@ -135,65 +158,93 @@ fn make_cell(dir: &Path) -> Secrets {
     });
     let said = Said::of(Process::start(init).wait());
     assert_eq!(said.code, 0, "{}", said.err);
-    (1..=3).for_each(|node| add_metrics(dir, node));
-    make_secrets(dir)
+    apply_secrets(dir, "credentials cell");
+    apply_secrets(dir, "data cell/node-1 cell/node-2 cell/node-3");
 }
 
-fn add_metrics(dir: &Path, node: u8) {
-    let file = dir.join(format!("cell/node-{node}/node.toml"));
-    let text = fs::read_to_string(&file).expect("a configuration");
-    fs::write(&file, format!("metrics = \"0.0.0.0:9465\"\n{text}")).expect("written");
-}
-
-fn make_secrets(dir: &Path) -> Secrets {
-    let archive = |name: &str, what: &[&str]| {
-        let file = dir.join(name);
-        let mut tar = Command::new("tar");
-        tar.arg("-C").arg(dir.join("cell")).arg("-cf").arg(&file);
-        assert!(tar.args(what).status().expect("tar").success());
-        file
-    };
-    Secrets {
-        nodes: archive(
-            "nodes.tar",
-            &["--exclude=data", "node-1", "node-2", "node-3"],
-        ),
-        data: archive("data.tar", &["node-1/data", "node-2/data", "node-3/data"]),
+/// Fills `place` with the files of a secret or a projected volume, like a kubelet.
+fn project(dir: &Path, volume: &Yaml, place: &Path) {
+    let _ = fs::remove_dir_all(place);
+    fs::create_dir_all(place).expect("a directory");
+    let sources = list(&volume["projected"]["sources"]).iter().chain([volume]);
+    for secret in sources.map(|source| &source["secret"]) {
+        let Some(name) = secret["name"].as_str().or(secret["secretName"].as_str()) else {
+            continue;
+        };
+        let home = dir.join("secrets").join(name);
+        for item in list(&secret["items"]) {
+            let path = place.join(text(&item["path"]));
+            fs::create_dir_all(path.parent().expect("a parent")).expect("a directory");
+            fs::copy(home.join(text(&item["key"])), path).expect("an item of the secret");
+        }
+        if list(&secret["items"]).is_empty() {
+            for file in fs::read_dir(home).into_iter().flatten().flatten() {
+                fs::copy(file.path(), place.join(file.file_name())).expect("copied");
+            }
+        }
     }
 }
 
-/// Starts a pod with its volume: first what makes it, then its container. What the first one says
-/// if it fails.
-fn try_pod(cluster: &Cluster, node: u8, spec: &Yaml, secrets: &Secrets) -> Result<Process, String> {
-    let volume = cluster.dir.path().join(format!("volume-{node}"));
-    fs::create_dir_all(&volume).expect("a volume");
-    let paths = [
-        ("/cell/nodes.tar", secrets.nodes.to_str().expect("text")),
-        ("/begin/data.tar", secrets.data.to_str().expect("text")),
-        ("/var/lib/lockd", volume.to_str().expect("text")),
-    ];
-    let words = command(&spec["initContainers"][0], &paths);
-    let mut identity = Command::new(&words[0]);
-    identity
-        .args(&words[1..])
-        .env("POD", format!("lockd-{node}"));
-    let made = Said::of(Process::start(identity).wait());
+/// Prepares the volumes of a pod. Returns each mount path with the directory that stands for it.
+fn mount(dir: &Path, pod: &str, spec: &Yaml) -> Vec<(String, String)> {
+    let place = |volume: &Yaml| dir.join(pod).join(text(&volume["name"]));
+    for volume in list(&spec["volumes"]) {
+        if volume["persistentVolumeClaim"].is_badvalue() {
+            project(dir, volume, &place(volume));
+        }
+    }
+    let mounts = containers(spec).flat_map(|container| list(&container["volumeMounts"]));
+    let mounts = mounts.map(|mount| {
+        let below = mount["subPathExpr"].as_str().unwrap_or_default();
+        let here = place(mount).join(below.replace("$(POD)", pod));
+        fs::create_dir_all(&here).expect("a directory");
+        (
+            text(&mount["mountPath"]).to_owned(),
+            here.display().to_string(),
+        )
+    });
+    BTreeMap::from_iter(mounts).into_iter().collect()
+}
+
+fn containers(spec: &Yaml) -> impl Iterator<Item = &Yaml> {
+    list(&spec["initContainers"])
+        .iter()
+        .chain(list(&spec["containers"]))
+}
+
+/// Runs a container's script to its end.
+fn run_script(container: &Yaml, pod: &str, mounts: &[(String, String)]) -> Said {
+    let words = command(container, mounts);
+    let programs = Path::new(env!("CARGO_BIN_EXE_lockd")).parent();
+    let programs = programs.expect("a directory").display();
+    let path = std::env::var("PATH").unwrap_or_default();
+    let mut script = Command::new(&words[0]);
+    script.args(&words[1..]).env("POD", pod);
+    script.env("PATH", format!("{programs}:{path}"));
+    Said::of(Process::start(script).wait())
+}
+
+/// Starts a pod: its init container, then its node. Returns the init container's error if it fails.
+fn try_pod(cluster: &Cluster, node: u8, spec: &Yaml) -> Result<Process, String> {
+    let pod = format!("lockd-{node}");
+    let mounts = mount(cluster.dir.path(), &pod, spec);
+    let made = run_script(&spec["initContainers"][0], &pod, &mounts);
     if made.code != 0 {
         return Err(made.err);
     }
-    let words = command(&spec["containers"][0], &paths);
+    let words = command(&spec["containers"][0], &mounts);
     let words: Vec<&str> = words[1..].iter().map(String::as_str).collect();
     Ok(Process::start(cluster.within(node, &lockd(&words))))
 }
 
-fn start_pod(cluster: &Cluster, node: u8, spec: &Yaml, secrets: &Secrets) -> Process {
-    try_pod(cluster, node, spec, secrets).expect("its volume is made")
+fn start_pod(cluster: &Cluster, node: u8, spec: &Yaml) -> Process {
+    try_pod(cluster, node, spec).expect("its volume is made")
 }
 
 #[test]
 fn pods_come_back_with_other_addresses_and_no_lock_is_lost() {
     let mut cluster = Cluster::new();
-    let mut secret = make_cell(cluster.dir.path());
+    make_cell(cluster.dir.path());
     let documents = manifest("nodes.yaml");
     let spec = &documents[2]["spec"]["template"]["spec"];
     let ready = &spec["containers"][0]["readinessProbe"];
@@ -209,7 +260,7 @@ fn pods_come_back_with_other_addresses_and_no_lock_is_lost() {
         said.out.trim().parse().expect("a token")
     };
 
-    let pods = [1, 2, 3].map(|node| start_pod(&cluster, node, spec, &secret));
+    let pods = [1, 2, 3].map(|node| start_pod(&cluster, node, spec));
     let mut holder = lock(&cluster, "held", &["sh", "-c", "echo held; exec sleep 600"]);
     assert_eq!(holder.line(), "held");
     let first = token(&cluster);
@@ -220,7 +271,7 @@ fn pods_come_back_with_other_addresses_and_no_lock_is_lost() {
         pod.signal(Signal::TERM);
         assert_eq!(Said::of(pod.wait()).code, 0);
         cluster.move_pod(node);
-        updated.push(start_pod(&cluster, node, spec, &secret));
+        updated.push(start_pod(&cluster, node, spec));
         wait_until("the pod is ready", || cluster.probe(node, ready));
         assert!(cluster.probe(node, alive));
     }
@@ -236,16 +287,16 @@ fn pods_come_back_with_other_addresses_and_no_lock_is_lost() {
     // All machines are lost at once, and the pods come back on others.
     drop(updated);
     (1..=3).for_each(|node| cluster.move_pod(node));
-    let mut pods = [1, 2, 3].map(|node| start_pod(&cluster, node, spec, &secret));
+    let mut pods = [1, 2, 3].map(|node| start_pod(&cluster, node, spec));
     let third = token(&cluster);
     assert!(second < third);
 
     // A volume is lost: the pod does not begin anew, but another node does in its place.
     let dir = cluster.dir.path().to_owned();
-    fs::remove_file(&secret.data).expect("deleted, as the manifest says");
+    fs::remove_dir_all(dir.join("secrets/lockd-data")).expect("deleted, as documented");
     pods[1].signal(Signal::KILL);
-    fs::remove_dir_all(dir.join("volume-2")).expect("a volume");
-    let refused = try_pod(&cluster, 2, spec, &secret).map(drop);
+    fs::remove_dir_all(dir.join("lockd-2/node")).expect("a volume");
+    let refused = try_pod(&cluster, 2, spec).map(drop);
     assert!(refused.expect_err("no data").contains("lost its volume"));
     let (cell, address) = (dir.join("cell"), "lockd-2.lockd:7400");
     let mut prepare = lockd(&["member", "prepare"]);
@@ -253,10 +304,9 @@ fn pods_come_back_with_other_addresses_and_no_lock_is_lost() {
     let said = Said::of(Process::start(cluster.within(CLIENT, &prepare)).wait());
     assert_eq!(said.code, 0, "{}", said.err);
     fs::remove_dir_all(cell.join("node-2")).expect("the lost node");
-    fs::rename(cell.join("node-4"), cell.join("node-2")).expect("the new one");
-    add_metrics(&dir, 2);
-    secret = make_secrets(&dir);
-    pods[1] = start_pod(&cluster, 2, spec, &secret);
+    apply_secrets(&dir, "credentials cell");
+    apply_secrets(&dir, "data cell/node-4");
+    pods[1] = start_pod(&cluster, 2, spec);
     let replace = [
         "member",
         "replace",
@@ -271,6 +321,25 @@ fn pods_come_back_with_other_addresses_and_no_lock_is_lost() {
     assert_eq!(said.code, 0, "{}", said.err);
     wait_until("the pod is ready", || cluster.probe(2, ready));
     assert!(third < token(&cluster));
+
+    // The backup job, beside pod 1, drops the oldest of 14 earlier backups.
+    let job = &manifest("backup.yaml")[1]["spec"]["jobTemplate"]["spec"]["template"]["spec"];
+    let backups = dir.join("lockd-1/backups");
+    for day in 10..24 {
+        fs::create_dir_all(backups.join(format!("backup-200001{day}"))).expect("made");
+    }
+    let volume = dir.join("lockd-1/node");
+    let mounts = [("/backups", &backups), ("/var/lib/lockd", &volume)];
+    let mounts = mounts.map(|(there, here)| (there.to_owned(), here.display().to_string()));
+    fs::remove_file(dir.join("lockd-1/node/key.pem")).expect("the job has no key");
+    let said = run_script(&job["containers"][0], "lockd-backup", &mounts);
+    assert_eq!(said.code, 0, "{}", said.err);
+    let kept = fs::read_dir(&backups).expect("a directory").flatten();
+    let kept: Vec<_> = kept
+        .map(|it| it.path().join("backup.toml").exists())
+        .collect();
+    assert_eq!((kept.len(), kept.contains(&true)), (14, true));
+    assert!(!backups.join("backup-20000110").exists());
 }
 
 #[test]
@@ -282,4 +351,66 @@ fn the_gateways_manifest_runs_what_its_service_leads_to() {
         container["ports"][0]["containerPort"]
     );
     assert_eq!(command(container, &[])[..2], ["gateway", "serve"]);
+}
+
+#[test]
+fn a_pod_sees_only_its_own_private_key() {
+    let dir = tempfile::tempdir().expect("a directory");
+    make_cell(dir.path());
+    let documents = manifest("nodes.yaml");
+    let mounts = mount(
+        dir.path(),
+        "lockd-2",
+        &documents[2]["spec"]["template"]["spec"],
+    );
+    let mut grep = Command::new("grep");
+    grep.args(["-rl", "PRIVATE KEY"])
+        .args(mounts.iter().map(|(_, here)| here));
+    let found = Said::of(Process::start(grep).wait()).out;
+    let keys: Vec<_> = found
+        .lines()
+        .map(|path| fs::read(path).expect("a key"))
+        .collect();
+    let own = fs::read(dir.path().join("cell/node-2/key.pem")).expect("a key");
+    assert!(keys == [own], "{found}");
+}
+
+#[test]
+fn all_pods_are_restricted_and_pin_this_version() {
+    let image = concat!("lockd:", env!("CARGO_PKG_VERSION"));
+    let [nodes, gateway, backup] = ["nodes.yaml", "gateway.yaml", "backup.yaml"].map(manifest);
+    for owner in [&nodes[2], &gateway[1], &backup[1]["spec"]["jobTemplate"]] {
+        let spec = &owner["spec"]["template"]["spec"];
+        let context = &spec["securityContext"];
+        assert_eq!(context["runAsNonRoot"].as_bool(), Some(true));
+        assert_eq!(text(&context["seccompProfile"]["type"]), "RuntimeDefault");
+        for container in containers(spec) {
+            let context = &container["securityContext"];
+            assert_eq!(context["allowPrivilegeEscalation"].as_bool(), Some(false));
+            assert_eq!(text(&context["capabilities"]["drop"][0]), "ALL");
+            assert_eq!(text(&container["image"]), image);
+        }
+    }
+    assert!(include_str!("../../../deploy/compose.yaml").contains(image));
+}
+
+#[test]
+fn the_entry_point_runs_lockd_unless_told_otherwise() {
+    let file = include_str!("../../../deploy/Containerfile");
+    let line = file
+        .lines()
+        .find_map(|line| line.strip_prefix("ENTRYPOINT "));
+    let entry: Vec<String> = serde_json::from_str(line.expect("an entry point")).expect("JSON");
+    let version = concat!("lockd ", env!("CARGO_PKG_VERSION"), "\n");
+    for arguments in [
+        &["--version"][..],
+        &["lockd", "--version"],
+        &["sh", "-c", "lockd -V"],
+    ] {
+        let words = entry.iter().map(String::as_str);
+        let words: Vec<&str> = words.chain(arguments.iter().copied()).collect();
+        let container = serde_json::json!({ "command": words });
+        let container = YamlLoader::load_from_str(&container.to_string()).expect("YAML");
+        assert_eq!(run_script(&container[0], "", &[]).out, version);
+    }
 }

@@ -1,0 +1,64 @@
+# docs/kubernetes.md explains the installation. All objects are named after the release.
+
+image:
+  repository: lockd
+  # The chart's appVersion if empty.
+  tag: ""
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+# Set the users to null where the platform assigns them, as OpenShift does.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 7400
+  fsGroup: 7400
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: { type: RuntimeDefault }
+
+nodes:
+  # One pod for each entry: the number of the node that runs in pod 1, 2 and so on.
+  ids: [1, 2, 3]
+  storage: 4Gi
+  storageClassName: ""
+  # No two nodes share a value of this label. Empty allows that, for a cluster of one machine.
+  topologyKey: kubernetes.io/hostname
+  resources: { requests: { cpu: 500m, memory: 256Mi } }
+  nodeSelector: {}
+  tolerations: []
+
+gateway:
+  enabled: true
+  replicas: 2
+  # The secret with gateway.toml and the files that it names; RELEASE-gateway if empty.
+  secretName: ""
+  # The ports of `listen` and `metrics` in gateway.toml.
+  port: 6543
+  metricsPort: 9464
+  resources: { requests: { cpu: 500m, memory: 64Mi } }
+  nodeSelector: {}
+  tolerations: []
+
+backup:
+  enabled: true
+  schedule: "17 3 * * *"
+  # The pod whose volume is read.
+  pod: 1
+  # How many backups are kept.
+  keep: 14
+  storage: 4Gi
+  storageClassName: ""
+  resources: { requests: { cpu: 100m, memory: 256Mi } }
+
+# Lets cert-manager issue the certificates of nodes and gateways.
+certManager:
+  enabled: false
+  issuerRef: { name: lockd, kind: Issuer, group: cert-manager.io }
+  duration: 2160h
+  # Earlier than the warnings, which start 30 days before the expiry.
+  renewBefore: 840h
+
+# For the Prometheus operator.
+serviceMonitor:
+  enabled: false
+  labels: {}
+  interval: 15s
