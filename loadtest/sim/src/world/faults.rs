@@ -106,8 +106,10 @@ impl World {
         let clocks = self.nodes.iter_mut().map(|node| &mut node.clock);
         let clocks = clocks.chain(clients.map(|client| &mut client.clock));
         clocks.for_each(|clock| clock.slew(now, 0));
+        // The predecessor of a sole member may have the only copy of its last entries.
+        let is_alone = self.members.len() == 1;
         for node in 0..self.nodes.len() {
-            if node < newest && !self.members.contains(&node) {
+            if node < newest && !self.members.contains(&node) && !is_alone {
                 // Operators switch off what was removed, should it not know.
                 self.nodes[node].gone = true;
                 self.crash_node(node, self.now);
