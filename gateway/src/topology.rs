@@ -62,7 +62,7 @@ pub(crate) fn of(upstream: &Upstream) -> Option<Arc<dyn Topology>> {
     match upstream {
         Upstream::Postgres(postgres) => Some(Arc::new(postgres.clone())),
 
-        Upstream::Mysql(_) => None,
+        Upstream::Mysql(mysql) => Some(Arc::new(mysql.clone())),
 
         Upstream::Redis(_) => None,
 

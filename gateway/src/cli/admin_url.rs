@@ -58,7 +58,10 @@ fn configured(upstream: &Upstream) -> Vec<(String, u16)> {
             hosts.map(|it| (it.host, it.port)).collect()
         }
 
-        Upstream::Mysql(config) => vec![(config.host.clone(), config.port)],
+        Upstream::Mysql(config) => {
+            let hosts = config.endpoints().into_iter();
+            hosts.map(|it| (it.host, it.port)).collect()
+        }
 
         Upstream::Redis(config) => vec![(config.host.clone(), config.port)],
 

@@ -354,6 +354,9 @@ impl Raw {
         if let Upstream::Postgres(postgres) = &mut upstream {
             postgres.clients_need_tls = requires_tls;
         }
+        if let Upstream::Mysql(mysql) = &mut upstream {
+            mysql.clients_need_tls = requires_tls;
+        }
         let may_observe = matches!(upstream, Upstream::Http(_) | Upstream::Postgres(_));
         if self.policy == Policy::Observe && !may_observe {
             return wrong(

@@ -1,21 +1,29 @@
 //! `[mysql]`: a MariaDB server, and the guard rules for its tables.
 
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use lockd_protocol::pattern::shortened;
 use mysql_async::Opts;
 use serde::Deserialize;
 
 use super::mysql_url::MysqlUrl;
 use super::server::{Section, UpstreamTls};
-use super::{RawGuard, Wrong, wrong};
+use super::{Endpoint, RawGuard, TlsFiles, Wrong, wrong};
 use crate::rules::TableRule;
 
-/// A MariaDB server, and what is under guard there.
+const PORT_DEFAULT: u16 = 3306;
+
+/// A MariaDB server, and the guard rules for its tables.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MysqlConfig {
     /// Host name or address, or its Unix socket.
     pub host: String,
     pub port: u16,
+    /// The one address of `host` to dial, once the gateway has found the primary there.
+    pub address: Option<IpAddr>,
+    /// Further servers that may be the primary.
+    pub other_hosts: Vec<Endpoint>,
     /// The database that guard rules without a schema mean.
     pub database: Option<String>,
     /// Account of the gateway's own connections.
@@ -28,6 +36,10 @@ pub struct MysqlConfig {
     pub tls: UpstreamTls,
     /// Certificate authorities of the server, a PEM file; for [`UpstreamTls::VerifyFull`].
     pub ca: Option<PathBuf>,
+    /// Client certificate of the gateway's own logins. Clients' sessions never use it.
+    pub identity: Option<TlsFiles>,
+    /// Copy of [`Config::requires_tls`](super::Config::requires_tls), for `gateway check`.
+    pub clients_need_tls: bool,
     /// Whether accounts that can switch the fence off may log in through the gateway.
     pub allow_superusers: bool,
     /// Whether an epoch is closed as soon as its lock is granted anew.
@@ -35,6 +47,16 @@ pub struct MysqlConfig {
     /// How many connections of its own the gateway keeps for each of its tasks.
     pub admin_connections: usize,
     pub guards: Vec<TableRule>,
+}
+
+impl MysqlConfig {
+    /// Returns all servers that may be the primary.
+    #[must_use]
+    pub fn endpoints(&self) -> Vec<Endpoint> {
+        let mut first = Endpoint::new(&self.host, self.port);
+        first.address = self.address;
+        [&[first], self.other_hosts.as_slice()].concat()
+    }
 }
 
 #[derive(Deserialize, Default)]
@@ -49,6 +71,8 @@ pub(super) struct Raw {
     password_file: Option<PathBuf>,
     tls: Option<UpstreamTls>,
     ca: Option<PathBuf>,
+    certificate: Option<PathBuf>,
+    key: Option<PathBuf>,
     #[serde(default)]
     allow_superusers: bool,
     #[serde(default)]
@@ -77,13 +101,25 @@ impl Raw {
             .database
             .or(from_url(Opts::db_name).map(str::to_owned))
             .filter(|name| !name.is_empty());
+        let port = self
+            .port
+            .or(login.map(Opts::tcp_port))
+            .unwrap_or(PORT_DEFAULT);
+        let several = url.as_ref().and_then(|url| url.hosts.clone());
+        let (first, other_hosts) = match (self.host, several) {
+            (None, Some(hosts)) => section.hosts(&hosts, self.port.unwrap_or(PORT_DEFAULT))?,
+            (host, _) => {
+                let in_url = from_url(|o| o.socket().or(Some(o.ip_or_hostname())));
+                section.hosts(&needed("host", host, in_url)?, port)?
+            }
+        };
         Ok(MysqlConfig {
-            host: needed(
-                "host",
-                self.host,
-                from_url(|o| o.socket().or(Some(o.ip_or_hostname()))),
-            )?,
-            port: self.port.or(login.map(Opts::tcp_port)).unwrap_or(3306),
+            host: first.host,
+            port: first.port,
+            address: None,
+            other_hosts,
+            identity: section.identity(dir, tls, self.certificate, self.key)?,
+            clients_need_tls: false,
             user: needed("user", self.user, from_url(Opts::user))?,
             password: password.or(from_url(Opts::pass).map(str::to_owned)),
             password_file: self.password_file.map(|file| dir.join(file)),
@@ -100,26 +136,36 @@ impl Raw {
     }
 }
 
-/// Longest name of a guarded table, bytes: the names of its triggers begin with `fence_i_`, and
-/// the server takes 64.
-const TABLE_NAME_BYTES_MAX: usize = 56;
+/// Longest name of a database or table, characters.
+const NAME_CHARACTERS_MAX: usize = 64;
 
 fn table_rule(table: &str, guard: &RawGuard, database: Option<&str>) -> Result<TableRule, Wrong> {
     let field = "guard.table";
-    let table = match (table.contains('.'), database) {
-        (true, _) => table.to_owned(),
-        (false, Some(database)) => format!("{database}.{table}"),
-        (false, None) => {
+    let (schema, name) = match (table.split_once('.'), database) {
+        (Some(both), _) => both,
+        (None, Some(database)) => (database, table),
+        (None, None) => {
             let reason = format!("{table:?}: write it as database.table, or name the database");
             return wrong(field, reason);
         }
     };
-    let rule = TableRule::parse(&table, guard.table_lock()?);
-    let rule = rule.or_else(|reason| wrong(field, reason))?;
-    if rule.table.len() > TABLE_NAME_BYTES_MAX {
-        let reason = format!("{rule}: its name is longer than {TABLE_NAME_BYTES_MAX} bytes");
+    let is_usable = |part: &str| {
+        (1..=NAME_CHARACTERS_MAX).contains(&part.chars().count())
+            && !part.contains(['.', '"', '\0', '\'', '\\'])
+    };
+    if !is_usable(schema) || !is_usable(name) {
+        let reason = format!(
+            "{:?}: write it as database.table, without quotes, each of at most \
+             {NAME_CHARACTERS_MAX} characters",
+            shortened(table)
+        );
         return wrong(field, reason);
     }
+    let rule = TableRule {
+        schema: schema.to_owned(),
+        table: name.to_owned(),
+        lock: guard.table_lock()?,
+    };
     if rule.schema == "fence" {
         return wrong(field, format!("{rule}: the fence cannot guard itself"));
     }
@@ -169,6 +215,18 @@ mod tests {
     }
 
     #[test]
+    fn host_and_url_accept_several_hosts() {
+        for several in [
+            "one:3307,two:3308/shop\"",
+            "x:3307/shop\"\nhost = \"one, two:3308\"",
+        ] {
+            let config = mysql(&MYSQL.replacen("db.example:3307/shop\"", several, 1));
+            let both = [Endpoint::new("one", 3307), Endpoint::new("two", 3308)];
+            assert_eq!(config.endpoints(), both);
+        }
+    }
+
+    #[test]
     fn a_url_may_ask_for_encryption_and_the_section_has_the_last_word() {
         let url = "3307/shop?require_ssl=true&verify_ca=false";
         for (more, expected) in [
@@ -186,14 +244,14 @@ mod tests {
 
     #[test]
     fn what_is_wrong_is_named_with_its_field() {
-        let long = format!("table = \"{}\"", "t".repeat(57));
+        let long = format!("table = \"{}\"", "t".repeat(65));
         for (from, to, named) in [
             ("url = \"mysql:", "url = \"http:", "mysql.url"),
             ("secret@db", "se/cr#t@island@db", "%40 for @"),
             (
-                "3307/shop",
-                "3307/shop?require_ssl=true&verify_identity=false",
-                "verify_ca",
+                "[mysql]",
+                "[mysql]\ncertificate = \"c.pem\"",
+                "mysql.certificate",
             ),
             (
                 "url = \"mysql://gw:secret@",

@@ -14,6 +14,8 @@ const FORM: &str = "write mysql://user:password@host:port/database";
 pub(crate) struct MysqlUrl {
     /// All but the encryption.
     pub(crate) login: Opts,
+    /// The hosts with commas between them, if there are several. `login` has the first.
+    pub(crate) hosts: Option<String>,
     /// What `require_ssl=true` asks for.
     pub(crate) tls: UpstreamTls,
     /// The system's authorities, where the server has to prove its name.
@@ -23,18 +25,37 @@ pub(crate) struct MysqlUrl {
 impl MysqlUrl {
     pub(crate) fn parse(url: &str) -> Result<MysqlUrl, String> {
         server::refuse_unencoded(url, &['@', '/', '?', '#'])?;
+        let (url, hosts) = with_first_host(url);
         let login = Opts::from_url(&url.replacen("mariadb://", "mysql://", 1))
             .map_err(|error| format!("{error}; {FORM}"))?;
         let (tls, ca) = match login.ssl_opts() {
             None => (UpstreamTls::Disable, None),
             Some(ssl) if ssl.accept_invalid_certs() => (UpstreamTls::Require, None),
             Some(ssl) if ssl.skip_domain_validation() => {
-                let reason = "verify_identity=false: add verify_ca=false, or leave it out";
-                return Err(reason.into());
+                (UpstreamTls::VerifyCa, Some(server::system_authorities()?))
             }
             Some(_) => (UpstreamTls::VerifyFull, Some(server::system_authorities()?)),
         };
-        Ok(MysqlUrl { login, tls, ca })
+        Ok(MysqlUrl {
+            login,
+            hosts,
+            tls,
+            ca,
+        })
+    }
+}
+
+/// Takes a list of hosts out of a URL, because the driver's parser accepts only one.
+fn with_first_host(url: &str) -> (String, Option<String>) {
+    let behind_login = url.find('@').map(|at| at + 1);
+    let start = behind_login
+        .or(url.find("://").map(|at| at + 3))
+        .unwrap_or(0);
+    let (head, rest) = url.split_at(start);
+    let (hosts, tail) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
+    match hosts.split_once(',') {
+        Some((first, _)) => (format!("{head}{first}{tail}"), Some(hosts.to_owned())),
+        None => (url.to_owned(), None),
     }
 }
 
@@ -54,8 +75,8 @@ mod tests {
             let verified = parse("?require_ssl=true").unwrap();
             assert_eq!(verified.tls, UpstreamTls::VerifyFull);
             assert_eq!(verified.ca, Some(system));
+            let any_name = tls("?require_ssl=true&verify_identity=false");
+            assert_eq!(any_name, UpstreamTls::VerifyCa);
         }
-        let refused = parse("?require_ssl=true&verify_identity=false").unwrap_err();
-        assert!(refused.contains("verify_ca"), "{refused}");
     }
 }

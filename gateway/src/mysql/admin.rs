@@ -36,7 +36,15 @@ pub(crate) struct Thread {
     pub(crate) boot: i64,
 }
 
-/// What the server says of a connection.
+/// A connection to admit.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Applicant {
+    pub(crate) thread: Thread,
+    /// Its open transaction has locked its registration, which the new tickets extend.
+    pub(crate) adds: bool,
+}
+
+/// The server's description of a connection.
 #[derive(Clone, Debug)]
 pub(crate) struct Identity {
     pub(crate) thread: Thread,
@@ -44,6 +52,9 @@ pub(crate) struct Identity {
     pub(crate) host: String,
     /// The rights with which its account could switch the fence off, if it has any.
     pub(crate) excess: Option<String>,
+    /// The name of its account, and the server's own name. Version 3 of the fence reports neither.
+    pub(crate) user: Option<String>,
+    pub(crate) server: Option<Vec<u8>>,
 }
 
 /// Connections of the gateway's own.
@@ -103,6 +114,8 @@ impl Admin {
         Ok(Some(Identity {
             host: field(row, 0)?,
             excess: field(row, 3)?,
+            user: field(row, 4).ok(),
+            server: field(row, 5).ok(),
             thread: Thread {
                 connection,
                 boot: field(row, 2)?,
@@ -135,6 +148,16 @@ impl Admin {
         let sql = "call fence.give_back(?, ?, ?, ?)";
         let parameters = (connection, boot, registration, skip);
         self.call(connection, sql, parameters).await.map(drop)
+    }
+
+    /// Whether the open transaction of this connection has locked its registration by a write.
+    pub(super) async fn is_writing(&self, thread: Thread) -> Result<bool, CallError> {
+        let sql = "call fence.is_writing(?)";
+        first(
+            &self
+                .call(thread.connection, sql, (thread.connection,))
+                .await?,
+        )
     }
 
     /// Ends older holders that block a statement of this connection, or blocked it until it
@@ -316,13 +339,13 @@ impl Admin {
 
     /// Waits for older writers over a connection of its own, and after a while ends those that
     /// are in the way. Says how many were ended.
-    async fn drain(&self, thread: Thread, set: &TicketSet) -> Result<i32, CallError> {
-        let place = place(&self.drains, thread.connection)?;
+    async fn drain(&self, applicant: Applicant, set: &TicketSet) -> Result<i32, CallError> {
+        let place = place(&self.drains, applicant.thread.connection)?;
         let mut link = place.lock().await;
         let mut live = self.take(&mut link).await?;
         let waiter = live.thread.connection;
-        let parameters = admit_parameters(thread, set, 0, EVICT_WAIT_SECONDS);
-        let waiting = ask(&mut live.conn, ADMIT, parameters);
+        let parameters = admit_parameters(applicant.thread, set, 0, EVICT_WAIT_SECONDS);
+        let waiting = ask(&mut live.conn, applicant.procedure(), parameters);
         let waiting = tokio::time::timeout(ADMIN_CALL_TIMEOUT, waiting);
         let (drained, ended) = self.evict_for(waiter, set, waiting).await?;
         drained
@@ -388,7 +411,14 @@ impl Admin {
 /// How often a call is tried.
 const ATTEMPTS_MAX: u32 = 3;
 
-const ADMIT: &str = "call fence.admit(?, ?, ?, ?, ?, ?, ?)";
+impl Applicant {
+    fn procedure(self) -> &'static str {
+        match self.adds {
+            true => "call fence.admit_more(?, ?, ?, ?, ?, ?, ?)",
+            false => "call fence.admit(?, ?, ?, ?, ?, ?, ?)",
+        }
+    }
+}
 
 fn admit_parameters(thread: Thread, set: &TicketSet, registration: i64, wait_s: u32) -> Params {
     let (locks, tokens, count) = lists(set);
@@ -397,7 +427,7 @@ fn admit_parameters(thread: Thread, set: &TicketSet, registration: i64, wait_s: 
 }
 
 impl Fence for Admin {
-    type Session = Thread;
+    type Session = Applicant;
     type Error = CallError;
 
     fn telemetry(&self) -> &Telemetry {
@@ -406,13 +436,16 @@ impl Fence for Admin {
 
     async fn admit(
         &self,
-        thread: Thread,
+        applicant: Applicant,
         set: &TicketSet,
         registration: i64,
     ) -> Result<Admitted, CallError> {
+        let thread = applicant.thread;
         // Without waiting: what has to be waited for is waited for in `evict`.
         let parameters = admit_parameters(thread, set, registration, 0);
-        let rows = self.call(thread.connection, ADMIT, parameters).await?;
+        let rows = self
+            .call(thread.connection, applicant.procedure(), parameters)
+            .await?;
         let row = rows.first().ok_or_else(no_row)?;
         let shown = || -> Result<Shown, CallError> {
             let lock = LockName::from_bytes(&field::<Vec<u8>>(row, 1)?);
@@ -440,13 +473,13 @@ impl Fence for Admin {
         }
     }
 
-    async fn evict(&self, thread: Thread, set: &TicketSet) -> Result<i32, CallError> {
-        let ended = self.drain(thread, set).await?;
+    async fn evict(&self, applicant: Applicant, set: &TicketSet) -> Result<i32, CallError> {
+        let ended = self.drain(applicant, set).await?;
         tracing::debug!(ended, "nobody is in the way any more");
         Ok(0)
     }
 
-    async fn begin_era(&self, thread: Thread) -> Result<Era, CallError> {
+    async fn begin_era(&self, Applicant { thread, .. }: Applicant) -> Result<Era, CallError> {
         // A prepared transaction survives restarts, the lock that it held on its registration
         // does not.
         if self.has_prepared(thread.connection).await? {
@@ -461,7 +494,12 @@ impl Fence for Admin {
         Ok(Era(first(&rows?)?))
     }
 
-    async fn set_horizon(&self, thread: Thread, era: Era, horizon: Token) -> Result<(), CallError> {
+    async fn set_horizon(
+        &self,
+        Applicant { thread, .. }: Applicant,
+        era: Era,
+        horizon: Token,
+    ) -> Result<(), CallError> {
         let sql = "call fence.set_horizon(?, ?)";
         let parameters = (era.0, signed(horizon));
         self.call(thread.connection, sql, parameters)
@@ -469,7 +507,12 @@ impl Fence for Admin {
             .map(drop)
     }
 
-    async fn seed(&self, thread: Thread, era: Era, shown: &Shown) -> Result<(), CallError> {
+    async fn seed(
+        &self,
+        Applicant { thread, .. }: Applicant,
+        era: Era,
+        shown: &Shown,
+    ) -> Result<(), CallError> {
         let sql = "call fence.seed(?, ?, ?)";
         let parameters = (era.0, shown.lock.as_str(), signed(shown.token));
         self.call(thread.connection, sql, parameters)

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use mysql_async::prelude::{FromValue, Queryable};
-use mysql_async::{Conn, Error, Opts, OptsBuilder, Params, Row, SslOpts, Value};
+use mysql_async::{ClientIdentity, Conn, Error, Opts, OptsBuilder, Params, Row, SslOpts, Value};
 
 use crate::config::{MysqlConfig, UpstreamTls, current_password};
 use crate::limits::{
@@ -23,6 +23,10 @@ const SETTINGS: [&str; 2] = [
     "set session transaction read write",
 ];
 
+/// The driver forgives a wrong name only if rustls's error contains this word, which it no longer
+/// does by itself. The error does quote the expected name.
+const ANY_NAME: &str = "NotValidForName";
+
 /// How the gateway's own account logs in.
 pub(super) fn login(config: &MysqlConfig) -> OptsBuilder {
     let tls = match config.tls {
@@ -33,15 +37,21 @@ pub(super) fn login(config: &MysqlConfig) -> OptsBuilder {
                 .with_danger_skip_domain_validation(true),
         ),
         UpstreamTls::VerifyCa | UpstreamTls::VerifyFull => {
+            let any_name = config.tls == UpstreamTls::VerifyCa;
             let authorities = config.ca.clone().map(Into::into).into_iter().collect();
             Some(
                 SslOpts::default()
                     .with_root_certs(authorities)
-                    .with_danger_skip_domain_validation(config.tls == UpstreamTls::VerifyCa)
+                    .with_danger_skip_domain_validation(any_name)
+                    .with_danger_tls_hostname_override(any_name.then_some(ANY_NAME))
                     .with_disable_built_in_roots(true),
             )
         }
     };
+    let identity = config.identity.clone();
+    let identity =
+        identity.map(|files| ClientIdentity::new(files.certificate.into(), files.key.into()));
+    let tls = tls.map(|tls| tls.with_client_identity(identity));
     let place = match config.host.starts_with('/') {
         true => OptsBuilder::default().socket(Some(config.host.clone())),
         false => OptsBuilder::default().ip_or_hostname(config.host.clone()),
@@ -49,6 +59,7 @@ pub(super) fn login(config: &MysqlConfig) -> OptsBuilder {
     let (file, at_start) = (config.password_file.as_deref(), config.password.as_deref());
     place
         .tcp_port(config.port)
+        .resolved_ips(config.address.map(|address| vec![address]))
         .user(Some(config.user.clone()))
         .pass(current_password(file, at_start))
         .ssl_opts(tls)
@@ -91,8 +102,8 @@ pub(super) async fn disconnect(conn: Conn) {
     }
 }
 
-/// Refuses servers on which the fence is untested.
-pub(super) async fn known_server(conn: &mut Conn) -> Result<(), CallError> {
+/// Refuses servers on which the fence is untested. Returns whether the server is MariaDB.
+pub(super) async fn known_server(conn: &mut Conn) -> Result<bool, CallError> {
     let version: Option<String> = conn
         .query_first("select version()")
         .await
@@ -102,12 +113,13 @@ pub(super) async fn known_server(conn: &mut Conn) -> Result<(), CallError> {
         .split(['.', '-'])
         .map(|part| part.parse::<u32>().unwrap_or(0));
     let number = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
-    let lowest = match version.contains("MariaDB") {
+    let is_mariadb = version.contains("MariaDB");
+    let lowest = match is_mariadb {
         true => MARIADB_VERSION_MIN,
         false => MYSQL_VERSION_MIN,
     };
     if number >= lowest {
-        return Ok(());
+        return Ok(is_mariadb);
     }
     Err(CallError::Unsupported(format!(
         "the server is {version}; the fence needs MariaDB {} or MySQL {}, or a newer one",

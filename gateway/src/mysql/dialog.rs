@@ -4,7 +4,7 @@
 
 use super::attributes::text_behind;
 use super::messages::{Fenced, Refused};
-use super::packet::{self, HEADER_BYTES, Header, PAYLOAD_MAX};
+use super::packet::{self, Fields, HEADER_BYTES, Header, PAYLOAD_MAX};
 use super::response::{Dialect, LOOK_BYTES, Response, Taken, Violation};
 use super::statement::{Verdict, effects, judge};
 use super::transaction::{Effect, Transaction};
@@ -84,6 +84,8 @@ pub(super) struct Dialog {
     pub(super) from_server: Side,
     pub(super) dialect: Dialect,
     pub(super) transaction: Transaction,
+    /// The gateway's account, to which no client may change.
+    pub(super) own_account: Option<String>,
     turn: Turn,
     special: Option<Special>,
     held: Option<Held>,
@@ -112,6 +114,7 @@ impl Dialog {
             from_client: Side::new(client_ahead),
             from_server: Side::new(server_ahead),
             dialect,
+            own_account: None,
             turn: Turn::Client,
             special: None,
             held: None,
@@ -266,14 +269,18 @@ impl Dialog {
         let wanted = header.payload.min(STATEMENT_LOOK_BYTES);
         let code = rest.get(HEADER_BYTES).copied();
         let needed = match code {
-            Some(PREPARE | 0x03) => wanted,
+            Some(PREPARE | CHANGE_USER | 0x03) => wanted,
             _ if self.last_is_refused => wanted.min(1 + LAST_PREPARED.len()),
             _ => wanted.min(1),
         };
         let Some(payload) = rest.get(HEADER_BYTES..HEADER_BYTES + needed) else {
             return false;
         };
+        let own = self.own_account.as_deref().map(str::as_bytes);
         let looked = match payload {
+            [CHANGE_USER, login @ ..] if own.is_some() && Fields(login).text() == own => {
+                Look::Refuse(Refused::OwnAccount)
+            }
             [code, id @ ..] if self.last_is_refused && id == LAST_PREPARED => match code {
                 // Data for a parameter, close: no answer.
                 0x18 | 0x19 => {
@@ -459,6 +466,8 @@ fn query_text(body: &[u8], dialect: Dialect) -> Option<&[u8]> {
     }
 }
 
+const CHANGE_USER: u8 = 0x11;
+
 /// The command that prepares a statement.
 const PREPARE: u8 = 0x16;
 
@@ -498,7 +507,7 @@ fn look(payload: &[u8], dialect: Dialect) -> Look {
         0x04 | 0x1c => Response::Rows,
         // Statistics: a text.
         0x09 => Response::Count(1),
-        0x11 => return Look::Pass(Some(Response::Login), Some(Special::ChangeUser)),
+        CHANGE_USER => return Look::Pass(Some(Response::Login), Some(Special::ChangeUser)),
         0x1f => return Look::Pass(Some(Response::Result), Some(Special::Reset)),
         0x12 | 0x13 | 0x15 | 0x1e | 0x20 => return Look::Refuse(Refused::Replication),
         _ => Response::Result,

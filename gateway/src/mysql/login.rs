@@ -9,7 +9,9 @@ use std::path::Path;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio_rustls::TlsAcceptor;
 
+use super::Gateway;
 use super::handshake::{Answer, Greeting, SSL_REQUEST_BYTES, is_ssl_request};
+use super::messages::Unwelcome;
 use super::packet::{self, ERR, Fields, HEADER_BYTES, Header, OK};
 use super::response::{Dialect, KNOWN_PASSWORD};
 use crate::config::MysqlConfig;
@@ -81,6 +83,8 @@ pub(super) enum LoginError {
     Quiet(String),
     /// What to tell the client, and at which place in the exchange.
     Tell(Stream, u8, String),
+    /// The same for a login that the gateway does not relay.
+    Unwelcome(Stream, u8, Unwelcome),
 }
 
 /// What the server has greeted with.
@@ -122,9 +126,10 @@ pub(super) async fn log_in(
     mut client: Wire,
     server: Wire,
     greeting: &Greeting,
-    target: &Target,
+    gateway: &Gateway,
     acceptor: Option<TlsAcceptor>,
 ) -> Result<LoggedIn, LoginError> {
+    let target = &gateway.server.target;
     let by_socket = |wire: &Wire| wire.own_port().is_ok_and(|port| port.is_none());
     let (client_by_socket, server_by_socket) = (by_socket(&client), by_socket(&server));
     let hello = packet::packet(0, &greeting.for_client(acceptor.is_some()));
@@ -142,6 +147,17 @@ pub(super) async fn log_in(
         Ok(answer) => answer,
         Err(error) => return Err(tell(client, header, error)),
     };
+    let unwelcome = match answer.user == gateway.server.own_account.as_bytes() {
+        true => Some(Unwelcome::OwnAccount),
+        false => gateway.lacks_tls(&client).then_some(Unwelcome::Unencrypted),
+    };
+    if let Some(why) = unwelcome {
+        return Err(LoginError::Unwelcome(
+            client,
+            header.sequence.wrapping_add(1),
+            why,
+        ));
+    }
     let over_tls = target.wants_tls();
     if over_tls && !greeting.offers_tls() {
         let reason = "the MariaDB server does not offer TLS; set mysql.tls = \"disable\"";
@@ -236,7 +252,7 @@ fn tell(client: Stream, header: Header, reason: impl ToString) -> LoginError {
 pub(super) fn target(config: &MysqlConfig) -> Result<Target, TlsError> {
     let place = Place::new(&config.host, config.port, |path: &Path, _| path.into());
     let ca = config.ca.as_deref();
-    Target::new("MariaDB", place, &config.host, config.tls, ca)
+    Ok(Target::new("MariaDB", place, &config.host, config.tls, ca)?.at(config.address))
 }
 
 /// Connects: plain, for the server greets first. Also says from which of our ports, as

@@ -10,6 +10,7 @@ const NOT_SUPPORTED: u16 = 1235;
 const UNKNOWN_STATEMENT: u16 = 1243;
 const DENIED: u16 = 1045;
 const HANDSHAKE: u16 = 1043;
+const INSECURE: u16 = 3159;
 
 /// Why a command does not go to the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,12 +24,17 @@ pub(super) enum Refused {
     Replication,
     /// Something is to be done with the last statement that was prepared, and that was refused.
     NotPrepared,
+    /// A change of user to the gateway's own account.
+    OwnAccount,
 }
 
 /// Why a session is not served.
 pub(super) enum Unwelcome {
     /// Its account could switch the fence off, with these rights.
     Superuser(String),
+    OwnAccount,
+    /// It came without TLS, which the configuration demands.
+    Unencrypted,
     Refusal(Refusal),
 }
 
@@ -46,8 +52,8 @@ pub(super) const AFTER_SNAPSHOT: Refusal = Refusal::Misplaced(
 );
 
 pub(super) const AFTER_WRITE: Refusal = Refusal::Misplaced(
-    "the transaction has already run statements under other tickets; present all tickets before \
-     its first statement",
+    "the transaction has written under its tickets, so it can only add to them; present the \
+     earlier ones too",
 );
 
 /// A refusal of the fence.
@@ -81,6 +87,7 @@ pub(super) fn refused(sequence: u8, why: Refused) -> Vec<u8> {
             "0A000",
             "replication does not go through the gateway; connect to the server itself",
         ),
+        Refused::OwnAccount => unwelcome(sequence, &Unwelcome::OwnAccount).0,
         Refused::NotPrepared => packet::error(
             sequence,
             UNKNOWN_STATEMENT,
@@ -145,6 +152,18 @@ pub(super) fn unwelcome(sequence: u8, why: &Unwelcome) -> (Vec<u8>, String) {
                  on single databases"
             );
             (packet::error(sequence, DENIED, "28000", &text), text)
+        }
+        Unwelcome::OwnAccount => {
+            let text = "the gateway does not relay logins as its own account; give the application \
+                        an account of its own";
+            (packet::error(sequence, DENIED, "28000", text), text.into())
+        }
+        Unwelcome::Unencrypted => {
+            let text = "this gateway takes encrypted connections only; connect with TLS";
+            (
+                packet::error(sequence, INSECURE, "HY000", text),
+                text.into(),
+            )
         }
         Unwelcome::Refusal(why) => (refusal(sequence, why), why.to_string()),
     }

@@ -11,13 +11,14 @@
 //! parsers in `handshake`, and `relay` moves the bytes that `dialog` lets through. `dialog` walks
 //! over the packets of both sides and keeps count of answers with `response`; `session` shows
 //! tickets to the fence through [`admin`], which also ends older holders that a holder's statement
-//! waits for. `sql/fence.sql` and `sql/guard_body.sql` are the fence itself.
+//! waits for. `transaction` tells when a transaction's tickets expire. The files in `sql/` are
+//! the fence itself, which `script` and `guard` assemble for [`install`].
 
 use std::sync::Arc;
 
 use tokio_rustls::TlsAcceptor;
 
-use self::admin::Admin;
+use self::admin::{Admin, Applicant};
 use self::login::{Greeted, LoggedIn, LoginError};
 use self::messages::Unwelcome;
 use self::relay::Relay;
@@ -36,22 +37,27 @@ use crate::tls::{OwnCertificate, TlsError};
 use crate::upstream::{CallError, Target};
 
 pub mod admin;
+mod administrator;
 mod attributes;
 pub mod check;
 pub mod connection;
 mod dialog;
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) mod fuzz;
+mod guard;
 mod handshake;
 pub mod install;
 mod login;
 mod messages;
 mod packet;
+mod preflight;
 mod probe;
 mod relay;
 mod response;
+mod script;
 mod session;
 mod statement;
+mod topology;
 mod transaction;
 pub mod uninstall;
 
@@ -61,6 +67,8 @@ pub type Gateway = fenced::Gateway<Mysql>;
 /// What a gateway keeps for MariaDB.
 pub struct Mysql {
     allow_superusers: bool,
+    /// The name of the gateway's account, as which no client may log in.
+    own_account: String,
     target: Target,
     /// Where no certificate is configured: clients of MariaDB insist on TLS.
     own_certificate: Option<OwnCertificate>,
@@ -80,12 +88,13 @@ impl Fenced for Mysql {
     }
 
     fn guards(mysql: &MysqlConfig) -> Vec<Guard> {
-        mysql.guards.iter().map(Guard::from).collect()
+        mysql.guards.iter().flat_map(Guard::of_table).collect()
     }
 
     fn new(config: &Config, mysql: &MysqlConfig) -> Result<Mysql, TlsError> {
         Ok(Mysql {
             allow_superusers: mysql.allow_superusers,
+            own_account: mysql.user.clone(),
             target: login::target(mysql)?,
             own_certificate: match config.tls {
                 None => Some(OwnCertificate::new()?),
@@ -113,7 +122,11 @@ impl Fenced for Mysql {
 
     async fn close(gateway: &Gateway, set: &TicketSet) -> Result<(), Refusal> {
         // Number 0 registers nothing: the connection is the gateway's own.
-        let own = gateway.admin.own_thread().await?;
+        let thread = gateway.admin.own_thread().await?;
+        let own = Applicant {
+            thread,
+            adds: false,
+        };
         gateway.admit(&gateway.admin, own, set, 0).await
     }
 
@@ -128,17 +141,23 @@ impl Fenced for Mysql {
 
 impl Gateway {
     /// From the first byte to a session that is ready to be relayed.
-    async fn begin(self: Arc<Gateway>, client: Wire, peer: Peer) -> Result<Relay, NoSession> {
-        let no_server = |client: Wire, reason: String| {
-            let message = messages::no_login(0, &reason);
-            NoSession::Tell(Stream::Plain(client), message, reason)
-        };
+    async fn begin(self: Arc<Gateway>, mut client: Wire, peer: Peer) -> Result<Relay, NoSession> {
+        match self.at_primary(&mut client).await {
+            Ok(gateway) => gateway.log_in(client, peer).await,
+            Err(reason) => Err(no_server(client, format!("FN004: {reason}"))),
+        }
+    }
+
+    async fn log_in(self: Arc<Gateway>, client: Wire, peer: Peer) -> Result<Relay, NoSession> {
         if let Some(objection) = self.standing.objection() {
             return Err(no_server(client, format!("FN004: {objection}")));
         }
         let (mut server, port) = match login::dial(&self.server.target).await {
             Ok(dialled) => dialled,
-            Err(error) => return Err(no_server(client, error.to_string())),
+            Err(error) => {
+                self.primary.suspect();
+                return Err(no_server(client, error.to_string()));
+            }
         };
         let greeting = match login::greeting(&mut server).await {
             Ok(Greeted::Hello(greeting)) => greeting,
@@ -156,9 +175,13 @@ impl Gateway {
             Some(own) => Some(TlsAcceptor::from(Arc::clone(&own.config))),
             None => self.tls.clone(),
         };
-        let login = login::log_in(client, server, &greeting, &self.server.target, acceptor).await;
+        let login = login::log_in(client, server, &greeting, &self, acceptor).await;
         let mut login = login.map_err(|error| match error {
             LoginError::Quiet(reason) => NoSession::Quiet(reason),
+            LoginError::Unwelcome(client, sequence, why) => {
+                let (message, reason) = messages::unwelcome(sequence, &why);
+                NoSession::Tell(client, message, reason)
+            }
             LoginError::Tell(client, sequence, reason) => {
                 NoSession::Tell(client, messages::no_login(sequence, &reason), reason)
             }
@@ -167,7 +190,7 @@ impl Gateway {
         let client = Client::new(Arc::clone(&self.telemetry), who);
         let writer = Writer::new(login.connection, port);
         let mut session = Session::new(Arc::clone(&self), writer, client);
-        let mut welcome = session.identify().await;
+        let mut welcome = session.identify(&mut login.server, login.dialect).await;
         if let (Ok(()), Some(tickets)) = (&welcome, &login.tickets) {
             welcome = session.show(tickets).await.map_err(Unwelcome::Refusal);
         }
@@ -200,4 +223,10 @@ impl Gateway {
             }
         }
     }
+}
+
+/// Refuses a client in place of the server's greeting.
+fn no_server(client: Wire, reason: String) -> NoSession {
+    let message = messages::no_login(0, &reason);
+    NoSession::Tell(Stream::Plain(client), message, reason)
 }

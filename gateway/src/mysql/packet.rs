@@ -59,12 +59,14 @@ pub(super) fn error(sequence: u8, code: u16, state: &str, text: &str) -> Vec<u8>
     packet(sequence, &payload)
 }
 
-/// An OK packet that reports this number of affected rows, below 251, and this session status.
-pub(super) fn ok(sequence: u8, rows: u8, status: u16) -> Vec<u8> {
-    /// Announces session state behind the warnings, which this packet does not have.
-    const STATE_CHANGED: u16 = 0x4000;
-    let [low, high] = (status & !STATE_CHANGED).to_le_bytes();
-    packet(sequence, &[OK, rows.min(0xfa), 0, low, high, 0, 0])
+/// Returns a copy of an OK packet that reports this number of affected rows instead of 0.
+pub(super) fn with_affected_rows(ok: &[u8], rows: usize) -> Vec<u8> {
+    let mut copy = ok.to_vec();
+    // Numbers up to 250 take one byte.
+    if let Some([OK, count @ 0, ..]) = copy.get_mut(HEADER_BYTES..) {
+        *count = u8::try_from(rows.min(250)).unwrap_or(0);
+    }
+    copy
 }
 
 /// Reads fields one after the other.

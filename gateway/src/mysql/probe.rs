@@ -18,6 +18,24 @@ const PING: u8 = 0x0e;
 const ISOLATION: &str =
     "select cast(/*M! @@tx_isolation */ /*!80000 @@transaction_isolation */ as binary) limit 1";
 
+/// Names the server as `fence.here()` does, and the connection's number there.
+const PLACE: &str = "select cast(concat(@@hostname, ':', @@port, '/', @@global.server_id, ' ', \
+    connection_id()) as binary) limit 1";
+
+/// Returns whether the connection has this number on the server with this name, or `None` if the
+/// server refuses to say, as it does while the account's password is expired.
+pub(super) async fn is_at(
+    server: &mut Stream,
+    dialect: Dialect,
+    name: &[u8],
+    connection: u64,
+) -> io::Result<Option<bool>> {
+    let expected = [name, format!(" {connection}").as_bytes()].concat();
+    Ok(value(server, PLACE, dialect)
+        .await?
+        .map(|place| place == expected))
+}
+
 /// Returns the session's status flags. A ping leaves the warnings of the last statement in place.
 pub(super) async fn status(server: &mut Stream, dialect: Dialect) -> io::Result<u16> {
     let answer = ask(server, &[PING], dialect).await?;

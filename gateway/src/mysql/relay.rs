@@ -65,9 +65,11 @@ impl Patience {
 impl Relay {
     pub(super) fn new(login: LoggedIn, session: Session) -> Relay {
         let ahead = [login.done, login.server_ahead].concat();
+        let mut dialog = Dialog::new(login.dialect, &login.client_ahead, &ahead);
+        dialog.own_account = Some(session.gateway.server.own_account.clone());
         Relay {
             legs: Legs::new(login.client, login.server),
-            dialog: Dialog::new(login.dialect, &login.client_ahead, &ahead),
+            dialog,
             session,
             patience: Patience::default(),
             suspended: None,
@@ -184,13 +186,7 @@ impl Relay {
                 self.forget_transaction_tickets();
                 self.session.show(&tickets).await
             }
-            Special::ShowForTransaction(tickets) => {
-                let shown = self.show_for_transaction(&tickets).await?;
-                if shown.is_ok() {
-                    return self.acknowledge(held, status).await;
-                }
-                shown
-            }
+            Special::ShowForTransaction(tickets) => self.show_for_transaction(&tickets).await?,
             Special::Reset => {
                 self.forget_transaction_tickets();
                 self.session.give_back().await
@@ -198,8 +194,7 @@ impl Relay {
             Special::ChangeUser => return self.changed_user(held).await,
         };
         let Err(refusal) = outcome else {
-            self.dialog.settle(true);
-            return Ok(());
+            return self.acknowledge(held).await;
         };
         self.session.client.refused(&refusal, "");
         self.dialog.settle(false);
@@ -215,7 +210,7 @@ impl Relay {
     /// Puts tickets in place of the session's own, until the current or next transaction ends.
     async fn show_for_transaction(&mut self, tickets: &str) -> Result<Result<(), Refusal>, End> {
         let used_at = self.dialog.transaction.used_at();
-        if used_at.is_some() && self.session.carries() && self.session.carried == tickets {
+        if used_at.is_some() && self.session.carried == tickets {
             return Ok(Ok(()));
         }
         let sees_latest_commits = match used_at {
@@ -229,24 +224,29 @@ impl Relay {
         if !sees_latest_commits {
             return Ok(Err(messages::AFTER_SNAPSHOT));
         }
-        // A guarded write locks the registration until its transaction ends.
-        if used_at.is_some() && self.session.carries() {
-            return Ok(Err(messages::AFTER_WRITE));
-        }
-        self.suspended
-            .get_or_insert_with(|| self.session.carried.clone());
+        let is_writing = match used_at {
+            Some(_) => self.session.is_writing().await,
+            None => Ok(false),
+        };
+        let own = self.session.carried.clone();
+        let shown = match is_writing {
+            Ok(false) => self.session.show(tickets).await,
+            Ok(true) => self.session.add(tickets).await,
+            Err(refusal) => return Ok(Err(refusal)),
+        };
+        self.suspended.get_or_insert(own);
         self.dialog.transaction.set_has_tickets(true);
-        Ok(self.session.show(tickets).await)
+        Ok(shown)
     }
 
     /// Answers with the number of tickets as affected rows. The server's own answer has 0 there, so
     /// a client can tell that a gateway has accepted its tickets.
-    async fn acknowledge(&mut self, held: Held, status: u16) -> Result<(), End> {
-        let count = u8::try_from(self.session.set.tickets().len()).unwrap_or(u8::MAX);
+    async fn acknowledge(&mut self, held: Held) -> Result<(), End> {
+        let answer = self.dialog.from_server.buffer.filled().get(..held.total);
+        let count = self.session.set.tickets().len();
+        let answer = packet::with_affected_rows(answer.unwrap_or_default(), count);
         self.dialog.settle(false);
-        self.legs
-            .tell_client(&packet::ok(held.sequence, count, status))
-            .await
+        self.legs.tell_client(&answer).await
     }
 
     /// Takes a transaction's tickets away if it has ended, and presents the session's own again.
@@ -284,7 +284,11 @@ impl Relay {
         // The gateway has not parsed the name of the new account.
         self.session.client.is_known_as(b"?", b"");
         let welcome = match given {
-            Ok(()) => self.session.identify().await,
+            Ok(()) => {
+                self.session
+                    .identify(&mut self.legs.server, self.dialog.dialect)
+                    .await
+            }
             Err(refusal) => Err(Unwelcome::Refusal(refusal)),
         };
         let Err(unwelcome) = welcome else {

@@ -123,7 +123,7 @@ impl Transaction {
         self.has_tickets && (command.runs || self.state.open)
     }
 
-    /// Notes the status that was asked for after an error. Returns whether the tickets have expired.
+    /// Notes the status that was asked for after an error. Returns whether the tickets expired.
     pub(super) fn status_after_error(&mut self, status: u16) -> bool {
         self.take_status(status, status & IN_TRANSACTION == 0)
     }

@@ -1,13 +1,12 @@
 //! `gateway uninstall`: removes the fence from a server. Writes can pass without a ticket as soon
 //! as the first trigger is dropped.
 
-use mysql_async::Conn;
-use mysql_async::prelude::Queryable;
-
-use super::connection::{disconnect, server_error};
-use super::install::{self, EVENTS, identifier, literal, run, trigger_name};
+use super::administrator::Administrator;
+use super::guard::{EVENTS, drop_guard, drop_trigger};
+use super::script::{identifier, literal, refuse_pattern};
 use crate::config::MysqlConfig;
 use crate::findings::Finding;
+use crate::rules::TableRule;
 use crate::upstream::InstallError;
 
 /// All triggers of the fence, also of tables that no rule names any more.
@@ -24,13 +23,16 @@ const OTHER_RIGHTS: &str = "select count(*) from (
       select grantee, privilege_type, table_schema from information_schema.table_privileges
     ) given where table_schema <> 'fence' and grantee = ";
 
-/// What has to be run in the server, for its command-line client.
+/// Returns the statements that remove the fence, for its command-line client.
 #[must_use]
 pub fn sql(config: &MysqlConfig) -> String {
     let mut sql = String::new();
+    if config.guards.iter().any(TableRule::has_schema_pattern) {
+        return refuse_pattern("uninstall") + ";\n";
+    }
     for rule in &config.guards {
         for event in EVENTS {
-            sql += &drop_trigger(&rule.schema, &trigger_name(&rule.table, "fence", event));
+            sql += &drop_guard(&rule.schema, &rule.table, event);
             sql += ";\n";
         }
     }
@@ -44,16 +46,11 @@ pub fn sql(config: &MysqlConfig) -> String {
 const DROP_SCHEMA: &str = "drop database if exists fence";
 const DROP_OWNER: &str = "drop user if exists fence_owner@localhost";
 
-pub(super) fn drop_trigger(schema: &str, name: &str) -> String {
-    let (schema, name) = (identifier(schema), identifier(name));
-    format!("drop trigger if exists {schema}.{name}")
-}
-
 fn drop_gateway(config: &MysqlConfig) -> String {
     format!("drop user if exists {}@'%'", identifier(&config.user))
 }
 
-/// Runs it, as [`install::install`] does. Tells what is left, and why.
+/// Removes the fence, as the administrator of `admin_url`. Returns notes on the accounts that stay.
 ///
 /// # Errors
 /// [`InstallError`]; it may be repeated.
@@ -61,16 +58,19 @@ pub async fn uninstall(
     config: &MysqlConfig,
     admin_url: Option<&str>,
 ) -> Result<Vec<Finding>, InstallError> {
-    let mut server = install::administrator(config, admin_url).await?;
-    let triggers: Vec<(String, String)> = all(&mut server, TRIGGERS).await?;
+    let config = &super::topology::locate(config).await?;
+    let mut admin = Administrator::connect(config, admin_url).await?;
+    admin.take_turn().await?;
+    let triggers: Vec<(String, String)> = admin.rows(TRIGGERS, ()).await?;
     for (schema, name) in triggers {
-        run(&mut server, &drop_trigger(&schema, &name)).await?;
+        let table = format!("the table of the trigger {schema}.{name}");
+        admin.change(&table, &drop_trigger(&schema, &name)).await?;
     }
-    run(&mut server, DROP_SCHEMA).await?;
-    run(&mut server, DROP_OWNER).await?;
+    admin.change("the schema fence", DROP_SCHEMA).await?;
+    admin.change("the fence's owner", DROP_OWNER).await?;
     let account = format!("'{}'@'%'", config.user);
-    let others: Vec<i64> =
-        all(&mut server, &format!("{OTHER_RIGHTS}{}", literal(&account))).await?;
+    let others = format!("{OTHER_RIGHTS}{}", literal(&account));
+    let others: Vec<i64> = admin.rows(&others, ()).await?;
     let mut left = Vec::new();
     if others.first().is_some_and(|rights| *rights > 0) {
         let what =
@@ -80,16 +80,10 @@ pub async fn uninstall(
             Some(format!("{};", drop_gateway(config))),
         ));
     } else {
-        run(&mut server, &drop_gateway(config)).await?;
+        admin
+            .change("the gateway's account", &drop_gateway(config))
+            .await?;
     }
-    disconnect(server).await;
+    admin.disconnect().await;
     Ok(left)
-}
-
-async fn all<T>(server: &mut Conn, sql: &str) -> Result<Vec<T>, InstallError>
-where
-    T: mysql_async::prelude::FromRow + Send + 'static,
-{
-    let rows = server.query(sql).await;
-    Ok(rows.map_err(|error| server_error(&error))?)
 }

@@ -1,1 +1,381 @@
-//! MariaDB and MySQL with replicas, load balancers and hosted settings.
+//! MariaDB with replicas, clusters, failovers and load balancers, and the security of its logins.
+
+use std::fs;
+use std::sync::Arc;
+use std::time::Instant;
+
+use gateway::config::{Config, LockService, Upstream, UpstreamTls};
+use gateway::mysql::check::check;
+use gateway::mysql::{install, uninstall};
+use lockd::dev::DevCell;
+use lockd_client::LockGuard;
+use lockd_servers::Server;
+use mysql_async::prelude::Queryable;
+use mysql_async::{ChangeUserOpts, Conn, Error, Opts, OptsBuilder, SslOpts};
+
+use crate::common::haproxy::Haproxy;
+use crate::common::mysql::{
+    MysqlBed, code, connect, is_mysql, number, refused, run, run_all, start_server,
+    start_server_with, try_connect,
+};
+use crate::common::{Running, certificate, until};
+
+const WRITE: &str = "update orders set n = n + 1 where id = 1";
+
+/// A primary with the fence, and a read-only replica that could take over.
+struct Pair {
+    bed: MysqlBed,
+    replica: Server,
+}
+
+impl Pair {
+    /// Returns `None` with MySQL, whose statements for replication differ.
+    async fn new() -> Option<Pair> {
+        if is_mysql() {
+            eprintln!("not with MySQL: the test sets replication up in MariaDB's way");
+            return None;
+        }
+        let start = |id: &str| start_server(&[id, "--log-slave-updates", "--gtid-strict-mode"]);
+        let (primary, replica) = (start("--server-id=1"), start("--server-id=2"));
+        let follow = format!(
+            "change master to master_host = '127.0.0.1', master_port = {}, master_user = 'root', \
+             master_use_gtid = slave_pos, master_ssl = 0, master_connect_retry = 1",
+            primary.port()
+        );
+        let mut there = connect(&replica.url("root", "mysql")).await;
+        run_all(
+            &mut there,
+            &["set global read_only = on", &follow, "start slave"],
+        )
+        .await;
+        let bed = MysqlBed::on(Arc::new(primary)).await;
+        let pair = Pair { bed, replica };
+        pair.catch_up().await;
+        Some(pair)
+    }
+
+    async fn at_replica(&self) -> Conn {
+        connect(&self.replica.url("root", "mysql")).await
+    }
+
+    async fn catch_up(&self) {
+        let mut primary = self.bed.admin().await;
+        let position = primary.query_first("select @@gtid_binlog_pos").await;
+        let position: String = position.unwrap().unwrap();
+        let wait = format!("select master_gtid_wait('{position}', 60)");
+        assert_eq!(number(&mut self.at_replica().await, &wait).await, 0);
+    }
+
+    async fn promote(&self) {
+        let statements = [
+            "stop slave",
+            "reset slave all",
+            "set global read_only = off",
+        ];
+        run_all(&mut self.at_replica().await, &statements).await;
+    }
+}
+
+#[tokio::test]
+async fn a_restarted_replica_logs_nothing_of_its_own() {
+    let Some(mut pair) = Pair::new().await else {
+        return;
+    };
+    pair.replica.stop();
+    pair.replica.run().unwrap();
+    let mut replica = pair.at_replica().await;
+    // The first use of a MEMORY table after a restart would log its emptying.
+    run(
+        &mut replica,
+        "select sum(data_length) from information_schema.tables",
+    )
+    .await
+    .unwrap();
+    let gateway = pair.bed.gateway().await;
+    let show = pair.bed.show(&[("orders/1", 5)]);
+    run_all(&mut pair.bed.app(&gateway).await, &[&show, WRITE]).await;
+    pair.catch_up().await;
+    assert_eq!(
+        number(&mut replica, "select @@gtid_binlog_state like '%-2-%'").await,
+        0
+    );
+}
+
+#[tokio::test]
+async fn check_and_install_refuse_a_replica() {
+    let Some(pair) = Pair::new().await else {
+        return;
+    };
+    let mut config = pair.bed.mysql();
+    config.port = pair.replica.port();
+    let mut replica = pair.at_replica().await;
+    for (says, opens) in [("is a replica", true), ("is read-only", false)] {
+        let findings = check(&config).await.unwrap();
+        assert!(
+            findings[0].what.contains(says) && findings[0].opens == opens,
+            "{findings:#?}"
+        );
+        let error = install::install(&config, Some(&pair.replica.url("root", ""))).await;
+        let error = error.unwrap_err().to_string();
+        assert!(error.contains(says), "{error}");
+        run(&mut replica, "stop slave").await.unwrap();
+    }
+    assert_eq!(
+        number(&mut replica, "select @@gtid_binlog_state like '%-2-%'").await,
+        0
+    );
+}
+
+#[tokio::test]
+async fn install_refuses_galera_and_changes_nothing() {
+    if is_mysql() {
+        eprintln!("not with MySQL: it has no Galera");
+        return;
+    }
+    let ports = lockd_servers::free_ports(2).unwrap();
+    let group = format!("127.0.0.1:{}", ports[0]);
+    let node = start_server(&[
+        "--wsrep-on",
+        "--wsrep-provider=/usr/lib/galera/libgalera_smm.so",
+        "--wsrep-cluster-address=gcomm://",
+        "--binlog-format=ROW",
+        &format!("--wsrep-node-address={group}"),
+        &format!(
+            "--wsrep-provider-options=gmcast.listen_addr=tcp://{group};\
+             ist.recv_addr=127.0.0.1:{};gcache.size=8M",
+            ports[1]
+        ),
+    ]);
+    let mut config = MysqlBed::new().await.mysql();
+    config.port = node.port();
+    let root = node.url("root", "");
+    let error = install::install(&config, Some(&root))
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(error.contains("Galera"), "{error}");
+    let schemas = "select count(*) from information_schema.schemata where schema_name = 'fence'";
+    assert_eq!(number(&mut connect(&root).await, schemas).await, 0);
+    config.user = "root".into();
+    let findings = check(&config).await.unwrap();
+    assert!(
+        findings[0].what.contains("Galera") && findings[0].opens,
+        "{findings:#?}"
+    );
+    // A fence that an earlier release has installed there can be removed.
+    config.user = "fence_gateway".into();
+    uninstall::uninstall(&config, Some(&root)).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_registration_outlasts_its_range_of_serials() {
+    let bed = MysqlBed::new().await;
+    let gateway = bed.gateway().await;
+    let (mut app, mut admin) = (bed.app(&gateway).await, bed.admin().await);
+    run(&mut app, &bed.show(&[("orders/1", 5)])).await.unwrap();
+    let id = app.id();
+    let set = |to: &str| format!("update fence.session set {to} where connection = {id}");
+    run(&mut admin, &set("serial_max = serial_min"))
+        .await
+        .unwrap();
+    run_all(&mut app, &[WRITE, "set timestamp = 1000", WRITE]).await;
+    run(&mut admin, &set("started = started - 1"))
+        .await
+        .unwrap();
+    assert_eq!(code(&mut app, WRITE).await, "FN002");
+}
+
+/// Logs in, presents the ticket and writes.
+async fn write(url: &str, ticket: &str) -> Result<(), Error> {
+    let mut session = try_connect(url).await?;
+    run(&mut session, &format!("set @fence_ticket = '{ticket}'")).await?;
+    run(&mut session, WRITE).await
+}
+
+/// Replaces the primary while the lock changes hands: after a crash, or by a switchover.
+async fn change_primary(mut pair: Pair, hosts: &str, crashes: bool) {
+    let cell = DevCell::start(None).unwrap();
+    let locks = lockd_client::Client::builder().config_file(cell.client_config());
+    let locks = locks.unwrap().connect().await.unwrap();
+    let lock = format!("{}/orders/1", pair.bed.database);
+    let ticket_of = |guard: &LockGuard| guard.ticket().unwrap().to_string();
+    let text = pair
+        .bed
+        .config_text()
+        .replace(&pair.bed.server.address(), hosts);
+    let mut config = Config::parse(&pair.bed.dir.path().join("gateway.toml"), &text).unwrap();
+    config.locks = LockService::Lockd(cell.gateway_config());
+    let (address, serving) = gateway::server::bind(&config).await.unwrap();
+    let gateway = Running {
+        address: address.to_string().parse().unwrap(),
+        task: tokio::spawn(serving),
+    };
+    let url = pair.bed.url("app", gateway.address);
+
+    let first = locks.lock(&lock).acquire().await.unwrap();
+    let stale = ticket_of(&first);
+    let mut paused = connect(&url).await;
+    run_all(
+        &mut paused,
+        &[&format!("set @fence_ticket = '{stale}'"), WRITE],
+    )
+    .await;
+    pair.catch_up().await;
+    if crashes {
+        Arc::get_mut(&mut pair.bed.server).unwrap().crash();
+    } else {
+        run(&mut pair.bed.admin().await, "set global read_only = on")
+            .await
+            .unwrap();
+    }
+    first.release().await.unwrap();
+    let second = locks.lock(&lock).acquire().await.unwrap();
+    pair.promote().await;
+    let promoted = Instant::now();
+    until(async || write(&url, &ticket_of(&second)).await.is_ok()).await;
+    println!("first fenced write after {:?}", promoted.elapsed());
+    assert_eq!(refused(write(&url, &stale).await).0, "FN001");
+    assert!(run(&mut paused, WRITE).await.is_err());
+    let writes = format!("select n from {}.orders where id = 1", pair.bed.database);
+    assert_eq!(number(&mut pair.at_replica().await, &writes).await, 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_switchover_among_several_hosts_is_followed() {
+    let Some(pair) = Pair::new().await else {
+        return;
+    };
+    let hosts = format!("{},{}", pair.replica.address(), pair.bed.server.address());
+    change_primary(pair, &hosts, false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_crash_behind_a_load_balancer_is_followed() {
+    let Some(pair) = Pair::new().await else {
+        return;
+    };
+    let (primary, replica) = (pair.bed.server.address(), pair.replica.address());
+    let balancer = Haproxy::start(&format!(
+        "server a {primary} check inter 100ms fall 1\nserver b {replica} backup\ntimeout check 60s"
+    ));
+    change_primary(pair, &balancer.address.to_string(), true).await;
+}
+
+#[tokio::test]
+async fn a_session_on_another_server_is_not_admitted() {
+    let Some(pair) = Pair::new().await else {
+        return;
+    };
+    pair.promote().await;
+    // Connections alternate: the client's leads to the other server, the gateway's to the first.
+    let (one, other) = (pair.bed.server.address(), pair.replica.address());
+    let balancer = Haproxy::start(&format!(
+        "balance roundrobin\nserver a {other}\nserver b {one}"
+    ));
+    let gateway = pair.bed.gateway_with(|config| {
+        if let Upstream::Mysql(mysql) = &mut config.upstream {
+            mysql.port = balancer.address.port();
+        }
+    });
+    let gateway = gateway.await;
+    // The client's connection number then belongs to an innocent connection on the first server.
+    let mut innocent = vec![pair.bed.bypass().await];
+    while pair.at_replica().await.id() < innocent[0].id() {}
+    let next = pair.at_replica().await.id() + 1;
+    while innocent.last().unwrap().id() < next + 2 {
+        innocent.push(pair.bed.bypass().await);
+    }
+    let (state, text) = refused(try_connect(&pair.bed.url("app", gateway.address)).await);
+    assert!(
+        state == "FN004" && text.contains("not on the server"),
+        "{text}"
+    );
+}
+
+#[tokio::test]
+async fn clients_cannot_log_in_as_the_gateway() {
+    let bed = MysqlBed::new().await;
+    let gateway = bed.gateway_with(|config| {
+        if let Upstream::Mysql(mysql) = &mut config.upstream {
+            mysql.allow_superusers = true;
+        }
+    });
+    let gateway = gateway.await;
+    let login = try_connect(&format!("mysql://fence_gateway@{}", gateway.address)).await;
+    assert!(refused(login).1.contains("own account"));
+    let own = ChangeUserOpts::new().with_user(Some("fence_gateway".into()));
+    let changed = bed.app(&gateway).await.change_user(own).await;
+    assert!(refused(changed).1.contains("own account"));
+}
+
+#[tokio::test]
+async fn tls_is_demanded_of_clients_and_verified_at_the_server() {
+    let [dir, other] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let files = certificate(dir.path());
+    let server_files = [
+        ("cert.pem", fs::read(&files.certificate).unwrap()),
+        ("key.pem", fs::read(&files.key).unwrap()),
+    ];
+    let flags = [
+        "--ssl-cert={dir}/cert.pem",
+        "--ssl-key={dir}/key.pem",
+        "--ssl-ca={dir}/cert.pem",
+    ];
+    let bed = MysqlBed::on(Arc::new(start_server_with(&flags, &server_files))).await;
+    let demands = [
+        "alter user fence_gateway require x509",
+        "alter user native require ssl",
+        "set global require_secure_transport = on",
+    ];
+    run_all(&mut bed.admin().await, &demands).await;
+    let (cert, key) = (files.certificate.display(), files.key.display());
+    let pair = format!("certificate = \"{cert}\"\nkey = \"{key}\"\n");
+    let section = format!("[mysql]\ntls = \"verify-ca\"\nca = \"{cert}\"\n{pair}");
+    let text = bed.config_text().replace("[mysql]\n", &section);
+    let parse = |text: &str| {
+        let mut config = Config::parse(&bed.dir.path().join("gateway.toml"), text).unwrap();
+        let Upstream::Mysql(mysql) = &mut config.upstream else {
+            panic!("not MariaDB")
+        };
+        // A name that the server's certificate does not have.
+        (mysql.host, mysql.address) = ("db.invalid".into(), Some([127, 0, 0, 1].into()));
+        let mysql = mysql.clone();
+        (config, mysql)
+    };
+    let about_tls = async |text: &str| {
+        let findings = check(&parse(text).1).await.unwrap();
+        findings
+            .iter()
+            .filter(|it| it.what.contains("demands TLS"))
+            .count()
+    };
+    assert_eq!(about_tls(&text).await, 2);
+    let required = format!("{text}[tls]\n{pair}required = true\n");
+    assert_eq!(about_tls(&required).await, 0);
+
+    let mut bad = [(); 3].map(|()| parse(&text).1);
+    bad[0].identity = None;
+    bad[1].ca = Some(certificate(other.path()).certificate);
+    bad[2].tls = UpstreamTls::VerifyFull;
+    for (config, says) in bad
+        .iter()
+        .zip(["denied", "certificate", "not valid for name"])
+    {
+        let error = check(config).await.unwrap_err().to_string();
+        assert!(error.contains(says), "{error}");
+    }
+
+    let gateway = bed
+        .gateway_with(|config| *config = parse(&required).0)
+        .await;
+    let url = bed.url("app", gateway.address);
+    assert!(
+        refused(try_connect(&url).await)
+            .1
+            .contains("encrypted connections only")
+    );
+    let tls = SslOpts::default().with_danger_accept_invalid_certs(true);
+    let opts = OptsBuilder::from_opts(Opts::from_url(&url).unwrap()).prefer_socket(false);
+    let mut app = Conn::new(opts.ssl_opts(tls)).await.unwrap();
+    run_all(&mut app, &[&bed.show(&[("orders/1", 5)]), WRITE]).await;
+}

@@ -1,9 +1,8 @@
 //! `SET @fence_transaction_ticket` in MariaDB and MySQL: tickets that last for one transaction.
 
-use mysql_async::Conn;
 use mysql_async::prelude::Queryable;
 
-use crate::common::mysql::{MysqlBed, refused, run};
+use crate::common::mysql::{MysqlBed, code, refused, run, run_all};
 use crate::common::mysql_raw::{RawMysql, query};
 
 const WRITE: &str = "update orders set n = n + 1 where id = 1";
@@ -13,17 +12,6 @@ const READ_COMMITTED: &str = "set session transaction isolation level read commi
 
 fn present(bed: &MysqlBed, tickets: &[(&str, u64)]) -> String {
     format!("set @fence_transaction_ticket = '{}'", bed.tickets(tickets))
-}
-
-async fn run_all(conn: &mut Conn, statements: &[&str]) {
-    for sql in statements {
-        let done = run(conn, sql).await;
-        done.unwrap_or_else(|error| panic!("{sql} of {statements:?}: {error}"));
-    }
-}
-
-async fn code(conn: &mut Conn, sql: &str) -> String {
-    refused(run(conn, sql).await).0
 }
 
 #[tokio::test]
@@ -78,6 +66,10 @@ async fn only_a_gateway_reports_accepted_tickets() {
     let set = present(&bed, &[("orders/1", 5), ("stock/1", 6)]);
     for (mut conn, accepted) in [(bed.app(&gateway).await, 2), (bed.bypass().await, 0)] {
         run(&mut conn, &set).await.unwrap();
+        assert_eq!(conn.affected_rows(), accepted);
+        run(&mut conn, &set.replace("_transaction", ""))
+            .await
+            .unwrap();
         assert_eq!(conn.affected_rows(), accepted);
     }
 }
@@ -219,4 +211,57 @@ async fn no_statement_slips_in_behind_the_commit() {
     );
     let count = "select n from orders where id = 1";
     assert_eq!(bed.admin().await.query_first(count).await.unwrap(), Some(1));
+}
+
+#[tokio::test]
+async fn a_transaction_that_has_written_can_add_tickets() {
+    let bed = MysqlBed::new().await;
+    let gateway = bed.gateway().await;
+    let (mut app, mut next) = (bed.app(&gateway).await, bed.app(&gateway).await);
+    let outer = &present(&bed, &[("orders/1", 5)]);
+    let both = &present(&bed, &[("orders/1", 5), ("stock/1", 6)]);
+    run_all(&mut app, &[READ_COMMITTED, "begin", outer, WRITE]).await;
+    assert_eq!(code(&mut app, WRITE_STOCK).await, "FN002");
+    assert_eq!(
+        code(&mut app, &present(&bed, &[("stock/1", 6)])).await,
+        "FN005"
+    );
+    run_all(
+        &mut app,
+        &[both, WRITE_STOCK, WRITE, "commit", "begin", outer, WRITE],
+    )
+    .await;
+    assert_eq!(code(&mut app, WRITE_STOCK).await, "FN002");
+    run_all(&mut app, &[both, WRITE_STOCK]).await;
+    // The added lock is fenced like the first: its next holder ends this transaction.
+    run(&mut next, &present(&bed, &[("stock/1", 7)]))
+        .await
+        .unwrap();
+    assert!(run(&mut app, "commit").await.is_err());
+    let mut late = bed.app(&gateway).await;
+    run_all(&mut late, &[READ_COMMITTED, "begin", outer, WRITE]).await;
+    assert_eq!(code(&mut late, both).await, "FN001");
+    assert_eq!(code(&mut late, WRITE_STOCK).await, "FN002");
+}
+
+#[tokio::test]
+async fn reads_under_session_tickets_do_not_prevent_others() {
+    let bed = MysqlBed::new().await;
+    let gateway = bed.gateway().await;
+    let mut app = bed.app(&gateway).await;
+    let (own, set) = (
+        bed.show(&[("stock/1", 4)]),
+        present(&bed, &[("orders/1", 5)]),
+    );
+    let statements = [
+        READ_COMMITTED,
+        &own,
+        "begin",
+        READ,
+        &set,
+        WRITE,
+        "commit",
+        WRITE_STOCK,
+    ];
+    run_all(&mut app, &statements).await;
 }

@@ -2,14 +2,19 @@
 //! can be taken out again.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use gateway::mysql::{install, uninstall};
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable;
 
-use crate::common::mysql::{MysqlBed, is_mysql, refused, run, start_server};
+use crate::common::mysql::{MysqlBed, is_mysql, number, refused, run, run_all, start_server};
 
 const VERSION_2: &str = include_str!("released/mysql_fence_8254c1e.sql");
+const VERSION_3: &str = include_str!("released/mysql_fence_a261fdc.sql");
+
+const IN_MEMORY: &str = "select count(*) from information_schema.tables
+    where table_schema = 'fence' and engine <> 'InnoDB'";
 
 /// What is left of the fence: its schema, triggers and accounts.
 const LEFT: &str = "select count(*) from (
@@ -27,11 +32,14 @@ async fn uninstall(bed: &MysqlBed) {
     assert_eq!(left, Some(0));
 }
 
-/// Installs the earlier version for the bed's tables.
-async fn install_version_2(bed: &MysqlBed, admin: &mut Conn) {
+/// Replaces the fence with an earlier version's, for the bed's tables.
+async fn install_released(bed: &MysqlBed, script: &str) {
+    uninstall(bed).await;
+    let admin = &mut bed.admin().await;
+    run(admin, "set session sql_mode = ''").await.unwrap();
     let hex = |text: &str| text.bytes().map(|byte| format!("{byte:02x}")).collect();
     let (from, to): (String, String) = (hex("shop"), hex(&bed.database));
-    let sql = VERSION_2.replace("shop", &bed.database).replace(&from, &to);
+    let sql = script.replace("shop", &bed.database).replace(&from, &to);
     let (_, statements) = sql.split_once("delimiter //\n").unwrap();
     for statement in statements.split("\n//\n").filter(|s| !s.trim().is_empty()) {
         run(admin, statement)
@@ -40,35 +48,88 @@ async fn install_version_2(bed: &MysqlBed, admin: &mut Conn) {
     }
 }
 
-#[tokio::test]
-async fn an_upgrade_keeps_the_marks_and_whoever_is_admitted() {
-    let bed = MysqlBed::on(Arc::new(start_server(&["--default-time-zone=+03:00"]))).await;
-    uninstall(&bed).await;
-    let mut admin = bed.admin().await;
-    run(&mut admin, "set session sql_mode = ''").await.unwrap();
-    install_version_2(&bed, &mut admin).await;
-    // As that version's gateway admits.
-    let mut holder = bed.bypass().await;
+/// Returns a connection that is admitted with token 7, as an earlier version's gateway admits it.
+async fn holder(bed: &MysqlBed) -> Conn {
+    let (mut admin, holder) = (bed.admin().await, bed.bypass().await);
     let identify = format!("call fence.identify({})", holder.id());
-    let row: Option<(String, bool, i64)> = admin.query_first(identify).await.unwrap();
-    let (_, _, boot) = row.unwrap();
-    let era: Option<i64> = admin.query_first("call fence.begin_era()").await.unwrap();
-    let horizon = format!("call fence.set_horizon({}, 0)", era.unwrap());
-    run(&mut admin, &horizon).await.unwrap();
-    let admit = format!(
-        "call fence.admit('{}/orders/1', '7', 1, {}, {boot}, 1, 0)",
-        bed.database,
-        holder.id()
-    );
-    run(&mut admin, &admit).await.unwrap();
-    run(&mut holder, "update orders set v = 'before'")
-        .await
-        .unwrap();
+    let row: mysql_async::Row = admin.query_first(identify).await.unwrap().unwrap();
+    let boot: i64 = row.get(2).unwrap();
+    let era = number(&mut admin, "call fence.begin_era()").await;
+    let horizon = format!("call fence.set_horizon({era}, 0)");
+    let (database, id) = (&bed.database, holder.id());
+    let admit = format!("call fence.admit('{database}/orders/1', '7', 1, {id}, {boot}, 1, 0)");
+    run_all(&mut admin, &[&horizon, &admit]).await;
+    holder
+}
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn version_2_is_upgraded_under_load() {
+    upgrade_under_load(VERSION_2).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn version_3_is_upgraded_under_load() {
+    upgrade_under_load(VERSION_3).await;
+}
+
+#[tokio::test]
+async fn version_3_serves_until_it_is_upgraded() {
+    let bed = MysqlBed::alone().await;
+    install_released(&bed, VERSION_3).await;
+    let mut old = holder(&bed).await;
+    let findings = gateway::mysql::check::check(&bed.mysql()).await.unwrap();
+    assert!(findings[0].what.contains("version 3"), "{findings:#?}");
+    assert!(
+        findings.iter().all(|finding| !finding.opens),
+        "{findings:#?}"
+    );
+    let gateway = bed.gateway().await;
+    let write = "update orders set v = 'x'";
+    run_all(
+        &mut bed.app(&gateway).await,
+        &[&bed.show(&[("orders/1", 8)]), write],
+    )
+    .await;
+    assert_eq!(refused(run(&mut old, write).await).0, "FN001");
+
+    // The old guard of a table that another configuration owns still needs the MEMORY tables.
+    let mut without_stock = bed.mysql();
+    without_stock.guards.truncate(1);
+    bed.try_install(&without_stock).await.unwrap();
+    let mut admin = bed.admin().await;
+    assert_eq!(number(&mut admin, IN_MEMORY).await, 2);
+    let both = bed.show(&[("orders/1", 9), ("stock/1", 9)]);
+    let mut app = bed.app(&gateway).await;
+    run_all(&mut app, &[&both, write, "update stock set v = 'x'"]).await;
     bed.install().await;
-    run(&mut holder, "update orders set v = 'after'")
-        .await
-        .unwrap();
+    assert_eq!(number(&mut admin, IN_MEMORY).await, 0);
+    run_all(&mut app, &[write, "update stock set v = 'y'"]).await;
+}
+
+/// The marks and the registrations stay, and no write is aborted.
+async fn upgrade_under_load(script: &str) {
+    let bed = MysqlBed::on(Arc::new(start_server(&["--default-time-zone=+03:00"]))).await;
+    install_released(&bed, script).await;
+    let is_done = Arc::new(AtomicBool::new(false));
+    let mut writers = Vec::new();
+    for id in 1..=2 {
+        let (mut writer, is_done) = (holder(&bed).await, Arc::clone(&is_done));
+        writers.push(tokio::spawn(async move {
+            let write = format!("update orders set n = n + 1 where id = {id}");
+            while !is_done.load(Ordering::Relaxed) {
+                run_all(&mut writer, &["begin", &write, "commit"]).await;
+                tokio::time::sleep(std::time::Duration::from_millis(2)).await;
+            }
+            run_all(&mut writer, &[&write]).await;
+        }));
+    }
+    let mut holder = holder(&bed).await;
+    bed.install().await;
+    is_done.store(true, Ordering::Relaxed);
+    for writer in writers {
+        writer.await.unwrap();
+    }
+    assert_eq!(number(&mut bed.admin().await, IN_MEMORY).await, 0);
     let findings = gateway::mysql::check::check(&bed.mysql()).await.unwrap();
     let problem = findings
         .iter()

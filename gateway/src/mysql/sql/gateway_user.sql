@@ -42,3 +42,13 @@ grant execute on procedure fence.look_at_cascades to {user}@'%'
 //
 grant execute on procedure fence.check_column to {user}@'%'
 //
+grant execute on procedure fence.admit_more to {user}@'%'
+//
+grant execute on procedure fence.is_writing to {user}@'%'
+//
+grant execute on procedure fence.look_at_schemas to {user}@'%'
+//
+grant execute on procedure fence.look_at_column to {user}@'%'
+//
+grant execute on procedure fence.look_at_logins to {user}@'%'
+//

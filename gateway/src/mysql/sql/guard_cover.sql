@@ -1,4 +1,11 @@
-  if (instr(carried, {wanted}) > 0) is not true then
-    set told = left({no_ticket}, 128);
-    {refuse_uncovered};
+  if ({is_carried}) is not true then
+    if carried is not null then
+      select count(*) > 0 into is_added from fence.added a force index (primary)
+       where a.connection = connection_id() and a.base = its_number and a.boot = its_boot
+         and ({is_added});
+    end if;
+    if is_added is not true then
+      set told = left({no_ticket}, 128);
+      {refuse_uncovered};
+    end if;
   end if;

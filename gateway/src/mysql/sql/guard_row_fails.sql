@@ -3,6 +3,9 @@
     declare continue handler for sqlexception begin end;
     get diagnostics condition 1 told = message_text;
     set told = left(concat('the fence cannot decide: ', told), 128);
-    set ended = field(1, fence.refuse('FN004', told, {schema_literal}, {table_literal}), fence.stop());
+    {refuse_undecided};
+    if not @@unique_checks and not @@foreign_key_checks then
+      kill connection connection_id();
+    end if;
     kill query connection_id();
   end;

@@ -74,6 +74,17 @@ impl MysqlBed {
         MysqlBed::on(server).await
     }
 
+    /// A fresh database on a server of its own.
+    pub async fn alone() -> MysqlBed {
+        MysqlBed::on(Arc::new(start_server(&[]))).await
+    }
+
+    /// Adds a guard rule. The lock's name is prefixed with the database.
+    pub fn add_rule(&mut self, table: &str, lock: &str) {
+        let database = &self.database;
+        self.rules += &format!("[[guard]]\ntable = \"{table}\"\nlock = \"{database}/{lock}\"\n");
+    }
+
     /// A fresh database on this server, with the fence installed.
     pub async fn on(server: Arc<Server>) -> MysqlBed {
         let number = DATABASES.fetch_add(1, Ordering::Relaxed);
@@ -241,6 +252,24 @@ pub async fn try_connect(url: &str) -> Result<Conn, Error> {
 /// Runs a statement and drops what it gives.
 pub async fn run(conn: &mut Conn, sql: &str) -> Result<(), Error> {
     conn.query_drop(sql).await
+}
+
+/// Runs statements that all have to succeed.
+pub async fn run_all(conn: &mut Conn, statements: &[&str]) {
+    for sql in statements {
+        let done = run(conn, sql).await;
+        done.unwrap_or_else(|error| panic!("{sql} of {statements:?}: {error}"));
+    }
+}
+
+/// Returns the SQLSTATE with which a statement is refused.
+pub async fn code(conn: &mut Conn, sql: &str) -> String {
+    refused(run(conn, sql).await).0
+}
+
+/// Returns the only value of a query.
+pub async fn number(conn: &mut Conn, sql: &str) -> i64 {
+    conn.query_first(sql).await.unwrap().unwrap()
 }
 
 /// SQLSTATE and message of an error.

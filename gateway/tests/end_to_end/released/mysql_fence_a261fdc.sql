@@ -1,3 +1,5 @@
+-- The output of `gateway install --print` when the fence had version 3, for the tables orders and
+-- stock of the database shop. Kept as it was: tests upgrade it.
 -- The fence of lockd's gateway in MariaDB and MySQL: schema, owner, tables, procedures. May be run
 -- again, by an administrator. Applications get no right to any of it; the gateway's account may call
 -- the procedures granted at the end, over connections of its own. What is for one of the two alone
@@ -149,40 +151,52 @@ drop procedure fence.upgrade
 //
 
 -- Which server this is.
-create or replace definer = fence_owner@localhost function fence.here() returns varbinary(300)
-  reads sql data sql security definer
+/* b8f79302aa36dd97b9180dc088fab07b */ /*M! do 0 */ /*!80000 drop function if exists fence.here */
+//
+create /*M! or replace */ definer = fence_owner@localhost function fence.here() returns varbinary(300)
+  reads sql data sql security definer comment 'b8f79302aa36dd97b9180dc088fab07b'
   return concat(@@hostname, ':', @@port, '/', @@global.server_id)
 //
 
 -- 60 random bits, not 0.
-create or replace definer = fence_owner@localhost function fence.fresh() returns bigint
-  not deterministic no sql sql security definer
+/* f242d6a6d11a7a78250ce0e77b5648fe */ /*M! do 0 */ /*!80000 drop function if exists fence.fresh */
+//
+create /*M! or replace */ definer = fence_owner@localhost function fence.fresh() returns bigint
+  not deterministic no sql sql security definer comment 'f242d6a6d11a7a78250ce0e77b5648fe'
   return 1 + cast(conv(left(sha2(concat(uuid(), rand(), now(6), connection_id()), 256), 15), 16, 10)
     as unsigned)
 //
 
 -- One of the values of a list, counted from 1.
-create or replace definer = fence_owner@localhost function fence.nth(
+/* b20de639356bb306362447a153cb02f1 */ /*M! do 0 */ /*!80000 drop function if exists fence.nth */
+//
+create /*M! or replace */ definer = fence_owner@localhost function fence.nth(
     list varbinary(8192), at int, separated_by varbinary(1)) returns varbinary(8192)
-  deterministic no sql sql security definer
+  deterministic no sql sql security definer comment 'b20de639356bb306362447a153cb02f1'
   return substring_index(substring_index(list, separated_by, at), separated_by, -1)
 //
 -- The same as a number: compared as text, tokens would be rounded.
-create or replace definer = fence_owner@localhost function fence.nth_token(
+/* 4be535e52a3d39bdee80870f33dd002e */ /*M! do 0 */ /*!80000 drop function if exists fence.nth_token */
+//
+create /*M! or replace */ definer = fence_owner@localhost function fence.nth_token(
     list varbinary(8192), at int) returns bigint
-  deterministic no sql sql security definer
+  deterministic no sql sql security definer comment '4be535e52a3d39bdee80870f33dd002e'
   return cast(fence.nth(list, at, ',') as signed)
 //
 
 -- The row of the table in memory that counts.
-create or replace definer = fence_owner@localhost function fence.latest() returns int
-  reads sql data sql security definer
+/* 3ac63a7565623fed4e5868669653aeff */ /*M! do 0 */ /*!80000 drop function if exists fence.latest */
+//
+create /*M! or replace */ definer = fence_owner@localhost function fence.latest() returns int
+  reads sql data sql security definer comment '3ac63a7565623fed4e5868669653aeff'
   return (select max(b.one) from fence.boot b)
 //
 
 -- When the table of the marks was made, in the time zone of the session: UTC where it is asked.
-create or replace definer = fence_owner@localhost function fence.made() returns datetime
-  reads sql data sql security definer
+/* 1021bafac8d1aa877bb5a8d92828206e */ /*M! do 0 */ /*!80000 drop function if exists fence.made */
+//
+create /*M! or replace */ definer = fence_owner@localhost function fence.made() returns datetime
+  reads sql data sql security definer comment '1021bafac8d1aa877bb5a8d92828206e'
   return (select t.create_time from information_schema.tables t
     where t.table_schema = 'fence' and t.table_name = 'hw')
 //
@@ -191,8 +205,10 @@ create or replace definer = fence_owner@localhost function fence.made() returns 
 -- since its era began. In MariaDB a hard link to the file of the marks changes when they were made.
 -- Then the number of their table decides. To find it, the server reads through all tables, so it is
 -- not asked for each time.
-create or replace definer = fence_owner@localhost function fence.whole() returns int
-  reads sql data sql security definer
+/* fbad3527d40fd43419833940f06b7cd1 */ /*M! do 0 */ /*!80000 drop function if exists fence.whole */
+//
+create /*M! or replace */ definer = fence_owner@localhost function fence.whole() returns int
+  reads sql data sql security definer comment 'fbad3527d40fd43419833940f06b7cd1'
 begin
   declare v_one int;
   declare v_nonce, v_era bigint;
@@ -216,8 +232,10 @@ end
 -- The rights of an account, or of a role that was granted to it, with which it could switch the fence
 -- off: some rights on everything, and any on the fence. NULL: it has none. CREATE TEMPORARY TABLES is one:
 -- a trigger finds a temporary table of its writer before the fence's. Of roles, MariaDB tells less.
-create or replace definer = fence_owner@localhost function fence.excess(account varchar(128))
-  returns varchar(2000) reads sql data sql security definer
+/* cf8425a446c85fe436ed5e3d111094e7 */ /*M! do 0 */ /*!80000 drop function if exists fence.excess */
+//
+create /*M! or replace */ definer = fence_owner@localhost function fence.excess(account varchar(128))
+  returns varchar(2000) reads sql data sql security definer comment 'cf8425a446c85fe436ed5e3d111094e7'
   return coalesce(
     (select group_concat(distinct u.privilege_type order by u.privilege_type separator ', ')
        from information_schema.user_privileges u
@@ -262,8 +280,10 @@ create or replace definer = fence_owner@localhost function fence.excess(account 
 
 -- Once per client connection: where does it come from, may its account switch the fence off, and
 -- which start of the server is this? Rows of an earlier connection of that number go.
-create or replace definer = fence_owner@localhost procedure fence.identify(p bigint unsigned)
-  modifies sql data sql security definer
+/* 369685fb66859aae541c8945384b8aab */ /*M! do 0 */ /*!80000 drop procedure if exists fence.identify */
+//
+create /*M! or replace */ definer = fence_owner@localhost procedure fence.identify(p bigint unsigned)
+  modifies sql data sql security definer comment '369685fb66859aae541c8945384b8aab'
 begin
   declare lowest, found, latest bigint;
   declare excess varchar(2000);
@@ -297,10 +317,12 @@ end
 -- in order of lock. With number 0, only close, drain and
 -- wait for room. One transaction; may be repeated; any
 -- gateway may do it.
-create or replace definer = fence_owner@localhost procedure fence.admit(
+/* 60f37b59a65797fdcc6d3a102fa752f9 */ /*M! do 0 */ /*!80000 drop procedure if exists fence.admit */
+//
+create /*M! or replace */ definer = fence_owner@localhost procedure fence.admit(
     locks varbinary(8192), tokens varbinary(400), n int, p bigint unsigned, p_boot bigint,
     p_number bigint, wait_s int)
-  modifies sql data sql security definer
+  modifies sql data sql security definer comment '60f37b59a65797fdcc6d3a102fa752f9'
 proc: begin
   declare i int default 1;
   declare latest, v_nonce, v_era, v_horizon, v_lowest, m_token, m_drained, m_seen bigint;
@@ -431,9 +453,11 @@ end
 -- without a registration that counts, which have no business with a lock here. Those all of whose
 -- tickets are current are left alone. Where MySQL runs without its performance schema, it does not
 -- report lock waits: then any writer counts as a blocker.
-create or replace definer = fence_owner@localhost procedure fence.evict(
+/* ce7257c088449e55e92add4d73726e60 */ /*M! do 0 */ /*!80000 drop procedure if exists fence.evict */
+//
+create /*M! or replace */ definer = fence_owner@localhost procedure fence.evict(
     locks varbinary(8192), tokens varbinary(400), n int, waiter bigint unsigned)
-  modifies sql data sql security definer
+  modifies sql data sql security definer comment 'ce7257c088449e55e92add4d73726e60'
 begin
   declare ended int default 0;
   declare i, found int;
@@ -511,9 +535,11 @@ end
 -- need no ticket, so a holder that was paused behind SELECT .. FOR UPDATE has locked nothing of the
 -- fence. No server reports which connection holds LOCK TABLES, so if the wait is for a table, any
 -- connection with a lower token may be the blocker.
-create or replace definer = fence_owner@localhost procedure fence.clear_way(
+/* e14ff61c59e6a777978acf0f04c9e1a6 */ /*M! do 0 */ /*!80000 drop procedure if exists fence.clear_way */
+//
+create /*M! or replace */ definer = fence_owner@localhost procedure fence.clear_way(
     waiter bigint unsigned, gave_up boolean)
-  modifies sql data sql security definer
+  modifies sql data sql security definer comment 'e14ff61c59e6a777978acf0f04c9e1a6'
 begin
   declare ended, found int default 0;
   declare for_table, for_row, no_more boolean default false;
@@ -559,9 +585,11 @@ end
 -- Refuses a write that has been done already, in a trigger behind it. Within a stored function or
 -- another trigger a handler could catch the error and keep the row. It cannot catch anything once the
 -- statement is killed, so the guard calls both, in one expression: the error that came first is told.
-create or replace definer = fence_owner@localhost function fence.refuse(
+/* a62db1ca0058bf5d68dab9e4846ba23c */ /*M! do 0 */ /*!80000 drop function if exists fence.refuse */
+//
+create /*M! or replace */ definer = fence_owner@localhost function fence.refuse(
     code char(5), told varchar(128), in_schema varchar(64), in_table varchar(64)) returns int
-  no sql sql security definer
+  no sql sql security definer comment 'a62db1ca0058bf5d68dab9e4846ba23c'
 begin
   case code
     when 'FN001' then signal sqlstate 'FN001' set mysql_errno = 1644, message_text = told,
@@ -574,8 +602,10 @@ begin
   return 1;
 end
 //
-create or replace definer = fence_owner@localhost function fence.stop() returns int
-  no sql sql security definer
+/* 36891483d8c085ee832bc16dbb0c0278 */ /*M! do 0 */ /*!80000 drop function if exists fence.stop */
+//
+create /*M! or replace */ definer = fence_owner@localhost function fence.stop() returns int
+  no sql sql security definer comment '36891483d8c085ee832bc16dbb0c0278'
 begin
   kill query connection_id();
   return 1;
@@ -605,9 +635,11 @@ end
 
 -- A session gives its tickets back. Names the registration, so that a command that arrives late
 -- does not hit a newer one. With skip, does not wait for what the connection still does.
-create or replace definer = fence_owner@localhost procedure fence.give_back(
+/* 74fd1a0e4af0b5e3ace84d9d24a3773f */ /*M! do 0 */ /*!80000 drop procedure if exists fence.give_back */
+//
+create /*M! or replace */ definer = fence_owner@localhost procedure fence.give_back(
     p bigint unsigned, p_boot bigint, p_number bigint, skip boolean)
-  modifies sql data sql security definer
+  modifies sql data sql security definer comment '74fd1a0e4af0b5e3ace84d9d24a3773f'
 begin
   declare v bigint unsigned;
   set session innodb_lock_wait_timeout = 1;
@@ -631,8 +663,10 @@ end
 
 -- Begins to remember marks anew, or tells what another gateway has begun. Nothing that was
 -- registered before counts any more.
-create or replace definer = fence_owner@localhost procedure fence.begin_era()
-  modifies sql data sql security definer
+/* 78431ec605e3e5b5f30781cb0ae42742 */ /*M! do 0 */ /*!80000 drop procedure if exists fence.begin_era */
+//
+create /*M! or replace */ definer = fence_owner@localhost procedure fence.begin_era()
+  modifies sql data sql security definer comment '78431ec605e3e5b5f30781cb0ae42742'
 begin
   declare lowest, v_nonce, v_era bigint;
   set session innodb_lock_wait_timeout = 1;
@@ -665,9 +699,11 @@ end
 //
 
 -- The first to tell it is right, and no other may write it: admissions have begun.
-create or replace definer = fence_owner@localhost procedure fence.set_horizon(
+/* 786a4683b29cfc009a36b26faf960539 */ /*M! do 0 */ /*!80000 drop procedure if exists fence.set_horizon */
+//
+create /*M! or replace */ definer = fence_owner@localhost procedure fence.set_horizon(
     in_era bigint, p_token bigint)
-  modifies sql data sql security definer
+  modifies sql data sql security definer comment '786a4683b29cfc009a36b26faf960539'
 begin
   declare lowest, v_boot, v_era, v_horizon bigint;
   set session innodb_lock_wait_timeout = 1;
@@ -685,9 +721,11 @@ end
 //
 
 -- The lock service grants this token now, and was asked after the era began.
-create or replace definer = fence_owner@localhost procedure fence.seed(
+/* 631ca13be78819dfb7917575193f3818 */ /*M! do 0 */ /*!80000 drop procedure if exists fence.seed */
+//
+create /*M! or replace */ definer = fence_owner@localhost procedure fence.seed(
     in_era bigint, p_lock varbinary(256), p_token bigint)
-  modifies sql data sql security definer
+  modifies sql data sql security definer comment '631ca13be78819dfb7917575193f3818'
 begin
   set session innodb_lock_wait_timeout = 1;
   set transaction isolation level read committed;
@@ -704,8 +742,10 @@ end
 
 -- Raises the floor and removes the marks below it: one transaction, so that no mark is missed
 -- without the floor that stands in for it.
-create or replace definer = fence_owner@localhost procedure fence.raise_floor(to_token bigint)
-  modifies sql data sql security definer
+/* 9a571de3505dcd65ce4aa999f2b4ff40 */ /*M! do 0 */ /*!80000 drop procedure if exists fence.raise_floor */
+//
+create /*M! or replace */ definer = fence_owner@localhost procedure fence.raise_floor(to_token bigint)
+  modifies sql data sql security definer comment '9a571de3505dcd65ce4aa999f2b4ff40'
 begin
   declare removed bigint;
   set transaction isolation level read committed;
@@ -720,9 +760,11 @@ end
 //
 
 -- A connection of the gateway broke: what it may still have on its way must not be done later.
-create or replace definer = fence_owner@localhost procedure fence.retire(
+/* 84c592adfecd1ac1bbb9ce612b3c43b7 */ /*M! do 0 */ /*!80000 drop procedure if exists fence.retire */
+//
+create /*M! or replace */ definer = fence_owner@localhost procedure fence.retire(
     p bigint unsigned, p_boot bigint)
-  modifies sql data sql security definer
+  modifies sql data sql security definer comment '84c592adfecd1ac1bbb9ce612b3c43b7'
 begin
   declare i int default 0;
   declare own varchar(128) default substring_index(user(), '@', 1);
@@ -740,9 +782,11 @@ end
 //
 
 -- Whether a lower token of this lock may still be written under.
-create or replace definer = fence_owner@localhost procedure fence.is_behind(
+/* 56f34ebe66132803cae1858c47b12932 */ /*M! do 0 */ /*!80000 drop procedure if exists fence.is_behind */
+//
+create /*M! or replace */ definer = fence_owner@localhost procedure fence.is_behind(
     p_lock varbinary(256), p_token bigint)
-  reads sql data sql security definer
+  reads sql data sql security definer comment '56f34ebe66132803cae1858c47b12932'
 begin
   set transaction isolation level read committed;
   select exists (select 1 from fence.hw h where h.lck = p_lock and h.drained < p_token);
@@ -753,9 +797,11 @@ end
 -- knows their password: by a digest of the password's hash, of the number that the login was made with,
 -- and of the certificate. The gateway has a certificate of its own, and does not know the hash. NULL: the
 -- account has no such password.
-create or replace definer = fence_owner@localhost procedure fence.vouch(
+/* 3445b8c26ef723c919f9b7661d6339f4 */ /*M! do 0 */ /*!80000 drop procedure if exists fence.vouch */
+//
+create /*M! or replace */ definer = fence_owner@localhost procedure fence.vouch(
     p bigint unsigned, scramble varbinary(64), certificate blob)
-  reads sql data sql security definer
+  reads sql data sql security definer comment '3445b8c26ef723c919f9b7661d6339f4'
 begin
   /*M! declare hash varbinary(100);
   select if(u.plugin = 'mysql_native_password', unhex(substring(u.authentication_string, 2)), null)
@@ -770,8 +816,10 @@ end
 //
 
 -- The highest token that was ever admitted here.
-create or replace definer = fence_owner@localhost procedure fence.highest()
-  reads sql data sql security definer
+/* 98aa6dfbf183ca61b2cb63f5d983baaf */ /*M! do 0 */ /*!80000 drop procedure if exists fence.highest */
+//
+create /*M! or replace */ definer = fence_owner@localhost procedure fence.highest()
+  reads sql data sql security definer comment '98aa6dfbf183ca61b2cb63f5d983baaf'
 begin
   select greatest(f.floor, coalesce((select max(h.token) from fence.hw h), 0))
     from fence.floor f where f.one = 1;
@@ -779,8 +827,10 @@ end
 //
 
 -- What an operator wants to see.
-create or replace definer = fence_owner@localhost procedure fence.marks(most int)
-  reads sql data sql security definer
+/* 6dd58739bdb45dcbafa803794f3c133c */ /*M! do 0 */ /*!80000 drop procedure if exists fence.marks */
+//
+create /*M! or replace */ definer = fence_owner@localhost procedure fence.marks(most int)
+  reads sql data sql security definer comment '6dd58739bdb45dcbafa803794f3c133c'
 begin
   select cast(h.lck as char character set utf8mb4) as lck, h.token, h.drained,
          count(case when not s.stale then s.connection end) as sessions,
@@ -796,8 +846,10 @@ end
 //
 
 -- For `gateway check`: the server as a whole.
-create or replace definer = fence_owner@localhost procedure fence.look_at_server()
-  reads sql data sql security definer
+/* 3ffaf3abd499c1446a28d93c819782e0 */ /*M! do 0 */ /*!80000 drop procedure if exists fence.look_at_server */
+//
+create /*M! or replace */ definer = fence_owner@localhost procedure fence.look_at_server()
+  reads sql data sql security definer comment '3ffaf3abd499c1446a28d93c819782e0'
 begin
   select version(), @@port,
          (select t.table_comment from information_schema.tables t
@@ -817,9 +869,11 @@ end
 //
 
 -- The same: the accounts that may change a table, or the fence, without firing a trigger.
-create or replace definer = fence_owner@localhost procedure fence.look_at_rights(
+/* a0114af10280335da71e376fc9adeb63 */ /*M! do 0 */ /*!80000 drop procedure if exists fence.look_at_rights */
+//
+create /*M! or replace */ definer = fence_owner@localhost procedure fence.look_at_rights(
     in_schema varchar(64), in_table varchar(64), wanted varchar(400))
-  reads sql data sql security definer
+  reads sql data sql security definer comment 'a0114af10280335da71e376fc9adeb63'
 begin
   select held.grantee, held.scope,
          group_concat(distinct held.privilege_type order by held.privilege_type separator ', ')
@@ -842,8 +896,10 @@ end
 
 -- The same: tables that were put under guard. The server finds triggers by reading through all tables,
 -- and the right to have one there quickly.
-create or replace definer = fence_owner@localhost procedure fence.look_at_guarded()
-  reads sql data sql security definer
+/* 4161f727c4fb736eae444c756f6b1f95 */ /*M! do 0 */ /*!80000 drop procedure if exists fence.look_at_guarded */
+//
+create /*M! or replace */ definer = fence_owner@localhost procedure fence.look_at_guarded()
+  reads sql data sql security definer comment '4161f727c4fb736eae444c756f6b1f95'
 begin
   select t.db, t.table_name from mysql.tables_priv t
    where t.user = 'fence_owner' and find_in_set('Trigger', t.table_priv) order by t.db, t.table_name;
@@ -851,9 +907,11 @@ end
 //
 
 -- The same: the triggers of a table, and its engine.
-create or replace definer = fence_owner@localhost procedure fence.look_at_table(
+/* 1d8abfa51417070730e93073c32a7438 */ /*M! do 0 */ /*!80000 drop procedure if exists fence.look_at_table */
+//
+create /*M! or replace */ definer = fence_owner@localhost procedure fence.look_at_table(
     in_schema varchar(64), in_table varchar(64))
-  reads sql data sql security definer
+  reads sql data sql security definer comment '1d8abfa51417070730e93073c32a7438'
 begin
   select t.engine, g.event_manipulation, g.action_statement, g.definer, g.action_timing
     from information_schema.tables t
@@ -869,9 +927,11 @@ end
 -- each with the one that it refers to. What a key does is asked of InnoDB in MariaDB, where the view of
 -- referential constraints shows some versions' accounts nothing; 15 is any way of DELETE or UPDATE but
 -- to refuse. Until 12.0 its names of constraints begin with the schema. MySQL shows only the columns that name the lock of a row, which are all that is needed.
-create or replace definer = fence_owner@localhost procedure fence.look_at_cascades(
+/* 5055ade77dbcd1b9c2909998ae251f97 */ /*M! do 0 */ /*!80000 drop procedure if exists fence.look_at_cascades */
+//
+create /*M! or replace */ definer = fence_owner@localhost procedure fence.look_at_cascades(
     in_schema varchar(64), in_table varchar(64))
-  reads sql data sql security definer
+  reads sql data sql security definer comment '5055ade77dbcd1b9c2909998ae251f97'
 begin
   /*M! select k.constraint_name, k.referenced_table_schema, k.referenced_table_name,
          group_concat(k.column_name, char(10), k.referenced_column_name separator '\n')
@@ -900,9 +960,11 @@ end
 
 -- Whether a column can name the lock of a row: each value has to have one text form, whatever the
 -- settings are, or the lock name would be ambiguous.
-create or replace definer = fence_owner@localhost procedure fence.check_column(
+/* 42bd74a9b3f32369250d7dc5ff00eeaa */ /*M! do 0 */ /*!80000 drop procedure if exists fence.check_column */
+//
+create /*M! or replace */ definer = fence_owner@localhost procedure fence.check_column(
     in_schema varchar(64), in_table varchar(64), in_column varchar(64))
-  reads sql data sql security definer
+  reads sql data sql security definer comment '42bd74a9b3f32369250d7dc5ff00eeaa'
 begin
   declare found, told varchar(300);
   select c.column_type into found from information_schema.columns c
@@ -914,4 +976,414 @@ begin
     signal sqlstate '45000' set message_text = told;
   end if;
 end
+//
+-- The account that the gateway logs in as.
+create user if not exists `fence_gateway`@'%'
+//
+grant execute on procedure fence.identify to `fence_gateway`@'%'
+//
+grant execute on procedure fence.admit to `fence_gateway`@'%'
+//
+grant execute on procedure fence.evict to `fence_gateway`@'%'
+//
+grant execute on procedure fence.clear_way to `fence_gateway`@'%'
+//
+grant execute on procedure fence.vouch to `fence_gateway`@'%'
+//
+grant execute on procedure fence.give_back to `fence_gateway`@'%'
+//
+-- MySQL lists prepared XA transactions only to accounts with this privilege.
+/*M! do 0 */ /*!80000 grant xa_recover_admin on *.* to `fence_gateway`@'%' */
+//
+grant execute on procedure fence.begin_era to `fence_gateway`@'%'
+//
+grant execute on procedure fence.set_horizon to `fence_gateway`@'%'
+//
+grant execute on procedure fence.seed to `fence_gateway`@'%'
+//
+grant execute on procedure fence.retire to `fence_gateway`@'%'
+//
+grant execute on procedure fence.is_behind to `fence_gateway`@'%'
+//
+grant execute on procedure fence.marks to `fence_gateway`@'%'
+//
+grant execute on procedure fence.highest to `fence_gateway`@'%'
+//
+grant execute on procedure fence.look_at_server to `fence_gateway`@'%'
+//
+grant execute on procedure fence.look_at_rights to `fence_gateway`@'%'
+//
+grant execute on procedure fence.look_at_guarded to `fence_gateway`@'%'
+//
+grant execute on procedure fence.look_at_table to `fence_gateway`@'%'
+//
+grant execute on procedure fence.look_at_cascades to `fence_gateway`@'%'
+//
+grant execute on procedure fence.check_column to `fence_gateway`@'%'
+//
+-- shop.orders: each row that is inserted needs shop/orders/%. The trigger locks the row of the
+-- writer's own connection to the end of its transaction. Exclusively, because XA PREPARE gives up
+-- share locks before the transaction takes effect; under LOCK TABLES only sharing is possible
+-- (1442), and XA is not. It is written without comments: the command-line client takes them out; and
+-- without the schema's name, so that a dump can be loaded into another one.
+-- MySQL cannot replace a trigger: there another one refuses every write meanwhile.
+use `shop`
+//
+grant trigger on `shop`.`orders` to fence_owner@localhost
+//
+call fence.take_over('shop', 'orders', 'fence_i_orders')
+//
+/*M! do 0 */ /*!80000 drop trigger if exists `fencing_i_orders` */
+//
+/*M! do 0 */ /*!80000 create definer = fence_owner@localhost trigger `fencing_i_orders`
+  before insert on `orders` for each row
+  signal sqlstate 'FN004' set mysql_errno = 1644, message_text = 'the guard is being installed' */
+//
+/*M! do 0 */ /*!80000 drop trigger if exists `fence_i_orders` */
+//
+create /*M! or replace */ definer = fence_owner@localhost trigger `fence_i_orders`
+  before insert on `orders` for each row
+begin
+  declare is_stale boolean default null;
+  declare carried varbinary(8192) default null;
+  declare told varchar(500);
+  begin
+    declare continue handler for 1442
+      select s.stale, s.carried into is_stale, carried
+        from fence.session s
+       where s.connection = connection_id()
+         and s.boot = (select b.nonce from fence.boot b
+           where b.one = (select max(l.one) from fence.boot l)
+             and b.server = concat(@@hostname, ':', @@port, '/', @@global.server_id))
+         lock in share mode;
+    select s.stale, s.carried into is_stale, carried
+      from fence.session s
+     where s.connection = connection_id()
+       and s.boot = (select b.nonce from fence.boot b
+         where b.one = (select max(l.one) from fence.boot l)
+           and b.server = concat(@@hostname, ':', @@port, '/', @@global.server_id))
+       for update;
+  end;
+  if is_stale then
+    select concat('stale ticket: token ', s.at_shown, ' was shown, ', s.at_needed,
+      ' is needed, of lock ', left(cast(s.at_lock as char character set utf8mb4), 40))
+     into told
+      from fence.session s where s.connection = connection_id() lock in share mode;
+    set told = coalesce(left(told, 128), 'stale ticket');
+    signal sqlstate 'FN001' set mysql_errno = 1644, message_text = told,
+      schema_name = 'shop', table_name = 'orders';
+  end if;
+  if (instr(carried, x'0a73686f702f6f72646572732f') > 0) is not true then
+    set told = left('a write to shop.orders needs a ticket of shop/orders/%, and none was shown', 128);
+    signal sqlstate 'FN002' set mysql_errno = 1644, message_text = told,
+      schema_name = 'shop', table_name = 'orders';
+  end if;
+end
+//
+/*M! do 0 */ /*!80000 drop trigger `fencing_i_orders` */
+//
+-- shop.orders: each row that is updated needs shop/orders/%. The trigger locks the row of the
+-- writer's own connection to the end of its transaction. Exclusively, because XA PREPARE gives up
+-- share locks before the transaction takes effect; under LOCK TABLES only sharing is possible
+-- (1442), and XA is not. It is written without comments: the command-line client takes them out; and
+-- without the schema's name, so that a dump can be loaded into another one.
+-- MySQL cannot replace a trigger: there another one refuses every write meanwhile.
+use `shop`
+//
+grant trigger on `shop`.`orders` to fence_owner@localhost
+//
+call fence.take_over('shop', 'orders', 'fence_u_orders')
+//
+/*M! do 0 */ /*!80000 drop trigger if exists `fencing_u_orders` */
+//
+/*M! do 0 */ /*!80000 create definer = fence_owner@localhost trigger `fencing_u_orders`
+  before update on `orders` for each row
+  signal sqlstate 'FN004' set mysql_errno = 1644, message_text = 'the guard is being installed' */
+//
+/*M! do 0 */ /*!80000 drop trigger if exists `fence_u_orders` */
+//
+create /*M! or replace */ definer = fence_owner@localhost trigger `fence_u_orders`
+  before update on `orders` for each row
+begin
+  declare is_stale boolean default null;
+  declare carried varbinary(8192) default null;
+  declare told varchar(500);
+  begin
+    declare continue handler for 1442
+      select s.stale, s.carried into is_stale, carried
+        from fence.session s
+       where s.connection = connection_id()
+         and s.boot = (select b.nonce from fence.boot b
+           where b.one = (select max(l.one) from fence.boot l)
+             and b.server = concat(@@hostname, ':', @@port, '/', @@global.server_id))
+         lock in share mode;
+    select s.stale, s.carried into is_stale, carried
+      from fence.session s
+     where s.connection = connection_id()
+       and s.boot = (select b.nonce from fence.boot b
+         where b.one = (select max(l.one) from fence.boot l)
+           and b.server = concat(@@hostname, ':', @@port, '/', @@global.server_id))
+       for update;
+  end;
+  if is_stale then
+    select concat('stale ticket: token ', s.at_shown, ' was shown, ', s.at_needed,
+      ' is needed, of lock ', left(cast(s.at_lock as char character set utf8mb4), 40))
+     into told
+      from fence.session s where s.connection = connection_id() lock in share mode;
+    set told = coalesce(left(told, 128), 'stale ticket');
+    signal sqlstate 'FN001' set mysql_errno = 1644, message_text = told,
+      schema_name = 'shop', table_name = 'orders';
+  end if;
+  if (instr(carried, x'0a73686f702f6f72646572732f') > 0) is not true then
+    set told = left('a write to shop.orders needs a ticket of shop/orders/%, and none was shown', 128);
+    signal sqlstate 'FN002' set mysql_errno = 1644, message_text = told,
+      schema_name = 'shop', table_name = 'orders';
+  end if;
+end
+//
+/*M! do 0 */ /*!80000 drop trigger `fencing_u_orders` */
+//
+-- shop.orders: each row that is deleted needs shop/orders/%. The trigger locks the row of the
+-- writer's own connection to the end of its transaction. Exclusively, because XA PREPARE gives up
+-- share locks before the transaction takes effect; under LOCK TABLES only sharing is possible
+-- (1442), and XA is not. It is written without comments: the command-line client takes them out; and
+-- without the schema's name, so that a dump can be loaded into another one.
+-- MySQL cannot replace a trigger: there another one refuses every write meanwhile.
+use `shop`
+//
+grant trigger on `shop`.`orders` to fence_owner@localhost
+//
+call fence.take_over('shop', 'orders', 'fence_d_orders')
+//
+/*M! do 0 */ /*!80000 drop trigger if exists `fencing_d_orders` */
+//
+/*M! do 0 */ /*!80000 create definer = fence_owner@localhost trigger `fencing_d_orders`
+  before delete on `orders` for each row
+  signal sqlstate 'FN004' set mysql_errno = 1644, message_text = 'the guard is being installed' */
+//
+/*M! do 0 */ /*!80000 drop trigger if exists `fence_d_orders` */
+//
+create /*M! or replace */ definer = fence_owner@localhost trigger `fence_d_orders`
+  before delete on `orders` for each row
+begin
+  declare is_stale boolean default null;
+  declare carried varbinary(8192) default null;
+  declare told varchar(500);
+  begin
+    declare continue handler for 1442
+      select s.stale, s.carried into is_stale, carried
+        from fence.session s
+       where s.connection = connection_id()
+         and s.boot = (select b.nonce from fence.boot b
+           where b.one = (select max(l.one) from fence.boot l)
+             and b.server = concat(@@hostname, ':', @@port, '/', @@global.server_id))
+         lock in share mode;
+    select s.stale, s.carried into is_stale, carried
+      from fence.session s
+     where s.connection = connection_id()
+       and s.boot = (select b.nonce from fence.boot b
+         where b.one = (select max(l.one) from fence.boot l)
+           and b.server = concat(@@hostname, ':', @@port, '/', @@global.server_id))
+       for update;
+  end;
+  if is_stale then
+    select concat('stale ticket: token ', s.at_shown, ' was shown, ', s.at_needed,
+      ' is needed, of lock ', left(cast(s.at_lock as char character set utf8mb4), 40))
+     into told
+      from fence.session s where s.connection = connection_id() lock in share mode;
+    set told = coalesce(left(told, 128), 'stale ticket');
+    signal sqlstate 'FN001' set mysql_errno = 1644, message_text = told,
+      schema_name = 'shop', table_name = 'orders';
+  end if;
+  if (instr(carried, x'0a73686f702f6f72646572732f') > 0) is not true then
+    set told = left('a write to shop.orders needs a ticket of shop/orders/%, and none was shown', 128);
+    signal sqlstate 'FN002' set mysql_errno = 1644, message_text = told,
+      schema_name = 'shop', table_name = 'orders';
+  end if;
+end
+//
+/*M! do 0 */ /*!80000 drop trigger `fencing_d_orders` */
+//
+-- shop.stock: each row that is inserted needs shop/stock/%. The trigger locks the row of the
+-- writer's own connection to the end of its transaction. Exclusively, because XA PREPARE gives up
+-- share locks before the transaction takes effect; under LOCK TABLES only sharing is possible
+-- (1442), and XA is not. It is written without comments: the command-line client takes them out; and
+-- without the schema's name, so that a dump can be loaded into another one.
+-- MySQL cannot replace a trigger: there another one refuses every write meanwhile.
+use `shop`
+//
+grant trigger on `shop`.`stock` to fence_owner@localhost
+//
+call fence.take_over('shop', 'stock', 'fence_i_stock')
+//
+/*M! do 0 */ /*!80000 drop trigger if exists `fencing_i_stock` */
+//
+/*M! do 0 */ /*!80000 create definer = fence_owner@localhost trigger `fencing_i_stock`
+  before insert on `stock` for each row
+  signal sqlstate 'FN004' set mysql_errno = 1644, message_text = 'the guard is being installed' */
+//
+/*M! do 0 */ /*!80000 drop trigger if exists `fence_i_stock` */
+//
+create /*M! or replace */ definer = fence_owner@localhost trigger `fence_i_stock`
+  before insert on `stock` for each row
+begin
+  declare is_stale boolean default null;
+  declare carried varbinary(8192) default null;
+  declare told varchar(500);
+  begin
+    declare continue handler for 1442
+      select s.stale, s.carried into is_stale, carried
+        from fence.session s
+       where s.connection = connection_id()
+         and s.boot = (select b.nonce from fence.boot b
+           where b.one = (select max(l.one) from fence.boot l)
+             and b.server = concat(@@hostname, ':', @@port, '/', @@global.server_id))
+         lock in share mode;
+    select s.stale, s.carried into is_stale, carried
+      from fence.session s
+     where s.connection = connection_id()
+       and s.boot = (select b.nonce from fence.boot b
+         where b.one = (select max(l.one) from fence.boot l)
+           and b.server = concat(@@hostname, ':', @@port, '/', @@global.server_id))
+       for update;
+  end;
+  if is_stale then
+    select concat('stale ticket: token ', s.at_shown, ' was shown, ', s.at_needed,
+      ' is needed, of lock ', left(cast(s.at_lock as char character set utf8mb4), 40))
+     into told
+      from fence.session s where s.connection = connection_id() lock in share mode;
+    set told = coalesce(left(told, 128), 'stale ticket');
+    signal sqlstate 'FN001' set mysql_errno = 1644, message_text = told,
+      schema_name = 'shop', table_name = 'stock';
+  end if;
+  if (instr(carried, x'0a73686f702f73746f636b2f') > 0) is not true then
+    set told = left('a write to shop.stock needs a ticket of shop/stock/%, and none was shown', 128);
+    signal sqlstate 'FN002' set mysql_errno = 1644, message_text = told,
+      schema_name = 'shop', table_name = 'stock';
+  end if;
+end
+//
+/*M! do 0 */ /*!80000 drop trigger `fencing_i_stock` */
+//
+-- shop.stock: each row that is updated needs shop/stock/%. The trigger locks the row of the
+-- writer's own connection to the end of its transaction. Exclusively, because XA PREPARE gives up
+-- share locks before the transaction takes effect; under LOCK TABLES only sharing is possible
+-- (1442), and XA is not. It is written without comments: the command-line client takes them out; and
+-- without the schema's name, so that a dump can be loaded into another one.
+-- MySQL cannot replace a trigger: there another one refuses every write meanwhile.
+use `shop`
+//
+grant trigger on `shop`.`stock` to fence_owner@localhost
+//
+call fence.take_over('shop', 'stock', 'fence_u_stock')
+//
+/*M! do 0 */ /*!80000 drop trigger if exists `fencing_u_stock` */
+//
+/*M! do 0 */ /*!80000 create definer = fence_owner@localhost trigger `fencing_u_stock`
+  before update on `stock` for each row
+  signal sqlstate 'FN004' set mysql_errno = 1644, message_text = 'the guard is being installed' */
+//
+/*M! do 0 */ /*!80000 drop trigger if exists `fence_u_stock` */
+//
+create /*M! or replace */ definer = fence_owner@localhost trigger `fence_u_stock`
+  before update on `stock` for each row
+begin
+  declare is_stale boolean default null;
+  declare carried varbinary(8192) default null;
+  declare told varchar(500);
+  begin
+    declare continue handler for 1442
+      select s.stale, s.carried into is_stale, carried
+        from fence.session s
+       where s.connection = connection_id()
+         and s.boot = (select b.nonce from fence.boot b
+           where b.one = (select max(l.one) from fence.boot l)
+             and b.server = concat(@@hostname, ':', @@port, '/', @@global.server_id))
+         lock in share mode;
+    select s.stale, s.carried into is_stale, carried
+      from fence.session s
+     where s.connection = connection_id()
+       and s.boot = (select b.nonce from fence.boot b
+         where b.one = (select max(l.one) from fence.boot l)
+           and b.server = concat(@@hostname, ':', @@port, '/', @@global.server_id))
+       for update;
+  end;
+  if is_stale then
+    select concat('stale ticket: token ', s.at_shown, ' was shown, ', s.at_needed,
+      ' is needed, of lock ', left(cast(s.at_lock as char character set utf8mb4), 40))
+     into told
+      from fence.session s where s.connection = connection_id() lock in share mode;
+    set told = coalesce(left(told, 128), 'stale ticket');
+    signal sqlstate 'FN001' set mysql_errno = 1644, message_text = told,
+      schema_name = 'shop', table_name = 'stock';
+  end if;
+  if (instr(carried, x'0a73686f702f73746f636b2f') > 0) is not true then
+    set told = left('a write to shop.stock needs a ticket of shop/stock/%, and none was shown', 128);
+    signal sqlstate 'FN002' set mysql_errno = 1644, message_text = told,
+      schema_name = 'shop', table_name = 'stock';
+  end if;
+end
+//
+/*M! do 0 */ /*!80000 drop trigger `fencing_u_stock` */
+//
+-- shop.stock: each row that is deleted needs shop/stock/%. The trigger locks the row of the
+-- writer's own connection to the end of its transaction. Exclusively, because XA PREPARE gives up
+-- share locks before the transaction takes effect; under LOCK TABLES only sharing is possible
+-- (1442), and XA is not. It is written without comments: the command-line client takes them out; and
+-- without the schema's name, so that a dump can be loaded into another one.
+-- MySQL cannot replace a trigger: there another one refuses every write meanwhile.
+use `shop`
+//
+grant trigger on `shop`.`stock` to fence_owner@localhost
+//
+call fence.take_over('shop', 'stock', 'fence_d_stock')
+//
+/*M! do 0 */ /*!80000 drop trigger if exists `fencing_d_stock` */
+//
+/*M! do 0 */ /*!80000 create definer = fence_owner@localhost trigger `fencing_d_stock`
+  before delete on `stock` for each row
+  signal sqlstate 'FN004' set mysql_errno = 1644, message_text = 'the guard is being installed' */
+//
+/*M! do 0 */ /*!80000 drop trigger if exists `fence_d_stock` */
+//
+create /*M! or replace */ definer = fence_owner@localhost trigger `fence_d_stock`
+  before delete on `stock` for each row
+begin
+  declare is_stale boolean default null;
+  declare carried varbinary(8192) default null;
+  declare told varchar(500);
+  begin
+    declare continue handler for 1442
+      select s.stale, s.carried into is_stale, carried
+        from fence.session s
+       where s.connection = connection_id()
+         and s.boot = (select b.nonce from fence.boot b
+           where b.one = (select max(l.one) from fence.boot l)
+             and b.server = concat(@@hostname, ':', @@port, '/', @@global.server_id))
+         lock in share mode;
+    select s.stale, s.carried into is_stale, carried
+      from fence.session s
+     where s.connection = connection_id()
+       and s.boot = (select b.nonce from fence.boot b
+         where b.one = (select max(l.one) from fence.boot l)
+           and b.server = concat(@@hostname, ':', @@port, '/', @@global.server_id))
+       for update;
+  end;
+  if is_stale then
+    select concat('stale ticket: token ', s.at_shown, ' was shown, ', s.at_needed,
+      ' is needed, of lock ', left(cast(s.at_lock as char character set utf8mb4), 40))
+     into told
+      from fence.session s where s.connection = connection_id() lock in share mode;
+    set told = coalesce(left(told, 128), 'stale ticket');
+    signal sqlstate 'FN001' set mysql_errno = 1644, message_text = told,
+      schema_name = 'shop', table_name = 'stock';
+  end if;
+  if (instr(carried, x'0a73686f702f73746f636b2f') > 0) is not true then
+    set told = left('a write to shop.stock needs a ticket of shop/stock/%, and none was shown', 128);
+    signal sqlstate 'FN002' set mysql_errno = 1644, message_text = told,
+      schema_name = 'shop', table_name = 'stock';
+  end if;
+end
+//
+/*M! do 0 */ /*!80000 drop trigger `fencing_d_stock` */
 //

@@ -1,0 +1,122 @@
+//! Assembles the fence's SQL from the files in `sql/`, and quotes names and texts. No I/O.
+
+use ring::digest;
+
+use super::guard::KEY_TYPES;
+use crate::config::MysqlConfig;
+
+/// The version that this gateway installs.
+pub(super) const VERSION: u32 = 4;
+
+/// The comment of the table `fence.floor`, up to the number of the version.
+pub(super) const VERSION_PREFIX: &str = "lockd fence, version ";
+
+/// Ends each statement of a script.
+pub(super) const DELIMITER: &str = "\n//\n";
+
+/// Runs after the triggers have been renewed.
+pub(super) const LEAVE_MEMORY: &str = include_str!("sql/leave_memory.sql");
+
+/// Lets the fence see tables that match a pattern of schemas and have no guard yet.
+pub(super) const SEE_ALL_TABLES: &str = "grant references on *.* to fence_owner@localhost";
+
+const FENCE: [&str; 5] = [
+    include_str!("sql/schema.sql"),
+    include_str!("sql/identity.sql"),
+    include_str!("sql/admission.sql"),
+    include_str!("sql/inspection.sql"),
+    include_str!("sql/version.sql"),
+];
+const GATEWAY_USER: &str = include_str!("sql/gateway_user.sql");
+
+/// The beginning of each routine of the fence.
+const ROUTINE: &str = "create or replace definer = fence_owner@localhost ";
+
+/// The last characteristic of each routine, before its body.
+const SECURITY: &str = "sql security definer";
+
+/// Returns the script for the schema `fence` and the gateway's account.
+pub(super) fn fence(config: &MysqlConfig) -> String {
+    let identified = config.password.as_deref().map(literal);
+    let identified = identified.map(|password| format!(" identified by {password}"));
+    let account = GATEWAY_USER
+        .replace("{user}", &identifier(&config.user))
+        .replace("{identified}", &identified.unwrap_or_default());
+    let fence = FENCE
+        .concat()
+        .replace("{version}", &format!("{VERSION_PREFIX}{VERSION}"))
+        .replace("{key_types}", KEY_TYPES);
+    for_both_servers(&fence) + &account
+}
+
+/// Makes MySQL drop each routine first, because it cannot replace one.
+///
+/// Each routine gets the digest of its text as its comment, and the statement before it names the
+/// digest too. `install` skips both statements if a routine with that comment exists.
+fn for_both_servers(sql: &str) -> String {
+    let mut parts = sql.split(ROUTINE);
+    let mut both = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let (routine, _) = part.split_once('(').unwrap_or((part, ""));
+        let (kind, name) = routine.split_once(' ').unwrap_or((routine, ""));
+        let (text, rest) = part.split_once(DELIMITER).unwrap_or((part, ""));
+        let digest = hex(&digest::digest(&digest::SHA256, text.as_bytes()).as_ref()[..16]);
+        let drop = format!("drop {kind} if exists {name}");
+        both += &format!("/* {digest} */ /*M! do 0 */ /*!80000 {drop} */{DELIMITER}");
+        both += &ROUTINE.replace("or replace", "/*M! or replace */");
+        both += &text.replacen(SECURITY, &format!("{SECURITY} comment '{digest}'"), 1);
+        both += DELIMITER;
+        both += rest;
+    }
+    both
+}
+
+/// Splits a script for the command-line client into its statements.
+pub(super) fn statements(sql: &str) -> impl Iterator<Item = &str> {
+    let body = sql
+        .split_once("delimiter //\n")
+        .map_or(sql, |(_, body)| body);
+    body.split(DELIMITER)
+        .filter(|statement| !statement.trim().is_empty())
+}
+
+/// Returns a statement that stops a printed script, which cannot list the tables of a pattern.
+pub(super) fn refuse_pattern(command: &str) -> String {
+    format!(
+        "signal sqlstate '45000' set message_text = \
+         'a rule names a pattern of schemas: run gateway {command} with --admin'"
+    )
+}
+
+pub(super) fn identifier(name: &str) -> String {
+    format!("`{}`", name.replace('`', "``"))
+}
+
+pub(super) fn literal(text: &str) -> String {
+    format!("'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
+}
+
+/// Returns text as a literal that no character set changes.
+pub(super) fn binary(text: &str) -> String {
+    format!("x'{}'", hex(text.as_bytes()))
+}
+
+pub(super) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_routine_can_be_installed_again() {
+        let fence = FENCE.concat();
+        let (sql, routines) = (for_both_servers(&fence), fence.matches(ROUTINE).count());
+        let count = |part: &str| sql.matches(part).count();
+        assert_eq!(count("/*!80000 drop procedure if exists fence.admit */"), 1);
+        assert_eq!(count("create /*M! or replace */"), routines);
+        assert_eq!(count("sql security definer comment '"), routines);
+        assert_eq!(count(ROUTINE), 0);
+    }
+}

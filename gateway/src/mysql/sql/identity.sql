@@ -1,0 +1,161 @@
+-- The routines that identify a server's start and a connection, and small helpers. In all files a
+-- routine follows the routines that it calls, because gateways keep calling during an upgrade.
+
+-- 60 random bits, not 0.
+create or replace definer = fence_owner@localhost function fence.fresh() returns bigint
+  not deterministic no sql sql security definer
+  return 1 + cast(conv(left(sha2(concat(uuid(), rand(), now(6), connection_id()), 256), 15), 16, 10)
+    as unsigned)
+//
+
+-- One of the values of a list, counted from 1.
+create or replace definer = fence_owner@localhost function fence.nth(
+    list varbinary(8192), at int, separated_by varbinary(1)) returns varbinary(8192)
+  deterministic no sql sql security definer
+  return substring_index(substring_index(list, separated_by, at), separated_by, -1)
+//
+-- The same as a number: compared as text, tokens would be rounded.
+create or replace definer = fence_owner@localhost function fence.nth_token(
+    list varbinary(8192), at int) returns bigint
+  deterministic no sql sql security definer
+  return cast(fence.nth(list, at, ',') as signed)
+//
+
+-- The row of fence.boot that counts, once fence.identify has run on this connection.
+create or replace definer = fence_owner@localhost function fence.latest() returns int
+  reads sql data sql security definer
+  return (select max(b.one) from fence.boot b)
+//
+
+-- When the table of the marks was made, in the time zone of the session: UTC where it is asked.
+create or replace definer = fence_owner@localhost function fence.made() returns datetime
+  reads sql data sql security definer
+  return (select t.create_time from information_schema.tables t
+    where t.table_schema = 'fence' and t.table_name = 'hw')
+//
+
+-- The row of fence.boot that counts. NULL: there is none, or marks may have been forgotten
+-- since its era began. In MariaDB a hard link to the file of the marks changes when they were made.
+-- Then the number of their table decides. To find it, the server reads through all tables, so it is
+-- not asked for each time.
+create or replace definer = fence_owner@localhost function fence.whole() returns int
+  reads sql data sql security definer
+begin
+  declare v_one int;
+  declare v_nonce, v_era bigint;
+  declare v_marks datetime;
+  declare exit handler for 1146 return null;
+  select b.one, b.nonce, b.marks into v_one, v_nonce, v_marks
+    from fence.boot b where b.one = fence.latest() and b.server = fence.here();
+  select e.era into v_era from fence.era e where e.boot = v_nonce order by e.one desc limit 1;
+  if v_era is null then
+    return v_one;
+  elseif v_marks = fence.made() then
+    return (select v_one from fence.hw h join fence.held d on d.connection = 0
+      where h.lck = '' and h.seen_era = v_era);
+  end if;
+  return /*M! (select v_one from fence.hw h join fence.held d on d.connection = 0
+      join information_schema.innodb_sys_tables t on t.name = 'fence/hw' and t.table_id = h.drained
+    where h.lck = '' and h.seen_era = v_era) */ /*!80000 null */;
+end
+//
+
+-- The rights of an account, or of a role that was granted to it, with which it could switch the fence
+-- off: some rights on everything, and any on the fence. NULL: it has none. CREATE TEMPORARY TABLES is one:
+-- a trigger finds a temporary table of its writer before the fence's. Of roles, MariaDB tells less.
+create or replace definer = fence_owner@localhost function fence.excess(account varchar(128))
+  returns varchar(2000) reads sql data sql security definer
+  return coalesce(
+    (select group_concat(distinct u.privilege_type order by u.privilege_type separator ', ')
+       from information_schema.user_privileges u
+      where left(u.grantee, char_length(account) + 3) = concat('''', account, '''@')
+        and u.privilege_type in ('SUPER', 'SET USER', 'BINLOG REPLAY', 'CREATE USER',
+          'SET_ANY_DEFINER', 'SET_USER_ID', 'BINLOG_ADMIN', 'REPLICATION_APPLIER', 'ROLE_ADMIN',
+          'SESSION_VARIABLES_ADMIN', 'SYSTEM_VARIABLES_ADMIN', 'CREATE TEMPORARY TABLES',
+          'INSERT', 'UPDATE', 'DELETE', 'DROP', 'ALTER', 'TRIGGER', 'EXECUTE',
+          'ALTER ROUTINE')),
+    (with recursive granted (name) as (
+        select cast(account as char(128))
+        /*M! union select 'PUBLIC'
+        union select m.role from mysql.roles_mapping m join granted g on m.user = g.name */
+        /*!80000 union select e.from_user from mysql.role_edges e
+          join granted g on e.to_user = g.name */)
+      select 'rights on the schema fence' from granted g join (
+        select d.user from mysql.db d where d.db = 'fence' or 'fence' like d.db and 'Y' in (
+          d.create_tmp_table_priv, d.insert_priv, d.update_priv, d.delete_priv, d.drop_priv,
+          d.alter_priv, d.trigger_priv, d.execute_priv, d.alter_routine_priv)
+        union select t.user from mysql.tables_priv t where t.db = 'fence'
+        union select r.user from mysql.procs_priv r where r.db = 'fence') o on o.user = g.name
+      limit 1),
+    /*M! (with recursive granted (name) as (
+        select cast(account as char(128)) union select 'PUBLIC'
+        union select m.role from mysql.roles_mapping m join granted g on m.user = g.name)
+      select concat('rights of the role ', g.name)
+        from granted g join mysql.user r on r.user = g.name and r.is_role = 'Y'
+       where 'Y' in (r.super_priv, r.create_user_priv, r.create_tmp_table_priv, r.insert_priv,
+         r.update_priv, r.delete_priv, r.drop_priv, r.alter_priv, r.trigger_priv, r.execute_priv,
+         r.alter_routine_priv) limit 1) */
+    /*!80000 (with recursive granted (name) as (
+        select cast(account as char(128))
+        union select e.from_user from mysql.role_edges e join granted g on e.to_user = g.name)
+      select concat(u.privilege_type, ' of the role ', g.name)
+        from granted g join information_schema.user_privileges u
+          on left(u.grantee, char_length(g.name) + 3) = concat('''', g.name, '''@')
+       where u.privilege_type in ('SUPER', 'CREATE USER', 'SET_ANY_DEFINER', 'SET_USER_ID',
+         'BINLOG_ADMIN', 'REPLICATION_APPLIER', 'ROLE_ADMIN', 'SESSION_VARIABLES_ADMIN',
+         'SYSTEM_VARIABLES_ADMIN', 'CREATE TEMPORARY TABLES', 'INSERT', 'UPDATE', 'DELETE', 'DROP',
+         'ALTER', 'TRIGGER', 'EXECUTE', 'ALTER ROUTINE') limit 1) */)
+//
+
+-- Whether the last row of fence.boot is from this start of this server, with no marks lost since.
+create or replace definer = fence_owner@localhost function fence.is_current() returns boolean
+  reads sql data sql security definer
+begin
+  declare v_one int default fence.whole();
+  declare v_started bigint;
+  select b.started into v_started from fence.boot b where b.one = v_one;
+  return v_started <=> fence.started();
+end
+//
+
+-- Runs once per connection, of a client or a gateway. Notes a new start of the server, and reports
+-- the connection's origin and whether its account could switch the fence off. Deletes the rows of
+-- an earlier connection with that number.
+create or replace definer = fence_owner@localhost procedure fence.identify(p bigint unsigned)
+  modifies sql data sql security definer
+begin
+  declare lowest, found, latest bigint;
+  declare pauses int default 0;
+  declare excess varchar(2000);
+  set session innodb_lock_wait_timeout = 1, session time_zone = '+00:00';
+  set transaction isolation level read committed;
+  start transaction;
+  if not fence.is_current() then
+    -- Starts are told apart by their second, so nothing is noted within the first one.
+    while pauses < 30 and unix_timestamp() = fence.started() do
+      do sleep(0.05);
+      set pauses = pauses + 1;
+    end while;
+    select f.floor into lowest from fence.floor f where f.one = 1 for update;
+    if not fence.is_current() then
+      set latest = fence.latest();
+      insert into fence.boot (one, nonce, server, era, horizon, marks, started)
+        values (coalesce(latest, 0) + 1, fence.fresh(), fence.here(), 0, 9223372036854775807,
+          fence.made(), fence.started());
+    end if;
+  end if;
+  -- Looked for first, and not in fence.session: a DELETE would wait for a lock on the place where
+  -- none is, and in MySQL everything there for a lock on a guarded table.
+  select count(*) into found from fence.held h where h.connection = p;
+  if found > 0 then
+    delete from fence.session where connection = p;
+    delete from fence.held where connection = p;
+  end if;
+  commit;
+  select fence.excess(pr.user) into excess from information_schema.processlist pr where pr.id = p;
+  select pr.host, excess is not null as superuser,
+         (select b.nonce from fence.boot b where b.one = fence.latest()) as boot, excess,
+         pr.user, fence.here()
+    from information_schema.processlist pr where pr.id = p;
+end
+//

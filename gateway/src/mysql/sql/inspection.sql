@@ -1,0 +1,172 @@
+-- The procedures through which `gateway check` reads the catalog. They change nothing.
+
+-- Describes the server as a whole.
+create or replace definer = fence_owner@localhost procedure fence.look_at_server()
+  reads sql data sql security definer
+begin
+  select version(), @@port,
+         (select t.table_comment from information_schema.tables t
+           where t.table_schema = 'fence' and t.table_name = 'floor'),
+         (select group_concat(concat(t.table_name, ' ', t.engine) order by t.table_name)
+            from information_schema.tables t where t.table_schema = 'fence'),
+         /*M! (select count(*) from information_schema.processlist pr
+           where pr.user = 'system user' and pr.command like 'Slave%') */
+         /*!80000 (select count(*) from performance_schema.replication_connection_status c
+           where c.service_state = 'ON') */,
+         /*M! (select count(*) from information_schema.global_variables g
+           where g.variable_name = 'WSREP_ON' and g.variable_value = 'ON') */
+         /*!80000 (select count(*) from performance_schema.replication_group_members m
+           where m.member_state <> 'OFFLINE') */,
+         @@log_bin and @@global.binlog_format = 'STATEMENT';
+end
+//
+
+-- Lists the accounts that may change a table, or the fence, without firing a trigger.
+create or replace definer = fence_owner@localhost procedure fence.look_at_rights(
+    in_schema varchar(64), in_table varchar(64), wanted varchar(400))
+  reads sql data sql security definer
+begin
+  select held.grantee, held.scope,
+         group_concat(distinct held.privilege_type order by held.privilege_type separator ', ')
+    from (
+      select u.grantee, '*.*' as scope, u.privilege_type from information_schema.user_privileges u
+      union all
+      select s.grantee, concat('`', s.table_schema, '`.*'), s.privilege_type
+        from information_schema.schema_privileges s
+       where in_schema like s.table_schema
+      union all
+      select t.grantee, concat('`', t.table_schema, '`.`', t.table_name, '`'), t.privilege_type
+        from information_schema.table_privileges t
+       where t.table_schema = in_schema and (t.table_name = in_table or in_table = '')
+    ) held
+   where find_in_set(held.privilege_type, wanted)
+     and held.grantee <> '''fence_owner''@''localhost'''
+   group by held.grantee, held.scope order by held.grantee, held.scope;
+end
+//
+
+-- Lists the tables that were put under guard, including dropped ones. The server finds triggers by
+-- reading through all tables, but finds the owner's grants quickly.
+create or replace definer = fence_owner@localhost procedure fence.look_at_guarded()
+  reads sql data sql security definer
+begin
+  select t.db, t.table_name from mysql.tables_priv t
+   where t.user = 'fence_owner' and find_in_set('Trigger', t.table_priv) order by t.db, t.table_name;
+end
+//
+
+-- Describes a table or view, with one row for each trigger of the fence.
+create or replace definer = fence_owner@localhost procedure fence.look_at_table(
+    in_schema varchar(64), in_table varchar(64))
+  reads sql data sql security definer
+begin
+  select t.engine, g.event_manipulation, g.action_statement, g.definer, g.action_timing,
+         t.table_type, g.trigger_name
+    from information_schema.tables t
+    left join information_schema.triggers g
+      on g.event_object_schema = in_schema and g.event_object_table = in_table
+     and g.trigger_name like 'fenc%'
+   where t.table_schema = in_schema and t.table_name = in_table;
+end
+//
+
+-- Lists the schemas that have a table or view of this name, and whether it was ever guarded.
+create or replace definer = fence_owner@localhost procedure fence.look_at_schemas(p_table varchar(64))
+  reads sql data sql security definer
+begin
+  select t.table_schema, exists (select 1 from fence.guarded g
+      where g.in_schema = convert(t.table_schema using utf8mb4) collate utf8mb4_bin
+        and g.in_table = p_table)
+    from information_schema.tables t where t.table_name = p_table order by t.table_schema;
+end
+//
+
+-- Returns the type and the collation of a column.
+create or replace definer = fence_owner@localhost procedure fence.look_at_column(
+    in_schema varchar(64), in_table varchar(64), in_column varchar(64))
+  reads sql data sql security definer
+begin
+  select c.data_type, c.collation_name from information_schema.columns c
+   where c.table_schema = in_schema and c.table_name = in_table and c.column_name = in_column;
+end
+//
+
+-- Lists the accounts whose protection depends on the connection to the server, which for clients
+-- of a gateway is the gateway's: those for its address, and those that require TLS.
+create or replace definer = fence_owner@localhost procedure fence.look_at_logins()
+  reads sql data sql security definer
+begin
+  declare origin varchar(255) default substring_index(user(), '@', -1);
+  select a.user, a.host, a.host <> '%' and a.has_no_password, a.by_socket, a.needs_tls,
+         fence.excess(a.user) is not null
+    from (/*M! select u.user, u.host,
+        coalesce(json_value(u.priv, '$.authentication_string'), '') = ''
+          and coalesce(json_value(u.priv, '$.plugin'), '')
+            in ('', 'mysql_native_password', 'mysql_old_password') as has_no_password,
+        u.priv like '%"unix_socket"%' as by_socket,
+        u.priv regexp '"ssl_type": ?[1-3]' as needs_tls
+        from mysql.global_priv u where u.priv not regexp '"(is_role|account_locked)": ?true' */
+      /*!80000 select u.user, u.host,
+        u.authentication_string = '' and u.plugin like '%password' as has_no_password,
+        u.plugin = 'auth_socket' as by_socket, u.ssl_type <> '' as needs_tls
+        from mysql.user u where u.account_locked = 'N' */) a
+   where (a.has_no_password or a.by_socket or a.needs_tls)
+     and cast(a.user as binary) <> cast(substring_index(user(), '@', 1) as binary)
+     and (origin like convert(a.host using utf8mb4) collate utf8mb4_bin
+       or origin = 'localhost' and a.host in ('127.0.0.1', '::1')
+       or inet_aton(origin) & inet_aton(substring_index(a.host, '/', -1))
+         = inet_aton(substring_index(a.host, '/', 1)) and a.host like '%/%')
+   order by a.user, a.host;
+end
+//
+
+-- Lists the foreign keys by which rows of a table change without its triggers, and their columns,
+-- each with the one that it refers to. What a key does is asked of InnoDB in MariaDB, where the view of
+-- referential constraints shows some versions' accounts nothing; 15 is any way of DELETE or UPDATE but
+-- to refuse. Until 12.0 its names of constraints begin with the schema. MySQL may show only the
+-- columns that name the lock of a row, which are all that is needed.
+create or replace definer = fence_owner@localhost procedure fence.look_at_cascades(
+    in_schema varchar(64), in_table varchar(64))
+  reads sql data sql security definer
+begin
+  /*M! select k.constraint_name, k.referenced_table_schema, k.referenced_table_name,
+         group_concat(k.column_name, char(10), k.referenced_column_name separator '\n')
+    from information_schema.key_column_usage k
+    join information_schema.innodb_sys_foreign f
+      on k.constraint_name in (f.id, substring(f.id, locate('/', f.id) + 1))
+     and convert(cast(cast(substring_index(f.for_name, '/', 1) as binary) as char character set
+           filename) using utf8mb4) = in_schema
+     and convert(cast(cast(substring_index(f.for_name, '/', -1) as binary) as char character set
+           filename) using utf8mb4) = in_table
+   where k.constraint_schema = in_schema and k.table_name = in_table
+     and k.referenced_table_name is not null and f.type & 15 <> 0
+   group by k.constraint_name, k.referenced_table_schema, k.referenced_table_name; */
+  /*!80000 select r.constraint_name, r.unique_constraint_schema, r.referenced_table_name,
+         group_concat(k.column_name, char(10), k.referenced_column_name separator '\n')
+    from information_schema.referential_constraints r
+    left join information_schema.key_column_usage k
+      on k.constraint_schema = r.constraint_schema and k.constraint_name = r.constraint_name
+     and k.table_name = r.table_name
+   where r.constraint_schema = in_schema and r.table_name = in_table
+     and not (r.delete_rule in ('RESTRICT', 'NO ACTION')
+       and r.update_rule in ('RESTRICT', 'NO ACTION'))
+   group by r.constraint_name, r.unique_constraint_schema, r.referenced_table_name; */
+end
+//
+
+-- Whether a column can name the lock of a row: each value has to have one text form, whatever the
+-- settings are, or the lock name would be ambiguous.
+create or replace definer = fence_owner@localhost procedure fence.check_column(
+    in_schema varchar(64), in_table varchar(64), in_column varchar(64))
+  reads sql data sql security definer
+begin
+  declare found, told varchar(300);
+  select c.column_type into found from information_schema.columns c
+   where c.table_schema = in_schema and c.table_name = in_table and c.column_name = in_column;
+  if found is null or found not regexp '{key_types}' then
+    set told = left(concat('the lock of a row cannot be named by ', in_table, '.', in_column, ' (',
+      coalesce(found, 'no column'), '): integers, decimal, uuid, char and text can name it'), 128);
+    signal sqlstate '45000' set message_text = told;
+  end if;
+end
+//

@@ -1,0 +1,234 @@
+-- The fence of lockd's gateway in MariaDB and MySQL: its schema, owner and tables, and the migration
+-- from earlier versions. An administrator may run it again; it locks no table that needs no change.
+-- Applications get no right to any of it. SQL for only one of the two servers stands in a comment
+-- that only that one runs: /*M! for MariaDB, /*!80000 for MySQL.
+delimiter //
+
+set session sql_mode = 'STRICT_TRANS_TABLES,ERROR_FOR_DIVISION_BY_ZERO,NO_ENGINE_SUBSTITUTION'
+//
+-- Two tables of earlier versions stay in memory until the end of their migration.
+/*M! set session enforce_storage_engine = null */ /*!80000 do 0 */
+//
+create database if not exists fence character set utf8mb4 collate utf8mb4_bin
+//
+-- Some servers insist on a good password, even for an account that is locked.
+set @fence_owner = concat('create user if not exists fence_owner@localhost identified by ''Aa1!',
+  sha2(concat(uuid(), rand()), 256), ''' account lock')
+//
+prepare fence_owner from @fence_owner
+//
+execute fence_owner
+//
+deallocate prepare fence_owner
+//
+-- Lets fence_owner end the connections of stale writers, and list connections, lock waits and
+-- privileges. The account cannot log in.
+grant process, /*M! connection admin */ /*!80000 connection_admin */ on *.* to fence_owner@localhost
+//
+grant select on mysql.* to fence_owner@localhost
+//
+/*M! do 0 */ /*!80000 grant select on performance_schema.* to fence_owner@localhost */
+//
+grant select, insert, update, delete, execute on fence.* to fence_owner@localhost
+//
+
+-- One mark per lock. token: the highest admitted or closing. drained: no writer below it is left.
+-- seen_era: the era in which the mark was last known to be whole. The row of no lock is about the
+-- table itself: TRUNCATE takes it away, and drained is the table's number in MariaDB's InnoDB.
+create table if not exists fence.hw (
+  lck varbinary(256) not null primary key,
+  token bigint not null,
+  drained bigint not null,
+  seen_era bigint not null
+) engine = InnoDB
+//
+-- The registration of each connection. One row per connection, found by its whole primary key,
+-- because each of its writes locks it to the end of the transaction, and a range would lock the gaps
+-- beside it as well. A transaction that changes a row here has waited for those writes. carried: the
+-- names of the locks, each between line ends.
+--
+-- Connection numbers begin again after a restart, so a row counts only on the server and in the
+-- start that it names. Reading the time of the start is too slow for each written row. uuid_short()
+-- counts up from that time: only this start can return a value between serial_min and serial_max.
+create table if not exists fence.session (
+  connection bigint unsigned not null primary key,
+  boot bigint not null,
+  stale boolean not null default false,
+  carried varbinary(8192) not null,
+  number bigint not null,
+  at_lock varbinary(256),
+  at_shown bigint,
+  at_needed bigint,
+  server varbinary(300) not null default '' /*M! invisible */ /*!80023 invisible */,
+  started bigint not null default 0 /*M! invisible */ /*!80023 invisible */,
+  serial_min bigint unsigned not null default 0 /*M! invisible */ /*!80023 invisible */,
+  serial_max bigint unsigned not null default 0 /*M! invisible */ /*!80023 invisible */
+) engine = InnoDB
+//
+-- The same, ticket by ticket, for finding the connections below a token. Never touched by a write.
+-- TRUNCATE is noticed because the row of connection 0 is gone.
+create table if not exists fence.held (
+  connection bigint unsigned not null,
+  lck varbinary(256) not null,
+  token bigint not null,
+  primary key (connection, lck),
+  key held_lock (lck, token)
+) engine = InnoDB
+//
+-- Locks that a transaction has added after a write, which keeps the row in fence.session locked.
+-- base: the number of the registration that they extend. Their tokens are in fence.held.
+create table if not exists fence.added (
+  connection bigint unsigned not null,
+  base bigint not null,
+  number bigint not null,
+  boot bigint not null,
+  carried varbinary(8192) not null,
+  primary key (connection, base, number)
+) engine = InnoDB
+//
+-- One row for each start of a server, and for each loss of the marks; the last row counts. Rows are
+-- only ever added: a replica may lack those that earlier versions kept in memory, and would stop at
+-- a change of them. server: a promoted replica has the rows of another server. marks: when the table
+-- of the marks was created, in UTC; a later one was installed again, or comes from a dump. era and
+-- horizon belong to version 2, whose procedures continue while it is upgraded.
+create table if not exists fence.boot (
+  one int not null,
+  nonce bigint not null,
+  server varbinary(300) not null,
+  era bigint not null,
+  horizon bigint not null,
+  marks datetime,
+  started bigint not null default 0 /*M! invisible */ /*!80023 invisible */,
+  primary key using btree (one)
+) engine = InnoDB
+//
+-- The eras of each start; the last row counts. Until a gateway has begun one, marks may have been
+-- forgotten, and the lock service has to be asked. horizon: tokens above it were granted after the
+-- era began, so no forgotten token can be newer.
+create table if not exists fence.era (
+  one int not null auto_increment,
+  boot bigint not null,
+  era bigint not null,
+  horizon bigint not null,
+  primary key using btree (one)
+) engine = InnoDB
+//
+-- The tables that `gateway install` has guarded, with the account of the configuration's gateway.
+create table if not exists fence.guarded (
+  in_schema varchar(64) not null,
+  in_table varchar(64) not null,
+  account varchar(128) not null,
+  primary key (in_schema, in_table, account)
+) engine = InnoDB
+//
+-- No token below it is admitted any more; marks below it may have been removed.
+create table if not exists fence.floor (
+  one tinyint not null primary key,
+  floor bigint not null
+) engine = InnoDB
+//
+
+-- Identifies this server.
+create or replace definer = fence_owner@localhost function fence.here() returns varbinary(300)
+  reads sql data sql security definer
+  return concat(@@hostname, ':', @@port, '/', @@global.server_id)
+//
+
+-- The second at which this server was started. Both terms refer to the start of the statement, so
+-- the result is constant, even if the clock is set; the casts undo a wrap-around in that case.
+create or replace definer = fence_owner@localhost function fence.started() returns bigint
+  reads sql data sql security definer
+  return (select unix_timestamp() - cast(cast(g.variable_value as unsigned) as signed)
+    from /*M! information_schema.global_status */ /*!80000 performance_schema.global_status */ g
+   where g.variable_name = 'Uptime')
+//
+
+-- Returns a bound for values of uuid_short() that a later start of the server cannot return. Above
+-- its low 24 bits the value begins at the second of the start, and a later start is not before now.
+-- The bound is at most 64 such seconds away, in case the clock is set back.
+create or replace definer = fence_owner@localhost function fence.serial_max(serial bigint unsigned) returns bigint unsigned
+  no sql sql security definer
+  return ((cast(serial >> 24 as signed) + greatest(0,
+    least(64, unix_timestamp() - cast((serial >> 24) & 4294967295 as signed)))) << 24) - 1
+//
+
+-- Gives the tables of versions 2 and 3 their new columns, with defaults that keep the current
+-- registrations valid. The columns are invisible, so the old procedures continue to work. Version 2
+-- had one row in fence.boot, which was updated, and its time in the server's time zone.
+drop procedure if exists fence.upgrade
+//
+create procedure fence.upgrade() modifies sql data sql security invoker
+begin
+  declare zone varchar(64) default @@session.time_zone;
+  declare before_it, made datetime;
+  declare found int;
+  declare serial bigint unsigned default uuid_short();
+  declare hidden varchar(20) default /*M! ' invisible' */ /*!80000 '' */ /*!80023 ' invisible' */;
+  -- Where the administrator may grant it, fence_owner can end connections of MySQL's system users,
+  /*!80000 begin
+    declare exit handler for sqlexception begin end;
+    grant system_user on *.* to fence_owner@localhost;
+  end; */
+  -- and see tables that have no guard yet.
+  begin
+    declare exit handler for 1045, 1227 begin end;
+    grant references on *.* to fence_owner@localhost;
+  end;
+  select count(*) into found from fence.floor;
+  if found = 0 then
+    insert into fence.floor values (1, 0) on duplicate key update floor = floor;
+  end if;
+  if exists (select 1 from information_schema.columns c where c.table_schema = 'fence'
+      and c.table_name = 'boot' and c.column_name = 'one' and c.data_type = 'tinyint') then
+    /*M! alter table fence.boot add column if not exists marks datetime; */
+    alter table fence.boot drop primary key, modify one int not null, add primary key using btree (one);
+    set session time_zone = @@global.time_zone;
+    select t.create_time into before_it from information_schema.tables t
+     where t.table_schema = 'fence' and t.table_name = 'hw';
+    set session time_zone = '+00:00';
+    select t.create_time into made from information_schema.tables t
+     where t.table_schema = 'fence' and t.table_name = 'hw';
+    set session time_zone = zone;
+    replace into fence.hw
+      select '', 0, /*M! (select t.table_id from information_schema.innodb_sys_tables t
+          where t.name = 'fence/hw') */ /*!80000 0 */, b.era
+        from fence.boot b where b.marks = before_it;
+    replace into fence.held values (0, '', 0);
+    insert into fence.era (boot, era, horizon) select b.nonce, b.era, b.horizon
+      from fence.boot b where b.marks = before_it and b.era <> 0;
+    insert into fence.boot select b.one + 1, b.nonce, b.server, b.era, b.horizon, made
+      from fence.boot b where b.marks = before_it;
+  end if;
+  if not exists (select 1 from information_schema.columns c where c.table_schema = 'fence'
+      and c.table_name = 'session' and c.column_name = 'started') then
+    -- An era begins by deleting all registrations. Without one, they are from an earlier start.
+    set transaction isolation level read committed;
+    start transaction;
+    select count(*) into found from fence.floor f where f.one = 1 for update;
+    select count(*) into found from fence.boot b join fence.era e on e.boot = b.nonce
+     where b.one = (select max(l.one) from fence.boot l) and b.server = fence.here();
+    if found = 0 then
+      delete from fence.session;
+    end if;
+    commit;
+    set @fence_step = concat('alter table fence.session',
+      ' add server varbinary(300) not null default 0x', hex(fence.here()), hidden,
+      ', add started bigint not null default ', fence.started(), hidden,
+      ', add serial_min bigint unsigned not null default ', serial, hidden,
+      ', add serial_max bigint unsigned not null default ', fence.serial_max(serial), hidden);
+    prepare fence_step from @fence_step;
+    execute fence_step;
+  end if;
+  if not exists (select 1 from information_schema.columns c where c.table_schema = 'fence'
+      and c.table_name = 'boot' and c.column_name = 'started') then
+    set @fence_step = concat('alter table fence.boot add started bigint not null default ',
+      fence.started(), hidden);
+    prepare fence_step from @fence_step;
+    execute fence_step;
+  end if;
+end
+//
+call fence.upgrade()
+//
+drop procedure fence.upgrade
+//
