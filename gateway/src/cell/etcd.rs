@@ -32,7 +32,7 @@ use crate::tls::TlsError;
 /// A lock that no client takes: to ask for it is to ask for etcd's revision.
 const NO_LOCK: &str = "lockd/gateway";
 
-/// A cluster of etcd. Clones share what is known of it.
+/// An etcd cluster. Clones share its login and its highest known revision.
 #[derive(Clone)]
 pub struct EtcdCell(Arc<Shared>);
 
@@ -103,7 +103,7 @@ impl EtcdCell {
         .await
     }
 
-    /// Reads keys. An etcd that was set back is not believed: it may give revisions out again.
+    /// Reads keys. An etcd that was rolled back is not trusted: it may reuse revisions.
     async fn find(&self, question: &Value) -> Result<Found, CellError> {
         let before = self.0.newest.load(Ordering::SeqCst);
         let found: Found = self.ask("kv/range", question).await?;

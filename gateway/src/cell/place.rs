@@ -61,7 +61,7 @@ pub(super) async fn hold<P: Place>(place: P, mut until: Time) -> Result<Box<dyn 
     }
 }
 
-/// Renews the place until the lock is lost. What ends once has ended for good.
+/// Renews the place until the lock is lost. A lost lock is never regained.
 async fn keep<P: Place>(place: P, mut until: Time, state: watch::Sender<State>) {
     let lost = loop {
         tokio::time::sleep(ACTIVE_TTL / HOLD_RENEWALS_PER_TTL).await;

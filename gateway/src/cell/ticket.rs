@@ -6,8 +6,8 @@ use lockd_protocol::types::{LockName, Token};
 
 use crate::fence::set::Shown;
 
-/// The place of a ticket that begins with `prefix`, and what it is said to stand for. `place` ends
-/// with a slash and its own name, and the lock's name is what `lock` makes of all before that.
+/// Parses a ticket with this prefix into its key or path, and the lock and token that it claims.
+/// `lock` derives the lock's name from the part before the last slash.
 pub(super) fn parse<'a>(
     text: &'a str,
     prefix: &str,

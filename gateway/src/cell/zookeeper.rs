@@ -62,7 +62,7 @@ impl ZookeeperCell {
         format!("{}/{lock}", self.0.root)
     }
 
-    /// What a ticket stands for. `sync` has the server catch up with the leader, which does not
+    /// Verifies a ticket. `sync` has the server catch up with the leader, which does not
     /// ask a quorum whether it still leads: for some seconds, a server that was cut off together
     /// with a former leader can still name the holder from before. The fence refuses that one as
     /// soon as the next holder was admitted, and where it may have forgotten that, it asks

@@ -40,7 +40,7 @@ pub struct RedisConfig {
     pub users: Vec<RedisUser>,
     /// Keys that may be written without a ticket, unless they are under guard.
     pub free: Vec<KeyPattern>,
-    /// The same as the server's access list has them, without those under guard.
+    /// `free` as patterns of the access list, with the guarded keys excluded.
     pub free_globs: Vec<String>,
     /// Keys under guard. Keys that are neither here nor there can only be read.
     pub guards: Vec<KeyGuard>,

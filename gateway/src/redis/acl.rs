@@ -89,8 +89,8 @@ const READ_ONLY: &[Special] = &[
     ("georadiusbymember", &["write", "geo", "slow"]),
 ];
 
-/// Commands that declare keys as written and change nothing by themselves: what a script does is
-/// looked at call by call, and PFCOUNT writes what it has counted, not what it counts.
+/// Commands that declare keys as written and change no data themselves: the server checks each call
+/// of a script, and PFCOUNT only caches its result.
 const READS_DECLARED_AS_WRITES: &[Special] = &[
     ("eval", &["scripting", "slow"]),
     ("evalsha", &["scripting", "slow"]),

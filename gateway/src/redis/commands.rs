@@ -9,7 +9,7 @@ pub(super) struct Command {
     pub(super) name: String,
     /// The least words that it takes, its name included.
     least: usize,
-    /// It says so of itself.
+    /// The command has the flag `write`.
     writes: bool,
     reads: bool,
     of_module: bool,
@@ -17,7 +17,7 @@ pub(super) struct Command {
     keys: Vec<Keys>,
 }
 
-/// Where a command has keys, and what it wants of them.
+/// One key specification of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Keys {
     /// None: behind a word, or in a place that is not described.
@@ -34,14 +34,14 @@ enum Place {
     Counted(usize, usize),
 }
 
-/// What a server's modules bring with them.
+/// Module commands that need special access rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Unusual {
-    /// They only read, and the server would not let a user run them that may only read: `VSIM`.
+    /// Read commands that the server denies to a read-only user, such as `VSIM`.
     pub(super) reads: Vec<Known>,
-    /// They write, and are in no category that says so: `VADD`.
+    /// Write commands outside the category `@write`, such as `VADD`.
     pub(super) writes: Vec<Known>,
-    /// Commands of modules write, and may do so after they were let in: `VADD .. CAS`.
+    /// A module has write commands, which may finish asynchronously, such as `VADD .. CAS`.
     pub(super) writes_late: bool,
 }
 
@@ -52,10 +52,10 @@ pub(super) struct Known {
     pub(super) categories: Vec<String>,
 }
 
-/// Scripts and functions declare keys as written. What they do is looked at call by call.
+/// Scripts and functions declare keys as written. The server checks each of their calls.
 const JUDGED_BY_CALL: [&str; 3] = ["eval", "evalsha", "fcall"];
 
-/// Reads the answer to COMMAND. What cannot be understood of it is left out.
+/// Parses the reply to COMMAND, and skips malformed entries.
 pub(super) fn parse(answer: &Value) -> Vec<Command> {
     let mut commands = Vec::new();
     if let Value::Array(entries) = answer {
@@ -98,7 +98,7 @@ fn collect(entry: &Value, commands: &mut Vec<Command>) {
 }
 
 impl Keys {
-    /// None for what only looks like a key, such as a channel of a shard.
+    /// Returns `None` for an argument that is no key, such as a shard channel.
     fn parse(specification: &Value) -> Option<Keys> {
         let flags = specification.member("flags")?.items();
         let has = |name: &str| flags.iter().any(|flag| flag.text() == Some(name));
@@ -156,7 +156,7 @@ impl Command {
                     0 | 1 => ends.max()?,
                     least => ends.min()?.max(least),
                 };
-                // What a module describes is not believed without a bound.
+                // The arity comes from a module, so it needs a bound.
                 words.resize(least.min(WORDS_MAX).max(words.len()), key);
                 for place in places {
                     if let Place::Counted(count, _) = place

@@ -34,9 +34,9 @@ pub(super) struct FromClient {
     pub(super) buffer: Buffer,
     /// Arguments of the current command that are still to come.
     arguments: u64,
-    /// The rest of a line that is too long to be looked at goes on as it comes.
+    /// An overlong inline command is being forwarded unread.
     line: bool,
-    /// The bytes are not the protocol's: nothing is looked at any more.
+    /// The framing is lost, so all further bytes are forwarded unread.
     blind: bool,
     /// Nothing more will come.
     ended: bool,
@@ -135,7 +135,7 @@ impl FromClient {
         self.stop.as_ref().filter(|_| self.buffer.all_sent())
     }
 
-    /// Whether there is a stop, now or behind what is yet to be sent.
+    /// Whether the scan has stopped, even if earlier bytes are still unsent.
     pub(super) fn will_stop(&self) -> bool {
         self.stop.is_some()
     }

@@ -9,7 +9,7 @@ use super::resp::{HEADER_BYTES_MAX, Value, first_line, number, parse, pass_line}
 use crate::limits::{RELAY_BUFFER_BYTES, REPLY_LOOK_BYTES};
 use crate::net::buffer::Buffer;
 
-/// What the gateway is waiting for.
+/// The reply to one of the gateway's own commands.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) enum Awaited {
     #[default]
@@ -20,7 +20,7 @@ pub(super) enum Awaited {
     Next,
 }
 
-/// Where the scan has stopped: what is at the front, once all before it is with the client.
+/// A reply that is not forwarded as it is. It is at the front once all before it has been sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Stop {
     Echoed,
@@ -37,13 +37,13 @@ pub(super) enum Stop {
 }
 
 impl Stop {
-    /// Whether it is the client's to hear, whatever the gateway waits for.
+    /// Whether the reply is a refusal for the client, and not a reply to the gateway.
     pub(super) fn is_refusal(&self) -> bool {
         matches!(self, Stop::Denied | Stop::NotTaken | Stop::Forbidden(_))
     }
 }
 
-/// What the server has sent and the client has not got yet.
+/// The server's bytes that have not been forwarded yet.
 #[derive(Debug)]
 pub(super) struct FromServer {
     pub(super) buffer: Buffer,
@@ -51,7 +51,7 @@ pub(super) struct FromServer {
     line: bool,
     /// Elements of the current reply that are still to come.
     elements: u64,
-    /// Whether the current reply is no reply, but something that the server says by itself.
+    /// The current message is a RESP3 push, which answers no command.
     push: bool,
     /// The bytes are not the protocol's.
     blind: bool,
@@ -98,19 +98,19 @@ impl FromServer {
             .map(|(stop, _)| stop)
     }
 
-    /// Whether there is a stop, now or behind what is yet to be sent.
+    /// Whether the scan has stopped, even if earlier bytes are still unsent.
     pub(super) fn will_stop(&self) -> bool {
         self.stop.is_some()
     }
 
-    /// Goes on after a stop; what is at the front is taken out.
+    /// Removes the reply at which the scan has stopped.
     pub(super) fn take_out(&mut self) -> Option<Stop> {
         let (stop, total) = self.stop.take()?;
         self.buffer.consume(total);
         Some(stop)
     }
 
-    /// Goes on after a stop; these bytes stand in for what is at the front.
+    /// Replaces the reply at which the scan has stopped.
     pub(super) fn replace(&mut self, bytes: &[u8]) {
         if self.take_out().is_some() {
             self.buffer.put_ahead(bytes);
@@ -127,7 +127,7 @@ impl FromServer {
         self.blind
     }
 
-    /// Walks over what has come in.
+    /// Scans the bytes that have arrived.
     pub(super) fn scan(&mut self) {
         while self.stop.is_none() {
             let rest = self.buffer.rest();
@@ -255,7 +255,7 @@ impl FromServer {
     }
 }
 
-/// How the server says that it does not know the gateway's command.
+/// The server's error for a `FENCE` command that the gateway has forwarded.
 const UNKNOWN_FENCE: &[u8] = b"-ERR unknown command 'fence'";
 
 /// A short reply, whole.

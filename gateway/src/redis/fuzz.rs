@@ -43,7 +43,7 @@ fn shown(input: &[u8], step: usize) -> Vec<(usize, Intercepted)> {
     }
 }
 
-/// What a server says, while the gateway waits for something: the first byte says for what.
+/// Scans a server's bytes. The first byte selects the reply that the gateway awaits.
 pub(crate) fn server(input: &[u8]) {
     let Some((&awaited, input)) = input.split_first() else {
         return;
@@ -61,7 +61,7 @@ pub(crate) fn server(input: &[u8]) {
     }
 }
 
-/// What is found where, and whether replies can be told apart at the end.
+/// Returns the stops with their offsets, and whether the scanner has lost the framing.
 fn found(input: &[u8], step: usize, awaited: &Awaited) -> (Vec<(usize, Stop)>, bool) {
     let (mut from_server, mut flow) = (FromServer::new(), Flow::new(input));
     from_server.wait_for(awaited.clone());

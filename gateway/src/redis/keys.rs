@@ -23,7 +23,7 @@ const ID: &str = "{id}";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyPattern {
     prefix: String,
-    /// What follows the id, if the pattern has one.
+    /// The text after the id, if the pattern has an id.
     after_id: Option<String>,
     /// Whether anything may follow.
     open: bool,
@@ -34,7 +34,7 @@ pub struct KeyPattern {
 enum Locks {
     /// Each of them covers all keys of the rule.
     Any(LockPattern),
-    /// Each covers its own keys: what is between these two is the id.
+    /// Each lock covers its own keys. The id is the text between prefix and suffix.
     Each { prefix: String, suffix: String },
 }
 
@@ -105,7 +105,7 @@ impl KeyPattern {
     /// no exceptions, so there is one for each place where a key can leave the way to a part.
     ///
     /// # Errors
-    /// A sentence, if a part begins with what cannot be excluded.
+    /// A message, if a part's prefix has a character that a glob cannot exclude.
     pub(crate) fn globs_without(&self, parts: &[&KeyPattern]) -> Result<Vec<String>, String> {
         if parts.is_empty() {
             return Ok(vec![self.glob("")]);
@@ -150,8 +150,8 @@ impl KeyPattern {
         Ok(globs)
     }
 
-    /// What stands behind the id of each key that the pattern names, if a key that begins like them
-    /// can be told from them by that.
+    /// Returns the fixed suffix after the id, if it alone tells this pattern's keys from other keys
+    /// with the same prefix.
     fn end_of(&self, prefix: &str) -> Option<&str> {
         let end = self.after_id.as_deref().filter(|end| !end.is_empty())?;
         // Only then is no pattern of such keys that of a word: see `without_words`.
@@ -197,7 +197,7 @@ impl KeyPattern {
         self.after_id.is_none() && !self.open
     }
 
-    /// What an id may not have in it: it would not be known where it ends.
+    /// Returns the character that terminates the id, and that an id therefore cannot contain.
     fn ends_id(&self) -> Option<char> {
         self.after_id
             .as_ref()
@@ -315,7 +315,7 @@ impl From<&KeyGuard> for Guard {
     }
 }
 
-/// What can be said in an access list: the server splits it at spaces, and minds quotes.
+/// Whether an access rule can contain this character. The server interprets spaces and quotes.
 fn is_usable(c: char) -> bool {
     !c.is_whitespace() && !c.is_control() && !matches!(c, '"' | '\'' | '\\')
 }
@@ -351,7 +351,7 @@ fn globs_with_other_ends(prefix: &str, ends: &BTreeSet<&str>) -> Vec<String> {
             ways.entry(behind).or_default().insert(before);
         }
     }
-    // What ends with one of them is closed, whatever stands before that.
+    // A key with a guarded suffix is never free.
     ways.retain(|behind, _| !ends.iter().any(|end| behind.ends_with(end)));
     let mut globs = Vec::new();
     for (behind, before) in ways {
@@ -375,7 +375,7 @@ pub(super) fn without_words(glob: &str, words: &[&str]) -> Vec<String> {
     without_ends(head, tail, &begun.collect::<Vec<_>>())
 }
 
-/// The same, for what is left of the words behind `head`.
+/// Excludes the words' remainders `ends` from the part of a glob that follows `head`.
 fn without_ends(head: &str, tail: &str, ends: &[&str]) -> Vec<String> {
     let whole = format!("{head}{tail}");
     let is_open = tail.starts_with(['*', '?', '[']);
@@ -390,7 +390,7 @@ fn without_ends(head: &str, tail: &str, ends: &[&str]) -> Vec<String> {
     if tail.is_empty() {
         return globs;
     }
-    // What may not come next already, as `globs_without` writes it.
+    // The characters that `globs_without` has already excluded at this position.
     let closed = tail.strip_prefix("[^").and_then(|c| c.strip_suffix("]*"));
     let closed = closed.unwrap_or_default();
     let next: BTreeSet<char> = ends.iter().filter_map(|end| end.chars().next()).collect();

@@ -1,5 +1,5 @@
-//! What the fence keeps of a lock: the highest token admitted, the era in which that was known
-//! to be whole, and the registrations made under it. One field of the fence's key, as text:
+//! The fence's record of a lock: the highest token admitted, the era in which that was last
+//! confirmed, and the registrations made under it. One field of the fence's key, as text:
 //! `<token> <era>[ <token>=<registration>]...`. Tokens are decimal: a number in a script of the
 //! server would lose digits above 2^53. Pure.
 
@@ -98,7 +98,7 @@ impl Mark {
         Ok((mark, below))
     }
 
-    /// The same without a registration that has ended.
+    /// Removes a registration that has ended.
     pub(super) fn without(mut self, name: &str) -> Mark {
         self.registered.retain(|one| one.name != name);
         self

@@ -20,7 +20,7 @@ use crate::net::legs::{Allowed, End, Legs, Silent};
 use crate::net::stream::Stream;
 use crate::telemetry::{Client, Refused};
 
-/// Both legs and what is between them.
+/// A client's connection, its connection to the server, and a scanner for each direction.
 pub(super) struct Relay {
     legs: Legs,
     from_client: FromClient,
@@ -251,7 +251,7 @@ impl Relay {
                     return Err(End::ServerBroke(error));
                 }
                 None if self.legs.client_ended() => {
-                    // It may have gone, or only say no more and wait for what it is told.
+                    // The client may be gone, or have half-closed and still wait for replies.
                     let moved = poll_fn(|cx| self.poll_relay(cx));
                     let moved = tokio::time::timeout(ENDED_CLIENT_WAIT, moved).await;
                     moved.map_err(|_| End::Client)??;
@@ -307,7 +307,7 @@ impl Relay {
     }
 
     async fn give_back(&mut self) -> Result<(), End> {
-        // A refusal is told where the ticket is answered; what matters is whether it was done.
+        // The caller answers the client. A failed release must end the session.
         let _ = self.session.give_back().await;
         self.end_if_unsettled()
     }
@@ -351,9 +351,8 @@ fn refused(refusal: &Refusal) -> Vec<u8> {
     resp::line('-', &format!("FENCED {} {refusal}", refusal.code()))
 }
 
-/// How long a client may take to read the last words of a server that is gone.
+/// How long a client may take to read the remaining replies after the server has closed.
 const LAST_WORDS_WAIT: Duration = Duration::from_secs(2);
 
-/// How long the server may take for what a client has sent that says no more, before a ticket of it
-/// is looked at.
+/// How long a half-closed client's ticket waits for the replies to its earlier commands.
 const ENDED_CLIENT_WAIT: Duration = Duration::from_secs(2);

@@ -20,7 +20,7 @@ pub(super) enum Value {
     Error(String),
 }
 
-/// What is not a reply of the protocol's second version, or is too big to be one of ours.
+/// A reply that is not valid RESP2, or exceeds the limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the server's reply cannot be understood (is this a Redis server?)")]
 pub(super) struct Malformed;
@@ -55,7 +55,7 @@ pub(super) fn first_line(bytes: &[u8], most: usize) -> Option<&[u8]> {
     window.get(..end)
 }
 
-/// Lets a line go on as far as it is here. Whether its end is.
+/// Clears the received part of a line for forwarding. Returns whether the line is complete.
 pub(super) fn pass_line(buffer: &mut Buffer) -> bool {
     let line = buffer.rest();
     let end = line.iter().position(|&byte| byte == b'\n');
@@ -71,10 +71,10 @@ pub(super) fn number(line: &[u8]) -> Option<i64> {
     (!digits.starts_with('+')).then(|| digits.parse().ok())?
 }
 
-/// Looks for the end of a reply that comes in pieces, each of which is looked at once.
+/// Finds the end of a reply that arrives in pieces, without rescanning them.
 #[derive(Debug, Default)]
 pub(super) struct End {
-    /// What has been looked at.
+    /// Number of bytes scanned.
     at: usize,
     /// How many elements are still to come, of each list that has begun.
     lists: Vec<u64>,
@@ -165,7 +165,7 @@ fn parse_at(bytes: &[u8], at: usize, depth: u32) -> Result<Option<(Value, usize)
             let Ok(count) = usize::try_from(number(line).ok_or(Malformed)?) else {
                 return Ok(Some((Value::Nil, after)));
             };
-            // Nothing is set aside for what is only announced.
+            // Do not preallocate: the count is untrusted.
             let (mut values, mut at) = (Vec::new(), after);
             for _ in 0..count {
                 match parse_at(bytes, at, depth + 1)? {

@@ -7,7 +7,7 @@ use crate::cell::ticket;
 use crate::fence::refusal::{BadTicket, Refusal};
 use crate::fence::set::Shown;
 
-/// What such a ticket begins with.
+/// Starts a ticket of etcd.
 const PREFIX: &str = "etcd:";
 
 /// A ticket as it was shown.

@@ -1,5 +1,8 @@
 //! One connection to one ZooKeeper server. Requests for many clients are pipelined, and the server
 //! answers them in order.
+//!
+//! No client library is used, because they hide the `zxid` of each reply. The gateway needs it to
+//! detect an ensemble that was restored from a backup.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -16,7 +19,7 @@ use crate::net::stream::Stream;
 /// Bytes of a frame's length.
 const LENGTH_BYTES: usize = 4;
 
-/// Room for what is read at once, bytes. Most answers are shorter.
+/// Size of one read in bytes. Most replies are shorter.
 const READ_BYTES: usize = 4 * 1024;
 
 /// A connection with a session. It ends with its last clone, and the session stays.
@@ -55,7 +58,7 @@ pub(super) enum Fault {
 }
 
 impl Connection {
-    /// Asks a server for a new session, or to go on with this one.
+    /// Opens a new session at a server, or resumes the given one.
     pub(super) async fn open(
         mut stream: Stream,
         session: Option<&SessionKey>,

@@ -2,8 +2,8 @@
 
 use super::message::{Opened, Reply};
 
-/// What a server says, without its length. Of nodes that can be read, the first is one of them, and
-/// none that could hold the lock is left out.
+/// Parses a server's frame without its length prefix. If it lists a node of an exclusive lock, the
+/// queue must have a first node among those listed.
 pub(crate) fn answer(input: &[u8]) {
     // Any error will do.
     let _ = Opened::read(input);

@@ -21,7 +21,7 @@ struct Node {
     session: Arc<Session>,
     /// The path of the lock.
     lock: String,
-    /// What the name begins with, before its number.
+    /// The node's name without its sequence number.
     name: String,
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use lockd_protocol::types::Token;
 
-/// What a reply's `xid` is that answers a ping.
+/// The `xid` of the reply to a ping.
 pub(super) const PING_XID: i32 = -2;
 /// The `xid` of a login and its reply.
 const LOGIN_XID: i32 = -4;
@@ -19,7 +19,7 @@ const SESSION_PASSWORD_BYTES: usize = 16;
 /// All permissions for a node.
 const ALL_PERMISSIONS: i32 = 31;
 
-/// What a request asks for, by ZooKeeper's number.
+/// ZooKeeper's operation codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Operation {
     Create = 1,
@@ -68,7 +68,7 @@ pub(super) enum Refused {
     NoPermission,
     #[error("it does not accept the login")]
     LoginFailed,
-    /// Or another connection goes on with it.
+    /// Also reported if the session has moved to another connection.
     #[error("the session has ended")]
     SessionEnded,
     #[error("error {0}")]
@@ -80,7 +80,7 @@ pub(super) enum Refused {
 #[error("its answer cannot be understood")]
 pub(super) struct Garbled;
 
-/// What a server says to a connection.
+/// The server's reply to a connection request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Opened {
     /// None if the session has expired.
@@ -89,7 +89,7 @@ pub(super) struct Opened {
     pub(super) timeout: Duration,
 }
 
-/// With this, another connection goes on with the same session.
+/// Lets another connection resume a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct SessionKey {
     id: i64,

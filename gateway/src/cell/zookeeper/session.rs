@@ -83,7 +83,7 @@ impl Ensemble {
         self.login.is_some()
     }
 
-    /// An ensemble that was set back is not believed: it may give numbers out again.
+    /// An ensemble that was rolled back is not trusted: it may reuse transaction numbers.
     fn check(&self, before: u64, now: Token) -> Result<(), CellError> {
         if now.0 >= before {
             return Ok(());
@@ -98,7 +98,7 @@ impl Ensemble {
 }
 
 /// A request whose reply has a `zxid` that is at least as high as that of every transaction which
-/// was committed before the question. What the same question reads after it is as new.
+/// was committed before the question. Reads pipelined after it are at least as recent.
 pub(super) fn barrier() -> Request {
     Request::delete(NO_NODE)
 }
@@ -208,7 +208,7 @@ impl Session {
         )))
     }
 
-    /// Begins the session at a server, or goes on with it.
+    /// Opens the session at a server, or resumes it.
     async fn open(&self, member: &Member, state: &mut State) -> Result<Connection, NoSession> {
         let before = self.ensemble.newest.load(Ordering::SeqCst);
         let connection = loop {

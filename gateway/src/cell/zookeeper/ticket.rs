@@ -9,7 +9,7 @@ use crate::cell::ticket;
 use crate::fence::refusal::{BadTicket, Refusal};
 use crate::fence::set::Shown;
 
-/// What such a ticket begins with.
+/// Starts a ticket of ZooKeeper.
 const PREFIX: &str = "zookeeper:";
 
 /// A ticket as it was shown.
@@ -33,8 +33,8 @@ impl Ticket<'_> {
         }
     }
 
-    /// What it stands for, by the lock's queue and then the transaction that created the node, if
-    /// it is there at all.
+    /// Verifies the ticket against the lock's queue, and against the node's `czxid` if the node
+    /// exists.
     pub(super) fn judge(self, queue: &Children, created: Option<Token>) -> Result<Shown, Refusal> {
         let Shown { lock, token } = self.shown;
         match created {
