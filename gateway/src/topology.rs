@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 pub(crate) use self::choice::{Choice, Found};
 pub(crate) use self::primary::Primary;
-pub(crate) use self::survey::Survey;
+pub(crate) use self::survey::{Survey, addresses};
 use crate::config::{Endpoint, Upstream};
 use crate::upstream::CallError;
 
@@ -64,7 +64,7 @@ pub(crate) fn of(upstream: &Upstream) -> Option<Arc<dyn Topology>> {
 
         Upstream::Mysql(mysql) => Some(Arc::new(mysql.clone())),
 
-        Upstream::Redis(_) => None,
+        Upstream::Redis(redis) => Some(Arc::new(redis.clone())),
 
         Upstream::Store(_) | Upstream::Http(_) => None,
     }
@@ -84,9 +84,7 @@ pub(crate) async fn find(topology: &Arc<dyn Topology>) -> Result<Endpoint, CallE
     let hosts = topology.hosts().await?;
     let only = hosts.first().filter(|_| hosts.len() == 1);
     if let Some(host) = only
-        && survey::addresses(host)
-            .await
-            .is_none_or(|all| all.len() == 1)
+        && addresses(host).await.is_none_or(|all| all.len() == 1)
     {
         return Ok(host.clone());
     }

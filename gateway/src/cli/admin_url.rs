@@ -3,6 +3,8 @@
 //! `install` and `uninstall` always connect to the configured server, and take only the login from
 //! the URL. A URL that names another server shows that the operator means that one, so they stop.
 
+mod redis;
+
 use std::net::{IpAddr, Ipv4Addr, ToSocketAddrs, UdpSocket};
 use std::path::Path;
 
@@ -23,9 +25,10 @@ pub(super) fn require_configured(
     url: Option<&str>,
     upstream: &Upstream,
 ) -> Result<(), InstallError> {
-    match url {
-        Some(url) => require_one_of(url, &configured(upstream)),
-        None => Ok(()),
+    match (url, upstream) {
+        (Some(url), Upstream::Redis(config)) => redis::require_node(url, config),
+        (Some(url), _) => require_one_of(url, &configured(upstream)),
+        (None, _) => Ok(()),
     }
 }
 
@@ -63,9 +66,7 @@ fn configured(upstream: &Upstream) -> Vec<(String, u16)> {
             hosts.map(|it| (it.host, it.port)).collect()
         }
 
-        Upstream::Redis(config) => vec![(config.host.clone(), config.port)],
-
-        Upstream::Store(_) | Upstream::Http(_) => Vec::new(),
+        Upstream::Redis(_) | Upstream::Store(_) | Upstream::Http(_) => Vec::new(),
     }
 }
 

@@ -1,5 +1,6 @@
 //! `[redis]`: a Redis server, its application users, and the guard rules for its keys.
 
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
@@ -7,8 +8,8 @@ use ring::digest::{SHA256, digest};
 use serde::Deserialize;
 
 use super::server::{Section, UpstreamTls, current_password};
-use super::{RawGuard, TlsFiles, Wrong, wrong};
-use crate::limits::FREE_GLOBS_MAX;
+use super::{Endpoint, RawGuard, TlsFiles, Wrong, wrong};
+use crate::limits::{FREE_GLOBS_MAX, HOSTS_MAX};
 use crate::redis::keys::{FENCE_KEY, KeyGuard, KeyPattern};
 
 /// The commands that applications may run by default: all except administrative ones and those that
@@ -16,12 +17,21 @@ use crate::redis::keys::{FENCE_KEY, KeyGuard, KeyPattern};
 const COMMANDS_DEFAULT: &str =
     "+@all -@admin -@dangerous +info +keys +sort +sort_ro +role +restore";
 
+const PORT_DEFAULT: u16 = 6379;
+const SENTINEL_PORT_DEFAULT: u16 = 26379;
+
 /// A Redis server and its guard rules.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RedisConfig {
-    /// Host name or address, or its Unix socket.
+    /// Name, address or Unix socket of the first host. With Sentinel, that of the first Sentinel,
+    /// until the primary has been located.
     pub host: String,
     pub port: u16,
+    /// The address to dial, once `host` has been resolved.
+    pub address: Option<IpAddr>,
+    /// Further hosts that may be the primary.
+    pub other_hosts: Vec<Endpoint>,
+    pub sentinel: Option<Box<SentinelConfig>>,
     /// User of the gateway's own connection.
     pub user: String,
     /// Its password, as it was at the start.
@@ -60,13 +70,60 @@ impl RedisConfig {
         self.users.iter().find(|user| user.name == name)
     }
 
-    /// Returns this configuration for another node of the same deployment.
-    pub(crate) fn of_node(&self, host: &str, port: u16) -> RedisConfig {
-        RedisConfig {
-            host: host.to_owned(),
-            port,
+    /// Returns the configured hosts.
+    pub(crate) fn endpoints(&self) -> Vec<Endpoint> {
+        let first = Endpoint {
+            address: self.address,
+            ..Endpoint::new(&self.host, self.port)
+        };
+        [vec![first], self.other_hosts.clone()].concat()
+    }
+
+    /// Whether Sentinel has yet to be asked for the primary.
+    pub(crate) fn uses_sentinel(&self) -> bool {
+        self.sentinel
+            .as_ref()
+            .is_some_and(|it| !it.endpoints.is_empty())
+    }
+
+    pub(crate) fn has_several_nodes(&self) -> bool {
+        self.uses_sentinel() || !self.other_hosts.is_empty()
+    }
+
+    /// Returns this configuration with one node as its only server.
+    pub(crate) fn of_node(&self, node: &Endpoint) -> RedisConfig {
+        let mut config = RedisConfig {
+            host: node.host.clone(),
+            port: node.port,
+            address: node.address,
+            other_hosts: Vec::new(),
             ..self.clone()
+        };
+        if let Some(sentinel) = &mut config.sentinel {
+            sentinel.endpoints.clear();
         }
+        config
+    }
+}
+
+/// The Sentinels that know the primary.
+#[derive(Clone, Debug, PartialEq)]
+pub struct SentinelConfig {
+    /// Empty in the configuration of a single node.
+    pub endpoints: Vec<Endpoint>,
+    /// The name under which they monitor the primary.
+    pub master: String,
+    /// The gateway's login at the Sentinels. Without a password it does not log in.
+    pub user: String,
+    pub password: Option<String>,
+    pub password_file: Option<PathBuf>,
+    /// The address that the gateway gives to Sentinel clients, if not the one they connected to.
+    pub announce: Option<Endpoint>,
+}
+
+impl SentinelConfig {
+    pub(crate) fn current_password(&self) -> Option<String> {
+        current_password(self.password_file.as_deref(), self.password.as_deref())
     }
 }
 
@@ -86,8 +143,14 @@ pub struct RedisUser {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Raw {
-    host: String,
+    host: Option<String>,
     port: Option<u16>,
+    sentinels: Option<Vec<String>>,
+    master: Option<String>,
+    sentinel_user: Option<String>,
+    sentinel_password: Option<String>,
+    sentinel_password_file: Option<PathBuf>,
+    announce: Option<String>,
     user: String,
     password: Option<String>,
     password_file: Option<PathBuf>,
@@ -117,6 +180,20 @@ const SECTION: Section = Section("redis");
 
 impl Raw {
     pub(super) fn check(self, dir: &Path, guards: &[RawGuard]) -> Result<RedisConfig, Wrong> {
+        let sentinel = self.sentinel(dir)?.map(Box::new);
+        let (first, other_hosts) = match (&self.host, &sentinel) {
+            (Some(host), None) => SECTION.hosts(host, self.port.unwrap_or(PORT_DEFAULT))?,
+            (None, Some(sentinel)) if self.port.is_none() => {
+                let (first, _) = SECTION.first_and_others(sentinel.endpoints.clone())?;
+                (first, Vec::new())
+            }
+            _ => {
+                return SECTION.wrong(
+                    "host",
+                    "give `host` and `port`, or `sentinels` and `master`",
+                );
+            }
+        };
         let password = SECTION.password(dir, self.password, self.password_file.as_deref())?;
         let Some(password) = password.filter(|password| !password.is_empty()) else {
             return SECTION.wrong("password", "the gateway's own user needs one");
@@ -148,8 +225,11 @@ impl Raw {
         Ok(RedisConfig {
             ca: SECTION.authorities(dir, tls, self.ca)?,
             identity: SECTION.identity(dir, tls, self.certificate, self.key)?,
-            host: self.host,
-            port: self.port.unwrap_or(6379),
+            host: first.host,
+            port: first.port,
+            address: None,
+            other_hosts,
+            sentinel,
             user: user_name("user", self.user)?,
             password,
             password_file: self.password_file.map(|file| dir.join(file)),
@@ -161,6 +241,55 @@ impl Raw {
             guards,
             rules,
         })
+    }
+}
+
+impl Raw {
+    fn sentinel(&self, dir: &Path) -> Result<Option<SentinelConfig>, Wrong> {
+        let (password, file) = (&self.sentinel_password, &self.sentinel_password_file);
+        let options = [&self.master, &self.sentinel_user, password, &self.announce];
+        let Some(sentinels) = &self.sentinels else {
+            if file.is_some() || options.iter().any(|option| option.is_some()) {
+                let reason = "is missing, but `master`, `announce` or `sentinel_..` is set";
+                return SECTION.wrong("sentinels", reason);
+            }
+            return Ok(None);
+        };
+        let parse = |text: &String| Endpoint::parse(text, SENTINEL_PORT_DEFAULT);
+        let endpoints: Option<Vec<_>> = sentinels.iter().map(parse).collect();
+        let Some(endpoints) = endpoints.filter(|all| (1..=HOSTS_MAX).contains(&all.len())) else {
+            let reason = format!("list 1 to {HOSTS_MAX} addresses, such as \"one:26379\"");
+            return SECTION.wrong("sentinels", reason);
+        };
+        let Some(master) = self.master.clone().filter(|name| !name.is_empty()) else {
+            return SECTION.wrong("master", "give the name that follows `sentinel monitor`");
+        };
+        let announce = match self
+            .announce
+            .as_deref()
+            .map(|text| Endpoint::parse(text, 0))
+        {
+            Some(None | Some(Endpoint { port: 0, .. })) => {
+                return SECTION.wrong("announce", "write \"host:port\"");
+            }
+            announce => announce.flatten(),
+        };
+        let password = SECTION.password(dir, password.clone(), file.as_deref());
+        let password = password.map_err(|wrong| Wrong {
+            field: "redis.sentinel_password".into(),
+            ..wrong
+        })?;
+        if self.sentinel_user.is_some() && password.is_none() {
+            return SECTION.wrong("sentinel_password", "`sentinel_user` needs one");
+        }
+        Ok(Some(SentinelConfig {
+            endpoints,
+            master,
+            user: self.sentinel_user.as_deref().unwrap_or("default").into(),
+            password,
+            password_file: file.as_ref().map(|file| dir.join(file)),
+            announce,
+        }))
     }
 }
 
@@ -387,6 +516,19 @@ mod tests {
         for (from, to, named) in [
             ("password = \"secret\"", "", "redis.password"),
             ("name = \"app\"", "name = \"a b\"", "redis.app.name"),
+            ("host = \"127.0.0.1\"", "", "redis.host"),
+            (
+                "host = \"127.0.0.1\"",
+                "sentinels = [\"a\"]",
+                "redis.master",
+            ),
+            ("host = \"127.0.0.1\"", "sentinels = []", "redis.sentinels"),
+            ("[redis]", "[redis]\nmaster = \"m\"", "redis.sentinels"),
+            (
+                "[redis]",
+                "[redis]\nmaster = \"m\"\nsentinels = [\"a\"]",
+                "redis.host",
+            ),
             ("name = \"app\"", "name = \"gw\"", "stands twice"),
             (
                 "name = \"app\"",

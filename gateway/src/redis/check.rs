@@ -8,7 +8,8 @@ use super::acl::REGISTRATION;
 use super::commands::{self, Command};
 use super::hash::{OTHER_RULES, OTHER_RULES_REMEDY, SEAL_USER, installed_rules};
 use super::keys::{FENCE_KEY, KeyPattern};
-use super::link::{self, Batch, Link, field, refused};
+use super::link::{Batch, Link, field, refused};
+use super::nodes::{self, Nodes};
 use super::profile::{self, Profile};
 use super::resp::Value;
 use super::{install, support};
@@ -25,9 +26,39 @@ const INSTALL: &str = "run `gateway install`";
 /// # Errors
 /// [`CallError`] if the server cannot be asked.
 pub async fn check(config: &RedisConfig) -> Result<Vec<Finding>, CallError> {
-    let mut findings = primary(config).await?.findings;
+    let primary = one_server(&nodes::primary(config).await?).await?;
+    let mut findings = primary.findings;
+    if config.has_several_nodes() {
+        findings.extend(other_nodes(config, &primary.run_id).await?);
+    }
     findings.sort_by_key(|finding| finding.severity == Severity::Note);
     Ok(findings)
+}
+
+/// Returns the problems that the other nodes would have after a promotion. They are harmless until
+/// then, and the gateway checks each new primary before it serves clients there.
+async fn other_nodes(config: &RedisConfig, primary: &str) -> Outcome<Vec<Finding>> {
+    let nodes = Nodes::reach(config, None).await?;
+    let mut findings = Vec::new();
+    for (endpoint, error) in nodes.failed {
+        let what = format!("the node {endpoint} cannot be checked: {error}");
+        findings.push(Finding::problem(
+            what,
+            format!("start it if it is down, and {INSTALL}"),
+        ));
+    }
+    for node in nodes.reached {
+        if node.link.run_id == primary {
+            continue;
+        }
+        let found = one_server(&node.config).await?.findings.into_iter();
+        let problems = found.filter(|it| it.severity == Severity::Problem);
+        for problem in problems.filter(|it| it.what != support::IS_REPLICA) {
+            let what = format!("on the node {}, {}", node.endpoint, problem.what);
+            findings.push(Finding { what, ..problem });
+        }
+    }
+    Ok(findings.into_iter().map(Finding::harmless).collect())
 }
 
 /// The result of checking one server.
@@ -39,8 +70,8 @@ pub(super) struct Report {
     pub(super) profile: Option<Profile>,
 }
 
-/// Checks the server that clients are relayed to.
-pub(super) async fn primary(config: &RedisConfig) -> Outcome<Report> {
+/// Checks the configuration's first host.
+pub(super) async fn one_server(config: &RedisConfig) -> Outcome<Report> {
     let link = match Link::own(config).await {
         Ok(link) => link,
         Err(CallError::NotInstalled { reason, .. }) => {
@@ -74,17 +105,7 @@ pub(super) async fn primary(config: &RedisConfig) -> Outcome<Report> {
 /// Explains a failed login. If the server accepts anonymous clients, it may show a reason why
 /// `install` would not help.
 async fn without_login(config: &RedisConfig, reason: &str) -> Finding {
-    let obstacle = async {
-        let mut link = Link::connect(&link::target(config)?, "default", None).await?;
-        if let Some(finding) = support::kind_of_server(&mut link).await? {
-            return Ok(Some(finding));
-        }
-        if let Some(finding) = support::role(&mut link).await? {
-            return Ok(Some(finding));
-        }
-        support::access_list(&mut link).await
-    };
-    obstacle.await.ok().flatten().unwrap_or_else(|| {
+    support::seen_anonymously(config).await.unwrap_or_else(|| {
         let what = format!("the user {:?} may not log in: {reason}", config.user);
         Finding::problem(what, format!("{INSTALL}; {}", support::HOSTED))
     })
@@ -269,8 +290,8 @@ impl Checked<'_> {
         Ok(())
     }
 
-    /// A disabled user cannot log in, but its open connections keep its rights. As for enabled users,
-    /// only `default` is a problem: any other may be an administrator.
+    /// A disabled user cannot log in, but its open connections keep its rights. As for enabled
+    /// users, only `default` is a problem: any other may be an administrator.
     async fn switched_off(&mut self, name: &str) -> Outcome<()> {
         let clients = self.link.ask(&["CLIENT", "LIST"]).await?;
         let of_user = format!(" user={name} ");

@@ -1,8 +1,8 @@
-//! Scans a client's commands in the read buffer, clears them for forwarding, and stops at those that
-//! the gateway intercepts. No I/O.
+//! Scans a client's commands in the read buffer, clears them for forwarding, and stops at those
+//! that the gateway intercepts. No I/O.
 //!
-//! Only the names of most commands are read. Malformed bytes are forwarded unchanged, and the server
-//! answers them with its own error and closes the connection.
+//! Only the names of most commands are read. Malformed bytes are forwarded unchanged, and the
+//! server answers them with its own error and closes the connection.
 
 use super::intercept::{self, Filter, Intercepted};
 use super::resp::{HEADER_BYTES_MAX, first_line, number, pass_line};
@@ -239,7 +239,7 @@ impl Modes {
             Peek::Argument(name) => name,
         };
         // Allocates nothing for the rest: it sees every command that passes.
-        if !self.filter.reads(name) {
+        if !self.filter.reads(name, self.names.user.is_empty()) {
             if arguments == 1 {
                 self.note(name);
             }
@@ -326,7 +326,7 @@ impl Modes {
         if is(0, "client") && is(1, "reply") {
             self.muted = (self.muted || is(2, "off")) && !is(2, "on");
         }
-        self.filter.intercept(words)
+        self.filter.intercept(words, self.names.user.is_empty())
     }
 }
 

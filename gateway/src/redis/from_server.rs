@@ -59,6 +59,10 @@ pub(super) struct FromServer {
     stop: Option<(Stop, usize)>,
     /// Replies to the client that have begun.
     replies: u64,
+    /// The server has sent a map, as it does in reply to `HELLO 3`.
+    is_resp3: bool,
+    /// The last reply was `NOAUTH`.
+    demands_login: bool,
 }
 
 enum Look {
@@ -81,6 +85,8 @@ impl FromServer {
             awaited: Awaited::Nothing,
             stop: None,
             replies: 0,
+            is_resp3: false,
+            demands_login: false,
         }
     }
 
@@ -122,6 +128,15 @@ impl FromServer {
         self.awaited = awaited;
     }
 
+    pub(super) fn is_resp3(&self) -> bool {
+        self.is_resp3
+    }
+
+    /// Whether the server has refused the last command because the client has not logged in.
+    pub(super) fn demands_login(&self) -> bool {
+        self.demands_login
+    }
+
     /// Whether replies can still be told apart.
     pub(super) fn is_blind(&self) -> bool {
         self.blind
@@ -144,6 +159,8 @@ impl FromServer {
             let begins = self.elements == 0;
             if begins {
                 self.push = rest.first() == Some(&b'>');
+                self.is_resp3 |= rest.first() == Some(&b'%');
+                self.demands_login = rest.starts_with(b"-NOAUTH");
             }
             let look = self.element(rest, begins && !self.push);
             let is_own = matches!(&look, Look::Stop(stop, _) if !stop.is_refusal());

@@ -311,8 +311,8 @@ impl Connected {
         }
     }
 
-    /// Deletes registrations whose connections are gone, which a crashed gateway leaves behind. This
-    /// is safe because the server never reuses a connection ID.
+    /// Deletes registrations whose connections are gone, which a crashed gateway leaves behind.
+    /// This is safe because the server never reuses a connection ID.
     pub(super) async fn sweep_if_due(&mut self) -> Result<(), CallError> {
         if self.unswept < SWEEP_AFTER_ADMISSIONS {
             return Ok(());

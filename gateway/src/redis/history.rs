@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 
 use super::hash::{Connected, REVOKED_SEAL, SEAL_USER};
 use super::link::{Batch, Link, field, refused};
-use crate::config::RedisConfig;
+use crate::config::{Endpoint, RedisConfig};
 use crate::upstream::CallError;
 
 /// Time between two confirmations while no holder is active.
@@ -85,12 +85,12 @@ pub(super) async fn revoke_on_replicas(
 ) -> Result<(), CallError> {
     let info = primary.ask(&["INFO", "replication"]).await?;
     let mut visits = JoinSet::new();
-    for (host, port) in replicas(info.text().unwrap_or_default()) {
-        let node = config.of_node(&host, port);
+    for replica in replicas(info.text().unwrap_or_default()) {
+        let node = config.of_node(&replica);
         visits.spawn(async move {
             let visit = tokio::time::timeout(REPLICA_TIMEOUT, revoke_if_replica(&node)).await;
             if let Err(error) = visit.unwrap_or(Err(CallError::Timeout)) {
-                tracing::warn!(host, port, %error, "cannot revoke registrations on a replica");
+                tracing::warn!(%replica, %error, "cannot revoke registrations on a replica");
             }
         });
     }
@@ -107,13 +107,13 @@ async fn revoke_if_replica(node: &RedisConfig) -> Result<(), CallError> {
 }
 
 /// Returns the replicas in the reply to `INFO replication`. Backup tools announce no port.
-pub(super) fn replicas(info: &str) -> Vec<(String, u16)> {
+pub(super) fn replicas(info: &str) -> Vec<Endpoint> {
     let replica = |line: &str| {
         let (_, facts) = line.strip_prefix("slave")?.split_once(':')?;
         let fact = |name: &str| facts.split(',').find_map(|fact| fact.strip_prefix(name));
         let port: u16 = fact("port=")?.parse().ok()?;
         let host = fact("ip=").filter(|host| !host.starts_with('/'))?;
-        (port != 0).then(|| (host.to_owned(), port))
+        (port != 0).then(|| Endpoint::new(host, port))
     };
     let all = info.lines().filter_map(replica);
     all.take(REPLICAS_MAX).collect()
@@ -135,7 +135,7 @@ mod tests {
                     slave0:ip=10.0.0.2,port=6380,state=online\r\n\
                     slave1:ip=10.0.0.3,port=0,state=online\r\n\
                     slave2:ip=::1,port=7,state=wait_bgsave\r\n";
-        let expected = [("10.0.0.2".to_owned(), 6380), ("::1".to_owned(), 7)];
+        let expected = [Endpoint::new("10.0.0.2", 6380), Endpoint::new("::1", 7)];
         assert_eq!(replicas(info), expected);
     }
 

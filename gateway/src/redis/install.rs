@@ -4,9 +4,10 @@ use super::acl::{self, restricted, serves_everybody};
 use super::hash::{Connected, note_rules};
 use super::keys::FENCE_KEY;
 use super::link::{self, Batch, Link, fact, field, refused};
+use super::nodes::{Node, Nodes};
 use super::profile::Profile;
 use super::resp::Value;
-use super::{preflight, rule_change, saved_users, support};
+use super::{history, preflight, rule_change, saved_users, support};
 use crate::config::{RedisConfig, UpstreamTls};
 use crate::findings::Finding;
 use crate::upstream::{CallError, InstallError};
@@ -87,8 +88,8 @@ pub fn text(config: &RedisConfig) -> String {
     text
 }
 
-/// Installs the fence as the administrator of `admin`, or else as the gateway's own user. Returns
-/// notes for the operator.
+/// Installs the fence on every node, as the administrator of `admin` or else as the gateway's own
+/// user. Returns notes for the operator.
 ///
 /// # Errors
 /// [`InstallError`].
@@ -96,35 +97,71 @@ pub async fn install(
     config: &RedisConfig,
     admin: Option<&str>,
 ) -> Result<Vec<Finding>, InstallError> {
-    let mut plan = Plan::new(config, admin).await?;
-    preflight::require(support::role(&mut plan.link).await?)?;
-    let mut link = plan.apply(config).await?;
-    let notes = notes(&mut link, config).await?;
-    // On failure, the next admission applies the rules.
-    let _ = rule_change::apply(&mut Connected::new(link), config, &plan.profile).await;
-    Ok(notes)
+    let mut plans = Vec::new();
+    for node in Nodes::reach(config, admin).await?.all(config)? {
+        let endpoint = node.endpoint.clone();
+        plans.push(match Plan::new(node, config.has_several_nodes()).await {
+            Err(error) if config.has_several_nodes() => {
+                return Err(InstallError::Missing(format!("{endpoint}: {error}")));
+            }
+            plan => plan?,
+        });
+    }
+    // Replicas come first, so the last node is a primary if there is one.
+    if let Some(last) = plans.last_mut() {
+        preflight::require(support::role(&mut last.node.link).await?)?;
+    }
+    let mut all_notes = Vec::new();
+    for mut plan in plans {
+        let mut link = plan.apply().await?;
+        for note in notes(&mut link, config).await? {
+            if !all_notes.contains(&note) {
+                all_notes.push(note);
+            }
+        }
+        if plan.node.is_primary {
+            all_notes.extend(uncovered_replicas(&mut link, config).await?);
+            // On failure, the next admission applies the rules.
+            let _ = rule_change::apply(&mut Connected::new(link), config, &plan.profile).await;
+        }
+    }
+    Ok(all_notes)
 }
 
-/// The checked commands for one server, and the administrator's connection to it.
+/// Notes that a primary has replicas which the configuration does not name.
+async fn uncovered_replicas(
+    primary: &mut Link,
+    config: &RedisConfig,
+) -> Result<Option<Finding>, CallError> {
+    let info = primary.ask(&["INFO", "replication"]).await?;
+    let replicas = history::replicas(info.text().unwrap_or_default()).len();
+    let what = "the server has replicas that the configuration does not name, and Redis does not \
+                replicate users";
+    let remedy = "list all nodes in `host`, or set `sentinels`, and run `gateway install`";
+    let is_uncovered = !config.uses_sentinel() && replicas > config.other_hosts.len();
+    Ok(is_uncovered.then(|| Finding::note(what, Some(remedy.into()))))
+}
+
+/// The checked commands for one node.
 struct Plan {
-    link: Link,
+    node: Node,
     profile: Profile,
     commands: Vec<Vec<String>>,
 }
 
 impl Plan {
-    async fn new(config: &RedisConfig, admin: Option<&str>) -> Result<Plan, InstallError> {
-        let mut link = log_in(config, admin).await?;
-        preflight::require(support::kind_of_server(&mut link).await?)?;
-        preflight::require(support::access_list(&mut link).await?)?;
-        preflight::administrator_remains(&mut link, config).await?;
-        preflight::replication_continues(&mut link, config).await?;
-        let (profile, _) = Profile::read(&mut link, config).await?;
-        preflight::rules_are_valid(&mut link, config, &profile).await?;
+    async fn new(mut node: Node, can_fail_over: bool) -> Result<Plan, InstallError> {
+        let (link, config) = (&mut node.link, &node.config);
+        preflight::require(support::kind_of_server(link).await?)?;
+        preflight::require(support::access_list(link).await?)?;
+        preflight::administrator_remains(link, config).await?;
+        preflight::replication_continues(link, config, can_fail_over).await?;
+        let (profile, _) = Profile::read(link, config).await?;
+        preflight::rules_are_valid(link, config, &profile).await?;
         let runner = link.ask(&["ACL", "WHOAMI"]).await?;
         let commands = commands_for(config, &profile, runner.text().unwrap_or_default());
         Ok(Plan {
-            link,
+            node,
             profile,
             commands,
         })
@@ -132,15 +169,16 @@ impl Plan {
 
     /// Changes the users. Returns a connection of the gateway's own user, since the administrator
     /// may have lost its rights.
-    async fn apply(&mut self, config: &RedisConfig) -> Result<Link, CallError> {
+    async fn apply(&mut self) -> Result<Link, CallError> {
+        let (admin, config) = (&mut self.node.link, &self.node.config);
         let names = restricted(config);
-        let before = users(&mut self.link, &names).await?;
+        let before = users(admin, &names).await?;
         let mut batch = Batch::default();
-        saved_users::keep(&mut self.link, config, &mut batch).await?;
+        saved_users::keep(admin, config, &mut batch).await?;
         for command in &self.commands {
             batch.add(command);
         }
-        self.link.send(&batch).await?.iter().try_for_each(refused)?;
+        admin.send(&batch).await?.iter().try_for_each(refused)?;
         let mut link = Link::own(config).await?;
         let after = users(&mut link, &names).await?;
         let changed = names.iter().zip(before.iter().zip(&after));
@@ -192,7 +230,8 @@ async fn users(link: &mut Link, names: &[&str]) -> Result<Vec<Value>, CallError>
     Ok(users)
 }
 
-/// Ends the blocked commands of these users, which the server checked against their previous rights.
+/// Ends the blocked commands of these users, which the server checked against their previous
+/// rights.
 async fn unblock(link: &mut Link, users: &[&str]) -> Result<(), CallError> {
     if users.is_empty() {
         return Ok(());

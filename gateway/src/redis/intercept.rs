@@ -1,5 +1,11 @@
 //! Decides which of a client's commands the gateway does not forward. Pure.
 
+use super::acl::serves_everybody;
+use crate::config::RedisConfig;
+
+/// Commands that Sentinel clients send besides `SENTINEL`.
+const OF_SENTINEL_CLIENTS: [&str; 5] = ["hello", "ping", "client", "subscribe", "psubscribe"];
+
 /// A command that the gateway handles itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Intercepted {
@@ -7,6 +13,8 @@ pub(super) enum Intercepted {
     Tickets(String),
     /// A login as the gateway's own user, which may change every user's rights.
     OwnLogin,
+    /// A command of a client that takes the gateway for a Sentinel.
+    Sentinel(Vec<String>),
     /// Bytes that may be a login, but are too long or too malformed to tell whose.
     Unreadable,
 }
@@ -14,29 +22,56 @@ pub(super) enum Intercepted {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Filter {
     own_user: String,
+    /// `SENTINEL` is answered by the gateway.
+    is_sentinel: bool,
+    /// So are [`OF_SENTINEL_CLIENTS`] before a login. Sentinel clients often have no password for
+    /// their Sentinels, and the server would only answer `NOAUTH`.
+    answers_anonymous: bool,
 }
 
 impl Filter {
     pub(super) fn new(own_user: &str) -> Filter {
         Filter {
             own_user: own_user.to_owned(),
+            ..Filter::default()
+        }
+    }
+
+    pub(super) fn of(config: &RedisConfig) -> Filter {
+        let is_sentinel = config.sentinel.is_some();
+        Filter {
+            is_sentinel,
+            answers_anonymous: is_sentinel && !serves_everybody(&config.users),
+            ..Filter::new(&config.user)
         }
     }
 
     /// Whether the scanner must read the arguments of the command with this name.
-    pub(super) fn reads(&self, name: &[u8]) -> bool {
-        may_log_in(name) || is(name, "fence") || is(name, "client")
+    pub(super) fn reads(&self, name: &[u8], is_anonymous: bool) -> bool {
+        let is_read = may_log_in(name) || is(name, "fence") || is(name, "client");
+        is_read || self.is_for_sentinel(name, is_anonymous)
+    }
+
+    fn is_for_sentinel(&self, name: &[u8], is_anonymous: bool) -> bool {
+        let is_listed = || OF_SENTINEL_CLIENTS.iter().any(|listed| is(name, listed));
+        self.is_sentinel && is(name, "sentinel")
+            || self.answers_anonymous && is_anonymous && is_listed()
     }
 
     /// Classifies a complete command. `None` lets it pass.
-    pub(super) fn intercept(&self, words: &[&[u8]]) -> Option<Intercepted> {
+    pub(super) fn intercept(&self, words: &[&[u8]], is_anonymous: bool) -> Option<Intercepted> {
         match words {
             [fence, ticket, tickets @ ..] if is(fence, "fence") && is(ticket, "ticket") => {
                 // Invalid UTF-8 is refused later as a malformed ticket.
                 let tickets = String::from_utf8_lossy(&tickets.join(&b' ')).into_owned();
                 Some(Intercepted::Tickets(tickets))
             }
-            _ => self.is_own_login(words).then_some(Intercepted::OwnLogin),
+            _ if self.is_own_login(words) => Some(Intercepted::OwnLogin),
+            [name, ..] if self.is_for_sentinel(name, is_anonymous) => {
+                let text = |word: &&[u8]| String::from_utf8_lossy(word).into_owned();
+                Some(Intercepted::Sentinel(words.iter().map(text).collect()))
+            }
+            _ => None,
         }
     }
 
@@ -78,8 +113,8 @@ fn is_space(byte: &u8) -> bool {
     byte.is_ascii_whitespace() || *byte == 0x0b
 }
 
-/// Removes quotes and resolves escapes. This is exact only for words such as command and user names,
-/// which contain neither quotes nor spaces.
+/// Removes quotes and resolves escapes. This is exact only for words such as command and user
+/// names, which contain neither quotes nor spaces.
 fn unquoted(mut line: &[u8]) -> Vec<u8> {
     let digit = |byte: &u8| char::from(*byte).to_digit(16);
     let mut plain = Vec::with_capacity(line.len());

@@ -35,6 +35,7 @@ pub(super) fn target(config: &RedisConfig) -> Result<Target, TlsError> {
     let place = Place::new(&config.host, config.port, |path: &Path, _| path.into());
     let ca = config.ca.as_deref();
     Target::new("Redis", place, &config.host, config.tls, ca)?
+        .at(config.address)
         .with_identity(config.identity.as_ref())
 }
 

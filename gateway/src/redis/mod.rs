@@ -16,17 +16,19 @@
 //! | [`keys`], `acl`, `commands`, `profile` | express guard rules as access rules |
 //! | [`install`], `preflight`, [`uninstall`], `saved_users` | create and remove the fence |
 //! | [`check`], `support`, `monitor` | find ways around the fence |
+//! | `nodes`, `sentinel` | find the primary and its replicas |
 //! | [`link`], `resp` | the gateway's own connections |
 
 use std::sync::Arc;
 
 use self::admin::Admin;
 use self::intercept::Filter;
-use self::monitor::Monitor;
+use self::monitor::{Monitor, Unserved};
 use self::registering::Registering;
 use self::relay::Relay;
+use self::sentinel::emulation::Emulation;
 use self::session::{Session, Writer};
-use crate::config::{Config, RedisConfig, Upstream};
+use crate::config::{Config, Endpoint, RedisConfig, Upstream};
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{Shown, TicketSet};
 use crate::fenced::{self, Fenced};
@@ -57,6 +59,7 @@ pub mod link;
 mod mark;
 mod module_writes;
 mod monitor;
+pub(crate) mod nodes;
 mod preflight;
 mod profile;
 mod registering;
@@ -64,8 +67,9 @@ mod relay;
 mod resp;
 mod rule_change;
 mod saved_users;
+mod sentinel;
 mod session;
-mod support;
+pub(crate) mod support;
 pub mod uninstall;
 
 /// A gateway in front of one Redis server.
@@ -130,26 +134,38 @@ impl Fenced for Redis {
         gateway.admit(&closing, (), set, 0).await
     }
 
-    async fn converse(gateway: Arc<Gateway>, stream: Wire, peer: Peer) {
+    async fn converse(gateway: Arc<Gateway>, mut stream: Wire, peer: Peer) {
+        let (gateway, no_primary) = match gateway.at_primary(&mut stream).await {
+            Ok(newest) => (newest, None),
+            Err(reason) => (gateway, Some(Unserved::NoPrimary(reason))),
+        };
+        let sentinel = gateway.emulation(&stream);
         let begun = tokio::time::timeout(gateway.handshake_timeout, gateway.open(stream)).await;
         let client = match begun {
             Ok(Ok(client)) => client,
             Ok(Err(error)) => return tracing::debug!(%peer, %error, "no TLS session"),
             Err(_) => return tracing::debug!(%peer, "the TLS handshake took too long"),
         };
-        let (server, run_id) = match gateway.server.monitor.connect(&gateway).await {
+        let connected = match no_primary {
+            None => gateway.server.monitor.connect(&gateway).await,
+            Some(error) => Err(error),
+        };
+        let (server, run_id) = match connected {
             Ok(connected) => connected,
             Err(error) => {
                 tracing::warn!(%peer, %error, "a client could not be served");
+                gateway.primary.suspect();
                 return gateway.dismiss(client, &error.line()).await;
             }
         };
         // The client's names are unknown until it logs in.
         let who = Who::new(peer, b"", b"");
         let seen = Client::new(Arc::clone(&gateway.telemetry), who);
-        let filter = Filter::new(&gateway.admin.config.user);
+        let filter = Filter::of(&gateway.admin.config);
         let session = Session::new(gateway, Writer::new(run_id), seen);
-        let end = Relay::new(client, server, session, filter).run().await;
+        let end = Relay::new(client, server, session, filter, sentinel)
+            .run()
+            .await;
         tracing::debug!(%peer, %end, "a connection ended");
     }
 
@@ -167,6 +183,15 @@ impl Gateway {
     pub async fn look_again(&self) -> Result<(), String> {
         let checked = self.server.monitor.check_again(self).await;
         checked.map_err(|error| error.to_string())
+    }
+
+    /// Builds the Sentinel that a client may take the gateway for, if Sentinel is configured.
+    fn emulation(&self, client: &Wire) -> Option<Emulation> {
+        let sentinel = self.admin.config.sentinel.as_ref()?;
+        let local = client.tcp().and_then(|tcp| tcp.local_addr().ok());
+        let local = local.map(|it| Endpoint::new(it.ip().to_canonical().to_string(), it.port()));
+        let address = sentinel.announce.clone().or(local);
+        Some(Emulation::new(&sentinel.master, address))
     }
 
     async fn open(&self, stream: Wire) -> std::io::Result<Stream> {

@@ -38,6 +38,8 @@ pub(super) enum Unserved {
     /// The client's own connection to the server failed.
     #[error(transparent)]
     Link(#[from] CallError),
+    #[error("{0}")]
+    NoPrimary(String),
     /// The check failed.
     #[error(transparent)]
     Check(CallError),
@@ -50,6 +52,7 @@ impl Unserved {
             // Drivers recognise the server's own errors, such as LOADING.
             Unserved::Link(CallError::Server(text)) => resp::line('-', text),
             Unserved::Link(CallError::Dial(error)) => resp::line('-', &format!("ERR {error}")),
+            Unserved::NoPrimary(reason) => resp::line('-', &format!("MASTERDOWN {reason}")),
             other => {
                 let refusal = Refusal::Unavailable(other.to_string());
                 resp::line('-', &format!("FENCED {} {refusal}", refusal.code()))
@@ -124,7 +127,7 @@ impl Monitor {
 }
 
 async fn run_check(gateway: &Gateway) -> Result<Checked, Unserved> {
-    let report = check::primary(&gateway.admin.config);
+    let report = check::one_server(&gateway.admin.config);
     let report = tokio::time::timeout(FENCE_LOOK_TIMEOUT, report).await;
     let report = report.map_err(|_| CallError::Timeout)?;
     let report = report.map_err(Unserved::Check)?;

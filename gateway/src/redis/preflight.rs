@@ -22,10 +22,12 @@ fn refusal(what: &str, remedy: &str) -> InstallError {
 }
 
 /// Fails if a replica or a Sentinel is logged in as a user that is about to be restricted. Sentinel
-/// would consider the primary dead, and promote a replica beside it.
+/// would consider the primary dead, and promote a replica beside it. A node that can fail over must
+/// itself be able to log in as a replica.
 pub(super) async fn replication_continues(
     link: &mut Link,
     config: &RedisConfig,
+    can_fail_over: bool,
 ) -> Result<(), InstallError> {
     let clients = link.ask(&["CLIENT", "LIST"]).await?;
     let restricted = restricted(config);
@@ -43,6 +45,12 @@ pub(super) async fn replication_continues(
         let peer = format!("{kind} logs in as {:?}", fact("user"));
         if restricted.contains(&fact("user")) && !peers.contains(&peer) {
             peers.push(peer);
+        }
+    }
+    if can_fail_over && let Some(user) = link.setting("masteruser").await? {
+        let user = if user.is_empty() { "default" } else { &user };
+        if restricted.contains(&user) {
+            peers.push(format!("this node replicates as {user:?}"));
         }
     }
     if peers.is_empty() {

@@ -228,7 +228,8 @@ pub(super) async fn release(
     }
 }
 
-/// Builds the commands that revoke these registrations' write access and end their blocked commands.
+/// Builds the commands that revoke these registrations' write access and end their blocked
+/// commands.
 async fn closing(
     link: &mut Link,
     config: &RedisConfig,

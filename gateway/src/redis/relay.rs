@@ -13,6 +13,7 @@ use super::from_client::FromClient;
 use super::from_server::{Awaited, FromServer, Stop};
 use super::intercept::{Filter, Intercepted};
 use super::resp::{self, Value};
+use super::sentinel::emulation::Emulation;
 use super::session::Session;
 use crate::fence::refusal::Refusal;
 use crate::limits::ECHO_PATIENCE;
@@ -26,15 +27,23 @@ pub(super) struct Relay {
     from_client: FromClient,
     from_server: FromServer,
     session: Session,
+    sentinel: Option<Emulation>,
 }
 
 impl Relay {
-    pub(super) fn new(client: Stream, server: Stream, session: Session, filter: Filter) -> Relay {
+    pub(super) fn new(
+        client: Stream,
+        server: Stream,
+        session: Session,
+        filter: Filter,
+        sentinel: Option<Emulation>,
+    ) -> Relay {
         Relay {
             legs: Legs::new(client, server),
             from_client: FromClient::new(filter),
             from_server: FromServer::new(),
             session,
+            sentinel,
         }
     }
 
@@ -55,6 +64,7 @@ impl Relay {
             let intercepted = self.from_client.stopped().map(|stop| stop.command.clone());
             let went = match intercepted {
                 Some(Intercepted::Tickets(tickets)) => self.show(&tickets).await,
+                Some(Intercepted::Sentinel(words)) => self.answer_as_sentinel(&words).await,
                 Some(Intercepted::OwnLogin) => {
                     self.refuse_own_login();
                     Ok(())
@@ -127,7 +137,28 @@ impl Relay {
         went
     }
 
-    /// Substitutes a login that must fail, so the server refuses it in order with the other replies.
+    /// Answers a Sentinel client's command, once the client has the replies to its earlier ones.
+    async fn answer_as_sentinel(&mut self, words: &[String]) -> Result<(), End> {
+        let earlier_replies = async {
+            while !self.from_server.has_answered(self.from_client.commands()) {
+                self.from_server.scan();
+                match self.from_server.stopped() {
+                    Some(_) => self.advance().await?,
+                    None => poll_fn(|cx| self.poll_relay(cx)).await?,
+                }
+            }
+            Ok(())
+        };
+        let answered = tokio::time::timeout(EARLIER_REPLIES_WAIT, earlier_replies).await;
+        answered.unwrap_or_else(|_| Err(End::Told("SENTINEL follows a blocked command".into())))?;
+        self.from_client.take_out();
+        let is_resp3 = self.from_server.is_resp3();
+        let reply = self.sentinel.as_mut().map(|it| it.answer(words, is_resp3));
+        self.legs.tell_client(&reply.unwrap_or_default()).await
+    }
+
+    /// Substitutes a login that must fail, so the server refuses it in order with the other
+    /// replies.
     fn refuse_own_login(&mut self) {
         self.client().refused_by_server(Refused {
             code: "WRONGPASS",
@@ -139,8 +170,8 @@ impl Relay {
         self.from_client.replace(&failing);
     }
 
-    /// Substitutes an invalid header, so the server answers the earlier commands, reports a protocol
-    /// error and closes the connection.
+    /// Substitutes an invalid header, so the server answers the earlier commands, reports a
+    /// protocol error and closes the connection.
     async fn refuse_unreadable(&mut self) -> End {
         if self.legs.tell_server(b"*invalid\r\n").await.is_ok() {
             let _ = tokio::time::timeout(LAST_WORDS_WAIT, self.last_words()).await;
@@ -206,8 +237,16 @@ impl Relay {
         let first = tokio::time::timeout(ECHO_PATIENCE, self.awaited()).await;
         let (stop, twice) = match first {
             Ok(stop) => (stop?, false),
+            Err(_)
+                if self.from_server.demands_login()
+                    && self
+                        .from_server
+                        .has_answered(self.from_client.commands() + 1) =>
+            {
+                return Ok(false);
+            }
             Err(_) => {
-                // No state of a connection keeps the server from not knowing a command.
+                // The error for an unknown command repeats its name, even for a subscriber.
                 let unknown = format!("FENCE-{text}");
                 self.legs.tell_server(&resp::command(&[&unknown])).await?;
                 (self.awaited().await?, true)
@@ -350,6 +389,9 @@ impl Relay {
 fn refused(refusal: &Refusal) -> Vec<u8> {
     resp::line('-', &format!("FENCED {} {refusal}", refusal.code()))
 }
+
+/// How long a `SENTINEL` command waits for the replies to the commands before it.
+const EARLIER_REPLIES_WAIT: Duration = Duration::from_secs(30);
 
 /// How long a client may take to read the remaining replies after the server has closed.
 const LAST_WORDS_WAIT: Duration = Duration::from_secs(2);

@@ -1,14 +1,36 @@
 //! Recognises servers that cannot have the fence. `check` and `install` both start here, and
 //! nothing is changed.
 
-use super::link::{Batch, Link, field};
+use super::link::{self, Batch, Link, field};
 use super::resp::Value;
+use crate::config::RedisConfig;
 use crate::findings::Finding;
+use crate::limits::ADMIN_CALL_TIMEOUT;
 use crate::upstream::CallError;
 
 /// Appended wherever a missing right may be a provider's restriction.
 pub(super) const HOSTED: &str = "hosted Redis that forbids ACL SETUSER (ElastiCache, MemoryDB, \
                                  Memorystore, Redis Cloud) is not supported";
+
+pub(super) const IS_REPLICA: &str = "the server is a replica";
+
+/// Returns the first obstacle that a client without a login can see.
+pub(crate) async fn seen_anonymously(config: &RedisConfig) -> Option<Finding> {
+    let obstacle = async {
+        let mut link = Link::connect(&link::target(config)?, "default", None).await?;
+        if let Some(finding) = kind_of_server(&mut link).await? {
+            return Ok(Some(finding));
+        }
+        if let Some(finding) = role(&mut link).await? {
+            return Ok(Some(finding));
+        }
+        access_list(&mut link).await
+    };
+    tokio::time::timeout(ADMIN_CALL_TIMEOUT, obstacle)
+        .await
+        .ok()?
+        .ok()?
+}
 
 /// Reports an old version, a cluster or a Sentinel.
 pub(super) async fn kind_of_server(link: &mut Link) -> Result<Option<Finding>, CallError> {
@@ -40,7 +62,7 @@ pub(super) async fn kind_of_server(link: &mut Link) -> Result<Option<Finding>, C
 pub(super) async fn role(link: &mut Link) -> Result<Option<Finding>, CallError> {
     let remedy = "name the primary in `host`, list all nodes there, or set `sentinels`";
     let is_replica = !link.is_primary().await?;
-    Ok(is_replica.then(|| Finding::problem("the server is a replica", remedy)))
+    Ok(is_replica.then(|| Finding::problem(IS_REPLICA, remedy)))
 }
 
 /// Reports that the logged-in user cannot run `ACL SETUSER`.

@@ -1,11 +1,10 @@
-//! `gateway uninstall`: takes the fence out of a server again, and gives users the rights that
-//! they had `before`.
+//! `gateway uninstall`: removes the fence, and restores the saved users.
 
 use super::acl::{REGISTRATION, restricted};
 use super::hash::SEAL_USER;
-use super::install::log_in;
 use super::keys::FENCE_KEY;
-use super::link::{Batch, refused};
+use super::link::{Batch, Link, refused};
+use super::nodes::Nodes;
 use super::saved_users::{Before, KEPT, Users};
 use crate::config::RedisConfig;
 use crate::findings::Finding;
@@ -14,7 +13,7 @@ use crate::upstream::InstallError;
 /// Rights to everything, which `default` has in a new server.
 const EVERYTHING: &[&str] = &["~*", "&*", "+@all"];
 
-/// Removes everything that [`super::install`] has made. Says what could not be made undone.
+/// Undoes [`super::install`] on every node. Returns notes on users that could not be restored.
 ///
 /// # Errors
 /// [`InstallError`].
@@ -23,7 +22,22 @@ pub async fn uninstall(
     admin: Option<&str>,
 ) -> Result<Vec<Finding>, InstallError> {
     let admin = admin.ok_or(InstallError::NoAdministrator)?;
-    let mut link = log_in(config, Some(admin)).await?;
+    let mut left = Vec::new();
+    for mut node in Nodes::reach(config, Some(admin)).await?.all(config)? {
+        for note in remove(&mut node.link, config, node.is_primary).await? {
+            if !left.contains(&note) {
+                left.push(note);
+            }
+        }
+    }
+    Ok(left)
+}
+
+async fn remove(
+    link: &mut Link,
+    config: &RedisConfig,
+    is_primary: bool,
+) -> Result<Vec<Finding>, InstallError> {
     let lines = link.ask(&["ACL", "LIST"]).await?;
     let users = Users::read(&lines);
     let (mut batch, mut left) = (Batch::default(), Vec::new());
@@ -51,15 +65,17 @@ pub async fn uninstall(
     for name in users.names().filter(made) {
         batch.add(&["ACL", "DELUSER", name]);
     }
-    batch.add(&["DEL", FENCE_KEY]);
+    if is_primary {
+        batch.add(&["DEL", FENCE_KEY]);
+    }
     for reply in link.send(&batch).await? {
         refused(&reply)?;
     }
     Ok(left)
 }
 
-/// Commands for `redis-cli` that do the same in a server of which nothing is known: applications
-/// may do everything afterwards.
+/// Returns commands for `redis-cli`. They cannot read the saved users, so they give applications
+/// all rights.
 #[must_use]
 pub fn text(config: &RedisConfig) -> String {
     let mut text = String::new();

@@ -229,7 +229,7 @@ async fn probe(
 }
 
 /// Returns one endpoint for each address of a host, or `None` if its name cannot be resolved.
-pub(super) async fn addresses(host: &Endpoint) -> Option<Vec<Endpoint>> {
+pub(crate) async fn addresses(host: &Endpoint) -> Option<Vec<Endpoint>> {
     if host.address.is_some() || host.host.starts_with('/') || host.host.parse::<IpAddr>().is_ok() {
         return Some(vec![host.clone()]);
     }

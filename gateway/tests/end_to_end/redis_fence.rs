@@ -309,6 +309,7 @@ async fn a_ticket_is_taken_where_it_can_be_and_refused_in_its_place_where_not() 
     let mut nobody = Client::connect(gateway.address).await;
     assert!(nobody.ask(&ours).await.starts_with("-NOAUTH"));
     assert!(nobody.ask(&["GET", "x"]).await.starts_with("-NOAUTH"));
+    assert_eq!(nobody.ask(&["AUTH", "app", "app"]).await, "+OK");
     let mut listener = bed.app(gateway.address).await;
     listener.ask(&["SUBSCRIBE", "c"]).await;
     assert!(listener.ask(&ours).await.starts_with("-ERR Can't execute"));

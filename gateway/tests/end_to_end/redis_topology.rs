@@ -1,1 +1,301 @@
-//! Redis with replicas, Sentinel and hosted settings.
+//! Redis with several nodes: the gateway follows the primary, by probing or through Sentinel, and
+//! `install`, `check` and `uninstall` cover every node.
+
+use std::net::{SocketAddr, TcpListener};
+use std::process::{Child, Command, Stdio};
+
+use gateway::redis::check::check;
+use gateway::redis::install::install;
+use gateway::redis::uninstall::uninstall;
+use tempfile::TempDir;
+
+use crate::common::etcd::Etcd;
+use crate::common::redis::{Client, REPLICATING, ROOT, RedisBed, assert_code, command};
+use crate::common::{GatewayProcess, run_gateway, start_gateway, until};
+
+/// A private Sentinel that monitors the primary `shop`, and requires the password `watch`.
+struct Sentinel {
+    process: Child,
+    address: SocketAddr,
+    _dir: TempDir,
+}
+
+impl Sentinel {
+    /// Returns once it is connected to the primary and its replica.
+    async fn start(primary: &RedisBed, settings: &str) -> Sentinel {
+        let free = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = free.local_addr().unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let text = format!(
+            "bind 127.0.0.1\nport {}\nrequirepass watch\n\
+             sentinel monitor shop 127.0.0.1 {} 1\n{settings}",
+            address.port(),
+            primary.server.port()
+        );
+        let file = dir.path().join("sentinel.conf");
+        std::fs::write(&file, text).unwrap();
+        drop(free);
+        let mut program = Command::new("redis-server");
+        program.arg(file).arg("--sentinel").stdout(Stdio::null());
+        let sentinel = Sentinel {
+            process: program.current_dir(dir.path()).spawn().unwrap(),
+            address,
+            _dir: dir,
+        };
+        until(async || std::net::TcpStream::connect(address).is_ok()).await;
+        let replicas = ["SENTINEL", "replicas", "shop"];
+        let is_linked = |said: String| said.contains("$master-link-status $ok");
+        until(async || is_linked(sentinel.ask(&replicas).await)).await;
+        sentinel
+    }
+
+    async fn ask(&self, words: &[&str]) -> String {
+        let mut client = Client::log_in(self.address, "default", "watch").await;
+        client.ask(words).await
+    }
+
+    /// Returns the bed's configuration with this Sentinel, and one that is down, in place of
+    /// `host`.
+    fn config_text(&self, bed: &RedisBed) -> String {
+        let sentinels = format!(
+            "sentinels = [\"127.0.0.1:{}\", \"{}\"]\nmaster = \"shop\"\n\
+             sentinel_password = \"watch\"",
+            closed_port(),
+            self.address
+        );
+        with_servers(bed, &sentinels)
+    }
+}
+
+impl Drop for Sentinel {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+const AS_ROOT: &str = "sentinel auth-user shop root\nsentinel auth-pass shop root\n";
+
+/// Returns a port on which a server of this test has just stopped.
+fn closed_port() -> u16 {
+    lockd_servers::redis::start(&[]).unwrap().port()
+}
+
+fn with_servers(bed: &RedisBed, servers: &str) -> String {
+    let single = format!("host = \"127.0.0.1\"\nport = {}", bed.server.port());
+    bed.config_text().replace(&single, servers)
+}
+
+/// A primary and its replica, with an administrator and without the fence.
+async fn pair(settings: &[&str]) -> (RedisBed, RedisBed) {
+    let (one, two) = (RedisBed::bare(settings), RedisBed::bare(settings));
+    one.make_root().await;
+    two.make_root().await;
+    two.follow(&one).await;
+    one.await_replication("state=online").await;
+    (one, two)
+}
+
+/// Starts a gateway process. Each promotion makes it ask its lock service, so that one is real.
+fn serve(bed: &RedisBed, text: &str, etcd: &Etcd) -> GatewayProcess {
+    let file = bed.dir.path().join("gateway.toml");
+    std::fs::write(&file, etcd.in_place_of_cell(text)).unwrap();
+    start_gateway(&file)
+}
+
+/// Connects and writes under the ticket, again and again, until the write arrives on `primary`.
+async fn write_at(primary: &RedisBed, gateway: SocketAddr, ticket: &str, value: &str) {
+    let mut root = primary.root().await;
+    until(async || {
+        if !root.ask(&["ROLE"]).await.starts_with("[$master") {
+            // Sentinel closes the connections of a node that it reconfigures.
+            root = Client::log_in_or_not(primary.direct(), "root", "root").await;
+            return false;
+        }
+        let mut app = Client::log_in_or_not(gateway, "app", "app").await;
+        app.ask(&["FENCE", "TICKET", ticket]).await == "+OK"
+            && app.ask(&["SET", "orders:1", value]).await == "+OK"
+            && root.ask(&["GET", "orders:1"]).await == format!("${value}")
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_gateway_follows_a_switchover_and_a_crash() {
+    let (etcd, (one, mut two)) = (Etcd::start(), pair(REPLICATING).await);
+    let hosts = format!("host = \"{},{}\"", two.direct(), one.direct());
+    let text = with_servers(&one, &hosts);
+    install(&one.redis_of(&text), ROOT).await.unwrap();
+    let gateway = serve(&one, &text, &etcd);
+    let first = etcd.lock("orders/1");
+    write_at(&one, gateway.address, &first.ticket(), "first").await;
+
+    assert_eq!(one.root().await.ask(&["FAILOVER"]).await, "+OK");
+    etcd.expire(&first);
+    let next = etcd.lock("orders/1");
+    write_at(&two, gateway.address, &next.ticket(), "second").await;
+    let mut old = one.app(gateway.address).await;
+    assert_code(
+        &old.ask(&["FENCE", "TICKET", &first.ticket()]).await,
+        "FN001",
+    );
+
+    two.server.crash();
+    until(async || {
+        let mut app = Client::connect(gateway.address).await;
+        app.ask(&["PING"]).await.starts_with("-MASTERDOWN")
+    })
+    .await;
+    assert_eq!(
+        one.root().await.ask(&["REPLICAOF", "NO", "ONE"]).await,
+        "+OK"
+    );
+    write_at(&one, gateway.address, &next.ticket(), "third").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_gateway_follows_sentinel() {
+    let (etcd, (one, two)) = (Etcd::start(), pair(REPLICATING).await);
+    let sentinel = Sentinel::start(&one, AS_ROOT).await;
+    let text = sentinel.config_text(&one);
+    install(&one.redis_of(&text), ROOT).await.unwrap();
+    let gateway = serve(&one, &text, &etcd);
+    let holder = etcd.lock("orders/1");
+    let mut before = one.app(gateway.address).await;
+    assert_eq!(
+        before.ask(&["FENCE", "TICKET", &holder.ticket()]).await,
+        "+OK"
+    );
+
+    until(async || sentinel.ask(&["SENTINEL", "failover", "shop"]).await == "+OK").await;
+    write_at(&two, gateway.address, &holder.ticket(), "after").await;
+    assert_eq!(before.reply().await, "closed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn install_check_and_uninstall_cover_every_node() {
+    let (one, two) = pair(REPLICATING).await;
+    let sentinel = Sentinel::start(&one, AS_ROOT).await;
+    let (text, file) = (
+        sentinel.config_text(&one),
+        one.dir.path().join("nodes.toml"),
+    );
+    std::fs::write(&file, &text).unwrap();
+    let install_at = |server: &str| {
+        let admin = format!("redis://root:root@{server}");
+        run_gateway(&["install", "--admin", &admin], &file)
+    };
+    let other = RedisBed::bare(&[]);
+    let (code, said) = install_at(&other.server.address());
+    assert!(code != Some(0) && said.contains("another host"), "{said}");
+    assert_eq!(install_at(&two.server.address()).0, Some(0));
+    assert_eq!(run_gateway(&["check"], &file).0, Some(0));
+
+    let mut replica = two.root().await;
+    let config = one.redis_of(&text);
+    for (change, words) in [
+        (
+            ["ACL", "SETUSER", "app", "+flushall"],
+            "gets around the fence",
+        ),
+        (
+            ["ACL", "SETUSER", "lockd-gateway", "off"],
+            "cannot be checked",
+        ),
+    ] {
+        assert_eq!(replica.ask(&change).await, "+OK");
+        let found = &check(&config).await.unwrap()[0];
+        let names_both = found.what.contains(words) && found.what.contains(&two.server.address());
+        assert!(names_both && !found.opens, "{found:?}");
+    }
+
+    uninstall(&config, ROOT).await.unwrap();
+    for bed in [&one, &two] {
+        let users = bed.root().await.ask(&["ACL", "USERS"]).await;
+        assert_eq!(users, "[$default $root]");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn install_does_not_lock_out_sentinel() {
+    let (one, two) = pair(REPLICATING).await;
+    let sentinel = Sentinel::start(&one, "").await;
+    let assert_refused = async |text: String, words: &str| {
+        let error = install(&one.redis_of(&text), ROOT).await.unwrap_err();
+        assert!(error.to_string().contains(words), "{error}");
+        for bed in [&one, &two] {
+            let users = bed.root().await.ask(&["ACL", "USERS"]).await;
+            assert_eq!(users, "[$default $root]");
+        }
+    };
+    for text in [one.config_text(), sentinel.config_text(&one)] {
+        assert_refused(text, "Sentinel logs in as \"default\"").await;
+    }
+    drop(sentinel);
+    for bed in [&one, &two] {
+        let mut root = bed.root().await;
+        until(async || !root.ask(&["CLIENT", "LIST"]).await.contains("sentinel-")).await;
+    }
+    // The primary could not replicate after a failover; the replica is left unchanged as well.
+    let anonymous = ["CONFIG", "SET", "masteruser", ""];
+    assert_eq!(one.root().await.ask(&anonymous).await, "+OK");
+    let hosts = format!("host = \"{},{}\"", one.direct(), two.direct());
+    assert_refused(with_servers(&one, &hosts), "this node replicates as").await;
+    let hosts = format!("host = \"{},127.0.0.1:{}\"", two.direct(), closed_port());
+    assert_refused(with_servers(&one, &hosts), "cannot log in to the node").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sentinel_clients_are_sent_to_the_gateway() {
+    let (one, _two) = pair(REPLICATING).await;
+    let sentinel = Sentinel::start(&one, AS_ROOT).await;
+    let (text, file) = (
+        sentinel.config_text(&one),
+        one.dir.path().join("nodes.toml"),
+    );
+    install(&one.redis_of(&text), ROOT).await.unwrap();
+    std::fs::write(&file, &text).unwrap();
+    let gateway = start_gateway(&file);
+    let own = format!("[$127.0.0.1 ${}]", gateway.address.port());
+    let find = ["SENTINEL", "get-master-addr-by-name", "shop"];
+
+    let mut anonymous = Client::connect(gateway.address).await;
+    for (words, reply) in [
+        (&["PING"][..], "+PONG"),
+        (&["CLIENT", "SETINFO", "lib-name", "x"], "+OK"),
+        (&find, own.as_str()),
+        (&["SENTINEL", "get-master-addr-by-name", "other"], "nil"),
+        (&["SENTINEL", "replicas", "shop"], "[]"),
+        (&["SENTINEL", "sentinels", "shop"], "[]"),
+        (
+            &["SUBSCRIBE", "+switch-master"],
+            "[$subscribe $+switch-master :1]",
+        ),
+    ] {
+        assert_eq!(anonymous.ask(words).await, reply, "{words:?}");
+    }
+    assert!(
+        anonymous
+            .ask(&["GET", "orders:1"])
+            .await
+            .starts_with("-NOAUTH")
+    );
+    assert!(
+        anonymous
+            .ask(&["SENTINEL", "failover", "shop"])
+            .await
+            .starts_with("-ERR")
+    );
+
+    // After a login the server answers everything else, and the order of replies is kept.
+    let mut app = Client::connect(gateway.address).await;
+    let hello = ["HELLO", "3", "AUTH", "app", "app"];
+    let pipeline = [&hello[..], &["PING", "x"], &find, &["ECHO", "y"]];
+    app.send(&pipeline.map(command).concat()).await;
+    assert!(app.reply().await.contains("$role $master"));
+    for reply in ["$x", own.as_str(), "$y"] {
+        assert_eq!(app.reply().await, reply);
+    }
+    app.send(&command(&["SENTINEL", "master", "shop"])).await;
+    assert!(app.receive().await && app.received.starts_with(b"%"));
+}

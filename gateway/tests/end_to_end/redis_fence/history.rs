@@ -8,8 +8,8 @@ use crate::common::{granted, start_gateway};
 
 /// A primary and its replica, each with the fence.
 async fn pair() -> (RedisBed, RedisBed) {
-    let (one, two) = (RedisBed::with(REPLICATING), RedisBed::with(REPLICATING));
-    let (one, two) = (one.await, two.await);
+    let one = RedisBed::with(REPLICATING).await;
+    let two = RedisBed::with(REPLICATING).await;
     two.follow(&one).await;
     (one, two)
 }

@@ -1,0 +1,27 @@
+//! Compares `--admin` with the nodes of a Redis deployment, which only Sentinel may know.
+
+use super::require_one_of;
+use crate::config::RedisConfig;
+use crate::redis::{nodes, support};
+use crate::upstream::{CallError, InstallError};
+
+/// Fails unless the URL names one of the nodes, or one of their Sentinels.
+pub(super) fn require_node(url: &str, config: &RedisConfig) -> Result<(), InstallError> {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_all().build().map_err(CallError::from)?;
+    let nodes = runtime.block_on(nodes::listed(config))?;
+    let sentinels = config.sentinel.iter().flat_map(|it| it.endpoints.clone());
+    let servers = nodes.into_iter().chain(sentinels);
+    let servers: Vec<_> = servers.map(|it| (it.host, it.port)).collect();
+    match require_one_of(url, &servers) {
+        // The URL may name another node of a cluster, and correcting it would not help.
+        Err(InstallError::Url(mismatch)) if !config.has_several_nodes() => {
+            let obstacle = runtime.block_on(support::seen_anonymously(config));
+            Err(InstallError::Url(match obstacle {
+                Some(obstacle) => format!("{mismatch}. Besides, {}", obstacle.what),
+                None => mismatch,
+            }))
+        }
+        compared => compared,
+    }
+}
