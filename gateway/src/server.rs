@@ -94,7 +94,7 @@ pub async fn check(upstream: &Upstream) -> Result<Vec<Finding>, ServeError> {
         _ => topology::locate(upstream).await?,
     };
     Ok(match &upstream {
-        Upstream::Postgres(config) => postgres::check::check(config).await?,
+        Upstream::Postgres(config) => postgres::check::recheck(config).await?,
         Upstream::Mysql(config) => mysql::check::check(config).await?,
         Upstream::Redis(config) => redis::check::check(config).await?,
         Upstream::Http(config) => http::check::check(config).await?,

@@ -1,8 +1,9 @@
 //! Whether the fence still holds: while a gateway serves, it repeats the checks of `gateway check`.
 //!
-//! A table that was swapped by name, a trigger that was disabled or a user that a restart forgot
-//! silently opens the fence. `serve` refuses to start in that state; likewise, a running gateway
-//! ends its sessions and refuses new ones until the fence is mended.
+//! A table that was swapped for a view, a trigger that was disabled or a user that a restart forgot
+//! silently opens the fence. So every problem stops the service unless it is marked harmless:
+//! `serve` refuses to start, and a running gateway ends its sessions and refuses new ones until the
+//! fence is mended.
 
 use tokio::sync::watch;
 

@@ -4,8 +4,9 @@ use std::path::Path;
 
 use super::report::print_findings;
 use super::{Failure, admin_url, nothing_to_install, runtime};
-use crate::config::{Config, PostgresConfig, Upstream};
+use crate::config::{Config, Policy, PostgresConfig, Upstream};
 use crate::findings::Finding;
+use crate::rules::TableRule;
 use crate::{mysql, postgres, redis};
 
 /// Puts the fence into the server of a configuration, or prints how.
@@ -15,9 +16,17 @@ pub(super) fn run(file: &Path, print: bool, admin: Option<&str>) -> Result<(), F
     match upstream {
         Upstream::Postgres(config) if print => print!("{}", postgres::sql::install(&config)),
         Upstream::Postgres(config) => {
-            let rights = into_postgres(&config, admin)?;
-            print_findings(&rights);
-            println!("installed; {} tables are under guard", config.guards.len());
+            print_findings(&into_postgres(&config, admin)?);
+            let tables = config.guards.len();
+            match config.policy {
+                Policy::Require if config.guards.iter().any(TableRule::has_schema_pattern) => {
+                    println!("installed; {tables} guard rules hold");
+                }
+                Policy::Require => println!("installed; {tables} tables are under guard"),
+                Policy::Observe => println!(
+                    "installed; the fence only OBSERVES {tables} guard rules, and refuses nothing"
+                ),
+            }
         }
         Upstream::Mysql(config) if print => print!("{}", mysql::install::sql(&config)),
         Upstream::Mysql(config) => {

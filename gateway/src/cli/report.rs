@@ -6,7 +6,8 @@ use super::{CHECK_FAILED, CONFIG, Failure, UNREACHABLE, nothing_to_install, runt
 use crate::config::{Config, HttpConfig, Policy, Upstream};
 use crate::findings::{Finding, Severity};
 use crate::http::control::{Question, Reply};
-use crate::{certificates, http, server};
+use crate::server::{self, ServeError};
+use crate::{certificates, http, postgres, topology};
 
 /// Prints what is missing and what mends it.
 pub(super) fn check(file: &Path) -> Result<(), Failure> {
@@ -22,7 +23,7 @@ pub(super) fn check(file: &Path) -> Result<(), Failure> {
         Upstream::Http(config) => config.rules.count(),
         Upstream::Store(_) => return Err(nothing_to_install(file)),
     };
-    let mut findings = runtime()?.block_on(server::check(&upstream))?;
+    let mut findings = runtime()?.block_on(findings(&upstream))?;
     findings.extend(expiring);
     print_findings(&findings);
     let problems = findings
@@ -41,9 +42,23 @@ pub(super) fn check(file: &Path) -> Result<(), Failure> {
         }
         count => Err(Failure {
             code: CHECK_FAILED,
-            message: format!("the fence does not hold: {count} problems"),
+            message: if findings.iter().any(|finding| finding.opens) {
+                format!("the fence does not hold: {count} problems")
+            } else {
+                format!("{count} problems, with which gateways keep serving")
+            },
         }),
     }
+}
+
+/// A gateway's own check of PostgreSQL also guards new tables, and this command changes nothing.
+async fn findings(upstream: &Upstream) -> Result<Vec<Finding>, ServeError> {
+    if matches!(upstream, Upstream::Postgres(_))
+        && let Upstream::Postgres(primary) = topology::locate(upstream).await?
+    {
+        return Ok(postgres::check::check(&primary).await?);
+    }
+    server::check(upstream).await
 }
 
 /// One line for each finding, and below it what mends it.

@@ -1,17 +1,32 @@
-//! `gateway check`: what is missing in a database for its guard rules to hold, and what mends it.
-//! Reads catalogs as the gateway's own role; changes nothing. A running gateway repeats the check
-//! periodically, which is why the number of queries does not grow with the number of guard rules.
+//! `gateway check`: finds what a database lacks for its guard rules to hold, and names the remedy.
+//!
+//! It reads catalogs as the gateway's own role, and takes no lock on a guarded table. A running
+//! gateway repeats it, so the number of queries does not grow with the number of rules.
+
+mod access;
+mod tables;
 
 use tokio_postgres::Client;
 use tokio_postgres::types::ToSql;
 
 use super::admin::{self, get, server_error};
-use super::sql::{VERSION, guard_arguments, identifier};
+use super::sql::{NAME, REVISION, VERSION, identifier};
 use super::upstream;
 use crate::config::{Policy, PostgresConfig};
 use crate::findings::{Finding, Severity};
-use crate::rules::TableRule;
 use crate::upstream::{CallError, Target};
+
+/// Oldest version of the fence whose guards can be checked.
+const VERSION_MIN: u32 = 4;
+
+const INSTALL: &str = "run `gateway install`";
+
+const SERVER: &str = "
+    select current_setting('server_version_num')::int, current_setting('server_version'),
+           pg_is_in_recovery(), obj_description(n.oid, 'pg_namespace'),
+           (select max(substring(p.prosrc from '-- revision ([0-9]{1,6})')) from pg_proc p
+             where p.pronamespace = n.oid and p.proname = 'is_guarded')
+      from (select) one left join pg_namespace n on n.nspname = 'fence'";
 
 const FUNCTIONS: &str = "
     select p.oid::regprocedure::text,
@@ -45,66 +60,47 @@ const INTERNAL: [&str; 20] = [
     "whole",
 ];
 
-/// Everything that a write to the tables of the guard rules may go through, with its triggers'
-/// state. The number is that of the rule.
-const TABLES: &str = "
-    with recursive rule as (
-      select * from unnest($1::text[], $2::text[], $3::text[], $4::text[])
-        with ordinality r (schema_name, table_name, kind, pattern, number)
-    ), tree (number, oid) as (
-      select r.number, c.oid
-        from rule r join pg_namespace n on n.nspname = r.schema_name
-        join pg_class c on c.relnamespace = n.oid and c.relname = r.table_name
-         and c.relkind in ('r', 'p')
-      union select t.number, i.inhrelid from pg_inherits i join tree t on i.inhparent = t.oid)
-    select r.number, n.nspname || '.' || c.relname, fence.is_guarded(c.oid, r.kind, r.pattern),
-           (select pn.nspname || '.' || pc.relname from pg_inherits i
-              join pg_class pc on pc.oid = i.inhparent
-              join pg_namespace pn on pn.oid = pc.relnamespace
-             where i.inhrelid = c.oid and not exists (
-               select from tree o where o.number = t.number and o.oid = i.inhparent) limit 1),
-           fence.unusable_column(c.oid, r.pattern)
-      from tree t join rule r on r.number = t.number join pg_class c on c.oid = t.oid
-      join pg_namespace n on n.oid = c.relnamespace
-     order by 1, 2";
-
-/// Tables under guard that are not among these, and what takes their guards away.
-const FORGOTTEN: &str = "
-    select t.tgrelid::regclass::text,
-           string_agg(format('drop trigger %I on %s;', t.tgname, t.tgrelid::regclass), E'\\n')
-      from pg_trigger t join pg_proc p on p.oid = t.tgfoid join pg_class c on c.oid = t.tgrelid
-      join pg_namespace n on n.oid = c.relnamespace
-     where p.pronamespace = 'fence'::regnamespace and t.tgparentid = 0
-       and n.nspname || '.' || c.relname <> all ($1::text[])
-     group by t.tgrelid order by 1";
-
-/// Looks for everything that is missing, problems first.
+/// Returns all findings, problems first. Changes nothing.
 ///
 /// # Errors
 /// [`CallError`] if the server cannot be asked.
 pub async fn check(config: &PostgresConfig) -> Result<Vec<Finding>, CallError> {
-    let client = admin::log_in(&upstream::server(config)?, &admin::login(config)).await?;
-    let mut checked = Checked::new(client);
-    if checked.server().await? && checked.functions(config).await? {
-        checked.policy(config.policy).await?;
-        checked.owner().await?;
-        checked.tables(&config.guards).await?;
-        checked.rights_over_guards().await?;
-        checked.ways_around(config).await?;
-    }
-    if config.pooler.is_some() {
-        checked.pooler(&upstream::for_clients(config)?).await;
-    }
-    checked
-        .findings
-        .sort_by_key(|finding| finding.severity == Severity::Note);
-    Ok(checked.findings)
+    let mut checked = Checked::connect(config).await?;
+    checked.all(config).await?;
+    checked.probe_logins(config).await?;
+    Ok(checked.sorted())
 }
 
-/// Rights with which applications could remove the guards, reported to the administrator after an
-/// installation.
-pub(super) async fn rights_over_guards(client: Client) -> Result<Vec<Finding>, CallError> {
+/// The check of a gateway that starts or serves. It guards new partitions and tenants that no event
+/// trigger has guarded, and tries no logins that the server would log as failures.
+///
+/// # Errors
+/// [`CallError`] if the server cannot be asked.
+pub async fn recheck(config: &PostgresConfig) -> Result<Vec<Finding>, CallError> {
+    let mut checked = Checked::connect(config).await?;
+    checked.all(config).await?;
+    if checked.has_new_tables
+        && let Err(error) = checked.rows("select fence.guard_new_tables()", &[]).await
+    {
+        tracing::warn!(%error, "new tables cannot be put under guard");
+    }
+    // A migration that commits between two queries must not end all sessions, so look again.
+    if checked.has_new_tables || checked.findings.iter().any(|finding| finding.opens) {
+        checked.findings.clear();
+        checked.all(config).await?;
+    }
+    Ok(checked.sorted())
+}
+
+/// Returns the notes for the administrator who has just installed the fence.
+pub(super) async fn after_install(
+    client: Client,
+    config: &PostgresConfig,
+) -> Result<Vec<Finding>, CallError> {
     let mut checked = Checked::new(client);
+    let named = checked.named(&config.guards).await?;
+    checked.spellings(&named).await?;
+    checked.new_tables(&config.guards, &named).await?;
     checked.rights_over_guards().await?;
     Ok(checked.findings)
 }
@@ -112,6 +108,14 @@ pub(super) async fn rights_over_guards(client: Client) -> Result<Vec<Finding>, C
 pub(super) struct Checked {
     client: Client,
     findings: Vec<Finding>,
+    /// The server's `server_version_num`.
+    release: i32,
+    /// The fence has the functions of this revision.
+    is_current: bool,
+    /// `fence.guard_new_tables` would guard a table.
+    has_new_tables: bool,
+    /// The fence can read `pg_hba.conf`.
+    sees_access: bool,
 }
 
 pub(super) type Outcome<T> = Result<T, CallError>;
@@ -121,16 +125,48 @@ impl Checked {
         Checked {
             client,
             findings: Vec::new(),
+            release: 0,
+            is_current: false,
+            has_new_tables: false,
+            sees_access: false,
         }
     }
 
+    async fn connect(config: &PostgresConfig) -> Outcome<Checked> {
+        let client = admin::log_in(&upstream::server(config)?, &admin::login(config)).await?;
+        Ok(Checked::new(client))
+    }
+
+    async fn all(&mut self, config: &PostgresConfig) -> Outcome<()> {
+        if self.server().await? && self.functions(config).await? {
+            self.policy(config.policy).await?;
+            self.owner().await?;
+            self.tables(&config.guards).await?;
+            self.rights_over_guards().await?;
+            self.ways_around(config).await?;
+            self.access(config).await?;
+        }
+        if config.pooler.is_some() {
+            self.pooler(&upstream::for_clients(config)?).await;
+        }
+        Ok(())
+    }
+
+    fn sorted(mut self) -> Vec<Finding> {
+        let rank = |finding: &Finding| (finding.severity == Severity::Note, !finding.opens);
+        self.findings.sort_by_key(rank);
+        self.findings
+    }
+
+    /// Adds a problem that stops the service.
     fn problem(&mut self, what: impl Into<String>, remedy: impl Into<String>) {
         self.findings.push(Finding::problem(what, remedy));
     }
 
-    /// Guarded tables can be written without a ticket.
-    fn opening(&mut self, what: impl Into<String>, remedy: impl Into<String>) {
-        self.findings.push(Finding::problem(what, remedy).opening());
+    /// Adds a problem with which the gateway keeps serving.
+    fn harmless(&mut self, what: impl Into<String>, remedy: impl Into<String>) {
+        self.findings
+            .push(Finding::problem(what, remedy).harmless());
     }
 
     pub(super) fn note(&mut self, what: impl Into<String>, remedy: Option<String>) {
@@ -148,56 +184,56 @@ impl Checked {
             .map_err(|error| server_error(&error))
     }
 
-    /// Whether the rest can be looked at.
+    /// Checks the server and the version of its fence. Returns whether the rest can be checked.
     async fn server(&mut self) -> Outcome<bool> {
-        let sql =
-            "select current_setting('server_version_num')::int, current_setting('server_version'),
-            (select obj_description(n.oid, 'pg_namespace') from pg_namespace n
-              where n.nspname = 'fence')";
-        let rows = self.rows(sql, &[]).await?;
+        let rows = self.rows(SERVER, &[]).await?;
         let Some(row) = rows.first() else {
-            return Ok(false);
+            return Err(CallError::Server("it does not tell its version".into()));
         };
-        let (number, version): (i32, &str) = (get(row, 0)?, get(row, 1)?);
-        if number < 140_000 {
+        self.release = get(row, 0)?;
+        if self.release < 140_000 {
+            let release: &str = get(row, 1)?;
             self.problem(
-                format!("the server is PostgreSQL {version}; the fence needs 14 or newer"),
+                format!("the server is PostgreSQL {release}; the fence needs 14 or newer"),
                 "upgrade the server",
             );
             return Ok(false);
         }
-        match get::<Option<&str>>(row, 2)? {
-            Some(VERSION) => Ok(true),
-            Some(other) => {
-                let what =
-                    format!("this gateway needs {VERSION:?}, and this database has {other:?}");
-                let number = |text: &str| text.rsplit(' ').next()?.parse::<u32>().ok();
-                let remedy = if number(other) > number(VERSION) {
-                    "upgrade this gateway"
-                } else {
-                    "run `gateway install` of this release: the marks stay"
-                };
-                self.problem(what, remedy);
-                Ok(false)
-            }
-            None => {
-                self.opening(
-                    "the fence is not installed in this database",
-                    "run `gateway install`",
-                );
-                Ok(false)
-            }
+        if get(row, 2)? {
+            self.problem(
+                "the server is a standby, which takes no writes and admits no ticket",
+                "name the primary in [postgres], or promote this server",
+            );
+            return Ok(false);
         }
+        let Some(comment) = get::<Option<&str>>(row, 3)? else {
+            self.problem("the fence is not installed in this database", INSTALL);
+            return Ok(false);
+        };
+        let number = |text: Option<&str>| text.and_then(|text| text.parse::<u32>().ok());
+        let version = number(comment.strip_prefix(NAME)).unwrap_or(0);
+        let revision = number(get(row, 4)?).unwrap_or(1);
+        self.is_current = (version, revision) >= (VERSION, REVISION);
+        let differs = format!(
+            "this gateway is for version {VERSION}, revision {REVISION} of the fence, and this \
+             database has {comment:?}, revision {revision}"
+        );
+        let upgrade = "run `gateway install` of this release: the marks stay";
+        if version < VERSION_MIN {
+            self.problem(differs, upgrade);
+        } else if !self.is_current {
+            self.harmless(differs, upgrade);
+        } else if version > VERSION {
+            self.harmless(differs, "upgrade this gateway");
+        }
+        Ok(version >= VERSION_MIN)
     }
 
-    /// Whether they can be called: the rest is looked at through them.
+    /// Checks the fence's functions. Returns whether the gateway may call them.
     async fn functions(&mut self, config: &PostgresConfig) -> Outcome<bool> {
         let rows = self.rows(FUNCTIONS, &[&&INTERNAL[..]]).await?;
         if rows.is_empty() {
-            self.opening(
-                "the functions of the fence are missing",
-                "run `gateway install`",
-            );
+            self.problem("the functions of the fence are missing", INSTALL);
         }
         let mut callable = !rows.is_empty();
         for row in &rows {
@@ -229,8 +265,7 @@ impl Checked {
         Ok(callable)
     }
 
-    /// Whether the database does what the configuration says, which is looked at as a whole: a
-    /// fence that is believed to refuse, and only observes, would be worse than none.
+    /// Checks that the database has the policy of the configuration.
     async fn policy(&mut self, wanted: Policy) -> Outcome<()> {
         let rows = self.rows("select fence.observes()", &[]).await?;
         let observes = match rows.first() {
@@ -259,101 +294,25 @@ impl Checked {
             from pg_roles where rolname = 'fence_owner'";
         let rows = self.rows(sql, &[]).await?;
         let Some(row) = rows.first() else {
-            self.problem("the role fence_owner is missing", "run `gateway install`");
+            self.problem("the role fence_owner is missing", INSTALL);
             return Ok(());
         };
-        for (at, wanted, what, remedy) in [
-            (
-                0,
-                false,
-                "is a superuser",
-                "alter role fence_owner nosuperuser;",
-            ),
-            (1, false, "can log in", "alter role fence_owner nologin;"),
-            (
-                2,
-                true,
-                "cannot end backends",
-                "grant pg_signal_backend to fence_owner;",
-            ),
-            (
-                3,
-                true,
-                "cannot see backends",
-                "grant pg_read_all_stats to fence_owner;",
-            ),
-        ] {
-            if get::<bool>(row, at)? != wanted {
-                self.problem(format!("the role fence_owner {what}"), remedy);
-            }
+        if get(row, 0)? {
+            let remedy = "alter role fence_owner nosuperuser;";
+            self.harmless("the role fence_owner is a superuser", remedy);
         }
-        Ok(())
-    }
-
-    async fn tables(&mut self, rules: &[TableRule]) -> Outcome<()> {
-        let column = |of: fn(&TableRule) -> &str| rules.iter().map(of).collect::<Vec<_>>();
-        let rows = self
-            .rows(
-                TABLES,
-                &[
-                    &column(|rule| &rule.schema),
-                    &column(|rule| &rule.table),
-                    &column(|rule| guard_arguments(&rule.lock).0),
-                    &column(|rule| guard_arguments(&rule.lock).1),
-                ],
-            )
-            .await?;
-        let mut there = vec![false; rules.len()];
-        let mut names = Vec::with_capacity(rows.len());
-        for row in &rows {
-            names.push(get::<&str>(row, 1)?);
-            let number = usize::try_from(get::<i64>(row, 0)?).unwrap_or(0);
-            let Some((at, rule)) = rules.iter().enumerate().nth(number.wrapping_sub(1)) else {
-                continue;
-            };
-            if let Some(there) = there.get_mut(at) {
-                *there = true;
-            }
-            self.table(rule, row)?;
-        }
-        for (rule, _) in rules.iter().zip(there).filter(|(_, there)| !there) {
-            self.problem(
-                format!("there is no table {rule}"),
-                "correct the guard rule, or create it",
-            );
-        }
-        for row in &self.rows(FORGOTTEN, &[&names]).await? {
-            let what =
-                "is under guard by no rule of this configuration; if no other gateway has one";
-            self.note(format!("{} {what}:", get::<&str>(row, 0)?), get(row, 1)?);
-        }
-        Ok(())
-    }
-
-    /// One table of a rule's tree.
-    fn table(&mut self, rule: &TableRule, row: &tokio_postgres::Row) -> Outcome<()> {
-        let name: &str = get(row, 1)?;
-        if let Some(unusable) = get::<Option<&str>>(row, 4)? {
-            let (_, pattern) = guard_arguments(&rule.lock);
-            self.problem(
-                format!("the rows of {name} cannot have the locks {pattern:?}: {unusable}"),
-                "name them by other columns in the guard rule",
-            );
+        if get(row, 1)? {
+            let remedy = "alter role fence_owner nologin;";
+            self.problem("the role fence_owner can log in", remedy);
         }
         if !get::<bool>(row, 2)? {
-            let what = format!("{name} is not under guard, or not as the rule of {rule} says");
-            let finding = Finding::problem(what, "run `gateway install`");
-            // A partition without its own trigger still has its parent's, for all that comes
-            // through that.
-            let is_named = *name == rule.to_string();
-            self.findings
-                .push(if is_named { finding.opening() } else { finding });
+            // A newer holder then waits for older writers to end by themselves.
+            let remedy = "grant pg_signal_backend to fence_owner;";
+            self.harmless("the role fence_owner cannot end backends", remedy);
         }
-        if let Some(parent) = get::<Option<&str>>(row, 3)? {
-            self.problem(
-                format!("writes to {parent} reach {name} without firing its trigger"),
-                format!("write the guard rule for {parent} instead"),
-            );
+        if !get::<bool>(row, 3)? {
+            let remedy = "grant pg_read_all_stats to fence_owner;";
+            self.problem("the role fence_owner cannot see backends", remedy);
         }
         Ok(())
     }
@@ -362,7 +321,7 @@ impl Checked {
     /// to, shows when a client connects. If it leads to another server, all writes are refused.
     async fn pooler(&mut self, pooler: &Target) {
         if let Err(error) = upstream::dial(pooler).await {
-            self.problem(
+            self.harmless(
                 format!("the pooler cannot be reached: {error}"),
                 "start it, or correct [postgres.pooler]",
             );

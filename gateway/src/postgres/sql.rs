@@ -1,65 +1,107 @@
 //! The fence's SQL for one configuration, as text. Runs nothing.
 
+use serde_json::{Value, json};
+
 use crate::config::{Policy, PostgresConfig};
 use crate::rules::{LockPattern, TableLock, TableRule};
 
+const APPLY_RULES: &str = include_str!("sql/apply_rules.sql");
 const FENCE: &str = include_str!("sql/fence.sql");
 const GATEWAY_ROLE: &str = include_str!("sql/gateway_role.sql");
 const GUARDS: &str = include_str!("sql/guards.sql");
 pub(super) const JOIN_OWNER: &str = include_str!("sql/join_owner.sql");
 const LEAVE_OWNER: &str = include_str!("sql/leave_owner.sql");
+const NEW_TABLES: &str = include_str!("sql/new_tables.sql");
+const ROWS: &str = include_str!("sql/rows.sql");
+const TAKE_TURN: &str = include_str!("sql/take_turn.sql");
+const TRIGGERS: &str = include_str!("sql/triggers.sql");
 
-/// Which fence this is. It rises when a gateway needs more than an earlier one has; gateways that
-/// serve go on with a later one.
-pub(super) const VERSION: &str = "lockd fence, version 5";
+/// The comment on the fence's schema, before its version.
+pub(super) const NAME: &str = "lockd fence, version ";
 
-/// Everything that has to be run in the database, in one transaction. May be run again, and has
-/// to be when guard rules or partitions are added.
+/// Version of the fence. Released gateways start only on the version that they install.
+pub(super) const VERSION: u32 = 5;
+
+/// Revision within the version. It rises with changes that earlier gateways can work with.
+pub(super) const REVISION: u32 = 2;
+
+/// Begins the transaction. Its checks must see the installation that it has waited for.
+pub(super) const BEGIN: &str = "begin isolation level read committed";
+
+/// Returns the script that installs or upgrades the fence, as one transaction. It may be run again.
 #[must_use]
 pub fn install(config: &PostgresConfig) -> String {
     let gateway = literal(&config.user);
     let password = literal(config.password.as_deref().unwrap_or_default());
     format!(
-        "begin;\nset local fence.gateway = {gateway};\nset local fence.password = {password};\n\
+        "{BEGIN};\nset local fence.gateway = {gateway};\nset local fence.password = {password};\n\
          {}commit;\n",
         body(config)
     )
 }
 
-/// The same without the password, and without beginning and end.
+/// Returns the statements of [`install`], without the password and the transaction.
 pub(super) fn body(config: &PostgresConfig) -> String {
     let observes = config.policy == Policy::Observe;
-    let guards: String = config.guards.iter().map(guard_sql).collect();
+    let rules = literal(&rules(config).to_string());
     for_administrator(&[
+        &format!("set local fence.rules = {rules};"),
+        // On an upgrade, functions name a column that is added last.
+        "set local check_function_bodies = off;",
         &FENCE
             .replace("{join_owner}", JOIN_OWNER)
-            .replace("{version}", VERSION),
+            .replace("{version}", &format!("{NAME}{VERSION}")),
         &GUARDS.replace("{observes}", &observes.to_string()),
-        GATEWAY_ROLE,
-        &guards,
+        ROWS,
+        &TRIGGERS.replace("{revision}", &REVISION.to_string()),
+        NEW_TABLES,
+        &APPLY_RULES.replace("{gateway_role}", GATEWAY_ROLE),
     ])
 }
 
 /// Wraps SQL for an administrator that may have joined `fence_owner` to run it. Unqualified names
-/// must not resolve to objects that other roles have created.
+/// must not resolve to objects that other roles have created. Writers queue behind a statement that
+/// waits for a lock, so none waits long.
 pub(super) fn for_administrator(parts: &[&str]) -> String {
     format!(
         "set local client_min_messages = warning;\n\
-         set local search_path = pg_catalog, pg_temp;\n{}\n{LEAVE_OWNER}",
+         set local search_path = pg_catalog, pg_temp;\n\
+         set local lock_timeout = '200ms';\n\
+         set local jit = off;\n{TAKE_TURN}{}\n{LEAVE_OWNER}",
         parts.join("\n")
     )
 }
 
-/// What puts one table and everything below it under guard.
+/// Returns the guard rules in the form that the fence stores.
+fn rules(config: &PostgresConfig) -> Value {
+    let rule = |rule: &TableRule| {
+        let (kind, pattern) = guard_arguments(&rule.lock);
+        json!({
+            "schema": rule.schema,
+            "table": rule.table,
+            "kind": kind,
+            "pattern": pattern,
+            "migration": rule.lock.migration_lock().map(|lock| lock.as_str().to_owned()),
+            "gateway": config.user,
+        })
+    };
+    config.guards.iter().map(rule).collect()
+}
+
+/// Returns the statement that puts one table under guard, with its partitions.
 #[must_use]
 pub fn guard_sql(rule: &TableRule) -> String {
     let table = format!("{}.{}", identifier(&rule.schema), identifier(&rule.table));
     let (kind, pattern) = guard_arguments(&rule.lock);
     let (table, pattern) = (literal(&table), literal(pattern));
-    format!("select fence.guard_table({table}, '{kind}', {pattern});\n")
+    let migration = rule.lock.migration_lock();
+    let migration = migration.map_or(String::new(), |lock| {
+        format!(", {}", literal(lock.as_str()))
+    });
+    format!("select fence.guard_table({table}, '{kind}', {pattern}{migration});\n")
 }
 
-/// How the locks of a table are told to the fence.
+/// Returns the kind and the pattern of a guard, as the fence names them.
 pub(super) fn guard_arguments(lock: &TableLock) -> (&'static str, &str) {
     match lock {
         TableLock::Any(LockPattern::Exact(name)) => ("exact", name.as_str()),

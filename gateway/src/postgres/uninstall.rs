@@ -25,7 +25,8 @@ const LEFT: &str = "
 pub fn sql(config: &PostgresConfig) -> String {
     let gateway = literal(&config.user);
     format!(
-        "begin;\nset local fence.gateway = {gateway};\n{}commit;\n",
+        "{};\nset local fence.gateway = {gateway};\n{}commit;\n",
+        sql::BEGIN,
         body()
     )
 }

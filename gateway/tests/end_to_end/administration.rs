@@ -150,6 +150,9 @@ async fn a_table_that_was_swapped_is_under_guard_as_the_guide_says() {
         panic!("{blocks:?}")
     };
     let admin = shell.bed.admin().await;
+    // As on a server where the administrator may not create event triggers.
+    let without = "alter event trigger fence_guard_new_tables disable";
+    admin.batch_execute(without).await.unwrap();
     let rebuild = "create table orders_new (like orders including all);
         insert into orders_new select * from orders";
     admin.batch_execute(rebuild).await.unwrap();
@@ -235,7 +238,7 @@ async fn uninstalling_removes_everything_that_was_installed() {
 }
 
 /// What release 8254c1e installs, for the bed's configuration with a lock for each row of `stock`.
-const RELEASED: &str = include_str!("released/fence_8254c1e.sql");
+pub(crate) const RELEASED: &str = include_str!("released/fence_8254c1e.sql");
 
 /// What its gateway calls, as it prepares it.
 const RELEASED_CALLS: [&str; 14] = [
@@ -258,13 +261,13 @@ const RELEASED_CALLS: [&str; 14] = [
 ];
 
 /// The released gateway's own connection, with the calls that it has prepared.
-struct Released {
+pub(crate) struct Released {
     client: Client,
     calls: Vec<Statement>,
 }
 
 impl Released {
-    async fn connect(bed: &Bed) -> Released {
+    pub(crate) async fn connect(bed: &Bed) -> Released {
         let client = connect(&bed.server.url("fence_gateway", &bed.database)).await;
         let mut calls = Vec::new();
         for call in RELEASED_CALLS {
@@ -273,14 +276,18 @@ impl Released {
         Released { client, calls }
     }
 
-    /// Shows a ticket of `orders/1` for a session, as that gateway does.
     async fn admit(&self, session: &Client, token: i64) -> String {
+        self.admit_to("orders/1", session, token).await
+    }
+
+    /// Presents a ticket for a session, as that gateway does.
+    pub(crate) async fn admit_to(&self, lock: &str, session: &Client, token: i64) -> String {
         let pid = "select pg_backend_pid()";
         let pid: i32 = session.query_one(pid, &[]).await.unwrap().get(0);
         let who = self.client.query_one(&self.calls[0], &[&pid]).await;
         let who = who.unwrap();
         let (started, port): (SystemTime, i32) = (who.get("started"), who.get("port"));
-        let (locks, tokens) = (vec!["orders/1"], vec![token]);
+        let (locks, tokens) = (vec![lock], vec![token]);
         let shown: [&(dyn ToSql + Sync); 7] =
             [&locks, &tokens, &pid, &started, &port, &token, &200_i32];
         let answer = self.client.query_one(&self.calls[1], &shown).await;

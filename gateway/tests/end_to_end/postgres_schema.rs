@@ -1,1 +1,124 @@
-//! The PostgreSQL guard while the schema changes.
+//! Guards in a PostgreSQL database whose schema changes: findings, new tables and migrations.
+
+mod findings;
+mod migrations;
+mod new_tables;
+
+use std::path::PathBuf;
+
+use gateway::config::{Config, PostgresConfig, Upstream};
+use gateway::findings::{Finding, Severity};
+use gateway::postgres::check::check;
+use gateway::postgres::install::install;
+use gateway::upstream::InstallError;
+use tokio_postgres::Client;
+
+use crate::common::{Bed, refused, show};
+
+/// Returns a guard rule in the form of the configuration file.
+pub(crate) fn rule(table: &str, lock: &str) -> String {
+    format!("[[guard]]\ntable = \"{table}\"\nlock = \"{lock}\"\n")
+}
+
+/// Returns the bed's configuration with these rules in place of its own.
+pub(crate) fn text_with(bed: &Bed, rules: &str) -> String {
+    let text = bed.config_text();
+    let (start, end) = (text.find("[[guard]]"), text.find("[cell]"));
+    format!(
+        "{}{rules}{}",
+        &text[..start.unwrap()],
+        &text[end.unwrap()..]
+    )
+}
+
+/// Writes the bed's configuration file.
+pub(crate) fn write_config(bed: &Bed, text: &str) -> PathBuf {
+    let file = bed.dir.path().join("gateway.toml");
+    std::fs::write(&file, text).unwrap();
+    file
+}
+
+pub(crate) fn parsed(bed: &Bed, text: &str) -> PostgresConfig {
+    let config = Config::parse(&bed.dir.path().join("gateway.toml"), text).unwrap();
+    match config.upstream {
+        Upstream::Postgres(postgres) => postgres,
+        _ => panic!("not PostgreSQL"),
+    }
+}
+
+pub(crate) async fn try_install(
+    bed: &Bed,
+    config: &PostgresConfig,
+) -> Result<Vec<Finding>, InstallError> {
+    install(config, Some(&bed.server.url("postgres", &bed.database))).await
+}
+
+/// Installs these rules, and returns their configuration.
+pub(crate) async fn installed(bed: &Bed, rules: &str) -> PostgresConfig {
+    let config = parsed(bed, &text_with(bed, rules));
+    try_install(bed, &config).await.unwrap();
+    config
+}
+
+pub(crate) async fn assert_no_problem(config: &PostgresConfig) {
+    let mut found = check(config).await.unwrap();
+    found.retain(|finding| finding.severity == Severity::Problem);
+    assert_eq!(found, []);
+}
+
+pub(crate) async fn run(client: &Client, sql: &str) {
+    let done = client.batch_execute(sql).await;
+    done.unwrap_or_else(|error| panic!("{sql}: {error:?}"));
+}
+
+/// Returns the SQLSTATE with which a statement fails.
+pub(crate) async fn code(client: &Client, sql: &str) -> String {
+    refused(client.batch_execute(sql).await).0
+}
+
+/// A `MERGE` of each kind, beside a write of that kind that touches no row.
+const MERGES: [&str; 3] = [
+    "with none as (update {t} set v = null where false)
+     merge into {t} t using (values (1)) w (id) on t.id = w.id
+       when matched then update set v = 'late'",
+    "with none as (delete from {t} where false)
+     merge into {t} t using (values (1)) w (id) on t.id = w.id when matched then delete",
+    "with none as (insert into {t} (id) select 0 where false)
+     merge into {t} t using (values (9)) w (id) on t.id = w.id
+       when not matched then insert (id) values (w.id)",
+];
+
+/// Runs twice: as this release needs it, and with only the trigger that earlier releases get.
+#[tokio::test]
+async fn a_merge_beside_another_write_is_guarded() {
+    let bed = Bed::new().await;
+    let admin = bed.admin().await;
+    let parts = "create table parts (id int, v text) partition by range (id);
+        create table parts_0 partition of parts default; insert into parts values (1, 'start');
+        grant all on parts, parts_0 to public";
+    run(&admin, parts).await;
+    let gateway = bed.gateway().await;
+    let (old, new) = (bed.app(&gateway).await, bed.app(&gateway).await);
+    run(&old, &show(&[("orders/1", 5), ("orders/9", 5)])).await;
+    run(&new, &show(&[("orders/1", 6), ("orders/9", 6)])).await;
+    for as_earlier in [false, true] {
+        if as_earlier {
+            let hides = "create or replace function fence.hides_merged_rows() returns boolean
+                language sql return true";
+            run(&admin, hides).await;
+        }
+        for table in ["orders", "parts"] {
+            bed.guard(table, "orders/{id}").await;
+            for event in ["insert", "update", "delete"].iter().filter(|_| as_earlier) {
+                let off = format!("alter table {table} disable trigger fence_guard_{event}");
+                run(&admin, &off).await;
+            }
+            for merge in MERGES.map(|merge| merge.replace("{t}", table)) {
+                assert_eq!(code(&old, &merge).await, "FN001", "{merge}");
+                run(&new, &format!("begin; {merge}; rollback")).await;
+            }
+            let moved = format!("update {table} set id = 3 where id = 1");
+            assert_eq!(code(&new, &moved).await, "FN002");
+        }
+    }
+}

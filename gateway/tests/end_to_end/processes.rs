@@ -86,7 +86,8 @@ async fn a_gateway_serves_nobody_while_a_guarded_table_has_lost_its_trigger() {
     let admin = bed.admin().await;
     admin
         .batch_execute(
-            "begin; create table orders_new (like orders including all);
+            "drop event trigger fence_guard_new_tables;
+             begin; create table orders_new (like orders including all);
              alter table orders rename to orders_old; alter table orders_new rename to orders;
              grant all on orders to public; commit",
         )
@@ -231,7 +232,8 @@ async fn the_commands_say_what_is_missing_and_mend_it() {
     );
 
     let admin = bed.admin().await;
-    let spoil = "drop trigger fence_guard on orders; create table stock_7 () inherits (stock);
+    let spoil = "drop event trigger fence_guard_new_tables;
+        drop trigger fence_guard on orders; create table stock_7 () inherits (stock);
         grant execute on function fence.seed to public; alter role fence_owner login";
     let mend_roles = "alter role fence_owner nologin";
     admin.batch_execute(spoil).await.unwrap();

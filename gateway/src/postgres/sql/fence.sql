@@ -1,6 +1,9 @@
 -- The fence of lockd's gateway in PostgreSQL: schema, roles, tables, functions. May be run again.
 -- Run by an administrator. Applications get no right to any of it; the gateway's role may call
 -- the functions granted at the end, over connections of its own.
+--
+-- Writers use these tables while this runs. ALTER TABLE, CREATE INDEX and CREATE OR REPLACE VIEW
+-- lock their table even if they change nothing, so each of them needs a condition around it.
 
 do $lockd$
 declare
@@ -10,7 +13,7 @@ begin
   if current_setting('server_version_num')::int < 140000 then
     raise exception 'the fence needs PostgreSQL 14 or newer, this is %', version();
   elsif pg_is_in_recovery() then
-    raise exception 'this server is a replica, which takes no changes'
+    raise exception 'this server is a standby (a replica), which takes no changes'
       using hint = 'Install the fence in its primary.';
   elsif not has_database_privilege(current_database(), 'create') then
     raise exception '% may not create a schema in the database %', own, here
@@ -50,9 +53,15 @@ exception when insufficient_privilege then
       'grant pg_signal_backend, pg_read_all_stats to %s with admin option;', own);
 end $lockd$;
 create schema if not exists fence authorization fence_owner;
--- Which version is replaced, for what follows.
-select set_config('fence.replaced', coalesce(obj_description('fence'::regnamespace, 'pg_namespace'),
-  ''), true);
+-- Later steps need the version and the policy of the fence that is replaced.
+do $lockd$ begin
+  perform set_config('fence.replaced',
+    coalesce(obj_description('fence'::regnamespace, 'pg_namespace'), ''), true);
+  perform set_config('fence.observed', 'false', true);
+  if to_regprocedure('fence.observes()') is not null then
+    perform set_config('fence.observed', fence.observes()::text, true);
+  end if;
+end $lockd$;
 comment on schema fence is '{version}';
 revoke all on schema fence from public;
 
@@ -85,13 +94,15 @@ create unlogged table if not exists fence.session (
   alone boolean not null default false,
   primary key (pid, lock, stale)
 ) with (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 2000);
-alter table fence.session add column if not exists home oid;
-alter table fence.session add column if not exists alone boolean not null default false;
-update fence.session set home = tableoid where home is null;
-create index if not exists session_lock on fence.session (lock, token);
--- For the search of each write. Unique, so that the server reads the one row by this index, and does
--- not prepare for several.
-create unique index if not exists session_alone on fence.session (pid) where alone and not stale;
+do $lockd$ begin
+  if to_regclass('fence.session_lock') is null then
+    create index session_lock on fence.session (lock, token);
+  end if;
+  -- For the search of each write. It is unique so that the planner expects one row.
+  if to_regclass('fence.session_alone') is null then
+    create unique index session_alone on fence.session (pid) where alone and not stale;
+  end if;
+end $lockd$;
 
 -- The same for sessions behind a pooler, which have no backend of their own: one row for all
 -- sessions that carry a ticket. Their gateway tells each of their transactions the pass, which
@@ -110,8 +121,6 @@ create unlogged table if not exists fence.epoch (
   home oid,
   unique (lock, token)
 ) with (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 2000);
-alter table fence.epoch add column if not exists home oid;
-update fence.epoch set home = tableoid where home is null;
 
 -- Empty after a crash or a promotion (unlogged), of another server start after a restart: then
 -- marks may have been forgotten, and the lock service has to be asked. So also where the table of
@@ -127,23 +136,13 @@ create unlogged table if not exists fence.boot (
   marks oid,
   database oid
 );
-alter table fence.boot add column if not exists marks oid;
-alter table fence.boot add column if not exists database oid;
-update fence.boot set database = d.oid from pg_database d
- where database is null and d.datname = current_database();
 
 -- No token below it is admitted any more; marks below it may have been removed.
 create table if not exists fence.floor (
   one boolean primary key default true check (one),
   floor bigint not null
 );
-insert into fence.floor (floor) values (0) on conflict do nothing;
-
-alter table fence.hw owner to fence_owner;
-alter table fence.session owner to fence_owner;
-alter table fence.epoch owner to fence_owner;
-alter table fence.boot owner to fence_owner;
-alter table fence.floor owner to fence_owner;
+insert into fence.floor (floor) select 0 where not exists (select from fence.floor);
 
 -- The era, if nothing can have been forgotten since it began. The table of the marks is named here
 -- so that no other session can swap it until the transaction ends. Without settings of its own, so

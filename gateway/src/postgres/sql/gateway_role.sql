@@ -1,14 +1,43 @@
--- No role may call the fence's functions,
-do $lockd$ declare f regprocedure; begin
-  for f in select p.oid from pg_proc p where p.pronamespace = 'fence'::regnamespace loop
-    execute format('alter function %s owner to fence_owner', f);
-    execute format('revoke all on function %s from public', f);
+-- The fence belongs to fence_owner, and no other role may call its functions without a grant.
+do $lockd$ declare o record; begin
+  for o in
+    select c.oid::regclass as name from pg_class c
+     where c.relnamespace = 'fence'::regnamespace and c.relkind in ('r', 'v')
+       and c.relowner <> 'fence_owner'::regrole
+  loop
+    execute format('alter table %s owner to fence_owner', o.name);
+  end loop;
+  for o in
+    select p.oid::regprocedure as name, p.proname ~ '^rows_[0-9a-f]{32}$' as guards_rows
+      from pg_proc p
+     where p.pronamespace = 'fence'::regnamespace and not starts_with(p.proname, 'rows_installer_')
+  loop
+    execute format('alter function %s owner to fence_owner', o.name);
+    continue when o.guards_rows; -- See fence.function_for_rows.
+    execute format('revoke all on function %s from public', o.name);
   end loop;
 end $lockd$;
 
--- but the roles that gateways log in as: the one of this configuration, which is made if it is not
--- there, and those of others. One that was made here is marked: its password follows the
--- configuration, and it goes when the fence is removed. Version 4 left no marks.
+-- An administrator that is not a superuser needs these grants to guard new tables later.
+do $lockd$ declare o record; begin
+  for o in
+    select r.rolname, (select string_agg(p.oid::regprocedure::text, ', ') from pg_proc p
+             where p.pronamespace = i.pronamespace and p.proowner = 'fence_owner'::regrole
+               and (not p.prosecdef or p.prorettype = 'trigger'::regtype
+                    or p.proname = 'guard_new_tables')) as functions
+      from pg_proc i join pg_roles r on r.oid = i.proowner and not r.rolsuper
+     where i.oid = to_regprocedure('fence.rows_installer_guard(oid[])')
+  loop
+    execute format('grant usage on schema fence to %I with grant option', o.rolname);
+    execute format('grant execute on function %s to %I', o.functions, o.rolname);
+    execute format('grant execute on function fence.guard_new_tables to %I with grant option',
+      o.rolname);
+  end loop;
+end $lockd$;
+
+-- Grants to the roles of all gateways, and creates the role of this configuration if it is missing.
+-- A role that was created here is marked: its password follows the configuration unless another
+-- gateway uses it too, and it goes when the fence is removed. Version 4 left no marks.
 do $lockd$
 declare
   gateway name := current_setting('fence.gateway');
@@ -20,6 +49,7 @@ declare
     select r.rolname from pg_proc p, aclexplode(p.proacl) a join pg_roles r on r.oid = a.grantee
      where p.oid = 'fence.identify'::regproc and a.grantee <> p.proowner);
   login name;
+  shared text;
 begin
   select * into known from pg_roles r where r.rolname = gateway;
   if not found then
@@ -29,8 +59,32 @@ begin
      and not (known.rolsuper or known.rolcreaterole or known.rolcreatedb) then
     execute format('comment on role %I is %L', gateway, made);
   end if;
-  if password <> '' and made = (select shobj_description(r.oid, 'pg_authid')
-                                  from pg_roles r where r.rolname = gateway) then
+  select string_agg(s.place, ', ') into shared from (
+    select distinct 'the database ' || quote_ident(d.datname)
+      from pg_shdepend u join pg_database d on d.oid = u.dbid and d.datname <> current_database()
+     where u.refclassid = 'pg_authid'::regclass and u.refobjid = known.oid
+    union all
+    -- Earlier releases did not record whose rule a table has.
+    select 'the table ' || t from fence.guarded_by_others(current_setting('fence.rules')::jsonb) t
+      left join fence.named_by(fence.rules()) n on n.root = t
+     where gateway = any (others) and coalesce(n.rule ->> 'gateway' = gateway,
+       cardinality(others) = 1)
+  ) s (place);
+  if shared is not null or made is distinct from (
+    select shobj_description(r.oid, 'pg_authid') from pg_roles r where r.rolname = gateway)
+  then
+    -- With this password no gateway could log in, and the guards would lock applications out.
+    if current_setting('fence.password_fails', true) = 'true' then
+      raise exception 'the role % has another password than the configuration, and %', gateway,
+          coalesce('is also that of the gateway for ' || shared, 'was not created by `install`')
+        using errcode = 'object_in_use', hint = format('Configure that password, or a role of '
+          'this gateway''s own. To change it for all who use it: alter role %I password ''..'';',
+          gateway);
+    elsif shared is not null and password <> '' then
+      perform fence.tell(format('the password of the role %s is left as it is: the gateway for %s '
+        'uses it too', gateway, shared));
+    end if;
+  elsif password <> '' then
     begin
       execute format('alter role %I password %L', gateway, password);
     exception when others then
@@ -47,10 +101,11 @@ begin
     execute format('grant execute on function fence.identify, fence.admit, fence.evict,
       fence.give_back, fence.forget, fence.begin_era, fence.set_horizon, fence.seed, fence.retire,
       fence.marks, fence.highest, fence.is_behind, fence.is_current, fence.is_overtaken,
-      fence.is_guarded, fence.observes, fence.refusals, fence.unusable_column to %I', login);
-    -- For the way back: a gateway of release 0.1 does not start unless it may call all functions
-    -- that it does not know. These run with the caller's rights.
-    execute format('grant execute on function fence.in_the_way, fence.row_triggers, fence.told
-      to %I', login);
+      fence.is_guarded, fence.refusals, fence.guard_new_tables, fence.access_lines to %I', login);
+    -- These run with the caller's rights. An earlier gateway does not start unless it may call all
+    -- functions that it does not know.
+    execute format('grant execute on function %s to %I', (
+      select string_agg(p.oid::regprocedure::text, ', ') from pg_proc p
+       where p.pronamespace = 'fence'::regnamespace and not p.prosecdef), login);
   end loop;
 end $lockd$;

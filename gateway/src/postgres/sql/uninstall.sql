@@ -5,6 +5,7 @@ declare
   made text := 'made by gateway install';
   users oid[];
   role name;
+  guarded regclass;
 begin
   if to_regclass('fence.hw') is null and obj_description(to_regnamespace('fence'), 'pg_namespace')
      not like 'lockd fence%'
@@ -14,6 +15,18 @@ begin
   end if;
   select array_agg(distinct a.grantee) into users
     from pg_proc p, aclexplode(p.proacl) a where p.pronamespace = to_regnamespace('fence');
+  -- Writers lock their table first and the fence's tables second.
+  for guarded in
+    select c.oid from pg_trigger g join pg_class c on c.oid = g.tgrelid
+     where g.tgname = 'fence_guard' and c.relkind <> 'f' and not c.relispartition
+       and has_table_privilege(c.oid, 'update') order by 1
+  loop
+    begin
+      execute format('lock table %s in access exclusive mode', guarded);
+    exception when lock_not_available then
+      raise exception 'the table % is in use', guarded using errcode = 'lock_not_available';
+    end;
+  end loop;
   drop schema if exists fence cascade;
   for role in
     select r.rolname from pg_roles r

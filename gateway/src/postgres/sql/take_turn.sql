@@ -1,0 +1,7 @@
+-- One installation or removal runs at a time in a database. The key is "lockd.in" in ASCII.
+do $lockd$ begin
+  perform pg_advisory_xact_lock(x'6c6f636b642e696e'::bigint);
+exception when lock_not_available then
+  raise exception 'another installation is running in this database'
+    using errcode = 'lock_not_available';
+end $lockd$;

@@ -1,0 +1,270 @@
+//! The guide to migrations, run as it is written, with a lock service and `lockd lock`.
+
+use std::fs;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use gateway::config::{Config, LockService};
+use gateway::server;
+use lockd::dev::DevCell;
+use tokio::task::JoinHandle;
+
+use super::{assert_no_problem, code, installed, rule, run, text_with};
+use crate::common::suite::outputs;
+use crate::common::{Bed, show, until};
+
+const GUIDE: &str = include_str!("../../../../docs/gateway/migrations.md");
+
+/// Returns the guide's first block in this language that contains these words.
+fn block(language: &str, words: &str) -> &'static str {
+    let blocks = GUIDE.split("```").skip(1).step_by(2);
+    let mut blocks = blocks.filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n'));
+    blocks.find(|block| block.contains(words)).expect(words)
+}
+
+/// The guide's rule, installed for a table that `app` owns.
+async fn guarded_bed() -> Bed {
+    let bed = Bed::new().await;
+    run(&bed.admin().await, "alter table orders owner to app").await;
+    installed(&bed, block("toml", "migration_lock")).await;
+    bed
+}
+
+/// A lock service, a gateway, and a directory to run commands in.
+struct Site {
+    bed: Bed,
+    cell: DevCell,
+    port: String,
+    serving: JoinHandle<()>,
+}
+
+impl Site {
+    async fn new() -> Site {
+        let (bed, cell) = (guarded_bed().await, DevCell::start(None).unwrap());
+        let text = text_with(&bed, block("toml", "migration_lock"));
+        let mut config = Config::parse(&bed.dir.path().join("gateway.toml"), &text).unwrap();
+        config.locks = LockService::Lockd(cell.gateway_config());
+        let (address, serving) = server::bind(&config).await.unwrap();
+        let address = address.to_string();
+        Site {
+            bed,
+            cell,
+            port: address.rsplit(':').next().unwrap().to_owned(),
+            serving: tokio::spawn(serving),
+        }
+    }
+
+    fn write(&self, name: &str, text: &str) {
+        let file = self.bed.dir.path().join(name);
+        fs::create_dir_all(file.parent().unwrap()).unwrap();
+        fs::write(&file, text).unwrap();
+        let executable = std::os::unix::fs::PermissionsExt::from_mode(0o755);
+        fs::set_permissions(file, executable).unwrap();
+    }
+
+    fn shell(&self, script: &str) -> Command {
+        let programs = Path::new(env!("CARGO_BIN_EXE_gateway")).parent().unwrap();
+        let path = format!(
+            "{}:{}:{}:{}",
+            programs.display(),
+            outputs("migrations").join("bin").display(),
+            lockd_servers::postgres::programs().unwrap().display(),
+            std::env::var("PATH").unwrap()
+        );
+        let (port, database) = (&self.port, &self.bed.database);
+        let url = format!("postgresql+psycopg://app@127.0.0.1:{port}/{database}");
+        let mut shell = Command::new("sh");
+        shell
+            .args(["-e", "-c", script])
+            .current_dir(self.bed.dir.path());
+        shell.env("LOCKD_CONFIG", self.cell.client_config());
+        shell.envs([("PATH", &path), ("DATABASE_URL", &url)]);
+        shell.envs([("PGPORT", port), ("PGDATABASE", database)]);
+        shell.envs([("PGHOST", "127.0.0.1"), ("PGUSER", "app")]);
+        shell
+    }
+
+    /// Returns everything that a script prints, as an error if it fails.
+    fn run(&self, script: &str) -> Result<String, String> {
+        let output = self.shell(script).output().unwrap();
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        if output.status.success() {
+            Ok(text)
+        } else {
+            Err(text)
+        }
+    }
+}
+
+impl Drop for Site {
+    fn drop(&mut self) {
+        self.serving.abort();
+    }
+}
+
+#[tokio::test]
+async fn a_migration_lock_covers_all_rows_and_is_fenced() {
+    let bed = guarded_bed().await;
+    let all = "update orders set v = 'migrated'";
+    let gateways = [bed.gateway().await, bed.transaction_gateway(None).await];
+    for (gateway, token) in gateways.iter().zip([5, 7]) {
+        let (old, new) = (bed.app(gateway).await, bed.app(gateway).await);
+        let worker = bed.app(gateway).await;
+        run(&worker, &show(&[("orders/1", token), ("migrate/x", token)])).await;
+        assert_eq!(code(&worker, all).await, "FN002");
+        run(&old, &show(&[("migrate", token)])).await;
+        run(&old, all).await;
+        run(&old, "begin; truncate orders; rollback").await;
+        // The two locks do not order each other.
+        run(&worker, "update orders set v = 'worker' where id = 1").await;
+        run(&new, &show(&[("migrate", token + 1)])).await;
+        assert_eq!(code(&old, all).await, "FN001");
+        assert_eq!(code(&old, "truncate orders").await, "FN001");
+        run(&new, all).await;
+    }
+}
+
+#[tokio::test]
+async fn a_table_lock_keeps_holders_of_rows_waiting() {
+    let bed = guarded_bed().await;
+    let (gateway, admin) = (bed.gateway().await, bed.admin().await);
+    let (migration, worker) = (bed.app(&gateway).await, bed.app(&gateway).await);
+    run(&migration, &show(&[("migrate", 5)])).await;
+    run(&worker, &show(&[("orders/1", 6)])).await;
+    run(
+        &migration,
+        &format!("begin; {}", block("sql", "lock table")),
+    )
+    .await;
+    let migrating = async {
+        let waits = "select from pg_stat_activity
+            where datname = current_database() and wait_event = 'relation'";
+        until(async || !admin.query(waits, &[]).await.unwrap().is_empty()).await;
+        run(&migration, "update orders set v = 'migrated'; commit").await;
+    };
+    let work = "update orders set v = v || ', worked' where id = 1";
+    tokio::join!(migrating, run(&worker, work));
+    assert_eq!(bed.value("orders").await, "migrated, worked");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn workers_that_share_the_lock_wait_for_a_migration() {
+    let site = Site::new().await;
+    site.write(
+        "work",
+        "#!/bin/sh\nPGOPTIONS=\"-c fence.ticket=$LOCKD_TICKET\" \
+         psql -c \"insert into orders select 42, min(v) from orders\"\n",
+    );
+    // The migration pauses until its standard input is closed.
+    let migration = "\\! touch begun; cat\nupdate orders set v = 'migrated';\n";
+    site.write("migration.sql", migration);
+    let mut migration = site.shell(block("sh", "migration.sql"));
+    let mut migration = migration.stdin(Stdio::piped()).spawn().unwrap();
+    until(async || site.bed.dir.path().join("begun").exists()).await;
+    let mut worker = site.shell(block("sh", "--shared")).spawn().unwrap();
+    until(async || {
+        site.run("lockd who migrate")
+            .is_ok_and(|it| it.contains("shared"))
+    })
+    .await;
+    drop(migration.stdin.take());
+    assert!(migration.wait().unwrap().success());
+    assert!(worker.wait().unwrap().success());
+    let admin = site.bed.admin().await;
+    let seen = admin
+        .query_one("select v from orders where id = 42", &[])
+        .await;
+    assert_eq!(seen.unwrap().get::<_, &str>(0), "migrated");
+}
+
+#[tokio::test]
+async fn a_key_column_changes_its_type_under_open_sessions() {
+    let bed = Bed::new().await;
+    let app = bed.bypass().await;
+    let tables = "create table events (day int, id int) partition by list (day);
+        create table events_1 partition of events for values in (1);
+        create table events_2 partition of events for values in (2);
+        insert into events values (1, 1)";
+    run(&app, tables).await;
+    let rules = rule("orders", "orders/{id}") + &rule("events", "orders/{id}");
+    let config = installed(&bed, &rules).await;
+    let gateway = bed.gateway().await;
+    let holder = bed.app(&gateway).await;
+    run(&holder, &show(&[("orders/1", 5)])).await;
+    let writes = "update orders set v = 'x' where id = 1; update events set day = 3 - day";
+    run(&holder, writes).await;
+    run(
+        &bed.admin().await,
+        "alter table orders alter id type bigint",
+    )
+    .await;
+    run(&app, block("sql", "alter id type")).await;
+    assert_no_problem(&config).await;
+    run(&holder, writes).await;
+    assert_eq!(code(&holder, "update events set id = 2").await, "FN002");
+}
+
+const MANAGE: &str = r#"#!/usr/bin/env python
+import os
+import sys
+from django.core.management import execute_from_command_line
+os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
+execute_from_command_line(sys.argv)
+"#;
+
+const SETTINGS: &str = r#"import os
+INSTALLED_APPS = ["store"]
+DATABASES = {
+    "default": {"ENGINE": "django.db.backends.postgresql", "NAME": os.environ["PGDATABASE"]},
+}
+"#;
+
+/// Adopts `orders`, adds a column, fills it in Python and by a default, and widens the key.
+const DJANGO_MIGRATION: &str = r#"from django.db import migrations, models
+def fill(apps, editor):
+    apps.get_model("store", "Order").objects.update(v="django")
+class Migration(migrations.Migration):
+    operations = [
+        migrations.SeparateDatabaseAndState(state_operations=[migrations.CreateModel(
+            "Order",
+            [("id", models.IntegerField(primary_key=True)), ("v", models.TextField())],
+            {"db_table": "orders"})]),
+        migrations.AddField("Order", "note", models.TextField(null=True)),
+        migrations.RunPython(fill),
+        migrations.AlterField("Order", "note", models.TextField(default="none")),
+        migrations.AlterField("Order", "id", models.BigIntegerField(primary_key=True)),
+    ]
+"#;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "installs packages from PyPI"]
+async fn django_and_yoyo_migrate_under_the_lock() {
+    let site = Site::new().await;
+    let prepare = format!(
+        "cd '{}'; python3 -m venv .; bin/pip install -q Django==5.2.20 'psycopg[binary]==3.3.10' \
+         yoyo-migrations==9.0.0",
+        outputs("migrations").display()
+    );
+    site.run(&prepare).unwrap();
+    site.write("manage.py", MANAGE);
+    site.write(
+        "settings.py",
+        &format!("{SETTINGS}{}", block("python", "LOCKD_TICKET")),
+    );
+    site.write("store/__init__.py", "");
+    site.write("store/models.py", "");
+    site.write("store/migrations/__init__.py", "");
+    site.write("store/migrations/0001_note.py", DJANGO_MIGRATION);
+    let refusal = site.run("./manage.py migrate").unwrap_err();
+    assert!(refusal.contains("needs the ticket of lock"), "{refusal}");
+    site.run(block("sh", "manage.py")).unwrap();
+    assert_eq!(site.bed.value("orders").await, "django");
+    site.run("./manage.py migrate store zero --fake").unwrap();
+    run(&site.bed.admin().await, "alter table orders drop note").await;
+    site.run("lockd lock migrate stock/migrate -- ./manage.py migrate")
+        .unwrap();
+
+    site.write("migrations/0001.sql", "update orders set v = 'yoyo';");
+    site.run(block("sh", "yoyo")).unwrap();
+    assert_eq!(site.bed.value("orders").await, "yoyo");
+}

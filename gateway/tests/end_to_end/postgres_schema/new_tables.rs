@@ -1,0 +1,179 @@
+//! Partitions, tenants and rebuilt tables are guarded without another `gateway install`.
+
+use std::process::Command;
+use std::sync::Arc;
+
+use gateway::postgres::check::check;
+use gateway::postgres::install::install;
+use gateway::postgres::uninstall::uninstall;
+
+use super::{assert_no_problem, code, installed, parsed, rule, run, text_with, write_config};
+use crate::common::{Bed, connect, show, start_gateway, start_server};
+
+const TABLES: &str = "
+    create table events (day int, id int) partition by list (day);
+    create table events_1 partition of events for values in (1);
+    create table notes (day int, id int);
+    create schema tenant_1 create table orders (day int, id int)";
+
+/// Statements that add a table, and its name. Each table takes the row `(2, 7)` unless it is full.
+const ADDED: [(&str, &str); 7] = [
+    (
+        "create table events_2 partition of events for values in (2) partition by list (id);
+         create table events_2_7 partition of events_2 for values in (7)",
+        "events_2_7",
+    ),
+    // As pg_partman does it.
+    (
+        "drop table events_2; create table events_b (like events including all);
+         alter table events attach partition events_b for values in (2)",
+        "events_b",
+    ),
+    ("create table notes_2 () inherits (notes)", "notes_2"),
+    (
+        "create schema tenant_2; create table tenant_2.orders (day int, id int)",
+        "tenant_2.orders",
+    ),
+    (
+        "create schema tenant_3 create table orders (day int, id int)",
+        "tenant_3.orders",
+    ),
+    (
+        "create schema draft; create table draft.orders as table notes;
+         alter schema draft rename to tenant_4",
+        "tenant_4.orders",
+    ),
+    (
+        "create table tenant_1.rebuilt (day int, id int); drop table tenant_1.orders;
+         alter table tenant_1.rebuilt rename to orders",
+        "tenant_1.orders",
+    ),
+];
+
+fn rules() -> String {
+    let rules = [
+        rule("events", "things/{id}"),
+        rule("notes", "things/%"),
+        rule("tenant_*.orders", "things/{id}"),
+    ];
+    rules.concat()
+}
+
+/// Lets `app` create tables, as the job that adds partitions does.
+async fn create_tables(bed: &Bed) {
+    let grant = format!("grant create on database {} to app", bed.database);
+    run(&bed.admin().await, &grant).await;
+    run(&bed.bypass().await, TABLES).await;
+}
+
+#[tokio::test]
+async fn the_event_trigger_guards_new_tables_at_once() {
+    let bed = Bed::new().await;
+    create_tables(&bed).await;
+    let config = installed(&bed, &rules()).await;
+    let gateway = bed.gateway().await;
+    let (job, holder) = (bed.bypass().await, bed.app(&gateway).await);
+    run(&holder, &show(&[("things/7", 5)])).await;
+    for (add, table) in ADDED {
+        let write = format!("insert into {table} values (2, 7)");
+        assert_eq!(code(&job, &format!("{add}; {write}")).await, "FN002");
+        run(&job, add).await;
+        assert_eq!(code(&job, &write).await, "FN002", "{table}");
+        run(&holder, &write).await;
+    }
+    let swap = "alter table notes rename to notes_old; create table notes (day int, id int)";
+    run(&job, swap).await;
+    assert_eq!(code(&job, "delete from notes").await, "FN002");
+    run(&job, "drop schema tenant_2 cascade").await;
+    assert_no_problem(&config).await;
+
+    run(
+        &bed.admin().await,
+        "select fence.unguard('tenant_*.orders')",
+    )
+    .await;
+    let free = "create schema tenant_5 create table orders (id int);
+        insert into tenant_5.orders values (1); insert into tenant_1.orders values (1, 1);
+        create schema tenants create table orders (id int); insert into tenants.orders values (1)";
+    run(&job, free).await;
+}
+
+#[tokio::test]
+async fn a_function_guards_new_tables_on_hosted_servers() {
+    let bed = Bed::on(Arc::new(start_server())).await;
+    let superuser = bed.server.url("postgres", &bed.database);
+    uninstall(&bed.postgres(), Some(&superuser)).await.unwrap();
+    create_tables(&bed).await;
+    let boss = format!(
+        "create role boss login createrole in role app;
+         grant create on database {} to boss;
+         grant pg_signal_backend, pg_read_all_stats to boss with admin option",
+        bed.database
+    );
+    run(&bed.admin().await, &boss).await;
+    let text = text_with(&bed, &rules());
+    let (config, boss) = (parsed(&bed, &text), bed.server.url("boss", &bed.database));
+    let notes = install(&config, Some(&boss)).await.unwrap();
+    let remedy = notes
+        .iter()
+        .find(|note| note.what.starts_with("no event trigger"));
+    let guard = remedy.unwrap().remedy.as_deref().unwrap();
+    let grant = "grant usage on schema fence to app;
+        grant execute on function fence.guard_new_tables to app";
+    run(&connect(&boss).await, grant).await;
+    let job = bed.bypass().await;
+    for (add, table) in ADDED {
+        run(&job, &format!("{add}; {guard}")).await;
+        let write = format!("insert into {table} values (2, 7)");
+        assert_eq!(code(&job, &write).await, "FN002", "{table}");
+    }
+    assert_no_problem(&config).await;
+
+    // A job that does not call it: `check` reports the tables, and a gateway guards them.
+    let forgotten = "create table events_3 partition of events for values in (3);
+        create schema tenant_5 create table orders (id int)";
+    run(&job, forgotten).await;
+    let found = check(&config).await.unwrap();
+    assert!(
+        found[0]
+            .what
+            .starts_with("tenant_5.orders is not under guard")
+    );
+    assert!(
+        found[1]
+            .what
+            .starts_with("public.events_3 is not under guard")
+    );
+    let _gateway = start_gateway(&write_config(&bed, &text));
+    assert_no_problem(&config).await;
+    assert_eq!(
+        code(&job, "insert into events_3 values (3, 7)").await,
+        "FN002"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dump_of_guarded_tables_can_be_restored() {
+    let bed = Bed::new().await;
+    create_tables(&bed).await;
+    let job = bed.bypass().await;
+    let rows = "insert into events values (1, 7); insert into tenant_1.orders values (1, 7)";
+    run(&job, rows).await;
+    let config = installed(&bed, &rules()).await;
+    let programs = lockd_servers::postgres::programs().unwrap();
+    let (url, file) = (
+        bed.server.url("postgres", &bed.database),
+        bed.dir.path().join("dump.sql"),
+    );
+    let mut dump = Command::new(programs.join("pg_dump"));
+    dump.args(["--table=events*", "--table=tenant_1.orders", &url, "--file"]);
+    assert!(dump.arg(&file).status().unwrap().success());
+    run(&job, "drop table events, tenant_1.orders").await;
+    let mut restore = Command::new(programs.join("psql"));
+    restore.args(["-X", "--set=ON_ERROR_STOP=1", &url, "--file"]);
+    let said = restore.arg(&file).output().unwrap();
+    assert!(said.status.success(), "{said:?}");
+    assert_no_problem(&config).await;
+    let both = "select from events, tenant_1.orders";
+    assert_eq!(job.query(both, &[]).await.unwrap().len(), 1);
+}
