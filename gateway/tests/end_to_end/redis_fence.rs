@@ -272,16 +272,14 @@ async fn a_ticket_is_taken_where_it_can_be_and_refused_in_its_place_where_not() 
     // The gateway sends ECHO behind the blocked command, and later an unknown command as well.
     let mut root = bed.root().await;
     let text_of_echo = "0".repeat(32);
-    let both = [
-        command(&["ECHO", &text_of_echo]),
-        command(&[&format!("FENCE-{text_of_echo}")]),
-    ];
-    let queued = format!(" qbuf={} ", both.concat().len());
+    let echo = command(&["ECHO", &text_of_echo]).len();
+    let unknown = command(&[&format!("FENCE-{text_of_echo}")]).len();
+    // Valkey 9 takes ECHO out of the query buffer if it arrives together with BLPOP.
+    let queued = [echo + unknown, unknown].map(|bytes| format!(" qbuf={bytes} "));
     until(async || {
         let clients = root.ask(&["CLIENT", "LIST"]).await;
-        clients
-            .lines()
-            .any(|line| line.contains("cmd=blpop") && line.contains(&queued))
+        let mut blocked = clients.lines().filter(|line| line.contains("cmd=blpop"));
+        blocked.any(|line| queued.iter().any(|bytes| line.contains(bytes)))
     })
     .await;
     root.ask(&["RPUSH", "free:q", "x"]).await;
