@@ -27,9 +27,11 @@ use crate::authority::{
 };
 use crate::identities::unusable;
 use crate::init::{InitError, NEWEST_NODE_FILE, TICKET_KEY_FILE, to_toml};
-use crate::restore::credentials::{RETIRED_KEYS_FILE, check_cell_directory};
+use crate::register;
+use crate::restore::credentials::check_cell_directory;
 use crate::server::config::NodeConfig;
 use crate::server::{ServeError, addresses, store};
+use crate::ticket_keys::RETIRED_KEYS_FILE;
 
 /// Version of the directory, which `backup.toml` names.
 const VERSION: u32 = 1;
@@ -313,7 +315,7 @@ fn copy_keys(config: &NodeConfig, cell: Option<&Path>, dir: &Path) -> Result<(),
     for name in CELL_RECORDS.iter().filter(|name| cell.join(name).exists()) {
         copy(&cell.join(name), records.join(name))?;
     }
-    Ok(())
+    Ok(register::merge(cell, &records)?)
 }
 
 fn make_directory(path: &Path) -> Result<(), BackupError> {

@@ -26,8 +26,10 @@ use crate::identities::{CLIENT_FILE, replace, unusable};
 use crate::init::{
     CellLayout, Founding, InitError, InitOptions, found, newest_prepared, note_newest, to_toml,
 };
+use crate::register;
 use crate::server::config::NodeConfig;
-use credentials::{Credentials, RETIRED_KEYS_FILE};
+use crate::ticket_keys::RETIRED_KEYS_FILE;
+use credentials::Credentials;
 
 /// Epochs that are left out if the lost cell is ahead of the time.
 const EPOCHS_SKIPPED: u32 = 1 << 16;
@@ -204,6 +206,9 @@ impl Restore {
             predecessor: None,
         };
         let layout = found(dir, &init, &founding)?;
+        for source in &credentials.sources {
+            register::merge(source, dir)?;
+        }
         let retired = credentials.retired_keys.iter();
         let retired: String = retired.flat_map(|key| [key.as_str(), "\n"]).collect();
         replace(&dir.join(RETIRED_KEYS_FILE), &retired)?;

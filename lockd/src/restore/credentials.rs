@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use lockd_client::{Cells, files};
+use lockd_client::files;
 use lockd_protocol::CellId;
 use lockd_protocol::ticket::Signer;
 use rcgen::{KeyPair, PublicKeyData as _, RevokedCertParams};
@@ -19,12 +19,11 @@ use crate::authority::{
     AUTHORITY_FILE, AUTHORITY_KEY_FILE, Authority, REVOKED_FILE, authority_name, hex, read,
 };
 use crate::backup::{BackupError, NODE_CERTIFICATE_FILE, cell_copy_in, keys_in};
-use crate::identities::{CLIENT_FILE, Revocations, unusable};
+use crate::cell_directory::cell_id;
+use crate::identities::{Revocations, unusable};
 use crate::init::{InitError, TICKET_KEY_FILE};
 use crate::server::decode_hex;
-
-/// The public halves of replaced ticket keys, one for each line, in the cell's directory.
-pub(crate) const RETIRED_KEYS_FILE: &str = "retired-keys";
+use crate::ticket_keys::RETIRED_KEYS_FILE;
 
 /// The last line of each list in a PEM file.
 const LIST_END: &str = "-----END X509 CRL-----";
@@ -93,10 +92,9 @@ impl Credentials {
 pub(crate) fn check_cell_directory(dir: &Path, cell: CellId) -> Result<(), InitError> {
     let path = dir.join(AUTHORITY_FILE);
     let authorities = certificates(&path, cell)?;
-    let operator = || Cells::load_own(dir.join("operator").join(CLIENT_FILE));
     let Some(authority) = authorities.iter().find(|it| it.is_of_cell) else {
         // The user's own authority may have taken the place of the cell's.
-        return match operator().is_ok_and(|operator| operator.cell == cell) {
+        return match cell_id(dir).is_ok_and(|id| id == cell) {
             true => Ok(()),
             false => Err(unusable(
                 &path,

@@ -66,6 +66,7 @@ fn revocations_of_backup_and_directory_are_united() {
     succeed(&nodes, "client revoke safe second");
     succeed(&nodes, BACK_UP);
     succeed(&nodes, "restore backup new --cell safe --without-locks");
+    assert!(read(&nodes, "new/issued.toml").contains("\"third\""));
     nodes.start_at(&at(&nodes, "new/node-101"), 101);
     let clients = &nodes.layout.clients;
     wait_until("the third client is served", || is_granted(&clients[2]));
