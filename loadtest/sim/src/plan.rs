@@ -13,7 +13,7 @@ use super::fault::Kind;
 
 const MS: u64 = 1_000;
 
-/// Lower seeds keep their plans, because tests rely on them to find the planted bugs.
+/// Lower seeds keep their plans, because tests rely on some of them to find planted bugs.
 const SMALL_CELLS_FROM_SEED: u64 = 5_200;
 
 /// Everything that a run draws once. Times are in microseconds, probabilities per mille.

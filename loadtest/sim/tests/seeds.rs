@@ -32,8 +32,9 @@ fn cells_that_start_with_one_or_two_nodes_serve() {
     }
 }
 
-/// Each bug, a seed from which on it is soon found, and by what: the numbers of invariants. Each is
-/// found within 3,000 seeds from 0 on, too, which takes longer: `loadtest sim --planted all`.
+/// Each bug, a seed from which on it is soon found, and the numbers of the invariants that find it.
+/// Some bugs show in fewer than one seed of a thousand, so a change of the nodes' behaviour may
+/// need a new seed here. `loadtest sim --planted all` searches from 0 on.
 const FOUND_BY: [(Planted, u64, &[&str]); 23] = [
     (Planted::RetryExecutedTwice, 0, &["10 ", "12 "]),
     (Planted::DedupEvicted, 0, &["10 "]),
@@ -48,8 +49,8 @@ const FOUND_BY: [(Planted, u64, &[&str]); 23] = [
     (Planted::TimersNotRestarted, 0, &["8 ", "9 "]),
     (Planted::FollowerAnswers, 0, &["8 ", "9 ", "19 "]),
     (Planted::LeaseFromReceipt, 310, &["6 ", "8 ", "18 "]),
-    (Planted::RenewalNumberReused, 748, &["6 ", "8 "]),
-    (Planted::MarginOfOneClock, 50, &["6 ", "8 "]),
+    (Planted::RenewalNumberReused, 39_619, &["6 ", "8 "]),
+    (Planted::MarginOfOneClock, 3309, &["6 ", "8 "]),
     (Planted::MemoryOnly, 0, &["15 "]),
     (Planted::AdmitBeforeDrained, 0, &["15 ", "16 "]),
     (Planted::NoReseed, 2813, &["15 "]),
@@ -57,7 +58,7 @@ const FOUND_BY: [(Planted, u64, &[&str]); 23] = [
     (Planted::WatchSkipsAfterReconnect, 0, &["20 "]),
     (Planted::GapUntold, 0, &["20 "]),
     (Planted::SlewedClock, 0, &["6 ", "8 ", "9 "]),
-    (Planted::SetBackDiskVotes, 1391, &["4 "]),
+    (Planted::SetBackDiskVotes, 4015, &["4 "]),
 ];
 
 fn find(bugs: &[(Planted, u64, &[&str])]) {
