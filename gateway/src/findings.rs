@@ -44,7 +44,8 @@ impl Finding {
         }
     }
 
-    /// Marks a problem that cannot let a stale write through. The gateway logs it and keeps serving.
+    /// Marks a problem that cannot let a stale write through. The gateway logs it and keeps
+    /// serving.
     #[must_use]
     pub fn harmless(mut self) -> Finding {
         self.opens = false;

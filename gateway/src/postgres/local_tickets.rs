@@ -4,13 +4,13 @@
 //! The gateway admits the tickets as in transaction mode, on its own connection, and holds the
 //! message until that admission is committed. It then forwards the client's own statement with the
 //! passes as the value of `fence.ticket`, where the trigger reads them. The server therefore ends
-//! the tickets exactly as it ends any local setting: at commit, at rollback, and at a rollback to an
-//! earlier savepoint. Safety does not depend on the gateway's view of the transaction.
+//! the tickets exactly as it ends any local setting: at commit, at rollback, and at a rollback to
+//! an earlier savepoint. Safety does not depend on the gateway's view of the transaction.
 //!
 //! Parsing a `SELECT` takes the snapshot of a `REPEATABLE READ` transaction, and many drivers wait
-//! for the description of a statement before they send its parameters. A snapshot that is older than
-//! the admission could miss the previous holder's last writes. So the gateway answers Parse and
-//! Describe of these statements itself, and sends the Parse to the server with each Bind.
+//! for the description of a statement before they send its parameters. A snapshot that is older
+//! than the admission could miss the previous holder's last writes. So the gateway answers Parse
+//! and Describe of these statements itself, and sends the Parse to the server with each Bind.
 
 use std::ops::Range;
 
@@ -20,7 +20,8 @@ use super::statement::local::{self, Argument, Statement, TEXT_OID};
 /// The value of `fence.ticket` in a transaction without tickets.
 pub(super) const NO_PASSES: &str = "{}";
 
-/// A prepared statement that may present tickets. The server does not have it before its first Bind.
+/// A prepared statement that may present tickets. The server does not have it before its first
+/// Bind.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Deferred {
     pub(super) name: Vec<u8>,
@@ -146,8 +147,8 @@ impl Presentation {
 
     /// Builds the start of the message with `passes` in place of the tickets, in their order.
     ///
-    /// Only for a Query: `prefix` goes in front of the text, and `refusal` replaces the statement of
-    /// the first tickets that have no passes.
+    /// Only for a Query: `prefix` goes in front of the text, and `refusal` replaces the statement
+    /// of the first tickets that have no passes.
     pub(super) fn rewrite(
         &self,
         passes: &[String],
@@ -188,7 +189,8 @@ impl Presentation {
     }
 }
 
-/// Returns the assignments to `fence.ticket`. `values` are the positions of the parameters in `bind`.
+/// Returns the assignments to `fence.ticket`. `values` are the positions of the parameters in
+/// `bind`.
 fn presented(statements: &[Statement], bind: &[u8], values: &[Range<usize>]) -> Vec<Presented> {
     let resolve = |argument: &Argument| match argument {
         Argument::Literal(value, range) => Some((value.clone(), Source::Literal(range.clone()))),

@@ -61,8 +61,8 @@ impl PreparedStatements {
         }
     }
 
-    /// Forgets the statements that SQL commands in `text` drop. Session tickets stay: if the command
-    /// failed, a later Bind would otherwise leave the session under its previous tickets.
+    /// Forgets the statements that SQL commands in `text` drop. Session tickets stay: if the
+    /// command failed, a later Bind would otherwise leave the session under its previous tickets.
     pub(super) fn deallocate(&mut self, text: &[u8]) {
         if self.0.is_empty() {
             return;

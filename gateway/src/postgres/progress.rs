@@ -1,8 +1,8 @@
 //! Follows a session's transaction through the server's command tags, also within a pipeline, where
 //! no `ReadyForQuery` reports it. No I/O.
 //!
-//! Safety does not depend on this module. A wrong guess causes a refusal, or lets the trigger report
-//! an error that the gateway could have reported earlier.
+//! Safety does not depend on this module. A wrong guess causes a refusal, or lets the trigger
+//! report an error that the gateway could have reported earlier.
 
 use super::idle::Transaction;
 use super::statement::control::Control;

@@ -235,7 +235,8 @@ impl Relay {
     }
 }
 
-/// Builds the messages that run a statement of the gateway's own. Each has one answer, besides rows.
+/// Builds the messages that run a statement of the gateway's own. Each has one answer, besides
+/// rows.
 pub(super) fn own_statement(statement: &str) -> [Vec<u8>; 6] {
     [
         // Left over from one that was cancelled, perhaps.

@@ -5,8 +5,8 @@
 //! SELECT set_config(name, value, is_local) [ [ AS ] alias ] [, ...]
 //! ```
 //!
-//! An argument is a literal or a parameter, with an optional cast. The grammar is narrow on purpose:
-//! the gateway must be able to describe these statements without asking the server.
+//! An argument is a literal or a parameter, with an optional cast. The grammar is narrow on
+//! purpose: the gateway must be able to describe these statements without asking the server.
 
 use std::ops::Range;
 
