@@ -41,8 +41,7 @@ use crate::limits::LANES_MAX;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
-/// A rule that tests take out, to see that they would notice.
-#[doc(hidden)]
+/// A safety rule of the order. The model switches each one off, and must then find a stale write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Rule {
     /// No request is admitted while a write under a lower token is unanswered.
@@ -158,6 +157,7 @@ pub struct Order {
     rest: End,
     settle: Option<Duration>,
     lanes_max: usize,
+    #[cfg(feature = "sim")]
     without: Option<Rule>,
 }
 
@@ -175,18 +175,29 @@ impl Order {
             rest: End::Never,
             settle,
             lanes_max: LANES_MAX,
+            #[cfg(feature = "sim")]
             without: None,
         };
         order.rest = order.end(now);
         order
     }
 
-    /// The same without one of its rules, for tests.
-    #[doc(hidden)]
+    /// Switches a rule off.
+    #[cfg(feature = "sim")]
     #[must_use]
     pub fn without(mut self, rule: Option<Rule>) -> Order {
         self.without = rule;
         self
+    }
+
+    #[cfg(feature = "sim")]
+    fn follows(&self, rule: Rule) -> bool {
+        self.without != Some(rule)
+    }
+
+    #[cfg(not(feature = "sim"))]
+    fn follows(&self, _: Rule) -> bool {
+        true
     }
 
     /// The same with room for so many lanes.
@@ -248,7 +259,7 @@ impl Order {
                         });
                     }
                 }
-                None if shown.token <= self.horizon && self.without != Some(Rule::Ask) => {
+                None if shown.token <= self.horizon && self.follows(Rule::Ask) => {
                     unknown.get_or_insert(shown);
                 }
                 None => {}
@@ -289,7 +300,7 @@ impl Order {
             self.lanes.remove(lock);
             self.horizon = self.horizon.max(*mark);
         }
-        if self.without != Some(Rule::Era) {
+        if self.follows(Rule::Era) {
             self.era = Era(self.era.0 + i64::from(!idle.is_empty()));
         }
         self.lanes.len() + new <= self.lanes_max
@@ -305,13 +316,13 @@ impl Order {
     /// What keeps these tickets out although they are current, if it ends only with time.
     #[must_use]
     pub fn quarantine(&self, set: &TicketSet, now: Duration) -> Option<Quarantine> {
-        if !self.rest.is_over(now) && self.without != Some(Rule::Rest) {
+        if !self.rest.is_over(now) && self.follows(Rule::Rest) {
             return Some(Quarantine {
                 write: None,
                 until: self.rest.time(),
             });
         }
-        if self.without == Some(Rule::Doubt) {
+        if !self.follows(Rule::Doubt) {
             return None;
         }
         set.tickets().iter().find_map(|shown| {
@@ -328,7 +339,7 @@ impl Order {
             let lane = self.lanes.get(&shown.lock);
             lane.is_some_and(|lane| lane.has_unanswered_below(shown.token))
         };
-        self.without != Some(Rule::Drain) && set.tickets().iter().any(busy)
+        self.follows(Rule::Drain) && set.tickets().iter().any(busy)
     }
 
     /// The cell has said, to a question put in this era, that it grants this ticket. An answer of

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use crate::admission::{self, Fence};
 use crate::cell::{Cell, Hold};
 use crate::fence::admission::{Admitted, Era};
-use crate::fence::order::{Order, Quarantine, RequestId, Rule, Verdict};
+use crate::fence::order::{Order, Quarantine, RequestId, Verdict};
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{Shown, TicketSet};
 use crate::limits::STANDBY_RETRY_SECONDS;
@@ -26,7 +26,6 @@ pub(super) struct Lanes {
     begun: Instant,
     settle: Option<Duration>,
     admission_timeout: Duration,
-    without: Option<Rule>,
     next: AtomicU64,
     telemetry: Arc<Telemetry>,
 }
@@ -94,7 +93,6 @@ impl Lanes {
     pub(super) fn new(
         settle: Option<Duration>,
         admission_timeout: Duration,
-        without: Option<Rule>,
         telemetry: Arc<Telemetry>,
     ) -> Lanes {
         Lanes {
@@ -103,7 +101,6 @@ impl Lanes {
             begun: Instant::now(),
             settle,
             admission_timeout,
-            without,
             next: AtomicU64::new(1),
             telemetry,
         }
@@ -129,7 +126,7 @@ impl Lanes {
         let order = Order::begin(Era(state.era), hold.token(), self.settle, self.now());
         state.active = Some(Active {
             hold,
-            order: order.without(self.without),
+            order,
             ended: watch::Sender::new(()),
         });
         self.telemetry.figures.active.set(1);

@@ -26,7 +26,6 @@ use self::upstream::Target;
 use crate::cell::Cell;
 use crate::config::{Config, HttpConfig};
 use crate::eager::Epochs;
-use crate::fence::order::Rule;
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{Shown, TicketSet};
 use crate::limits::FENCES_LISTED_MAX;
@@ -94,23 +93,8 @@ impl Gateway {
         tickets: impl Into<Tickets>,
         cell: Arc<dyn Cell>,
     ) -> Result<Gateway, MakeError> {
-        Gateway::without(config, http, tickets, cell, None)
-    }
-
-    /// The same without one of the rules of the order, for tests.
-    ///
-    /// # Errors
-    /// As [`Gateway::new`].
-    #[doc(hidden)]
-    pub fn without(
-        config: &Config,
-        http: &HttpConfig,
-        tickets: impl Into<Tickets>,
-        cell: Arc<dyn Cell>,
-        rule: Option<Rule>,
-    ) -> Result<Gateway, MakeError> {
         let telemetry = Telemetry::new("http", config.policy, http.rules.in_words());
-        let lanes = Lanes::new(http.settle, config.admission_timeout, rule, telemetry);
+        let lanes = Lanes::new(http.settle, config.admission_timeout, telemetry);
         let gateway = Gateway::with(config, http, tickets.into(), cell, Arc::new(lanes))?;
         let control = http.control.as_deref().map(control::Control::bind);
         let duties = Some(Duties {

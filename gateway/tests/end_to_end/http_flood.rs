@@ -1,6 +1,6 @@
 //! Writers under an old token, pipelining, uploading slowly and breaking off, in front of a real
 //! nginx with WebDAV, while a newer token is admitted. Nothing of theirs may take effect once the
-//! new holder has been admitted. The same flood against an order with one rule taken out has to
+//! new holder has been admitted. The same flood with a new holder that skips the drain has to
 //! find such writes, or it would prove nothing.
 
 use std::net::SocketAddr;
@@ -9,12 +9,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use gateway::fence::order::Rule;
 use lockd_servers::nginx;
 
 use crate::common::flood::length;
 use crate::common::http::{HttpBed, Raw, call_until_ready, request};
-use crate::common::{Running, ticket};
+use crate::common::{Running, ticket, until};
 
 /// Writes tried in an ordinary run, at least.
 const ATTEMPTS: u64 = 2_000;
@@ -116,14 +115,16 @@ fn content(file: &PathBuf) -> String {
 }
 
 /// One handover: old writers, a new holder, and a look at what is there from then on.
-async fn round(gateway: &Running, file: &PathBuf, tally: &mut Tally) {
+/// With `bypass`, the new holder writes to that server as soon as the gateway refuses the old
+/// token.
+async fn round(gateway: &Running, bypass: Option<SocketAddr>, file: &PathBuf, tally: &mut Tally) {
     let token = 100 + 2 * tally.rounds;
     tally.rounds += 1;
     let flood = Arc::new(Flood {
         gateway: gateway.address,
         token,
         stop: AtomicBool::new(false),
-        breaks_off: tally.rounds.is_multiple_of(BREAKING_OFF),
+        breaks_off: bypass.is_none() && tally.rounds.is_multiple_of(BREAKING_OFF),
         tried: AtomicU64::new(0),
         done: AtomicU64::new(0),
         refused: AtomicU64::new(0),
@@ -146,7 +147,15 @@ async fn round(gateway: &Running, file: &PathBuf, tally: &mut Tally) {
     }
     let begun = Instant::now();
     let (new, body) = (ticket(LOCK, token + 1), format!("new {}", token + 1));
-    let reply = call_until_ready(gateway.address, "PUT", PATH, &new, &body).await;
+    if bypass.is_some() {
+        let (address, new) = (gateway.address, new.clone());
+        writers.push(tokio::spawn(async move {
+            call_until_ready(address, "GET", PATH, &new, "").await;
+        }));
+        until(async || flood.refused.load(Ordering::Relaxed) > 0).await;
+    }
+    let address = bypass.unwrap_or(gateway.address);
+    let reply = call_until_ready(address, "PUT", PATH, &new, &body).await;
     assert!(
         (200..300).contains(&reply.status),
         "the valid holder was refused: {reply:?}"
@@ -178,18 +187,18 @@ async fn round(gateway: &Running, file: &PathBuf, tally: &mut Tally) {
 }
 
 /// Runs rounds until so many writes have been tried, or one that is stale has taken effect.
-async fn flood(rule: Option<Rule>, attempts: u64, rounds: u64) -> Tally {
+async fn flood(skips_drain: bool, attempts: u64, rounds: u64) -> Tally {
     let server = nginx::start().unwrap_or_else(|error| panic!("{error}"));
     let address = SocketAddr::from(([127, 0, 0, 1], server.port()));
     let bed = HttpBed::before(address).with("settle = \"2s\"");
-    let gateway = bed.gateway_without(rule).await;
+    let gateway = bed.gateway().await;
     let file = nginx::files(&server).join("orders/1");
     let mut tally = Tally::default();
     while tally.stale == 0
         && tally.rounds < rounds
         && (tally.rounds < ROUNDS_MIN || tally.tried < attempts)
     {
-        round(&gateway, &file, &mut tally).await;
+        round(&gateway, skips_drain.then_some(address), &file, &mut tally).await;
     }
     tally
 }
@@ -197,7 +206,7 @@ async fn flood(rule: Option<Rule>, attempts: u64, rounds: u64) -> Tally {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_below_a_token_takes_effect_once_it_is_admitted() {
     let attempts = length(ATTEMPTS);
-    let tally = flood(None, attempts, u64::MAX).await;
+    let tally = flood(false, attempts, u64::MAX).await;
     eprintln!("{tally:?}");
     assert_eq!(tally.stale, 0);
     assert!(tally.tried >= attempts && tally.refused > 0, "{tally:?}");
@@ -205,7 +214,7 @@ async fn nothing_below_a_token_takes_effect_once_it_is_admitted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_the_drain_the_flood_finds_stale_writes() {
-    let tally = flood(Some(Rule::Drain), u64::MAX, BROKEN_ROUNDS).await;
+    let tally = flood(true, u64::MAX, BROKEN_ROUNDS).await;
     eprintln!("without the drain: {tally:?}");
     assert!(tally.stale > 0);
 }

@@ -169,8 +169,7 @@ async fn an_answer_that_is_given_up_breaks_off_at_the_client_as_well() {
 
 #[tokio::test]
 async fn without_the_quarantine_a_late_write_lands_behind_a_newer_one() {
-    use gateway::fence::order::Rule;
-    let outcome = |rule: Option<Rule>| async move {
+    let outcome = |settle: &'static str, waits: bool| async move {
         let late = Arc::new(Notify::new());
         let of_server = Arc::clone(&late);
         let origin = Origin::start(move |first| match first {
@@ -178,25 +177,27 @@ async fn without_the_quarantine_a_late_write_lands_behind_a_newer_one() {
             _ => Act::Answer(200),
         });
         let origin = origin.await;
-        let bed = HttpBed::before(origin.address).with("settle = \"3s\"");
-        let gateway = bed.gateway_without(rule).await;
+        let bed = HttpBed::before(origin.address).with(settle);
+        let gateway = bed.gateway().await;
         ready(&gateway).await;
         let old = ticket("orders/1", 100);
         call(gateway.address, "PUT", "/orders/1", Some(&old), "old").await;
-        let first = newer(&gateway, 101).await;
-        late.notify_one();
         let new = ticket("orders/1", 101);
+        let first = match waits {
+            true => call_until_ready(gateway.address, "PUT", "/orders/1/new", &new, "new").await,
+            false => newer(&gateway, 101).await,
+        };
+        late.notify_one();
         call_until_ready(gateway.address, "PUT", "/orders/1/new", &new, "new").await;
-        while !origin.effects().contains(&"old".to_owned()) {
-            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
-        }
+        crate::common::until(async || origin.effects().contains(&"old".to_owned())).await;
         (first.status, origin.effects())
     };
     assert_eq!(
-        outcome(None).await,
+        outcome("settle = \"3s\"", false).await,
         (503, vec!["old".to_owned(), "new".to_owned()])
     );
-    let (status, effects) = outcome(Some(Rule::Doubt)).await;
+    // This quarantine is over before the late write lands.
+    let (status, effects) = outcome("settle = \"1s\"", true).await;
     assert_eq!((status, effects[0].as_str()), (200, "new"), "{effects:?}");
 }
 

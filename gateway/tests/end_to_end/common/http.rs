@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use gateway::cell::StaticCell;
 use gateway::config::{Config, Upstream};
-use gateway::fence::order::Rule;
 use gateway::http::Gateway;
 use lockd_protocol::types::Token;
 use tempfile::TempDir;
@@ -77,17 +76,12 @@ impl HttpBed {
     }
 
     pub async fn gateway(&self) -> Running {
-        self.gateway_without(None).await
-    }
-
-    /// A gateway in this process that leaves out a rule.
-    pub async fn gateway_without(&self, rule: Option<Rule>) -> Running {
         let config = Config::load(&self.config_file()).unwrap();
         let Upstream::Http(http) = &config.upstream else {
             panic!("not HTTP")
         };
         let cell = Arc::new(self.cell.clone());
-        let gateway = Gateway::without(&config, http, verifier(), cell, rule).unwrap();
+        let gateway = Gateway::new(&config, http, verifier(), cell).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let task = tokio::spawn(Arc::new(gateway).serve(listener));
