@@ -5,6 +5,8 @@ use std::process::ExitCode;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+const _: () = lockd::refuse_planted_bugs();
+
 fn main() -> ExitCode {
     gateway::cli::run(std::env::args_os())
 }

@@ -8,9 +8,10 @@ pub mod servers;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use crate::demo::upstream::{Upstream, UpstreamChoice};
+use lockd_demo::keeper::{KeepOptions, Kept};
+use lockd_demo::story::upstream::{Upstream, UpstreamChoice};
+
 use crate::driver::{Start, etcd, mariadb, postgres, zookeeper};
-use crate::keeper::{KeepOptions, Kept};
 use crate::machine::environment;
 use crate::run::report::Report;
 use crate::run::round::{self, Setup, Stage};

@@ -29,11 +29,11 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum as _;
+use lockd_demo::names::Named as _;
+use lockd_demo::story::upstream::UpstreamChoice;
+use lockd_demo::terminal::print_line;
 
-use crate::demo::upstream::UpstreamChoice;
-use crate::names::Named as _;
 use crate::oracle::Violation;
-use crate::terminal::print_line;
 use director::Director;
 use judge::judge;
 use network::Way;

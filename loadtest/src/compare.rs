@@ -11,9 +11,10 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
+use lockd_demo::keeper::Timeouts;
+
 use crate::bench::peer::{Chosen, Peer, Service};
 use crate::bench::{Bench, Running};
-use crate::keeper::Timeouts;
 use crate::machine;
 use crate::report::files::{self, Files, WriteError};
 use crate::run::CLIENTS_MAX;
@@ -296,9 +297,9 @@ pub async fn compare(arguments: &CompareArgs, program: &Path) -> Result<Comparis
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::keeper::Kept;
-    use crate::names::Named as _;
     use clap::Parser;
+    use lockd_demo::keeper::Kept;
+    use lockd_demo::names::Named as _;
 
     const GUIDE: &str = include_str!("../README.md");
 

@@ -15,13 +15,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::ValueEnum;
+use lockd_demo::cell::OwnCell;
+use lockd_demo::keeper::{KeepOptions, Keeper, Kept};
+use lockd_demo::names::Named as _;
+use lockd_demo::story::upstream::{GATEWAY_COMMAND, Starter};
 
 use crate::bench::servers::reason;
-use crate::cell::OwnCell;
-use crate::demo::upstream::{GATEWAY_COMMAND, Starter};
-use crate::keeper::{KeepOptions, Keeper, Kept};
 use crate::machine::{self, Machine};
-use crate::names::Named as _;
 use crate::run::report::several;
 use report::{Overhead, Row};
 use ticket::{LOCK, Ticket};

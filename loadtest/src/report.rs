@@ -12,8 +12,9 @@ pub mod threshold;
 
 use std::path::PathBuf;
 
+use lockd_demo::terminal::print_line;
+
 use crate::run::report::Report;
-use crate::terminal::print_line;
 use difference::{CannotCompare, Difference, Overview, Passed};
 use files::{Files, WriteError};
 use results::{ReadError, Results};

@@ -23,10 +23,11 @@ pub mod workload;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use lockd_demo::keeper::KeepOptions;
+
 use crate::bench::peer::{Peer, Service};
 use crate::bench::servers::Servers;
 use crate::bench::{Bench, Running};
-use crate::keeper::KeepOptions;
 use crate::machine::{self, SyncLatency};
 use crate::report::files::{self, Files, WriteError};
 use arrivals::RateArgs;

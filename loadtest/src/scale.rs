@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use lockd_client::protocol::client::Status;
 use lockd_client::{Client, ClientConfig, ConfigError, Wait, probe};
+use lockd_demo::cell::{CellError, OwnCell};
 use lockd_protocol::NodeId;
 use rustix::process::{Resource, getrlimit, setrlimit};
 
-use crate::cell::{CellError, OwnCell};
 use crate::machine::{self, Machine};
 use crate::report::files::{self, WriteError};
 use crate::run::spending::Meter;

@@ -32,3 +32,17 @@ pub mod server;
 pub mod supervisor;
 pub mod ticket_keys;
 pub mod validity;
+
+/// Stops the compilation of an optimised server that contains planted bugs. Cargo enables them when
+/// one command builds the server together with a simulator.
+///
+/// # Panics
+/// At compile time, in such a build.
+#[doc(hidden)]
+pub const fn refuse_planted_bugs() {
+    let has_bugs = paxos::HAS_PLANTED_BUGS || lockd_protocol::HAS_PLANTED_BUGS;
+    assert!(
+        cfg!(debug_assertions) || !has_bugs,
+        "this build contains planted bugs; build servers with a plain `cargo build --release`"
+    );
+}

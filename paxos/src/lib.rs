@@ -109,3 +109,7 @@ pub use types::{
     Ballot, CellId, ConfirmNumber, Entry, EntryKind, Epoch, Identity, Incarnation, LoadId, NodeId,
     PersistId, Slot, Time,
 };
+
+/// Whether this build contains the bugs that tests plant.
+#[doc(hidden)]
+pub const HAS_PLANTED_BUGS: bool = cfg!(feature = "sim");

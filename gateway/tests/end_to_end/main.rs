@@ -54,7 +54,6 @@ mod seen;
 mod several_cells;
 mod store;
 mod tickets;
-mod transaction_cost;
 mod transaction_fence;
 mod transaction_flood;
 mod transaction_leaks;

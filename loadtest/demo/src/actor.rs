@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
-use crate::demo::target::TargetError;
+use crate::story::target::TargetError;
 use crate::terminal::print_line;
 
 /// How long an actor may take to answer, unless it is to wait for something. The data may take
@@ -25,7 +25,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(25);
 /// What an actor is told to do.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Order {
+pub enum Order {
     /// Take the lock, waiting as long as it takes.
     Acquire,
     /// Look whether the lock is held.
@@ -40,7 +40,7 @@ pub(crate) enum Order {
 /// What an actor tells.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Answer {
+pub enum Answer {
     /// It is connected to the locks and to the record.
     Ready,
     /// It has the lock, under this token if there are any.
@@ -69,7 +69,8 @@ pub(crate) enum Answer {
 }
 
 /// What an application does with a lock and the record that it guards.
-pub(crate) trait Application {
+#[allow(async_fn_in_trait, reason = "actors run on one thread")]
+pub trait Application {
     /// Takes the lock. Returns its token, if it has one.
     async fn acquire(&mut self) -> Result<Option<u64>, String>;
 
@@ -88,7 +89,7 @@ pub(crate) trait Application {
 ///
 /// # Errors
 /// If it is told nothing, or something else.
-pub(crate) async fn told<T: DeserializeOwned>() -> Result<(T, mpsc::Receiver<String>), String> {
+pub async fn told<T: DeserializeOwned>() -> Result<(T, mpsc::Receiver<String>), String> {
     let mut orders = input_lines();
     let first = orders.recv().await;
     let first = first.ok_or("it was not told where to connect")?;
@@ -99,7 +100,7 @@ pub(crate) async fn told<T: DeserializeOwned>() -> Result<(T, mpsc::Receiver<Str
 ///
 /// # Errors
 /// What it did not understand.
-pub(crate) async fn perform(
+pub async fn perform(
     mut application: impl Application,
     mut orders: mpsc::Receiver<String>,
 ) -> Result<(), String> {
@@ -142,12 +143,12 @@ fn json(value: &impl Serialize) -> String {
 }
 
 /// The process of an application.
-pub(crate) struct Actor(Process);
+pub struct Actor(Process);
 
 impl Actor {
     /// Starts `program` with these arguments and this in its environment, and tells it something
     /// first. Does not wait until it is ready.
-    pub(crate) fn start<S: AsRef<OsStr>>(
+    pub fn start<S: AsRef<OsStr>>(
         name: &str,
         program: &Path,
         arguments: &[S],
@@ -161,21 +162,18 @@ impl Actor {
         Ok(Actor(process))
     }
 
-    pub(crate) fn process(&mut self) -> &mut Process {
+    pub fn process(&mut self) -> &mut Process {
         &mut self.0
     }
 
     /// Gives an order, without waiting for what comes of it.
-    pub(crate) fn tell(&mut self, order: &Order) -> Result<(), ProcessError> {
+    pub fn tell(&mut self, order: &Order) -> Result<(), ProcessError> {
         self.0.tell(&json(order))
     }
 
     /// Waits for the answer to the oldest order that has none yet; `None` if it does not come in
     /// time.
-    pub(crate) async fn hear_within(
-        &mut self,
-        within: Duration,
-    ) -> Result<Option<Answer>, ProcessError> {
+    pub async fn hear_within(&mut self, within: Duration) -> Result<Option<Answer>, ProcessError> {
         let line = match self.0.next_line(within).await {
             Ok(line) => line,
             Err(ProcessError::TooSlow { .. }) => return Ok(None),
@@ -188,19 +186,19 @@ impl Actor {
     }
 
     /// Waits for an answer.
-    pub(crate) async fn hear(&mut self) -> Result<Answer, ProcessError> {
+    pub async fn hear(&mut self) -> Result<Answer, ProcessError> {
         let answer = self.hear_within(ANSWER_TIMEOUT).await?;
         answer.ok_or_else(|| self.0.too_slow("answer", ANSWER_TIMEOUT))
     }
 
     /// Gives an order and waits for its answer.
-    pub(crate) async fn order(&mut self, order: &Order) -> Result<Answer, ProcessError> {
+    pub async fn order(&mut self, order: &Order) -> Result<Answer, ProcessError> {
         self.tell(order)?;
         self.hear().await
     }
 
     /// Waits until it is connected.
-    pub(crate) async fn ready(&mut self) -> Result<(), ProcessError> {
+    pub async fn ready(&mut self) -> Result<(), ProcessError> {
         match self.hear().await? {
             Answer::Ready => Ok(()),
             other => Err(self.out_of_place(other)),
@@ -208,7 +206,7 @@ impl Actor {
     }
 
     /// Waits until it has the lock, and tells its token.
-    pub(crate) async fn granted(&mut self) -> Result<Option<u64>, ProcessError> {
+    pub async fn granted(&mut self) -> Result<Option<u64>, ProcessError> {
         match self.hear().await? {
             Answer::Granted(token) => Ok(token),
             other => Err(self.out_of_place(other)),
@@ -216,7 +214,7 @@ impl Actor {
     }
 
     /// The error of an answer that does not belong here.
-    pub(crate) fn out_of_place(&self, answer: Answer) -> ProcessError {
+    pub fn out_of_place(&self, answer: Answer) -> ProcessError {
         self.0.refused(match answer {
             Answer::Failed(reason) => reason,
             other => format!("{other:?}"),

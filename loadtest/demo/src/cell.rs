@@ -327,7 +327,7 @@ fn init_behind(
 }
 
 /// Has the node of this configuration listen elsewhere than where it is known.
-pub(crate) fn listen_at(config: &Path, own: SocketAddr) -> io::Result<()> {
+pub fn listen_at(config: &Path, own: SocketAddr) -> io::Result<()> {
     let text = std::fs::read_to_string(config)?;
     // In front of the tables.
     std::fs::write(config, format!("listen = \"{own}\"\n{text}"))

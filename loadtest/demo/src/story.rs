@@ -28,7 +28,7 @@ const SCHEMA: u32 = 1;
 const TTL: Duration = Duration::from_secs(1);
 
 /// The lock of the story.
-pub(crate) const LOCK: &str = "orders/42";
+pub const LOCK: &str = "orders/42";
 
 /// What each of the clients writes.
 const FIRST_WRITE: &str = "packed by A";

@@ -14,6 +14,7 @@
 //! * [`paxos::sim`]: dice, queue, story, runs, disks and network, shared with the simulator of
 //!   replicas alone.
 //! * [`command`]: the command line.
+#![cfg(feature = "planted")]
 
 mod client;
 mod clock;

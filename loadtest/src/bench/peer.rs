@@ -4,10 +4,9 @@ use std::sync::LazyLock;
 
 use clap::ValueEnum;
 use clap::builder::PossibleValue;
+use lockd_demo::keeper::Kept;
+use lockd_demo::names::Named as _;
 use serde::Serialize;
-
-use crate::keeper::Kept;
-use crate::names::Named as _;
 
 /// A way of taking a lock, in the order in which they are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]

@@ -4,14 +4,14 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use lockd_demo::cell::OwnCell;
+use lockd_demo::keeper::{Fate, KeepOptions, Keeper, Kept};
+use lockd_demo::story::upstream::Locks;
 use lockd_protocol::NodeId;
 use lockd_servers::process::ProcessError;
 
 use super::peer::Service;
-use crate::cell::OwnCell;
-use crate::demo::upstream::Locks;
 use crate::driver::{etcd, zookeeper};
-use crate::keeper::{Fate, KeepOptions, Keeper, Kept};
 
 /// How long a cluster may take until all of its nodes are well.
 const WHOLE_WITHIN: Duration = Duration::from_secs(120);

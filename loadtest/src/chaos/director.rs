@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::time::{Duration, SystemTime};
 
+use lockd_demo::names::Named as _;
 use lockd_protocol::NodeId;
 use lockd_servers::process::Process;
 use serde::Serialize;
@@ -18,8 +19,6 @@ use super::joining::{Joined, Joining};
 use super::network::links::{Effect, Host, Hosts, LinkFault};
 use super::plan::{Fault, Kind, Plan, Victim};
 use super::stage::Stage;
-
-use crate::names::Named as _;
 
 /// How long a node may take to join after all faults.
 const JOINED_WITHIN: Duration = Duration::from_secs(60);

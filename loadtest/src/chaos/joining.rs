@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
+use lockd_demo::cell::{NODE_COMMAND, listen_at};
 use lockd_protocol::NodeId;
 use lockd_servers::process::{Process, ProcessError};
 use tokio::time::sleep;
 
 use super::network::Network;
 use super::network::links::Host;
-use crate::cell::{NODE_COMMAND, listen_at};
 
 /// A link to this program by which it is the command `lockd`.
 const LOCKD: &str = "lockd";

@@ -7,11 +7,10 @@
 use std::fmt;
 use std::time::Duration;
 
+use lockd_demo::names::Named as _;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde::Serialize;
-
-use crate::names::Named as _;
 
 /// Nodes that a cell begins with.
 pub const NODES: u8 = 3;

@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use lockd_demo::names::Named as _;
 use serde::Serialize;
 
 use super::director::Outcome;
 use super::judge::Judgement;
 use super::network::Way;
 use super::plan::{Kind, Plan};
-
-use crate::names::Named as _;
 
 /// Version of the JSON. It changes when a field changes its meaning or goes.
 const SCHEMA: u32 = 1;

@@ -7,6 +7,8 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use lockd_client::{ClientConfig, probe};
+use lockd_demo::cell::{CellOptions, OwnCell};
+use lockd_demo::story::upstream::{Upstream, UpstreamChoice};
 use lockd_protocol::NodeId;
 use lockd_servers::process::{Process, ProcessError};
 use tokio::time::sleep;
@@ -19,9 +21,7 @@ use super::network::links::Host;
 use super::network::{Network, Way};
 use super::plan::{CLIENTS, Fault, Kind, NODES, Plan, Victim};
 use super::worker::{FINISH, FINISHED, READY, WORKER_COMMAND};
-use crate::cell::{CellOptions, OwnCell};
 use crate::clock::{WallClock, at_rate};
-use crate::demo::upstream::{Upstream, UpstreamChoice};
 
 /// Tasks of each client.
 const TASKS: &str = "2";

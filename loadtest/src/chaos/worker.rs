@@ -10,17 +10,17 @@ use std::time::Duration;
 
 use clap::Args;
 use lockd_client::LockGuard;
+use lockd_demo::actor;
+use lockd_demo::story::LOCK;
+use lockd_demo::story::target::{Target, TargetError, Writer};
+use lockd_demo::terminal::print_line;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{sleep, timeout};
 
 use super::history::{Recorder, What};
-use crate::actor;
-use crate::demo::LOCK;
-use crate::demo::target::{Target, TargetError, Writer};
 use crate::driver::lockd::{LockdDriver, LockdOptions};
 use crate::driver::{Driver as _, Released};
-use crate::terminal::print_line;
 
 /// The hidden subcommand that runs a client.
 pub const WORKER_COMMAND: &str = "__worker";

@@ -1,30 +1,24 @@
-//! The commands of a full build, and the roles in which they start this program again.
+//! The measuring commands, and the roles in which they start this program again.
 
 use std::fmt::Display;
 use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Subcommand;
+use lockd_demo::command::{INTERRUPTED, exit_code, in_runtime, interrupted, this_program};
+use lockd_demo::terminal::print_line;
 use lockd_servers::process;
 use serde::Serialize;
 use tokio::task::LocalSet;
 
-use super::{INTERRUPTED, Measurement, exit_code, in_runtime, interrupted, this_program};
+use super::{ChaosArgs, CompareArgs, Measurement, OverheadArgs, ReportArgs, RunArgs, ScaleArgs};
 use crate::chaos::worker::{self, WorkerArgs};
 use crate::compare::accident::holder::{self, HolderArgs};
 use crate::compare::{accident, failover};
 use crate::report::files::{self, WriteError};
 use crate::report::results::Results;
 use crate::run::scene::holders::{self, HoldersArgs};
-use crate::terminal::print_line;
 use crate::{chaos, compare, overhead, report, run, scale};
-
-pub(super) use crate::chaos::ChaosArgs;
-pub(super) use crate::compare::CompareArgs;
-pub(super) use crate::overhead::OverheadArgs;
-pub(super) use crate::report::ReportArgs;
-pub(super) use crate::run::RunArgs;
-pub(super) use crate::scale::ScaleArgs;
 
 /// Exit code for a result that cannot be used, as for flags that cannot.
 const UNUSABLE: u8 = 2;

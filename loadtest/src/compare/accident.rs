@@ -15,11 +15,11 @@ pub mod system;
 use std::path::Path;
 
 use clap::ValueEnum as _;
+use lockd_demo::keeper::{KeepOptions, Keeper, Kept};
+use lockd_demo::names::Named as _;
 
 use super::{CompareArgs, CompareError};
 use crate::bench::servers::reason;
-use crate::keeper::{KeepOptions, Keeper, Kept};
-use crate::names::Named as _;
 use crate::report::files::{self, WriteError};
 use report::{Accidents, Row};
 use scene::Scene;

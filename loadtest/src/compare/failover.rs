@@ -7,13 +7,14 @@ use std::cell::RefCell;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use lockd_demo::keeper::{Fate, KeepOptions};
+use lockd_demo::names::Named as _;
+
 use super::{CompareArgs, CompareError};
 use crate::bench::clients::Clients;
 use crate::bench::peer::Peer;
 use crate::bench::servers::Servers;
 use crate::driver::Start;
-use crate::keeper::{Fate, KeepOptions};
-use crate::names::Named as _;
 use crate::report::files;
 use crate::run::clients::run_clients;
 use crate::run::measure::Measure;

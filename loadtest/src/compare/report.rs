@@ -2,11 +2,11 @@
 
 use std::fmt;
 
+use lockd_demo::names::Named as _;
 use serde::Serialize;
 
 use crate::bench::peer::Peer;
 use crate::machine::{Machine, SyncLatency};
-use crate::names::Named as _;
 use crate::run::choice::Needs;
 use crate::run::latency::milliseconds;
 use crate::run::report::{OpenLoop, Report, several};

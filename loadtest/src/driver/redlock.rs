@@ -3,12 +3,12 @@
 
 use std::time::{Duration, Instant};
 
+use lockd_demo::keeper::REDLOCK_INSTANCES;
 use redis::aio::MultiplexedConnection;
 use redis::{RedisResult, Script};
 
 use super::redis::{compare_and_delete, connect, set_nx_px};
 use super::{Driver, DriverError, Guard, Released, polling, random_owner};
-use crate::keeper::REDLOCK_INSTANCES;
 
 /// Instances that have to agree.
 const QUORUM: usize = REDLOCK_INSTANCES / 2 + 1;

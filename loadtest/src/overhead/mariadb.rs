@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use gateway::config::Upstream;
 use gateway::mysql::install::install;
+use lockd_demo::keeper::Kept;
 use mysql_async::prelude::Queryable as _;
 use tokio::process::Command;
 
 use super::ticket::LOCK_PATTERN;
 use super::tool::{Bed, Load, Measured, Way, number_after, output};
 use super::{Database, Place, words};
-use crate::keeper::Kept;
 
 /// One row by its key, read or updated.
 const LOADS: &[Load] = &[

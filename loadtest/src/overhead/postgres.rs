@@ -7,6 +7,7 @@ use std::time::Duration;
 use gateway::config::Upstream;
 use gateway::postgres::install::install;
 use hdrhistogram::Histogram;
+use lockd_demo::keeper::Kept;
 use lockd_servers::pgbouncer;
 use tokio::process::Command;
 use tokio_postgres::NoTls;
@@ -14,7 +15,6 @@ use tokio_postgres::NoTls;
 use super::ticket::LOCK_PATTERN;
 use super::tool::{Bed, Load, Measured, Way, number_after, output};
 use super::{Database, Place, words};
-use crate::keeper::Kept;
 
 /// pgbench's own scripts: one row by its key; and one row updated and read, one added, in one
 /// transaction of five statements. And one that is a single statement.

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use gateway::config::Upstream;
 use gateway::redis::install::install;
+use lockd_demo::keeper::Kept;
 use tokio::process::Command;
 
 use super::ticket::LOCK_PATTERN;
 use super::tool::{Bed, Load, Measured, Way, output};
 use super::{Database, Place, words};
-use crate::keeper::Kept;
 
 /// Commands, and how many are sent at a time.
 const LOADS: &[Load] = &[

@@ -3,13 +3,13 @@
 
 use std::fmt;
 
+use lockd_demo::names::Named as _;
 use serde::Serialize;
 
 use super::Database;
 use super::advance::Advances;
 use super::tool::{Load, Sample};
 use crate::machine::Machine;
-use crate::names::Named as _;
 use crate::run::latency::Latency;
 use crate::run::report::several;
 

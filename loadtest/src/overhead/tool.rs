@@ -4,13 +4,13 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
+use lockd_demo::keeper::Keeper;
 use lockd_servers::Server;
 use lockd_servers::process::Process;
 use serde::Serialize;
 use tokio::process::Command;
 
 use super::Database;
-use crate::keeper::Keeper;
 
 /// A server with ways to it.
 pub struct Bed {

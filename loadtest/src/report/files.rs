@@ -3,11 +3,11 @@
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
+use lockd_demo::terminal::print_line;
 use serde::Serialize;
 
 use super::results::Results;
 use super::{csv, page};
-use crate::terminal::print_line;
 
 /// Which files are wanted.
 #[derive(Clone, Debug, Default, clap::Args)]

@@ -5,11 +5,11 @@ use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
+use lockd_demo::names::Named as _;
 use serde::Deserialize;
 use serde_json::Value;
 
 use crate::compare::report::{self as comparison, Comparison};
-use crate::names::Named as _;
 use crate::run::choice::Shape;
 use crate::run::report::{self as run, Report, several};
 

@@ -4,6 +4,7 @@ mod text;
 
 use std::collections::BTreeMap;
 
+use lockd_demo::names::Named as _;
 use serde::{Deserialize, Serialize};
 
 use super::choice::Shape;
@@ -16,7 +17,6 @@ use super::spending::Cpu;
 use super::surge::Surge;
 use crate::bench::peer::Peer;
 use crate::machine::{Machine, SyncLatency};
-use crate::names::Named as _;
 use crate::oracle::Violation;
 
 pub(crate) use text::several;

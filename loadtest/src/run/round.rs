@@ -7,6 +7,8 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant, SystemTime};
 
+use lockd_demo::cell::{CellError, OwnCell};
+use lockd_demo::names::Named as _;
 use lockd_protocol::NodeId;
 use lockd_servers::process::Process;
 
@@ -25,10 +27,8 @@ use super::spending::{Cpu, Meter, Spent};
 use super::surge::{self, Span};
 use super::workload::{Phases, Plan, Shared, Workload};
 use crate::bench::peer::Peer;
-use crate::cell::{CellError, OwnCell};
 use crate::driver::{AnyDriver, Driver as _, DriverError};
 use crate::machine::{Machine, SyncLatency};
-use crate::names::Named as _;
 
 /// What is measured, as its report repeats it.
 #[derive(Clone, Debug)]

@@ -4,14 +4,14 @@
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use loadtest::cell::OwnCell;
 use loadtest::driver::lockd::{LockdDriver, LockdOptions};
-use loadtest::names::Named as _;
 use loadtest::run::chance::Seed;
 use loadtest::run::clients::run_clients;
 use loadtest::run::scene::Scene;
 use loadtest::run::workload::{Plan, Shape, Shared, Workload};
 use lockd_client::{AcquireError, Client, GuardState, LockGuard, ReleaseOutcome, Wait};
+use lockd_demo::cell::OwnCell;
+use lockd_demo::names::Named as _;
 use lockd_protocol::NodeId;
 
 /// Longer than any of these tests: no session may end in them.

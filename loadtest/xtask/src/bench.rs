@@ -29,7 +29,7 @@ pub(crate) struct BenchArgs {
 pub(crate) fn run(arguments: &BenchArgs) -> Result<(), Failure> {
     packages::provide_tools(&["valgrind"])?;
     let root = workspace_root();
-    let build = ["build", "--profile=bench", "--package=instructions"];
+    let build = ["build", "--release", "--package=instructions"];
     step::run(step::cargo().args(build).current_dir(&root))?;
     let program = root.join("target/release/instructions");
     let mut counts = BTreeMap::new();

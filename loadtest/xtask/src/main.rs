@@ -4,6 +4,7 @@
 
 mod bench;
 mod dist;
+mod ignored;
 mod node;
 mod packages;
 mod python;

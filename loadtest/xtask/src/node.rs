@@ -30,7 +30,7 @@ const MADE: &[&str] = &["built-tests", "dist"];
 pub(crate) fn check(variables: &[(&'static str, OsString)]) -> Result<(), Failure> {
     check_version()?;
     let mut workshop = Workshop::new("node", variables)?;
-    workshop.cargo(&["fmt", "--check"])?;
+    workshop.lint()?;
     workshop.cargo(&["build", "--locked"])?;
     workshop.variables.extend([
         // Of the library that was built just now.

@@ -1,9 +1,9 @@
-//! Provides the programs of other projects that the tests start: servers of databases and tools.
+//! Installs the programs of other projects that the tests start: database servers and tools.
 //!
-//! Where it may (root, `apt-get`) it installs them; where it may not, it says what to install.
-//! It never starts a server and never skips a test.
+//! All missing packages are installed by one `apt-get` command, through `sudo` if necessary. Where
+//! that is impossible, the error has the complete command. No configuration of the machine changes.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use crate::Failure;
@@ -53,6 +53,10 @@ const PACKAGES: &[(&str, &[&str])] = &[
     // The console is used in a browser.
     ("chromium", &["chromium"]),
     ("chromium-driver", &["chromedriver"]),
+    // The gateway is tested behind it.
+    ("haproxy", &["haproxy"]),
+    // It compiles the manual's example for etcd.
+    ("golang-go", &["go"]),
     // For the client's package, which `node.rs` checks the version for.
     ("nodejs", &["node"]),
     ("npm", &["npm"]),
@@ -61,115 +65,115 @@ const PACKAGES: &[(&str, &[&str])] = &[
 /// Debian keeps PostgreSQL's programs out of `PATH`, one directory per major version.
 const DEBIAN_VERSIONS: &str = "/usr/lib/postgresql";
 
-/// Tells Debian's packaging not to create, and so not to start, a server of its own.
-const CLUSTER_SETTINGS: &str = "/etc/postgresql-common/createcluster.conf";
+/// Packages that unpack other releases of the databases; each has a program of its name.
+pub(crate) const UNPACKING: &[&str] = &["mmdebstrap", "patchelf"];
 
-/// A link to nowhere in these places tells systemd not to start the packages' servers.
-const UNITS: [&str; 7] = [
-    "/etc/systemd/system/pgbouncer.service",
-    "/etc/systemd/system/etcd.service",
-    "/etc/systemd/system/nginx.service",
-    "/etc/systemd/system/prometheus.service",
-    "/etc/systemd/system/prometheus-node-exporter.service",
-    "/etc/systemd/system/redis-server.service",
-    "/etc/systemd/system/mariadb.service",
+/// Packages that only ignored tests need: drivers and test suites.
+pub(crate) const FOR_IGNORED_TESTS: &[&str] = &[
+    "golang-github-go-sql-driver-mysql-dev",
+    "golang-github-gomodule-redigo-dev",
+    "golang-github-jackc-pgx-v4-dev",
+    "golang-github-lib-pq-dev",
+    "golang-gopkg-redis.v5-dev",
+    "libhikaricp-java",
+    "libmariadb-java",
+    "libpostgresql-jdbc-java",
+    "libpq-dev",
+    "mariadb-test",
+    "mariadb-test-data",
 ];
 
-/// Makes sure that all programs of [`PACKAGES`] are there.
-pub(crate) fn provide() -> Result<(), Failure> {
-    for (package, programs) in PACKAGES {
-        let missing = missing_from(programs, &search_path());
-        if missing.is_empty() {
-            println!("xtask: the programs of {package} are installed");
-            continue;
-        }
-        let missing = missing.join(", ");
-        if !may_install() {
-            return Err(Failure(format!(
-                "the tests need {missing}: as root, run `apt-get install {package}`, or put them \
-                 on the PATH, and start this again"
-            )));
-        }
-        println!("xtask: {missing} missing: installing the package {package}");
-        install(package)?;
-        let still = missing_from(programs, &search_path());
-        if !still.is_empty() {
-            return Err(Failure(format!(
-                "the package {package} is installed, yet {} cannot be found on the PATH or under \
-                 {DEBIAN_VERSIONS}/*/bin",
-                still.join(", ")
-            )));
-        }
+/// Keeps the packages from asking questions and from starting their servers during the
+/// installation.
+const QUIETLY: [&str; 3] = [
+    "DEBIAN_FRONTEND=noninteractive",
+    "RUNLEVEL=1",
+    "SYSTEMD_OFFLINE=1",
+];
+
+/// Installs the missing ones of [`PACKAGES`] and of `more`.
+pub(crate) fn provide(more: &[&'static str]) -> Result<(), Failure> {
+    let mut packages = missing_packages();
+    packages.extend(missing_of(more));
+    install(&packages)?;
+    match missing_packages().as_slice() {
+        [] => Ok(()),
+        still => Err(Failure(format!(
+            "the programs of {} are neither on the PATH nor under {DEBIAN_VERSIONS}/*/bin",
+            still.join(", ")
+        ))),
     }
-    Ok(())
 }
 
-/// Makes sure of programs that are named as their packages are.
+/// Installs only these packages, if they are missing.
 pub(crate) fn provide_tools(tools: &[&'static str]) -> Result<(), Failure> {
-    for tool in missing_from(tools, &search_path()) {
-        if !may_install() {
-            return Err(Failure(format!(
-                "`{tool}` is missing, and can only be installed as root on Debian or Ubuntu"
-            )));
-        }
-        install(tool)?;
-    }
-    Ok(())
+    install(&missing_of(tools))
 }
 
-/// Installs a package of Debian.
-pub(crate) fn install(package: &str) -> Result<(), Failure> {
-    keep_servers_from_starting()?;
-    let install = ["install", "-y", "--no-install-recommends", package];
+fn missing_of(packages: &[&'static str]) -> Vec<&'static str> {
+    let missing = packages.iter().filter(|it| !has(it) && !is_installed(it));
+    missing.copied().collect()
+}
+
+/// Installs packages of Debian or Ubuntu.
+fn install(packages: &[&str]) -> Result<(), Failure> {
+    if packages.is_empty() {
+        return Ok(());
+    }
+    let install = [&["install", "-y", "--no-install-recommends"], packages].concat();
     // The package index may be missing or out of date: only then is it fetched.
-    if apt_get(&install) || (apt_get(&["update"]) && apt_get(&install)) {
+    if has("apt-get") && (apt_get(&install) || (apt_get(&["update"]) && apt_get(&install))) {
         return Ok(());
     }
     Err(Failure(format!(
-        "`apt-get {}` failed: see its messages above",
+        "the tests need packages that could not be installed. Run this command, or install their \
+         equivalents, and start again:\n    sudo apt-get {}",
         install.join(" ")
     )))
 }
 
-fn keep_servers_from_starting() -> Result<(), Failure> {
-    let failed = |file: &str, error| Failure(format!("cannot write {file}: {error}"));
-    if !Path::new(CLUSTER_SETTINGS).exists() {
-        println!(
-            "xtask: writing {CLUSTER_SETTINGS}, so that PostgreSQL's package starts no server"
-        );
-        std::fs::create_dir_all("/etc/postgresql-common")
-            .and_then(|()| std::fs::write(CLUSTER_SETTINGS, "create_main_cluster = false\n"))
-            .map_err(|error| failed(CLUSTER_SETTINGS, error))?;
+/// Whether a program is installed.
+pub(crate) fn has(program: &'static str) -> bool {
+    missing_from(&[program], &search_path()).is_empty()
+}
+
+/// Builds a command that runs `program` as root, through `sudo` if this process is not root.
+pub(crate) fn as_root(program: &str) -> Command {
+    if rustix::process::geteuid().is_root() {
+        return Command::new(program);
     }
-    for unit in UNITS {
-        if std::fs::symlink_metadata(unit).is_err() {
-            println!("xtask: masking {unit}, so that its package starts no server");
-            std::fs::create_dir_all("/etc/systemd/system")
-                .and_then(|()| std::os::unix::fs::symlink("/dev/null", unit))
-                .map_err(|error| failed(unit, error))?;
-        }
+    let mut sudo = Command::new("sudo");
+    sudo.arg(program);
+    sudo
+}
+
+fn missing_packages() -> Vec<&'static str> {
+    let directories = search_path();
+    let missing = PACKAGES
+        .iter()
+        .filter(|(_, programs)| !missing_from(programs, &directories).is_empty());
+    let mut missing: Vec<_> = missing.map(|(package, _)| *package).collect();
+    // Debian has this part of Python's standard library in a separate package.
+    if !succeeds(Command::new("python3").args(["-c", "import ensurepip"])) {
+        missing.push("python3-venv");
     }
-    Ok(())
+    missing
+}
+
+fn is_installed(package: &str) -> bool {
+    succeeds(Command::new("dpkg").args(["--status", package]))
+}
+
+fn succeeds(command: &mut Command) -> bool {
+    command.output().is_ok_and(|output| output.status.success())
 }
 
 fn apt_get(arguments: &[&str]) -> bool {
     println!("xtask: apt-get {}", arguments.join(" "));
-    Command::new("apt-get")
-        .args(arguments)
-        .env("DEBIAN_FRONTEND", "noninteractive")
-        // The same for machines without systemd.
-        .env("RUNLEVEL", "1")
-        .stdin(Stdio::null())
-        .status()
-        .is_ok_and(|status| status.success())
-}
-
-fn may_install() -> bool {
-    let is_root = Command::new("id")
-        .arg("-u")
-        .output()
-        .is_ok_and(|output| output.stdout.trim_ascii() == b"0");
-    is_root && !missing_from(&["apt-get"], &path_directories()).contains(&"apt-get")
+    let mut command = as_root("env");
+    command.args(QUIETLY).arg("apt-get").args(arguments);
+    let status = command.stdin(Stdio::null()).status();
+    status.is_ok_and(|status| status.success())
 }
 
 fn missing_from(programs: &[&'static str], directories: &[PathBuf]) -> Vec<&'static str> {

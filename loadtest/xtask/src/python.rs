@@ -9,7 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::{Failure, packages, step, workspace_root};
+use crate::{Failure, step, workspace_root};
 
 /// The tools and libraries that the checks need.
 const REQUIREMENTS: &str = "tests/requirements.txt";
@@ -26,7 +26,7 @@ pub(crate) fn check(variables: &[(&'static str, OsString)]) -> Result<(), Failur
         let cache = workshop.directory.join(cache);
         workshop.variables.push((variable, cache.into()));
     }
-    workshop.cargo(&["fmt", "--check"])?;
+    workshop.lint()?;
     let environment = workshop.directory.join("environment");
     let run = |tool: &str, arguments: &[&str]| {
         let tool = environment.join("bin").join(tool);
@@ -58,13 +58,7 @@ pub(crate) fn check(variables: &[(&'static str, OsString)]) -> Result<(), Failur
 
 fn make_environment(environment: &Path) -> Result<(), Failure> {
     let mut python = Command::new("python3");
-    let make = python.args(["-m", "venv", "--clear"]).arg(environment);
-    if step::run(make).is_err() {
-        // Debian has a part of Python's own library in a package of its own.
-        packages::install("python3-venv")?;
-        step::run(make)?;
-    }
-    Ok(())
+    step::run(python.args(["-m", "venv", "--clear"]).arg(environment))
 }
 
 /// Where a package of the client is built and tested.
@@ -113,6 +107,12 @@ impl Workshop {
         install()?;
         fs::write(&done, required)
             .map_err(|error| Failure(format!("cannot write {}: {error}", done.display())))
+    }
+
+    /// Checks the format of the package's Rust code, and runs clippy.
+    pub(crate) fn lint(&self) -> Result<(), Failure> {
+        self.cargo(&["fmt", "--check"])?;
+        self.cargo(&["clippy", "--locked", "--", "--deny=warnings"])
     }
 
     /// Runs cargo on the package.

@@ -108,7 +108,12 @@ pub(crate) fn provide(set: Set) -> Result<(), Failure> {
         println!("xtask: {content} are in {}", root.display());
         return Ok(());
     }
-    packages::provide_tools(&["mmdebstrap", "patchelf"])?;
+    if !rustix::process::geteuid().is_root() {
+        // Only root can unpack Debian's packages with their owners, and write into `DIRECTORY`.
+        let own = std::env::current_exe().map_err(unwritable)?;
+        return run(packages::as_root(&own.to_string_lossy()).arg("servers"));
+    }
+    packages::provide_tools(packages::UNPACKING)?;
     remove(&root)?;
     fs::create_dir_all(DIRECTORY).map_err(unwritable)?;
     run(Command::new("mmdebstrap")

@@ -15,15 +15,6 @@ use crate::Failure;
 /// packages would be compiled again after each `cargo build` by hand, and after each chore.
 const OF_THIS_PROGRAM: [&str; 2] = ["CARGO_MANIFEST_", "CARGO_PKG_"];
 
-/// For steps that run tests: simulators and models run these packages, and need more time without
-/// optimisation than it takes to compile with it. After a change to one package the workspace's own
-/// levels are cheaper.
-const OPTIMISED: &[&str] = &[
-    "--config=profile.dev.package.lockd-core.opt-level=1",
-    "--config=profile.dev.package.lockd-session.opt-level=1",
-    "--config=profile.dev.package.lockd-sim.opt-level=1",
-];
-
 /// How long output may pause after its program has ended. A server that the program left behind
 /// would keep the pipe open for ever.
 const LAST_OUTPUT: Duration = Duration::from_secs(2);
@@ -43,15 +34,35 @@ pub(crate) fn run_cargo(
     step: &[&str],
     variables: &[(&str, OsString)],
 ) -> Result<(), Failure> {
-    let tests = step.first() == Some(&"test");
-    let levels = if tests { OPTIMISED } else { &[] };
-    let mut command = cargo();
-    command.args(levels).args(step).current_dir(root);
-    command.envs(variables.iter().map(|(name, value)| (name, value)));
-    match tests {
+    let mut command = cargo_with(root, step, variables);
+    match step.first() == Some(&"test") {
         true => run_piped(&mut command),
         false => run(&mut command),
     }
+}
+
+/// Runs cargo with these variables, and returns its standard output.
+pub(crate) fn cargo_output(
+    root: &Path,
+    step: &[&str],
+    variables: &[(&str, OsString)],
+) -> Result<String, Failure> {
+    let mut command = cargo_with(root, step, variables);
+    let shown = prepare(&mut command);
+    let mut printed = Vec::new();
+    finish(&shown, || {
+        let output = command.stderr(Stdio::inherit()).output()?;
+        printed = output.stdout;
+        Ok(output.status)
+    })?;
+    Ok(String::from_utf8_lossy(&printed).into_owned())
+}
+
+fn cargo_with(root: &Path, step: &[&str], variables: &[(&str, OsString)]) -> Command {
+    let mut command = cargo();
+    command.args(step).current_dir(root);
+    command.envs(variables.iter().map(|(name, value)| (name, value)));
+    command
 }
 
 thread_local! {

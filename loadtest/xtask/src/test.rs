@@ -12,7 +12,7 @@ use std::time::Instant;
 use crate::servers::{self, Set};
 use crate::step::run_cargo;
 use crate::surroundings::Surroundings;
-use crate::{Failure, node, packages, python, released, step, workspace_root};
+use crate::{Failure, ignored, node, packages, python, released, step, workspace_root};
 
 /// Options of `cargo xtask test`.
 #[derive(clap::Args)]
@@ -23,7 +23,7 @@ pub(crate) struct TestArgs {
     /// Databases that the gateway is tested with.
     #[arg(long, value_enum, default_value = "fences")]
     servers: Servers,
-    /// Check large models too, and an upgrade from the first release: takes much time and memory.
+    /// Also run longer floods and every ignored test: large models, drivers, upgrades. Takes hours.
     #[arg(long)]
     long: bool,
 }
@@ -39,15 +39,23 @@ enum Servers {
     All,
 }
 
-/// How the names begin of the gateway's end-to-end tests that show each fence.
+/// The modules of the gateway's end-to-end tests that also run in front of current servers.
 const FENCES: &[&str] = &[
     "row_fence::",
     "transaction_fence::",
+    "transaction_tickets::",
     "mysql_fence::",
     "redis_fence::",
+    NEEDS_NEWEST,
 ];
 
-/// The same of all that need a database.
+/// A module with an ignored test that needs the current PgBouncer.
+const NEEDS_NEWEST: &str = "transaction_pooler::";
+
+/// The modules with floods of stale writers, which `--long` runs for longer.
+const FLOODS: &[&str] = &["flood::", "row_rules::"];
+
+/// The modules that need a database.
 const IN_FRONT_OF_DATABASES: &[&str] = &[
     "administration::",
     "eager::",
@@ -59,6 +67,7 @@ const IN_FRONT_OF_DATABASES: &[&str] = &[
     "logins::",
     "mysql_",
     "passwords::",
+    "postgres_",
     "processes::",
     "redis_",
     "relay::",
@@ -68,152 +77,170 @@ const IN_FRONT_OF_DATABASES: &[&str] = &[
     "transaction_",
 ];
 
-/// A step that `--long` adds.
-const LARGE: &[&str] = &[
+/// The packages that are tested in the variant that ships. Cargo unifies the features of all
+/// packages of one command, so none of these may enable the feature `sim`.
+const SHIPPED: &[&str] = &[
     "test",
-    "--workspace",
-    "--test",
-    "*_model",
-    "--test",
-    "model",
-    "--test",
-    "replicas",
-    "--test",
-    "end_to_end",
-    "--",
-    "--ignored",
-    "large",
+    "--no-fail-fast",
+    "--package=lockd",
+    "--package=lockd-client",
+    "--package=lockd-otlp",
+    "--package=lockd-testkit",
+    "--package=lockd-origin",
+    "--package=gateway",
+    "--package=demo",
+    "--package=loadtest",
+    "--package=lockd-servers",
+    "--package=instructions",
+    "--package=xtask",
 ];
 
-/// Another, with `FLOODS`: writers of old tokens for longer.
-const FLOODS: &[&str] = &[
+/// The packages with simulators and models, which are built with planted bugs. Optimising them
+/// takes less time than it saves.
+const SIMULATED: &[&str] = &[
     "test",
-    "--package",
-    "gateway",
-    "--test",
-    "end_to_end",
-    "nothing_below_a_token_takes_effect",
+    "--no-fail-fast",
+    "--config=profile.dev.package.lockd-core.opt-level=1",
+    "--config=profile.dev.package.lockd-session.opt-level=1",
+    "--config=profile.dev.package.lockd-sim.opt-level=1",
+    "--package=paxos",
+    "--package=planted",
+    "--package=lockd-protocol",
+    "--package=lockd-session",
+    "--package=lockd-core",
+    "--package=lockd-fence",
+    "--package=lockd-models",
+    "--package=lockd-sim",
 ];
 
-/// Another: the released programs beside today's.
-const UPGRADE: &[&str] = &[
-    "test",
-    "--workspace",
-    "--test",
-    "end_to_end",
-    "--",
-    "--ignored",
-    "upgrading::",
-];
-
-/// All programs are built before the first test runs: tests start those of other packages too.
-const TESTS: &[&str] = &[
-    "test",
+const CLIPPY: &[&str] = &[
+    "clippy",
     "--workspace",
     "--all-targets",
-    // So that one run tells all that fails.
-    "--no-fail-fast",
+    "--all-features",
+    "--",
+    "--deny=warnings",
 ];
 
-/// The part of them that mostly waits for other processes.
-const WAITING: &[&str] = &[
-    "test",
-    "--workspace",
-    "--no-fail-fast",
-    "--test",
-    "end_to_end",
-];
-
-/// The others, simulators and models among them, which need the processors.
-const COMPUTING: &[&str] = &[
-    "test",
-    "--workspace",
-    "--no-fail-fast",
-    "--lib",
-    "--bins",
-    "--examples",
-    "--benches",
-    "--test",
-    "[!e]*",
-];
-
-/// With these variables clippy is the compiler of the workspace's own packages, as `cargo clippy`
-/// has it, but for tests that run: one compilation does both. Its warnings are errors.
-const LINTS: [(&str, &str); 2] = [
-    ("RUSTC_WORKSPACE_WRAPPER", "clippy-driver"),
-    (
-        "CLIPPY_ARGS",
-        "-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__",
-    ),
-];
+type Variables = [(&'static str, OsString)];
 
 pub(crate) fn run(arguments: &TestArgs) -> Result<(), Failure> {
     let root = workspace_root();
     let started = Instant::now();
     run_cargo(&root, &["fmt", "--all", "--check"], &[])?;
-    // Servers are fetched while the tests are built.
-    let sets = in_front_of(arguments.servers);
-    let checks_packages = !arguments.fast;
-    let fetching = thread::spawn(move || {
-        packages::provide()?;
-        if checks_packages {
-            // Half an hour later it would be the last thing to fail.
-            node::check_version()?;
-        }
-        sets.iter().try_for_each(|(set, _)| servers::provide(*set))
-    });
     let surroundings = Surroundings::new();
-    let lints = if arguments.fast { &[][..] } else { &LINTS };
-    let lints = lints.iter().map(|(name, value)| (*name, value.into()));
-    let variables: Vec<_> = surroundings.variables().chain(lints).collect();
+    let variables: Vec<_> = surroundings.variables().collect();
     for (name, value) in &variables {
         println!("xtask: export {name}={}", value.display());
     }
-    let built = run_cargo(&root, &[TESTS, &["--no-run"]].concat(), &variables);
-    let fetched = fetching.join();
-    fetched.map_err(|_| Failure("fetching the servers panicked".to_owned()))??;
-    built?;
-    // Each of the two leaves processors to the other while it waits.
-    let computing = || {
+    // Tests start the programs of other packages too, so all are built before the first test runs.
+    let build = || run_cargo(&root, &[SHIPPED, &["--no-run"]].concat(), &variables);
+    side_by_side(build, || provide_programs(arguments))?;
+    // End-to-end tests mostly wait for other processes, and leave the processors to the rest.
+    let waiting = || test_shipped(&root, arguments, &variables);
+    side_by_side(waiting, || {
         step::go_aside();
-        if !arguments.fast {
-            python::check(&variables)?;
-            node::check(&variables)?;
-        }
-        // Last, because these use all processors as soon as they are free.
-        run_cargo(&root, COMPUTING, &variables)
-    };
-    let waiting = || {
-        run_cargo(&root, WAITING, &variables)?;
-        if !arguments.fast {
-            run_cargo(&root, &["test", "--workspace", "--doc"], &variables)?;
-        }
-        sets.iter().try_for_each(|(set, tests)| {
-            // Nothing is compiled again so. Other packages have no tests of these names.
-            let step = [TESTS, &["--"], *tests].concat();
-            run_cargo(&root, &step, &[&variables[..], &set.variables()].concat())
-        })
-    };
-    let (waited, computed) = thread::scope(|scope| {
-        let computing = scope.spawn(computing);
-        (waiting(), computing.join())
-    });
-    let computed = computed.map_err(|_| Failure("a thread panicked".to_owned()))?;
-    match (waited, computed) {
-        (Err(Failure(one)), Err(Failure(other))) => return Err(Failure(format!("{one}\n{other}"))),
-        (waited, computed) => waited.and(computed)?,
-    }
+        test_others(&root, arguments, &variables)
+    })?;
     if arguments.long {
-        run_cargo(&root, LARGE, &variables)?;
-        let floods = ("FLOODS", OsString::from("20"));
-        run_cargo(&root, FLOODS, &[&variables[..], &[floods]].concat())?;
-        check_dependencies(&root)?;
-        let released = released::provide(&root)?;
-        let released = ("LOCKD_RELEASED", released.into_os_string());
-        run_cargo(&root, UPGRADE, &[&variables[..], &[released]].concat())?;
+        test_long(&root, &variables)?;
     }
     println!("xtask: all passed in {} s", started.elapsed().as_secs());
     Ok(())
+}
+
+/// Runs two steps at once, and reports the failures of both.
+fn side_by_side(
+    one: impl FnOnce() -> Result<(), Failure>,
+    other: impl FnOnce() -> Result<(), Failure> + Send,
+) -> Result<(), Failure> {
+    let (one, other) = thread::scope(|scope| {
+        let other = scope.spawn(other);
+        (one(), other.join())
+    });
+    all([one, other.map_err(|_| Failure("a thread panicked".into()))?])
+}
+
+/// Joins the failures of steps, so that one run reports them all.
+fn all(results: impl IntoIterator<Item = Result<(), Failure>>) -> Result<(), Failure> {
+    let failures = results.into_iter().filter_map(Result::err);
+    let failures: Vec<_> = failures.map(|Failure(text)| text).collect();
+    match failures.is_empty() {
+        true => Ok(()),
+        false => Err(Failure(failures.join("\n"))),
+    }
+}
+
+fn provide_programs(arguments: &TestArgs) -> Result<(), Failure> {
+    let sets = in_front_of(arguments.servers);
+    let mut more = Vec::new();
+    if !sets.is_empty() {
+        more.extend(packages::UNPACKING);
+    }
+    if arguments.long {
+        more.extend(packages::FOR_IGNORED_TESTS);
+    }
+    packages::provide(&more)?;
+    if !arguments.fast {
+        node::check_version()?;
+    }
+    sets.iter().try_for_each(|(set, _)| servers::provide(*set))
+}
+
+fn test_shipped(root: &Path, arguments: &TestArgs, variables: &Variables) -> Result<(), Failure> {
+    let mut results = vec![run_cargo(
+        root,
+        &with_targets(SHIPPED, arguments),
+        variables,
+    )];
+    for (set, modules) in in_front_of(arguments.servers) {
+        let variables = [variables, &set.variables()].concat();
+        let step = [SHIPPED, &["--test=end_to_end", "--"], modules].concat();
+        results.push(run_cargo(root, &step, &variables));
+        if *set == Set::Newest {
+            let step = ["--test=end_to_end", "--", "--ignored", NEEDS_NEWEST];
+            results.push(run_cargo(root, &[SHIPPED, &step].concat(), &variables));
+        }
+    }
+    all(results)
+}
+
+fn test_others(root: &Path, arguments: &TestArgs, variables: &Variables) -> Result<(), Failure> {
+    let mut results = Vec::new();
+    if !arguments.fast {
+        results.push(run_cargo(root, CLIPPY, variables));
+        results.push(python::check(variables));
+        results.push(node::check(variables));
+    }
+    results.push(run_cargo(
+        root,
+        &with_targets(SIMULATED, arguments),
+        variables,
+    ));
+    all(results)
+}
+
+/// By default cargo runs the tests in documentation too.
+fn with_targets(packages: &[&'static str], arguments: &TestArgs) -> Vec<&'static str> {
+    let targets = arguments.fast.then_some("--tests");
+    packages.iter().copied().chain(targets).collect()
+}
+
+fn test_long(root: &Path, variables: &Variables) -> Result<(), Failure> {
+    let floods = [variables, &[("FLOODS", "20".into())]].concat();
+    let step = [SHIPPED, &["--test=end_to_end", "--"], FLOODS].concat();
+    let mut results = vec![run_cargo(root, &step, &floods), check_dependencies(root)];
+    let released = ("LOCKD_RELEASED", released::provide(root)?.into_os_string());
+    let variables = [variables, &[released]].concat();
+    for packages in [SHIPPED, SIMULATED] {
+        let selection = [packages, &["--tests"]].concat();
+        let not_run = ignored::run(root, &selection, &[NEEDS_NEWEST], &variables);
+        for line in not_run.iter().flatten() {
+            println!("xtask: not run: {line}");
+        }
+        results.push(not_run.map(drop));
+    }
+    all(results)
 }
 
 /// Checks licences, sources and duplicates of all dependencies, as `deny.toml` says.
@@ -231,13 +258,12 @@ fn check_dependencies(root: &Path) -> Result<(), Failure> {
 pub(crate) fn package(
     check: impl FnOnce(&[(&'static str, OsString)]) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    packages::provide()?;
+    packages::provide(&[])?;
     let surroundings = Surroundings::new();
     let variables: Vec<_> = surroundings.variables().collect();
     let programs = &["build", "--package=lockd", "--package=gateway"];
     run_cargo(&workspace_root(), programs, &variables)?;
-    let lints = LINTS.map(|(name, value)| (name, value.into()));
-    check(&[&variables[..], &lints].concat())
+    check(&variables)
 }
 
 /// Current servers, and the tests that are run with them.
@@ -251,5 +277,41 @@ fn in_front_of(servers: Servers) -> &'static [(Set, &'static [&'static str])] {
             (Set::Postgres17, &["row_", "escapes::", "transaction_"]),
             (Set::Mysql, &["mysql_"]),
         ],
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn packages(step: &[&'static str]) -> Vec<&'static str> {
+        let named = step.iter().filter(|word| word.starts_with("--package="));
+        named.copied().collect()
+    }
+
+    /// Returns a line for each package that cargo builds, with its features.
+    fn tree(arguments: &[&str]) -> String {
+        let tree = ["tree", "--prefix=none", "--format={p} [{f}]"];
+        step::cargo_output(&workspace_root(), &[&tree, arguments].concat(), &[]).unwrap()
+    }
+
+    #[test]
+    fn every_package_is_tested_once() {
+        let members = tree(&["--workspace", "--depth=0"]);
+        let names = members.lines().filter_map(|line| line.split_once(' '));
+        let mut members: Vec<_> = names.map(|(name, _)| format!("--package={name}")).collect();
+        let mut tested = [packages(SHIPPED), packages(SIMULATED)].concat();
+        members.sort();
+        tested.sort_unstable();
+        assert_eq!(tested, members);
+    }
+
+    #[test]
+    fn shipped_programs_have_no_planted_bugs() {
+        let has_bugs = |tree: String| tree.lines().any(|line| line.starts_with("planted v"));
+        assert!(!has_bugs(tree(&packages(SHIPPED))));
+        assert!(has_bugs(tree(&["--package=paxos"])));
+        let all = ["--workspace", "--exclude=planted", "--edges=normal"];
+        assert!(!has_bugs(tree(&all)));
     }
 }

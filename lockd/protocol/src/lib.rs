@@ -43,3 +43,7 @@ pub use types::{
     CellId, EventNumber, InvalidName, LockName, Millis, Mode, NodeId, Nonce, Sequence, SessionId,
     Token,
 };
+
+/// Whether this build contains the bugs that tests plant.
+#[doc(hidden)]
+pub const HAS_PLANTED_BUGS: bool = cfg!(feature = "sim");

@@ -163,7 +163,7 @@ impl Database {
 }
 
 /// Connects to a server's database of this name, or to the URL's.
-pub(crate) async fn connect(url: &str, database: Option<&str>) -> Result<Client, String> {
+pub async fn connect(url: &str, database: Option<&str>) -> Result<Client, String> {
     let mut config = parse(url)?;
     if let Some(database) = database {
         config.dbname(database);
@@ -183,7 +183,7 @@ async fn exists(client: &Client, table: &str, column: &str, name: &str) -> Resul
 }
 
 /// Runs statements that have no parameters.
-pub(crate) async fn run(client: &Client, statement: &str) -> Result<(), String> {
+pub async fn run(client: &Client, statement: &str) -> Result<(), String> {
     let done = client.batch_execute(statement).await;
     done.map_err(|error| format!("{} (in `{}`)", words(&error), without_password(statement)))
 }

@@ -254,13 +254,13 @@ impl Upstream {
 }
 
 /// What it takes to start a gateway.
-pub(crate) struct Starter {
-    pub(crate) listen: SocketAddr,
-    pub(crate) program: PathBuf,
+pub struct Starter {
+    pub listen: SocketAddr,
+    pub program: PathBuf,
     /// What has the program be a gateway.
-    pub(crate) command: &'static str,
-    pub(crate) directory: PathBuf,
-    pub(crate) locks: Locks,
+    pub command: &'static str,
+    pub directory: PathBuf,
+    pub locks: Locks,
 }
 
 impl Starter {
@@ -315,7 +315,7 @@ impl Starter {
     }
 
     /// Writes the configuration of a gateway in front of what these settings say.
-    pub(crate) fn configure(&self, settings: &str) -> Result<Config, UpstreamError> {
+    pub fn configure(&self, settings: &str) -> Result<Config, UpstreamError> {
         let path = self.config();
         let (listen, locks) = (self.listen, self.locks.section());
         let text = format!("listen = \"{listen}\"\n\n{settings}\n{locks}");
@@ -324,7 +324,7 @@ impl Starter {
     }
 
     /// Starts the gateway of the configuration that was written. Returns where it listens, too.
-    pub(crate) async fn start(&self) -> Result<(Process, SocketAddr), UpstreamError> {
+    pub async fn start(&self) -> Result<(Process, SocketAddr), UpstreamError> {
         let mut gateway = self.spawn()?;
         let line = gateway.first_line(START_GRACE).await?;
         let address = line.rsplit(' ').next().and_then(|word| word.parse().ok());

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use lockd_demo::actor::{self, Application};
+use lockd_demo::story::target::{Target, TargetError, Writer};
+
 use super::system::Way;
-use crate::actor::{self, Application};
 use crate::bench::clients::Clients;
 use crate::bench::peer::Peer;
-use crate::demo::target::{Target, TargetError, Writer};
 use crate::driver::{AnyDriver, AnyGuard, Driver as _, Guard as _, Start};
 
 /// The hidden subcommand that runs a holder.

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use lockd_demo::names::Named as _;
 use serde::Serialize;
 
 use super::scene::Trial;
 use super::system::{Accident, System, Way};
 use crate::machine::Machine;
-use crate::names::Named as _;
 
 /// Version of the JSON. Fields may be added under the same version, never changed.
 pub const SCHEMA: u32 = 1;

@@ -4,6 +4,11 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use lockd_demo::actor::{Actor, Answer, Order};
+use lockd_demo::names::Named as _;
+use lockd_demo::story::database;
+use lockd_demo::story::target::{Target, Writer};
+use lockd_demo::story::upstream::{Upstream, UpstreamChoice};
 use lockd_servers::process::ProcessError;
 use serde::Serialize;
 
@@ -11,12 +16,7 @@ use super::forwarder::Forwarder;
 use super::holder::HOLDER_COMMAND;
 use super::service::{Service, forwarded, speaks_tcp};
 use super::system::{Accident, System, Way};
-use crate::actor::{Actor, Answer, Order};
 use crate::clock::WallClock;
-use crate::demo::database;
-use crate::demo::target::{Target, Writer};
-use crate::demo::upstream::{Upstream, UpstreamChoice};
-use crate::names::Named as _;
 
 /// The table of rows that no gateway guards. It is like the demo's, which the gateway does guard.
 const TABLE: &str = "public.lockd_loadtest_rows";

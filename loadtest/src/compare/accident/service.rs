@@ -4,17 +4,17 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
+use lockd_demo::cell::{CellOptions, OwnCell};
+use lockd_demo::keeper::{Fate, KeepOptions, Kept, NODES, REDLOCK_INSTANCES};
 use lockd_servers::process::Process;
 
 use super::forwarder::Forwarder;
 use super::system::{Accident, System};
 use crate::bench::peer::{Peer, Service as Kind};
 use crate::bench::servers::Servers;
-use crate::cell::{CellOptions, OwnCell};
 use crate::chaos::network::links::{Effect, Host, Hosts, LinkFault};
 use crate::chaos::network::{Network, Way};
 use crate::clock::WallClock;
-use crate::keeper::{Fate, KeepOptions, Kept, NODES, REDLOCK_INSTANCES};
 
 /// How long a node that was killed stays away.
 const AWAY: Duration = Duration::from_secs(1);

@@ -1,7 +1,8 @@
 //! The systems under test: each way of taking a lock, used to guard a row as its users would.
 
+use lockd_demo::names::Named as _;
+
 use crate::bench::peer::Peer;
-use crate::names::Named as _;
 
 /// A way of guarding a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

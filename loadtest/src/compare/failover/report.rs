@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use lockd_demo::keeper::{Fate, Timeouts};
+use lockd_demo::names::Named as _;
 use serde::Serialize;
 
 use crate::bench::peer::Peer;
 use crate::compare::CompareArgs;
-use crate::keeper::{Fate, Timeouts};
 use crate::machine::Machine;
-use crate::names::Named as _;
 use crate::oracle::Violation;
 
 /// Version of the JSON. Fields may be added under the same version, never changed.

@@ -3,15 +3,15 @@
 use std::path::Path;
 use std::time::Duration;
 
+use lockd_demo::actor;
+use lockd_demo::names::Named as _;
+use lockd_demo::terminal::print_line;
 use lockd_servers::process::{Process, ProcessError};
 use tokio::task::{JoinSet, LocalSet};
 
-use crate::actor;
 use crate::bench::clients::Clients;
 use crate::bench::peer::Peer;
 use crate::driver::{AnyDriver, Driver as _, DriverError, Start};
-use crate::names::Named as _;
-use crate::terminal::print_line;
 
 /// The hidden subcommand that runs it.
 pub const HOLDERS_COMMAND: &str = "__holders";

@@ -5,11 +5,11 @@ use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
+use lockd_demo::story::target::{ROWS, Target, Writer};
+use lockd_demo::story::upstream::{Upstream, UpstreamChoice};
 use serde::{Deserialize, Serialize};
 use tokio::task::{JoinSet, LocalSet};
 
-use crate::demo::target::{ROWS, Target, Writer};
-use crate::demo::upstream::{Upstream, UpstreamChoice};
 use crate::driver::{AnyDriver, Driver as _, DriverError, Guard};
 use crate::machine::{latencies, nanoseconds};
 use crate::oracle::ClientIndex;

@@ -84,8 +84,19 @@ const ALLOWED: &[Allowed] = &[
         ],
     ),
     allowed(
+        "demo",
+        &[
+            "lockd-protocol",
+            "lockd-client",
+            "lockd",
+            "gateway",
+            "lockd-servers",
+        ],
+    ),
+    allowed(
         "loadtest",
         &[
+            "demo",
             "paxos",
             "lockd-protocol",
             "lockd-client",

@@ -1,0 +1,162 @@
+//! Runs the demo, and the hidden roles in which `demo` and `loadtest` start themselves again.
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use gateway::ServeError;
+use lockd_servers::process;
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::keeper::{self, Kept, Timeouts};
+use crate::story::application::{self, ActorArgs};
+use crate::story::{self, DemoArgs, DemoError};
+use crate::terminal::print_line;
+
+/// Exit code after Ctrl-C, as in shells.
+pub const INTERRUPTED: u8 = 130;
+
+/// A child process of the demo or of a measurement.
+#[derive(clap::Subcommand)]
+pub enum Role {
+    /// A node of a cell.
+    #[command(name = "__node", hide = true)]
+    Node {
+        /// Its `node.toml`.
+        #[arg(long)]
+        config: PathBuf,
+    },
+    /// A gateway.
+    #[command(name = "__gateway", hide = true)]
+    Gateway {
+        /// Its `gateway.toml`.
+        #[arg(long)]
+        config: PathBuf,
+    },
+    /// Keeps private servers of another project.
+    #[command(name = "__keep", hide = true)]
+    Keep {
+        /// Which.
+        what: Kept,
+        /// For how many clients.
+        #[arg(long)]
+        clients: u64,
+        /// How long nodes of a cluster wait for each other.
+        #[arg(long, value_enum)]
+        timeouts: Timeouts,
+    },
+    /// A client of the demo.
+    #[command(name = "__actor", hide = true)]
+    Actor(ActorArgs),
+}
+
+impl Role {
+    /// Runs until the work is done or the parent process ends.
+    pub fn play(self) -> Result<ExitCode, String> {
+        match self {
+            Role::Node { config } => Ok(serve_node(&config)),
+            Role::Gateway { config } => {
+                begin_to_serve();
+                let config = gateway::config::Config::load(&config).map_err(ServeError::from);
+                let served = config.and_then(|config| gateway::serve(&config));
+                let served = served.map(|()| ExitCode::SUCCESS);
+                served.map_err(|error| error.to_string())
+            }
+            Role::Actor(arguments) => {
+                process::die_with_parent();
+                in_runtime(application::run(&arguments)).map(|()| ExitCode::SUCCESS)
+            }
+            Role::Keep {
+                what,
+                clients,
+                timeouts,
+            } => in_runtime(keeper::keep(what, clients, timeouts)).map(|()| ExitCode::SUCCESS),
+        }
+    }
+}
+
+/// Runs a node until it is told to stop, or its parent ends. Its exit code is that of
+/// `lockd serve`.
+fn serve_node(config: &Path) -> ExitCode {
+    begin_to_serve();
+    match lockd::server::serve(config, |_| ()) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("lockd: {error}");
+            ExitCode::from(lockd::cli::exit_code(&error))
+        }
+    }
+}
+
+/// Ties a server to its parent process, and sends its log to standard error.
+fn begin_to_serve() {
+    process::lifeline();
+    tracing_subscriber::fmt()
+        .with_writer(std::io::stderr)
+        .with_ansi(false)
+        .with_env_filter(
+            tracing_subscriber::EnvFilter::try_from_default_env().unwrap_or_else(|_| "info".into()),
+        )
+        .init();
+}
+
+/// Runs the demo and prints its result.
+pub fn show_demo(arguments: &DemoArgs) -> Result<ExitCode, String> {
+    in_runtime(tell_story(arguments))
+}
+
+async fn tell_story(arguments: &DemoArgs) -> Result<ExitCode, String> {
+    let outcome = match story::run(arguments, &this_program()?, interrupted()?).await {
+        Ok(outcome) => outcome,
+        Err(DemoError::Interrupted) => return Ok(ExitCode::from(INTERRUPTED)),
+        Err(error) => return Err(error.to_string()),
+    };
+    if arguments.json {
+        let json = serde_json::to_string_pretty(&outcome).map_err(|error| error.to_string())?;
+        print_line(&json);
+    } else {
+        print_line(&format!("\n{}", outcome.verdict()));
+    }
+    Ok(exit_code(outcome.passed))
+}
+
+/// Prints an error, and returns the exit code for a command that could not run.
+#[must_use]
+pub fn fail(program: &str, error: &str) -> ExitCode {
+    eprintln!("{program}: {error}");
+    ExitCode::from(3)
+}
+
+/// Returns 0 if all promises were kept, and 1 otherwise.
+#[must_use]
+pub fn exit_code(passed: bool) -> ExitCode {
+    ExitCode::from(u8::from(!passed))
+}
+
+pub fn this_program() -> Result<PathBuf, String> {
+    std::env::current_exe().map_err(|error| format!("cannot tell where this program is: {error}"))
+}
+
+/// Runs `work` on this thread. Child processes end with the thread that started them.
+pub fn in_runtime<T>(work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|error| format!("cannot start: {error}"))?
+        .block_on(work)
+}
+
+/// Returns a future that completes at SIGINT, SIGTERM or SIGHUP, also at one that arrives before
+/// the first poll.
+pub fn interrupted() -> Result<impl Future<Output = ()>, String> {
+    let failed = |error: std::io::Error| error.to_string();
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
+    let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
+    let mut hangup = signal(SignalKind::hangup()).map_err(failed)?;
+    Ok(async move {
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+            _ = hangup.recv() => {}
+        }
+    })
+}

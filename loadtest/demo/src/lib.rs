@@ -1,0 +1,16 @@
+//! The demo, and the child processes that it shares with `loadtest`. The crate has few dependencies
+//! beyond the product's, so that the README's first command builds quickly.
+//!
+//! - [`story`]: a lock holder is paused past its lease, and its late write is refused.
+//! - [`command`]: the command line, and the roles in which a program starts itself again.
+//! - [`actor`]: clients as child processes.
+//! - [`cell`]: nodes as child processes, which can be paused and killed.
+//! - [`keeper`]: private servers of other projects.
+
+pub mod actor;
+pub mod cell;
+pub mod command;
+pub mod keeper;
+pub mod names;
+pub mod story;
+pub mod terminal;

@@ -1,0 +1,30 @@
+//! The `demo` command.
+
+use std::process::ExitCode;
+
+use clap::Parser;
+use lockd_demo::command::{self, Role};
+use lockd_demo::story::DemoArgs;
+
+/// Shows the accident that a lock alone cannot prevent, and how the gateway prevents it.
+#[derive(Parser)]
+#[command(
+    version,
+    args_conflicts_with_subcommands = true,
+    disable_help_subcommand = true
+)]
+struct Arguments {
+    #[command(flatten)]
+    demo: DemoArgs,
+    #[command(subcommand)]
+    role: Option<Role>,
+}
+
+fn main() -> ExitCode {
+    let Arguments { demo, role } = Arguments::parse();
+    let result = match role {
+        Some(role) => role.play(),
+        None => command::show_demo(&demo),
+    };
+    result.unwrap_or_else(|error| command::fail("demo", &error))
+}
