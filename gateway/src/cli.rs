@@ -297,13 +297,13 @@ mod tests {
     use super::*;
 
     const GUIDES: [&str; 7] = [
-        include_str!("../../../docs/gateway/README.md"),
-        include_str!("../../../docs/gateway/postgresql.md"),
-        include_str!("../../../docs/gateway/mariadb.md"),
-        include_str!("../../../docs/gateway/redis.md"),
-        include_str!("../../../docs/gateway/http.md"),
-        include_str!("../../../docs/gateway/etcd.md"),
-        include_str!("../../../docs/gateway/zookeeper.md"),
+        include_str!("../../docs/gateway/README.md"),
+        include_str!("../../docs/gateway/postgresql.md"),
+        include_str!("../../docs/gateway/mariadb.md"),
+        include_str!("../../docs/gateway/redis.md"),
+        include_str!("../../docs/gateway/http.md"),
+        include_str!("../../docs/gateway/etcd.md"),
+        include_str!("../../docs/gateway/zookeeper.md"),
     ];
 
     /// The blocks of this language in a guide.

@@ -38,7 +38,7 @@ use crate::listen::{Address, Listener};
 use crate::monitoring::{self, Answering, Page, Site};
 use crate::server::config::NodeConfig;
 
-const PAGE: &str = include_str!("page.html");
+const PAGE: &str = include_str!("console/page.html");
 
 /// The page needs nothing from elsewhere, and no other page may show it.
 const POLICY: &str = "default-src 'none'; connect-src 'self'; frame-ancestors 'none'; \

@@ -161,7 +161,7 @@ mod tests {
     #[test]
     fn every_exit_code_is_in_the_help_and_in_the_documentation() {
         let help = Cli::command().render_long_help().to_string();
-        let page = include_str!("../../../docs/cli.md");
+        let page = include_str!("../../docs/cli.md");
         for code in exit::ALL {
             assert!(help.contains(&format!(" {code} ")), "{code} in:\n{help}");
             assert!(
@@ -173,7 +173,7 @@ mod tests {
 
     #[test]
     fn every_subcommand_and_flag_of_lock_is_in_the_documentation() {
-        let page = include_str!("../../../docs/cli.md");
+        let page = include_str!("../../docs/cli.md");
         let cli = Cli::command();
         for command in cli
             .get_subcommands()
@@ -197,13 +197,13 @@ mod tests {
     #[test]
     fn every_command_of_the_documentation_is_understood() {
         let pages = [
-            include_str!("../../../docs/agent.md"),
-            include_str!("../../../docs/cli.md"),
-            include_str!("../../../docs/clients.md"),
-            include_str!("../../../docs/credentials.md"),
-            include_str!("../../../docs/kubernetes.md"),
-            include_str!("../../../docs/operations.md"),
-            include_str!("../../../docs/quickstart.md"),
+            include_str!("../../docs/agent.md"),
+            include_str!("../../docs/cli.md"),
+            include_str!("../../docs/clients.md"),
+            include_str!("../../docs/credentials.md"),
+            include_str!("../../docs/kubernetes.md"),
+            include_str!("../../docs/operations.md"),
+            include_str!("../../docs/quickstart.md"),
         ];
         let lines = pages.iter().flat_map(|page| page.lines());
         let commands: Vec<&str> = lines

@@ -16,7 +16,7 @@ use crate::agent::Agent;
 use crate::cli_support::{Cell, lockd, wait_until, with_config};
 use crate::nodes::Nodes;
 
-const DOCUMENTATION: &str = include_str!("../../../../docs/monitoring.md");
+const DOCUMENTATION: &str = include_str!("../../../docs/monitoring.md");
 
 /// The figures in the documentation's tables whose names begin so. A table has the names without
 /// their beginning, which is said before it.
