@@ -21,8 +21,8 @@ use lockd::logging::{self, LogFormat, Traced};
 use lockd_client::Cells;
 
 use crate::config::{Config, ConfigError, LockService};
-use crate::server::{self, ServeError};
-use crate::upstream::{CallError, InstallError};
+use crate::net::upstream::{CallError, InstallError};
+use crate::process::{self, ServeError};
 
 /// Something that can be mended is missing in the database.
 const CHECK_FAILED: u8 = 1;
@@ -183,7 +183,7 @@ impl Command {
             Command::Serve { config } => {
                 let config = Config::load(&config)?;
                 logging::start(config.log_format, LOGGED, traced(&config));
-                let served = server::serve(&config);
+                let served = process::serve(&config);
                 logging::finish();
                 Ok(served?)
             }

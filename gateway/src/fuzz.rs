@@ -15,8 +15,11 @@ use lockd_protocol::limits::FRAME_PREFIX_BYTES;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::cell::zookeeper_fuzz;
-use crate::{http, mysql, postgres, redis};
+use crate::backend::http;
+use crate::backend::mysql;
+use crate::backend::postgres;
+use crate::backend::redis;
+use crate::lock_service::zookeeper_fuzz;
 
 /// Takes any bytes.
 pub type Target = fn(&[u8]);

@@ -26,54 +26,32 @@
 //! - A fence belongs to one database. It is moved with it by a backup or a failover; the gateway
 //!   then asks the cell which tokens are still granted.
 //! - Two locks that cover the same table do not order each other's writes.
-//! - In front of HTTP servers ([`http`]) there is no fence, only an order: the guarantee above
+//! - In front of HTTP servers ([`backend::http`]) there is no fence, only an order: the guarantee above
 //!   holds as far as the operator's settle time is true.
 //!
 //! `docs/gateway/README.md` is the guide for operators and application programmers.
 //!
 //! # How to read the code
 //!
-//! [`fence`] is the decision core, without I/O: start there. [`store`] is the smallest complete
-//! upstream, a key-value store over HTTP. [`postgres`] is the one that matters: its `sql/fence.sql`
-//! is the fence in the database, and the relay around it knows as little of the protocol as it can.
-//! [`mysql`] has the same fence in MariaDB, [`redis`] has it in a server's access list. [`http`] is
-//! for servers that can have none: it keeps the order of writes itself, which is weaker.
-//! `fenced` and `session` are what the first three have in common. [`config`], [`rules`],
-//! [`tickets`], [`cell`], [`findings`], [`upstream`], `topology`, `standing`, `admission`, `eager`
-//! and `net` are shared by all; [`server`] and [`cli`] make processes of them.
+//! [`fence`] is the decision core, without I/O: start there. [`backend::store`] is the smallest
+//! complete backend. [`backend::postgres`] is the main one: its `sql/fence.sql` is the fence in the
+//! database, and the relay around it knows as little of the protocol as it can.
+//!
+//! Each module imports only from those after it: [`cli`], [`process`], [`backend`], `admission`,
+//! [`telemetry`], [`lock_service`], [`net`], [`config`], [`rules`], [`limits`].
 
-pub(crate) mod admission;
-pub mod cell;
-mod certificates;
+mod admission;
+pub mod backend;
 pub mod cli;
 pub mod config;
-pub(crate) mod draining;
-pub(crate) mod eager;
-mod fenced;
-pub mod findings;
 #[cfg(any(test, feature = "fuzz"))]
 pub mod fuzz;
-pub mod http;
 pub mod limits;
-pub mod listen;
-mod locks;
-pub(crate) mod monitoring;
-pub mod mysql;
-pub(crate) mod net;
-pub mod postgres;
-pub(crate) mod problem;
-pub mod redis;
+pub mod lock_service;
+pub mod net;
+pub mod process;
 pub mod rules;
-pub mod server;
-mod session;
-mod signals;
-pub(crate) mod standing;
-pub mod store;
 pub mod telemetry;
-pub mod tickets;
-pub mod tls;
-mod topology;
-pub mod upstream;
 
 pub use lockd_fence as fence;
-pub use server::{ServeError, serve};
+pub use process::{ServeError, serve};

@@ -1,11 +1,15 @@
 //! Networking shared by all kinds of upstream: accepts connections, and moves bytes between the two
 //! legs of a session through fixed buffers. Knows no protocol but HTTP.
 
-pub(crate) mod accept;
 pub(crate) mod buffer;
+pub(crate) mod draining;
 pub(crate) mod h1;
 pub(crate) mod legs;
+pub mod listen;
 pub(crate) mod phase;
-mod proxy_protocol;
+pub(crate) mod proxy_protocol;
 pub(crate) mod stream;
+pub mod tls;
+pub(crate) mod topology;
+pub mod upstream;
 pub(crate) mod wire;

@@ -11,6 +11,10 @@ use std::fmt;
 use lockd_protocol::pattern::shortened;
 use lockd_protocol::types::LockName;
 
+pub mod http;
+pub(crate) mod path;
+pub mod redis;
+
 pub use lockd_protocol::pattern::{InvalidPattern, LockPattern};
 
 /// The locks of a table's rows: `orders/{id}` is `orders/7` for the row whose `id` is 7.

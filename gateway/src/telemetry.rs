@@ -6,9 +6,13 @@
 //! clients with tickets, `client` describes one client, and `spans` traces its work.
 
 mod carriers;
+pub(crate) mod certificates;
 mod client;
+pub(crate) mod endpoint;
 mod fence;
-mod figures;
+pub mod findings;
+pub(crate) mod health;
+mod metrics;
 mod refusals;
 mod spans;
 
@@ -21,12 +25,13 @@ use serde::{Deserialize, Serialize};
 pub use self::carriers::{Carried, Carrier};
 pub(crate) use self::client::{Client, Who};
 pub use self::fence::LockFence;
-pub(crate) use self::figures::Outcome;
+pub use self::fence::Mark;
+pub(crate) use self::metrics::Outcome;
 pub use self::refusals::{Cause, Listed};
 pub(crate) use self::spans::Work;
 
 use self::carriers::Carriers;
-use self::figures::Figures;
+use self::metrics::Figures;
 use self::refusals::Refusals;
 use crate::config::Policy;
 use crate::limits::{FENCES_LISTED_MAX, REFUSALS_LOG_WINDOW, RULES_COUNTED_MAX};

@@ -11,7 +11,7 @@ use std::path::Path;
 use percent_encoding::percent_decode_str;
 
 use crate::config::Upstream;
-use crate::upstream::InstallError;
+use crate::net::upstream::InstallError;
 
 /// Hosts and ports in a URL. An empty list matches any configuration.
 #[derive(Debug, Default, PartialEq)]

@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use super::install::into_postgres;
 use super::{CONFIG, DEV_LISTEN, Failure, UNREACHABLE};
 use crate::config::{Config, Upstream};
-use crate::server;
+use crate::process;
 
 /// Flags of `gateway dev`.
 #[derive(clap::Args)]
@@ -60,7 +60,7 @@ impl DevArgs {
         if let Upstream::Postgres(postgres) = &config.upstream {
             into_postgres(postgres, None)?;
         }
-        Ok(server::serve(&config)?)
+        Ok(process::serve(&config)?)
     }
 
     /// The configuration that these flags stand for.

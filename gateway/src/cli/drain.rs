@@ -9,7 +9,7 @@ use lockd::monitoring;
 use super::report::unreachable;
 use super::{CHECK_FAILED, CONFIG, Failure, runtime};
 use crate::config::Config;
-use crate::draining::Progress;
+use crate::net::draining::Progress;
 
 /// Between two questions how many clients are left.
 const PAUSE: Duration = Duration::from_millis(200);

@@ -11,17 +11,17 @@ use serde_json::json;
 
 use super::report::{ask_http, unexpected, unreachable};
 use super::{CONFIG, Failure, runtime};
+use crate::admission::gateway::{self, Fenced};
+use crate::backend::http::control::{Question, Reply};
+use crate::backend::mysql::Mysql;
+use crate::backend::postgres::Postgres;
+use crate::backend::redis::Redis;
+use crate::backend::store::engine::Store;
 use crate::config::{Config, HttpConfig, StoreConfig, Upstream};
-use crate::fenced::{self, Fenced};
-use crate::http::control::{Question, Reply};
-use crate::mysql::Mysql;
-use crate::postgres::Postgres;
-use crate::redis::Redis;
-use crate::server::ServeError;
-use crate::store::engine::Store;
+use crate::net::topology;
+use crate::net::upstream::CallError;
+use crate::process::ServeError;
 use crate::telemetry::{Carried, LockFence, Report};
-use crate::topology;
-use crate::upstream::CallError;
 
 /// Prints the highest token admitted for each lock.
 pub(super) fn run(file: &Path, as_json: bool) -> Result<(), Failure> {
@@ -82,7 +82,7 @@ pub(super) fn own_connections<S: Fenced>(
     config: &Config,
     section: &S::Section,
 ) -> Result<S::Admin, Failure> {
-    let telemetry = fenced::telemetry::<S>(config.policy, section);
+    let telemetry = gateway::telemetry::<S>(config.policy, section);
     Ok(S::admin(section, telemetry).map_err(ServeError::Tls)?)
 }
 

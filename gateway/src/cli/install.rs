@@ -4,10 +4,12 @@ use std::path::Path;
 
 use super::report::print_findings;
 use super::{Failure, admin_url, nothing_to_install, runtime};
+use crate::backend::mysql;
+use crate::backend::postgres;
+use crate::backend::redis;
 use crate::config::{Config, Policy, PostgresConfig, Upstream};
-use crate::findings::Finding;
 use crate::rules::TableRule;
-use crate::{mysql, postgres, redis};
+use crate::telemetry::findings::Finding;
 
 /// Puts the fence into the server of a configuration, or prints how.
 pub(super) fn run(file: &Path, print: bool, admin: Option<&str>) -> Result<(), Failure> {

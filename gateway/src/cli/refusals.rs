@@ -10,9 +10,9 @@ use serde_json::json;
 use super::fences::{ask, at_primary, clients, own_connections};
 use super::report::unreachable;
 use super::{Failure, UNREACHABLE};
+use crate::backend::postgres::Postgres;
 use crate::config::{Config, Policy, Upstream};
 use crate::limits::FENCES_LISTED_MAX;
-use crate::postgres::Postgres;
 use crate::telemetry::{Listed, Report};
 
 /// Prints refusals, the most frequent first.

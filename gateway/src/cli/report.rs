@@ -3,11 +3,14 @@
 use std::path::Path;
 
 use super::{CHECK_FAILED, CONFIG, Failure, UNREACHABLE, nothing_to_install, runtime};
+use crate::backend::http;
+use crate::backend::http::control::{Question, Reply};
+use crate::backend::postgres;
 use crate::config::{Config, HttpConfig, Policy, Upstream};
-use crate::findings::{Finding, Severity};
-use crate::http::control::{Question, Reply};
-use crate::server::{self, ServeError};
-use crate::{certificates, http, postgres, topology};
+use crate::net::topology;
+use crate::process::{self, ServeError};
+use crate::telemetry::certificates;
+use crate::telemetry::findings::{Finding, Severity};
 
 /// Prints what is missing and what mends it.
 pub(super) fn check(file: &Path) -> Result<(), Failure> {
@@ -58,7 +61,7 @@ async fn findings(upstream: &Upstream) -> Result<Vec<Finding>, ServeError> {
     {
         return Ok(postgres::check::check(&primary).await?);
     }
-    server::check(upstream).await
+    process::check(upstream).await
 }
 
 /// One line for each finding, and below it what mends it.

@@ -10,8 +10,8 @@ use serde::Deserialize;
 use super::http_url::HttpUrl;
 use super::server::{self, Section, UpstreamTls};
 use super::{RawGuard, Wrong, wrong};
-use crate::http::rules::{Free, PathGuard, PathRules};
 use crate::limits::ANSWER_TIMEOUT_DEFAULT;
+use crate::rules::http::{Free, PathGuard, PathRules};
 
 /// Methods that write nothing, unless the configuration says otherwise.
 const READS_DEFAULT: [&str; 3] = ["GET", "HEAD", "OPTIONS"];

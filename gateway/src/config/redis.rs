@@ -10,7 +10,7 @@ use serde::Deserialize;
 use super::server::{Section, UpstreamTls, current_password};
 use super::{Endpoint, RawGuard, TlsFiles, Wrong, wrong};
 use crate::limits::{FREE_GLOBS_MAX, HOSTS_MAX};
-use crate::redis::keys::{FENCE_KEY, KeyGuard, KeyPattern};
+use crate::rules::redis::{FENCE_KEY, KeyGuard, KeyPattern};
 
 /// The commands that applications may run by default: all except administrative ones and those that
 /// are dangerous for reasons unrelated to stored data.

@@ -231,7 +231,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::listen::{self, Listener};
+    use crate::net::listen::{self, Listener};
 
     #[tokio::test]
     async fn a_peer_that_has_vanished_is_noticed_on_both_legs() {

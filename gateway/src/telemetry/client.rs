@@ -6,7 +6,7 @@ use super::{Refused, Telemetry, Work, spans};
 use crate::fence::refusal::Refusal;
 use crate::fence::set::TicketSet;
 use crate::limits::CLIENT_NAME_BYTES_MAX;
-use crate::listen::Peer;
+use crate::net::listen::Peer;
 
 /// A client's identity, as far as its protocol reveals it. The names that it gives may be false.
 #[derive(Clone, Debug)]

@@ -26,3 +26,28 @@ impl LockFence {
         object
     }
 }
+
+/// One lock's mark, for operators.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Mark {
+    pub lock: String,
+    /// Highest token admitted or closing.
+    pub token: i64,
+    /// No writer below this is left.
+    pub drained: i64,
+    /// Live sessions that carry a current ticket.
+    pub sessions: i64,
+    /// Live sessions whose ticket is stale.
+    pub stale_sessions: i64,
+}
+
+impl From<Mark> for LockFence {
+    fn from(mark: Mark) -> LockFence {
+        LockFence {
+            lock: mark.lock,
+            token: mark.token.to_string(),
+            drained: Some(mark.drained == mark.token),
+            sessions: Some((mark.sessions, mark.stale_sessions)),
+        }
+    }
+}

@@ -7,12 +7,12 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use gateway::backend::postgres::check::check;
+use gateway::backend::postgres::install::install;
+use gateway::backend::postgres::uninstall::uninstall;
 use gateway::config::Upstream;
-use gateway::findings::Severity;
-use gateway::postgres::check::check;
-use gateway::postgres::install::install;
-use gateway::postgres::uninstall::uninstall;
 use gateway::rules::TableLock;
+use gateway::telemetry::findings::Severity;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Statement};
 

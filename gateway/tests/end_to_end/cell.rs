@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use gateway::config::{Config, LockService, Upstream};
-use gateway::server;
+use gateway::process;
 use lockd::dev::DevCell;
 use lockd_client::{Client, LockGuard, Wait};
 use rustix::process::Signal;
@@ -39,7 +39,7 @@ async fn tickets_of_real_grants_are_taken_and_the_cell_is_asked_when_marks_may_b
     let mut config: Config = bed.config();
     config.locks = LockService::Lockd(cell.gateway_config());
     assert!(matches!(config.upstream, Upstream::Postgres(_)));
-    let (address, serving) = server::bind(&config).await.unwrap();
+    let (address, serving) = process::bind(&config).await.unwrap();
     let serving = tokio::spawn(serving);
     let client = client(&cell.client_config()).await;
     let app = connect(&bed.url("app", address)).await;

@@ -253,7 +253,7 @@ async fn redis_holders_are_served_once_the_installed_rules_were_read() {
     let text = with_invoices(&bed.config_text());
     std::fs::write(bed.dir.path().join("gateway.toml"), &text).unwrap();
     let root = Some("redis://root:root@h");
-    gateway::redis::install::install(&bed.redis_of(&text), root)
+    gateway::backend::redis::install::install(&bed.redis_of(&text), root)
         .await
         .unwrap();
     let mut app = bed.app(gateway.address).await;

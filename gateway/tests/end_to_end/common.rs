@@ -25,9 +25,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use gateway::cell::StaticCell;
+use gateway::backend::postgres::{Gateway, install, sql};
 use gateway::config::{Config, FenceMode, PostgresConfig, TlsFiles, Upstream};
-use gateway::postgres::{Gateway, install, sql};
+use gateway::lock_service::StaticCell;
 use gateway::rules::{TableLock, TableRule};
 use lockd_protocol::ticket::{Signer, Verifier};
 use lockd_protocol::types::{CellId, LockName, Mode, SessionId, Token};

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use gateway::config::{Config, FenceMode, LockService, Upstream};
-use gateway::server;
+use gateway::process;
 use lockd::dev::DevCell;
 use lockd_client::{Client, LockGuard, Wait};
 use mysql_async::prelude::Queryable;
@@ -57,7 +57,7 @@ fn eager(mut config: Config, cell: &DevCell) -> Config {
 
 /// A gateway with its follower, for as long as this lives.
 async fn serve(config: &Config) -> Running {
-    let (address, serving) = server::bind(config).await.unwrap();
+    let (address, serving) = process::bind(config).await.unwrap();
     let address = address.to_string().parse().unwrap();
     let task = tokio::spawn(serving);
     Running { address, task }

@@ -228,7 +228,7 @@ async fn a_rule_that_names_one_lock_takes_none_below_it() {
     let mut config = postgres.postgres();
     config.guards = vec![TableRule::parse("free", TableLock::Any(lock)).unwrap()];
     let url = postgres.server.url("postgres", &postgres.database);
-    gateway::postgres::install::install(&config, Some(&url))
+    gateway::backend::postgres::install::install(&config, Some(&url))
         .await
         .unwrap();
     let gateway = postgres.gateway().await;

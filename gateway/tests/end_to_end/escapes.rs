@@ -250,7 +250,10 @@ async fn each_way_to_write_without_a_ticket_ends_as_documented() {
         panic!("not PostgreSQL")
     };
     config.unguarded = Unguarded::ReadOnly;
-    for finding in gateway::postgres::check::check(&config).await.unwrap() {
+    for finding in gateway::backend::postgres::check::check(&config)
+        .await
+        .unwrap()
+    {
         if let Some(revoke) = finding.remedy.filter(|sql| sql.starts_with("revoke ")) {
             admin.batch_execute(&revoke).await.unwrap();
         }

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
-use gateway::cell::{Cell as _, EtcdCell};
 use gateway::config::{Config, LockService, TlsFiles};
+use gateway::lock_service::{Cell as _, EtcdCell};
 use lockd_protocol::types::{LockName, Token};
 use lockd_servers::nginx;
 use rustix::process::Signal;

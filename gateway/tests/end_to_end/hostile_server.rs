@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use gateway::backend::mysql::admin::Admin;
 use gateway::config::Policy;
 use gateway::config::{Config, FenceMode, Upstream};
-use gateway::mysql::admin::Admin;
 use gateway::telemetry::Telemetry;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
@@ -131,8 +131,12 @@ async fn a_server_that_asks_for_endless_rounds_of_scram_is_refused() {
         panic!("not PostgreSQL")
     };
     let cell = Arc::new(bed.cell.clone());
-    let gateway =
-        gateway::postgres::Gateway::new(&config, postgres, crate::common::verifier(), cell);
+    let gateway = gateway::backend::postgres::Gateway::new(
+        &config,
+        postgres,
+        crate::common::verifier(),
+        cell,
+    );
     let error = gateway.unwrap().admin().ping().await.unwrap_err();
     assert!(error.to_string().contains("rounds of SCRAM"), "{error}");
 }

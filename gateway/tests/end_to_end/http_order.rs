@@ -89,12 +89,14 @@ async fn an_answer_that_does_not_come_keeps_newer_holders_out_until_an_operator_
     let bed = HttpBed::before(origin.address).with("settle = \"never\"");
     let gateway = bed.gateway().await;
     let settle = |lock: Option<&str>| {
-        let question = gateway::http::control::Question::Settle(lock.map(str::to_owned));
+        let question = gateway::backend::http::control::Question::Settle(lock.map(str::to_owned));
         let path = bed.dir.path().join("gateway.sock");
         async move {
             format!(
                 "{:?}",
-                gateway::http::control::ask(&path, &question).await.unwrap()
+                gateway::backend::http::control::ask(&path, &question)
+                    .await
+                    .unwrap()
             )
         }
     };
@@ -273,9 +275,9 @@ async fn a_write_that_was_never_sent_leaves_no_doubt() {
     let old = ticket("orders/1", 100);
     let reply = call(gateway.address, "PUT", "/orders/1", Some(&old), "x").await;
     is_problem(&reply, 502, "cannot connect");
-    let question = gateway::http::control::Question::Fences;
+    let question = gateway::backend::http::control::Question::Fences;
     let socket = bed.dir.path().join("gateway.sock");
-    let lanes = gateway::http::control::ask(&socket, &question)
+    let lanes = gateway::backend::http::control::ask(&socket, &question)
         .await
         .unwrap();
     let lanes = serde_json::to_string(&lanes).unwrap();

@@ -515,10 +515,10 @@ async fn observing_refuses_nobody_and_requiring_preconditions_refuses_writes_wit
 #[tokio::test]
 async fn in_front_of_a_store_that_compares_tokens_both_keep_stale_holders_out() {
     let dir = tempfile::tempdir().unwrap();
-    let (store, _) = gateway::store::engine::Store::open(dir.path()).unwrap();
+    let (store, _) = gateway::backend::store::engine::Store::open(dir.path()).unwrap();
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let store_at = listener.local_addr().unwrap();
-    let service = gateway::store::http::Service {
+    let service = gateway::backend::store::http::Service {
         store,
         tickets: crate::common::verifier().into(),
         rules: gateway::rules::KeyRules::Path,
@@ -527,7 +527,10 @@ async fn in_front_of_a_store_that_compares_tokens_both_keep_stale_holders_out() 
         handshake_timeout: std::time::Duration::from_secs(5),
         telemetry: Telemetry::new("store", Policy::Require, []),
     };
-    tokio::spawn(gateway::store::http::serve(listener, Arc::new(service)));
+    tokio::spawn(gateway::backend::store::http::serve(
+        listener,
+        Arc::new(service),
+    ));
     let settings = "settle = \"1ms\"\nforward_tickets = true\n\
                     [[guard]]\npath = \"/kv/orders\"\nlock = \"orders/%\"";
     let bed = HttpBed::before(store_at).with(settings);

@@ -5,12 +5,12 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
+use gateway::backend::postgres::check::check;
+use gateway::backend::postgres::install::install;
+use gateway::backend::postgres::uninstall::uninstall;
 use gateway::config::{Config, PostgresConfig, Upstream, UpstreamTls};
-use gateway::findings::{Finding, Severity};
-use gateway::postgres::check::check;
-use gateway::postgres::install::install;
-use gateway::postgres::uninstall::uninstall;
-use gateway::upstream::InstallError;
+use gateway::net::upstream::InstallError;
+use gateway::telemetry::findings::{Finding, Severity};
 
 use crate::common::{
     Bed, certificate, connect, refused, show, start_server, start_server_with, try_connect,

@@ -184,7 +184,7 @@ async fn channel_binding_works_where_client_and_server_see_the_same_certificate(
 async fn a_client_may_begin_with_tls_at_once() {
     let bed = Bed::new().await;
     let files = certificate(bed.dir.path());
-    let connector = gateway::tls::connector(Some(&files.certificate)).unwrap();
+    let connector = gateway::net::tls::connector(Some(&files.certificate)).unwrap();
     let gateway = bed.gateway_with(|config| config.tls = Some(files)).await;
     for (protocol, served) in [(&b"postgresql"[..], true), (b"", false)] {
         let mut config = (*connector).clone();

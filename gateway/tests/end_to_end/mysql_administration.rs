@@ -5,8 +5,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
+use gateway::backend::mysql::install;
 use gateway::config::Upstream;
-use gateway::mysql::install;
 
 use crate::common::mysql::{MysqlBed, connect, refused, run, start_server};
 

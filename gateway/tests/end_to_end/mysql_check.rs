@@ -5,8 +5,8 @@ use std::io::Write;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-use gateway::findings::{Finding, Severity};
-use gateway::mysql::check::check;
+use gateway::backend::mysql::check::check;
+use gateway::telemetry::findings::{Finding, Severity};
 
 use crate::common::mysql::{MysqlBed, connect, refused, run, start_server};
 use crate::common::run_gateway;

@@ -308,7 +308,9 @@ async fn what_no_trigger_sees_is_open_and_the_check_names_it() {
     run(&mut stray, "alter table stock drop column n")
         .await
         .unwrap();
-    let notes = gateway::mysql::check::check(&bed.mysql()).await.unwrap();
+    let notes = gateway::backend::mysql::check::check(&bed.mysql())
+        .await
+        .unwrap();
     let note = notes
         .iter()
         .find(|finding| finding.what.contains("'app'") && finding.what.contains(".orders"))
@@ -589,7 +591,9 @@ async fn without_the_fence_every_write_fails_closed() {
         "{message}"
     );
     assert_eq!(bed.value("orders").await, "start");
-    let findings = gateway::mysql::check::check(&bed.mysql()).await.unwrap();
+    let findings = gateway::backend::mysql::check::check(&bed.mysql())
+        .await
+        .unwrap();
     assert!(findings[0].what.contains("not installed"), "{findings:?}");
     bed.install().await;
     let mut app = bed.app(&gateway).await;

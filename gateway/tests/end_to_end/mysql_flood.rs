@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use gateway::mysql::install;
+use gateway::backend::mysql::install;
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Error};
 

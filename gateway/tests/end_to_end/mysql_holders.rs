@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use gateway::config::Upstream;
-use gateway::findings::Severity;
+use gateway::telemetry::findings::Severity;
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row};
 
@@ -186,7 +186,9 @@ async fn the_servers_settings_for_new_connections_are_not_the_gateways() {
             .await
             .unwrap();
         bed.install().await;
-        let findings = gateway::mysql::check::check(&bed.mysql()).await.unwrap();
+        let findings = gateway::backend::mysql::check::check(&bed.mysql())
+            .await
+            .unwrap();
         let problem = findings.iter().find(|f| f.severity == Severity::Problem);
         assert_eq!(problem, None, "{setting}");
         let gateway = bed.gateway().await;

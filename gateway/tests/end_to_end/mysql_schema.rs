@@ -1,10 +1,10 @@
 //! The guard in MariaDB and MySQL while the schema changes: the class of each finding, installing
 //! on a server in use, patterns of schemas, and migrations.
 
+use gateway::backend::mysql::check::check;
+use gateway::backend::mysql::{install, uninstall};
 use gateway::config::MysqlConfig;
-use gateway::findings::{Finding, Severity};
-use gateway::mysql::check::check;
-use gateway::mysql::{install, uninstall};
+use gateway::telemetry::findings::{Finding, Severity};
 use mysql_async::prelude::Queryable;
 
 use crate::common::mysql::{MysqlBed, code, is_mysql, number, refused, run, run_all};

@@ -4,9 +4,9 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Instant;
 
+use gateway::backend::mysql::check::check;
+use gateway::backend::mysql::{install, uninstall};
 use gateway::config::{Config, LockService, Upstream, UpstreamTls};
-use gateway::mysql::check::check;
-use gateway::mysql::{install, uninstall};
 use lockd::dev::DevCell;
 use lockd_client::LockGuard;
 use lockd_servers::Server;
@@ -205,7 +205,7 @@ async fn change_primary(mut pair: Pair, hosts: &str, crashes: bool) {
         .replace(&pair.bed.server.address(), hosts);
     let mut config = Config::parse(&pair.bed.dir.path().join("gateway.toml"), &text).unwrap();
     config.locks = LockService::Lockd(cell.gateway_config());
-    let (address, serving) = gateway::server::bind(&config).await.unwrap();
+    let (address, serving) = gateway::process::bind(&config).await.unwrap();
     let gateway = Running {
         address: address.to_string().parse().unwrap(),
         task: tokio::spawn(serving),

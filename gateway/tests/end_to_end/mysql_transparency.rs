@@ -27,9 +27,9 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
 
+use gateway::backend::mysql::Gateway;
 use gateway::config::Upstream;
-use gateway::listen::{Address, Listener};
-use gateway::mysql::Gateway;
+use gateway::net::listen::{Address, Listener};
 use mysql_async::{Conn, OptsBuilder};
 
 use crate::common::mysql::{MysqlBed, run, start_server};

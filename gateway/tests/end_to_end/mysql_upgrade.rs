@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use gateway::mysql::{install, uninstall};
+use gateway::backend::mysql::{install, uninstall};
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable;
 
@@ -77,7 +77,9 @@ async fn version_3_serves_until_it_is_upgraded() {
     let bed = MysqlBed::alone().await;
     install_released(&bed, VERSION_3).await;
     let mut old = holder(&bed).await;
-    let findings = gateway::mysql::check::check(&bed.mysql()).await.unwrap();
+    let findings = gateway::backend::mysql::check::check(&bed.mysql())
+        .await
+        .unwrap();
     assert!(findings[0].what.contains("version 3"), "{findings:#?}");
     assert!(
         findings.iter().all(|finding| !finding.opens),
@@ -130,10 +132,12 @@ async fn upgrade_under_load(script: &str) {
         writer.await.unwrap();
     }
     assert_eq!(number(&mut bed.admin().await, IN_MEMORY).await, 0);
-    let findings = gateway::mysql::check::check(&bed.mysql()).await.unwrap();
+    let findings = gateway::backend::mysql::check::check(&bed.mysql())
+        .await
+        .unwrap();
     let problem = findings
         .iter()
-        .find(|f| f.severity == gateway::findings::Severity::Problem);
+        .find(|f| f.severity == gateway::telemetry::findings::Severity::Problem);
     assert_eq!(problem, None);
     let gateway = bed.gateway().await;
     let mut next = bed.app(&gateway).await;
@@ -229,5 +233,7 @@ async fn a_server_that_insists_on_good_passwords_and_on_innodb_gets_its_fence() 
     let mut config = bed.mysql();
     config.password = Some("Gateway-4711".into());
     bed.try_install(&config).await.unwrap();
-    gateway::mysql::check::check(&config).await.unwrap();
+    gateway::backend::mysql::check::check(&config)
+        .await
+        .unwrap();
 }

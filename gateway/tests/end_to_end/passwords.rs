@@ -22,7 +22,7 @@ async fn a_running_gateway_of_mariadb_goes_on_when_its_password_is_changed() {
         let Upstream::Mysql(mysql) = &config.upstream else {
             panic!("not MariaDB")
         };
-        let installed = gateway::mysql::install::install(mysql, Some(&root)).await;
+        let installed = gateway::backend::mysql::install::install(mysql, Some(&root)).await;
         installed.unwrap();
         config.upstream
     };
@@ -52,7 +52,7 @@ async fn a_running_gateway_of_redis_goes_on_when_its_password_is_changed() {
     let change = async |password: &str| {
         fs::write(bed.dir.path().join("password"), password).unwrap();
         let root = Some("redis://root:root@127.0.0.1");
-        let installed = gateway::redis::install::install(&bed.redis_of(&text), root).await;
+        let installed = gateway::backend::redis::install::install(&bed.redis_of(&text), root).await;
         installed.unwrap();
     };
     change("first\n").await;

@@ -5,9 +5,9 @@ use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
+use gateway::backend::postgres::check::check;
+use gateway::backend::postgres::uninstall::uninstall;
 use gateway::config::Policy;
-use gateway::postgres::check::check;
-use gateway::postgres::uninstall::uninstall;
 use tokio_postgres::Client;
 
 use crate::administration::{RELEASED, Released};

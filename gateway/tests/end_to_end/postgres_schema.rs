@@ -6,11 +6,11 @@ mod new_tables;
 
 use std::path::PathBuf;
 
+use gateway::backend::postgres::check::check;
+use gateway::backend::postgres::install::install;
 use gateway::config::{Config, PostgresConfig, Upstream};
-use gateway::findings::{Finding, Severity};
-use gateway::postgres::check::check;
-use gateway::postgres::install::install;
-use gateway::upstream::InstallError;
+use gateway::net::upstream::InstallError;
+use gateway::telemetry::findings::{Finding, Severity};
 use tokio_postgres::Client;
 
 use crate::common::{Bed, refused, show};

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 
+use gateway::backend::postgres::check::check;
 use gateway::config::{Config, PostgresConfig, TlsFiles, Upstream, UpstreamTls};
-use gateway::postgres::check::check;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 
 use crate::common::{Bed, certificate, refused, show, start_server_with, try_connect};

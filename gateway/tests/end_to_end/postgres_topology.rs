@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
+use gateway::backend::postgres::install::install;
 use gateway::config::{Config, FenceMode, LockService, Upstream};
-use gateway::postgres::install::install;
-use gateway::server;
+use gateway::process;
 use lockd::dev::DevCell;
 use lockd_client::LockGuard;
 use lockd_servers::Server;
@@ -68,7 +68,7 @@ fn configure(bed: &Bed, hosts: &str, top: &str) -> PathBuf {
 }
 
 async fn serve(config: &Config) -> Running {
-    let (address, serving) = server::bind(config).await.unwrap();
+    let (address, serving) = process::bind(config).await.unwrap();
     let address = address.to_string().parse().unwrap();
     let task = tokio::spawn(serving);
     Running { address, task }

@@ -181,7 +181,9 @@ async fn an_older_holder_keeps_its_free_keys_when_another_application_takes_the_
     let text = bed.config_text().replace("\"app\"", "\"web\"");
     let root = Some("redis://root:root@h");
     let web = bed.redis_of(&text);
-    gateway::redis::install::install(&web, root).await.unwrap();
+    gateway::backend::redis::install::install(&web, root)
+        .await
+        .unwrap();
     let (one, two) = (bed.gateway().await, bed.gateway_of(&text, |_| {}).await);
     let mut old = bed.holder(one.address, &[("orders/1", 5)]).await;
     let mut new = Client::log_in(two.address, "web", "web").await;
@@ -476,7 +478,7 @@ async fn those_who_do_not_log_in_can_be_an_application_too() {
     );
     let config = bed.redis_of(&text);
     let admin = Some("redis://root:root@h");
-    gateway::redis::install::install(&config, admin)
+    gateway::backend::redis::install::install(&config, admin)
         .await
         .unwrap();
     let running = bed.gateway_of(&text, |_| {}).await;

@@ -1,7 +1,7 @@
 //! Task queues and caches behind a gateway in front of Redis: with the line of the manual, the keys
 //! that each library was seen to use can be written without a ticket, and those under guard cannot.
 
-use gateway::redis::install;
+use gateway::backend::redis::install;
 
 use crate::common::redis::RedisBed;
 

@@ -4,9 +4,9 @@
 use std::process::Command;
 use std::sync::Arc;
 
-use gateway::findings::Severity;
-use gateway::redis::{check, install, uninstall};
-use gateway::upstream::InstallError;
+use gateway::backend::redis::{check, install, uninstall};
+use gateway::net::upstream::InstallError;
+use gateway::telemetry::findings::Severity;
 
 use crate::common::granted;
 use crate::common::redis::{Client, RedisBed, assert_code, command, run, with_invoices};

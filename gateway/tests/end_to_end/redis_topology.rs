@@ -4,9 +4,9 @@
 use std::net::{SocketAddr, TcpListener};
 use std::process::{Child, Command, Stdio};
 
-use gateway::redis::check::check;
-use gateway::redis::install::install;
-use gateway::redis::uninstall::uninstall;
+use gateway::backend::redis::check::check;
+use gateway::backend::redis::install::install;
+use gateway::backend::redis::uninstall::uninstall;
 use tempfile::TempDir;
 
 use crate::common::etcd::Etcd;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use gateway::cell::{Cell as _, LockdCell};
 use gateway::config::{Config, LockService};
-use gateway::server;
+use gateway::lock_service::{Cell as _, LockdCell};
+use gateway::process;
 use lockd::backup::Backup;
 use lockd::dev::DevCell;
 use lockd::restore::{RestoreOptions, restore};
@@ -37,7 +37,7 @@ async fn a_restored_cell_fences_off_the_holders_of_the_lost_one() {
     let bed = Bed::new().await;
     let mut config: Config = bed.config();
     config.locks = LockService::Lockd(cell.gateway_config());
-    let (address, serving) = server::bind(&config).await.unwrap();
+    let (address, serving) = process::bind(&config).await.unwrap();
     let serving = tokio::spawn(serving);
     let client = Client::builder().config_file(cell.client_config()).unwrap();
     let client = client.ttl(Duration::from_secs(2)).connect().await.unwrap();

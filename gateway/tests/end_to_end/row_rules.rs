@@ -1,9 +1,9 @@
 //! Guard rules with a column in the name of the lock: each row needs the lock of its own.
 
-use gateway::findings::Severity;
-use gateway::postgres::install::install;
-use gateway::postgres::sql::guard_sql;
+use gateway::backend::postgres::install::install;
+use gateway::backend::postgres::sql::guard_sql;
 use gateway::rules::{TableLock, TableRule};
+use gateway::telemetry::findings::Severity;
 
 use crate::common::flood::{Writers, flood, flooded_bed, rounds};
 use crate::common::mysql::{self, MysqlBed, is_mysql, run};
@@ -289,7 +289,9 @@ async fn columns_without_one_text_form_are_refused_at_install_and_found_later() 
     let url = bed.server.url("postgres", &bed.database);
     install(&config, Some(&url)).await.unwrap();
     let problems = async |config| {
-        let findings = gateway::postgres::check::check(config).await.unwrap();
+        let findings = gateway::backend::postgres::check::check(config)
+            .await
+            .unwrap();
         let problems = findings
             .into_iter()
             .filter(|f| f.severity == Severity::Problem);
@@ -431,7 +433,9 @@ async fn in_mariadb_a_write_to_a_row_needs_the_lock_that_its_columns_name() {
 
     // Rows that a foreign key changes need the lock that the row they refer to needs.
     let problems = async |bed: &MysqlBed| {
-        let findings = gateway::mysql::check::check(&bed.mysql()).await.unwrap();
+        let findings = gateway::backend::mysql::check::check(&bed.mysql())
+            .await
+            .unwrap();
         let problems = findings
             .into_iter()
             .filter(|f| f.severity == Severity::Problem);

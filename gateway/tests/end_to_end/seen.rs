@@ -5,9 +5,9 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
+use gateway::backend::postgres::install;
 use gateway::config::{Config, Upstream};
-use gateway::postgres::install;
-use gateway::server;
+use gateway::process;
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, OptsBuilder};
 use rustix::process::{Pid, Signal, kill_process};
@@ -25,7 +25,7 @@ async fn serve(dir: &Path, text: &str) -> JoinHandle<()> {
     let file = dir.join("gateway.toml");
     std::fs::write(&file, text).unwrap();
     let config = Config::parse(&file, text).unwrap();
-    let (_, serving) = server::bind(&config).await.unwrap();
+    let (_, serving) = process::bind(&config).await.unwrap();
     tokio::spawn(serving)
 }
 
@@ -323,7 +323,7 @@ async fn a_fence_that_observes_refuses_nobody_and_says_whom_it_would_have() {
             panic!("not PostgreSQL")
         };
         // Neither may be taken for the other.
-        assert!(server::bind(&config).await.is_err());
+        assert!(process::bind(&config).await.is_err());
         let url = bed.server.url("postgres", &bed.database);
         install::install(postgres, Some(&url)).await.unwrap();
     };

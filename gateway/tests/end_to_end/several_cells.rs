@@ -3,9 +3,9 @@
 use std::fs;
 use std::path::Path;
 
-use gateway::cell::{Cell, LockdCell};
 use gateway::config::Config;
-use gateway::server;
+use gateway::lock_service::{Cell, LockdCell};
+use gateway::process;
 use lockd::dev::DevCell;
 use lockd_client::{Client, LockGuard, Wait};
 use lockd_protocol::types::LockName;
@@ -50,7 +50,7 @@ async fn a_ticket_counts_only_if_it_is_of_the_cell_that_the_lock_belongs_to() {
     );
     fs::write(&file, text).unwrap();
     let config = Config::load(&file).unwrap();
-    let (address, serving) = server::bind(&config).await.unwrap();
+    let (address, serving) = process::bind(&config).await.unwrap();
     let serving = tokio::spawn(serving);
     let address = address.to_string();
 

@@ -5,10 +5,10 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
+use gateway::backend::store::engine::Store;
+use gateway::backend::store::http::{Service, serve};
 use gateway::config::Policy;
 use gateway::rules::{KeyRules, LockPattern};
-use gateway::store::engine::Store;
-use gateway::store::http::{Service, serve};
 use gateway::telemetry::Telemetry;
 use rustix::process::{Resource, Rlimit, getrlimit, prlimit};
 use tempfile::TempDir;

@@ -5,9 +5,9 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use gateway::backend::postgres::check;
 use gateway::config::{FenceMode, PoolerConfig, PostgresConfig, Upstream, UpstreamTls};
-use gateway::findings::Severity;
-use gateway::postgres::check;
+use gateway::telemetry::findings::Severity;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::common::pgbouncer::PrivatePooler;

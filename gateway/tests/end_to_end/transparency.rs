@@ -48,8 +48,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use gateway::backend::postgres::install;
 use gateway::config::{Config, Upstream};
-use gateway::postgres::install;
 use lockd_servers::{Server, postgres};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

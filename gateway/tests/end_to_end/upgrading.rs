@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
-use gateway::postgres::uninstall::uninstall;
+use gateway::backend::postgres::uninstall::uninstall;
 use tokio_postgres::Client;
 
 use crate::common::{Bed, GatewayProcess, connect, refused, show, start_server, start_with};

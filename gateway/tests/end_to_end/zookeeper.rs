@@ -4,8 +4,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use gateway::cell::{Cell as _, ZookeeperCell};
 use gateway::config::{Config, LockService, TlsFiles};
+use gateway::lock_service::{Cell as _, ZookeeperCell};
 use lockd_protocol::types::{LockName, Token};
 
 use crate::common::until;

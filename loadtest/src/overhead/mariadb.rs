@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
+use gateway::backend::mysql::install::install;
 use gateway::config::Upstream;
-use gateway::mysql::install::install;
 use lockd_demo::keeper::Kept;
 use mysql_async::prelude::Queryable as _;
 use tokio::process::Command;

@@ -4,8 +4,8 @@
 use std::path::Path;
 use std::time::Duration;
 
+use gateway::backend::postgres::install::install;
 use gateway::config::Upstream;
-use gateway::postgres::install::install;
 use hdrhistogram::Histogram;
 use lockd_demo::keeper::Kept;
 use lockd_servers::pgbouncer;

@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
+use gateway::backend::redis::install::install;
 use gateway::config::Upstream;
-use gateway::redis::install::install;
 use lockd_demo::keeper::Kept;
 use tokio::process::Command;
 

@@ -8,7 +8,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use gateway::config::Config;
-use gateway::server;
+use gateway::process;
 use lockd::dev::DevCell;
 use lockd_client::LockGuard;
 use serde_json::{Value, json};
@@ -195,7 +195,7 @@ async fn gateway_that_refused(cell: &DevCell, dir: &Path) -> JoinHandle<()> {
     );
     std::fs::write(&file, text).unwrap();
     let config = Config::load(&file).unwrap();
-    let (address, serving) = server::bind(&config).await.unwrap();
+    let (address, serving) = process::bind(&config).await.unwrap();
     let (address, serving) = (address.to_string(), tokio::spawn(serving));
     let earlier = acquire(cell.client_config(), ORDER).await;
     let stale = earlier.ticket().unwrap().to_string();

@@ -86,7 +86,7 @@ async fn what_is_done_for_a_grant_is_one_trace() {
         cell.gateway_config()
     );
     let config_of_gateway = gateway::config::Config::parse(&dir.path().join("a.toml"), &text);
-    let (gateway, serving) = gateway::server::bind(&config_of_gateway.unwrap())
+    let (gateway, serving) = gateway::process::bind(&config_of_gateway.unwrap())
         .await
         .unwrap();
     tokio::spawn(serving);

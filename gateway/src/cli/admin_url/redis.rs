@@ -1,9 +1,9 @@
 //! Compares `--admin` with the nodes of a Redis deployment, which only Sentinel may know.
 
 use super::require_one_of;
+use crate::backend::redis::{nodes, support};
 use crate::config::RedisConfig;
-use crate::redis::{nodes, support};
-use crate::upstream::{CallError, InstallError};
+use crate::net::upstream::{CallError, InstallError};
 
 /// Fails unless the URL names one of the nodes, or one of their Sentinels.
 pub(super) fn require_node(url: &str, config: &RedisConfig) -> Result<(), InstallError> {

@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use gateway::cell::StaticCell;
+use gateway::backend::http::Gateway;
 use gateway::config::{Config, Upstream};
-use gateway::http::Gateway;
+use gateway::lock_service::StaticCell;
 use lockd_protocol::types::Token;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
-use gateway::cell::StaticCell;
+use gateway::backend::mysql::{Gateway, install};
 use gateway::config::{Config, MysqlConfig, Upstream};
-use gateway::mysql::{Gateway, install};
+use gateway::lock_service::StaticCell;
 use lockd_servers::{Server, mariadb};
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Error, Opts, OptsBuilder};
@@ -153,7 +153,7 @@ impl MysqlBed {
     pub async fn try_install(
         &self,
         config: &MysqlConfig,
-    ) -> Result<(), gateway::upstream::InstallError> {
+    ) -> Result<(), gateway::net::upstream::InstallError> {
         let _installing = INSTALLING.lock().await;
         let url = self.server.url("root", "mysql");
         install::install(config, Some(&url)).await.map(drop)

@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use gateway::cell::StaticCell;
+use gateway::backend::redis::{Gateway, install};
 use gateway::config::{Config, RedisConfig, Upstream};
-use gateway::findings::Severity;
-use gateway::redis::{Gateway, install};
+use gateway::lock_service::StaticCell;
+use gateway::telemetry::findings::Severity;
 use lockd_servers::Server;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -104,7 +104,9 @@ impl RedisBed {
 
     /// Returns the problems that `gateway check` finds.
     pub async fn problems(&self) -> Vec<String> {
-        let found = gateway::redis::check::check(&self.redis()).await.unwrap();
+        let found = gateway::backend::redis::check::check(&self.redis())
+            .await
+            .unwrap();
         let problems = found
             .into_iter()
             .filter(|one| one.severity == Severity::Problem);

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use gateway::cell::{Cell as _, EtcdCell};
 use gateway::config::{Config, LockService};
+use gateway::lock_service::{Cell as _, EtcdCell};
 use lockd_protocol::types::{LockName, Token};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use gateway::backend::postgres::check::check;
 use gateway::config::{Policy, PoolerConfig, PostgresConfig, Unguarded, UpstreamTls};
-use gateway::findings::{Finding, Severity};
-use gateway::postgres::check::check;
+use gateway::telemetry::findings::{Finding, Severity};
 use lockd_servers::postgres;
 
 use self::Class::{Harmless, Note, Stops};
@@ -181,7 +181,7 @@ async fn check_and_install_refuse_a_standby() {
     let config = parsed(&bed, &bed.config_text().replace(&ports[0], &ports[1]));
     assert_found(&config, Stops, "the server is a standby").await;
     let url = standby.url("postgres", &bed.database);
-    let refusal = gateway::postgres::install::install(&config, Some(&url)).await;
+    let refusal = gateway::backend::postgres::install::install(&config, Some(&url)).await;
     let refusal = refusal.unwrap_err().to_string();
     assert!(refusal.contains("standby"), "{refusal}");
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use gateway::config::{Config, LockService};
-use gateway::server;
+use gateway::process;
 use lockd::dev::DevCell;
 use tokio::task::JoinHandle;
 
@@ -44,7 +44,7 @@ impl Site {
         let text = text_with(&bed, block("toml", "migration_lock"));
         let mut config = Config::parse(&bed.dir.path().join("gateway.toml"), &text).unwrap();
         config.locks = LockService::Lockd(cell.gateway_config());
-        let (address, serving) = server::bind(&config).await.unwrap();
+        let (address, serving) = process::bind(&config).await.unwrap();
         let address = address.to_string();
         Site {
             bed,

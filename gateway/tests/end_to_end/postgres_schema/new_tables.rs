@@ -3,9 +3,9 @@
 use std::process::Command;
 use std::sync::Arc;
 
-use gateway::postgres::check::check;
-use gateway::postgres::install::install;
-use gateway::postgres::uninstall::uninstall;
+use gateway::backend::postgres::check::check;
+use gateway::backend::postgres::install::install;
+use gateway::backend::postgres::uninstall::uninstall;
 
 use super::{assert_no_problem, code, installed, parsed, rule, run, text_with, write_config};
 use crate::common::{Bed, connect, show, start_gateway, start_server};

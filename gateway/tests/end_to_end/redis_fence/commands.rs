@@ -1,7 +1,7 @@
 //! What `gateway check`, `install` and `fences` say of a Redis, and what they mend.
 
-use gateway::findings::Severity;
-use gateway::redis::check::check;
+use gateway::backend::redis::check::check;
+use gateway::telemetry::findings::Severity;
 
 use super::command_of;
 use crate::common::redis::{Client, RedisBed};

@@ -3,8 +3,8 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use gateway::redis::check::check;
-use gateway::redis::install::install;
+use gateway::backend::redis::check::check;
+use gateway::backend::redis::install::install;
 
 use super::command_of;
 use crate::common::redis::{Client, ROOT, RedisBed, assert_code, with_invoices};

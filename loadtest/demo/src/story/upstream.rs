@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
+use gateway::backend::postgres::install::install;
 use gateway::config::Config;
-use gateway::postgres::install::install;
 use lockd_servers::process::{Process, ProcessError};
 
 use super::database::Database;

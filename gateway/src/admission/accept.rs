@@ -1,0 +1,151 @@
+//! Accepts client connections up to a limit, and ends them when the fence no longer holds.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Semaphore;
+use tokio::task::{AbortHandle, JoinSet};
+
+use crate::config::Network;
+use crate::limits::PROXY_HEADER_TIMEOUT;
+use crate::net::listen::{self, Entrance, Peer};
+use crate::net::phase::closed;
+use crate::net::proxy_protocol;
+use crate::net::wire::Wire;
+use crate::telemetry::endpoint::Watched;
+use crate::telemetry::health::Changes;
+
+/// Serves each connection in a task of its own. Returns when the entrance is closed and the last
+/// session has ended. Connections beyond `most` wait in the listener's queue. Sessions are counted
+/// as clients of the gateway `watched`, and ended when writes would pass without its fence.
+pub(crate) async fn serve<F, Served>(
+    entrance: impl Into<Entrance>,
+    most: usize,
+    watched: &dyn Watched,
+    converse: F,
+) where
+    F: Fn(Wire, Peer) -> Served,
+    Served: Future<Output = ()> + Send + 'static,
+{
+    let Entrance {
+        listener,
+        mut phases,
+        proxies,
+        ..
+    } = entrance.into();
+    let mut listener = Some(listener);
+    let places = Arc::new(Semaphore::new(most));
+    let telemetry = watched.telemetry();
+    let mut fence = watched.standing().map(|it| it.changes());
+    let mut sessions = Sessions::default();
+    // Connections whose PROXY header is being read.
+    let mut proxied = JoinSet::new();
+    while listener.is_some() || !proxied.is_empty() {
+        let taken = async {
+            let listener = listener.as_ref()?;
+            let place = Arc::clone(&places).acquire_owned().await;
+            Some((place, listen::accept(listener).await))
+        };
+        let (place, stream, peer) = tokio::select! {
+            Some((place, accepted)) = taken => match accepted {
+                Ok((stream, peer)) if is_proxy(&proxies, peer) => {
+                    proxied.spawn(async move { (place, behind_proxy(stream, peer).await) });
+                    continue;
+                }
+                Ok((stream, peer)) => (place, stream, peer),
+                Err(error) => {
+                    // Out of descriptors, most likely: a moment later there may be some.
+                    tracing::warn!(%error, "cannot accept a connection");
+                    tokio::time::sleep(Duration::from_millis(50)).await;
+                    continue;
+                }
+            },
+            Some(read) = proxied.join_next() => match read {
+                Ok((place, Some((stream, peer)))) => (place, stream, peer),
+                _ => continue,
+            },
+            () = opened(fence.as_mut()) => {
+                sessions.end();
+                continue;
+            }
+            () = closed(&mut phases), if listener.is_some() => {
+                listener = None;
+                continue;
+            }
+        };
+        let counted = telemetry.connected();
+        let stream = stream.of_client(&telemetry.figures.traffic, phases.clone());
+        let served = converse(stream, peer);
+        let session = tokio::spawn(async move {
+            let _place = (place, counted);
+            served.await;
+        });
+        if fence.is_some() {
+            sessions.add(session.abort_handle());
+        }
+    }
+    // Once the last session has ended, nothing waits for another phase.
+    drop(phases);
+    loop {
+        tokio::select! {
+            () = opened(fence.as_mut()) => sessions.end(),
+            _ = places.acquire_many(u32::try_from(most).unwrap_or(u32::MAX)) => return,
+        }
+    }
+}
+
+fn is_proxy(proxies: &[Network], peer: Peer) -> bool {
+    matches!(peer, Peer::Tcp(address) if proxies.iter().any(|it| it.contains(address.ip())))
+}
+
+/// Reads the PROXY header, and returns the connection with the client that the header names.
+async fn behind_proxy(mut stream: Wire, proxy: Peer) -> Option<(Wire, Peer)> {
+    let read = tokio::time::timeout(PROXY_HEADER_TIMEOUT, proxy_protocol::read(&mut stream)).await;
+    match read.unwrap_or_else(|late| Err(late.into())) {
+        Ok(client) => return Some((stream, client.map_or(proxy, Peer::Tcp))),
+        Err(error)
+            if matches!(
+                error.kind(),
+                io::ErrorKind::InvalidData | io::ErrorKind::TimedOut
+            ) =>
+        {
+            let remedy = "enable the PROXY protocol there, or correct `proxy_protocol_from`";
+            tracing::warn!(%proxy, %error, remedy, "a connection was refused");
+        }
+        // Health checks close the connection without a byte.
+        Err(error) => tracing::debug!(%proxy, %error, "no PROXY header"),
+    }
+    None
+}
+
+async fn opened(fence: Option<&mut Changes>) {
+    match fence {
+        Some(fence) => fence.opened().await,
+        None => std::future::pending().await,
+    }
+}
+
+/// The tasks that serve clients.
+#[derive(Default)]
+struct Sessions {
+    tasks: Vec<AbortHandle>,
+    /// At this length those that have ended are removed.
+    full: usize,
+}
+
+impl Sessions {
+    fn add(&mut self, task: AbortHandle) {
+        if self.tasks.len() >= self.full {
+            self.tasks.retain(|task| !task.is_finished());
+            self.full = (self.tasks.len() * 2).max(64);
+        }
+        self.tasks.push(task);
+    }
+
+    fn end(&mut self) {
+        for task in self.tasks.drain(..) {
+            task.abort();
+        }
+    }
+}

@@ -1,0 +1,217 @@
+//! Eager fencing: the gateway follows the lock service, and closes an epoch as soon as its lock is
+//! granted anew, not only when the new holder shows its ticket.
+//!
+//! The guarantee does not depend on it. The new holder's admission closes the epoch anyway; this
+//! only does so earlier, over the gateway's own connections. If the lock service cannot be followed
+//! or the gateway is down, the epoch stays open until that admission. [`Epochs`] defines an epoch
+//! for each kind of server.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Instant;
+
+use lockd_client::{Change, Holder, Mode, Update, Watch};
+use lockd_protocol::types::LockName;
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+
+use crate::fence::refusal::Refusal;
+use crate::fence::set::{Shown, TicketSet};
+use crate::limits::{EAGER_CLOSES_MAX, EAGER_RETRY};
+use crate::lock_service::{CellError, LockdCell};
+use crate::rules::LockPattern;
+use crate::telemetry::endpoint::Watched;
+
+/// An upstream whose epochs can be closed before the new holder comes.
+pub(crate) trait Epochs: Watched + 'static {
+    /// Which locks cover anything here. May name more than do.
+    fn locks(&self) -> Vec<LockPattern>;
+
+    /// Whether a lower token of this lock has been admitted, and may still be written under. A
+    /// lock that was never shown here has nothing to close.
+    fn is_behind(&self, shown: &Shown) -> impl Future<Output = Result<bool, Refusal>> + Send;
+
+    /// Closes and drains lower tokens, as an admission would, but admits no session.
+    fn close(&self, set: &TicketSet) -> impl Future<Output = Result<(), Refusal>> + Send;
+}
+
+/// What one watch is of.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Scope {
+    Lock(LockName),
+    Prefix(String),
+}
+
+/// Follows all locks that cover anything in this upstream, until the future is dropped.
+pub(crate) async fn follow<E: Epochs>(epochs: Arc<E>, cell: Arc<LockdCell>) {
+    let places = Arc::new(Semaphore::new(EAGER_CLOSES_MAX));
+    let locks = Arc::new(epochs.locks());
+    let mut watches = JoinSet::new();
+    for scope in scopes(&locks) {
+        let follower = Arc::new(Follower {
+            epochs: Arc::clone(&epochs),
+            locks: Arc::clone(&locks),
+            places: Arc::clone(&places),
+        });
+        watches.spawn(follower.keep_following(Arc::clone(&cell), scope));
+    }
+    while watches.join_next().await.is_some() {}
+}
+
+/// One scope for each pattern. The fences of a semaphore's permits are behind its own name.
+fn scopes(guards: &[LockPattern]) -> Vec<Scope> {
+    let mut scopes: Vec<Scope> = Vec::new();
+    for guard in guards {
+        let (text, exact) = match guard {
+            LockPattern::Exact(name) => (name.as_str(), Some(name)),
+            LockPattern::Prefix(prefix) => (prefix.as_str(), None),
+        };
+        let scope = match (text.split_once('#'), exact) {
+            (Some((semaphore, _)), _) => Scope::Prefix(semaphore.to_owned()),
+            (None, Some(name)) => Scope::Lock(name.clone()),
+            (None, None) => Scope::Prefix(text.to_owned()),
+        };
+        if !scopes.contains(&scope) {
+            scopes.push(scope);
+        }
+    }
+    scopes
+}
+
+struct Follower<E> {
+    epochs: Arc<E>,
+    locks: Arc<Vec<LockPattern>>,
+    places: Arc<Semaphore>,
+}
+
+impl<E: Epochs> Follower<E> {
+    async fn keep_following(self: Arc<Self>, cell: Arc<LockdCell>, scope: Scope) {
+        loop {
+            let Err(error) = self.follow(&cell, &scope).await;
+            tracing::warn!(
+                %error,
+                "cannot follow the lock service; epochs are closed when newer tickets are shown"
+            );
+            tokio::time::sleep(EAGER_RETRY).await;
+        }
+    }
+
+    /// Follows each cell that has locks of this scope.
+    async fn follow(
+        self: &Arc<Self>,
+        cell: &LockdCell,
+        scope: &Scope,
+    ) -> Result<Infallible, CellError> {
+        let client = cell.client().await?;
+        let map = Arc::new(client.cell_map());
+        let cells = match scope {
+            Scope::Lock(name) => vec![map.cell_of(name.as_str())],
+            Scope::Prefix(prefix) => map.cells_under(prefix),
+        };
+        let mut watches = JoinSet::new();
+        for cell in cells {
+            let Some(client) = client.in_cell(cell) else {
+                continue;
+            };
+            let watch = match scope {
+                Scope::Lock(name) => client.watch(name),
+                Scope::Prefix(prefix) => client.watch_prefix(prefix.as_str()),
+            };
+            let (follower, map) = (Arc::clone(self), Arc::clone(&map));
+            let is_own = move |lock: &LockName| map.cell_of(lock.as_str()) == cell;
+            watches.spawn(async move { follower.take(watch, is_own).await });
+        }
+        match watches.join_next().await {
+            Some(Ok(ended)) => ended,
+            _ => Err(CellError("its watch has ended".to_owned())),
+        }
+    }
+
+    /// Takes what a watch tells of the cell's own locks.
+    async fn take(
+        &self,
+        mut watch: Watch,
+        is_own: impl Fn(&LockName) -> bool,
+    ) -> Result<Infallible, CellError> {
+        loop {
+            let update = watch.next().await;
+            match update.map_err(|error| CellError(error.to_string()))? {
+                Update::Event(event)
+                    if event.change == Change::Granted && is_own(&event.holder.lock) =>
+                {
+                    self.granted(event.holder).await;
+                }
+                // If updates were missed, the current holders are the newest.
+                Update::Snapshot(all) | Update::Resync(all) => {
+                    let own = all.holders.into_iter().filter(|it| is_own(&it.lock));
+                    for holder in own {
+                        self.granted(holder).await;
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Closes what is below this grant, in a task of its own. Waits while too many are under way:
+    /// the watch then tells what is held when there is room again.
+    async fn granted(&self, holder: Holder) {
+        let granted = Instant::now();
+        let fence = match holder.mode {
+            Mode::Permit { .. } => holder.lock.of_permit(holder.slot),
+            _ => Ok(holder.lock),
+        };
+        // A fence without a name has no tickets either.
+        let Ok(lock) = fence else { return };
+        if !self.locks.iter().any(|pattern| pattern.covers(&lock)) {
+            return;
+        }
+        let Ok(place) = Arc::clone(&self.places).acquire_owned().await else {
+            return;
+        };
+        let epochs = Arc::clone(&self.epochs);
+        let shown = Shown {
+            lock,
+            token: holder.token,
+        };
+        tokio::spawn(async move {
+            let _place = place;
+            match close(epochs.as_ref(), shown.clone()).await {
+                Ok(true) => epochs.telemetry().figures.closed_early(granted.elapsed()),
+                // Nothing was there to close, or a newer holder has closed it.
+                Ok(false) | Err(Refusal::Stale { .. }) => {}
+                Err(error) => tracing::warn!(
+                    %error,
+                    ?shown,
+                    "an epoch was not closed ahead of its new holder, whose ticket will close it"
+                ),
+            }
+        });
+    }
+}
+
+/// Whether there was anything to close.
+async fn close<E: Epochs>(epochs: &E, shown: Shown) -> Result<bool, Refusal> {
+    if !epochs.is_behind(&shown).await? {
+        return Ok(false);
+    }
+    epochs.close(&TicketSet::new(vec![shown])?).await?;
+    Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_pattern_is_watched_once_and_permits_by_their_semaphore() {
+        let guards = ["orders/%", "orders/%", "one", "workers#3", "workers#%", "%"]
+            .map(|text| LockPattern::parse(text).unwrap());
+        let prefix = |text: &str| Scope::Prefix(text.to_owned());
+        let one = Scope::Lock(LockName::new("one").unwrap());
+        assert_eq!(
+            scopes(&guards),
+            [prefix("orders/"), one, prefix("workers"), prefix("")]
+        );
+    }
+}

@@ -1,0 +1,333 @@
+//! A gateway in front of a server that has a fence of its own: the code shared by PostgreSQL,
+//! MariaDB and Redis. Their differences are behind [`Fenced`].
+
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use tokio::io::AsyncWriteExt;
+use tokio::sync::watch;
+use tokio_rustls::TlsAcceptor;
+
+use crate::admission::accept;
+use crate::admission::eager::Epochs;
+use crate::admission::steps::{self, Fence};
+use crate::config::{Config, Policy, Upstream};
+use crate::fence::refusal::Refusal;
+use crate::fence::set::{Shown, TicketSet};
+use crate::limits::LOGIN_HOLD;
+use crate::lock_service::Cell;
+use crate::lock_service::tickets::Tickets;
+use crate::net::listen::{Entrance, Peer, Serving};
+use crate::net::phase::Phase;
+use crate::net::stream::Stream;
+use crate::net::tls::{self, TlsError};
+use crate::net::topology::Primary;
+use crate::net::upstream::CallError;
+use crate::net::wire::Wire;
+use crate::rules::{Guard, LockPattern};
+use crate::telemetry::endpoint::{Listing, Looking, Watched};
+use crate::telemetry::health::Standing;
+use crate::telemetry::{LockFence, Telemetry};
+
+/// A kind of server that has a fence, and what a gateway keeps for this kind only.
+pub trait Fenced: Sized + Send + Sync + 'static {
+    /// Its section of the configuration.
+    type Section;
+    /// The gateway's own connections to it.
+    type Admin: Send + Sync;
+
+    /// Its name in metrics.
+    const KIND: &'static str;
+    /// Protocols that clients may ask for in a TLS handshake.
+    const ALPN: &'static [&'static [u8]] = &[];
+
+    /// Its section, if the configuration is for this kind of server.
+    fn section(upstream: &Upstream) -> Option<&Self::Section>;
+
+    fn guards(section: &Self::Section) -> Vec<Guard>;
+
+    fn new(config: &Config, section: &Self::Section) -> Result<Self, TlsError>;
+
+    /// Connections that are made when they are first needed.
+    fn admin(section: &Self::Section, telemetry: Arc<Telemetry>) -> Result<Self::Admin, TlsError>;
+
+    /// Whether the server can be reached and the fence be used.
+    fn ping(admin: &Self::Admin) -> impl Future<Output = Result<(), CallError>> + Send;
+
+    /// The highest token admitted for each lock, in order of lock.
+    fn fences(
+        admin: &Self::Admin,
+    ) -> impl Future<Output = Result<Vec<LockFence>, CallError>> + Send;
+
+    fn is_behind(
+        admin: &Self::Admin,
+        shown: &Shown,
+    ) -> impl Future<Output = Result<bool, CallError>> + Send;
+
+    fn close(
+        gateway: &Gateway<Self>,
+        set: &TicketSet,
+    ) -> impl Future<Output = Result<(), Refusal>> + Send;
+
+    /// Serves one client, from its first byte to the end of its session.
+    fn converse(
+        gateway: Arc<Gateway<Self>>,
+        stream: Wire,
+        peer: Peer,
+    ) -> impl Future<Output = ()> + Send;
+
+    /// What is done from time to time while the gateway serves.
+    fn look_after(_gateway: &Gateway<Self>) -> impl Future<Output = ()> + Send {
+        std::future::ready(())
+    }
+}
+
+/// A gateway in front of one server.
+pub struct Gateway<S: Fenced> {
+    pub(crate) server: S,
+    pub(crate) admin: S::Admin,
+    pub(crate) tickets: Tickets,
+    cell: Arc<dyn Cell>,
+    /// Which locks cover anything here.
+    locks: Vec<LockPattern>,
+    pub(crate) tls: Option<TlsAcceptor>,
+    pub(crate) requires_tls: bool,
+    connections: usize,
+    pub(crate) handshake_timeout: Duration,
+    admission_timeout: Duration,
+    pub(crate) telemetry: Arc<Telemetry>,
+    pub(crate) standing: Arc<Standing>,
+    pub(crate) primary: Arc<Primary>,
+    newest: Arc<Mutex<Option<Newest<S>>>>,
+}
+
+/// The generation that takes new clients. A reload or a new primary starts another one.
+struct Newest<S: Fenced> {
+    gateway: Weak<Gateway<S>>,
+    phase: watch::Sender<Phase>,
+}
+
+/// Why a client got no session.
+pub(crate) enum NoSession {
+    /// It has been told, or cannot be.
+    Quiet(String),
+    /// A message for the client, and the reason for the log.
+    Tell(Stream, Vec<u8>, String),
+}
+
+impl<S: Fenced> Gateway<S> {
+    /// A gateway that is not yet serving.
+    ///
+    /// # Errors
+    /// [`TlsError`] if a certificate or key cannot be used.
+    pub fn new(
+        config: &Config,
+        section: &S::Section,
+        tickets: impl Into<Tickets>,
+        cell: Arc<dyn Cell>,
+    ) -> Result<Gateway<S>, TlsError> {
+        let seen = (telemetry::<S>(config.policy, section), Arc::default());
+        Gateway::with(config, section, tickets.into(), cell, seen)
+    }
+
+    /// The gateway that takes this one's place, with another configuration.
+    pub(crate) fn succeeded(
+        &self,
+        config: &Config,
+        section: &S::Section,
+    ) -> Result<Gateway<S>, TlsError> {
+        let seen = (Arc::clone(&self.telemetry), Arc::clone(&self.standing));
+        let (tickets, cell) = (self.tickets.clone(), Arc::clone(&self.cell));
+        let next = Gateway {
+            primary: Arc::clone(&self.primary),
+            newest: Arc::clone(&self.newest),
+            ..Gateway::with(config, section, tickets, cell, seen)?
+        };
+        self.telemetry.count_by(in_words::<S>(section));
+        Ok(next)
+    }
+
+    fn with(
+        config: &Config,
+        section: &S::Section,
+        tickets: Tickets,
+        cell: Arc<dyn Cell>,
+        (telemetry, standing): (Arc<Telemetry>, Arc<Standing>),
+    ) -> Result<Gateway<S>, TlsError> {
+        let tls = match &config.tls {
+            Some(files) => Some(TlsAcceptor::from(tls::acceptor(files, S::ALPN)?)),
+            None => None,
+        };
+        let guards = S::guards(section).into_iter();
+        Ok(Gateway {
+            server: S::new(config, section)?,
+            admin: S::admin(section, Arc::clone(&telemetry))?,
+            tickets,
+            cell,
+            locks: guards.map(|guard| guard.pattern).collect(),
+            tls,
+            requires_tls: config.requires_tls,
+            connections: config.connections,
+            handshake_timeout: config.handshake_timeout,
+            admission_timeout: config.admission_timeout,
+            telemetry,
+            standing,
+            primary: Arc::default(),
+            newest: Arc::default(),
+        })
+    }
+
+    /// The gateway's own connections.
+    #[must_use]
+    pub fn admin(&self) -> &S::Admin {
+        &self.admin
+    }
+
+    /// Serves until the future that runs it is dropped.
+    pub fn serve(self: Arc<Gateway<S>>, entrance: impl Into<Entrance>) -> Serving {
+        self.accept(entrance.into())
+    }
+
+    fn accept(self: Arc<Gateway<S>>, entrance: Entrance) -> Serving {
+        *self.newest.lock().unwrap_or_else(PoisonError::into_inner) = Some(Newest {
+            gateway: Arc::downgrade(&self),
+            phase: entrance.phase.clone(),
+        });
+        Box::pin(async move {
+            let converse = |stream, peer| S::converse(Arc::clone(&self), stream, peer);
+            let accept = accept::serve(entrance, self.connections, self.as_ref(), converse);
+            let chores = async {
+                S::look_after(&self).await;
+                std::future::pending().await
+            };
+            tokio::select! {
+                () = accept => {}
+                () = chores => {}
+            }
+        })
+    }
+
+    /// Holds a new client until there is a primary, and returns the generation that serves it
+    /// there. Fails with the reason if no primary appears in time.
+    pub(crate) async fn at_primary(
+        self: &Arc<Gateway<S>>,
+        client: &mut Wire,
+    ) -> Result<Arc<Gateway<S>>, String> {
+        self.primary.present(LOGIN_HOLD).await?;
+        let newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(newest) = newest.as_ref()
+            && let Some(gateway) = newest.gateway.upgrade()
+        {
+            client.set_phases(newest.phase.subscribe());
+            return Ok(gateway);
+        }
+        Ok(Arc::clone(self))
+    }
+
+    /// Returns whether a client must be refused because it came over TCP without TLS.
+    pub(crate) fn lacks_tls(&self, client: &Stream) -> bool {
+        self.requires_tls && matches!(client, Stream::Plain(wire) if wire.tcp().is_some())
+    }
+
+    /// Waits for a session to begin. A client that gets none is told why.
+    pub(crate) async fn begun<T>(
+        &self,
+        peer: Peer,
+        beginning: impl Future<Output = Result<T, NoSession>>,
+    ) -> Option<T> {
+        match tokio::time::timeout(self.handshake_timeout, beginning).await {
+            Ok(Ok(session)) => return Some(session),
+            Ok(Err(NoSession::Quiet(reason))) => tracing::debug!(%peer, reason, "no session"),
+            Ok(Err(NoSession::Tell(client, message, reason))) => {
+                tracing::info!(%peer, reason, "a client was refused");
+                self.dismiss(client, &message).await;
+            }
+            Err(_) => tracing::debug!(%peer, "the login took too long"),
+        }
+        None
+    }
+
+    /// Ends a client's connection with this message.
+    pub(crate) async fn dismiss(&self, mut client: Stream, message: &[u8]) {
+        let told = async {
+            client.write_all(message).await?;
+            client.shutdown().await
+        };
+        // Whether it listens changes nothing.
+        let _ = tokio::time::timeout(self.handshake_timeout, told).await;
+    }
+
+    /// Admits a session as [`steps::admit`] does.
+    pub(crate) async fn admit<F: Fence + Sync>(
+        &self,
+        fence: &F,
+        session: F::Session,
+        set: &TicketSet,
+        registration: i64,
+    ) -> Result<(), Refusal> {
+        let (cell, timeout) = (self.cell.as_ref(), self.admission_timeout);
+        if let Some(reason) = self.primary.absence() {
+            return Err(Refusal::Unavailable(reason));
+        }
+        let admitted = steps::admit(fence, cell, session, set, registration, timeout).await;
+        if matches!(admitted, Err(Refusal::Unavailable(_))) {
+            self.primary.suspect();
+        }
+        admitted
+    }
+}
+
+/// What is to be seen of a gateway in front of this server.
+pub(crate) fn telemetry<S: Fenced>(policy: Policy, section: &S::Section) -> Arc<Telemetry> {
+    Telemetry::new(S::KIND, policy, in_words::<S>(section))
+}
+
+/// What is under guard, and by which locks.
+fn in_words<S: Fenced>(section: &S::Section) -> impl Iterator<Item = (String, String)> {
+    let guards = S::guards(section).into_iter();
+    guards.map(|guard| (guard.resource, guard.locks))
+}
+
+impl<S: Fenced> Epochs for Gateway<S> {
+    fn locks(&self) -> Vec<LockPattern> {
+        self.locks.clone()
+    }
+
+    async fn is_behind(&self, shown: &Shown) -> Result<bool, Refusal> {
+        Ok(S::is_behind(&self.admin, shown).await?)
+    }
+
+    async fn close(&self, set: &TicketSet) -> Result<(), Refusal> {
+        S::close(self, set).await
+    }
+}
+
+impl<S: Fenced> Watched for Gateway<S> {
+    fn telemetry(&self) -> &Arc<Telemetry> {
+        &self.telemetry
+    }
+
+    fn fences(&self) -> Listing<'_> {
+        Box::pin(async {
+            S::fences(&self.admin)
+                .await
+                .map_err(|error| error.to_string())
+        })
+    }
+
+    fn look(&self) -> Looking<'_> {
+        Box::pin(async {
+            S::ping(&self.admin)
+                .await
+                .map_err(|error| error.to_string())
+        })
+    }
+
+    fn standing(&self) -> Option<&Arc<Standing>> {
+        Some(&self.standing)
+    }
+
+    fn primary(&self) -> Option<&Arc<Primary>> {
+        Some(&self.primary)
+    }
+}

@@ -1,0 +1,172 @@
+//! Carries out the steps of one admission: asks the database and the cell, in the order that the
+//! fence's core says. [`Fence`] implements the steps for each kind of database.
+
+use std::fmt::Display;
+use std::sync::atomic::{AtomicI32, Ordering};
+use std::time::{Duration, Instant};
+
+use lockd_protocol::types::Token;
+
+use crate::fence::admission::{Admission, Admitted, Era, Event, Step};
+use crate::fence::refusal::Refusal;
+use crate::fence::set::{Shown, TicketSet};
+use crate::lock_service::Cell;
+use crate::telemetry::{Outcome, Telemetry, Work};
+
+/// The fence of one kind of database, as the gateway reaches it over connections of its own.
+/// Each call is one transaction there and may be repeated; all calls for one session are done in
+/// order.
+pub(crate) trait Fence {
+    /// The client connection to admit, as the database knows it.
+    type Session: Copy + Send;
+    /// A call that was not done, or is not known to have been done.
+    type Error: Display;
+
+    /// Whether it can end writers, or only wait for them.
+    const ENDS_WRITERS: bool = true;
+
+    /// Where admissions are counted.
+    fn telemetry(&self) -> &Telemetry;
+
+    /// Closes, drains what can be drained, and registers the session under this number.
+    fn admit(
+        &self,
+        session: Self::Session,
+        set: &TicketSet,
+        registration: i64,
+    ) -> impl Future<Output = Result<Admitted, Self::Error>> + Send;
+
+    /// Ends writers that are in the way of these tickets. Says how many are left.
+    fn evict(
+        &self,
+        session: Self::Session,
+        set: &TicketSet,
+    ) -> impl Future<Output = Result<i32, Self::Error>> + Send;
+
+    /// Begins an era, or tells the one that has begun.
+    fn begin_era(
+        &self,
+        session: Self::Session,
+    ) -> impl Future<Output = Result<Era, Self::Error>> + Send;
+
+    /// Tokens above this one need no question in this era.
+    fn set_horizon(
+        &self,
+        session: Self::Session,
+        era: Era,
+        horizon: Token,
+    ) -> impl Future<Output = Result<(), Self::Error>> + Send;
+
+    /// The lock service grants this ticket in this era.
+    fn seed(
+        &self,
+        session: Self::Session,
+        era: Era,
+        shown: &Shown,
+    ) -> impl Future<Output = Result<(), Self::Error>> + Send;
+}
+
+/// Admits a session under a set of tickets, or says why not. The session has to be idle, and
+/// nothing of it may be forwarded before this has returned.
+pub(crate) async fn admit<F: Fence + Sync>(
+    fence: &F,
+    cell: &dyn Cell,
+    session: F::Session,
+    set: &TicketSet,
+    registration: i64,
+    timeout: Duration,
+) -> Result<(), Refusal> {
+    let begun = Instant::now();
+    let _span = Work::begin("admission", set);
+    let left = AtomicI32::new(0);
+    let steps = async {
+        let (mut admission, mut step) = Admission::start();
+        let mut outcome = Outcome::Admitted;
+        loop {
+            step = match step {
+                Step::Admitted => return Ok(outcome),
+                Step::Refused(refusal) => return Err(refusal),
+                step => {
+                    let done = perform(fence, cell, session, set, registration, step, &left).await;
+                    let event = done.unwrap_or_else(Event::Failed);
+                    if let Event::Admit(Admitted::Busy | Admitted::Advanced) = event {
+                        outcome = Outcome::Advanced;
+                    }
+                    admission.next(event)
+                }
+            };
+        }
+    };
+    let admitted = match tokio::time::timeout(timeout, steps).await {
+        Ok(admitted) => admitted,
+        Err(_) => {
+            let reason = in_the_way(timeout, left.into_inner());
+            tracing::warn!(
+                reason,
+                ?set,
+                "older writers are shut out, and newer ones have to wait"
+            );
+            Err(Refusal::Unavailable(reason))
+        }
+    };
+    let outcome = match &admitted {
+        Ok(outcome) => *outcome,
+        Err(refusal) => Outcome::Refused(refusal.code()),
+    };
+    let figures = &fence.telemetry().figures;
+    figures.admission(outcome, begun.elapsed());
+    admitted.map(drop)
+}
+
+/// Why it took too long.
+fn in_the_way(timeout: Duration, still_there: i32) -> String {
+    let within = format!("it was not done within {} s", timeout.as_secs());
+    match still_there {
+        0 => format!("{within} (does an older writer not end?)"),
+        some => format!("{within}: older writers that were ended and are still there: {some}"),
+    }
+}
+
+async fn perform<F: Fence + Sync>(
+    fence: &F,
+    cell: &dyn Cell,
+    session: F::Session,
+    set: &TicketSet,
+    registration: i64,
+    step: Step,
+    still_there: &AtomicI32,
+) -> Result<Event, String> {
+    let by_server = |error: F::Error| error.to_string();
+    Ok(match step {
+        Step::Admit => {
+            let admitted = fence.admit(session, set, registration).await;
+            Event::Admit(admitted.map_err(by_server)?)
+        }
+        Step::Evict => {
+            let left = fence.evict(session, set).await.map_err(by_server)?;
+            still_there.store(left, Ordering::Relaxed);
+            if F::ENDS_WRITERS {
+                fence.telemetry().figures.evictions.inc();
+                tracing::info!(left, "ended writers that were in the way of a newer ticket");
+            }
+            Event::Evicted
+        }
+        Step::BeginEra => Event::EraBegun(fence.begin_era(session).await.map_err(by_server)?),
+        Step::DrawToken => Event::Drawn(cell.draw().await.map_err(|error| error.to_string())?),
+        Step::SetHorizon(era, horizon) => {
+            let set = fence.set_horizon(session, era, horizon).await;
+            set.map_err(by_server)?;
+            Event::Noted
+        }
+        Step::AskCell(shown) => {
+            let granted = cell.grants(&shown.lock, shown.token).await;
+            Event::Granted(granted.map_err(|error| error.to_string())?)
+        }
+        Step::Seed(era, shown) => {
+            let seeded = fence.seed(session, era, &shown).await;
+            seeded.map_err(by_server)?;
+            Event::Noted
+        }
+        Step::Admitted | Step::Refused(_) => Event::Failed("nothing is left to do".into()),
+    })
+}

@@ -1,0 +1,9 @@
+//! The servers behind a gateway. Each backend has its framing, its relay, and the fence that it
+//! installs. No backend depends on another.
+
+pub mod http;
+pub mod mysql;
+pub mod postgres;
+pub(crate) mod problem;
+pub mod redis;
+pub mod store;

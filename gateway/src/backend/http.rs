@@ -1,0 +1,227 @@
+//! An HTTP server behind the gateway that cannot compare tokens: the gateway itself keeps the
+//! order of writes.
+//!
+//! That is weaker than a fence in the server. A gateway that is paused between checking its own
+//! lock and sending a write can send it late, and the outcome of a write whose answer is lost is
+//! unknown. The only protection in both cases is the settle time, for which the operator vouches.
+//! So a lock of the cell lets only one gateway serve writes; a new one first waits for the settle
+//! time; and a lost answer keeps newer holders of the write's lock out for the same time.
+//!
+//! From the outside in: [`Gateway`] takes connections; `proxy` decides about each request, with
+//! `head` and `path` for ambiguous input, `addresses` for the names that clients and server have
+//! for each other, and [`rules`] for which lock is wanted; `lanes` keep the order
+//! ([`crate::fence::order`]) for as long as `active` has the gateway's own lock; `exchange` carries
+//! one request to the server and its answer back, over `upstream`. `control` is for the operator,
+//! [`check`] for what can be known beforehand.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use lockd_protocol::types::LockName;
+use tokio_rustls::TlsAcceptor;
+
+use self::lanes::Lanes;
+use self::proxy::Proxy;
+use self::upstream::Target;
+use crate::admission::accept;
+use crate::admission::eager::Epochs;
+use crate::config::{Config, HttpConfig};
+use crate::fence::refusal::Refusal;
+use crate::fence::set::{Shown, TicketSet};
+use crate::limits::FENCES_LISTED_MAX;
+use crate::lock_service::Cell;
+use crate::lock_service::tickets::Tickets;
+use crate::net::h1;
+use crate::net::listen::{Entrance, Serving};
+use crate::net::tls::{self, TlsError};
+use crate::rules::LockPattern;
+use crate::telemetry::endpoint::{Listing, Looking, Watched};
+use crate::telemetry::{LockFence, Telemetry};
+
+mod active;
+mod addresses;
+pub mod check;
+pub mod control;
+mod exchange;
+mod failure;
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) mod fuzz;
+mod head;
+mod lanes;
+mod proxy;
+pub mod upstream;
+
+/// A gateway in front of one HTTP server.
+pub struct Gateway {
+    proxy: Arc<Proxy>,
+    cell: Arc<dyn Cell>,
+    tickets: Tickets,
+    /// Only the first gateway of a process has these. It keeps the lanes for its successors too.
+    duties: Option<Duties>,
+    tls: Option<TlsAcceptor>,
+    connections: usize,
+    handshake_timeout: Duration,
+}
+
+/// What goes on when the configuration is read again.
+struct Duties {
+    /// Makes its holder the active gateway.
+    lock: LockName,
+    control: Option<control::Control>,
+}
+
+/// A gateway that cannot be made.
+#[derive(Debug, thiserror::Error)]
+pub enum MakeError {
+    /// Certificates or keys cannot be used.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// The control socket cannot be made.
+    #[error(transparent)]
+    Control(#[from] control::ControlError),
+}
+
+impl Gateway {
+    /// A gateway that is not yet serving. Needs the runtime it will serve on.
+    ///
+    /// # Errors
+    /// [`MakeError`] if a certificate or key, or the control socket, cannot be used.
+    pub fn new(
+        config: &Config,
+        http: &HttpConfig,
+        tickets: impl Into<Tickets>,
+        cell: Arc<dyn Cell>,
+    ) -> Result<Gateway, MakeError> {
+        let telemetry = Telemetry::new("http", config.policy, http.rules.in_words());
+        let lanes = Lanes::new(http.settle, config.admission_timeout, telemetry);
+        let gateway = Gateway::with(config, http, tickets.into(), cell, Arc::new(lanes))?;
+        let control = http.control.as_deref().map(control::Control::bind);
+        let duties = Some(Duties {
+            lock: http.lock.clone(),
+            control: control.transpose()?,
+        });
+        Ok(Gateway { duties, ..gateway })
+    }
+
+    /// The gateway that takes this one's clients, with another configuration and the same order.
+    pub(crate) fn succeeded(
+        &self,
+        config: &Config,
+        http: &HttpConfig,
+    ) -> Result<Gateway, TlsError> {
+        let (tickets, cell) = (self.tickets.clone(), Arc::clone(&self.cell));
+        Gateway::with(config, http, tickets, cell, Arc::clone(self.proxy.lanes()))
+    }
+
+    fn with(
+        config: &Config,
+        http: &HttpConfig,
+        tickets: Tickets,
+        cell: Arc<dyn Cell>,
+        lanes: Arc<Lanes>,
+    ) -> Result<Gateway, TlsError> {
+        let tls = match &config.tls {
+            Some(files) => Some(TlsAcceptor::from(tls::acceptor(files, &[b"http/1.1"])?)),
+            None => None,
+        };
+        let target = Target::new(http)?;
+        let proxy = Proxy::new(config, http, target, tickets.clone(), cell.clone(), lanes);
+        Ok(Gateway {
+            proxy: Arc::new(proxy),
+            cell,
+            tickets,
+            duties: None,
+            tls,
+            connections: config.connections,
+            handshake_timeout: config.handshake_timeout,
+        })
+    }
+
+    /// Serves until the future that runs it is dropped.
+    pub fn serve(self: Arc<Gateway>, entrance: impl Into<Entrance>) -> Serving {
+        self.accept(entrance.into())
+    }
+
+    fn accept(self: Arc<Gateway>, entrance: Entrance) -> Serving {
+        Box::pin(async move {
+            let watched: &dyn Watched = self.as_ref();
+            let accept = accept::serve(entrance, self.connections, watched, |mut stream, peer| {
+                let phases = stream.take_phases();
+                let (proxy, tls) = (Arc::clone(&self.proxy), self.tls.clone());
+                let patience = self.handshake_timeout;
+                async move {
+                    let Some(acceptor) = tls else {
+                        return h1::serve(stream, phases, |request| {
+                            Arc::clone(&proxy).answer(request, peer)
+                        })
+                        .await;
+                    };
+                    match tokio::time::timeout(patience, acceptor.accept(stream)).await {
+                        Ok(Ok(stream)) => {
+                            let answer = |request| Arc::clone(&proxy).answer(request, peer);
+                            h1::serve(stream, phases, answer).await;
+                        }
+                        Ok(Err(error)) => tracing::debug!(%peer, %error, "no TLS session"),
+                        Err(_) => tracing::debug!(%peer, "the TLS handshake took too long"),
+                    }
+                }
+            });
+            tokio::join!(accept, self.keep_order());
+        })
+    }
+
+    async fn keep_order(&self) {
+        let Some(Duties { lock, control }) = &self.duties else {
+            return;
+        };
+        tracing::warn!(
+            "the server behind this gateway compares no tokens: the order of writes is kept here, \
+             by one gateway at a time, and rests on the settle time (docs/gateway/http.md)"
+        );
+        let lanes = self.proxy.lanes();
+        let control = async {
+            if let Some(socket) = control {
+                socket.serve(lanes).await;
+            }
+        };
+        tokio::join!(control, active::stay(lanes, self.cell.as_ref(), lock));
+    }
+}
+
+impl Epochs for Gateway {
+    fn locks(&self) -> Vec<LockPattern> {
+        self.proxy.locks()
+    }
+
+    async fn is_behind(&self, shown: &Shown) -> Result<bool, Refusal> {
+        Ok(self.proxy.lanes().is_behind(shown))
+    }
+
+    /// As a read with this ticket would.
+    async fn close(&self, set: &TicketSet) -> Result<(), Refusal> {
+        let admitted = self.proxy.lanes().admit(self.cell.as_ref(), set, false);
+        admitted.await.map(drop)
+    }
+}
+
+impl Watched for Gateway {
+    fn telemetry(&self) -> &Arc<Telemetry> {
+        self.proxy.telemetry()
+    }
+
+    fn fences(&self) -> Listing<'_> {
+        let lanes = self.proxy.lanes().list(FENCES_LISTED_MAX);
+        let standby = || "another gateway is the active one".to_owned();
+        let fences = lanes.map(|lanes| lanes.into_iter().map(LockFence::from).collect());
+        Box::pin(std::future::ready(fences.ok_or_else(standby)))
+    }
+
+    fn look(&self) -> Looking<'_> {
+        Box::pin(async {
+            let quarantined = i64::try_from(self.proxy.lanes().quarantined());
+            let figures = &self.telemetry().figures;
+            figures.quarantined.set(quarantined.unwrap_or(i64::MAX));
+            self.proxy.look().await
+        })
+    }
+}

@@ -1,0 +1,41 @@
+//! The active gateway is the one that holds a lock of the cell. When it loses that lock, it drops
+//! all the state by which it orders requests.
+
+use std::sync::Arc;
+
+use lockd_protocol::types::LockName;
+
+use super::lanes::Lanes;
+use crate::limits::ACTIVE_PAUSE;
+use crate::lock_service::{Cell, Hold};
+
+/// Lanes that are active until this is dropped, also because the gateway takes no more clients.
+struct Active<'a>(&'a Lanes);
+
+impl Drop for Active<'_> {
+    fn drop(&mut self) {
+        self.0.end();
+    }
+}
+
+/// Stands by for the lock, is active while it is held, and begins anew. Never returns.
+pub(super) async fn stay(lanes: &Lanes, cell: &dyn Cell, lock: &LockName) {
+    loop {
+        match cell.hold(lock).await {
+            Ok(hold) => {
+                let hold: Arc<dyn Hold> = Arc::from(hold);
+                tracing::info!(%lock, token = %hold.token(), "this gateway is the active one");
+                lanes.begin(Arc::clone(&hold));
+                let active = Active(lanes);
+                let why = hold.lost().await;
+                // First nothing is sent any more, then the lock goes.
+                drop(active);
+                tracing::warn!(%lock, why, "this gateway is not the active one any more");
+            }
+            Err(error) => {
+                tracing::warn!(%lock, %error, "this gateway cannot become the active one");
+                tokio::time::sleep(ACTIVE_PAUSE).await;
+            }
+        }
+    }
+}

@@ -1,0 +1,315 @@
+//! Forwards one request to the server and relays the answer. An admitted write runs in its own
+//! task, so the gateway learns its outcome even if the client disconnects. Any other request ends
+//! with its client.
+
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::channel::{Channel, Sender};
+use http_body_util::{BodyExt, Either, Full};
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::client::conn::http1;
+use hyper::{Request, Response, StatusCode, Version};
+use hyper_util::rt::TokioIo;
+use tokio::sync::oneshot;
+use tokio::time::Sleep;
+
+use super::failure::NotDone;
+use super::head;
+use super::lanes::Lease;
+use super::upstream::Target;
+use crate::limits::{ANSWER_PIECES_AHEAD, HTTP_BODY_TIMEOUT};
+use crate::telemetry::Work;
+
+/// What clients get: a document of the gateway's, or what the server sends, directly or through the
+/// task that carries a write.
+pub(super) type Answer = Response<Either<Full<Bytes>, FromServer>>;
+type FromServer = Either<Direct, Channel<Bytes, std::io::Error>>;
+
+/// What clients are answered in, whatever the server speaks. An answer in HTTP/1.0 ends with its
+/// connection, and would look whole wherever it breaks off. For clients that speak only that, hyper
+/// lowers it again.
+const OUR_VERSION: Version = Version::HTTP_11;
+
+/// A request that may be sent.
+pub(super) struct Exchange {
+    pub(super) target: Target,
+    pub(super) request: Request<Upload>,
+    /// Of a write that was admitted.
+    pub(super) lease: Option<Lease>,
+    /// For the trace of its lock.
+    pub(super) _span: Option<Work>,
+    /// How long such a write may take, from here to the end of its answer.
+    pub(super) answer_timeout: Duration,
+    /// Statuses that the operator says are final although they need not be.
+    pub(super) final_statuses: Vec<u16>,
+}
+
+type Head = oneshot::Sender<Result<Answer, NotDone>>;
+
+impl Exchange {
+    /// Sends the request. Returns with the head of the answer.
+    pub(super) async fn begin(mut self) -> Result<Answer, NotDone> {
+        let Some(lease) = &self.lease else {
+            let (response, connection) = self.send().await?;
+            let (mut parts, body) = response.into_parts();
+            head::clean_answer(&mut parts.headers, self.target.name());
+            parts.version = OUR_VERSION;
+            let body = Direct {
+                body,
+                _connection: connection,
+            };
+            return Ok(Response::from_parts(
+                parts,
+                Either::Right(Either::Left(body)),
+            ));
+        };
+        let ended = lease.ended();
+        let (head, answered) = oneshot::channel();
+        tokio::spawn(self.run(ended, head));
+        match answered.await {
+            Ok(answer) => answer,
+            Err(_) => Err(NotDone::unknown(
+                "the write was given up before its answer came: it took longer than \
+                 `answer_timeout`, its body included, or the gateway lost its lock",
+            )),
+        }
+    }
+
+    /// Whatever is dropped here closes the connection, and leaves the write in doubt if it was
+    /// sent.
+    async fn run(self, ended: impl Future<Output = ()>, head: Head) {
+        let timeout = self.answer_timeout;
+        tokio::select! {
+            biased;
+            () = ended => tracing::warn!("a write under way is given up with the gateway's lock"),
+            done = tokio::time::timeout(timeout, self.converse(head)) => {
+                if done.is_err() {
+                    tracing::warn!(?timeout, "a write was not answered in time");
+                }
+            }
+        }
+    }
+
+    async fn converse(mut self, head: Head) {
+        match self.send().await {
+            Ok((response, _connection)) => {
+                if let Err(error) = self.relay(response, head).await {
+                    tracing::warn!(%error, "the server's answer broke off");
+                }
+            }
+            // If the client has gone, the error is dropped.
+            Err(not_done) => drop(head.send(Err(not_done))),
+        }
+    }
+
+    /// Sends the request on a connection of its own.
+    async fn send(&mut self) -> Result<(Response<Incoming>, Connection), NotDone> {
+        let not_sent = |error: &dyn std::fmt::Display| NotDone::not_sent(error.to_string());
+        let stream = self.target.dial().await.map_err(|error| not_sent(&error))?;
+        let handshake = http1::handshake(TokioIo::new(stream)).await;
+        let (mut sender, connection) = handshake.map_err(|error| not_sent(&error))?;
+        let connection = Connection(tokio::spawn(async move {
+            if let Err(error) = connection.await {
+                tracing::debug!(%error, "a connection to the server ended");
+            }
+        }));
+        let request = std::mem::replace(&mut self.request, Request::new(Upload::none()));
+        if let Some(lease) = &mut self.lease {
+            lease.sent()?;
+        }
+        match sender.try_send_request(request).await {
+            Ok(response) if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
+                Err(NotDone::unknown("the server changed the protocol, unasked"))
+            }
+            Ok(response) => Ok((response, connection)),
+            Err(mut error) => {
+                let was_kept = error.take_message().is_some();
+                let error = error.into_error();
+                if !was_kept {
+                    return Err(NotDone::unknown(&format!("the connection broke: {error}")));
+                }
+                // Not one byte of it has left.
+                if let Some(lease) = self.lease.take() {
+                    lease.finish();
+                }
+                Err(not_sent(&error))
+            }
+        }
+    }
+
+    /// Hands the answer on, and is there for its end, which alone is final.
+    async fn relay(mut self, response: Response<Incoming>, head: Head) -> hyper::Result<()> {
+        let status = response.status();
+        let (mut parts, mut body) = response.into_parts();
+        head::clean_answer(&mut parts.headers, self.target.name());
+        parts.version = OUR_VERSION;
+        let (sender, piped) = Channel::new(ANSWER_PIECES_AHEAD);
+        let answer = Response::from_parts(parts, Either::Right(Either::Right(piped)));
+        let mut client = Piped(head.send(Ok(answer)).is_ok().then_some(sender));
+        while let Some(frame) = body.frame().await {
+            client.pass(frame?).await;
+        }
+        client.end();
+        if let Some(lease) = self.lease.take() {
+            if is_final(status, &self.final_statuses) {
+                lease.finish();
+            } else {
+                tracing::warn!(%status, "the server's answer does not say that it is done");
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The body of an answer on its way to a client, if that is still there. Dropped before its end,
+/// for whatever reason, it breaks off there too: a client must not take a part for the whole.
+struct Piped(Option<Sender<Bytes, std::io::Error>>);
+
+impl Piped {
+    async fn pass(&mut self, frame: Frame<Bytes>) {
+        if let (Some(sender), Ok(data)) = (self.0.as_mut(), frame.into_data())
+            && sender.send_data(data).await.is_err()
+        {
+            self.0 = None;
+        }
+    }
+
+    fn end(mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for Piped {
+    fn drop(&mut self) {
+        if let Some(sender) = self.0.take() {
+            sender.abort(std::io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+}
+
+/// Whether this status means that the request has taken effect or never will. It does not if the
+/// server has only accepted the request, or if a proxy has given up waiting for it.
+fn is_final(status: StatusCode, also: &[u16]) -> bool {
+    let status = status.as_u16();
+    !matches!(status, 202 | 502..=504 | 520..=530) || also.contains(&status)
+}
+
+/// The task that moves a connection's bytes; dropped, it closes the connection.
+struct Connection(tokio::task::JoinHandle<()>);
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// An answer's body on its way to the client that asked; dropped with it.
+pub(super) struct Direct {
+    body: Incoming,
+    _connection: Connection,
+}
+
+impl Body for Direct {
+    type Data = Bytes;
+    type Error = hyper::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
+        Pin::new(&mut self.body).poll_frame(cx)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+/// A client's body on its way to the server: as it comes, without its trailers, and not slower than
+/// the time-out for each piece.
+pub(super) struct Upload {
+    body: Option<Incoming>,
+    patience: Option<Pin<Box<Sleep>>>,
+}
+
+impl Upload {
+    pub(super) fn new(body: Incoming) -> Upload {
+        Upload {
+            body: Some(body),
+            patience: None,
+        }
+    }
+
+    fn none() -> Upload {
+        Upload {
+            body: None,
+            patience: None,
+        }
+    }
+}
+
+impl Body for Upload {
+    type Data = Bytes;
+    type Error = Box<dyn std::error::Error + Send + Sync>;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        let this = &mut *self;
+        let Some(body) = &mut this.body else {
+            return Poll::Ready(None);
+        };
+        while let Poll::Ready(frame) = Pin::new(&mut *body).poll_frame(cx) {
+            this.patience = None;
+            match frame {
+                Some(Ok(frame)) if frame.is_data() => return Poll::Ready(Some(Ok(frame))),
+                // Drop trailers: the gateway has not checked them.
+                Some(Ok(_)) => {}
+                Some(Err(error)) => return Poll::Ready(Some(Err(error.into()))),
+                None => return Poll::Ready(None),
+            }
+        }
+        let sleep = || Box::pin(tokio::time::sleep(HTTP_BODY_TIMEOUT));
+        let patience = this.patience.get_or_insert_with(sleep);
+        match patience.as_mut().poll(cx) {
+            Poll::Ready(()) => Poll::Ready(Some(Err("the client's body does not come".into()))),
+            Poll::Pending => Poll::Pending,
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.as_ref().is_none_or(Body::is_end_stream)
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body
+            .as_ref()
+            .map_or(SizeHint::with_exact(0), Body::size_hint)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_answer_that_leaves_it_open_is_not_final() {
+        let is_final =
+            |status, also: &[u16]| super::is_final(StatusCode::from_u16(status).unwrap(), also);
+        for status in [200, 201, 204, 207, 301, 400, 404, 409, 412, 500, 507] {
+            assert!(is_final(status, &[]), "{status}");
+        }
+        for status in [202, 502, 503, 504, 524] {
+            assert!(!is_final(status, &[]), "{status}");
+        }
+        assert!(is_final(503, &[503]) && !is_final(504, &[503]));
+    }
+}

@@ -1,0 +1,237 @@
+//! Decides whether a request is passed on, admitted first, or refused.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use http_body_util::Either;
+use hyper::body::Incoming;
+use hyper::header::HeaderValue;
+use hyper::http::request::Parts;
+use hyper::{Request, StatusCode, Uri, header};
+
+use super::exchange::{Answer, Exchange, Upload};
+use super::failure::NotDone;
+use super::head::{self, Forwarding};
+use super::lanes::{Lanes, Lease};
+use super::upstream::Target;
+use crate::config::{Config, HttpConfig, Policy};
+use crate::fence::refusal::Refusal;
+use crate::fence::set::TicketSet;
+use crate::lock_service::Cell;
+use crate::lock_service::tickets::Tickets;
+use crate::net::listen::Peer;
+use crate::rules::LockPattern;
+use crate::rules::http::{PathRules, Standing};
+use crate::rules::path::Reading;
+use crate::telemetry::{Telemetry, Who, Work};
+
+/// What every request needs.
+pub(super) struct Proxy {
+    target: Target,
+    tickets: Tickets,
+    cell: Arc<dyn Cell>,
+    lanes: Arc<Lanes>,
+    rules: PathRules,
+    policy: Policy,
+    reads: Vec<String>,
+    hosts: Vec<String>,
+    forward_tickets: bool,
+    needs_precondition: bool,
+    answer_timeout: Duration,
+    final_statuses: Vec<u16>,
+}
+
+/// What a request that was admitted carries with it until it is done.
+#[derive(Default)]
+struct Admitted {
+    lease: Option<Lease>,
+    span: Option<Work>,
+}
+
+impl Proxy {
+    pub(super) fn new(
+        config: &Config,
+        http: &HttpConfig,
+        target: Target,
+        tickets: Tickets,
+        cell: Arc<dyn Cell>,
+        lanes: Arc<Lanes>,
+    ) -> Proxy {
+        Proxy {
+            target,
+            tickets,
+            cell,
+            lanes,
+            rules: http.rules.clone(),
+            policy: config.policy,
+            reads: http.reads.clone(),
+            hosts: http.hosts.clone(),
+            forward_tickets: http.forward_tickets,
+            needs_precondition: http.needs_precondition,
+            answer_timeout: http.answer_timeout,
+            final_statuses: http.final_statuses.clone(),
+        }
+    }
+
+    pub(super) fn lanes(&self) -> &Arc<Lanes> {
+        &self.lanes
+    }
+
+    pub(super) fn locks(&self) -> Vec<LockPattern> {
+        self.rules.locks()
+    }
+
+    pub(super) fn telemetry(&self) -> &Arc<Telemetry> {
+        self.lanes.telemetry()
+    }
+
+    /// Whether the server takes connections.
+    pub(super) async fn look(&self) -> Result<(), String> {
+        let dialled = self.target.dial().await;
+        dialled.map(drop).map_err(|error| error.to_string())
+    }
+
+    pub(super) async fn answer(self: Arc<Proxy>, request: Request<Incoming>, peer: Peer) -> Answer {
+        let done = self.pass(request, peer).await;
+        done.unwrap_or_else(|not_done| not_done.answer().map(Either::Left))
+    }
+
+    async fn pass(&self, request: Request<Incoming>, peer: Peer) -> Result<Answer, NotDone> {
+        let (mut parts, body) = request.into_parts();
+        let writes = !self.reads.iter().any(|read| parts.method == read.as_str());
+        head::check(&parts, writes)?;
+        let admitted = self.admitted(&parts, writes).await;
+        if let Err(NotDone::Refused { refusal, .. }) = &admitted {
+            let agent = parts.headers.get(header::USER_AGENT);
+            let who = Who::new(peer, b"", agent.map_or(b"", HeaderValue::as_bytes));
+            let path = parts.uri.path();
+            self.telemetry().refused_by_fence(&who, refusal, path);
+        }
+        let Admitted { lease, span } = match admitted {
+            Err(NotDone::Refused { .. }) if self.policy == Policy::Observe => Admitted::default(),
+            other => other?,
+        };
+        let forwarding = Forwarding {
+            server: self.target.name(),
+            hosts: &self.hosts,
+            tickets: self.forward_tickets,
+        };
+        forwarding.apply(&mut parts)?;
+        parts.uri = origin_form(&parts.uri)?;
+        let exchange = Exchange {
+            target: self.target.clone(),
+            request: Request::from_parts(parts, Upload::new(body)),
+            lease,
+            _span: span,
+            answer_timeout: self.answer_timeout,
+            final_statuses: self.final_statuses.clone(),
+        };
+        exchange.begin().await
+    }
+
+    /// Admits the request if it shows tickets or writes what is under guard.
+    async fn admitted(&self, parts: &Parts, writes: bool) -> Result<Admitted, NotDone> {
+        let set = match head::tickets(&parts.headers)? {
+            // What is not ASCII is no ticket either; let verification say so.
+            Some(value) => self.tickets.read(value.to_str().unwrap_or("?")).await?,
+            None => TicketSet::default(),
+        };
+        if writes && self.check_cover(parts, &set)? {
+            self.check_precondition(parts)?;
+        }
+        if set.is_empty() {
+            return Ok(Admitted::default());
+        }
+        let span = Work::begin("request", &set);
+        let lease = self.lanes.admit(self.cell.as_ref(), &set, writes).await;
+        let lease = lease.map_err(|refusal| {
+            let is_open = matches!(refusal, Refusal::Unavailable(_));
+            NotDone::Refused {
+                refusal,
+                retry_after_seconds: is_open
+                    .then(|| self.lanes.retry_after_seconds(&set))
+                    .flatten(),
+            }
+        })?;
+        Ok(Admitted { lease, span })
+    }
+
+    /// Whether the tickets cover everything that is written. Says whether any of it is under guard.
+    fn check_cover(&self, parts: &Parts, set: &TicketSet) -> Result<bool, NotDone> {
+        let mut is_guarded = false;
+        for path in head::written(parts)? {
+            let names = match path {
+                Reading::Clear(names) => names,
+                Reading::Unclear(unclear) => match self.rules.possibly_meant(&unclear) {
+                    None => continue,
+                    Some(guard) => {
+                        return Err(NotDone::bad_request(format!(
+                            "a path has an encoded '/' or '%', which some servers decode and \
+                             others do not, and one reading may be under guard ({guard}): names \
+                             there cannot have these characters"
+                        )));
+                    }
+                },
+            };
+            let resource = || format!("/{}", names.join("/"));
+            match self.rules.standing(parts.method.as_str(), &names) {
+                Standing::Free => {}
+                Standing::Guarded(guard, id) => {
+                    is_guarded = true;
+                    let shown = set.tickets().iter();
+                    let mut locks = shown.map(|ticket| &ticket.lock);
+                    if !locks.any(|lock| guard.is_covered_by(lock, &id)) {
+                        let wanted = guard.wanted(&id) + &if_it_reads(parts.method.as_str());
+                        return Err(NotDone::from(Refusal::NoTicket {
+                            resource: resource(),
+                            wanted,
+                        }));
+                    }
+                }
+                Standing::Above(guard) => {
+                    return Err(NotDone::from(Refusal::NoTicket {
+                        resource: resource(),
+                        wanted: format!(
+                            "no one lock, since what is below it is under guard ({guard}); list \
+                             {:?} under `free` if it does not touch that{}",
+                            format!("{} {}", parts.method, resource()),
+                            if_it_reads(parts.method.as_str())
+                        ),
+                    }));
+                }
+            }
+        }
+        Ok(is_guarded)
+    }
+
+    fn check_precondition(&self, parts: &Parts) -> Result<(), NotDone> {
+        let has = |name| parts.headers.contains_key(name);
+        if self.needs_precondition && !has(header::IF_MATCH) && !has(header::IF_NONE_MATCH) {
+            let detail = "writes to this path need If-Match or If-None-Match: read first, and \
+                          write only over what was read";
+            let status = StatusCode::PRECONDITION_REQUIRED;
+            return Err(NotDone::Other(status, detail.to_owned()));
+        }
+        Ok(())
+    }
+}
+
+/// Methods that the registry of HTTP methods calls safe, and that are taken for writes unless the
+/// configuration says otherwise.
+const REGISTERED_AS_SAFE: [&str; 5] = ["PROPFIND", "QUERY", "REPORT", "SEARCH", "TRACE"];
+
+/// What else may help against a refusal of such a method.
+fn if_it_reads(method: &str) -> String {
+    match REGISTERED_AS_SAFE.contains(&method) {
+        true => format!(" (or, as {method} only reads, have it listed under `reads` in [http])"),
+        false => String::new(),
+    }
+}
+
+/// The target as a server expects it: path and query.
+fn origin_form(uri: &Uri) -> Result<Uri, NotDone> {
+    let target = uri.path_and_query().map_or("/", |target| target.as_str());
+    target
+        .parse()
+        .map_err(|_| NotDone::bad_request("the target of the request is no path"))
+}

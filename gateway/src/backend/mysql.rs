@@ -1,0 +1,232 @@
+//! MariaDB behind the gateway, with the row fence.
+//!
+//! A session's bytes are relayed as they are, one upstream connection per client connection. The
+//! gateway looks for one thing, a ticket being shown, and asks the database to register the session
+//! under it, over connections of its own. A trigger on each guarded table keeps stale writers out.
+//! A gateway that is paused, killed or wrong can do no harm there, provided that it keeps two
+//! rules: input after a ticket is held until the ticket is registered, and tickets change only when
+//! the session is idle.
+//!
+//! From the outside in: [`Gateway`] takes connections, `login` brings them to the server using the
+//! parsers in `handshake`, and `relay` moves the bytes that `dialog` lets through. `dialog` walks
+//! over the packets of both sides and keeps count of answers with `response`; `session` shows
+//! tickets to the fence through [`admin`], which also ends older holders that a holder's statement
+//! waits for. `transaction` tells when a transaction's tickets expire. The files in `sql/` are
+//! the fence itself, which `script` and `guard` assemble for [`install`].
+
+use std::sync::Arc;
+
+use tokio_rustls::TlsAcceptor;
+
+use self::admin::{Admin, Applicant};
+use self::login::{Greeted, LoggedIn, LoginError};
+use self::messages::Unwelcome;
+use self::relay::Relay;
+use self::session::{Session, Writer};
+use crate::admission::gateway::{self, Fenced, NoSession};
+use crate::config::{Config, MysqlConfig, Upstream};
+use crate::fence::refusal::Refusal;
+use crate::fence::set::{Shown, TicketSet};
+use crate::limits::FENCES_LISTED_MAX;
+use crate::net::listen::Peer;
+use crate::net::stream::Stream;
+use crate::net::tls::{OwnCertificate, TlsError};
+use crate::net::upstream::{CallError, Target};
+use crate::net::wire::Wire;
+use crate::rules::Guard;
+use crate::telemetry::{Client, LockFence, Telemetry, Who};
+
+pub mod admin;
+mod administrator;
+mod attributes;
+pub mod check;
+pub mod connection;
+mod dialog;
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) mod fuzz;
+mod guard;
+mod handshake;
+pub mod install;
+mod login;
+mod messages;
+mod packet;
+mod preflight;
+mod probe;
+mod relay;
+mod response;
+mod script;
+mod session;
+mod statement;
+mod topology;
+mod transaction;
+pub mod uninstall;
+
+/// A gateway in front of one server.
+pub type Gateway = gateway::Gateway<Mysql>;
+
+/// What a gateway keeps for MariaDB.
+pub struct Mysql {
+    allow_superusers: bool,
+    /// The name of the gateway's account, as which no client may log in.
+    own_account: String,
+    target: Target,
+    /// Where no certificate is configured: clients of MariaDB insist on TLS.
+    own_certificate: Option<OwnCertificate>,
+}
+
+impl Fenced for Mysql {
+    type Section = MysqlConfig;
+    type Admin = Admin;
+
+    const KIND: &'static str = "mysql";
+
+    fn section(upstream: &Upstream) -> Option<&MysqlConfig> {
+        match upstream {
+            Upstream::Mysql(mysql) => Some(mysql),
+            _ => None,
+        }
+    }
+
+    fn guards(mysql: &MysqlConfig) -> Vec<Guard> {
+        mysql.guards.iter().flat_map(Guard::of_table).collect()
+    }
+
+    fn new(config: &Config, mysql: &MysqlConfig) -> Result<Mysql, TlsError> {
+        Ok(Mysql {
+            allow_superusers: mysql.allow_superusers,
+            own_account: mysql.user.clone(),
+            target: login::target(mysql)?,
+            own_certificate: match config.tls {
+                None => Some(OwnCertificate::new()?),
+                Some(_) => None,
+            },
+        })
+    }
+
+    fn admin(mysql: &MysqlConfig, telemetry: Arc<Telemetry>) -> Result<Admin, TlsError> {
+        Ok(Admin::new(mysql, telemetry))
+    }
+
+    async fn ping(admin: &Admin) -> Result<(), CallError> {
+        admin.ping().await
+    }
+
+    async fn fences(admin: &Admin) -> Result<Vec<LockFence>, CallError> {
+        let marks = admin.marks(FENCES_LISTED_MAX as i32).await?;
+        Ok(marks.into_iter().map(LockFence::from).collect())
+    }
+
+    async fn is_behind(admin: &Admin, shown: &Shown) -> Result<bool, CallError> {
+        admin.is_behind(shown).await
+    }
+
+    async fn close(gateway: &Gateway, set: &TicketSet) -> Result<(), Refusal> {
+        // Number 0 registers nothing: the connection is the gateway's own.
+        let thread = gateway.admin.own_thread().await?;
+        let own = Applicant {
+            thread,
+            adds: false,
+        };
+        gateway.admit(&gateway.admin, own, set, 0).await
+    }
+
+    async fn converse(gateway: Arc<Gateway>, stream: Wire, peer: Peer) {
+        let beginning = Box::pin(Arc::clone(&gateway).begin(stream, peer));
+        if let Some(relay) = gateway.begun(peer, beginning).await {
+            let end = Box::pin(relay.run()).await;
+            tracing::debug!(%peer, %end, "a session ended");
+        }
+    }
+}
+
+impl Gateway {
+    /// From the first byte to a session that is ready to be relayed.
+    async fn begin(self: Arc<Gateway>, mut client: Wire, peer: Peer) -> Result<Relay, NoSession> {
+        match self.at_primary(&mut client).await {
+            Ok(gateway) => gateway.log_in(client, peer).await,
+            Err(reason) => Err(no_server(client, format!("FN004: {reason}"))),
+        }
+    }
+
+    async fn log_in(self: Arc<Gateway>, client: Wire, peer: Peer) -> Result<Relay, NoSession> {
+        if let Some(objection) = self.standing.objection() {
+            return Err(no_server(client, format!("FN004: {objection}")));
+        }
+        let (mut server, port) = match login::dial(&self.server.target).await {
+            Ok(dialled) => dialled,
+            Err(error) => {
+                self.primary.suspect();
+                return Err(no_server(client, error.to_string()));
+            }
+        };
+        let greeting = match login::greeting(&mut server).await {
+            Ok(Greeted::Hello(greeting)) => greeting,
+            Ok(Greeted::No(message)) => {
+                let reason = "the server takes no logins".to_owned();
+                return Err(NoSession::Tell(Stream::Plain(client), message, reason));
+            }
+            Err(reason) => return Err(no_server(client, reason)),
+        };
+        let own = self.server.own_certificate.as_ref();
+        // Some of MySQL's passwords need both legs protected, or neither.
+        let protected = self.server.target.wants_tls() || port.is_none();
+        let own = own.filter(|_| greeting.is_of_mariadb() || protected);
+        let acceptor = match own {
+            Some(own) => Some(TlsAcceptor::from(Arc::clone(&own.config))),
+            None => self.tls.clone(),
+        };
+        let login = login::log_in(client, server, &greeting, &self, acceptor).await;
+        let mut login = login.map_err(|error| match error {
+            LoginError::Quiet(reason) => NoSession::Quiet(reason),
+            LoginError::Unwelcome(client, sequence, why) => {
+                let (message, reason) = messages::unwelcome(sequence, &why);
+                NoSession::Tell(client, message, reason)
+            }
+            LoginError::Tell(client, sequence, reason) => {
+                NoSession::Tell(client, messages::no_login(sequence, &reason), reason)
+            }
+        })?;
+        let who = Who::new(peer, &login.user, &login.application);
+        let client = Client::new(Arc::clone(&self.telemetry), who);
+        let writer = Writer::new(login.connection, port);
+        let mut session = Session::new(Arc::clone(&self), writer, client);
+        let mut welcome = session.identify(&mut login.server, login.dialect).await;
+        if let (Ok(()), Some(tickets)) = (&welcome, &login.tickets) {
+            welcome = session.show(tickets).await.map_err(Unwelcome::Refusal);
+        }
+        if let Err(unwelcome) = welcome {
+            if let Unwelcome::Refusal(refusal) = &unwelcome {
+                session.client.refused(refusal, "");
+            }
+            session.end();
+            let (message, reason) = messages::unwelcome(login.sequence, &unwelcome);
+            return Err(NoSession::Tell(login.client, message, reason));
+        }
+        if let Some(own) = own {
+            self.vouch(&mut login, &own.der).await;
+        }
+        Ok(Relay::new(login, session))
+    }
+
+    /// Lets a client of MariaDB trust the gateway's own certificate, as it trusts the server's own.
+    async fn vouch(&self, login: &mut LoggedIn, certificate: &[u8]) {
+        if !login.by_mariadb || !matches!(login.client, Stream::Client(_)) {
+            return;
+        }
+        let connection = u64::from(login.connection);
+        let digest = self.admin.vouch(connection, &login.scramble, certificate);
+        match digest.await {
+            Ok(Some(digest)) => login.prove(&digest),
+            Ok(None) => {}
+            Err(error) => {
+                tracing::warn!(%error, "a client may not trust the gateway's certificate")
+            }
+        }
+    }
+}
+
+/// Refuses a client in place of the server's greeting.
+fn no_server(client: Wire, reason: String) -> NoSession {
+    let message = messages::no_login(0, &reason);
+    NoSession::Tell(Stream::Plain(client), message, reason)
+}

@@ -1,0 +1,553 @@
+//! The gateway's own connections to the server: every call of the fence's procedures goes over
+//! them. Knows SQL and reconnecting; decides nothing.
+//!
+//! All calls for one session go over one connection, in order. When a connection breaks, its thread
+//! is ended before a new one is used, so no call in flight can take effect later. Each call is one
+//! statement and one transaction, so a call whose answer was lost is simply repeated. Separate
+//! connections wait for older writers, and one more ends the writers that block them.
+
+use std::sync::Arc;
+
+use lockd_protocol::types::{LockName, Token};
+use mysql_async::prelude::Queryable;
+use mysql_async::{Conn, Error, Params, Row, ServerError};
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use super::connection::{
+    ask, connect, cut, ends_connection, field, first, login, no_row, server_error,
+};
+use crate::admission::steps::Fence;
+use crate::config::MysqlConfig;
+use crate::fence::admission::{Admitted, Era};
+use crate::fence::set::{Shown, TicketSet};
+use crate::limits::{
+    ADMIN_CALL_TIMEOUT, DRAIN_LOCK_TIMEOUT, EVICT_PAUSE, EVICT_PAUSE_MAX, EVICT_WAIT_SECONDS,
+};
+use crate::net::upstream::CallError;
+pub use crate::telemetry::Mark;
+use crate::telemetry::Telemetry;
+
+/// A connection that serves a client, as the server knows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Thread {
+    pub(crate) connection: u64,
+    /// The start of the server in which it has that number.
+    pub(crate) boot: i64,
+}
+
+/// A connection to admit.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Applicant {
+    pub(crate) thread: Thread,
+    /// Its open transaction has locked its registration, which the new tickets extend.
+    pub(crate) adds: bool,
+}
+
+/// The server's description of a connection.
+#[derive(Clone, Debug)]
+pub(crate) struct Identity {
+    pub(crate) thread: Thread,
+    /// Where it comes from, as the server sees it: `address:port`.
+    pub(crate) host: String,
+    /// The rights with which its account could switch the fence off, if it has any.
+    pub(crate) excess: Option<String>,
+    /// The name of its account, and the server's own name. Version 3 of the fence reports neither.
+    pub(crate) user: Option<String>,
+    pub(crate) server: Option<Vec<u8>>,
+}
+
+/// Connections of the gateway's own.
+pub struct Admin {
+    links: Vec<Mutex<Link>>,
+    drains: Vec<Mutex<Link>>,
+    evictor: Mutex<Evictor>,
+    config: MysqlConfig,
+    address: String,
+    telemetry: Arc<Telemetry>,
+}
+
+/// One place for a connection.
+#[derive(Default)]
+struct Link {
+    live: Option<Live>,
+    /// The connection that was here last, if it may still be alive.
+    previous: Option<Thread>,
+}
+
+struct Live {
+    conn: Conn,
+    thread: Thread,
+}
+
+/// The place from which connections are ended, one look at InnoDB's transactions after the other.
+#[derive(Default)]
+struct Evictor {
+    link: Link,
+    looked: Option<Instant>,
+    /// When InnoDB last had something new to tell.
+    renewed: Option<Instant>,
+}
+
+impl Admin {
+    /// Connections that are made when they are first needed.
+    #[must_use]
+    pub fn new(config: &MysqlConfig, telemetry: Arc<Telemetry>) -> Admin {
+        let places = || (0..config.admin_connections).map(|_| Mutex::default());
+        Admin {
+            links: places().collect(),
+            drains: places().collect(),
+            evictor: Mutex::default(),
+            config: config.clone(),
+            address: format!("{}:{}", config.host, config.port),
+            telemetry,
+        }
+    }
+
+    /// Identifies the server thread with this connection number; `None` if there is none.
+    pub(super) async fn identify(&self, connection: u64) -> Result<Option<Identity>, CallError> {
+        let sql = "call fence.identify(?)";
+        let rows = self.call(connection, sql, (connection,)).await?;
+        let Some(row) = rows.first() else {
+            return Ok(None);
+        };
+        Ok(Some(Identity {
+            host: field(row, 0)?,
+            excess: field(row, 3)?,
+            user: field(row, 4).ok(),
+            server: field(row, 5).ok(),
+            thread: Thread {
+                connection,
+                boot: field(row, 2)?,
+            },
+        }))
+    }
+
+    /// What proves to a client of MariaDB that the server knows its password, for a certificate
+    /// that no authority has signed. `None`: it has no password that this can be shown with.
+    pub(super) async fn vouch(
+        &self,
+        connection: u64,
+        scramble: &[u8],
+        certificate: &[u8],
+    ) -> Result<Option<String>, CallError> {
+        let sql = "call fence.vouch(?, ?, ?)";
+        let parameters = (connection, scramble, certificate);
+        first(&self.call(connection, sql, parameters).await?)
+    }
+
+    /// Takes a session's tickets away that were registered under this number or before. With
+    /// `skip`, only if it is doing nothing under them.
+    pub(super) async fn give_back(
+        &self,
+        thread: Thread,
+        registration: i64,
+        skip: bool,
+    ) -> Result<(), CallError> {
+        let Thread { connection, boot } = thread;
+        let sql = "call fence.give_back(?, ?, ?, ?)";
+        let parameters = (connection, boot, registration, skip);
+        self.call(connection, sql, parameters).await.map(drop)
+    }
+
+    /// Whether the open transaction of this connection has locked its registration by a write.
+    pub(super) async fn is_writing(&self, thread: Thread) -> Result<bool, CallError> {
+        let sql = "call fence.is_writing(?)";
+        first(
+            &self
+                .call(thread.connection, sql, (thread.connection,))
+                .await?,
+        )
+    }
+
+    /// Ends older holders that block a statement of this connection, or blocked it until it
+    /// `gave_up`. Returns how many.
+    pub(super) async fn clear_way(&self, thread: Thread, gave_up: bool) -> Result<i32, CallError> {
+        let parameters = (thread.connection, gave_up).into();
+        self.end("call fence.clear_way(?, ?)", parameters).await
+    }
+
+    /// Whether any session may still write under a lower token of this lock.
+    pub(super) async fn is_behind(&self, shown: &Shown) -> Result<bool, CallError> {
+        let sql = "call fence.is_behind(?, ?)";
+        let parameters = (shown.lock.as_str(), signed(shown.token));
+        first(&self.call(0, sql, parameters).await?)
+    }
+
+    /// One of the gateway's own connections, for what is done for no session.
+    pub(super) async fn own_thread(&self) -> Result<Thread, CallError> {
+        let mut link = place(&self.links, 0)?.lock().await;
+        let live = self.take(&mut link).await?;
+        let thread = live.thread;
+        link.live = Some(live);
+        Ok(thread)
+    }
+
+    /// The marks, in order of lock.
+    ///
+    /// # Errors
+    /// [`CallError`] if the server cannot be asked.
+    pub async fn marks(&self, most: i32) -> Result<Vec<Mark>, CallError> {
+        let rows = self.call(0, "call fence.marks(?)", (most,)).await?;
+        let mark = |row: &Row| {
+            Ok(Mark {
+                lock: field(row, 0)?,
+                token: field(row, 1)?,
+                drained: field(row, 2)?,
+                sessions: field(row, 3)?,
+                stale_sessions: field(row, 4)?,
+            })
+        };
+        rows.iter().map(mark).collect()
+    }
+
+    /// The highest token that was ever admitted.
+    ///
+    /// # Errors
+    /// [`CallError`] if the server cannot be asked.
+    pub async fn highest(&self) -> Result<Token, CallError> {
+        let highest: i64 = first(&self.call(0, "call fence.highest()", ()).await?)?;
+        Ok(Token(u64::try_from(highest).unwrap_or(0)))
+    }
+
+    /// Whether the server can be reached and the fence be used.
+    ///
+    /// # Errors
+    /// [`CallError`] says why not.
+    pub async fn ping(&self) -> Result<(), CallError> {
+        self.marks(0).await.map(drop)
+    }
+
+    /// Whether XA has prepared transactions. MySQL does not say so to a prepared statement.
+    async fn has_prepared(&self, connection: u64) -> Result<bool, CallError> {
+        let mut link = place(&self.links, connection)?.lock().await;
+        let mut live = self.take(&mut link).await?;
+        let asked = live.conn.query_first::<Row, _>("xa recover");
+        match tokio::time::timeout(ADMIN_CALL_TIMEOUT, asked).await {
+            Ok(Ok(first)) => {
+                link.live = Some(live);
+                Ok(first.is_some())
+            }
+            Ok(Err(error)) => {
+                cut(live.conn).await;
+                Err(server_error(&error))
+            }
+            Err(_) => {
+                cut(live.conn).await;
+                Err(CallError::Timeout)
+            }
+        }
+    }
+
+    async fn call(
+        &self,
+        connection: u64,
+        sql: &str,
+        parameters: impl Into<Params>,
+    ) -> Result<Vec<Row>, CallError> {
+        let link = place(&self.links, connection)?;
+        self.call_over(&mut *link.lock().await, sql, parameters.into())
+            .await
+    }
+
+    /// Calls a procedure, again if the connection breaks or it loses a deadlock.
+    async fn call_over(
+        &self,
+        link: &mut Link,
+        sql: &str,
+        parameters: Params,
+    ) -> Result<Vec<Row>, CallError> {
+        let mut broken = None;
+        for _ in 0..ATTEMPTS_MAX {
+            // While it is used it is not in its place: if this is given up, it is closed.
+            let mut live = self.take(link).await?;
+            let answer = ask(&mut live.conn, sql, parameters.clone());
+            match tokio::time::timeout(ADMIN_CALL_TIMEOUT, answer).await {
+                Ok(Ok(rows)) => {
+                    link.live = Some(live);
+                    return Ok(rows);
+                }
+                // The call was chosen to end a deadlock, and nothing of it was done.
+                Ok(Err(error @ Error::Server(ServerError { code: 1213, .. }))) => {
+                    link.live = Some(live);
+                    broken = Some(error);
+                }
+                // The procedure may have ended within its transaction, with locks that it took.
+                Ok(Err(error)) if !ends_connection(&error) => {
+                    cut(live.conn).await;
+                    return Err(server_error(&error));
+                }
+                Ok(Err(error)) => {
+                    cut(live.conn).await;
+                    broken = Some(error);
+                }
+                Err(_) => {
+                    cut(live.conn).await;
+                    return Err(CallError::Timeout);
+                }
+            }
+        }
+        Err(self.broken(broken.map_or_else(String::new, |error| error.to_string())))
+    }
+
+    fn broken(&self, reason: String) -> CallError {
+        CallError::Unreachable {
+            address: self.address.clone(),
+            reason,
+        }
+    }
+
+    /// The connection of a place, made anew if there is none.
+    async fn take(&self, link: &mut Link) -> Result<Live, CallError> {
+        if let Some(live) = link.live.take() {
+            return Ok(live);
+        }
+        let connecting = self.connect(link.previous);
+        let live = tokio::time::timeout(ADMIN_CALL_TIMEOUT, connecting)
+            .await
+            .map_err(|_| CallError::Timeout)??;
+        link.previous = Some(live.thread);
+        Ok(live)
+    }
+
+    async fn connect(&self, previous: Option<Thread>) -> Result<Live, CallError> {
+        let mut conn = connect(login(&self.config)).await?;
+        if let Some(Thread { connection, boot }) = previous {
+            let retire = "call fence.retire(?, ?)";
+            let gone = conn
+                .exec_first::<bool, _, _>(retire, (connection, boot))
+                .await;
+            if gone.map_err(|error| server_error(&error))? != Some(true) {
+                return Err(CallError::Server(format!(
+                    "the gateway's earlier connection {connection} does not end"
+                )));
+            }
+        }
+        let identify = "call fence.identify(connection_id())";
+        let row = conn.query_first::<Row, _>(identify).await;
+        let row = row.map_err(|error| server_error(&error))?;
+        let boot = match &row {
+            Some(row) => field(row, 2)?,
+            None => return Err(self.broken("it does not know its own connection".into())),
+        };
+        let connection = u64::from(conn.id());
+        Ok(Live {
+            conn,
+            thread: Thread { connection, boot },
+        })
+    }
+
+    /// Waits for older writers over a connection of its own, and after a while ends those that
+    /// are in the way. Says how many were ended.
+    async fn drain(&self, applicant: Applicant, set: &TicketSet) -> Result<i32, CallError> {
+        let place = place(&self.drains, applicant.thread.connection)?;
+        let mut link = place.lock().await;
+        let mut live = self.take(&mut link).await?;
+        let waiter = live.thread.connection;
+        let parameters = admit_parameters(applicant.thread, set, 0, EVICT_WAIT_SECONDS);
+        let waiting = ask(&mut live.conn, applicant.procedure(), parameters);
+        let waiting = tokio::time::timeout(ADMIN_CALL_TIMEOUT, waiting);
+        let (drained, ended) = self.evict_for(waiter, set, waiting).await?;
+        drained
+            .map_err(|_| CallError::Timeout)?
+            .map_err(|error| server_error(&error))?;
+        link.live = Some(live);
+        Ok(ended)
+    }
+
+    /// Waits for a call over the gateway's connection `waiter`, and after a while ends those that
+    /// are in its way. Says how many were ended.
+    async fn evict_for<T>(
+        &self,
+        waiter: u64,
+        set: &TicketSet,
+        call: impl Future<Output = T>,
+    ) -> Result<(T, i32), CallError> {
+        let mut call = std::pin::pin!(call);
+        let (mut pause, mut next) = (DRAIN_LOCK_TIMEOUT, EVICT_PAUSE);
+        let mut ended = 0;
+        loop {
+            tokio::select! {
+                done = &mut call => return Ok((done, ended)),
+                () = tokio::time::sleep(pause) => {}
+            }
+            let found = tokio::select! {
+                done = &mut call => return Ok((done, ended)),
+                round = self.evict_round(waiter, set) => round?,
+            };
+            ended += found;
+            if found > 0 {
+                // The call waits for one writer at a time, and the next may be in its way now.
+                next = EVICT_PAUSE;
+            }
+            (pause, next) = (next, EVICT_PAUSE_MAX.min(next * 2));
+        }
+    }
+
+    async fn evict_round(&self, waiter: u64, set: &TicketSet) -> Result<i32, CallError> {
+        let (locks, tokens, count) = lists(set);
+        let parameters = (locks, tokens, count, waiter).into();
+        self.end("call fence.evict(?, ?, ?, ?)", parameters).await
+    }
+
+    /// Calls a procedure that ends connections that are in the way now. Says how many it has ended.
+    async fn end(&self, sql: &str, parameters: Params) -> Result<i32, CallError> {
+        let asked = Instant::now();
+        let mut evictor = self.evictor.lock().await;
+        // What InnoDB has told others since then it tells again, and that is new enough. If each
+        // had to leave it alone first, the last of many would wait for ages.
+        if evictor.renewed.is_none_or(|renewed| renewed < asked) {
+            if let Some(looked) = evictor.looked {
+                tokio::time::sleep_until(looked + EVICT_PAUSE).await;
+            }
+            evictor.renewed = Some(Instant::now());
+        }
+        let ended = self.call_over(&mut evictor.link, sql, parameters).await;
+        evictor.looked = Some(Instant::now());
+        first(&ended?)
+    }
+}
+
+/// How often a call is tried.
+const ATTEMPTS_MAX: u32 = 3;
+
+impl Applicant {
+    fn procedure(self) -> &'static str {
+        match self.adds {
+            true => "call fence.admit_more(?, ?, ?, ?, ?, ?, ?)",
+            false => "call fence.admit(?, ?, ?, ?, ?, ?, ?)",
+        }
+    }
+}
+
+fn admit_parameters(thread: Thread, set: &TicketSet, registration: i64, wait_s: u32) -> Params {
+    let (locks, tokens, count) = lists(set);
+    let Thread { connection, boot } = thread;
+    (locks, tokens, count, connection, boot, registration, wait_s).into()
+}
+
+impl Fence for Admin {
+    type Session = Applicant;
+    type Error = CallError;
+
+    fn telemetry(&self) -> &Telemetry {
+        &self.telemetry
+    }
+
+    async fn admit(
+        &self,
+        applicant: Applicant,
+        set: &TicketSet,
+        registration: i64,
+    ) -> Result<Admitted, CallError> {
+        let thread = applicant.thread;
+        // Without waiting: what has to be waited for is waited for in `evict`.
+        let parameters = admit_parameters(thread, set, registration, 0);
+        let rows = self
+            .call(thread.connection, applicant.procedure(), parameters)
+            .await?;
+        let row = rows.first().ok_or_else(no_row)?;
+        let shown = || -> Result<Shown, CallError> {
+            let lock = LockName::from_bytes(&field::<Vec<u8>>(row, 1)?);
+            Ok(Shown {
+                lock: lock.map_err(|error| CallError::Server(error.to_string()))?,
+                token: token(field(row, 2)?),
+            })
+        };
+        match field::<String>(row, 0)?.as_str() {
+            "ok" => Ok(Admitted::Done),
+            "advanced" => Ok(Admitted::Advanced),
+            "busy" => Ok(Admitted::Busy),
+            "unseeded" => Ok(Admitted::Unseeded),
+            "gone" => Ok(Admitted::Gone),
+            "unknown" => Ok(Admitted::Unknown(Era(field(row, 4)?), shown()?)),
+            "stale" => {
+                let Shown { lock, token: shown } = shown()?;
+                Ok(Admitted::Stale {
+                    lock,
+                    shown,
+                    needed: token(field(row, 3)?),
+                })
+            }
+            other => Err(CallError::Server(format!("fence.admit answers {other:?}"))),
+        }
+    }
+
+    async fn evict(&self, applicant: Applicant, set: &TicketSet) -> Result<i32, CallError> {
+        let ended = self.drain(applicant, set).await?;
+        tracing::debug!(ended, "nobody is in the way any more");
+        Ok(0)
+    }
+
+    async fn begin_era(&self, Applicant { thread, .. }: Applicant) -> Result<Era, CallError> {
+        // A prepared transaction survives restarts, the lock that it held on its registration
+        // does not.
+        if self.has_prepared(thread.connection).await? {
+            let reason = "prepared XA transactions are pending; finish them: see XA RECOVER";
+            return Err(CallError::Server(reason.into()));
+        }
+        // No ticket is current before an era has begun.
+        let own = self.call(thread.connection, "select connection_id()", ());
+        let (own, none) = (first(&own.await?)?, TicketSet::default());
+        let rows = self.call(thread.connection, "call fence.begin_era()", ());
+        let (rows, _) = self.evict_for(own, &none, rows).await?;
+        Ok(Era(first(&rows?)?))
+    }
+
+    async fn set_horizon(
+        &self,
+        Applicant { thread, .. }: Applicant,
+        era: Era,
+        horizon: Token,
+    ) -> Result<(), CallError> {
+        let sql = "call fence.set_horizon(?, ?)";
+        let parameters = (era.0, signed(horizon));
+        self.call(thread.connection, sql, parameters)
+            .await
+            .map(drop)
+    }
+
+    async fn seed(
+        &self,
+        Applicant { thread, .. }: Applicant,
+        era: Era,
+        shown: &Shown,
+    ) -> Result<(), CallError> {
+        let sql = "call fence.seed(?, ?, ?)";
+        let parameters = (era.0, shown.lock.as_str(), signed(shown.token));
+        self.call(thread.connection, sql, parameters)
+            .await
+            .map(drop)
+    }
+}
+
+fn place(places: &[Mutex<Link>], connection: u64) -> Result<&Mutex<Link>, CallError> {
+    let count = u64::try_from(places.len()).unwrap_or(1).max(1);
+    let at = usize::try_from(connection % count).unwrap_or(0);
+    places
+        .get(at)
+        .ok_or_else(|| CallError::Server("no connection of the gateway is configured".into()))
+}
+
+/// The locks, each on a line, and their tokens, in the same order.
+fn lists(set: &TicketSet) -> (String, String, usize) {
+    let tickets = set.tickets();
+    let locks: Vec<_> = tickets.iter().map(|ticket| ticket.lock.as_str()).collect();
+    let tokens: Vec<_> = tickets
+        .iter()
+        .map(|ticket| ticket.token.to_string())
+        .collect();
+    (locks.join("\n"), tokens.join(","), tickets.len())
+}
+
+/// Tokens stay below 2^63, which is checked where tickets are verified.
+fn signed(token: Token) -> i64 {
+    i64::try_from(token.0).unwrap_or(i64::MAX)
+}
+
+fn token(number: i64) -> Token {
+    Token(u64::try_from(number).unwrap_or(0))
+}
+
+const _: () = assert!(EVICT_WAIT_SECONDS as u64 * 2 <= ADMIN_CALL_TIMEOUT.as_secs());
+const _: () = assert!(EVICT_PAUSE.as_millis() < EVICT_PAUSE_MAX.as_millis());

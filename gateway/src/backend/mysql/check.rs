@@ -1,0 +1,452 @@
+//! `gateway check`: finds the reasons why the guard rules do not hold in a MariaDB or MySQL server,
+//! and their remedies. Reads through procedures of the fence, because the gateway's own account
+//! sees little; changes nothing.
+
+use mysql_async::{Conn, Params, Row};
+
+use super::connection::{self, field, server_error};
+use super::guard::{self, EVENTS, Trigger, is_own_schema};
+use super::install::guard_sql;
+use super::script::{VERSION, VERSION_PREFIX};
+use super::topology::{self, Settings};
+use crate::config::{MysqlConfig, UpstreamTls};
+use crate::net::upstream::CallError;
+use crate::rules::{TableLock, TableRule, rule_for};
+use crate::telemetry::findings::{Finding, Severity};
+
+/// The oldest version of the fence that this gateway can serve with.
+const VERSION_MIN: u32 = 3;
+
+/// The tables of the fence, with the version that introduced each.
+const FENCE_TABLES: [(&str, u32); 8] = [
+    ("added", 4),
+    ("boot", 3),
+    ("era", 3),
+    ("floor", 3),
+    ("guarded", 4),
+    ("held", 3),
+    ("hw", 3),
+    ("session", 3),
+];
+
+const PLAIN_CLIENTS: &str = "but clients may connect to the gateway without it";
+const REQUIRE_TLS: &str = "set `required = true` in the section [tls]";
+/// The end of the message of an error that a procedure has raised itself.
+const SIGNALLED: &str = "[1644]";
+
+const INSTALL: &str = "run `gateway install`";
+
+/// Rights with which a table's content changes, or its triggers go, without any trigger firing.
+const AROUND_TABLE: &str = "DROP,ALTER,TRIGGER,DELETE HISTORY";
+
+/// Rights over the fence that only its own accounts should have.
+const OVER_FENCE: &str = "INSERT,UPDATE,DELETE,CREATE,DROP,ALTER,TRIGGER,EXECUTE,CREATE ROUTINE,\
+    ALTER ROUTINE,CREATE TEMPORARY TABLES,SUPER,SET USER,BINLOG REPLAY,SESSION_VARIABLES_ADMIN,\
+    SYSTEM_VARIABLES_ADMIN";
+
+/// Looks for everything that is missing, problems first.
+///
+/// # Errors
+/// [`CallError`] if the server cannot be asked.
+pub async fn check(config: &MysqlConfig) -> Result<Vec<Finding>, CallError> {
+    let config = &topology::locate(config).await?;
+    let mut conn = connection::connect(connection::login(config)).await?;
+    connection::known_server(&mut conn).await?;
+    let mut checked = Checked {
+        conn,
+        version: 0,
+        ever_guarded: Vec::new(),
+        findings: Vec::new(),
+    };
+    if checked.server(config).await? {
+        checked.fence_rights(config).await?;
+        checked.logins(config).await?;
+        for row in &checked.rows("call fence.look_at_guarded()", ()).await? {
+            checked.ever_guarded.push((field(row, 0)?, field(row, 1)?));
+        }
+        for rule in &config.guards {
+            for (rule, is_new) in checked.tables_of(rule, &config.guards).await? {
+                if checked.table(&rule, is_new).await? {
+                    checked.key_columns(&rule).await?;
+                    checked.cascades(&rule, &config.guards).await?;
+                    checked.table_rights(&rule).await?;
+                }
+            }
+        }
+        checked.forgotten(&config.guards).await?;
+    }
+    connection::disconnect(checked.conn).await;
+    let mut findings = checked.findings;
+    findings.sort_by_key(|finding| finding.severity == Severity::Note);
+    Ok(findings)
+}
+
+struct Checked {
+    conn: Conn,
+    /// The version of the installed fence.
+    version: u32,
+    /// Schemas and names of the tables that were put under guard, including dropped ones.
+    ever_guarded: Vec<(String, String)>,
+    findings: Vec<Finding>,
+}
+
+type Outcome<T> = Result<T, CallError>;
+
+impl Checked {
+    /// Reports a problem that stops the service.
+    fn problem(&mut self, what: impl Into<String>, remedy: impl Into<String>) {
+        self.findings.push(Finding::problem(what, remedy));
+    }
+
+    /// Reports a problem with which the gateway keeps serving.
+    fn harmless(&mut self, what: impl Into<String>, remedy: impl Into<String>) {
+        self.findings
+            .push(Finding::problem(what, remedy).harmless());
+    }
+
+    fn note(&mut self, what: impl Into<String>, remedy: impl Into<String>) {
+        self.findings.push(Finding::note(what, Some(remedy.into())));
+    }
+
+    async fn rows(&mut self, sql: &str, parameters: impl Into<Params> + Send) -> Outcome<Vec<Row>> {
+        let rows = connection::ask(&mut self.conn, sql, parameters.into()).await;
+        rows.map_err(|error| server_error(&error))
+    }
+
+    /// Checks the server and the fence's schema. Returns whether the rest can be checked.
+    async fn server(&mut self, config: &MysqlConfig) -> Outcome<bool> {
+        let mut settings = Settings::read(&mut self.conn).await?;
+        let rows = match self.rows("call fence.look_at_server()", ()).await {
+            Err(CallError::NotInstalled { reason, .. }) => {
+                self.findings.extend(topology::problems(&settings));
+                let what = format!("the fence is not installed in this server ({reason})");
+                self.problem(what, INSTALL);
+                return Ok(false);
+            }
+            rows => rows?,
+        };
+        let row = rows.first().ok_or_else(connection::no_row)?;
+        settings.is_replica = field::<i64>(row, 4)? > 0;
+        settings.is_cluster |= field::<i64>(row, 5)? > 0;
+        self.findings.extend(topology::problems(&settings));
+        if settings.requires_tls && !config.clients_need_tls {
+            self.note(
+                format!("the server demands TLS, {PLAIN_CLIENTS}"),
+                REQUIRE_TLS,
+            );
+        }
+        let comment: Option<String> = field(row, 2)?;
+        let version = comment
+            .as_deref()
+            .and_then(|it| it.strip_prefix(VERSION_PREFIX));
+        self.version = version.and_then(|number| number.parse().ok()).unwrap_or(0);
+        let other = format!("the schema fence is not this version's: {comment:?}");
+        match self.version {
+            VERSION => {}
+            ..VERSION_MIN => {
+                self.problem(other, "run `gateway install` of this version");
+                return Ok(false);
+            }
+            VERSION_MIN => self.harmless(other, "run `gateway install` of this version"),
+            // Gateways are renewed one after the other, and this one cannot judge newer guards.
+            _ => {
+                self.harmless(other, "upgrade this gateway");
+                return Ok(false);
+            }
+        }
+        Ok(self.fence_tables(&field::<Option<String>>(row, 3)?.unwrap_or_default()))
+    }
+
+    /// Checks a list of the form `name engine,name engine`. Returns whether it is complete.
+    fn fence_tables(&mut self, list: &str) -> bool {
+        let tables = list.split(',').filter_map(|table| table.split_once(' '));
+        for (name, since) in FENCE_TABLES {
+            match (name, tables.clone().find(|it| it.0 == name).map(|it| it.1)) {
+                _ if since > self.version => {}
+                ("boot" | "era", Some("MEMORY")) => {}
+                // Version 3 relies on a restart emptying these two.
+                (_, Some("InnoDB")) if self.version > 3 || !matches!(name, "boot" | "era") => {}
+                (_, None) => {
+                    self.problem(format!("the table fence.{name} is missing"), INSTALL);
+                    return false;
+                }
+                (_, Some(engine)) => self.problem(
+                    format!("the table fence.{name} has been changed to the engine {engine}"),
+                    "drop the schema fence while nobody writes, and install it again",
+                ),
+            }
+        }
+        true
+    }
+
+    /// Finds accounts that the server protects by a property of the gateway's connection.
+    async fn logins(&mut self, config: &MysqlConfig) -> Outcome<()> {
+        if self.version < VERSION {
+            return Ok(());
+        }
+        for row in &self.rows("call fence.look_at_logins()", ()).await? {
+            let (user, host): (String, String) = (field(row, 0)?, field(row, 1)?);
+            let is = |at: usize| field::<Option<bool>>(row, at).map(|flag| flag == Some(true));
+            if is(5)? && !config.allow_superusers {
+                continue;
+            }
+            let account = format!("'{user}'@'{host}'");
+            if is(2)? || is(3)? && config.host.starts_with('/') {
+                self.note(
+                    format!(
+                        "{account} logs in without a password from the gateway's address or \
+                         socket, so every client of the gateway can use it"
+                    ),
+                    format!("alter user {account} identified by '...';"),
+                );
+            }
+            if is(4)? && config.tls != UpstreamTls::Disable && !config.clients_need_tls {
+                self.note(
+                    format!("{account} demands TLS, {PLAIN_CLIENTS}"),
+                    REQUIRE_TLS,
+                );
+            }
+        }
+        Ok(())
+    }
+
+    async fn fence_rights(&mut self, config: &MysqlConfig) -> Outcome<()> {
+        let sql = "call fence.look_at_rights('fence', '', ?)";
+        let rows = self.rows(sql, (OVER_FENCE,)).await?;
+        for row in &rows {
+            let (grantee, scope): (String, String) = (field(row, 0)?, field(row, 1)?);
+            let rights: String = field(row, 2)?;
+            if grantee.starts_with(&format!("'{}'@", config.user)) && rights == "EXECUTE" {
+                continue;
+            }
+            let remedy = format!("revoke {rights} on {scope} from {grantee};");
+            let what = format!("{grantee} can switch the fence off: {rights} on {scope}");
+            if scope == "*.*" {
+                self.findings.push(Finding::note(what, Some(remedy)));
+            } else {
+                self.problem(what, remedy);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns one rule for each table that a rule applies to. The flag marks a table that matches
+    /// a pattern and has never been guarded.
+    async fn tables_of(
+        &mut self,
+        rule: &TableRule,
+        rules: &[TableRule],
+    ) -> Outcome<Vec<(TableRule, bool)>> {
+        if !rule.has_schema_pattern() {
+            return Ok(vec![(rule.clone(), false)]);
+        }
+        let mut tables = Vec::new();
+        if self.version < VERSION {
+            self.problem(
+                format!("this fence cannot guard the pattern {rule}"),
+                INSTALL,
+            );
+            return Ok(tables);
+        }
+        for row in &self
+            .rows("call fence.look_at_schemas(?)", (&rule.table,))
+            .await?
+        {
+            let schema: String = field(row, 0)?;
+            if !is_own_schema(&schema) && rule_for(rules, &schema, &rule.table) == Some(rule) {
+                tables.push((rule.in_schema(&schema), !field::<bool>(row, 1)?));
+            }
+        }
+        Ok(tables)
+    }
+
+    /// Checks a table's kind, engine and triggers. Returns whether the rest can be checked.
+    async fn table(&mut self, rule: &TableRule, is_new: bool) -> Outcome<bool> {
+        let sql = "call fence.look_at_table(?, ?)";
+        let rows = self.rows(sql, (&rule.schema, &rule.table)).await?;
+        let Some(first) = rows.first() else {
+            // Version 3 does not tell a dropped table from a view.
+            let was_guarded = self.ever_guarded.iter().any(|table| names(rule, table));
+            if was_guarded && self.version == VERSION {
+                let what = format!("{rule} was under guard and has been dropped");
+                self.harmless(what, "remove its guard rule");
+            } else {
+                let what = format!("there is no table {rule}, or it is not under guard");
+                self.problem(what, guard_sql(rule));
+            }
+            return Ok(false);
+        };
+        let triggers = Trigger::all(&rows)?;
+        let all = |is_good: fn(&Trigger, &TableRule) -> bool| {
+            let has = |event: &&str| {
+                triggers
+                    .iter()
+                    .any(|it| it.event == *event && is_good(it, rule))
+            };
+            EVENTS.iter().all(has)
+        };
+        if is_new && !all(Trigger::enforces) {
+            // A new tenant must not end the sessions of all others.
+            let what = format!("{rule} matches a pattern and is not under guard yet");
+            self.harmless(what, INSTALL);
+            return Ok(false);
+        }
+        if field::<String>(first, 5).is_ok_and(|kind| kind == "VIEW") {
+            let what =
+                format!("{rule} is a view, and writes through it pass no guard of this rule");
+            self.problem(
+                what,
+                "name the table behind it in the rule, and run `gateway install`",
+            );
+            return Ok(false);
+        }
+        let engine: Option<String> = field(first, 0)?;
+        if engine.as_deref() != Some("InnoDB") {
+            let engine = engine.as_deref().unwrap_or("no engine");
+            self.problem(
+                format!("{rule} is a table of {engine}, which knows no transactions"),
+                format!("alter table {} engine = InnoDB;", guard::quoted(rule)),
+            );
+        }
+        if !all(Trigger::enforces) {
+            let what = format!("{rule} is not under guard, or not as its rule says");
+            self.problem(what, guard_sql(rule));
+        } else if !all(Trigger::is_current) {
+            let what = format!("the guard of {rule} has another version or migration lock");
+            self.harmless(what, INSTALL);
+        }
+        Ok(true)
+    }
+
+    async fn key_columns(&mut self, rule: &TableRule) -> Outcome<()> {
+        for column in guard::columns(&rule.lock) {
+            let parameters = (&rule.schema, &rule.table, column);
+            match self
+                .rows("call fence.check_column(?, ?, ?)", parameters)
+                .await
+            {
+                Err(CallError::Server(reason)) if reason.ends_with(SIGNALLED) => {
+                    self.problem(reason, "name it by other columns in the guard rule");
+                }
+                checked => drop(checked?),
+            }
+            if self.version < VERSION {
+                continue;
+            }
+            for row in &self
+                .rows("call fence.look_at_column(?, ?, ?)", parameters)
+                .await?
+            {
+                let (data_type, collation): (String, Option<String>) =
+                    (field(row, 0)?, field(row, 1)?);
+                let note = guard::loose_collation(rule, column, &data_type, collation.as_deref());
+                self.findings.extend(note);
+            }
+        }
+        Ok(())
+    }
+
+    /// Rows that a foreign key changes fire no trigger: the table that it points to has to be
+    /// under the same guard.
+    async fn cascades(&mut self, rule: &TableRule, rules: &[TableRule]) -> Outcome<()> {
+        let sql = "call fence.look_at_cascades(?, ?)";
+        let rows = self.rows(sql, (&rule.schema, &rule.table)).await?;
+        for row in &rows {
+            let (key, schema): (String, String) = (field(row, 0)?, field(row, 1)?);
+            // Not told of a table on which the fence's owner has no right: one without guard.
+            let parent: Option<String> = field(row, 2)?;
+            let parent = parent.unwrap_or_else(|| "(another table)".to_owned());
+            let columns: Option<String> = field(row, 3)?;
+            let lock = across(&rule.lock, &columns.unwrap_or_default());
+            let of_parent = rule_for(rules, &schema, &parent).map(|parent| &parent.lock);
+            if !of_parent
+                .zip(lock.as_ref())
+                .is_some_and(|(parent, lock)| is_as_strict(parent, lock))
+            {
+                self.problem(
+                    format!(
+                        "a write to {schema}.{parent} changes {rule} through the foreign key \
+                         {key}, which fires no trigger"
+                    ),
+                    format!(
+                        "add a guard rule with the same lock for {schema}.{parent}, or let the \
+                         key RESTRICT"
+                    ),
+                );
+            }
+        }
+        Ok(())
+    }
+
+    async fn table_rights(&mut self, rule: &TableRule) -> Outcome<()> {
+        let sql = "call fence.look_at_rights(?, ?, ?)";
+        let parameters = (&rule.schema, &rule.table, AROUND_TABLE);
+        let rows = self.rows(sql, parameters).await?;
+        for row in &rows {
+            let (grantee, scope): (String, String) = (field(row, 0)?, field(row, 1)?);
+            let rights: String = field(row, 2)?;
+            let what = format!(
+                "{grantee} can go around the guard of {rule} (TRUNCATE, ALTER, DROP): {rights} \
+                 on {scope}"
+            );
+            let remedy = format!("revoke {rights} on {scope} from {grantee};");
+            self.findings.push(Finding::note(what, Some(remedy)));
+        }
+        Ok(())
+    }
+
+    /// Tables whose rule was taken out: their triggers still refuse writes.
+    async fn forgotten(&mut self, rules: &[TableRule]) -> Outcome<()> {
+        for guarded in std::mem::take(&mut self.ever_guarded) {
+            if rules.iter().any(|rule| names(rule, &guarded)) {
+                continue;
+            }
+            let (schema, table) = guarded;
+            let rows = self
+                .rows("call fence.look_at_table(?, ?)", (&schema, &table))
+                .await?;
+            let drop = |trigger: &Trigger| match trigger.name.as_str() {
+                "" => guard::drop_guard(&schema, &table, &trigger.event) + ";",
+                name => guard::drop_trigger(&schema, name) + ";",
+            };
+            let remedy: Vec<_> = Trigger::all(&rows)?.iter().map(drop).collect();
+            if !remedy.is_empty() {
+                let what = format!(
+                    "{schema}.{table} is under guard by no rule of this configuration; if no other \
+                     gateway has one:"
+                );
+                let remedy = Some(remedy.join("\n"));
+                self.findings.push(Finding::note(what, remedy));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether a rule names a table. Some servers keep names in lower case.
+fn names(rule: &TableRule, (schema, table): &(String, String)) -> bool {
+    let mut lower = rule.in_schema(&rule.schema.to_lowercase());
+    lower.table = lower.table.to_lowercase();
+    lower.matches(&schema.to_lowercase(), &table.to_lowercase())
+}
+
+/// Whether every holder that `parent` admits is admitted by `child` too.
+fn is_as_strict(parent: &TableLock, child: &TableLock) -> bool {
+    let migration = parent.migration_lock();
+    parent.to_string() == child.to_string()
+        && (migration.is_none() || migration == child.migration_lock())
+}
+
+/// The lock that a table needs so that the rows which refer to it change under their own.
+/// `columns`: those of the foreign key, each with the one that it refers to.
+fn across(lock: &TableLock, columns: &str) -> Option<TableLock> {
+    let TableLock::OfRow(lock) = lock else {
+        return Some(lock.clone());
+    };
+    let columns: Vec<_> = columns.split('\n').collect();
+    let referred = |name: &str| {
+        let mut pairs = columns.chunks_exact(2);
+        pairs.find_map(|pair| (pair.first() == Some(&name)).then(|| pair.last().copied())?)
+    };
+    lock.named_by(referred).map(TableLock::OfRow)
+}

@@ -1,0 +1,168 @@
+//! `gateway install`: puts the fence and the guards of one configuration into a server.
+//!
+//! The server may be in use. All checks come first, unchanged objects are left alone, and a guarded
+//! table is never without its triggers.
+
+use mysql_async::Row;
+
+use super::administrator::Administrator;
+use super::guard::{self, EVENTS, Trigger};
+use super::script::{self, DELIMITER, LEAVE_MEMORY, SEE_ALL_TABLES, identifier, literal};
+use super::{check, connection, preflight};
+use crate::config::MysqlConfig;
+use crate::net::upstream::InstallError;
+use crate::rules::TableRule;
+use crate::telemetry::findings::{Finding, Severity};
+
+/// The digests of the installed routines. Unchanged ones are left alone: MySQL has to drop a
+/// routine to replace it, and refuses the calls in between.
+const INSTALLED: &str = "select routine_comment from information_schema.routines \
+                         where routine_schema = 'fence' and routine_comment <> ''";
+
+const FENCE: &str = "the schema fence";
+
+/// Returns everything that has to be run in the server, for its command-line client. It may be run
+/// again, and has to be when guard rules are added.
+#[must_use]
+pub fn sql(config: &MysqlConfig) -> String {
+    let mut sql = script::fence(config);
+    for rule in config
+        .guards
+        .iter()
+        .filter(|rule| !rule.has_schema_pattern())
+    {
+        sql += &guard_sql(rule);
+    }
+    sql += LEAVE_MEMORY;
+    if config.guards.iter().any(TableRule::has_schema_pattern) {
+        sql += &(script::refuse_pattern("install") + DELIMITER);
+    }
+    sql
+}
+
+/// Returns the script that puts one table under guard.
+#[must_use]
+pub fn guard_sql(rule: &TableRule) -> String {
+    let triggers = EVENTS.iter().flat_map(|event| guard::replace(rule, event));
+    let statements = guard::grants(rule).into_iter().chain(triggers);
+    statements.map(|statement| statement + DELIMITER).collect()
+}
+
+/// Installs as the administrator of `admin_url`, or as the gateway's own account if that may.
+/// Returns the findings that are left to the administrator.
+///
+/// # Errors
+/// [`InstallError`]. Tables that had no guard before have none afterwards, and the call may be
+/// repeated.
+pub async fn install(
+    config: &MysqlConfig,
+    admin_url: Option<&str>,
+) -> Result<Vec<Finding>, InstallError> {
+    let config = &super::topology::locate(config).await?;
+    let mut admin = Administrator::connect(config, admin_url).await?;
+    preflight::require_primary(&mut admin).await?;
+    admin.take_turn().await?;
+    let plan = preflight::plan(&mut admin, config).await?;
+    install_fence(&mut admin, config, plan.sets_password).await?;
+    let mut notes = guard_all(&mut admin, config, &plan.tables).await?;
+    for statement in script::statements(LEAVE_MEMORY) {
+        notes.extend(admin.change(FENCE, statement).await?);
+    }
+    notes.dedup();
+    let mut findings = Box::pin(check::check(config)).await?;
+    admin.disconnect().await;
+    findings.retain(|finding| finding.severity == Severity::Problem);
+    findings.extend(plan.notes);
+    findings.extend(notes.into_iter().map(|note| Finding::note(note, None)));
+    Ok(findings)
+}
+
+/// Installs the schema and the gateway's account, which lock no application out.
+async fn install_fence(
+    admin: &mut Administrator,
+    config: &MysqlConfig,
+    sets_password: bool,
+) -> Result<(), InstallError> {
+    let installed: Vec<String> = admin.rows(INSTALLED, ()).await?;
+    for statement in script::statements(&script::fence(config)) {
+        if !installed.iter().any(|digest| statement.contains(digest)) {
+            admin.change(FENCE, statement).await?;
+        }
+    }
+    if config.guards.iter().any(TableRule::has_schema_pattern) {
+        admin.change(FENCE, SEE_ALL_TABLES).await?;
+    }
+    if let Some(password) = config.password.as_ref().filter(|_| sets_password) {
+        let (user, password) = (identifier(&config.user), literal(password));
+        let change = format!("alter user {user}@'%' identified by {password}");
+        admin.change("the gateway's account", &change).await?;
+    }
+    // Guards would lock applications out if no gateway could log in.
+    let login = connection::connect(connection::login(config)).await;
+    let conn = login.map_err(|error| {
+        let user = &config.user;
+        InstallError::Missing(format!(
+            "the gateway cannot log in as {user}, so no guard was changed: {error}"
+        ))
+    })?;
+    connection::disconnect(conn).await;
+    Ok(())
+}
+
+/// Guards all tables. After a failure, removes the guards that are new: no gateway would start
+/// while a table of its configuration has none, so nothing could write to the others.
+async fn guard_all(
+    admin: &mut Administrator,
+    config: &MysqlConfig,
+    tables: &[TableRule],
+) -> Result<Vec<String>, InstallError> {
+    for rule in tables {
+        for statement in guard::grants(rule) {
+            admin.change(&rule.to_string(), &statement).await?;
+        }
+    }
+    let (mut notes, mut new) = (Vec::new(), Vec::new());
+    for rule in tables {
+        if let Err(error) = guard_one(admin, rule, &mut notes, &mut new).await {
+            for (table, undo) in new {
+                if let Err(error) = admin.change(&table, &undo).await {
+                    tracing::warn!(%error, "{table} keeps its new guard; to free it: {undo}");
+                }
+            }
+            return Err(error);
+        }
+    }
+    for rule in tables {
+        let values = [&rule.schema, &rule.table, &config.user].map(|value| literal(value));
+        let record = format!(
+            "insert ignore into fence.guarded values ({})",
+            values.join(", ")
+        );
+        admin.change(FENCE, &record).await?;
+    }
+    Ok(notes)
+}
+
+/// Brings the triggers of one table up to date. If it had none, adds to `new` how to drop them.
+async fn guard_one(
+    admin: &mut Administrator,
+    rule: &TableRule,
+    notes: &mut Vec<String>,
+    new: &mut Vec<(String, String)>,
+) -> Result<(), InstallError> {
+    let (table, look) = (rule.to_string(), "call fence.look_at_table(?, ?)");
+    let rows: Vec<Row> = admin.rows(look, (&rule.schema, &rule.table)).await?;
+    let present = Trigger::all(&rows)?;
+    for event in EVENTS {
+        for statement in guard::renewal(rule, event, &present, admin.is_mariadb) {
+            notes.extend(admin.change(&table, &statement).await?);
+        }
+        if present.is_empty() {
+            new.push((
+                table.clone(),
+                guard::drop_guard(&rule.schema, &rule.table, event),
+            ));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,211 @@
+//! How MariaDB identifies a session's writer, by its thread in the server, and how the fence
+//! registers it. Relays nothing.
+
+use std::sync::Arc;
+
+use tokio::task::JoinHandle;
+
+use super::admin::{Applicant, Identity, Thread};
+use super::messages::{self, Unwelcome};
+use super::response::Dialect;
+use super::{Gateway, Mysql, probe};
+use crate::admission::session;
+use crate::fence::refusal::Refusal;
+use crate::fence::set::TicketSet;
+use crate::net::stream::Stream;
+use crate::net::upstream::CallError;
+
+/// The fence's side of a session.
+pub(super) type Session = session::Session<Writer>;
+
+/// The connection to the server.
+pub(super) struct Writer {
+    /// The server's number for it.
+    connection: u32,
+    /// The port from which the gateway has dialled it; none by a Unix socket.
+    port: Option<u16>,
+    /// `None` until the connection is identified.
+    thread: Option<Thread>,
+    /// Number of the last registration that was asked for.
+    registration: i64,
+    /// Something may be registered.
+    carries: bool,
+    /// Looks for older holders that hold this one up.
+    clearing: Option<JoinHandle<()>>,
+}
+
+impl Writer {
+    pub(super) fn new(connection: u32, port: Option<u16>) -> Writer {
+        Writer {
+            connection,
+            port,
+            thread: None,
+            registration: 0,
+            carries: false,
+            clearing: None,
+        }
+    }
+
+    /// The thread, if something may be registered for it.
+    fn registered(&self) -> Option<Thread> {
+        self.thread.filter(|_| self.carries)
+    }
+
+    /// Whether the identified connection is this one. The connection was made before the server
+    /// identified it and is asked afterwards, so an equal name also means the same start.
+    async fn is(&self, identity: &Identity, server: &mut Stream, dialect: Dialect) -> bool {
+        if let Some(name) = &identity.server {
+            match probe::is_at(server, dialect, name, identity.thread.connection).await {
+                Ok(Some(is_there)) => return is_there,
+                Ok(None) => {}
+                Err(error) => {
+                    tracing::debug!(%error, "a session did not say which server it is on");
+                    return false;
+                }
+            }
+        }
+        // Without a proxy, the server sees the port from which the gateway has dialled.
+        match self.port {
+            Some(port) => identity.host.ends_with(&format!(":{port}")),
+            None => identity.host == "localhost",
+        }
+    }
+
+    async fn admit(
+        &mut self,
+        gateway: &Gateway,
+        set: &TicketSet,
+        adds: bool,
+    ) -> Result<(), Refusal> {
+        let Some(thread) = self.thread else {
+            return Err(Refusal::Unavailable(
+                "this session has not been identified".into(),
+            ));
+        };
+        self.registration += 1;
+        self.carries = true;
+        let applicant = Applicant { thread, adds };
+        gateway
+            .admit(&gateway.admin, applicant, set, self.registration)
+            .await
+    }
+}
+
+impl session::Writer for Writer {
+    type Server = Mysql;
+
+    async fn register(&mut self, gateway: &Arc<Gateway>, set: &TicketSet) -> Result<(), Refusal> {
+        self.admit(gateway, set, false).await
+    }
+
+    async fn release(&mut self, gateway: &Gateway) -> Result<(), CallError> {
+        if let Some(thread) = self.registered() {
+            let admin = &gateway.admin;
+            admin.give_back(thread, self.registration, false).await?;
+            self.carries = false;
+        }
+        Ok(())
+    }
+
+    async fn forget(self, gateway: &Gateway) -> Result<(), CallError> {
+        match self.registered() {
+            Some(thread) => {
+                gateway
+                    .admin
+                    .give_back(thread, self.registration, true)
+                    .await
+            }
+            None => Ok(()),
+        }
+    }
+}
+
+impl Session {
+    /// Whether something may be registered for this session.
+    pub(super) fn carries(&self) -> bool {
+        self.writer.carries
+    }
+
+    /// Whether the open transaction has locked the registration, which then cannot be replaced.
+    pub(super) async fn is_writing(&mut self) -> Result<bool, Refusal> {
+        match self.writer.registered() {
+            Some(thread) => Ok(self.gateway.admin.is_writing(thread).await?),
+            None => Ok(false),
+        }
+    }
+
+    /// Extends the tickets of a transaction that has written. It keeps the old ones if this fails.
+    pub(super) async fn add(&mut self, text: &str) -> Result<(), Refusal> {
+        let set = self.gateway.tickets.read(text).await?;
+        let is_kept = |old| set.tickets().contains(old);
+        if !self.set.tickets().iter().all(is_kept) {
+            return Err(messages::AFTER_WRITE);
+        }
+        self.writer.admit(&self.gateway, &set, true).await?;
+        self.client.carries(&set);
+        text.clone_into(&mut self.carried);
+        self.set = set;
+        Ok(())
+    }
+
+    /// Ends older holders that hold up a statement of this session, or have until it `gave_up`. In
+    /// the background: the answer comes when it comes.
+    pub(super) fn clear_way(&mut self, gave_up: bool) {
+        let Some(thread) = self.writer.registered() else {
+            return;
+        };
+        let clearing = self.writer.clearing.as_ref();
+        if clearing.is_some_and(|task| !task.is_finished()) {
+            return;
+        }
+        let gateway = Arc::clone(&self.gateway);
+        self.writer.clearing = Some(tokio::spawn(async move {
+            match gateway.admin.clear_way(thread, gave_up).await {
+                Ok(0) => {}
+                Ok(ended) => {
+                    gateway.telemetry.figures.evictions.inc();
+                    tracing::info!(ended, "ended older holders who held up a newer one");
+                }
+                Err(error) => tracing::warn!(
+                    %error,
+                    "a holder's statement waits, and the server could not say for which session"
+                ),
+            }
+        }));
+    }
+
+    /// Identifies this session's server thread, and checks that its account may be served. Asks on
+    /// the session's own connection too, because on another server the same connection number may
+    /// belong to another client.
+    pub(super) async fn identify(
+        &mut self,
+        server: &mut Stream,
+        dialect: Dialect,
+    ) -> Result<(), Unwelcome> {
+        let Session {
+            gateway, writer, ..
+        } = self;
+        writer.thread = None;
+        let identity = gateway.admin.identify(u64::from(writer.connection)).await;
+        let identity = identity.map_err(|error| Unwelcome::Refusal(error.into()))?;
+        let identity = match identity {
+            Some(identity) if writer.is(&identity, server, dialect).await => identity,
+            _ => {
+                gateway.primary.suspect();
+                return Err(Unwelcome::Refusal(Refusal::Unavailable(
+                    "this session is not on the server that the gateway's own connections reach \
+                     (a failover, or a proxy that shares connections?); connect again"
+                        .into(),
+                )));
+            }
+        };
+        if identity.user.as_ref() == Some(&gateway.server.own_account) {
+            return Err(Unwelcome::OwnAccount);
+        }
+        if let Some(rights) = identity.excess.filter(|_| !gateway.server.allow_superusers) {
+            return Err(Unwelcome::Superuser(rights));
+        }
+        writer.thread = Some(identity.thread);
+        Ok(())
+    }
+}

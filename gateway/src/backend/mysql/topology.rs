@@ -1,0 +1,154 @@
+//! A server's place among other servers: primary, replica or node of a cluster. Supplies the probe
+//! with which the gateway follows the primary, and the problems that `check` and `install` report.
+
+use mysql_async::prelude::Queryable;
+use mysql_async::{Conn, Params, Row};
+
+use super::connection::{self, ask, field, first, server_error};
+use crate::config::{Endpoint, MysqlConfig, Upstream};
+use crate::net::topology::{self, Call, Probe, Prober, Role, Topology};
+use crate::net::upstream::CallError;
+use crate::telemetry::findings::Finding;
+
+const SETTINGS: &str = "show global variables where variable_name in \
+    ('read_only', 'wsrep_on', 'log_bin', 'binlog_format', 'require_secure_transport')";
+
+/// Names the server and the second of its start.
+const INCARNATION: &str = "select concat(@@hostname, ':', @@port, '/', @@global.server_id, '@', \
+    unix_timestamp() - cast(cast(g.variable_value as unsigned) as signed)) \
+    from /*M! information_schema.global_status */ /*!80000 performance_schema.global_status */ g \
+    where g.variable_name = 'Uptime'";
+
+#[derive(Debug, Default)]
+pub(super) struct Settings {
+    pub(super) is_read_only: bool,
+    /// Left to the caller, because only a privileged account can see it.
+    pub(super) is_replica: bool,
+    pub(super) is_cluster: bool,
+    pub(super) logs_statements: bool,
+    pub(super) requires_tls: bool,
+}
+
+impl Settings {
+    /// Reads the settings that every account may see.
+    pub(super) async fn read(conn: &mut Conn) -> Result<Settings, CallError> {
+        let rows = ask(conn, SETTINGS, Params::Empty).await;
+        let mut values: Vec<(String, String)> = Vec::new();
+        for row in &rows.map_err(|error| server_error(&error))? {
+            values.push((field(row, 0)?, field(row, 1)?));
+        }
+        let value = |name: &str| {
+            values
+                .iter()
+                .find(|it| it.0 == name)
+                .map(|it| it.1.as_str())
+        };
+        let is_on = |name: &str| value(name).is_some_and(|value| value != "OFF");
+        Ok(Settings {
+            is_read_only: is_on("read_only"),
+            is_replica: false,
+            is_cluster: is_on("wsrep_on"),
+            logs_statements: is_on("log_bin") && value("binlog_format") == Some("STATEMENT"),
+            requires_tls: is_on("require_secure_transport"),
+        })
+    }
+}
+
+/// Returns the reasons why the fence does not work on a server.
+pub(super) fn problems(settings: &Settings) -> Vec<Finding> {
+    let cluster = Finding::problem(
+        "this server is a node of a Galera cluster or a replication group, whose nodes do not see \
+         each other's row locks",
+        "use one primary with replicas",
+    );
+    let replica = Finding::problem(
+        "this server is a replica: rows from its primary fire no trigger",
+        "name the primary in mysql.host",
+    );
+    let read_only = Finding::problem(
+        "this server is read-only, as a replica is, so no ticket can be admitted",
+        "name the primary in mysql.host, or set global read_only = off",
+    );
+    let statements = Finding::problem(
+        "the binary log takes statements, with which READ COMMITTED does not work",
+        "set global binlog_format = MIXED; -- and in the server's configuration",
+    );
+    let all = [
+        (settings.is_cluster, cluster),
+        (settings.is_replica, replica),
+        (settings.is_read_only, read_only.harmless()),
+        (settings.logs_statements, statements),
+    ];
+    all.into_iter()
+        .filter_map(|(holds, problem)| holds.then_some(problem))
+        .collect()
+}
+
+/// Returns the configuration with its current primary as the only server.
+pub(super) async fn locate(config: &MysqlConfig) -> Result<MysqlConfig, CallError> {
+    if config.other_hosts.is_empty() {
+        return Ok(config.clone());
+    }
+    match Box::pin(topology::locate(&Upstream::Mysql(config.clone()))).await? {
+        Upstream::Mysql(located) => Ok(located),
+        _ => Ok(config.clone()),
+    }
+}
+
+fn pinned(config: &MysqlConfig, endpoint: &Endpoint) -> MysqlConfig {
+    MysqlConfig {
+        host: endpoint.host.clone(),
+        port: endpoint.port,
+        address: endpoint.address,
+        other_hosts: Vec::new(),
+        ..config.clone()
+    }
+}
+
+impl Topology for MysqlConfig {
+    fn hosts(&self) -> Call<'_, Vec<Endpoint>> {
+        Box::pin(std::future::ready(Ok(self.endpoints())))
+    }
+
+    fn at(&self, endpoint: &Endpoint) -> Upstream {
+        Upstream::Mysql(pinned(self, endpoint))
+    }
+
+    fn connect<'a>(&'a self, endpoint: &'a Endpoint) -> Call<'a, Box<dyn Prober>> {
+        Box::pin(async move {
+            let conn = connection::connect(connection::login(&pinned(self, endpoint))).await?;
+            Ok(Box::new(Probing(conn)) as Box<dyn Prober>)
+        })
+    }
+}
+
+struct Probing(Conn);
+
+impl Prober for Probing {
+    fn probe(&mut self) -> Call<'_, Probe> {
+        Box::pin(async {
+            let broken = |error: mysql_async::Error| match connection::ends_connection(&error) {
+                true => CallError::Broken(error.to_string()),
+                false => server_error(&error),
+            };
+            let rows = ask(&mut self.0, INCARNATION, Params::Empty).await;
+            let incarnation = first(&rows.map_err(broken)?)?;
+            let is_read_only = Settings::read(&mut self.0).await?.is_read_only;
+            // Without the fence, a replica is recognised only by being read-only.
+            let server = self
+                .0
+                .query_first::<Row, _>("call fence.look_at_server()")
+                .await;
+            let sources = server
+                .ok()
+                .flatten()
+                .and_then(|row| field::<i64>(&row, 4).ok());
+            let role = match (sources.is_some_and(|count| count > 0), is_read_only) {
+                (true, _) => Role::Standby,
+                (false, true) => Role::ReadOnly,
+                (false, false) => Role::Primary,
+            };
+            Ok(Probe { incarnation, role })
+        })
+    }
+}

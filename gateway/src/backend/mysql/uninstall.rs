@@ -1,0 +1,89 @@
+//! `gateway uninstall`: removes the fence from a server. Writes can pass without a ticket as soon
+//! as the first trigger is dropped.
+
+use super::administrator::Administrator;
+use super::guard::{EVENTS, drop_guard, drop_trigger};
+use super::script::{identifier, literal, refuse_pattern};
+use crate::config::MysqlConfig;
+use crate::net::upstream::InstallError;
+use crate::rules::TableRule;
+use crate::telemetry::findings::Finding;
+
+/// All triggers of the fence, also of tables that no rule names any more.
+const TRIGGERS: &str = "select trigger_schema, trigger_name from information_schema.triggers
+    where definer = 'fence_owner@localhost'";
+
+/// Rights that `install` has not given to the gateway's account.
+const OTHER_RIGHTS: &str = "select count(*) from (
+      select grantee, privilege_type, '' as table_schema from information_schema.user_privileges
+       where privilege_type not in ('USAGE', 'XA_RECOVER_ADMIN')
+      union all
+      select grantee, privilege_type, table_schema from information_schema.schema_privileges
+      union all
+      select grantee, privilege_type, table_schema from information_schema.table_privileges
+    ) given where table_schema <> 'fence' and grantee = ";
+
+/// Returns the statements that remove the fence, for its command-line client.
+#[must_use]
+pub fn sql(config: &MysqlConfig) -> String {
+    let mut sql = String::new();
+    if config.guards.iter().any(TableRule::has_schema_pattern) {
+        return refuse_pattern("uninstall") + ";\n";
+    }
+    for rule in &config.guards {
+        for event in EVENTS {
+            sql += &drop_guard(&rule.schema, &rule.table, event);
+            sql += ";\n";
+        }
+    }
+    for statement in [DROP_SCHEMA, DROP_OWNER, &drop_gateway(config)] {
+        sql += statement;
+        sql += ";\n";
+    }
+    sql
+}
+
+const DROP_SCHEMA: &str = "drop database if exists fence";
+const DROP_OWNER: &str = "drop user if exists fence_owner@localhost";
+
+fn drop_gateway(config: &MysqlConfig) -> String {
+    format!("drop user if exists {}@'%'", identifier(&config.user))
+}
+
+/// Removes the fence, as the administrator of `admin_url`. Returns notes on the accounts that stay.
+///
+/// # Errors
+/// [`InstallError`]; it may be repeated.
+pub async fn uninstall(
+    config: &MysqlConfig,
+    admin_url: Option<&str>,
+) -> Result<Vec<Finding>, InstallError> {
+    let config = &super::topology::locate(config).await?;
+    let mut admin = Administrator::connect(config, admin_url).await?;
+    admin.take_turn().await?;
+    let triggers: Vec<(String, String)> = admin.rows(TRIGGERS, ()).await?;
+    for (schema, name) in triggers {
+        let table = format!("the table of the trigger {schema}.{name}");
+        admin.change(&table, &drop_trigger(&schema, &name)).await?;
+    }
+    admin.change("the schema fence", DROP_SCHEMA).await?;
+    admin.change("the fence's owner", DROP_OWNER).await?;
+    let account = format!("'{}'@'%'", config.user);
+    let others = format!("{OTHER_RIGHTS}{}", literal(&account));
+    let others: Vec<i64> = admin.rows(&others, ()).await?;
+    let mut left = Vec::new();
+    if others.first().is_some_and(|rights| *rights > 0) {
+        let what =
+            format!("the account {account} stays: it has rights that the fence did not give");
+        left.push(Finding::note(
+            what,
+            Some(format!("{};", drop_gateway(config))),
+        ));
+    } else {
+        admin
+            .change("the gateway's account", &drop_gateway(config))
+            .await?;
+    }
+    admin.disconnect().await;
+    Ok(left)
+}

@@ -1,0 +1,411 @@
+//! PostgreSQL behind the gateway, with the row fence and the transaction fence.
+//!
+//! A session's bytes are relayed as they are, one upstream connection per client connection. The
+//! gateway looks for one thing, a ticket being shown, and asks the database to register the session
+//! under it, over connections of its own. A trigger on each guarded table keeps stale writers out.
+//! A gateway that is paused, killed or wrong can do no harm there, provided that it keeps two
+//! rules: input after a ticket is held until the ticket is registered, and tickets change only when
+//! the session is idle.
+//!
+//! # Transaction mode
+//!
+//! Behind a pooler a session has no backend of its own that could be registered. Its tickets are
+//! registered instead: `fence.epoch` has one row for each lock and token, with a *pass* that cannot
+//! be guessed. An admission deletes the rows of lower tokens and adds the new one, committed over
+//! the gateway's own connection before anything that follows the ticket is sent on.
+//!
+//! The gateway names the passes in front of each of the session's transactions. At every statement
+//! the trigger of a guarded table finds the row of each pass and locks it to the end of the
+//! writer's transaction. Deleting the row conflicts with that lock, so an advance waits for writes
+//! in flight; a later writer finds no row and is refused. Only the passes prove anything: if the
+//! gateway errs in what it names, a write is refused, never wrongly accepted.
+//!
+//! Where a transaction may begin, the gateway has to know whether one does. So a session with
+//! tickets has one unit (a Query, or the messages up to a Sync) under way at a time. Tables need
+//! the trigger in this mode too: without it, the gateway would have to tell from the text which
+//! statement writes.
+//!
+//! # How to read the code
+//!
+//! From the outside in: [`Gateway`] takes connections, `startup` and `login` bring them to the
+//! server, `relay` moves bytes between `from_client` and `from_server`, which walk over message
+//! headers and keep the count of `idle`; `session` shows tickets to the fence through
+//! `admitting` and `admin`; `ticket_injection` says in transaction mode how the server learns them.
+//! `local_tickets` has the tickets that last one transaction. `sql/fence.sql` is the fence itself.
+
+use std::sync::Arc;
+
+use tokio::io::AsyncWriteExt;
+use tokio::time::Instant;
+
+use self::admin::{Admin, Backend};
+use self::admitting::Admitting;
+use self::incarnation::Reached;
+use self::messages::Severity;
+use self::relay::Relay;
+use self::session::{Session, Writer, WriterIdentity};
+use self::startup::{Opening, Startup};
+use crate::admission::gateway::{self, Fenced, NoSession};
+use crate::config::{Config, FenceMode, Policy, PostgresConfig, Unguarded, Upstream};
+use crate::fence::refusal::Refusal;
+use crate::fence::set::{Shown, TicketSet};
+use crate::limits::{FENCES_LISTED_MAX, LOGIN_HOLD, OBSERVED_FOLD_PAUSE, SURVEY_PAUSE_MIN};
+use crate::net::listen::Peer;
+use crate::net::stream::Stream;
+use crate::net::tls::TlsError;
+use crate::net::upstream::{CallError, Target};
+use crate::net::wire::Wire;
+use crate::rules::Guard;
+use crate::telemetry::{Client, LockFence, Telemetry, Who};
+
+pub mod admin;
+mod admitting;
+mod binding;
+mod bounded_stream;
+mod bypasses;
+pub mod check;
+mod from_client;
+mod from_server;
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) mod fuzz;
+mod idle;
+mod incarnation;
+pub mod install;
+mod local_tickets;
+mod login;
+mod messages;
+mod prepared;
+mod primary;
+mod progress;
+mod read_only;
+mod relay;
+mod session;
+pub mod sql;
+mod startup;
+mod statement;
+mod ticket_injection;
+pub mod uninstall;
+mod upstream;
+
+/// A gateway in front of one database.
+pub type Gateway = gateway::Gateway<Postgres>;
+
+/// What a gateway keeps for PostgreSQL.
+pub struct Postgres {
+    database: String,
+    /// The gateway's own role, which no client may log in as.
+    role: String,
+    /// No write is refused for lack of a ticket.
+    observes: bool,
+    allow_superusers: bool,
+    /// Where clients' sessions go: the server, or a pooler.
+    target: Target,
+    mode: FenceMode,
+    unguarded: Unguarded,
+    /// Sessions have no backend of their own.
+    pooled: bool,
+}
+
+impl Fenced for Postgres {
+    type Section = PostgresConfig;
+    type Admin = Admin;
+
+    const KIND: &'static str = "postgres";
+    const ALPN: &'static [&'static [u8]] = &[startup::ALPN];
+
+    fn section(upstream: &Upstream) -> Option<&PostgresConfig> {
+        match upstream {
+            Upstream::Postgres(postgres) => Some(postgres),
+            _ => None,
+        }
+    }
+
+    fn guards(postgres: &PostgresConfig) -> Vec<Guard> {
+        postgres.guards.iter().flat_map(Guard::of_table).collect()
+    }
+
+    fn new(_: &Config, postgres: &PostgresConfig) -> Result<Postgres, TlsError> {
+        Ok(Postgres {
+            database: postgres.database.clone(),
+            role: postgres.user.clone(),
+            observes: postgres.policy == Policy::Observe,
+            allow_superusers: postgres.allow_superusers || postgres.policy == Policy::Observe,
+            target: upstream::for_clients(postgres)?,
+            mode: postgres.mode,
+            unguarded: postgres.unguarded,
+            pooled: postgres.pooler.is_some(),
+        })
+    }
+
+    fn admin(postgres: &PostgresConfig, telemetry: Arc<Telemetry>) -> Result<Admin, TlsError> {
+        Ok(Admin::new(postgres, upstream::server(postgres)?, telemetry))
+    }
+
+    async fn ping(admin: &Admin) -> Result<(), CallError> {
+        admin.ping().await
+    }
+
+    async fn fences(admin: &Admin) -> Result<Vec<LockFence>, CallError> {
+        let marks = admin.marks(FENCES_LISTED_MAX as i32).await?;
+        Ok(marks.into_iter().map(LockFence::from).collect())
+    }
+
+    async fn is_behind(admin: &Admin, shown: &Shown) -> Result<bool, CallError> {
+        admin.is_behind(shown).await
+    }
+
+    async fn close(gateway: &Gateway, set: &TicketSet) -> Result<(), Refusal> {
+        let admitting = Admitting::epoch(&gateway.admin, set);
+        gateway.admit(&admitting, (), set, 0).await
+    }
+
+    async fn converse(gateway: Arc<Gateway>, stream: Wire, peer: Peer) {
+        let beginning = Box::pin(gateway.begin(stream, peer));
+        if let Some(relay) = gateway.begun(peer, beginning).await.flatten() {
+            let end = relay.run().await;
+            tracing::debug!(%peer, %end, "a session ended");
+        }
+    }
+
+    /// What the database has noted takes less room there once it is counted.
+    async fn look_after(gateway: &Gateway) {
+        if !gateway.server.observes {
+            return;
+        }
+        loop {
+            tokio::time::sleep(OBSERVED_FOLD_PAUSE).await;
+            if let Err(error) = gateway.admin.refusals(0).await {
+                tracing::warn!(%error, "what was observed is not counted for now");
+            }
+        }
+    }
+}
+
+impl Gateway {
+    /// From the first byte to a session that is ready to be relayed. `None`: a cancel request.
+    async fn begin(
+        self: &Arc<Gateway>,
+        stream: Wire,
+        peer: Peer,
+    ) -> Result<Option<Relay>, NoSession> {
+        let (mut client, mut startup) = match startup::open(stream, self.tls.as_ref()).await {
+            Ok(Opening::Login(client, startup)) => (client, startup),
+            Ok(Opening::Cancel(client, bytes)) => {
+                let done = self.cancel(&bytes).await;
+                drop(client);
+                return done.map(|()| None).map_err(NoSession::Quiet);
+            }
+            Err(error) => return Err(NoSession::Quiet(error.to_string())),
+        };
+        // pg_isready asks about the served database, whichever it names.
+        let is_probe = startup.asks_for_readiness();
+        if is_probe {
+            startup.set_database(&self.server.database);
+        }
+        let (gateway, server) = match self.reach(&mut client, is_probe).await {
+            Ok(reached) => reached,
+            Err(reason) => return Err(cannot_connect_now(client, &reason)),
+        };
+        gateway.open_session(client, server, &startup, peer).await
+    }
+
+    /// Connects to the primary, and returns the generation that serves it. A failover that is under
+    /// way is waited for, unless the client only asks whether the server is ready.
+    async fn reach(
+        self: &Arc<Gateway>,
+        client: &mut Stream,
+        is_probe: bool,
+    ) -> Result<(Arc<Gateway>, Stream), String> {
+        let deadline = Instant::now() + LOGIN_HOLD;
+        if is_probe && let Some(reason) = self.primary.absence() {
+            return Err(reason);
+        }
+        loop {
+            let gateway = self.at_primary(client.wire_mut()).await?;
+            let dialled = tokio::select! {
+                dialled = upstream::dial(&gateway.server.target) => dialled,
+                () = self.primary.changed() => continue,
+            };
+            match dialled {
+                Ok(server) => return Ok((gateway, server)),
+                Err(error) if is_probe || gateway.server.pooled || Instant::now() > deadline => {
+                    return Err(error.to_string());
+                }
+                Err(_) => self.primary.suspect(),
+            }
+            tokio::time::sleep(SURVEY_PAUSE_MIN).await;
+        }
+    }
+
+    /// Relays the login, and admits the tickets in the start-up packet.
+    async fn open_session(
+        self: &Arc<Gateway>,
+        mut client: Stream,
+        mut server: Stream,
+        startup: &Startup,
+        peer: Peer,
+    ) -> Result<Option<Relay>, NoSession> {
+        if let Some((text, hint)) = self.forbids(&client, startup) {
+            return Err(refused(client, "28000", text, hint));
+        }
+        if startup.database() != self.server.database.as_bytes() {
+            let text = format!(
+                "this gateway serves the database {:?} only, not {:?}",
+                self.server.database,
+                String::from_utf8_lossy(startup.database())
+            );
+            let hint = "Name that database in the connection.";
+            return Err(refused(client, "3D000", &text, hint));
+        }
+        if let Some(objection) = self.standing.objection() {
+            let hint = "Ask the operator of the gateway to run `gateway check`.";
+            return Err(refused(client, "FN004", &objection, hint));
+        }
+        let (logged_in, reached) = match self.log_in(&mut client, &mut server, startup).await {
+            Ok(logged_in) => logged_in,
+            Err(login::LoginError::Server(error)) => {
+                // A load balancer without a server accepts the connection, and closes it.
+                self.primary.suspect();
+                let text = format!("the PostgreSQL server broke off the login: {error}");
+                return Err(cannot_connect_now(client, &text));
+            }
+            Err(login::LoginError::Violation(text)) => {
+                return Err(refused(client, "08P01", &text, "Is this PostgreSQL?"));
+            }
+            Err(error) => return Err(NoSession::Quiet(error.to_string())),
+        };
+        let identity = match self.identify(&logged_in, reached).await {
+            Ok(backend) if self.server.mode == FenceMode::Row => WriterIdentity::Backend(backend),
+            Ok(_) => WriterIdentity::Injected,
+            Err(("FN004", _)) if self.server.observes => WriterIdentity::Backend(None),
+            Err((code, text)) => {
+                let hint = "Ask the operator of the gateway.";
+                return Err(refused(client, code, &text, hint));
+            }
+        };
+        let writer = Writer::new(identity, reached.map(|reached| reached.server));
+        let who = Who::new(peer, startup.user(), startup.application());
+        let seen = Client::new(Arc::clone(&self.telemetry), who);
+        let mut session = Session::new(Arc::clone(self), writer, seen);
+        if let Some(tickets) = &startup.tickets
+            && let Err(refusal) = session.show(tickets).await
+        {
+            session.client.refused(&refusal, "");
+            if !self.server.observes {
+                session.end();
+                let message = messages::refusal(Severity::Fatal, &refusal);
+                return Err(NoSession::Tell(client, message, refusal.to_string()));
+            }
+        }
+        let mut ahead = messages::ready();
+        ahead.extend_from_slice(&logged_in.server_ahead);
+        Ok(Some(Relay::new(
+            client,
+            server,
+            &logged_in.client_ahead,
+            &ahead,
+            session,
+        )))
+    }
+
+    /// Returns the message and hint for a login that must not reach the server.
+    fn forbids(&self, client: &Stream, startup: &Startup) -> Option<(&'static str, &'static str)> {
+        if self.lacks_tls(client) {
+            let hint = "Connect with sslmode=require or stronger.";
+            return Some(("this gateway accepts only connections with TLS", hint));
+        }
+        // The server's rules see the gateway's address, and may admit this role without a password.
+        let is_own = significant(startup.user()) == significant(self.server.role.as_bytes());
+        is_own.then_some((
+            "the gateway's own role cannot log in through the gateway",
+            "Log in as the application's role.",
+        ))
+    }
+
+    /// Relays the login, and asks which server the connection has reached.
+    async fn log_in(
+        &self,
+        client: &mut Stream,
+        server: &mut Stream,
+        startup: &Startup,
+    ) -> Result<(login::LoggedIn, Option<Reached>), login::LoginError> {
+        server
+            .write_all(&startup.encode())
+            .await
+            .map_err(login::LoginError::Server)?;
+        server.flush().await.map_err(login::LoginError::Server)?;
+        let mut logged_in = login::relay(client, server).await?;
+        let reached = incarnation::ask(server, &mut logged_in.server_ahead).await?;
+        Ok((logged_in, reached))
+    }
+
+    /// Identifies the session's backend, over a connection to the server that the session is on.
+    async fn identify(
+        &self,
+        login: &login::LoggedIn,
+        reached: Option<Reached>,
+    ) -> Result<Option<Backend>, (&'static str, String)> {
+        let superuser = || {
+            let text = "superusers are refused here: they could switch the fence off".to_owned();
+            Err(("28000", text))
+        };
+        if login.superuser && !self.server.allow_superusers {
+            return superuser();
+        }
+        let Some(Reached { server, pid, port }) = reached else {
+            return Err(("FN004", incarnation::UNKNOWN.to_owned()));
+        };
+        if self.server.pooled {
+            return Ok(None);
+        }
+        let identity = match self.admin.identify(server, pid).await {
+            // A pooler makes up the process ID that it announces at the login.
+            Ok(Some(it)) if login.pid == Some(pid) && it.backend.port == port && it.here => it,
+            Ok(_) => {
+                tracing::warn!(
+                    pid,
+                    "a session has no backend of its own: is there a pooler?"
+                );
+                return Ok(None);
+            }
+            Err(error) => {
+                self.primary.suspect();
+                return Err(("FN004", format!("the fence is not available: {error}")));
+            }
+        };
+        if identity.superuser && !self.server.allow_superusers {
+            return superuser();
+        }
+        Ok(Some(identity.backend))
+    }
+
+    /// A cancel request goes to the server as it came: the key in it is the server's own.
+    async fn cancel(&self, bytes: &[u8]) -> Result<(), String> {
+        let mut server = upstream::dial(&self.server.target)
+            .await
+            .map_err(|error| error.to_string())?;
+        let sent = async {
+            server.write_all(bytes).await?;
+            server.flush().await?;
+            // The server closes when it has done it. The client waits for the same.
+            tokio::io::copy(&mut server, &mut tokio::io::sink()).await
+        };
+        sent.await.map(drop).map_err(|error| error.to_string())
+    }
+}
+
+/// Returns the part of a role's name that the server uses: it truncates longer names at login.
+fn significant(name: &[u8]) -> &[u8] {
+    const NAME_BYTES_MAX: usize = 63;
+    name.get(..NAME_BYTES_MAX).unwrap_or(name)
+}
+
+/// Refuses with the one code after which libpq tries its next host, and `pg_isready` fails.
+fn cannot_connect_now(client: Stream, text: &str) -> NoSession {
+    refused(client, "57P03", text, "Try again later.")
+}
+
+fn refused(client: Stream, code: &str, text: &str, hint: &str) -> NoSession {
+    let message = messages::error(Severity::Fatal, code, text, None, Some(hint));
+    NoSession::Tell(client, message, text.to_owned())
+}

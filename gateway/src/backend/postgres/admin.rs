@@ -1,0 +1,505 @@
+//! The gateway's own connections to the server: every call of the fence's functions goes over
+//! them. Knows SQL and reconnecting; decides nothing.
+//!
+//! All calls for one session, except its evictions, go over one connection, in order. When a
+//! connection breaks, its backend is ended before a new one is used, so no call in flight can take
+//! effect later. Each call is one statement and one transaction, so a call whose answer was lost is
+//! simply repeated.
+//!
+//! A call for a session names the server that the session is on, and is never sent to another.
+
+mod values;
+
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use lockd_protocol::types::Token;
+use tokio::sync::Mutex;
+use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation};
+use tokio_postgres::types::ToSql;
+use tokio_postgres::{Client, Row, Statement};
+
+use self::values::ends_connection;
+pub(super) use self::values::{columns, get, server_error, signed};
+use super::binding::AsItIs;
+use super::bounded_stream::Bounded;
+use super::incarnation::{self, Incarnation};
+use super::upstream;
+use crate::config::{PostgresConfig, current_password};
+use crate::fence::set::{Shown, TicketSet};
+use crate::limits::{ADMIN_CALL_TIMEOUT, HOSTS_MAX};
+use crate::net::upstream::{CallError, Target};
+pub use crate::telemetry::Mark;
+use crate::telemetry::{Cause, Listed, Telemetry};
+
+/// What every connection of the gateway is pinned to. The fence's functions lock first and look
+/// afterwards, which only READ COMMITTED makes right. Marks need no sync of their own: a crash
+/// empties the unlogged tables, and then the lock service is asked.
+const SETTINGS: &str = "-c default_transaction_isolation=read\\ committed \
+    -c default_transaction_read_only=off -c synchronous_commit=off -c lock_timeout=5000 \
+    -c statement_timeout=0 -c idle_in_transaction_session_timeout=0 -c jit=off \
+    -c search_path=pg_catalog,pg_temp";
+
+/// What every login of the gateway's role is pinned to: nothing that others may create is found by
+/// its name alone.
+const PATH: &str = "-c search_path=pg_catalog,pg_temp";
+
+const ELSEWHERE: &str = "this session is on another server than the one that the gateway's own \
+    connections reach; connect again";
+
+/// The functions of the fence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Call {
+    Identify,
+    Admit,
+    Evict,
+    GiveBack,
+    Forget,
+    BeginEra,
+    SetHorizon,
+    Seed,
+    Retire,
+    Marks,
+    Highest,
+    IsBehind,
+    IsCurrent,
+    IsOvertaken,
+    Refusals,
+}
+
+/// In the order of [`Call`].
+const CALLS: [&str; 15] = [
+    "select started, superuser, port, here from fence.identify($1)",
+    "select status, at_lock, at_shown, at_needed, era, told
+       from fence.admit($1, $2, $3, $4, $5, $6, $7)",
+    "select fence.evict($1, $2, $3, $4)",
+    "select fence.give_back($1, $2, $3)",
+    "select fence.forget($1, $2, $3)",
+    "select fence.begin_era()",
+    "select fence.set_horizon($1, $2)",
+    "select fence.seed($1, $2, $3)",
+    "select fence.retire($1, $2)",
+    "select lock, token, drained, sessions, stale_sessions from fence.marks($1)",
+    "select fence.highest()",
+    "select fence.is_behind($1, $2)",
+    "select fence.is_current($1, $2)",
+    "select fence.is_overtaken($1, $2)",
+    "select code, resource, lock, role, application, client, writes,
+            extract(epoch from last)::bigint from fence.refusals($1)",
+];
+
+/// A backend that serves a client, as the server knows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Backend {
+    pub(super) server: Incarnation,
+    pub(super) pid: i32,
+    pub(super) started: SystemTime,
+    pub(super) port: i32,
+}
+
+/// What the server says of a backend.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Identity {
+    pub(super) backend: Backend,
+    /// Whether it may become a superuser.
+    pub(super) superuser: bool,
+    /// Whether it is in the gateway's database.
+    pub(super) here: bool,
+}
+
+/// Connections of the gateway's own.
+pub struct Admin {
+    links: Vec<Mutex<Link>>,
+    target: Target,
+    config: PostgresConfig,
+    telemetry: Arc<Telemetry>,
+}
+
+/// One place for a connection.
+#[derive(Default)]
+struct Link {
+    connected: Option<Arc<Connected>>,
+    /// Backends of earlier connections that may still be alive, at most one for each server.
+    previous: Vec<Backend>,
+}
+
+struct Connected {
+    client: Client,
+    statements: Vec<Statement>,
+    server: Incarnation,
+}
+
+impl Admin {
+    pub(super) fn new(config: &PostgresConfig, target: Target, telemetry: Arc<Telemetry>) -> Admin {
+        // As many again for evictions, which take their time; connected when they are needed.
+        let links = (0..2 * config.admin_connections)
+            .map(|_| Mutex::default())
+            .collect();
+        Admin {
+            links,
+            target,
+            config: config.clone(),
+            telemetry,
+        }
+    }
+
+    /// What there is to see of the gateway.
+    pub(super) fn telemetry(&self) -> &Telemetry {
+        &self.telemetry
+    }
+
+    /// Identifies the backend with this process ID on this server.
+    pub(super) async fn identify(
+        &self,
+        server: Incarnation,
+        pid: i32,
+    ) -> Result<Option<Identity>, CallError> {
+        let row = self
+            .row_on(Some(server), pid, Call::Identify, &[&pid])
+            .await?;
+        let Some(started) = get::<Option<SystemTime>>(&row, 0)? else {
+            return Ok(None);
+        };
+        let port = get::<Option<i32>>(&row, 2)?.unwrap_or(-1);
+        Ok(Some(Identity {
+            backend: Backend {
+                server,
+                pid,
+                started,
+                port,
+            },
+            superuser: get(&row, 1)?,
+            here: get::<Option<bool>>(&row, 3)?.unwrap_or(false),
+        }))
+    }
+
+    /// Takes a session's tickets away that were registered under this number or before.
+    pub(super) async fn give_back(
+        &self,
+        backend: Backend,
+        registration: i64,
+    ) -> Result<(), CallError> {
+        let Backend { pid, started, .. } = backend;
+        self.row_on(
+            Some(backend.server),
+            pid,
+            Call::GiveBack,
+            &[&pid, &started, &registration],
+        )
+        .await
+        .map(drop)
+    }
+
+    /// The same after the client's connection has ended.
+    pub(super) async fn forget(
+        &self,
+        backend: Backend,
+        registration: i64,
+    ) -> Result<(), CallError> {
+        let Backend { pid, started, .. } = backend;
+        self.row_on(
+            Some(backend.server),
+            pid,
+            Call::Forget,
+            &[&pid, &started, &registration],
+        )
+        .await
+        .map(drop)
+    }
+
+    /// Whether any session may still write under a lower token of this lock.
+    pub(super) async fn is_behind(&self, shown: &Shown) -> Result<bool, CallError> {
+        let (lock, token) = (shown.lock.as_str(), signed(shown.token));
+        let link = i32::try_from(shown.token.0 & 0xffff).unwrap_or(0);
+        get(&self.row(link, Call::IsBehind, &[&lock, &token]).await?, 0)
+    }
+
+    /// Whether a newer holder has been admitted for any of these.
+    pub(super) async fn is_overtaken(&self, set: &TicketSet) -> Result<bool, CallError> {
+        let (locks, tokens) = columns(set);
+        let link = i32::try_from(tokens.first().map_or(0, |token| token & 0xffff)).unwrap_or(0);
+        get(
+            &self
+                .row(link, Call::IsOvertaken, &[&locks, &tokens])
+                .await?,
+            0,
+        )
+    }
+
+    /// Whether a backend carries tickets, and none that is stale.
+    pub(super) async fn is_current(&self, backend: Backend) -> Result<bool, CallError> {
+        let Backend { pid, started, .. } = backend;
+        let row = self
+            .row_on(
+                Some(backend.server),
+                pid,
+                Call::IsCurrent,
+                &[&pid, &started],
+            )
+            .await?;
+        get(&row, 0)
+    }
+
+    /// The marks, in order of lock.
+    ///
+    /// # Errors
+    /// [`CallError`] if the server cannot be asked.
+    pub async fn marks(&self, most: i32) -> Result<Vec<Mark>, CallError> {
+        let rows = self.rows(None, 0, Call::Marks, &[&most]).await?;
+        rows.iter()
+            .map(|row| {
+                Ok(Mark {
+                    lock: get(row, 0)?,
+                    token: get(row, 1)?,
+                    drained: get(row, 2)?,
+                    sessions: get(row, 3)?,
+                    stale_sessions: get(row, 4)?,
+                })
+            })
+            .collect()
+    }
+
+    /// The highest token that was ever admitted.
+    ///
+    /// # Errors
+    /// [`CallError`] if the server cannot be asked.
+    pub async fn highest(&self) -> Result<Token, CallError> {
+        let highest = get::<i64>(&self.row(0, Call::Highest, &[]).await?, 0)?;
+        Ok(Token(u64::try_from(highest).unwrap_or(0)))
+    }
+
+    /// What the fence would have refused while it only observed, the most frequent first; with the
+    /// address that each came from.
+    ///
+    /// # Errors
+    /// [`CallError`] if the server cannot be asked.
+    pub async fn refusals(&self, most: i32) -> Result<Vec<(Listed, String)>, CallError> {
+        let rows = self.rows(None, 0, Call::Refusals, &[&most]).await?;
+        rows.iter()
+            .map(|row| {
+                let cause = Cause {
+                    code: get(row, 0)?,
+                    resource: get(row, 1)?,
+                    lock: get(row, 2)?,
+                    user: get(row, 3)?,
+                    application: get(row, 4)?,
+                };
+                let (count, last) = (get::<i64>(row, 6)?, get::<i64>(row, 7)?);
+                let listed = Listed {
+                    cause,
+                    count: u64::try_from(count).unwrap_or(0),
+                    last: u64::try_from(last).unwrap_or(0),
+                };
+                Ok((listed, get(row, 5)?))
+            })
+            .collect()
+    }
+
+    /// Whether the server can be reached and the fence be used.
+    ///
+    /// # Errors
+    /// [`CallError`] says why not.
+    pub async fn ping(&self) -> Result<(), CallError> {
+        self.rows(None, 0, Call::Marks, &[&0_i32]).await.map(drop)
+    }
+
+    /// Calls a function that gives one row, over the connection that is this session's.
+    pub(super) async fn row(
+        &self,
+        pid: i32,
+        call: Call,
+        parameters: &[&(dyn ToSql + Sync)],
+    ) -> Result<Row, CallError> {
+        self.row_on(None, pid, call, parameters).await
+    }
+
+    /// Calls a function as [`Admin::row`] does, and only on `server` if that is given.
+    pub(super) async fn row_on(
+        &self,
+        server: Option<Incarnation>,
+        pid: i32,
+        call: Call,
+        parameters: &[&(dyn ToSql + Sync)],
+    ) -> Result<Row, CallError> {
+        let mut rows = self.rows(server, pid, call, parameters).await?;
+        rows.pop()
+            .ok_or_else(|| CallError::Server("a function of the fence gave no row".into()))
+    }
+
+    /// Calls a function over the connection that is this session's, reconnecting once.
+    async fn rows(
+        &self,
+        server: Option<Incarnation>,
+        pid: i32,
+        call: Call,
+        parameters: &[&(dyn ToSql + Sync)],
+    ) -> Result<Vec<Row>, CallError> {
+        let each = self.links.len() / 2;
+        let place = pid.unsigned_abs() as usize % each.max(1);
+        // An eviction may be repeated, and may come late: it need not be in order with the rest.
+        let place = place + if call == Call::Evict { each } else { 0 };
+        let Some(link) = self.links.get(place) else {
+            return Err(CallError::Broken("no connection is configured".into()));
+        };
+        let mut failure = CallError::Broken(String::new());
+        for _ in 0..2 {
+            let connected = self.connected(link).await?;
+            if server.is_some_and(|server| server != connected.server) {
+                // A name or a load balancer may lead a new connection to the session's server.
+                forsake(link, &connected).await;
+                failure = CallError::Unsupported(ELSEWHERE.into());
+                continue;
+            }
+            let Some(statement) = connected.statements.get(call as usize) else {
+                break;
+            };
+            let answer = connected.client.query(statement, parameters);
+            match tokio::time::timeout(ADMIN_CALL_TIMEOUT, answer).await {
+                Ok(Ok(rows)) => return Ok(rows),
+                Ok(Err(error)) if ends_connection(&error) => {
+                    failure = CallError::Broken(error.to_string());
+                    forsake(link, &connected).await;
+                }
+                Ok(Err(error)) => return Err(server_error(&error)),
+                Err(_) => {
+                    forsake(link, &connected).await;
+                    return Err(CallError::Timeout);
+                }
+            }
+        }
+        Err(failure)
+    }
+
+    async fn connected(&self, link: &Mutex<Link>) -> Result<Arc<Connected>, CallError> {
+        let mut link = link.lock().await;
+        if let Some(connected) = &link.connected {
+            if !connected.client.is_closed() {
+                return Ok(Arc::clone(connected));
+            }
+            link.connected = None;
+        }
+        let connecting = self.connect(&link.previous);
+        let (connected, backend) = tokio::time::timeout(ADMIN_CALL_TIMEOUT, connecting)
+            .await
+            .map_err(|_| CallError::Timeout)??;
+        let connected = Arc::new(connected);
+        link.connected = Some(Arc::clone(&connected));
+        link.previous
+            .retain(|earlier| earlier.server != backend.server);
+        link.previous.insert(0, backend);
+        link.previous.truncate(HOSTS_MAX);
+        Ok(connected)
+    }
+
+    async fn connect(&self, previous: &[Backend]) -> Result<(Connected, Backend), CallError> {
+        let mut login = login(&self.config);
+        let client = log_in(&self.target, login.options(SETTINGS)).await?;
+        let mut statements = Vec::with_capacity(CALLS.len());
+        for sql in CALLS {
+            statements.push(
+                client
+                    .prepare(sql)
+                    .await
+                    .map_err(|error| server_error(&error))?,
+            );
+        }
+        let own = format!("select pg_backend_pid(), {}", incarnation::EXPRESSION);
+        let own = client.query_one(&own, &[]).await;
+        let own = own.map_err(|error| server_error(&error))?;
+        let server = Incarnation::parse(get(&own, 1)?)
+            .ok_or_else(|| CallError::Broken("the server's start time is malformed".into()))?;
+        let connected = Connected {
+            client,
+            statements,
+            server,
+        };
+        if let Some(&Backend { pid, started, .. }) = previous.iter().find(|it| it.server == server)
+        {
+            let gone: bool = get(&connected.ask(Call::Retire, &[&pid, &started]).await?, 0)?;
+            if !gone {
+                return Err(CallError::Server(format!(
+                    "the gateway's earlier connection (backend {pid}) does not end"
+                )));
+            }
+        }
+        let pid: i32 = get(&own, 0)?;
+        let identity = connected.ask(Call::Identify, &[&pid]).await?;
+        let (started, port) = (
+            get(&identity, 0)?,
+            get::<Option<i32>>(&identity, 2)?.unwrap_or(-1),
+        );
+        Ok((
+            connected,
+            Backend {
+                server,
+                pid,
+                started,
+                port,
+            },
+        ))
+    }
+}
+
+/// How the gateway's own role logs in.
+pub(super) fn login(config: &PostgresConfig) -> tokio_postgres::Config {
+    let mut login = tokio_postgres::Config::new();
+    login
+        .user(&config.user)
+        .dbname(&config.database)
+        .application_name("lockd gateway")
+        .options(PATH)
+        .channel_binding(config.channel_binding);
+    let (file, at_start) = (config.password_file.as_deref(), config.password.as_deref());
+    if let Some(password) = current_password(file, at_start) {
+        login.password(password);
+    }
+    login
+}
+
+/// Connects and logs in. The target has done what there is to do about TLS before the login begins.
+pub(super) async fn log_in(
+    target: &Target,
+    config: &tokio_postgres::Config,
+) -> Result<Client, CallError> {
+    let stream = upstream::dial(target).await?;
+    let mut config = config.clone();
+    config
+        .ssl_mode(SslMode::Require)
+        .ssl_negotiation(SslNegotiation::Direct);
+    // A login that need not be bound is not: something may end the encryption on the way.
+    if config.get_channel_binding() == ChannelBinding::Prefer {
+        config.channel_binding(ChannelBinding::Disable);
+    }
+    let connecting = config.connect_raw(Bounded::new(stream), AsItIs);
+    let (client, connection) = connecting.await.map_err(|error| server_error(&error))?;
+    tokio::spawn(async move {
+        if let Err(error) = connection.await {
+            tracing::warn!(%error, "a connection of the gateway to its server ended");
+        }
+    });
+    Ok(client)
+}
+
+impl Connected {
+    async fn ask(&self, call: Call, parameters: &[&(dyn ToSql + Sync)]) -> Result<Row, CallError> {
+        let Some(statement) = self.statements.get(call as usize) else {
+            return Err(CallError::Server(
+                "a function of the fence is missing".into(),
+            ));
+        };
+        let row = self.client.query_one(statement, parameters).await;
+        row.map_err(|error| server_error(&error))
+    }
+}
+
+/// Takes a connection out of use, unless another task has already replaced it.
+async fn forsake(link: &Mutex<Link>, used: &Arc<Connected>) {
+    let mut link = link.lock().await;
+    if link
+        .connected
+        .as_ref()
+        .is_some_and(|current| Arc::ptr_eq(current, used))
+    {
+        link.connected = None;
+    }
+}

@@ -1,0 +1,180 @@
+//! One session's admission in the terms of PostgreSQL: which function of the fence does which step.
+//! Knows SQL values; decides nothing.
+//!
+//! The fence registers the session's backend. In transaction mode a session has no backend of its
+//! own, so the fence registers the epoch of its tickets, and returns the passes to name in each of
+//! the session's transactions.
+
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use lockd_protocol::types::{LockName, Token};
+use tokio_postgres::Row;
+
+use super::admin::{Admin, Backend, Call, columns, get, signed};
+use super::incarnation::Incarnation;
+use crate::admission::steps::Fence;
+use crate::fence::admission::{Admitted, Era};
+use crate::fence::set::{Shown, TicketSet};
+use crate::limits::{DRAIN_LOCK_TIMEOUT, EVICT_WAIT};
+use crate::net::upstream::CallError;
+use crate::telemetry::Telemetry;
+
+/// The admission of one session.
+pub(super) struct Admitting<'a> {
+    admin: &'a Admin,
+    /// Which of the gateway's own connections does it. For a backend always the same one, so that
+    /// nothing overtakes.
+    link: i32,
+    backend: Option<Backend>,
+    /// The server that the session is on. No other may admit it.
+    server: Option<Incarnation>,
+    told: OnceLock<String>,
+}
+
+impl<'a> Admitting<'a> {
+    pub(super) fn backend(admin: &'a Admin, backend: Backend) -> Admitting<'a> {
+        Admitting {
+            admin,
+            link: backend.pid,
+            backend: Some(backend),
+            server: Some(backend.server),
+            told: OnceLock::new(),
+        }
+    }
+
+    /// Registers the epochs of these tickets. Nothing is done for a session that could be
+    /// overtaken: any connection will do.
+    pub(super) fn epoch(admin: &'a Admin, set: &TicketSet) -> Admitting<'a> {
+        let first = set.tickets().first().map_or(0, |ticket| ticket.token.0);
+        Admitting {
+            admin,
+            link: i32::try_from(first & 0xffff).unwrap_or(0),
+            backend: None,
+            server: None,
+            told: OnceLock::new(),
+        }
+    }
+
+    /// Admits only on this server, if one is given.
+    pub(super) fn on(self, server: Option<Incarnation>) -> Admitting<'a> {
+        Admitting { server, ..self }
+    }
+
+    /// What to tell each transaction of the session, once it is admitted. Empty: nothing.
+    pub(super) fn told(self) -> String {
+        self.told.into_inner().unwrap_or_default()
+    }
+
+    fn answer(&self, row: &Row) -> Result<Admitted, CallError> {
+        let shown = || -> Result<Shown, CallError> {
+            let lock = get::<&str>(row, 1)?;
+            let lock = LockName::new(lock).map_err(|e| CallError::Server(e.to_string()))?;
+            Ok(Shown {
+                lock,
+                token: token(get(row, 2)?),
+            })
+        };
+        match get::<&str>(row, 0)? {
+            status @ ("ok" | "advanced") => {
+                if let Some(told) = get::<Option<String>>(row, 5)? {
+                    // Admitted twice is told twice the same.
+                    let _ = self.told.set(told);
+                }
+                Ok(match status {
+                    "ok" => Admitted::Done,
+                    _ => Admitted::Advanced,
+                })
+            }
+            "busy" => Ok(Admitted::Busy),
+            "unseeded" => Ok(Admitted::Unseeded),
+            "gone" => Ok(Admitted::Gone),
+            "unknown" => Ok(Admitted::Unknown(Era(get(row, 4)?), shown()?)),
+            "stale" => {
+                let Shown { lock, token: shown } = shown()?;
+                Ok(Admitted::Stale {
+                    lock,
+                    shown,
+                    needed: token(get(row, 3)?),
+                })
+            }
+            other => Err(CallError::Server(format!("fence.admit answers {other:?}"))),
+        }
+    }
+}
+
+impl Fence for Admitting<'_> {
+    type Session = ();
+    type Error = CallError;
+
+    fn telemetry(&self) -> &Telemetry {
+        self.admin.telemetry()
+    }
+
+    async fn admit(
+        &self,
+        (): (),
+        set: &TicketSet,
+        registration: i64,
+    ) -> Result<Admitted, CallError> {
+        let (locks, tokens) = columns(set);
+        let wait = millis(DRAIN_LOCK_TIMEOUT);
+        let pid = self.backend.map(|backend| backend.pid);
+        let started = self.backend.map(|backend| backend.started);
+        let port = self.backend.map(|backend| backend.port);
+        let row = self
+            .admin
+            .row_on(
+                self.server,
+                self.link,
+                Call::Admit,
+                &[&locks, &tokens, &pid, &started, &port, &registration, &wait],
+            )
+            .await?;
+        self.answer(&row)
+    }
+
+    async fn evict(&self, (): (), set: &TicketSet) -> Result<i32, CallError> {
+        let (locks, tokens) = columns(set);
+        let pid = self.backend.map(|backend| backend.pid);
+        let wait = millis(EVICT_WAIT);
+        let parameters: [&(dyn tokio_postgres::types::ToSql + Sync); 4] =
+            [&locks, &tokens, &pid, &wait];
+        get(
+            &self
+                .admin
+                .row_on(self.server, self.link, Call::Evict, &parameters)
+                .await?,
+            0,
+        )
+    }
+
+    async fn begin_era(&self, (): ()) -> Result<Era, CallError> {
+        let row = self.admin.row(self.link, Call::BeginEra, &[]).await?;
+        Ok(Era(get(&row, 0)?))
+    }
+
+    async fn set_horizon(&self, (): (), era: Era, horizon: Token) -> Result<(), CallError> {
+        let horizon = signed(horizon);
+        self.admin
+            .row(self.link, Call::SetHorizon, &[&era.0, &horizon])
+            .await
+            .map(drop)
+    }
+
+    async fn seed(&self, (): (), era: Era, shown: &Shown) -> Result<(), CallError> {
+        let (lock, token) = (shown.lock.as_str(), signed(shown.token));
+        self.admin
+            .row(self.link, Call::Seed, &[&era.0, &lock, &token])
+            .await
+            .map(drop)
+    }
+}
+
+fn token(number: i64) -> Token {
+    Token(u64::try_from(number).unwrap_or(0))
+}
+
+fn millis(time: Duration) -> i32 {
+    i32::try_from(time.as_millis()).unwrap_or(i32::MAX)
+}

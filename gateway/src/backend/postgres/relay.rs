@@ -1,0 +1,464 @@
+//! The relay of one session: both directions at once, through fixed buffers, until either side
+//! ends. Where the client shows a ticket it stops, waits until the session is idle, has it
+//! admitted, and only then goes on reading. In transaction mode it also stops where a transaction
+//! may begin, until it is known whether one does, and puts the session's tickets in front of it.
+//! `own_messages` has the messages that it sends on the client's behalf, and `presenting` the steps for
+//! tickets that last one transaction.
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use self::own_messages::Turn;
+use super::from_client::{self, Form, FromClient, Shown, Stop};
+use super::from_server::FromServer;
+use super::idle::{Idle, Transaction};
+use super::messages::{self, Severity};
+use super::read_only::ReadOnly;
+use super::session::Session;
+use super::ticket_injection::TicketInjection;
+use crate::fence::refusal::Refusal;
+use crate::net::legs::{Allowed, End, Legs, Silent};
+use crate::net::stream::Stream;
+
+mod own_messages;
+mod presenting;
+
+/// Both legs and what is between them.
+pub(super) struct Relay {
+    legs: Legs,
+    from_client: FromClient,
+    from_server: FromServer,
+    idle: Idle,
+    injection: TicketInjection,
+    read_only: ReadOnly,
+    session: Session,
+    /// The server has been asked to say what it keeps back until a Sync.
+    flushed: bool,
+    /// The client is idle in a transaction that was overtaken, and blocks no other session.
+    is_harmless: bool,
+}
+
+impl Relay {
+    pub(super) fn new(
+        client: Stream,
+        server: Stream,
+        client_ahead: &[u8],
+        server_ahead: &[u8],
+        session: Session,
+    ) -> Relay {
+        let mut injection = TicketInjection::default();
+        injection.carry(session.told());
+        Relay {
+            legs: Legs::new(client, server),
+            from_client: FromClient::new(client_ahead).with_login_tickets(&session.carried),
+            from_server: FromServer::new(server_ahead),
+            idle: Idle::default(),
+            injection,
+            read_only: ReadOnly::new(session.is_read_only_without_tickets()),
+            session,
+            flushed: false,
+            is_harmless: false,
+        }
+    }
+
+    /// Relays until the end, tells the client if it is owed a word, and cleans up.
+    pub(super) async fn run(mut self) -> End {
+        let end = self.relay().await;
+        let over = self.legs.client_ended() || self.idle.is_over();
+        let told = match &end {
+            End::Server | End::ServerBroke(_) if !over => self.farewell().await,
+            End::Server => self.last_answers().await,
+            End::Stopping => self.dismiss().await,
+            _ => Ok(()),
+        };
+        if let Err(error) = told {
+            tracing::debug!(%error, "the client did not take the last word");
+        }
+        self.legs.close().await;
+        self.session.end();
+        end
+    }
+
+    async fn relay(&mut self) -> End {
+        loop {
+            if let Err(end) = self.scan() {
+                return end;
+            }
+            if self.injection.sync_due() && self.from_client.is_between_messages() {
+                self.injection.synced();
+                if let Err(end) = self.legs.tell_server(&messages::message(b'S', b"")).await {
+                    return end;
+                }
+            }
+            if self.from_client.stopped().is_some() {
+                match self.handle_stop().await {
+                    Ok(true) => continue,
+                    Ok(false) => {}
+                    Err(end) => return end,
+                }
+            }
+            if let Err(end) = self.move_bytes().await {
+                return end;
+            }
+        }
+    }
+
+    fn scan(&mut self) -> Result<(), End> {
+        self.scan_client();
+        self.scan_server().map_err(End::ServerBroke)
+    }
+
+    fn scan_client(&mut self) {
+        let carried = &self.session.carried;
+        self.from_client.scan(
+            &mut self.idle,
+            carried,
+            &self.injection,
+            &mut self.read_only,
+        );
+        let control = self.from_client.take_control();
+        self.injection.progress.sent(control);
+    }
+
+    fn scan_server(&mut self) -> io::Result<()> {
+        let (idle, injection) = (&mut self.idle, &mut self.injection);
+        let scanned = self.from_server.scan(idle, injection, &mut self.read_only);
+        for refused in self.from_server.take_refused() {
+            self.session.client.refused_by_server(refused.as_told());
+        }
+        scanned.map_err(io::Error::other)
+    }
+
+    /// Moves bytes until there is more to do than that. Where the database cannot know the session
+    /// by its backend, it cannot end one that keeps a newer holder waiting: the gateway does.
+    async fn move_bytes(&mut self) -> Result<(), End> {
+        let waits = self.waits_in_transaction();
+        self.is_harmless &= waits;
+        if !waits || self.is_harmless {
+            return poll_fn(|cx| self.poll_relay(cx, waits)).await;
+        }
+        let local = &self.injection.progress.tickets;
+        let tickets = if local.is_empty() {
+            &self.session.set
+        } else {
+            local
+        };
+        let mut overtaken = pin!(self.session.overtaken(tickets));
+        let is_overtaken = poll_fn(|cx| match overtaken.as_mut().poll(cx) {
+            Poll::Ready(()) => Poll::Ready(Ok(true)),
+            Poll::Pending => self.poll_relay(cx, waits).map_ok(|()| false),
+        });
+        match is_overtaken.await? {
+            true => self.give_way().await,
+            false => Ok(()),
+        }
+    }
+
+    /// Whether the client waits in a transaction that the database knows by its tickets only, and
+    /// that may have rows locked.
+    fn waits_in_transaction(&self) -> bool {
+        let may_hold_rows = match self.idle.transaction() {
+            Transaction::None => false,
+            Transaction::Open => true,
+            // Without a savepoint to go back to, the server has let go of them.
+            Transaction::Failed => self.injection.progress.has_savepoint,
+        };
+        let has_passes = self.injection.is_on() || !self.injection.progress.tickets.is_empty();
+        has_passes && !self.session.observes() && self.idle.is_idle() && may_hold_rows
+    }
+
+    fn poll_relay(&mut self, cx: &mut Context<'_>, waits: bool) -> Poll<Result<(), End>> {
+        let mut silent = Silent::default();
+        loop {
+            ready!(self.poll_move(cx, &mut silent))?;
+            self.scan()?;
+            let is_due = self.injection.sync_due() || self.from_client.will_stop();
+            if is_due || self.waits_in_transaction() != waits {
+                return Poll::Ready(Ok(()));
+            }
+        }
+    }
+
+    fn poll_move(&mut self, cx: &mut Context<'_>, silent: &mut Silent) -> Poll<Result<(), End>> {
+        // A pooler stops answering a client that has closed its sending side.
+        let owed = self.session.injects() && self.idle.is_unit_boundary() && !self.idle.is_idle();
+        let allowed = Allowed {
+            hear_client: self.idle.has_room(),
+            // What a client has sent before it ended its side is still to be done.
+            end_server: !self.from_client.will_stop() && self.idle.has_room() && !owed,
+            at_rest: self.idle.is_idle() && self.idle.transaction() == Transaction::None,
+        };
+        self.session.client.note_rest(allowed.at_rest);
+        let (up, down) = (&mut self.from_client.buffer, &mut self.from_server.buffer);
+        self.legs.poll_move(cx, up, down, allowed, silent)
+    }
+
+    /// `true`: handled, scan on. `false`: not yet, the server has to answer first.
+    async fn handle_stop(&mut self) -> Result<bool, End> {
+        match self.from_client.stopped() {
+            None => Ok(false),
+            Some(Stop::Violation(reason)) => {
+                let reason = reason.clone();
+                let error = messages::error(Severity::Fatal, "08P01", &reason, None, None);
+                self.legs.tell_client(&error).await?;
+                Err(End::Told(reason))
+            }
+            Some(Stop::Refuse(from_client::Refused { why, form, total })) => {
+                let (why, form, total) = (*why, form.clone(), *total);
+                self.refuse(why, total, &form).await
+            }
+            Some(&Stop::Inject { kind, total }) => self.inject(kind, total).await,
+            Some(Stop::Settle) => self.settle().await,
+            Some(Stop::Reset) => self.reset().await,
+            Some(Stop::Present(message)) => self.present(message.clone()).await,
+            Some(Stop::Defer(statement, total)) => self.defer(statement.clone(), *total).await,
+            Some(Stop::Describe(answer, total)) => {
+                let (answer, total) = (answer.clone(), *total);
+                self.describe(&answer, total).await
+            }
+            Some(Stop::Show(Shown { form, tickets, .. })) => {
+                let (form, tickets) = (form.clone(), tickets.clone());
+                self.show(&form, &tickets).await
+            }
+        }
+    }
+
+    /// Tickets are shown: they are taken when nothing else is under way.
+    async fn show(&mut self, form: &Form, tickets: &str) -> Result<bool, End> {
+        if self.idle.is_unit_unused() {
+            // Drivers close what they need no more in front of their next statement, and some have
+            // prepared one and sent no Sync.
+            return self.end_unit().await;
+        }
+        if !self.idle.is_unit_boundary() {
+            let reason = if self.idle.is_countable() {
+                "something else comes before it in its unit"
+            } else {
+                "what this session has under way cannot be counted any more"
+            };
+            return self.refuse_shown(Refusal::Misplaced(reason)).await;
+        }
+        if let Form::Parse(name) = form
+            && !self.from_client.can_remember(name)
+        {
+            return self.refuse_shown(TOO_MANY_STATEMENTS).await;
+        }
+        // What the server has said must be with the client before our own answer is.
+        if !self.idle.is_idle() || !self.from_server.is_silent() {
+            return Ok(false);
+        }
+        if self.idle.transaction() != Transaction::None {
+            let reason = "a transaction is open; use SET LOCAL fence.ticket within one";
+            return self.refuse_shown(Refusal::Misplaced(reason)).await;
+        }
+        let shown = self.session.show(tickets).await;
+        self.injection.carry(self.session.told());
+        self.read_only.shown();
+        match shown {
+            Ok(()) => self.admitted().await,
+            Err(refusal) => self.refuse_shown(refusal).await,
+        }
+    }
+
+    /// A unit begins, or continues after a `COMMIT` or `ROLLBACK`: puts the session's tickets in
+    /// front of the message if its transaction does not have them yet, in one write with it.
+    async fn inject(&mut self, kind: u8, total: usize) -> Result<bool, End> {
+        let front = if self.idle.is_unit_boundary() {
+            if !self.idle.is_idle() {
+                return Ok(false);
+            }
+            self.injection.put_in_front(self.idle.transaction(), kind)
+        } else {
+            match self.turn().await? {
+                Turn::Wait => return Ok(false),
+                Turn::Skipping | Turn::Unknown => None,
+                Turn::Ready => {
+                    let transaction = self.injection.progress.transaction;
+                    self.injection.put_in_front(transaction, kind)
+                }
+            }
+        };
+        self.from_client.let_through(total, kind, &mut self.idle);
+        self.scan_client();
+        if let Some(mut bytes) = front {
+            // More at once, and a server that answers before it has read all could wait for us.
+            let cleared = self.from_client.buffer.cleared();
+            let along = cleared.len().min(SENT_ALONG_BYTES);
+            bytes.extend_from_slice(cleared.get(..along).unwrap_or_default());
+            self.legs.tell_server(&bytes).await?;
+            self.from_client.buffer.sent(along);
+        }
+        Ok(true)
+    }
+
+    /// A unit begins: sees to it that the session may write what is not under guard if it carries
+    /// tickets that are current, and may read only if not.
+    async fn settle(&mut self) -> Result<bool, End> {
+        if !self.idle.is_idle() || !self.from_server.is_silent() {
+            return Ok(false);
+        }
+        let transaction = self.idle.transaction();
+        if transaction == Transaction::None {
+            let mut is_current = self.session.is_current().await;
+            if !is_current && self.read_only.stale().is_none() {
+                match self.session.renew().await {
+                    Ok(renewed) => is_current = renewed,
+                    Err(refusal) => self.read_only.lost(refusal),
+                }
+            }
+            self.read_only.decide(is_current);
+        }
+        let failed = transaction == Transaction::Failed;
+        if let Some(statement) = self.read_only.settle(failed) {
+            self.run_aside(&statement).await?;
+        }
+        self.from_client.look_again();
+        Ok(true)
+    }
+
+    /// The session carries what it has shown: answer, or let the server see it too.
+    async fn admitted(&mut self) -> Result<bool, End> {
+        let Some(Stop::Show(Shown {
+            tickets,
+            form,
+            total,
+        })) = self.from_client.stopped()
+        else {
+            return Ok(false);
+        };
+        let (tickets, form, total) = (tickets.clone(), form.clone(), *total);
+        match form {
+            Form::Query => {
+                self.from_client.take_out(total);
+                self.legs.tell_client(&messages::set_done()).await?;
+            }
+            Form::Parse(name) => {
+                if self.session.injects() {
+                    // A pooler's server is not the session's own, and is not to keep the ticket.
+                    self.replace(total, &Form::Parse(name.clone()), NOTHING_SHOWN)
+                        .await?;
+                } else {
+                    self.from_client.let_through(total, b'P', &mut self.idle);
+                }
+                self.from_client.remember(&name, &tickets);
+            }
+            Form::Bind(_) => self.from_client.let_through(total, b'B', &mut self.idle),
+        }
+        Ok(true)
+    }
+
+    async fn refuse_shown(&mut self, refusal: Refusal) -> Result<bool, End> {
+        let Some(Stop::Show(Shown { form, total, .. })) = self.from_client.stopped() else {
+            return Ok(false);
+        };
+        let (form, total) = (form.clone(), *total);
+        if self.session.observes() {
+            // To the server it is a setting like any other.
+            self.session.client.refused(&refusal, "");
+            return Ok(self.pass_on(total, &form));
+        }
+        let settled = self.idle.is_idle() && self.idle.transaction() == Transaction::None;
+        if self.session.is_unsettled() {
+            self.session.client.refused(&refusal, "");
+            self.legs
+                .tell_client(&messages::refusal(Severity::Fatal, &refusal))
+                .await?;
+            return Err(End::Told(refusal.to_string()));
+        }
+        if form == Form::Query && settled && self.from_server.is_silent() {
+            self.session.client.refused(&refusal, "");
+            self.from_client.take_out(total);
+            let mut answer = messages::refusal(Severity::Error, &refusal);
+            answer.extend_from_slice(&messages::ready());
+            self.legs.tell_client(&answer).await?;
+            return Ok(true);
+        }
+        // Counted when the server's error passes.
+        self.raise(total, &form, &messages::raising_refusal(&refusal))
+            .await
+    }
+
+    /// Lets the message at the front through as it is. Returns `true`: the stop is handled.
+    fn pass_on(&mut self, total: usize, form: &Form) -> bool {
+        let kind = match form {
+            Form::Query => b'Q',
+            Form::Parse(_) => b'P',
+            Form::Bind(_) => b'B',
+        };
+        self.from_client.let_through(total, kind, &mut self.idle);
+        true
+    }
+
+    /// The server has ended as it was told to: what it has still said goes to the client.
+    async fn last_answers(&mut self) -> io::Result<()> {
+        self.scan_server()?;
+        self.legs
+            .client
+            .write_all(self.from_server.buffer.cleared())
+            .await?;
+        self.legs.client.flush().await
+    }
+
+    /// Says, as a server does that is shut down, that the session is over.
+    async fn dismiss(&mut self) -> io::Result<()> {
+        let text = "the gateway stops";
+        let error = messages::error(Severity::Fatal, "57P01", text, None, Some("Connect again."));
+        self.legs.client.write_all(&error).await?;
+        self.legs.client.flush().await
+    }
+
+    async fn last_words(&mut self) -> io::Result<()> {
+        loop {
+            // A length that cannot be ends what can be understood, not what can be passed on.
+            if self.scan_server().is_err() {
+                return Ok(());
+            }
+            let sent = self
+                .legs
+                .client
+                .write(self.from_server.buffer.cleared())
+                .await?;
+            self.from_server.buffer.sent(sent);
+            match self.legs.server.read(self.from_server.buffer.room()).await {
+                Ok(0) | Err(_) => return Ok(()),
+                Ok(read) => self.from_server.buffer.advance(read),
+            }
+        }
+    }
+
+    /// Passes on what the server said last; if that was no error, says that it is gone.
+    async fn farewell(&mut self) -> io::Result<()> {
+        // A server that ends a session says why and closes; our own write may have noticed first.
+        let rest = tokio::time::timeout(LAST_WORDS_WAIT, self.last_words()).await;
+        rest.unwrap_or(Ok(()))?;
+        self.scan_server()?;
+        self.legs
+            .client
+            .write_all(self.from_server.buffer.cleared())
+            .await?;
+        if !self.from_server.said_error() && !self.from_server.is_within_message() {
+            let text = "the PostgreSQL server closed the connection";
+            let hint = "Whether the last transaction was committed is not known. Connect again.";
+            let error = messages::error(Severity::Fatal, "08006", text, None, Some(hint));
+            self.legs.client.write_all(&error).await?;
+        }
+        self.legs.client.flush().await
+    }
+}
+
+const TOO_MANY_STATEMENTS: Refusal =
+    Refusal::Misplaced("too many prepared statements of this session hold tickets");
+
+/// How much of a unit goes to the server in one write with the tickets in front of it.
+const SENT_ALONG_BYTES: usize = 8 * 1024;
+
+/// What a server gets to see, in place of the ticket, of a prepared statement that shows one.
+const NOTHING_SHOWN: &str = "set fence.ticket to default";
+
+/// How long the last words of a server are waited for, once its connection is broken.
+const LAST_WORDS_WAIT: Duration = Duration::from_secs(2);

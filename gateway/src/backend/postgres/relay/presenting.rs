@@ -1,0 +1,203 @@
+//! The relay's steps for tickets that last one transaction, and for `RESET ALL`. `local_tickets`
+//! explains the design.
+
+use super::super::from_client::Form;
+use super::super::idle::Transaction;
+use super::super::local_tickets::{Deferred, NO_PASSES, Presentation, Presented};
+use super::super::messages::{self, Severity};
+use super::Relay;
+use super::own_messages::{self, Turn};
+use crate::fence::refusal::Refusal;
+use crate::fence::set::TicketSet;
+use crate::net::legs::End;
+
+const UNCOUNTABLE: Refusal =
+    Refusal::Misplaced("the gateway cannot match this session's answers to its messages");
+
+const FOR_SESSION: Refusal =
+    Refusal::Misplaced("set_config presents tickets only for one transaction (is_local = true)");
+
+const AFTER_SNAPSHOT: Refusal = Refusal::Misplaced(
+    "this transaction has already taken its snapshot; under REPEATABLE READ and SERIALIZABLE, \
+     present the ticket before the first query",
+);
+
+impl Relay {
+    /// Answers the Parse of a statement that may present tickets. Returns `false` to wait.
+    pub(super) async fn defer(&mut self, statement: Deferred, total: usize) -> Result<bool, End> {
+        let form = Form::Parse(statement.name.clone());
+        let refusal = match self.turn().await? {
+            Turn::Wait => return Ok(false),
+            Turn::Skipping => return Ok(self.pass_on(total, &form)),
+            Turn::Unknown => UNCOUNTABLE,
+            Turn::Ready if self.from_client.can_remember(&statement.name) => {
+                self.from_client.defer(statement, total);
+                self.legs.tell_client(&messages::message(b'1', b"")).await?;
+                return Ok(true);
+            }
+            Turn::Ready => super::TOO_MANY_STATEMENTS,
+        };
+        let raising = messages::raising_refusal(&refusal);
+        self.raise(total, &form, &raising).await
+    }
+
+    /// Answers the Describe of a deferred statement. Returns `false` to wait.
+    pub(super) async fn describe(&mut self, answer: &[u8], total: usize) -> Result<bool, End> {
+        match self.turn().await? {
+            Turn::Wait => return Ok(false),
+            Turn::Skipping | Turn::Unknown => {
+                self.from_client.let_through(total, b'D', &mut self.idle);
+            }
+            Turn::Ready => {
+                self.from_client.take_out(total);
+                self.legs.tell_client(answer).await?;
+            }
+        }
+        Ok(true)
+    }
+
+    /// Admits the tickets of a Query or Bind, and forwards the message with their passes. Returns
+    /// `false` to wait.
+    pub(super) async fn present(&mut self, message: Presentation) -> Result<bool, End> {
+        let name = message.statement.as_ref().map(|it| it.name.clone());
+        let form = name.map_or(Form::Query, Form::Bind);
+        match self.turn().await? {
+            Turn::Wait => return Ok(false),
+            Turn::Skipping => return Ok(self.pass_on(message.total, &form)),
+            Turn::Unknown => {
+                let raising = messages::raising_refusal(&UNCOUNTABLE);
+                return self.raise(message.total, &form, &raising).await;
+            }
+            Turn::Ready => {}
+        }
+        let (mut passes, mut tickets, mut raising) = (Vec::new(), None, None);
+        for presented in &message.tickets {
+            match self.admit(presented).await {
+                Ok((told, set)) => {
+                    passes.push(told);
+                    tickets = Some(set);
+                }
+                Err(refusal) => {
+                    // The refusal is counted when the server's error passes.
+                    raising = Some(messages::raising_refusal(&refusal));
+                    break;
+                }
+            }
+        }
+        if let Some(raising) = raising.as_ref().filter(|_| form != Form::Query) {
+            return self.raise(message.total, &form, raising).await;
+        }
+        let is_first = message.tickets.first().is_some_and(|it| it.is_first);
+        let has_tickets = tickets.as_ref().is_some_and(|set| !set.is_empty());
+        let preliminaries = match is_first && has_tickets {
+            true => self.preliminaries(),
+            false => Vec::new(),
+        };
+        self.forward(&message, &passes, &preliminaries, raising.as_deref());
+        if let Some(tickets) = tickets {
+            self.injection.progress.tickets = tickets;
+        }
+        Ok(true)
+    }
+
+    /// Returns the session to the tickets of its login, after `RESET ALL` or `DISCARD ALL`. Returns
+    /// `false` to wait.
+    pub(super) async fn reset(&mut self) -> Result<bool, End> {
+        if !self.idle.is_idle() || !self.from_server.is_silent() {
+            return Ok(false);
+        }
+        let login = self.from_client.login_tickets().to_owned();
+        let transaction = self.idle.transaction();
+        if transaction != Transaction::None {
+            // The transaction may have locked the session's registration, so the fence cannot
+            // remove it yet. An empty local set hides it meanwhile.
+            let hides = login.is_empty() && self.injection.progress.tickets.is_empty();
+            if hides && transaction == Transaction::Open {
+                let hide = format!("set local fence.ticket = '{NO_PASSES}'");
+                self.run_aside(&hide).await?;
+            }
+            self.from_client.postpone_reset();
+            return Ok(true);
+        }
+        // If the login's tickets are stale by now, the session continues without tickets.
+        if let Err(refusal) = self.session.show(&login).await
+            && self.session.is_unsettled()
+        {
+            let error = messages::refusal(Severity::Fatal, &refusal);
+            self.legs.tell_client(&error).await?;
+            return Err(End::Told(refusal.to_string()));
+        }
+        self.injection.carry(self.session.told());
+        self.read_only.shown();
+        self.from_client.finish_reset();
+        Ok(true)
+    }
+
+    /// Returns the value that the server gets in place of the tickets, and the verified tickets.
+    async fn admit(&mut self, presented: &Presented) -> Result<(String, TicketSet), Refusal> {
+        let admitted = match presented.is_local {
+            true => self.session.admit_for_transaction(&presented.text).await,
+            false => Err(FOR_SESSION),
+        };
+        let none = || (NO_PASSES.to_owned(), TicketSet::default());
+        match admitted {
+            Ok((_, set)) if set.is_empty() => Ok(none()),
+            Err(refusal) if self.session.observes() => {
+                self.session.client.refused(&refusal, "");
+                Ok(none())
+            }
+            admitted => admitted,
+        }
+    }
+
+    /// Returns the statements that the server runs before it sets the tickets.
+    fn preliminaries(&self) -> Vec<String> {
+        let progress = &self.injection.progress;
+        let mut statements = Vec::new();
+        if progress.has_snapshot && !self.session.observes() {
+            let keeps_snapshot = "pg_catalog.current_setting('transaction_isolation') \
+                                  IN ('repeatable read', 'serializable')";
+            statements.push(messages::raising_refusal_if(
+                keeps_snapshot,
+                &AFTER_SNAPSHOT,
+            ));
+        }
+        if self.read_only.is_closed() && progress.transaction == Transaction::Open {
+            statements.push("SET TRANSACTION READ WRITE".to_owned());
+        }
+        statements
+    }
+
+    /// Sends the rewritten message, behind the session's own tickets and the preliminaries. The
+    /// client does not see the answers to those.
+    fn forward(
+        &mut self,
+        message: &Presentation,
+        passes: &[String],
+        preliminaries: &[String],
+        raising: Option<&str>,
+    ) {
+        let (transaction, kind) = (self.injection.progress.transaction, message.kind());
+        let front = self.injection.put_in_front(transaction, kind);
+        let mut bytes = front.unwrap_or_default();
+        let mut prefix = String::new();
+        if message.statement.is_some() {
+            for statement in preliminaries {
+                let own = own_messages::own_statement(statement);
+                self.injection.hide_answers(own.len());
+                bytes.extend(own.concat());
+            }
+            self.injection
+                .hide_answers(Presentation::MESSAGES_BEFORE_BIND);
+        } else {
+            prefix.extend(preliminaries.iter().map(|it| format!("{it}; ")));
+            self.injection.hide_tags_of_query(preliminaries.len());
+        }
+        bytes.extend(message.rewrite(passes, &prefix, raising));
+        self.from_client
+            .let_through_as(message, &bytes, &mut self.idle);
+        self.injection
+            .progress
+            .sent(self.from_client.take_control());
+    }
+}

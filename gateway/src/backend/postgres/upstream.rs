@@ -1,0 +1,61 @@
+//! Connections to the PostgreSQL server or a pooler, which have to be asked for TLS.
+
+use std::path::Path;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use crate::config::PostgresConfig;
+use crate::net::stream::Stream;
+use crate::net::tls::TlsError;
+use crate::net::upstream::{DialError, Target};
+use crate::net::wire::Place;
+
+/// The code of an SSLRequest.
+pub(super) const SSL_REQUEST: u32 = 80_877_103;
+
+/// Returns the target of the gateway's own connections.
+pub(super) fn server(config: &PostgresConfig) -> Result<Target, TlsError> {
+    anonymous(config)?.with_identity(config.identity.as_ref())
+}
+
+fn anonymous(config: &PostgresConfig) -> Result<Target, TlsError> {
+    let (host, ca) = (&config.host, config.ca.as_deref());
+    let target = Target::new("PostgreSQL", place(host, config.port), host, config.tls, ca)?;
+    Ok(target.at(config.address))
+}
+
+/// Where clients' sessions go: a pooler, if there is one in between.
+pub(super) fn for_clients(config: &PostgresConfig) -> Result<Target, TlsError> {
+    let Some(pooler) = &config.pooler else {
+        return anonymous(config);
+    };
+    let (host, ca) = (&pooler.host, pooler.ca.as_deref());
+    Target::new("PostgreSQL", place(host, pooler.port), host, pooler.tls, ca)
+}
+
+/// Connects, and negotiates TLS if it is configured.
+pub(super) async fn dial(target: &Target) -> Result<Stream, DialError> {
+    let failed = |source| target.failed(source);
+    let dialling = async {
+        let (mut stream, _) = target.connect().await.map_err(failed)?;
+        if target.wants_tls() {
+            let mut request = [0, 0, 0, 8, 0, 0, 0, 0];
+            request[4..].copy_from_slice(&SSL_REQUEST.to_be_bytes());
+            stream.write_all(&request).await.map_err(failed)?;
+            // One byte exactly: what came unencrypted behind it must not be taken for TLS.
+            if stream.read_u8().await.map_err(failed)? != b'S' {
+                return Err(DialError::NoTls(target.address()));
+            }
+        }
+        target.encrypt(stream).await.map_err(failed)
+    };
+    target.in_time(dialling).await?
+}
+
+/// A host that begins with `/` is the directory of the server's socket, as everywhere with
+/// PostgreSQL.
+fn place(host: &str, port: u16) -> Place {
+    Place::new(host, port, |dir: &Path, port| {
+        dir.join(format!(".s.PGSQL.{port}"))
+    })
+}

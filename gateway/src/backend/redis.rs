@@ -1,0 +1,202 @@
+//! Redis behind the gateway, with the fence in its access list.
+//!
+//! A connection's bytes are relayed as they are, one upstream connection per client connection.
+//! Applications log in as users that may read everything and write what is free. For a connection
+//! that shows tickets the gateway makes a user of its own, a *registration*, which may write the
+//! keys that the tickets cover, and logs the connection in as that user. To keep an older holder
+//! out, the gateway revokes the rights of its registrations in the transaction that raises the
+//! mark: the server looks at rights before each command, each queued command, each call of a
+//! script.
+//!
+//! | modules | job |
+//! |---|---|
+//! | `relay`, `from_client`, `from_server`, `intercept`, `hints` | move a client's bytes |
+//! | `session`, [`admin`], `registering`, `module_writes` | admit and release tickets |
+//! | `hash`, `mark`, `history`, `rule_change` | keep the fence's state in the server |
+//! | [`keys`], `acl`, `commands`, `profile` | express guard rules as access rules |
+//! | [`install`], `preflight`, [`uninstall`], `saved_users` | create and remove the fence |
+//! | [`check`], `support`, `monitor` | find ways around the fence |
+//! | `nodes`, `sentinel` | find the primary and its replicas |
+//! | [`link`], `resp` | the gateway's own connections |
+
+use std::sync::Arc;
+
+use self::admin::Admin;
+use self::intercept::Filter;
+use self::monitor::{Monitor, Unserved};
+use self::registering::Registering;
+use self::relay::Relay;
+use self::sentinel::emulation::Emulation;
+use self::session::{Session, Writer};
+use crate::admission::gateway::{self, Fenced};
+use crate::config::{Config, Endpoint, RedisConfig, Upstream};
+use crate::fence::refusal::Refusal;
+use crate::fence::set::{Shown, TicketSet};
+use crate::limits::FENCES_LISTED_MAX;
+use crate::net::listen::Peer;
+use crate::net::stream::Stream;
+use crate::net::tls::TlsError;
+use crate::net::upstream::{CallError, Target};
+use crate::net::wire::Wire;
+use crate::rules::Guard;
+use crate::telemetry::{Client, LockFence, Telemetry, Who};
+
+pub(crate) mod acl;
+pub mod admin;
+pub mod check;
+mod commands;
+mod from_client;
+mod from_server;
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) mod fuzz;
+mod hash;
+mod hints;
+mod history;
+pub mod install;
+mod intercept;
+pub mod link;
+mod mark;
+mod module_writes;
+mod monitor;
+pub(crate) mod nodes;
+mod preflight;
+mod profile;
+mod registering;
+mod relay;
+mod resp;
+mod rule_change;
+mod saved_users;
+mod sentinel;
+mod session;
+pub(crate) mod support;
+pub mod uninstall;
+
+/// A gateway in front of one Redis server.
+pub type Gateway = gateway::Gateway<Redis>;
+
+/// The Redis-specific state of a gateway.
+pub struct Redis {
+    monitor: Monitor,
+    target: Target,
+    /// The guard rules, in words.
+    guards: Vec<String>,
+}
+
+impl Fenced for Redis {
+    type Section = RedisConfig;
+    type Admin = Admin;
+
+    const KIND: &'static str = "redis";
+
+    fn section(upstream: &Upstream) -> Option<&RedisConfig> {
+        match upstream {
+            Upstream::Redis(redis) => Some(redis),
+            _ => None,
+        }
+    }
+
+    fn guards(redis: &RedisConfig) -> Vec<Guard> {
+        redis.guards.iter().map(Guard::from).collect()
+    }
+
+    fn new(_: &Config, redis: &RedisConfig) -> Result<Redis, TlsError> {
+        Ok(Redis {
+            monitor: Monitor::default(),
+            target: link::target(redis)?,
+            guards: redis.guards.iter().map(ToString::to_string).collect(),
+        })
+    }
+
+    fn admin(redis: &RedisConfig, telemetry: Arc<Telemetry>) -> Result<Admin, TlsError> {
+        Ok(Admin::new(redis, link::target(redis)?, telemetry))
+    }
+
+    async fn ping(admin: &Admin) -> Result<(), CallError> {
+        admin.ping().await
+    }
+
+    async fn fences(admin: &Admin) -> Result<Vec<LockFence>, CallError> {
+        let marks = admin.marks(FENCES_LISTED_MAX).await?;
+        Ok(marks.into_iter().map(LockFence::from).collect())
+    }
+
+    async fn is_behind(admin: &Admin, shown: &Shown) -> Result<bool, CallError> {
+        admin.is_behind(shown).await
+    }
+
+    async fn close(gateway: &Gateway, set: &TicketSet) -> Result<(), Refusal> {
+        let closing = Registering {
+            admin: &gateway.admin,
+            new: None,
+            earlier: None,
+        };
+        gateway.admit(&closing, (), set, 0).await
+    }
+
+    async fn converse(gateway: Arc<Gateway>, mut stream: Wire, peer: Peer) {
+        let (gateway, no_primary) = match gateway.at_primary(&mut stream).await {
+            Ok(newest) => (newest, None),
+            Err(reason) => (gateway, Some(Unserved::NoPrimary(reason))),
+        };
+        let sentinel = gateway.emulation(&stream);
+        let begun = tokio::time::timeout(gateway.handshake_timeout, gateway.open(stream)).await;
+        let client = match begun {
+            Ok(Ok(client)) => client,
+            Ok(Err(error)) => return tracing::debug!(%peer, %error, "no TLS session"),
+            Err(_) => return tracing::debug!(%peer, "the TLS handshake took too long"),
+        };
+        let connected = match no_primary {
+            None => gateway.server.monitor.connect(&gateway).await,
+            Some(error) => Err(error),
+        };
+        let (server, run_id) = match connected {
+            Ok(connected) => connected,
+            Err(error) => {
+                tracing::warn!(%peer, %error, "a client could not be served");
+                gateway.primary.suspect();
+                return gateway.dismiss(client, &error.line()).await;
+            }
+        };
+        // The client's names are unknown until it logs in.
+        let who = Who::new(peer, b"", b"");
+        let seen = Client::new(Arc::clone(&gateway.telemetry), who);
+        let filter = Filter::of(&gateway.admin.config);
+        let session = Session::new(gateway, Writer::new(run_id), seen);
+        let end = Relay::new(client, server, session, filter, sentinel)
+            .run()
+            .await;
+        tracing::debug!(%peer, %end, "a connection ended");
+    }
+
+    async fn look_after(gateway: &Gateway) {
+        gateway.server.monitor.run(gateway).await;
+    }
+}
+
+impl Gateway {
+    /// Runs the periodic check now.
+    ///
+    /// # Errors
+    /// A message, if the server cannot be asked.
+    #[doc(hidden)]
+    pub async fn look_again(&self) -> Result<(), String> {
+        let checked = self.server.monitor.check_again(self).await;
+        checked.map_err(|error| error.to_string())
+    }
+
+    /// Builds the Sentinel that a client may take the gateway for, if Sentinel is configured.
+    fn emulation(&self, client: &Wire) -> Option<Emulation> {
+        let sentinel = self.admin.config.sentinel.as_ref()?;
+        let local = client.tcp().and_then(|tcp| tcp.local_addr().ok());
+        let local = local.map(|it| Endpoint::new(it.ip().to_canonical().to_string(), it.port()));
+        let address = sentinel.announce.clone().or(local);
+        Some(Emulation::new(&sentinel.master, address))
+    }
+
+    async fn open(&self, stream: Wire) -> std::io::Result<Stream> {
+        match &self.tls {
+            None => Ok(Stream::Plain(stream)),
+            Some(acceptor) => Ok(Stream::Client(Box::new(acceptor.accept(stream).await?))),
+        }
+    }
+}

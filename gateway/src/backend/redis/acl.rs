@@ -1,0 +1,369 @@
+//! The fence as rules of a server's access list: what an application's user may do, and what a
+//! connection may do in addition while it is registered. Pure.
+//!
+//! A user of an application may run its commands, may read every key, and may write the free keys.
+//! A *registration* is a user of the same rights that may write the keys covered by the tickets it
+//! was made for, too. Revoking it resets it to the application's rights. The server checks rights
+//! before each command, each queued command of a transaction and each call of a script, so nothing
+//! that was sent before takes effect afterwards.
+
+use lockd_protocol::types::LockName;
+
+use super::commands::Unusual;
+use super::profile::Profile;
+use super::resp::Value;
+use crate::config::{RedisConfig, RedisUser};
+use crate::rules::redis::without_words;
+
+/// Names of registrations begin with this, so that they can be found without the fence's key.
+pub(super) const REGISTRATION: &str = "fence:";
+
+/// Starts the last part of a registration's name if its gateway releases it under the installed
+/// rules. Earlier releases use their own rules, which may be outdated by then.
+const FOLLOWS_RULES: &str = "v2-";
+
+/// Commands forbidden to every application: they change keys without naming them, change rights,
+/// or replace the data. PFMERGE with one argument creates a key that the server does not check.
+const CLOSED: &[&str] = &[
+    "-flushall",
+    "-flushdb",
+    "-swapdb",
+    "-acl",
+    "-config|set",
+    "-config|rewrite",
+    "-debug",
+    "-module",
+    "-replicaof",
+    "-slaveof",
+    "-failover",
+    "-cluster",
+    "-migrate",
+    "-shutdown",
+    "-psync",
+    "-sync",
+    "-replconf",
+    "-restore-asking",
+    "-client|kill",
+    "-client|pause",
+    "-pfdebug",
+    "-pfmerge",
+];
+
+/// Commands that the gateway itself sends on a client's connection.
+const NEEDED: &[&str] = &["+echo", "+client|id", "+acl|whoami"];
+
+/// A command that needs a word of its own, and the categories that it is in.
+type Special = (&'static str, &'static [&'static str]);
+
+/// Commands that read some of their keys and write others, or write only with some options.
+const READ_AND_WRITE: &[Special] = &[
+    ("bitfield", &["write", "bitmap", "slow"]),
+    ("bitop", &["write", "bitmap", "slow"]),
+    ("copy", &["keyspace", "write", "slow"]),
+    ("geosearchstore", &["write", "geo", "slow"]),
+    ("sdiffstore", &["write", "set", "slow"]),
+    ("sinterstore", &["write", "set", "slow"]),
+    (
+        "sort",
+        &["write", "set", "sortedset", "list", "slow", "dangerous"],
+    ),
+    ("sunionstore", &["write", "set", "slow"]),
+    ("zdiffstore", &["write", "sortedset", "slow"]),
+    ("zinterstore", &["write", "sortedset", "slow"]),
+    ("zrangestore", &["write", "sortedset", "slow"]),
+    ("zunionstore", &["write", "sortedset", "slow"]),
+];
+
+/// Names of options that the server takes for keys of SORT and XREADGROUP: in `SORT l STORE get
+/// STORE k` it looks at `get` and writes `k`. Whenever it misses a key, it looks at one of these.
+const OPTIONS: &[&str] = &[
+    "block", "by", "claim", "count", "get", "group", "limit", "noack", "streams",
+];
+
+const XREADGROUP: Special = ("xreadgroup", &["write", "stream", "slow", "blocking"]);
+
+/// Commands that only read here: the server looks at the first key behind STORE, and writes the
+/// last. GEOSEARCHSTORE has no such choice.
+const READ_ONLY: &[Special] = &[
+    ("georadius", &["write", "geo", "slow"]),
+    ("georadiusbymember", &["write", "geo", "slow"]),
+];
+
+/// Commands that declare keys as written and change no data themselves: the server checks each call
+/// of a script, and PFCOUNT only caches its result.
+const READS_DECLARED_AS_WRITES: &[Special] = &[
+    ("eval", &["scripting", "slow"]),
+    ("evalsha", &["scripting", "slow"]),
+    ("fcall", &["scripting", "slow"]),
+    ("pfcount", &["read", "hyperloglog", "slow"]),
+];
+
+/// Rules that revoke a registration's write access. They name no command, so they cannot fail on
+/// any server.
+pub(super) const STRIPPED: &[&str] = &["resetpass", "resetkeys", "clearselectors", "%R~*"];
+
+/// Returns the users that `install` restricts.
+pub(super) fn restricted(config: &RedisConfig) -> Vec<&str> {
+    let mut names: Vec<&str> = config.users.iter().map(|user| user.name.as_str()).collect();
+    if !serves_everybody(&config.users) {
+        names.push("default");
+    }
+    names
+}
+
+/// Whether clients that do not log in are an application of the configuration.
+pub(super) fn serves_everybody(users: &[RedisUser]) -> bool {
+    users.iter().any(|user| user.name == "default")
+}
+
+/// Builds a unique name: `fence:<application>:<connection>:<random>`.
+pub(super) fn registration_name(app: &str, connection: u64) -> String {
+    let random = rand::random::<u128>();
+    format!("{REGISTRATION}{app}:{connection}:{FOLLOWS_RULES}{random:032x}")
+}
+
+fn name_part(registration: &str, index: usize) -> Option<&str> {
+    let mut parts = registration.strip_prefix(REGISTRATION)?.split(':');
+    parts.nth(index)
+}
+
+/// Returns the application in a registration's name.
+pub(super) fn app_of(registration: &str) -> Option<&str> {
+    name_part(registration, 0)
+}
+
+/// Returns the server's ID of the connection in a registration's name.
+pub(super) fn connection_of(registration: &str) -> Option<u64> {
+    name_part(registration, 1)?.parse().ok()
+}
+
+/// Whether a registration may be kept when other rules are installed.
+pub(super) fn survives_rule_change(registration: &str) -> bool {
+    name_part(registration, 2).is_some_and(|random| random.starts_with(FOLLOWS_RULES))
+}
+
+/// Returns the rights of an application without a ticket.
+#[must_use]
+pub(super) fn reader(config: &RedisConfig, user: &RedisUser, profile: &Profile) -> Vec<String> {
+    writer(config, user, profile, [])
+}
+
+/// Returns the rights of an application's connection that holds these locks.
+#[must_use]
+pub(super) fn writer<'a>(
+    config: &RedisConfig,
+    user: &RedisUser,
+    profile: &Profile,
+    locks: impl IntoIterator<Item = &'a LockName>,
+) -> Vec<String> {
+    let mut keys = config.free_globs.clone();
+    for lock in locks {
+        keys.extend(config.guards.iter().flat_map(|guard| guard.covered(lock)));
+    }
+    profile.with_database_limit(&user.name, rights(user, &profile.unusual, &keys))
+}
+
+/// The user's root permissions only read. Selectors allow writes, and match only if all keys of a
+/// command are writable. A command whose key specification demands no access passes any pattern
+/// that matches its key, so only selectors of built-in commands may have `%R~*`.
+fn rights(user: &RedisUser, unusual: &Unusual, writable: &[String]) -> Vec<String> {
+    let mut rules: Vec<String> = ["resetkeys", "resetchannels", "clearselectors", "-@all"]
+        .map(str::to_owned)
+        .into();
+    let closed = CLOSED.iter().map(|&word| word.to_owned());
+    let commands: Vec<String> = user.commands.iter().cloned().chain(closed).collect();
+    let reading: Vec<String> = commands.iter().flat_map(|word| own(word)).collect();
+    rules.extend(reading.iter().cloned());
+    rules.push("-@write".to_owned());
+    let written = unusual.writes.iter();
+    let named = written.filter(|of| allows(&reading, &of.name, &of.categories));
+    rules.extend(named.map(|command| format!("-{}", command.name)));
+    rules.extend(NEEDED.iter().map(|&word| word.to_owned()));
+    let allowed = |commands: &[Special]| -> Vec<String> {
+        let allowed = commands
+            .iter()
+            .filter(|(name, categories)| allows(&user.commands, name, categories));
+        allowed.map(|(name, _)| (*name).to_owned()).collect()
+    };
+    rules.extend(allowed(READ_ONLY).iter().map(|name| format!("+{name}")));
+    rules.push("%R~*".to_owned());
+    rules.extend(user.channels.iter().map(|channel| format!("&{channel}")));
+
+    let with = |sign: &str, words: &[String]| -> String {
+        words.iter().map(|word| format!(" {sign}{word}")).collect()
+    };
+    let (keys, channels) = (with("~", writable), with("&", &user.channels));
+    let unmistakable = writable
+        .iter()
+        .flat_map(|glob| without_words(glob, OPTIONS));
+    let unmistakable = with("~", &unmistakable.collect::<Vec<_>>());
+    // The excluded commands only read, or have a selector of their own.
+    let mut commands = commands.join(" ") + " -georadius -georadiusbymember -sort";
+    let is_apart = unmistakable != keys;
+    if is_apart {
+        commands += " -xreadgroup";
+    }
+    rules.push(format!("({commands}{channels}{keys})"));
+    let selector = |names: Vec<String>, keys: &str| {
+        (!names.is_empty()).then(|| format!("(-@all{}{keys})", with("+", &names)))
+    };
+    let both = allowed(READ_AND_WRITE);
+    rules.extend(selector(both, &format!(" %R~*{unmistakable}")));
+    let mut reads = allowed(READS_DECLARED_AS_WRITES);
+    let of_modules = unusual.reads.iter();
+    let of_modules = of_modules.filter(|of| allows(&user.commands, &of.name, &of.categories));
+    reads.extend(of_modules.map(|command| command.name.clone()));
+    reads.dedup();
+    rules.extend(selector(reads, " ~*"));
+    if is_apart {
+        rules.extend(selector(allowed(&[XREADGROUP]), &unmistakable));
+    }
+    rules
+}
+
+/// Converts the reply to `ACL GETUSER` into rules. Empty if there is no such user.
+pub(super) fn rights_of(user: &Value) -> Vec<String> {
+    let words = |of: &Value| {
+        let parts = ["commands", "channels", "keys"].into_iter();
+        let parts = parts.filter_map(|part| of.member(part)?.text());
+        let mut parts: Vec<&str> = parts.collect();
+        if let Some(databases) = of.member("databases").and_then(Value::text) {
+            parts.extend(["resetdbs", databases]);
+        }
+        parts.join(" ").trim().to_owned()
+    };
+    let selectors = user.member("selectors").map_or(&[][..], Value::items);
+    let selectors = selectors.iter().map(|one| format!("({})", words(one)));
+    let own = words(user);
+    let own = own.split_ascii_whitespace().map(str::to_owned);
+    let all: Vec<String> = own.chain(selectors).collect();
+    if all.is_empty() {
+        return all;
+    }
+    let before = ["resetkeys", "resetchannels", "clearselectors"].map(str::to_owned);
+    before.into_iter().chain(all).collect()
+}
+
+/// Narrows `+@all` to built-in commands. Each of those is fast or slow; commands of modules are
+/// neither by default.
+fn own(word: &str) -> Vec<String> {
+    match word.to_ascii_lowercase().as_str() {
+        "+@all" => vec!["+@fast".to_owned(), "+@slow".to_owned()],
+        _ => vec![word.to_owned()],
+    }
+}
+
+/// Whether these words allow a command: the last one about it counts.
+fn allows(words: &[String], name: &str, categories: &[impl AsRef<str>]) -> bool {
+    let about = |word: &str| match word.strip_prefix('@') {
+        Some("all") => true,
+        Some(category) => categories.iter().any(|of| of.as_ref() == category),
+        None => word == name,
+    };
+    let says = |rule: &String| {
+        let rule = rule.to_ascii_lowercase();
+        match rule.split_at_checked(1) {
+            Some(("+", word)) if about(word) => Some(true),
+            Some(("-", word)) if about(word) => Some(false),
+            _ => None,
+        }
+    };
+    words.iter().rev().find_map(says).unwrap_or(false)
+}
+
+/// Whether the gateway refuses this command to every user, whatever the configuration says.
+pub(super) fn is_closed(command: &str) -> bool {
+    let container = command.split('|').next().unwrap_or(command);
+    let mut words = CLOSED.iter().filter_map(|word| word.strip_prefix('-'));
+    words.any(|word| word == command || word == container)
+}
+
+/// Whether the server's refusal is of a key: those are the fence's.
+#[must_use]
+pub(super) fn refuses_key(line: &[u8]) -> bool {
+    let has = |part: &str| line.windows(part.len()).any(|w| w == part.as_bytes());
+    let refusal = line.starts_with(b"-NOPERM")
+        || has("ACL failure in script")
+        || has("The user executing the script can't access");
+    refusal && (has(" key") || has(" keys"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::commands::Known;
+    use super::*;
+
+    /// The rules of a user with these commands, from the selector of what it may write on.
+    fn selectors(commands: &[&str], unusual: &Unusual) -> (String, Vec<String>) {
+        let user = RedisUser {
+            name: "app".into(),
+            password: None,
+            commands: commands.iter().map(|&word| word.to_owned()).collect(),
+            channels: Vec::new(),
+        };
+        let rules = rights(&user, unusual, &["a".to_owned()]);
+        let (selectors, alone) = rules.into_iter().partition(|rule| rule.starts_with('('));
+        let alone: Vec<String> = alone;
+        (alone.join(" "), selectors)
+    }
+
+    #[test]
+    fn what_a_user_may_not_run_comes_back_by_no_other_rule() {
+        let (_, all) = selectors(&["+@all"], &Unusual::default());
+        assert_eq!(all.len(), 3);
+        assert!(
+            all[1].starts_with("(-@all +bitfield +bitop +copy ") && all[1].ends_with(" %R~* ~a)")
+        );
+        assert_eq!(all[2], "(-@all +eval +evalsha +fcall +pfcount ~*)");
+        let words = ["+@all", "-@scripting", "+fcall", "-@write", "+copy"];
+        let (_, some) = selectors(&words, &Unusual::default());
+        assert_eq!(some[1], "(-@all +copy %R~* ~a)");
+        assert_eq!(some[2], "(-@all +fcall +pfcount ~*)");
+    }
+
+    #[test]
+    fn commands_of_modules_are_judged_by_what_they_do() {
+        let known = |name: &str, category: &str| Known {
+            name: name.to_owned(),
+            categories: vec![category.to_owned()],
+        };
+        let unusual = Unusual {
+            reads: vec![known("vsim", "x"), known("json.get", "json")],
+            writes: vec![known("json.set", "json"), known("vadd", "x")],
+            writes_late: true,
+        };
+        // Where everything is allowed, no command of a module may read and write any key.
+        let (alone, all) = selectors(&["+@all", "-@json"], &unusual);
+        assert!(alone.contains("+@fast +@slow -@json") && !alone.contains("json.set"));
+        assert!(!all[0].contains("%R~*"), "{all:?}");
+        assert_eq!(all[2], "(-@all +eval +evalsha +fcall +pfcount +vsim ~*)");
+        // Nor where it was named.
+        let (alone, some) = selectors(&["+@json", "+vadd"], &unusual);
+        assert!(alone.contains("-@write -json.set -vadd +echo"), "{alone}");
+        assert_eq!(some[1], "(-@all +json.get ~*)");
+    }
+
+    #[test]
+    fn refusals_of_keys_are_told_from_refusals_of_commands() {
+        for line in [
+            "-NOPERM this user has no permissions to access one of the keys used as arguments",
+            "-NOPERM No permissions to access a key",
+            "-NOPERM ACLs rules changed between the moment the transaction was accumulated and \
+             the EXEC call. This command is no longer allowed for the following reason: no \
+             permission to touch the specified keys",
+            "-ERR The user executing the script can't access at least one of the keys mentioned \
+             in the command arguments script: affb, on @user_script:1.",
+            "-ERR ACL failure in script: No permissions to access a key script: f_1, on @user:1.",
+        ] {
+            assert!(refuses_key(line.as_bytes()), "{line}");
+        }
+        for line in [
+            "-NOPERM this user has no permissions to run the 'flushall' command",
+            "-NOPERM this user has no permissions to access one of the channels used as arguments",
+            "-ERR no such key",
+            "-WRONGTYPE Operation against a key holding the wrong kind of value",
+        ] {
+            assert!(!refuses_key(line.as_bytes()), "{line}");
+        }
+    }
+}

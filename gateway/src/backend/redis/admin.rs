@@ -1,0 +1,336 @@
+//! The gateway's own connections to a Redis server, and the calls to the fence over them.
+
+use std::sync::{Arc, PoisonError, RwLock};
+
+use lockd_client::{Time, now};
+use lockd_protocol::types::{LockName, Token};
+use tokio::sync::Mutex;
+
+pub use super::hash::LockMark;
+use super::hash::{Connected, Registration, State, locks};
+use super::history;
+use super::link::Link;
+use super::mark::Mark;
+use super::profile::Profile;
+use super::registering::{self, Registering};
+use crate::admission::steps::Fence;
+use crate::config::RedisConfig;
+use crate::fence::admission::{Admitted, Era};
+use crate::fence::refusal::Refusal;
+use crate::fence::set::{Shown, TicketSet};
+use crate::fence::{Standing, standing};
+use crate::limits::ADMIN_CALL_TIMEOUT;
+use crate::net::upstream::{CallError, Target};
+use crate::telemetry::Telemetry;
+
+/// The refusal for a session whose server process the gateway's own connections do not reach.
+pub(super) const OTHER_SERVER: &str = "this connection is not on the server that the gateway's own \
+    connection reaches (a failover, or an address of several servers); connect again";
+
+/// The gateway's own connections.
+pub struct Admin {
+    /// Changes the fence, one request at a time.
+    link: Mutex<Option<Connected>>,
+    /// Reads the fence, so that refused clients do not delay admissions.
+    looking: Mutex<Option<Connected>>,
+    /// Confirms the server's history, so that holders wait for neither of the others.
+    confirming: Mutex<Option<Connected>>,
+    /// The run ID and the expiry of the last confirmation.
+    confirmed: Mutex<Option<(String, Time)>>,
+    target: Target,
+    pub(super) config: RedisConfig,
+    /// Provided by the last check of the server.
+    profile: RwLock<Option<Arc<Profile>>>,
+    telemetry: Arc<Telemetry>,
+}
+
+/// A call to the fence. Each is idempotent.
+#[derive(Clone, Copy)]
+enum Request<'a> {
+    Look(&'a [&'a LockName]),
+    Confirm(Option<&'a str>),
+    Admit(&'a Registering<'a>, &'a TicketSet),
+    Release(&'a Registration),
+    Forget(&'a Registration),
+    BeginEra,
+    SetHorizon(Era, Token),
+    Seed(Era, &'a Shown),
+    Marks(usize),
+    Highest,
+}
+
+impl<'a> Request<'a> {
+    /// Returns the run ID of the server process that a request for one session must reach.
+    fn run_id(self) -> Option<&'a str> {
+        match self {
+            Request::Confirm(run_id) => run_id,
+            Request::Admit(registering, _) => registering.new.map(|new| new.run_id.as_str()),
+            Request::Release(of) | Request::Forget(of) => Some(&of.run_id),
+            _ => None,
+        }
+    }
+}
+
+/// The result of a [`Request`].
+enum Answer {
+    State(State),
+    Admitted(Admitted),
+    Done,
+    Era(Era),
+    Marks(Vec<LockMark>),
+    Highest(Token),
+}
+
+impl Admin {
+    pub(super) fn new(config: &RedisConfig, target: Target, telemetry: Arc<Telemetry>) -> Admin {
+        Admin {
+            link: Mutex::new(None),
+            looking: Mutex::new(None),
+            confirming: Mutex::new(None),
+            confirmed: Mutex::new(None),
+            target,
+            config: config.clone(),
+            profile: RwLock::new(None),
+            telemetry,
+        }
+    }
+
+    /// Stores the profile that a check has read.
+    pub(super) fn learn(&self, profile: Profile) {
+        let mut known = self.profile.write().unwrap_or_else(PoisonError::into_inner);
+        *known = Some(Arc::new(profile));
+    }
+
+    /// Revokes all registrations if the server has changed its role or history.
+    pub(super) async fn watch_history(&self) -> Result<(), CallError> {
+        self.call(Request::Confirm(None)).await.map(drop)
+    }
+
+    /// Returns the time until which holders' bytes may be forwarded to this server process.
+    /// Concurrent sessions share one request.
+    pub(super) async fn confirm(&self, run_id: &str) -> Result<Time, CallError> {
+        let mut last = self.confirmed.lock().await;
+        let asked = now();
+        if let Some((confirmed, expiry)) = last.as_ref()
+            && confirmed == run_id
+            && asked < *expiry
+        {
+            return Ok(*expiry);
+        }
+        self.call(Request::Confirm(Some(run_id))).await?;
+        let expiry = history::expiry(asked);
+        *last = Some((run_id.to_owned(), expiry));
+        Ok(expiry)
+    }
+
+    /// Takes a registration's tickets away. Its connection keeps the application's rights.
+    pub(super) async fn release(&self, registration: &Registration) -> Result<(), CallError> {
+        self.call(Request::Release(registration)).await.map(drop)
+    }
+
+    /// Deletes a registration, which closes a connection that is still logged in as it.
+    pub(super) async fn forget(&self, registration: &Registration) -> Result<(), CallError> {
+        self.call(Request::Forget(registration)).await.map(drop)
+    }
+
+    /// Returns the refusal for the first stale ticket of a set, if there is one.
+    pub(super) async fn stale(&self, set: &TicketSet) -> Result<Option<Refusal>, CallError> {
+        let Answer::State(state) = self.call(Request::Look(&locks(set))).await? else {
+            return Ok(None);
+        };
+        let mut tickets = set.tickets().iter().zip(state.marks);
+        Ok(tickets.find_map(
+            |(ticket, mark)| match standing(Some(mark?.token), ticket.token) {
+                Standing::Stale { needed } => Some(Refusal::Stale {
+                    lock: ticket.lock.clone(),
+                    shown: ticket.token,
+                    needed: Some(needed),
+                }),
+                Standing::Current | Standing::Newer => None,
+            },
+        ))
+    }
+
+    /// Whether any session may still write under a lower token of this lock.
+    pub(super) async fn is_behind(&self, shown: &Shown) -> Result<bool, CallError> {
+        let Answer::State(state) = self.call(Request::Look(&[&shown.lock])).await? else {
+            return Err(mismatched());
+        };
+        let mark = state.marks.into_iter().flatten().next();
+        let has_lower = |mark: &Mark| mark.registered.iter().any(|one| one.token < shown.token);
+        Ok(mark.is_some_and(|mark| mark.token < shown.token || has_lower(&mark)))
+    }
+
+    /// The marks, in order of lock.
+    ///
+    /// # Errors
+    /// [`CallError`] if the server cannot be asked.
+    pub async fn marks(&self, most: usize) -> Result<Vec<LockMark>, CallError> {
+        let mut marks = match self.call(Request::Marks(most)).await? {
+            Answer::Marks(marks) => marks,
+            _ => Vec::new(),
+        };
+        marks.sort_by(|a, b| a.lock.cmp(&b.lock));
+        Ok(marks)
+    }
+
+    /// The highest token that was ever admitted.
+    ///
+    /// # Errors
+    /// [`CallError`] if the server cannot be asked.
+    pub async fn highest(&self) -> Result<Token, CallError> {
+        match self.call(Request::Highest).await? {
+            Answer::Highest(token) => Ok(token),
+            _ => Err(mismatched()),
+        }
+    }
+
+    /// Whether the server can be reached and the fence be used.
+    ///
+    /// # Errors
+    /// [`CallError`] says why not.
+    pub async fn ping(&self) -> Result<(), CallError> {
+        self.call(Request::Look(&[])).await.map(drop)
+    }
+
+    /// Performs a request, and retries once if the connection broke. A request that fails or is
+    /// cancelled drops its connection.
+    async fn call(&self, request: Request<'_>) -> Result<Answer, CallError> {
+        let link = match request {
+            Request::Look(_) | Request::Marks(_) | Request::Highest => &self.looking,
+            Request::Confirm(_) => &self.confirming,
+            _ => &self.link,
+        };
+        let mut place = link.lock().await;
+        let mut broken = None;
+        let fits = |c: &Connected| request.run_id().is_none_or(|id| id == c.link.run_id);
+        for _ in 0..2 {
+            let attempt = async {
+                let mut connected = match place.take().filter(fits) {
+                    Some(connected) => connected,
+                    None => self.connect().await?,
+                };
+                if !fits(&connected) {
+                    return Err(CallError::Unsupported(OTHER_SERVER.into()));
+                }
+                let answer = self.perform(&mut connected, request).await?;
+                Ok((answer, connected))
+            };
+            match tokio::time::timeout(ADMIN_CALL_TIMEOUT, attempt).await {
+                Ok(Ok((answer, connected))) => {
+                    *place = Some(connected);
+                    return Ok(answer);
+                }
+                Ok(Err(CallError::Broken(reason))) => broken = Some(reason),
+                Ok(Err(error)) => return Err(error),
+                Err(_) => return Err(CallError::Timeout),
+            }
+        }
+        Err(CallError::Broken(broken.unwrap_or_default()))
+    }
+
+    async fn perform(&self, c: &mut Connected, request: Request<'_>) -> Result<Answer, CallError> {
+        Ok(match request {
+            Request::Look(locks) => Answer::State(c.look(locks).await?),
+            Request::Admit(registering, set) => {
+                Answer::Admitted(registering.admit_over(c, set).await?)
+            }
+            Request::Confirm(_) => {
+                if history::confirm(c).await? {
+                    tracing::warn!(
+                        "the server was promoted, or its data or users were restored: \
+                         connections with tickets were closed"
+                    );
+                }
+                Answer::Done
+            }
+            Request::Release(registration) => {
+                registering::release(c, self, registration).await?;
+                Answer::Done
+            }
+            Request::Forget(registration) => {
+                c.forget(registration).await?;
+                Answer::Done
+            }
+            Request::BeginEra => {
+                if c.look(&[]).await?.is_superseded {
+                    history::revoke_on_replicas(&mut c.link, &self.config).await?;
+                }
+                Answer::Era(c.begin_era().await?)
+            }
+            Request::SetHorizon(era, horizon) => {
+                c.set_horizon(era, horizon).await?;
+                Answer::Done
+            }
+            Request::Seed(era, shown) => {
+                c.seed(era, shown).await?;
+                Answer::Done
+            }
+            Request::Marks(most) => Answer::Marks(c.marks(most).await?),
+            Request::Highest => Answer::Highest(c.highest().await?),
+        })
+    }
+
+    async fn connect(&self) -> Result<Connected, CallError> {
+        let password = self.config.own_password();
+        let link = Link::connect(&self.target, &self.config.user, Some(&password)).await?;
+        Ok(Connected::new(link))
+    }
+
+    /// Returns the server's profile, and reads it if no check has provided it yet.
+    pub(super) async fn profile(&self, link: &mut Link) -> Result<Arc<Profile>, CallError> {
+        let known = self
+            .profile
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
+        match known {
+            Some(profile) => Ok(profile),
+            None => Ok(Arc::new(Profile::read(link, &self.config).await?.0)),
+        }
+    }
+}
+
+impl Fence for Registering<'_> {
+    type Session = ();
+    type Error = CallError;
+
+    fn telemetry(&self) -> &Telemetry {
+        &self.admin.telemetry
+    }
+
+    async fn admit(&self, (): (), set: &TicketSet, _: i64) -> Result<Admitted, CallError> {
+        match self.admin.call(Request::Admit(self, set)).await? {
+            Answer::Admitted(admitted) => Ok(admitted),
+            _ => Err(mismatched()),
+        }
+    }
+
+    /// An admission leaves no writer behind that would have to be evicted.
+    async fn evict(&self, (): (), _: &TicketSet) -> Result<i32, CallError> {
+        Ok(0)
+    }
+
+    async fn begin_era(&self, (): ()) -> Result<Era, CallError> {
+        match self.admin.call(Request::BeginEra).await? {
+            Answer::Era(era) => Ok(era),
+            _ => Err(mismatched()),
+        }
+    }
+
+    async fn set_horizon(&self, (): (), era: Era, horizon: Token) -> Result<(), CallError> {
+        self.admin
+            .call(Request::SetHorizon(era, horizon))
+            .await
+            .map(drop)
+    }
+
+    async fn seed(&self, (): (), era: Era, shown: &Shown) -> Result<(), CallError> {
+        self.admin.call(Request::Seed(era, shown)).await.map(drop)
+    }
+}
+
+/// Each request has one kind of answer.
+fn mismatched() -> CallError {
+    CallError::Server("an answer to something else".into())
+}

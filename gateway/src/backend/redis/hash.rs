@@ -1,0 +1,482 @@
+//! The fence's state in a Redis server: marks, registrations and eras.
+//!
+//! The state is one hash, [`FENCE_KEY`], with the fields `run` (the server process and replication
+//! ID under which the era began), `era`, `horizon`, and a [`Mark`] for each lock. Each change is a
+//! transaction that watches the hash and modifies it, so changes are ordered and a delayed copy of
+//! one has no effect.
+//!
+//! The hash can be rolled back without a restart, by a restored dump or by replication. So each
+//! transaction that raises a mark or registers a connection writes a new random `seal` to both the
+//! hash and the access list. The two are never restored together; if they differ, the hash is not
+//! trusted.
+//!
+//! The seal's user also records which rules are installed. `rules` in the hash records the rules
+//! from which the registrations were made.
+
+use std::collections::BTreeSet;
+
+use lockd_protocol::types::{LockName, Token};
+
+use super::acl::{REGISTRATION, connection_of};
+use super::history;
+use super::link::{Batch, Link, field, refused};
+use super::mark::{Damaged, Mark};
+use super::resp::Value;
+use crate::fence::admission::Era;
+use crate::fence::set::{Shown, TicketSet};
+use crate::limits::SWEEP_AFTER_ADMISSIONS;
+use crate::net::upstream::CallError;
+use crate::rules::redis::FENCE_KEY;
+use crate::telemetry::LockFence;
+
+/// One lock's mark, for operators.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LockMark {
+    pub lock: String,
+    pub token: Token,
+    /// Connections that carry a ticket with it.
+    pub sessions: usize,
+}
+
+impl From<LockMark> for LockFence {
+    fn from(mark: LockMark) -> LockFence {
+        LockFence {
+            lock: mark.lock,
+            token: mark.token.to_string(),
+            drained: Some(true),
+            sessions: Some((i64::try_from(mark.sessions).unwrap_or(i64::MAX), 0)),
+        }
+    }
+}
+
+/// A user that stands for one admission of one connection.
+#[derive(Clone, Debug)]
+pub(super) struct Registration {
+    pub(super) name: String,
+    pub(super) password: String,
+    /// The application's user whose rights it has.
+    pub(super) app: String,
+    pub(super) set: TicketSet,
+    /// The server process that the connection has reached. The user must be created there.
+    pub(super) run_id: String,
+}
+
+/// A connection that reads and changes the fence's state.
+pub(super) struct Connected {
+    pub(super) link: Link,
+    /// Admissions since leftovers were last looked for.
+    unswept: u32,
+}
+
+/// A snapshot of the fence's state.
+pub(super) struct State {
+    /// The server's run ID and replication ID.
+    run: String,
+    /// The era and its horizon. `None` if the hash is missing or not trusted.
+    pub(super) era: Option<(Era, Token)>,
+    /// The server was promoted, or its hash was replaced, since the era began. Holders that are
+    /// registered here may have been superseded on another server.
+    pub(super) is_superseded: bool,
+    pub(super) marks: Vec<Option<Mark>>,
+    seals: Both,
+    pub(super) rules: Both,
+}
+
+/// A value that is stored both in the hash and in the access list.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Both {
+    hash: Option<String>,
+    pub(super) user: Option<String>,
+}
+
+impl Both {
+    pub(super) fn differ(&self) -> bool {
+        self.hash.is_some() && self.hash != self.user
+    }
+}
+
+impl State {
+    /// Whether the seal has been invalidated, and no era has begun since.
+    pub(super) fn is_revoked(&self) -> bool {
+        self.seals.user.as_deref() == Some(REVOKED_SEAL)
+    }
+}
+
+impl Connected {
+    pub(super) fn new(link: Link) -> Connected {
+        Connected {
+            link,
+            unswept: SWEEP_AFTER_ADMISSIONS,
+        }
+    }
+
+    /// Counts an admission towards the next sweep.
+    pub(super) fn admitted(&mut self) {
+        self.unswept += 1;
+    }
+
+    /// Reads the hash and watches it. On a replica, revokes all registrations and fails.
+    pub(super) async fn look(&mut self, locks: &[&LockName]) -> Result<State, CallError> {
+        let mut state = self.look_once(locks).await?;
+        for _ in 0..LOOKS_MAX {
+            if state.seals.hash == state.seals.user {
+                break;
+            }
+            // Another gateway may have put new seals in between the two questions.
+            let before = state.seals.clone();
+            state = self.look_once(locks).await?;
+            if state.seals == before {
+                break;
+            }
+        }
+        Ok(state)
+    }
+
+    async fn look_once(&mut self, locks: &[&LockName]) -> Result<State, CallError> {
+        let mut fields = vec!["HMGET".to_owned(), FENCE_KEY.to_owned()];
+        fields.extend(["run", "era", "horizon", "seal", "rules"].map(str::to_owned));
+        fields.extend(locks.iter().map(|lock| mark_field(lock)));
+        let mut batch = Batch::default();
+        batch.add(&["UNWATCH"]);
+        batch.add(&["WATCH", FENCE_KEY]);
+        batch.add(&["INFO", "replication"]);
+        batch.add(&["ACL", "GETUSER", SEAL_USER]);
+        batch.add(&fields);
+        let replies = self.link.send(&batch).await?;
+        let info = replies.get(2).and_then(Value::text).unwrap_or_default();
+        // Before other errors: a replica that is loading its primary's data refuses HMGET.
+        if field(info, "role").is_some_and(|role| role != "master") {
+            history::revoke_all(self).await?;
+            let text = "this server is a replica: let the gateway connect to the primary";
+            return Err(CallError::Server(text.into()));
+        }
+        replies.iter().try_for_each(refused)?;
+        let was_promoted = history::was_promoted(info);
+        let run = format!(
+            "{} {}",
+            self.link.run_id,
+            field(info, "master_replid").unwrap_or("")
+        );
+        let user = replies.get(3);
+        let (seal, rules) = (user.and_then(sealed), user.and_then(installed_rules));
+        let Some(Value::Array(values)) = replies.into_iter().nth(4) else {
+            return Err(CallError::Server(
+                "HMGET does not answer with a list".into(),
+            ));
+        };
+        let mut values = values.into_iter();
+        let written = values.next();
+        let number = |value: Option<Value>| value?.text()?.parse::<i64>().ok();
+        let (era, horizon) = (number(values.next()), number(values.next()));
+        let mut both = |user| {
+            let hash = values
+                .next()
+                .and_then(|value| Some(value.text()?.to_owned()));
+            let hash = hash.filter(|text| !text.is_empty());
+            Both { hash, user }
+        };
+        let (seals, rules) = (both(seal), both(rules));
+        let written = written.as_ref().and_then(Value::text);
+        let is_same_process = |written: &str| written.split(' ').next() == run.split(' ').next();
+        // A backup through replication changes the replication ID too, but not the data. A fence of
+        // the first release has no seals to prove that.
+        let is_continuous = written.is_some_and(|written| {
+            written == run || is_same_process(written) && !was_promoted && seals.hash.is_some()
+        });
+        let is_superseded = match written {
+            Some(_) => !is_continuous || seals.differ(),
+            None => was_promoted,
+        };
+        let era = match (era, horizon) {
+            (Some(era), Some(horizon)) if is_continuous && seals.hash == seals.user => {
+                let horizon = u64::try_from(horizon).unwrap_or(u64::MAX);
+                Some((Era(era), Token(horizon)))
+            }
+            _ => None,
+        };
+        let damaged = |error: Damaged| CallError::Server(error.to_string());
+        let mark = |value: Value| match value {
+            Value::Nil => Ok(None),
+            value => Mark::parse(value.text().unwrap_or_default()).map(Some),
+        };
+        let marks = values
+            .map(mark)
+            .collect::<Result<Vec<_>, _>>()
+            .map_err(damaged)?;
+        Ok(State {
+            run,
+            era,
+            is_superseded,
+            marks,
+            seals,
+            rules,
+        })
+    }
+
+    /// Runs the commands atomically. Returns `false` if the hash has changed since the last look.
+    pub(super) async fn transact(&mut self, commands: &Batch) -> Result<bool, CallError> {
+        let replies = self.link.send(&commands.as_transaction()).await?;
+        match replies.last() {
+            Some(Value::Nil) => Ok(false),
+            Some(Value::Array(done)) => {
+                for reply in done {
+                    refused(reply)?;
+                }
+                Ok(true)
+            }
+            // The first error names the cause; the last one is only EXECABORT.
+            _ => {
+                for reply in &replies {
+                    refused(reply)?;
+                }
+                Err(CallError::Server("EXEC does not answer with a list".into()))
+            }
+        }
+    }
+
+    /// Deletes a registration, which closes a connection that is still logged in as it.
+    pub(super) async fn forget(&mut self, registration: &Registration) -> Result<(), CallError> {
+        loop {
+            let state = self.look(&locks(&registration.set)).await?;
+            let mut batch = Batch::default();
+            batch.add(&["ACL", "DELUSER", &registration.name]);
+            unlist(&mut batch, registration, state.marks);
+            if self.transact(&batch).await? {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Begins an era, and deletes all registrations, whether the hash lists them or not.
+    pub(super) async fn begin_era(&mut self) -> Result<Era, CallError> {
+        loop {
+            let state = self.look(&[]).await?;
+            if let Some((era, _)) = state.era {
+                return Ok(era);
+            }
+            let fresh = Era(rand::random::<i64>() >> 2);
+            let mut batch = Batch::default();
+            for name in self.registrations().await? {
+                batch.add(&["ACL", "DELUSER", &name]);
+            }
+            let era = fresh.0.to_string();
+            let unknown = i64::MAX.to_string();
+            let hset = [
+                "HSET", FENCE_KEY, "run", &state.run, "era", &era, "horizon", &unknown,
+            ];
+            batch.add(&hset);
+            seal(&mut batch, &state.rules);
+            if self.transact(&batch).await? {
+                return Ok(fresh);
+            }
+        }
+    }
+
+    pub(super) async fn set_horizon(&mut self, era: Era, horizon: Token) -> Result<(), CallError> {
+        loop {
+            let state = self.look(&[]).await?;
+            let Some((_, before)) = state.era.filter(|(now, _)| *now == era) else {
+                return Ok(());
+            };
+            let mut batch = Batch::default();
+            let lower = horizon.0.min(before.0).to_string();
+            batch.add(&["HSET", FENCE_KEY, "horizon", &lower]);
+            if self.transact(&batch).await? {
+                return Ok(());
+            }
+        }
+    }
+
+    pub(super) async fn seed(&mut self, era: Era, shown: &Shown) -> Result<(), CallError> {
+        loop {
+            let mut state = self.look(&[&shown.lock]).await?;
+            if state.era.is_none_or(|(now, _)| now != era) {
+                return Ok(());
+            }
+            let before = state.marks.pop().flatten();
+            let seeded = match before {
+                // A holder has been admitted in this era: nothing is forgotten.
+                Some(mark) if mark.era == era => return Ok(()),
+                before => Mark {
+                    token: before.map_or(shown.token, |mark| mark.token.max(shown.token)),
+                    era,
+                    registered: Vec::new(),
+                },
+            };
+            let mut batch = Batch::default();
+            batch.add(&["HSET", FENCE_KEY, &mark_field(&shown.lock), &seeded.text()]);
+            if self.transact(&batch).await? {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Deletes registrations whose connections are gone, which a crashed gateway leaves behind.
+    /// This is safe because the server never reuses a connection ID.
+    pub(super) async fn sweep_if_due(&mut self) -> Result<(), CallError> {
+        if self.unswept < SWEEP_AFTER_ADMISSIONS {
+            return Ok(());
+        }
+        self.unswept = 0;
+        let names = self.registrations().await?;
+        if names.is_empty() {
+            return Ok(());
+        }
+        let numbers: BTreeSet<u64> = names
+            .iter()
+            .filter_map(|name| connection_of(name))
+            .collect();
+        let numbers: Vec<String> = numbers.iter().map(u64::to_string).collect();
+        let mut list = vec!["CLIENT", "LIST", "ID"];
+        list.extend(numbers.iter().map(String::as_str));
+        let list = self.link.ask(&list).await?;
+        let alive = |line: &str| line.strip_prefix("id=")?.split(' ').next()?.parse().ok();
+        let alive: BTreeSet<u64> = list
+            .text()
+            .unwrap_or("")
+            .lines()
+            .filter_map(alive)
+            .collect();
+        let mut batch = Batch::default();
+        for name in &names {
+            if connection_of(name).is_none_or(|number| !alive.contains(&number)) {
+                batch.add(&["ACL", "DELUSER", name]);
+            }
+        }
+        self.link.send(&batch).await?.iter().try_for_each(refused)
+    }
+
+    /// All registrations that the server knows.
+    pub(super) async fn registrations(&mut self) -> Result<Vec<String>, CallError> {
+        let Value::Array(users) = self.link.ask(&["ACL", "USERS"]).await? else {
+            return Err(CallError::Server(
+                "ACL USERS does not answer with a list".into(),
+            ));
+        };
+        let names = users.iter().filter_map(Value::text);
+        Ok(names
+            .filter(|name| name.starts_with(REGISTRATION))
+            .map(str::to_owned)
+            .collect())
+    }
+
+    /// Returns about `most` marks, in no particular order.
+    pub(super) async fn marks(&mut self, most: usize) -> Result<Vec<LockMark>, CallError> {
+        let mut marks = Vec::new();
+        let note = |lock: &str, mark: Mark| {
+            marks.push(LockMark {
+                lock: lock.to_owned(),
+                token: mark.token,
+                sessions: mark.registered.len(),
+            });
+        };
+        self.scan(most, note).await?;
+        Ok(marks)
+    }
+
+    /// Returns the highest token of all marks.
+    pub(super) async fn highest(&mut self) -> Result<Token, CallError> {
+        let mut highest = Token(0);
+        let note = |_: &str, mark: Mark| highest = highest.max(mark.token);
+        self.scan(usize::MAX, note).await?;
+        Ok(highest)
+    }
+
+    /// Visits the marks page by page, until at least `most` were seen. A mark may be visited twice.
+    pub(super) async fn scan(
+        &mut self,
+        most: usize,
+        mut visit: impl FnMut(&str, Mark),
+    ) -> Result<(), CallError> {
+        let malformed = || CallError::Server("HSCAN's answer cannot be understood".into());
+        let (mut cursor, mut seen) = ("0".to_owned(), 0);
+        loop {
+            let scan = ["HSCAN", FENCE_KEY, &cursor, "MATCH", "m:*", "COUNT", "1000"];
+            let page = self.link.ask(&scan).await?;
+            let [next, Value::Array(fields)] = page.items() else {
+                return Err(malformed());
+            };
+            for pair in fields.chunks_exact(2) {
+                let field = pair.first().and_then(Value::text);
+                let lock = field.and_then(|field| field.strip_prefix("m:"));
+                let mark = pair.get(1).and_then(Value::text).map(Mark::parse);
+                if let (Some(lock), Some(Ok(mark))) = (lock, mark) {
+                    visit(lock, mark);
+                    seen += 1;
+                }
+            }
+            next.text().ok_or_else(malformed)?.clone_into(&mut cursor);
+            if cursor == "0" || seen >= most {
+                return Ok(());
+            }
+        }
+    }
+}
+
+/// Adds commands that remove a registration from the marks of its locks.
+pub(super) fn unlist(batch: &mut Batch, registration: &Registration, marks: Vec<Option<Mark>>) {
+    for (lock, mark) in locks(&registration.set).into_iter().zip(marks) {
+        if let Some(mark) = mark {
+            let text = mark.without(&registration.name).text();
+            batch.add(&["HSET", FENCE_KEY, &mark_field(lock), &text]);
+        }
+    }
+}
+
+/// A disabled user that stores the seal as a key pattern, and the digest of the installed rules as
+/// a channel pattern.
+pub(super) const SEAL_USER: &str = FENCE_KEY;
+
+/// A seal that matches no hash.
+pub(super) const REVOKED_SEAL: &str = "revoked";
+
+/// Prefix of the channel pattern that records the installed rules.
+const RULES: &str = "&rules:";
+
+/// Why a gateway admits no holder: the holder could write keys that only the installed rules guard.
+pub(super) const OTHER_RULES: &str =
+    "other rules (`free`, `[[guard]]`) are installed in the server than this gateway has";
+
+/// The remedy for [`OTHER_RULES`].
+pub(super) const OTHER_RULES_REMEDY: &str =
+    "reload the gateway with the installed rules, or run `gateway install`";
+
+/// Maximum number of reads while other gateways keep changing the seals.
+const LOOKS_MAX: u32 = 8;
+
+/// Adds a new seal to a transaction, and records the rules that its registrations follow.
+pub(super) fn seal(batch: &mut Batch, rules: &Both) {
+    let seal = format!("{:032x}", rand::random::<u128>());
+    let rules = rules.user.as_deref().unwrap_or_default();
+    batch.add(&["HSET", FENCE_KEY, "seal", &seal, "rules", rules]);
+    let key = format!("~{seal}");
+    batch.add(&["ACL", "SETUSER", SEAL_USER, "resetkeys", &key]);
+}
+
+/// Extracts the seal from the reply to `ACL GETUSER`.
+fn sealed(user: &Value) -> Option<String> {
+    let keys = user.member("keys")?.text()?;
+    Some(keys.strip_prefix('~')?.to_owned())
+}
+
+/// The command that notes which rules are installed.
+pub(super) fn note_rules(rules: &str) -> Vec<String> {
+    let channel = format!("{RULES}{rules}");
+    ["ACL", "SETUSER", SEAL_USER, "resetchannels", &channel]
+        .map(str::to_owned)
+        .to_vec()
+}
+
+/// Extracts the rules' digest from the reply to `ACL GETUSER`. The first release stored none.
+pub(super) fn installed_rules(user: &Value) -> Option<String> {
+    let channels = user.member("channels")?.text()?;
+    Some(channels.strip_prefix(RULES)?.to_owned())
+}
+
+pub(super) fn locks(set: &TicketSet) -> Vec<&LockName> {
+    set.tickets().iter().map(|ticket| &ticket.lock).collect()
+}
+
+pub(super) fn mark_field(lock: &LockName) -> String {
+    format!("m:{lock}")
+}

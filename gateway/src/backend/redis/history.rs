@@ -1,0 +1,146 @@
+//! Revokes registrations when a server changes its role or its replication history.
+//!
+//! Redis replicates the marks but not the access list. A primary that becomes a replica keeps its
+//! registrations and their connections while newer holders are admitted elsewhere. After its next
+//! promotion the old holders could write again. Three measures prevent that:
+//!
+//! - Before a gateway begins an era on a promoted primary, it revokes the registrations on that
+//!   primary's replicas. After `FAILOVER` the former primary is among them, so the server itself
+//!   refuses even a write that is already in flight.
+//! - Each gateway calls [`confirm`] on its own server every [`WATCH_PAUSE`].
+//! - A relay forwards a holder's bytes only shortly after a successful [`confirm`]. This covers a
+//!   gateway that was paused or cut off during both changes of role.
+
+use std::time::Duration;
+
+use lockd_client::{Time, now};
+use tokio::task::JoinSet;
+
+use super::hash::{Connected, REVOKED_SEAL, SEAL_USER};
+use super::link::{Batch, Link, field, refused};
+use crate::config::{Endpoint, RedisConfig};
+use crate::net::upstream::CallError;
+
+/// Time between two confirmations while no holder is active.
+pub(super) const WATCH_PAUSE: Duration = Duration::from_secs(1);
+
+/// How long holders' bytes are forwarded after the server's confirmation has arrived.
+const CONFIRMATION_LIFETIME: Duration = Duration::from_millis(100);
+
+/// Upper bound on a confirmation's age, counted from the request, since the reply may be delayed.
+const CONFIRMATION_AGE_MAX: Duration = Duration::from_secs(1);
+
+/// How long the first admission after a promotion waits for an unreachable replica.
+const REPLICA_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Maximum number of a primary's replicas that the gateway connects to.
+const REPLICAS_MAX: usize = 64;
+
+/// Returns the expiry of a confirmation that was requested at `asked` and has just arrived.
+pub(super) fn expiry(asked: Time) -> Time {
+    let latest = asked.after(CONFIRMATION_AGE_MAX);
+    now().after(CONFIRMATION_LIFETIME).min(latest)
+}
+
+/// Ensures that the server has no registration from another history. Returns whether any had to be
+/// revoked. Fails on a replica, after [`Connected::look`] has revoked all registrations there.
+pub(super) async fn confirm(server: &mut Connected) -> Result<bool, CallError> {
+    loop {
+        let state = server.look(&[]).await?;
+        if !state.is_superseded {
+            return Ok(false);
+        }
+        let names = server.registrations().await?;
+        if names.is_empty() && state.is_revoked() {
+            return Ok(false);
+        }
+        if server.transact(&revocation(&names)).await? {
+            return Ok(!names.is_empty());
+        }
+    }
+}
+
+/// Revokes all registrations on a replica, which closes their connections.
+pub(super) async fn revoke_all(replica: &mut Connected) -> Result<(), CallError> {
+    let names = replica.registrations().await?;
+    let replies = replica.link.send(&revocation(&names)).await?;
+    replies.iter().try_for_each(refused)
+}
+
+/// Deletes these registrations and invalidates the seal, so the next admission begins an era.
+fn revocation(names: &[String]) -> Batch {
+    let mut batch = Batch::default();
+    for name in names {
+        batch.add(&["ACL", "DELUSER", name]);
+    }
+    let seal = format!("~{REVOKED_SEAL}");
+    batch.add(&["ACL", "SETUSER", SEAL_USER, "resetkeys", &seal]);
+    batch
+}
+
+/// Revokes the registrations on each reachable replica of a primary.
+pub(super) async fn revoke_on_replicas(
+    primary: &mut Link,
+    config: &RedisConfig,
+) -> Result<(), CallError> {
+    let info = primary.ask(&["INFO", "replication"]).await?;
+    let mut visits = JoinSet::new();
+    for replica in replicas(info.text().unwrap_or_default()) {
+        let node = config.of_node(&replica);
+        visits.spawn(async move {
+            let visit = tokio::time::timeout(REPLICA_TIMEOUT, revoke_if_replica(&node)).await;
+            if let Err(error) = visit.unwrap_or(Err(CallError::Timeout)) {
+                tracing::warn!(%replica, %error, "cannot revoke registrations on a replica");
+            }
+        });
+    }
+    visits.join_all().await;
+    Ok(())
+}
+
+async fn revoke_if_replica(node: &RedisConfig) -> Result<(), CallError> {
+    let mut link = Link::own(node).await?;
+    if link.is_primary().await? {
+        return Ok(());
+    }
+    revoke_all(&mut Connected::new(link)).await
+}
+
+/// Returns the replicas in the reply to `INFO replication`. Backup tools announce no port.
+pub(super) fn replicas(info: &str) -> Vec<Endpoint> {
+    let replica = |line: &str| {
+        let (_, facts) = line.strip_prefix("slave")?.split_once(':')?;
+        let fact = |name: &str| facts.split(',').find_map(|fact| fact.strip_prefix(name));
+        let port: u16 = fact("port=")?.parse().ok()?;
+        let host = fact("ip=").filter(|host| !host.starts_with('/'))?;
+        (port != 0).then(|| Endpoint::new(host, port))
+    };
+    let all = info.lines().filter_map(replica);
+    all.take(REPLICAS_MAX).collect()
+}
+
+/// Whether the current replication ID was created by a promotion. A primary also gets a new ID when
+/// it creates or frees its backlog, but then it clears the previous ID.
+pub(super) fn was_promoted(info: &str) -> bool {
+    field(info, "master_replid2").is_some_and(|id| id.bytes().any(|digit| digit != b'0'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replicas_without_a_port_are_left_out() {
+        let info = "role:master\r\nconnected_slaves:3\r\nslave_read_only:1\r\n\
+                    slave0:ip=10.0.0.2,port=6380,state=online\r\n\
+                    slave1:ip=10.0.0.3,port=0,state=online\r\n\
+                    slave2:ip=::1,port=7,state=wait_bgsave\r\n";
+        let expected = [Endpoint::new("10.0.0.2", 6380), Endpoint::new("::1", 7)];
+        assert_eq!(replicas(info), expected);
+    }
+
+    #[test]
+    fn a_delayed_confirmation_has_expired_on_arrival() {
+        assert!(expiry(now().before(CONFIRMATION_AGE_MAX)) <= now());
+    }
+}

@@ -1,0 +1,234 @@
+//! One connection of the gateway's own: logs in, sends commands together, reads their replies in
+//! order. Knows nothing of the fence.
+//!
+//! A connection on which anything went wrong is dropped, never used again: its next reply could
+//! be another command's.
+
+use std::path::Path;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use super::resp::{self, End, Malformed, Value};
+use crate::config::RedisConfig;
+use crate::limits::ADMIN_REPLY_BYTES_MAX;
+use crate::net::stream::Stream;
+use crate::net::tls::TlsError;
+use crate::net::upstream::{CallError, Target};
+use crate::net::wire::Place;
+
+impl From<std::io::Error> for CallError {
+    fn from(error: std::io::Error) -> CallError {
+        CallError::Broken(error.to_string())
+    }
+}
+
+impl From<Malformed> for CallError {
+    fn from(error: Malformed) -> CallError {
+        CallError::Broken(error.to_string())
+    }
+}
+
+/// Returns the address and TLS settings of the configured server. A server that demands a client
+/// certificate does so on clients' connections too; [`Link::identify`] drops any login that the
+/// certificate brings.
+pub(super) fn target(config: &RedisConfig) -> Result<Target, TlsError> {
+    let place = Place::new(&config.host, config.port, |path: &Path, _| path.into());
+    let ca = config.ca.as_deref();
+    Target::new("Redis", place, &config.host, config.tls, ca)?
+        .at(config.address)
+        .with_identity(config.identity.as_ref())
+}
+
+/// A connection that is logged in.
+pub(super) struct Link {
+    stream: Stream,
+    received: Vec<u8>,
+    /// Identifies the server process; a restart changes it.
+    pub(super) run_id: String,
+    /// The server's version, as it writes it.
+    pub(super) version: String,
+    /// `standalone`, `cluster` or `sentinel`.
+    pub(super) mode: String,
+}
+
+/// Commands to be sent together.
+#[derive(Default)]
+pub(super) struct Batch {
+    bytes: Vec<u8>,
+    count: usize,
+}
+
+impl Batch {
+    pub(super) fn add<A: AsRef<[u8]>>(&mut self, arguments: &[A]) {
+        resp::encode(&mut self.bytes, arguments);
+        self.count += 1;
+    }
+
+    /// Adds `ACL SETUSER`.
+    pub(super) fn set_user<A: AsRef<str>>(&mut self, name: &str, rules: &[A]) {
+        let mut words = vec!["ACL", "SETUSER", name];
+        words.extend(rules.iter().map(AsRef::as_ref));
+        self.add(&words);
+    }
+
+    /// Wraps the commands in MULTI and EXEC.
+    pub(super) fn as_transaction(&self) -> Batch {
+        let mut whole = Batch::default();
+        whole.add(&["MULTI"]);
+        whole.bytes.extend_from_slice(&self.bytes);
+        whole.count += self.count;
+        whole.add(&["EXEC"]);
+        whole
+    }
+}
+
+impl Link {
+    /// Connects to the configured server as the gateway's own user.
+    pub(super) async fn own(config: &RedisConfig) -> Result<Link, CallError> {
+        Link::connect(&target(config)?, &config.user, Some(&config.own_password())).await
+    }
+
+    /// Connects and logs in.
+    pub(super) async fn connect(
+        target: &Target,
+        user: &str,
+        password: Option<&str>,
+    ) -> Result<Link, CallError> {
+        let mut link = Link::over(target.dial().await?);
+        let mut batch = Batch::default();
+        if let Some(password) = password {
+            batch.add(&["AUTH", user, password]);
+        }
+        batch.add(&["INFO", "server"]);
+        batch.add(&["CLIENT", "SETNAME", "lockd-gateway"]);
+        let mut replies = link.send(&batch).await?;
+        // The name is optional, and some providers forbid CLIENT.
+        replies.pop();
+        link.learn(&replies)?;
+        Ok(link)
+    }
+
+    /// Returns the run ID of the server that a new connection has reached. `RESET` then logs the
+    /// connection out, so the client does not inherit the gateway's login.
+    pub(super) async fn identify(
+        stream: Stream,
+        user: &str,
+        password: &str,
+    ) -> Result<(Stream, String), CallError> {
+        let mut link = Link::over(stream);
+        let mut batch = Batch::default();
+        batch.add(&["AUTH", user, password]);
+        batch.add(&["INFO", "server"]);
+        batch.add(&["RESET"]);
+        let replies = link.send(&batch).await?;
+        link.learn(&replies)?;
+        if !link.received.is_empty() {
+            return Err(Malformed.into());
+        }
+        Ok((link.stream, link.run_id))
+    }
+
+    fn over(stream: Stream) -> Link {
+        Link {
+            stream,
+            received: Vec::new(),
+            run_id: String::new(),
+            version: String::new(),
+            mode: String::new(),
+        }
+    }
+
+    /// Checks the replies to a login, and keeps the facts from `INFO server` among them.
+    fn learn(&mut self, replies: &[Value]) -> Result<(), CallError> {
+        replies.iter().try_for_each(refused)?;
+        let mut texts = replies.iter().filter_map(Value::text);
+        let info = texts.find(|text| field(text, "run_id").is_some());
+        let info = info.ok_or(Malformed)?;
+        let fact = |name: &str| field(info, name).unwrap_or_default().to_owned();
+        (self.run_id, self.version) = (fact("run_id"), fact("redis_version"));
+        let mode = field(info, "redis_mode").or_else(|| field(info, "server_mode"));
+        mode.unwrap_or_default().clone_into(&mut self.mode);
+        Ok(())
+    }
+
+    pub(super) async fn is_primary(&mut self) -> Result<bool, CallError> {
+        let info = self.ask(&["INFO", "replication"]).await?;
+        Ok(field(info.text().unwrap_or_default(), "role") == Some("master"))
+    }
+
+    /// Returns a setting of the server, or `None` where CONFIG is disabled or forbidden.
+    pub(super) async fn setting(&mut self, name: &str) -> Result<Option<String>, CallError> {
+        let mut batch = Batch::default();
+        batch.add(&["CONFIG", "GET", name]);
+        let reply = self.send(&batch).await?.pop().ok_or(Malformed)?;
+        Ok(reply.member(name).and_then(Value::text).map(str::to_owned))
+    }
+
+    /// Sends commands and reads as many replies; errors among them are for the caller.
+    pub(super) async fn send(&mut self, batch: &Batch) -> Result<Vec<Value>, CallError> {
+        self.stream.write_all(&batch.bytes).await?;
+        self.stream.flush().await?;
+        let mut replies = Vec::with_capacity(batch.count.min(1024));
+        let mut end = End::default();
+        while replies.len() < batch.count {
+            let Some(length) = end.find(&self.received)? else {
+                self.receive().await?;
+                continue;
+            };
+            let whole = self.received.get(..length).unwrap_or_default();
+            let (value, _) = resp::parse(whole)?.ok_or(Malformed)?;
+            self.received.drain(..length);
+            replies.push(value);
+            end = End::default();
+        }
+        Ok(replies)
+    }
+
+    async fn receive(&mut self) -> Result<(), CallError> {
+        if self.received.len() > ADMIN_REPLY_BYTES_MAX {
+            return Err(Malformed.into());
+        }
+        match self.stream.read_buf(&mut self.received).await? {
+            0 => Err(CallError::Broken("the server closed it".into())),
+            _ => Ok(()),
+        }
+    }
+
+    /// Sends one command. An error reply becomes an error.
+    pub(super) async fn ask(&mut self, arguments: &[&str]) -> Result<Value, CallError> {
+        let mut batch = Batch::default();
+        batch.add(arguments);
+        let mut replies = self.send(&batch).await?;
+        let reply = replies.pop().ok_or(Malformed)?;
+        refused(&reply)?;
+        Ok(reply)
+    }
+}
+
+/// Converts an error reply into a [`CallError`].
+pub(super) fn refused(reply: &Value) -> Result<(), CallError> {
+    match reply {
+        Value::Error(text) => Err(
+            match text.split_ascii_whitespace().next().unwrap_or_default() {
+                "NOPERM" | "WRONGPASS" | "NOAUTH" => CallError::NotInstalled {
+                    what: "the gateway's user may not use the fence",
+                    reason: text.clone(),
+                },
+                _ => CallError::Server(text.clone()),
+            },
+        ),
+        _ => Ok(()),
+    }
+}
+
+/// Returns a field of the reply to INFO.
+pub(super) fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
+    let mut lines = info.lines();
+    lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
+}
+
+/// Returns a field of one line of CLIENT LIST.
+pub(super) fn fact<'a>(client: &'a str, name: &str) -> Option<&'a str> {
+    let mut facts = client.split(' ').filter_map(|fact| fact.split_once('='));
+    facts.find_map(|(of, value)| (of == name).then_some(value))
+}

@@ -1,0 +1,44 @@
+//! Ends module commands that write asynchronously, such as `VADD .. CAS`. The server checks rights
+//! only before a command starts, and CLIENT UNBLOCK does not end such a command. Only closing its
+//! connection does.
+
+use std::collections::BTreeSet;
+
+use super::acl::connection_of;
+use super::link::{Batch, Link, fact, refused};
+use super::resp::Value;
+use crate::net::upstream::CallError;
+
+/// Closes those connections of these registrations that are blocked in a module.
+///
+/// An admission keeps the registrations in the marks until this has returned, so the next
+/// admission repeats it after a failure.
+pub(super) async fn end(link: &mut Link, registrations: &[&str]) -> Result<(), CallError> {
+    let numbers = registrations.iter().filter_map(|name| connection_of(name));
+    let numbers: Vec<String> = numbers.map(|number| number.to_string()).collect();
+    if numbers.is_empty() {
+        return Ok(());
+    }
+    let list = ["CLIENT", "LIST", "ID"].into_iter();
+    let list: Vec<&str> = list.chain(numbers.iter().map(String::as_str)).collect();
+    let mut asking = Batch::default();
+    for number in &numbers {
+        asking.add(&["CLIENT", "UNBLOCK", number, "ERROR"]);
+    }
+    asking.add(&list);
+    let clients = link.send(&asking).await?.pop().unwrap_or(Value::Nil);
+    refused(&clients)?;
+    let writing = blocked(clients.text().unwrap_or_default());
+    let mut batch = Batch::default();
+    for name in registrations.iter().filter(|name| writing.contains(*name)) {
+        batch.add(&["ACL", "DELUSER", name]);
+    }
+    link.send(&batch).await?.iter().try_for_each(refused)
+}
+
+/// Users of the connections in this list that are blocked.
+fn blocked(clients: &str) -> BTreeSet<&str> {
+    let lines = clients.lines();
+    let blocked = lines.filter(|line| fact(line, "flags").is_some_and(|of| of.contains('b')));
+    blocked.filter_map(|line| fact(line, "user")).collect()
+}

@@ -1,0 +1,131 @@
+//! Properties of a server that the fence's access rules depend on: the commands of its modules,
+//! and the databases to which Valkey limits each application.
+
+use std::collections::BTreeMap;
+
+use super::commands::{self, Command, Unusual};
+use super::link::Link;
+use super::resp::Value;
+use crate::config::RedisConfig;
+use crate::net::upstream::CallError;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Profile {
+    pub(super) unusual: Unusual,
+    /// For each limited application, its databases as `ACL GETUSER` prints them: `db=1,3`, or an
+    /// empty string for none.
+    databases: BTreeMap<String, String>,
+}
+
+/// The value of `databases` without a limit. Each new user and selector starts with it.
+const ALL_DATABASES: &str = "alldbs";
+
+impl Profile {
+    /// Reads the profile, and the server's commands that it was derived from.
+    pub(super) async fn read(
+        link: &mut Link,
+        config: &RedisConfig,
+    ) -> Result<(Profile, Vec<Command>), CallError> {
+        let commands = commands::parse(&link.ask(&["COMMAND"]).await?);
+        if commands.is_empty() {
+            let text = "COMMAND does not answer with a list of commands";
+            return Err(CallError::Server(text.into()));
+        }
+        let mut databases = BTreeMap::new();
+        for app in &config.users {
+            let user = link.ask(&["ACL", "GETUSER", &app.name]).await?;
+            databases.extend(database_limit(&user).map(|limit| (app.name.clone(), limit)));
+        }
+        let unusual = Unusual::of(&commands);
+        Ok((Profile { unusual, databases }, commands))
+    }
+
+    /// Adds an application's database limit to its rules, and to each selector among them.
+    pub(super) fn with_database_limit(&self, app: &str, mut rules: Vec<String>) -> Vec<String> {
+        let Some(databases) = self.databases.get(app) else {
+            return rules;
+        };
+        let limit = format!("resetdbs {databases}");
+        for selector in rules.iter_mut().filter(|rule| rule.starts_with('(')) {
+            selector.insert_str(1, &format!("{} ", limit.trim_end()));
+        }
+        rules.extend(limit.split_ascii_whitespace().map(str::to_owned));
+        rules
+    }
+}
+
+/// Whether a selector gives a limited user all databases, as those of earlier releases do.
+pub(super) fn has_unlimited_selector(user: &Value) -> bool {
+    limit_of(user).is_some() && selectors(user).iter().any(|one| limit_of(one).is_none())
+}
+
+/// Returns the databases of a user. If only its selectors grant commands, their limits count.
+fn database_limit(user: &Value) -> Option<String> {
+    let commands = user.member("commands").and_then(Value::text);
+    if commands != Some("-@all") || selectors(user).is_empty() {
+        return limit_of(user).map(str::to_owned);
+    }
+    let limits: Option<Vec<&str>> = selectors(user).iter().map(limit_of).collect();
+    let numbers = limits?
+        .into_iter()
+        .filter_map(|one| one.strip_prefix("db="));
+    let numbers = numbers.collect::<Vec<_>>().join(",");
+    Some(match numbers.is_empty() {
+        true => numbers,
+        false => format!("db={numbers}"),
+    })
+}
+
+fn limit_of(selector: &Value) -> Option<&str> {
+    let databases = selector.member("databases")?.text()?;
+    (databases != ALL_DATABASES).then_some(databases)
+}
+
+fn selectors(user: &Value) -> &[Value] {
+    user.member("selectors").map_or(&[][..], Value::items)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Builds a reply to `ACL GETUSER` as Valkey 9.1 sends it.
+    fn user(commands: &str, databases: &str, of_selectors: &[&str]) -> Value {
+        let text = |text: &str| Value::Text(text.into());
+        let selector = |databases: &&str| Value::Array(vec![text("databases"), text(databases)]);
+        let mut fields = ["commands", commands, "databases", databases, "selectors"]
+            .map(text)
+            .to_vec();
+        fields.push(Value::Array(of_selectors.iter().map(selector).collect()));
+        Value::Array(fields)
+    }
+
+    #[test]
+    fn the_database_limit_comes_from_user_or_selectors() {
+        for (user, limit) in [
+            (Value::Nil, None),
+            (user("+@all", "alldbs", &["db=1"]), None),
+            (user("+@all", "db=1,3", &["alldbs"]), Some("db=1,3")),
+            (user("+@all", "", &[]), Some("")),
+            (user("-@all", "db=4", &[]), Some("db=4")),
+            (user("-@all", "alldbs", &["db=1", "db=2"]), Some("db=1,2")),
+            (user("-@all", "alldbs", &["db=1", "alldbs"]), None),
+        ] {
+            assert_eq!(database_limit(&user).as_deref(), limit, "{user:?}");
+        }
+        assert!(has_unlimited_selector(&user("+@all", "db=1", &["alldbs"])));
+        assert!(!has_unlimited_selector(&user("+@all", "db=1", &["db=1"])));
+    }
+
+    #[test]
+    fn each_selector_gets_the_database_limit() {
+        let profile = Profile {
+            databases: [("app".to_owned(), "db=1".to_owned())].into(),
+            ..Profile::default()
+        };
+        let rules = vec!["+get".to_owned(), "(+set ~a)".to_owned()];
+        assert_eq!(profile.with_database_limit("other", rules.clone()), rules);
+        let limited = ["+get", "(resetdbs db=1 +set ~a)", "resetdbs", "db=1"];
+        assert_eq!(profile.with_database_limit("app", rules), limited);
+    }
+}

@@ -1,0 +1,94 @@
+//! Applies newly installed rules (`free`, `[[guard]]`) to the registrations that exist, so that
+//! valid holders keep writing.
+
+use std::collections::BTreeMap;
+
+use lockd_protocol::types::{LockName, Token};
+
+use super::acl::{self, app_of};
+use super::hash::Connected;
+use super::link::{Batch, refused};
+use super::mark::Mark;
+use super::module_writes;
+use super::profile::Profile;
+use super::resp::Value;
+use crate::config::RedisConfig;
+use crate::fence::admission::Era;
+use crate::net::upstream::CallError;
+use crate::rules::redis::FENCE_KEY;
+
+/// Rewrites the rights of all registrations if they were made from other rules than the installed
+/// ones. Deletes a registration where this cannot be done safely.
+///
+/// Each admission and release changes the fence's hash, which aborts this transaction. So it never
+/// restores rights that were revoked after they were read.
+pub(super) async fn apply(
+    server: &mut Connected,
+    config: &RedisConfig,
+    profile: &Profile,
+) -> Result<(), CallError> {
+    loop {
+        let state = server.look(&[]).await?;
+        if !state.rules.differ() {
+            return Ok(());
+        }
+        let installed = state.rules.user.unwrap_or_default();
+        let names = server.registrations().await?;
+        let era = state.era.filter(|_| installed == config.rules);
+        let held = match era {
+            Some((era, _)) if !names.is_empty() => held_locks(server, &names, era).await?,
+            _ => BTreeMap::new(),
+        };
+        let (mut batch, mut kept) = (Batch::default(), Vec::new());
+        for name in &names {
+            let app = app_of(name).and_then(|app| config.app(app));
+            let Some(app) = app.filter(|_| era.is_some() && acl::survives_rule_change(name)) else {
+                batch.add(&["ACL", "DELUSER", name]);
+                continue;
+            };
+            let locks = held.get(name).into_iter().flatten();
+            batch.set_user(name, &acl::writer(config, app, profile, locks));
+            kept.push(name.as_str());
+        }
+        // The server checked a blocked command against the previous rights.
+        for connection in kept.iter().filter_map(|name| acl::connection_of(name)) {
+            batch.add(&["CLIENT", "UNBLOCK", &connection.to_string(), "ERROR"]);
+        }
+        batch.add(&["HSET", FENCE_KEY, "rules", &installed]);
+        if server.transact(&batch).await? {
+            return module_writes::end(&mut server.link, &kept).await;
+        }
+    }
+}
+
+/// Returns the locks of each registration that may still write under them.
+async fn held_locks(
+    server: &mut Connected,
+    names: &[String],
+    era: Era,
+) -> Result<BTreeMap<String, Vec<LockName>>, CallError> {
+    let mut batch = Batch::default();
+    for name in names {
+        batch.add(&["ACL", "GETUSER", name]);
+    }
+    let mut held = BTreeMap::new();
+    for (name, user) in names.iter().zip(server.link.send(&batch).await?) {
+        refused(&user)?;
+        // A registration with one stale ticket has lost its password and all of its locks, although
+        // the marks of its other locks still list it.
+        let passwords = user.member("passwords").map_or(&[][..], Value::items);
+        if !passwords.is_empty() {
+            held.insert(name.clone(), Vec::new());
+        }
+    }
+    let note = |lock: &str, mark: Mark| {
+        let is_current = |token: Token| mark.era == era && token == mark.token;
+        for one in mark.registered.iter().filter(|one| is_current(one.token)) {
+            if let Some(locks) = held.get_mut(&one.name) {
+                locks.extend(LockName::new(lock).ok());
+            }
+        }
+    };
+    server.scan(usize::MAX, note).await?;
+    Ok(held)
+}

@@ -1,0 +1,105 @@
+//! Saves the rights that users had before the fence, for `gateway uninstall`. Each saved user is a
+//! disabled copy in the server's access list.
+
+use super::acl::restricted;
+use super::link::{Batch, Link};
+use super::resp::Value;
+use crate::config::RedisConfig;
+use crate::net::upstream::CallError;
+
+/// Prefix of a saved copy's name. A [`Before`], `:` and the original name follow.
+pub(super) const KEPT: &str = "lockd:before:";
+
+/// A user's state before the fence was installed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Before {
+    On,
+    Off,
+    Absent,
+}
+
+impl Before {
+    const ALL: [Before; 3] = [Before::On, Before::Off, Before::Absent];
+
+    pub(super) fn word(self) -> &'static str {
+        match self {
+            Before::On => "on",
+            Before::Off => "off",
+            Before::Absent => "absent",
+        }
+    }
+
+    fn keeper(self, name: &str) -> String {
+        format!("{KEPT}{}:{name}", self.word())
+    }
+}
+
+/// Adds commands that save the users about to be restricted. The first release saved none, so
+/// their original rights are unknown after an upgrade from it.
+pub(super) async fn keep(
+    link: &mut Link,
+    config: &RedisConfig,
+    batch: &mut Batch,
+) -> Result<(), CallError> {
+    let lines = match link.ask(&["ACL", "LIST"]).await {
+        // The gateway's own user is reinstalling, so the users were saved earlier.
+        Err(CallError::NotInstalled { .. }) => return Ok(()),
+        lines => lines?,
+    };
+    let users = Users::read(&lines);
+    let is_first = users.rules(&config.user).is_none();
+    if !is_first && !users.names().any(|name| name.starts_with(KEPT)) {
+        return Ok(());
+    }
+    for name in restricted(config) {
+        if users.kept(name).is_some() {
+            continue;
+        }
+        let (before, rules) = match users.rules(name) {
+            None => (Before::Absent, Vec::new()),
+            Some(rules) if rules.contains(&"on") => (Before::On, rules),
+            Some(rules) => (Before::Off, rules),
+        };
+        let keeper = before.keeper(name);
+        let mut words = vec!["ACL", "SETUSER", &keeper, "reset"];
+        words.extend(rules.into_iter().filter(|rule| *rule != "on"));
+        words.push("off");
+        batch.add(&words);
+    }
+    Ok(())
+}
+
+/// The access list, as ACL LIST has it.
+pub(super) struct Users<'a>(Vec<(&'a str, Vec<&'a str>)>);
+
+impl<'a> Users<'a> {
+    pub(super) fn read(lines: &'a Value) -> Users<'a> {
+        let lines = lines.items().iter().filter_map(Value::text);
+        let user = |line: &'a str| {
+            let mut words = line.split(' ').filter(|word| !word.is_empty());
+            let name = words
+                .next()
+                .filter(|word| *word == "user")
+                .and(words.next())?;
+            Some((name, words.collect()))
+        };
+        Users(lines.filter_map(user).collect())
+    }
+
+    pub(super) fn names(&self) -> impl Iterator<Item = &'a str> {
+        self.0.iter().map(|(name, _)| *name)
+    }
+
+    fn rules(&self, name: &str) -> Option<Vec<&'a str>> {
+        let mut users = self.0.iter();
+        users
+            .find(|(of, _)| *of == name)
+            .map(|(_, rules)| rules.clone())
+    }
+
+    /// Returns a user's saved state and rules.
+    pub(super) fn kept(&self, name: &str) -> Option<(Before, Vec<&'a str>)> {
+        let mut all = Before::ALL.into_iter();
+        all.find_map(|before| Some((before, self.rules(&before.keeper(name))?)))
+    }
+}

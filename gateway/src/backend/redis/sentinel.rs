@@ -1,0 +1,97 @@
+//! Asks Redis Sentinel for a deployment's nodes. [`emulation`] is the other direction: it answers
+//! clients that take the gateway for a Sentinel.
+
+pub(super) mod emulation;
+
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
+
+use super::link::{self, Batch, Link, refused};
+use super::resp::Value;
+use crate::config::{Endpoint, RedisConfig, SentinelConfig};
+use crate::limits::ADMIN_CALL_TIMEOUT;
+use crate::net::upstream::CallError;
+
+/// How long the other Sentinels may take after the first one has answered.
+const GRACE: Duration = Duration::from_millis(250);
+
+/// One Sentinel's view of the deployment.
+pub(super) struct View {
+    /// Rises with each failover.
+    epoch: u64,
+    pub(super) primary: Endpoint,
+    pub(super) replicas: Vec<Endpoint>,
+}
+
+/// Asks all Sentinels, and returns the newest view. A Sentinel in a minority partition may still
+/// name the former primary.
+pub(super) async fn newest_view(
+    config: &RedisConfig,
+    sentinel: &SentinelConfig,
+) -> Result<View, CallError> {
+    let mut asking = JoinSet::new();
+    for endpoint in &sentinel.endpoints {
+        let (node, sentinel) = (config.of_node(endpoint), sentinel.clone());
+        let endpoint = endpoint.clone();
+        asking.spawn(async move { (endpoint, view(&node, &sentinel).await) });
+    }
+    let (mut newest, mut reasons) = (None::<View>, Vec::new());
+    let mut deadline = Instant::now() + ADMIN_CALL_TIMEOUT;
+    while let Ok(Some(Ok((endpoint, answer)))) = timeout_at(deadline, asking.join_next()).await {
+        match answer {
+            Ok(view) => {
+                deadline = deadline.min(Instant::now() + GRACE);
+                newest = newest.filter(|it| it.epoch >= view.epoch).or(Some(view));
+            }
+            Err(CallError::NotInstalled { reason, .. }) => reasons.push(format!(
+                "{endpoint}: {reason} (check `sentinel_user` and `sentinel_password`)"
+            )),
+            Err(error) => reasons.push(format!("{endpoint}: {error}")),
+        }
+    }
+    newest.ok_or_else(|| {
+        if !asking.is_empty() {
+            reasons.push(format!("{} did not answer in time", asking.len()));
+        }
+        let (master, reasons) = (&sentinel.master, reasons.join("; "));
+        CallError::Unsupported(format!(
+            "no Sentinel names the primary of {master:?}: {reasons}"
+        ))
+    })
+}
+
+async fn view(node: &RedisConfig, sentinel: &SentinelConfig) -> Result<View, CallError> {
+    let (target, password) = (link::target(node)?, sentinel.current_password());
+    let mut link = Link::connect(&target, &sentinel.user, password.as_deref()).await?;
+    let mut batch = Batch::default();
+    // During a failover only `get-master-addr-by-name` has the promoted replica's address.
+    for question in ["master", "get-master-addr-by-name", "replicas"] {
+        batch.add(&["SENTINEL", question, &sentinel.master]);
+    }
+    let replies = link.send(&batch).await?;
+    replies.iter().try_for_each(refused)?;
+    parse(&replies)
+        .ok_or_else(|| CallError::Server("Sentinel's answer cannot be understood".into()))
+}
+
+fn parse(replies: &[Value]) -> Option<View> {
+    let [master, address, replicas] = replies else {
+        return None;
+    };
+    let endpoint = |host: Option<&Value>, port: Option<&Value>| {
+        let host = host?.text().filter(|host| !host.starts_with('/'))?;
+        Some(Endpoint::new(host, port?.text()?.parse().ok()?))
+    };
+    let replica = |replica: &Value| endpoint(replica.member("ip"), replica.member("port"));
+    Some(View {
+        epoch: master.member("config-epoch")?.text()?.parse().ok()?,
+        primary: endpoint(address.items().first(), address.items().get(1))?,
+        replicas: replicas
+            .items()
+            .iter()
+            .map(replica)
+            .collect::<Option<_>>()?,
+    })
+}

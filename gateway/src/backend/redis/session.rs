@@ -1,0 +1,216 @@
+//! How Redis identifies a session's writer: by the user as which its connection is logged in. The
+//! fence makes one for each registration. Relays nothing.
+
+use std::sync::Arc;
+
+use lockd_client::{Time, now};
+
+use super::acl::{self, REGISTRATION};
+use super::admin::OTHER_SERVER;
+use super::hash::Registration;
+use super::registering::Registering;
+use super::{Gateway, Redis, hints, resp};
+use crate::admission::session;
+use crate::fence::refusal::Refusal;
+use crate::fence::set::TicketSet;
+use crate::net::upstream::CallError;
+
+/// The fence's side of a connection.
+pub(super) type Session = session::Session<Writer>;
+
+/// A client's connection, as the server identifies it.
+#[derive(Default)]
+pub(super) struct Writer {
+    /// The server process that the connection has reached.
+    run_id: String,
+    /// The expiry of the last confirmation of that server's history.
+    confirmed: Option<Time>,
+    /// The reply to `CLIENT ID`.
+    connection: u64,
+    /// The reply to `ACL WHOAMI`.
+    user: String,
+    /// The last registration that the connection logged in as.
+    current: Option<Registration>,
+    /// Whether the tickets of `current` have not been released.
+    carries: bool,
+    /// A new registration that the connection has not yet logged in as.
+    next: Option<Registration>,
+    /// The cached refusal for a stale ticket.
+    stale: Option<Refusal>,
+}
+
+/// How many guard rules are named in one refusal.
+const RULES_NAMED: usize = 4;
+
+impl Writer {
+    pub(super) fn new(run_id: String) -> Writer {
+        Writer {
+            run_id,
+            ..Writer::default()
+        }
+    }
+
+    fn carried(&self) -> Option<&Registration> {
+        self.current.as_ref().filter(|_| self.carries)
+    }
+}
+
+impl session::Writer for Writer {
+    type Server = Redis;
+
+    /// Makes a registration. It counts once the connection is logged in as it: see
+    /// [`Session::login`].
+    async fn register(&mut self, gateway: &Arc<Gateway>, set: &TicketSet) -> Result<(), Refusal> {
+        let user = &self.user;
+        let app = match &self.current {
+            Some(current) if current.name == *user => current.app.clone(),
+            _ if user.starts_with(REGISTRATION) || gateway.admin.config.app(user).is_none() => {
+                let reason = "log in as a user that the gateway is configured for";
+                return Err(Refusal::Misplaced(reason));
+            }
+            _ => user.clone(),
+        };
+        let random = || format!("{:032x}", rand::random::<u128>());
+        let new = Registration {
+            name: acl::registration_name(&app, self.connection),
+            password: format!("{}{}", random(), random()),
+            app,
+            set: set.clone(),
+            run_id: self.run_id.clone(),
+        };
+        let fence = Registering {
+            admin: &gateway.admin,
+            new: Some(&new),
+            earlier: self.current.as_ref(),
+        };
+        let admitted = gateway.admit(&fence, (), set, 0).await;
+        match &admitted {
+            Ok(()) => self.next = Some(new),
+            // It may have been made all the same, if the server's answer was lost.
+            Err(_) => forget(gateway, new),
+        }
+        admitted
+    }
+
+    async fn release(&mut self, gateway: &Gateway) -> Result<(), CallError> {
+        if let Some(current) = self.carried() {
+            gateway.admin.release(current).await?;
+            self.carries = false;
+        }
+        Ok(())
+    }
+
+    async fn forget(self, gateway: &Gateway) -> Result<(), CallError> {
+        let mut forgotten = Ok(());
+        for registration in [self.current, self.next].into_iter().flatten() {
+            forgotten = forgotten.and(gateway.admin.forget(&registration).await);
+        }
+        forgotten
+    }
+}
+
+/// Removes a registration that no connection needs any more, in the background.
+fn forget(gateway: &Arc<Gateway>, registration: Registration) {
+    let gateway = Arc::clone(gateway);
+    tokio::spawn(async move {
+        if let Err(error) = gateway.admin.forget(&registration).await {
+            // Nothing depends on it: leftovers are swept up later.
+            tracing::debug!(%error, "an ended registration stays for now");
+        }
+    });
+}
+
+impl Session {
+    /// Whether [`Session::confirm`] must be called before more of the client's bytes are forwarded.
+    pub(super) fn needs_confirmation(&self) -> bool {
+        self.writer.carries && self.writer.confirmed.is_none_or(|expiry| expiry <= now())
+    }
+
+    /// Ensures that the server has not changed its role or history: see [`super::history`].
+    pub(super) async fn confirm(&mut self) -> Result<(), CallError> {
+        let expiry = self.gateway.admin.confirm(&self.writer.run_id).await?;
+        self.writer.confirmed = Some(expiry);
+        Ok(())
+    }
+
+    /// Records the connection's ID and user, as the server reports them.
+    pub(super) fn is_known_as(&mut self, connection: u64, user: &str) {
+        self.writer.connection = connection;
+        user.clone_into(&mut self.writer.user);
+    }
+
+    /// Returns the AUTH command for a new registration. The relay must send it before anything of
+    /// the client's, and report the result to [`Session::admitted`].
+    pub(super) fn login(&self) -> Option<Vec<u8>> {
+        let next = self.writer.next.as_ref()?;
+        Some(resp::command(&["AUTH", &next.name, &next.password]))
+    }
+
+    /// Completes an admission. The login fails if the registration was revoked in the meantime.
+    pub(super) async fn admitted(&mut self, taken: bool) -> Result<(), Refusal> {
+        let writer = &mut self.writer;
+        let Some(next) = writer.next.take() else {
+            return Ok(());
+        };
+        writer.carries = taken;
+        writer.stale = None;
+        if taken {
+            if let Some(earlier) = writer.current.replace(next) {
+                forget(&self.gateway, earlier);
+            }
+            return Ok(());
+        }
+        self.carries_nothing();
+        let stale = self.gateway.admin.stale(&next.set).await;
+        forget(&self.gateway, next);
+        if let Ok(Some(stale)) = stale {
+            return Err(stale);
+        }
+        Err(Refusal::Unavailable(OTHER_SERVER.into()))
+    }
+
+    /// Explains why the server has refused a key.
+    pub(super) async fn why_denied(&mut self) -> Refusal {
+        if let Some(current) = self.writer.carried() {
+            if let Some(stale) = &self.writer.stale {
+                return stale.clone();
+            }
+            match self.gateway.admin.stale(&current.set).await {
+                Ok(Some(stale)) => {
+                    self.writer.stale = Some(stale.clone());
+                    return stale;
+                }
+                Ok(None) => {}
+                Err(error) => return error.into(),
+            }
+        }
+        let guards = &self.gateway.server.guards;
+        let named: Vec<&str> = guards
+            .iter()
+            .take(RULES_NAMED)
+            .map(String::as_str)
+            .collect();
+        let more = if guards.len() > named.len() {
+            "; ..."
+        } else {
+            ""
+        };
+        Refusal::NoTicket {
+            resource: "this key".into(),
+            wanted: format!(
+                "a lock that covers it ({}{more}), unless `free` in [redis] lists the key",
+                named.join("; ")
+            ),
+        }
+    }
+
+    /// Returns a hint for a command that the server has forbidden to `user`.
+    pub(super) fn hint_for(&self, refusal: &[u8], user: &[u8]) -> Vec<u8> {
+        let name = match self.writer.carried() {
+            Some(current) => current.app.as_str(),
+            _ if user.is_empty() => "default",
+            _ => std::str::from_utf8(user).unwrap_or_default(),
+        };
+        hints::on(refusal, self.gateway.admin.config.app(name))
+    }
+}

@@ -1,0 +1,114 @@
+//! The gateway's queries to the lock service: check that a token is still granted, and draw a fresh
+//! one. They are made only when a server may have forgotten its marks, never on the write path. A
+//! gateway that has to be the only one holds a lock there.
+//!
+//! How a ticket proves that its token was granted is another matter: see [`crate::lock_service::tickets`].
+
+mod etcd;
+mod lockd;
+mod member;
+mod place;
+mod ticket;
+pub mod tickets;
+mod zookeeper;
+
+use std::collections::HashSet;
+use std::future::Future;
+use std::pin::Pin;
+
+use lockd_protocol::types::{LockName, Token};
+
+pub use self::etcd::EtcdCell;
+pub use self::lockd::LockdCell;
+pub use self::zookeeper::ZookeeperCell;
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) use self::zookeeper::fuzz as zookeeper_fuzz;
+use crate::fence::refusal::Refusal;
+use crate::fence::set::Shown;
+
+/// An answer under way.
+pub type Answer<'a, T, E = CellError> = Pin<Box<dyn Future<Output = Result<T, E>> + Send + 'a>>;
+
+/// The lock service does not answer.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("the lock service cannot be asked: {0}")]
+pub struct CellError(pub String);
+
+/// The lock service, as far as a gateway needs it. Both answers have to be linearizable: true at
+/// some moment between the question and the answer.
+pub trait Cell: Send + Sync {
+    /// Whether the lock is granted under exactly this token now.
+    fn grants<'a>(&'a self, lock: &'a LockName, token: Token) -> Answer<'a, bool>;
+
+    /// A token that is higher than every one granted before the question.
+    fn draw(&self) -> Answer<'_, Token>;
+
+    /// Waits for a lock for as long as it takes, and holds it for the gateway itself.
+    fn hold<'a>(&'a self, lock: &'a LockName) -> Answer<'a, Box<dyn Hold>>;
+}
+
+/// A lock service that signs no tickets, so that it is asked about each one that is shown.
+pub trait Witness: Send + Sync {
+    /// Its name in messages.
+    fn name(&self) -> &'static str;
+
+    /// What this ticket stands for, if it is of a lock's holder at some moment between this
+    /// question and its answer.
+    fn confirm<'a>(&'a self, ticket: &'a str) -> Answer<'a, Shown, Refusal>;
+}
+
+/// A lock that the gateway itself holds; given back when this is dropped.
+pub trait Hold: Send + Sync {
+    /// A token that is no lower than any granted before this lock was: usually the grant's own.
+    fn token(&self) -> Token;
+
+    /// Whether the lock is held at this moment.
+    ///
+    /// # Errors
+    /// Why it must not be relied on any more. Final.
+    fn check(&self) -> Result<(), String>;
+
+    /// Resolves when the lock must not be relied on any more, and says why.
+    fn lost(&self) -> Pin<Box<dyn Future<Output = String> + Send + '_>>;
+}
+
+/// A lock service that never changes its mind, for tests.
+#[derive(Debug, Clone, Default)]
+pub struct StaticCell {
+    pub granted: HashSet<(LockName, Token)>,
+    /// The token that is drawn.
+    pub newest: Token,
+}
+
+impl Cell for StaticCell {
+    fn grants<'a>(&'a self, lock: &'a LockName, token: Token) -> Answer<'a, bool> {
+        let granted = self.granted.contains(&(lock.clone(), token));
+        Box::pin(async move { Ok(granted) })
+    }
+
+    fn draw(&self) -> Answer<'_, Token> {
+        Box::pin(async move { Ok(self.newest) })
+    }
+
+    fn hold<'a>(&'a self, _lock: &'a LockName) -> Answer<'a, Box<dyn Hold>> {
+        let hold: Box<dyn Hold> = Box::new(StaticHold(self.newest));
+        Box::pin(async move { Ok(hold) })
+    }
+}
+
+/// A lock that is never lost, for tests.
+struct StaticHold(Token);
+
+impl Hold for StaticHold {
+    fn token(&self) -> Token {
+        self.0
+    }
+
+    fn check(&self) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn lost(&self) -> Pin<Box<dyn Future<Output = String> + Send + '_>> {
+        Box::pin(std::future::pending())
+    }
+}

@@ -1,0 +1,105 @@
+//! A place in the queue of a lock in etcd for the gateway itself, taken as `concurrency.Mutex`
+//! takes it: a key that ends with its lease.
+
+use std::time::Duration;
+
+use lockd_client::{Time, now};
+use lockd_protocol::types::{LockName, Token};
+use serde::Deserialize;
+use serde_json::json;
+
+use super::{EtcdCell, encoded, number};
+use crate::limits::ACTIVE_TTL;
+use crate::lock_service::place::{self, Place};
+use crate::lock_service::{CellError, Hold};
+
+/// A key under the lock's name, for as long as its lease is renewed.
+struct OwnKey {
+    etcd: EtcdCell,
+    lock: LockName,
+    lease: u64,
+    /// In base64.
+    key: String,
+}
+
+#[derive(Deserialize)]
+struct Granted {
+    #[serde(rename = "ID", deserialize_with = "number")]
+    lease: u64,
+    #[serde(rename = "TTL", deserialize_with = "number")]
+    seconds: u64,
+}
+
+/// An answer of a stream, of which one is asked for at a time.
+#[derive(Deserialize)]
+struct Renewed {
+    result: Renewal,
+}
+
+#[derive(Deserialize)]
+struct Renewal {
+    /// Nothing if the lease has ended.
+    #[serde(rename = "TTL", default, deserialize_with = "number")]
+    seconds: u64,
+}
+
+/// Waits for the lock for as long as it takes.
+pub(super) async fn hold(etcd: EtcdCell, lock: &LockName) -> Result<Box<dyn Hold>, CellError> {
+    let asked = now();
+    let question = json!({ "TTL": ACTIVE_TTL.as_secs().to_string() });
+    let granted: Granted = etcd.ask("lease/grant", &question).await?;
+    let lease = granted.lease;
+    let place = OwnKey {
+        etcd,
+        lock: lock.clone(),
+        lease,
+        key: encoded(&format!("{lock}/{lease:x}")),
+    };
+    // The lease is new, so the key is too, however often a member is asked to put it there.
+    let question = json!({ "key": place.key, "lease": lease.to_string() });
+    let _: serde::de::IgnoredAny = place.etcd.ask("kv/put", &question).await?;
+    place::hold(place, end(asked, granted.seconds)).await
+}
+
+impl Place for OwnKey {
+    const LATE: &'static str = "its lease in etcd was not renewed in time";
+    const GONE: &'static str = "its key in etcd is not there any more";
+
+    /// The next revision: the key of every lock that was ever granted has a lower one.
+    async fn is_first(&self) -> Result<Option<Token>, CellError> {
+        let found = self.etcd.first(&self.lock).await?;
+        let is_first = found.kvs.first().is_some_and(|first| first.key == self.key);
+        Ok(is_first.then_some(Token(found.header.revision + 1)))
+    }
+
+    async fn renew(&self) -> Result<Time, CellError> {
+        let asked = now();
+        let question = json!({ "ID": self.lease.to_string() });
+        let renewed: Renewed = self.etcd.ask("lease/keepalive", &question).await?;
+        match renewed.result.seconds {
+            0 => Err(CellError("the gateway's lease in etcd has ended".into())),
+            seconds => Ok(end(asked, seconds)),
+        }
+    }
+}
+
+impl Drop for OwnKey {
+    fn drop(&mut self) {
+        let (etcd, question) = (self.etcd.clone(), json!({ "ID": self.lease.to_string() }));
+        // Where there is no runtime any more, it ends by itself.
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            runtime.spawn(async move {
+                let revoked: Result<serde::de::IgnoredAny, _> =
+                    etcd.ask("lease/revoke", &question).await;
+                if let Err(error) = revoked {
+                    tracing::debug!(%error, "a lease in etcd ends by itself");
+                }
+            });
+        }
+    }
+}
+
+/// When a lease of so many seconds ends at the earliest that was asked for then.
+fn end(asked: Time, seconds: u64) -> Time {
+    place::end(asked, Duration::from_secs(seconds))
+}

@@ -1,0 +1,107 @@
+//! `etcd:<key>:<revision>`: what the holder of a lock in etcd shows in place of a signed ticket. It
+//! proves nothing until etcd confirms the key.
+
+use lockd_protocol::types::Token;
+
+use crate::fence::refusal::{BadTicket, Refusal};
+use crate::fence::set::Shown;
+use crate::lock_service::ticket;
+
+/// Starts a ticket of etcd.
+const PREFIX: &str = "etcd:";
+
+/// A ticket as it was shown.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Ticket {
+    /// A key under the lock's name.
+    pub(super) key: String,
+    /// The lock, and the revision at which the key is said to have been created.
+    pub(super) shown: Shown,
+}
+
+impl Ticket {
+    pub(super) fn parse(text: &str) -> Result<Ticket, BadTicket> {
+        let (key, shown) = ticket::parse(text, PREFIX, Some).ok_or(BadTicket::NotOfEtcd)?;
+        let key = key.to_owned();
+        Ok(Ticket { key, shown })
+    }
+
+    /// Why it is refused, if its key is not the first of its lock: by the revision at which the key
+    /// was created, if it is there at all.
+    pub(super) fn refusal(self, created: Option<u64>) -> Refusal {
+        let Shown { lock, token } = self.shown;
+        match created {
+            Some(created) if created == token.0 => Refusal::BadTicket(BadTicket::NotYetHeld(lock)),
+            Some(created) if created < token.0 => Refusal::BadTicket(BadTicket::OtherRevision {
+                shown: token,
+                created: Token(created),
+            }),
+            // Its lease has ended, or its session has given the lock back; perhaps it has taken it
+            // again since.
+            _ => Refusal::Stale {
+                lock,
+                shown: token,
+                needed: None,
+            },
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use lockd_protocol::limits::TICKET_TEXT_BYTES_MAX;
+
+    use super::*;
+
+    #[test]
+    fn a_ticket_is_a_key_under_the_name_of_a_lock_and_its_revision() {
+        for (text, lock, token) in [
+            ("etcd:orders/42/694d8f3a1c2b0e05:17", "orders/42", 17),
+            (
+                "etcd:/locks/a:b/1f:9223372036854775807",
+                "/locks/a:b",
+                i64::MAX as u64,
+            ),
+            ("etcd:jobs//1f:1", "jobs/", 1),
+        ] {
+            let ticket = Ticket::parse(text).unwrap();
+            assert_eq!(ticket.shown.lock.as_str(), lock);
+            assert_eq!(ticket.shown.token, Token(token));
+            assert_eq!(format!("etcd:{}:{token}", ticket.key), text);
+        }
+        let long = format!("etcd:{}/1f:1", "x".repeat(257));
+        let longer = format!("etcd:a/{}:1", "f".repeat(TICKET_TEXT_BYTES_MAX));
+        for text in [
+            "",
+            "lk1.x",
+            "etcd:",
+            "etcd:a:1",
+            "etcd:a/1f",
+            "etcd:a/1f:",
+            "etcd:a/1f:0",
+            "etcd:a/1f:-1",
+            "etcd:a/1f:x",
+            "etcd:a/1f:9223372036854775808",
+            "etcd:/1f:1",
+            &long,
+            &longer,
+        ] {
+            assert_eq!(Ticket::parse(text), Err(BadTicket::NotOfEtcd), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_refusal_says_whether_the_lock_is_lost_or_not_yet_held_or_the_number_is_another() {
+        let ticket = || Ticket::parse("etcd:orders/42/1f:17").unwrap();
+        for (created, code, words) in [
+            (None, "FN001", "does not grant any more"),
+            (Some(18), "FN001", "does not grant any more"),
+            (Some(17), "FN003", "not held yet"),
+            (Some(16), "FN003", "revision 16"),
+        ] {
+            let refusal = ticket().refusal(created);
+            assert_eq!(refusal.code(), code);
+            assert!(refusal.to_string().contains(words), "{refusal}");
+        }
+    }
+}

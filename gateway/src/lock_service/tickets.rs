@@ -1,0 +1,345 @@
+//! From printed tickets to a verified set. Verification happens here and nowhere else;
+//! whether a genuine ticket is still current is the fence's business.
+//!
+//! lockd signs its tickets. etcd and ZooKeeper sign nothing, and are asked.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use dashmap::DashMap;
+use lockd::reload::Reloads;
+use lockd_client::files;
+use lockd_protocol::cell_map::InvalidPrefix;
+use lockd_protocol::ticket::Verifier;
+use lockd_protocol::types::CellId;
+use serde::Deserialize;
+use tokio::sync::watch;
+
+use crate::config::ConfigError;
+use crate::fence::refusal::Refusal;
+use crate::fence::set::{Shown, TicketSet};
+use crate::fence::tickets;
+use crate::fence::verifiers::Verifiers;
+use crate::limits::{TICKETS_CONFIRMED_TIMEOUT, VERIFIED_SETS_MAX, VERIFIED_TEXT_BYTES_MAX};
+use crate::lock_service::Witness;
+
+/// How a gateway knows that a ticket is genuine.
+#[derive(Clone)]
+pub enum Tickets {
+    /// By its signature, with the keys that are known now.
+    Signed(watch::Receiver<Keys>),
+    /// By what the lock service says of it.
+    Confirmed(Arc<dyn Witness>),
+}
+
+impl From<Verifier> for Tickets {
+    fn from(verifier: Verifier) -> Tickets {
+        Tickets::Signed(watch::channel(Keys::new(verifier.into())).1)
+    }
+}
+
+impl Tickets {
+    /// Those that are signed with the keys in a client configuration, which is read again when it
+    /// changes and at each SIGHUP. Needs a runtime.
+    ///
+    /// # Errors
+    /// Those of [`verifiers`].
+    pub(crate) fn signed(client_config: &Path) -> Result<Tickets, ConfigError> {
+        let reloads = Reloads::of_client(client_config.to_owned());
+        let (keys, known) = watch::channel(Keys::new(verifiers(client_config)?));
+        tokio::spawn(reload(client_config.to_owned(), reloads, keys));
+        Ok(Tickets::Signed(known))
+    }
+
+    /// Verifies tickets separated by spaces. No ticket at all is the empty set.
+    ///
+    /// # Errors
+    /// Those of [`tickets::read`]. Where a lock service is asked, [`Refusal::Stale`] also for a
+    /// lock that is not held any more, and [`Refusal::Unavailable`] if there is no answer.
+    pub async fn read(&self, text: &str) -> Result<TicketSet, Refusal> {
+        match self {
+            Tickets::Signed(keys) => keys.borrow().read(text),
+            Tickets::Confirmed(witness) => {
+                TicketSet::new(confirm(witness.as_ref(), &tickets::words(text)?).await?)
+            }
+        }
+    }
+}
+
+/// Ticket keys, and what was verified with them. A client over HTTP shows its ticket with each
+/// request, and a pool on each connection.
+pub struct Keys {
+    verifiers: Verifiers,
+    verified: DashMap<Box<str>, TicketSet>,
+}
+
+impl Keys {
+    fn new(verifiers: Verifiers) -> Keys {
+        let verified = DashMap::new();
+        Keys {
+            verifiers,
+            verified,
+        }
+    }
+
+    fn read(&self, text: &str) -> Result<TicketSet, Refusal> {
+        if let Some(set) = self.verified.get(text) {
+            return Ok(set.clone());
+        }
+        let set = tickets::read(&self.verifiers, text)?;
+        if self.verified.len() >= VERIFIED_SETS_MAX {
+            // Tickets that are still in use come back with one verification each.
+            self.verified.clear();
+        }
+        if text.len() <= VERIFIED_TEXT_BYTES_MAX {
+            self.verified.insert(text.into(), set.clone());
+        }
+        Ok(set)
+    }
+}
+
+async fn confirm(witness: &dyn Witness, tickets: &[&str]) -> Result<Vec<Shown>, Refusal> {
+    let confirmed = async {
+        let mut all = Vec::new();
+        for ticket in tickets {
+            all.push(witness.confirm(ticket).await?);
+        }
+        Ok(all)
+    };
+    let confirmed = tokio::time::timeout(TICKETS_CONFIRMED_TIMEOUT, confirmed).await;
+    confirmed.unwrap_or_else(|_| {
+        let (name, seconds) = (witness.name(), TICKETS_CONFIRMED_TIMEOUT.as_secs());
+        let reason = format!("{name} has not answered for all tickets within {seconds} s");
+        Err(Refusal::Unavailable(reason))
+    })
+}
+
+async fn reload(client_config: PathBuf, mut reloads: Reloads, keys: watch::Sender<Keys>) {
+    loop {
+        tokio::select! {
+            () = reloads.next() => {}
+            () = keys.closed() => return,
+        }
+        match verifiers(&client_config) {
+            // The clients of this process would go on to ask the cells that they know.
+            Ok(read) if read.map() != keys.borrow().verifiers.map() => tracing::error!(
+                "the locks belong to other cells than before, which takes effect when the gateway \
+                 is started again; the ticket keys stay as they were"
+            ),
+            Ok(read) => {
+                keys.send_replace(Keys::new(read));
+                tracing::info!("read the ticket keys again");
+            }
+            Err(error) => tracing::error!(%error, "the ticket keys stay as they were"),
+        }
+    }
+}
+
+/// What the gateway needs of a client configuration to verify tickets; the rest of the file is
+/// the client library's.
+#[derive(Deserialize)]
+struct TicketKeys {
+    cell: String,
+    ticket_keys: Vec<String>,
+    #[serde(default)]
+    prefix: Vec<PrefixTable>,
+}
+
+/// A further cell, and the locks that belong to it.
+#[derive(Deserialize)]
+struct PrefixTable {
+    names: String,
+    client_config: PathBuf,
+}
+
+/// What verifies the tickets of the cells that a client configuration (`client.toml`) names.
+///
+/// # Errors
+/// [`ConfigError`] if a file cannot be read, or if its `cell`, `ticket_keys` or `prefix` are not
+/// usable.
+pub fn verifiers(client_config: &Path) -> Result<Verifiers, ConfigError> {
+    let (own, prefixes) = verifier(client_config)?;
+    let mut verifiers = Verifiers::from(own);
+    let invalid = |file: &Path, reason: String| ConfigError::Field {
+        file: file.to_path_buf(),
+        field: "prefix".to_owned(),
+        reason,
+    };
+    let directory = client_config.parent().unwrap_or(Path::new("."));
+    for table in prefixes {
+        let file = directory.join(table.client_config);
+        let (other, further) = verifier(&file)?;
+        if !further.is_empty() {
+            let reason = "this file is one cell's in another file's table: move its own there";
+            return Err(invalid(&file, reason.to_owned()));
+        }
+        let inserted = verifiers.insert(&table.names, other);
+        inserted
+            .map_err(|error: InvalidPrefix| invalid(client_config, format!("`names` {error}")))?;
+    }
+    Ok(verifiers)
+}
+
+/// The verifier of the file's own cell, and which files have the others.
+fn verifier(client_config: &Path) -> Result<(Verifier, Vec<PrefixTable>), ConfigError> {
+    let invalid = |field: &'static str, reason: String| ConfigError::Field {
+        file: client_config.to_path_buf(),
+        field: field.to_owned(),
+        reason,
+    };
+    let text = files::read(client_config).map_err(|source| ConfigError::Read {
+        file: client_config.to_path_buf(),
+        source,
+    })?;
+    let keys: TicketKeys = files::parse(&text).map_err(|problem| ConfigError::Syntax {
+        file: client_config.to_path_buf(),
+        problem,
+    })?;
+    let cell: CellId = keys
+        .cell
+        .parse()
+        .map_err(|e| invalid("cell", format!("{e}")))?;
+    let public_keys = keys
+        .ticket_keys
+        .iter()
+        .map(|key| from_hex(key).ok_or(()))
+        .collect::<Result<Vec<_>, ()>>()
+        .map_err(|()| {
+            invalid(
+                "ticket_keys",
+                "each key is 64 hexadecimal digits, as `lockd init` wrote".into(),
+            )
+        })?;
+    if public_keys.is_empty() {
+        return Err(invalid(
+            "ticket_keys",
+            "at least one key is needed to verify tickets".into(),
+        ));
+    }
+    let verifier = Verifier::new(cell, public_keys);
+    let verifier = verifier.map_err(|error| invalid("ticket_keys", error.to_string()))?;
+    Ok((verifier, keys.prefix))
+}
+
+fn from_hex(text: &str) -> Option<[u8; 32]> {
+    if text.len() != 64 || !text.bytes().all(|b| b.is_ascii_hexdigit()) {
+        return None;
+    }
+    let mut key = [0; 32];
+    for (byte, digits) in key.iter_mut().zip(text.as_bytes().chunks_exact(2)) {
+        *byte = u8::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()?;
+    }
+    Some(key)
+}
+
+#[cfg(test)]
+mod tests {
+    use lockd_protocol::ticket::Signer;
+    use lockd_protocol::types::{LockName, Mode, SessionId, Token};
+
+    use super::*;
+
+    const CELL: CellId = CellId([3; 16]);
+
+    fn signer() -> Signer {
+        Signer::from_seed(CELL, &[1; 32]).unwrap()
+    }
+
+    fn ticket(lock: &str, token: u64) -> String {
+        let lock = LockName::new(lock).unwrap();
+        signer()
+            .sign(&lock, Token(token), Mode::Exclusive, SessionId(1))
+            .to_string()
+    }
+
+    #[test]
+    fn only_genuine_tickets_are_remembered_and_only_so_many() {
+        let keys = Keys::new(
+            Verifier::new(CELL, vec![signer().public_key()])
+                .unwrap()
+                .into(),
+        );
+        let text = ticket("a", 1);
+        let set = keys.read(&text).unwrap();
+        assert_eq!(keys.read(&text).unwrap(), set);
+        assert!(keys.read(&text[..text.len() - 4]).is_err());
+        assert_eq!(
+            keys.read(&(text + &" ".repeat(VERIFIED_TEXT_BYTES_MAX)))
+                .unwrap(),
+            set
+        );
+        assert_eq!(keys.verified.len(), 1);
+        for other in 1..VERIFIED_SETS_MAX {
+            keys.verified.insert(other.to_string().into(), set.clone());
+        }
+        assert_ne!(keys.read(&ticket("a", 2)).unwrap(), set);
+        assert_eq!(keys.verified.len(), 1);
+    }
+
+    #[test]
+    fn a_client_configuration_yields_its_verifier_or_names_the_field() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("client.toml");
+        let key: String = signer()
+            .public_key()
+            .iter()
+            .map(|b| format!("{b:02x}"))
+            .collect();
+        std::fs::write(
+            &file,
+            format!("cell = \"{CELL}\"\nnodes = []\nticket_keys = [\"{key}\"]"),
+        )
+        .unwrap();
+        assert!(tickets::read(&verifiers(&file).unwrap(), &ticket("a", 1)).is_ok());
+        for (text, field) in [
+            (format!("cell = \"x\"\nticket_keys = [\"{key}\"]"), "cell"),
+            (
+                format!("cell = \"{CELL}\"\nticket_keys = [\"zz\"]"),
+                "ticket_keys",
+            ),
+            (
+                format!("cell = \"{CELL}\"\nticket_keys = []"),
+                "ticket_keys",
+            ),
+        ] {
+            std::fs::write(&file, text).unwrap();
+            let error = verifiers(&file).unwrap_err().to_string();
+            assert!(error.contains(field), "{error}");
+        }
+    }
+
+    #[test]
+    fn each_lock_needs_a_ticket_of_its_own_cell() {
+        let dir = tempfile::tempdir().unwrap();
+        let billing = Signer::from_seed(CellId([4; 16]), &[2; 32]).unwrap();
+        let write = |name: &str, cell: CellId, signer: &Signer, tables: &str| {
+            let key = signer.public_key();
+            let key: String = key.iter().map(|byte| format!("{byte:02x}")).collect();
+            let text = format!("cell = \"{cell}\"\nticket_keys = [\"{key}\"]\n{tables}");
+            let file = dir.path().join(name);
+            std::fs::write(&file, text).unwrap();
+            file
+        };
+        let table = "[[prefix]]\nnames = \"billing/\"\nclient_config = \"billing.toml\"\n";
+        let file = write("client.toml", CELL, &signer(), table);
+        write("billing.toml", CellId([4; 16]), &billing, "");
+        let both = verifiers(&file).unwrap();
+        assert!(tickets::read(&both, &ticket("orders/1", 1)).is_ok());
+        let refused = tickets::read(&both, &ticket("billing/1", 1)).unwrap_err();
+        assert_eq!(refused.code(), "FN003");
+        let lock = LockName::new("billing/1").unwrap();
+        let own = billing.sign(&lock, Token(1), Mode::Exclusive, SessionId(1));
+        assert!(tickets::read(&both, own.as_str()).is_ok());
+
+        for (name, tables) in [
+            ("client.toml", table.replace("billing/", "")),
+            ("client.toml", table.repeat(2)),
+            ("billing.toml", table.to_owned()),
+        ] {
+            write("client.toml", CELL, &signer(), table);
+            write(name, CELL, &signer(), &tables);
+            let error = verifiers(&file).unwrap_err().to_string();
+            assert!(error.contains(name) && error.contains("prefix"), "{error}");
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! Locks in ZooKeeper, as Curator's `InterProcessMutex` and kazoo's `Lock` take them: each client
+//! has a node under that of the lock, and the one with the lowest number holds it. The transaction
+//! that created the node (`czxid`) is the token: it rises from holder to holder, also where the
+//! lock's own node was deleted in between and the numbers begin again.
+//!
+//! Nothing is signed here, so ZooKeeper is asked about each ticket that is shown. Beyond that, the
+//! fence makes the same queries as to a lockd cell.
+
+mod connection;
+#[cfg(any(test, feature = "fuzz"))]
+pub(crate) mod fuzz;
+mod hold;
+mod message;
+mod queue;
+mod session;
+mod ticket;
+
+use std::sync::Arc;
+
+use lockd_protocol::types::{LockName, Token};
+
+use self::message::{Children, Garbled, Reply, Request};
+use self::session::{Ensemble, Session, barrier};
+use self::ticket::Ticket;
+use super::{Answer, Cell, CellError, Hold, Witness};
+use crate::config::ZookeeperConfig;
+use crate::fence::refusal::Refusal;
+use crate::fence::set::Shown;
+use crate::limits::ZOOKEEPER_SESSION_TIMEOUT;
+use crate::net::tls::TlsError;
+
+/// An ensemble of ZooKeeper. Clones share one session.
+#[derive(Clone)]
+pub struct ZookeeperCell(Arc<Shared>);
+
+struct Shared {
+    session: Session,
+    /// The node that the clients' paths begin at, or nothing.
+    root: String,
+}
+
+impl From<Garbled> for CellError {
+    fn from(garbled: Garbled) -> CellError {
+        CellError(format!("ZooKeeper: {garbled}"))
+    }
+}
+
+impl ZookeeperCell {
+    /// An ensemble that is not yet connected to. Needs the runtime it will be asked on.
+    ///
+    /// # Errors
+    /// [`TlsError`] names the file that cannot be used.
+    pub fn new(config: &ZookeeperConfig) -> Result<ZookeeperCell, TlsError> {
+        let ensemble = Arc::new(Ensemble::new(&config.servers)?);
+        Ok(ZookeeperCell(Arc::new(Shared {
+            session: Session::new(ensemble, ZOOKEEPER_SESSION_TIMEOUT, true),
+            root: config.root.clone(),
+        })))
+    }
+
+    fn path(&self, lock: &LockName) -> String {
+        format!("{}/{lock}", self.0.root)
+    }
+
+    /// Verifies a ticket. `sync` has the server catch up with the leader, which does not
+    /// ask a quorum whether it still leads: for some seconds, a server that was cut off together
+    /// with a former leader can still name the holder from before. The fence refuses that one as
+    /// soon as the next holder was admitted, and where it may have forgotten that, it asks
+    /// [`Cell::grants`]. So a ticket costs ZooKeeper no write.
+    async fn judge(&self, ticket: Ticket<'_>) -> Result<Result<Shown, Refusal>, CellError> {
+        let lock = self.path(&ticket.shown.lock);
+        let node = format!("{}{}", self.0.root, ticket.path);
+        // In this order: see `Children::are_led_by`.
+        let questions = [
+            Request::sync(&lock),
+            Request::children(&lock),
+            Request::exists(&node),
+        ];
+        let replies = self.0.session.ask(&questions).await?;
+        let [_, children, node] = &replies[..] else {
+            return Err(Garbled.into());
+        };
+        Ok(ticket.judge(&children.children()?, node.created()?))
+    }
+}
+
+/// The nodes that wait for the lock at this path, after another request, and the `zxid` of that
+/// one's reply.
+async fn queue(
+    session: &Session,
+    before: Request,
+    lock: &str,
+) -> Result<(Children, Token), CellError> {
+    let replies = session.ask(&[before, Request::children(lock)]).await?;
+    match &replies[..] {
+        [before, children] => Ok((children.children()?, before.zxid)),
+        _ => Err(Garbled.into()),
+    }
+}
+
+impl Witness for ZookeeperCell {
+    fn name(&self) -> &'static str {
+        "ZooKeeper"
+    }
+
+    fn confirm<'a>(&'a self, ticket: &'a str) -> Answer<'a, Shown, Refusal> {
+        Box::pin(async move {
+            let ticket = Ticket::parse(ticket).map_err(Refusal::BadTicket)?;
+            let judged = self.judge(ticket).await;
+            judged.unwrap_or_else(|error| Err(Refusal::Unavailable(error.to_string())))
+        })
+    }
+}
+
+impl Cell for ZookeeperCell {
+    fn grants<'a>(&'a self, lock: &'a LockName, token: Token) -> Answer<'a, bool> {
+        Box::pin(async move {
+            let (session, lock) = (&self.0.session, self.path(lock));
+            let (queue, _) = queue(session, barrier(), &lock).await?;
+            let Some(first) = queue.first() else {
+                return Ok(false);
+            };
+            let replies = session
+                .ask(&[Request::exists(&format!("{lock}/{first}"))])
+                .await?;
+            let created = replies.first().map(Reply::created).transpose()?.flatten();
+            Ok(created == Some(token) && queue.are_led_by(first, token))
+        })
+    }
+
+    /// The next `zxid`: the node of every lock that was ever granted has a lower one.
+    fn draw(&self) -> Answer<'_, Token> {
+        Box::pin(async move {
+            let replies = self.0.session.ask(&[barrier()]).await?;
+            let newest = replies.first().ok_or(Garbled)?.zxid;
+            Ok(Token(newest.0 + 1))
+        })
+    }
+
+    fn hold<'a>(&'a self, lock: &'a LockName) -> Answer<'a, Box<dyn Hold>> {
+        let ensemble = Arc::clone(self.0.session.ensemble());
+        Box::pin(hold::hold(ensemble, self.path(lock)))
+    }
+}

@@ -1,0 +1,256 @@
+//! A ZooKeeper session, which moves to another server of the ensemble if it loses its own. Knows
+//! nothing of locks.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use lockd_protocol::types::Token;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use super::connection::{Connection, Fault};
+use super::message::{Refused, Reply, Request, SessionKey};
+use crate::config::{LockLogin, LockServers};
+use crate::limits::LOCK_MEMBER_TIMEOUT;
+use crate::lock_service::CellError;
+use crate::lock_service::member::{self, Member};
+use crate::net::tls::TlsError;
+
+/// A node that is never there. To delete it changes nothing, and yet ZooKeeper has a quorum agree
+/// on that failure as on any other transaction. Its parent is missing too, so no ACL matters.
+const NO_NODE: &str = "/lockd/gateway/none/none";
+
+/// The upper half of a `zxid` counts the leaders.
+const EPOCH_SHIFT: u32 = 32;
+
+/// The servers, and what is known of them.
+pub(super) struct Ensemble {
+    members: Vec<Member>,
+    /// Which server the next connection is tried with first.
+    next: AtomicUsize,
+    login: Option<LockLogin>,
+    /// The highest `zxid` that was ever seen.
+    newest: AtomicU64,
+}
+
+/// A session, which is begun with the first question.
+pub(super) struct Session {
+    ensemble: Arc<Ensemble>,
+    timeout: Duration,
+    /// Whether another one may take its place when it has expired.
+    is_replaceable: bool,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    connection: Option<Connection>,
+    key: Option<SessionKey>,
+    /// How long the servers keep the session without a word.
+    lasts: Duration,
+    /// The one that the connection has logged in with.
+    password: Option<String>,
+    /// When the last attempt to connect failed, and why.
+    failed: Option<(Instant, CellError)>,
+}
+
+/// A server does not serve the session.
+enum NoSession {
+    Here(Fault),
+    /// No other one will.
+    Nowhere(CellError),
+}
+
+impl<F: Into<Fault>> From<F> for NoSession {
+    fn from(fault: F) -> NoSession {
+        NoSession::Here(fault.into())
+    }
+}
+
+impl Ensemble {
+    /// None of its servers is connected to yet.
+    pub(super) fn new(config: &LockServers) -> Result<Ensemble, TlsError> {
+        Ok(Ensemble {
+            members: member::all(config)?,
+            next: AtomicUsize::new(0),
+            login: config.login.clone(),
+            newest: AtomicU64::new(0),
+        })
+    }
+
+    pub(super) fn has_login(&self) -> bool {
+        self.login.is_some()
+    }
+
+    /// An ensemble that was rolled back is not trusted: it may reuse transaction numbers.
+    fn check(&self, before: u64, now: Token) -> Result<(), CellError> {
+        if now.0 >= before {
+            return Ok(());
+        }
+        let epoch = before >> EPOCH_SHIFT;
+        Err(CellError(format!(
+            "ZooKeeper was at zxid {before:#x} and is at {now:#x} now: raise its epoch above \
+             {epoch}, see docs/gateway/zookeeper.md",
+            now = now.0
+        )))
+    }
+}
+
+/// A request whose reply has a `zxid` that is at least as high as that of every transaction which
+/// was committed before the question. Reads pipelined after it are at least as recent.
+pub(super) fn barrier() -> Request {
+    Request::delete(NO_NODE)
+}
+
+impl Session {
+    pub(super) fn new(ensemble: Arc<Ensemble>, timeout: Duration, is_replaceable: bool) -> Session {
+        Session {
+            ensemble,
+            timeout,
+            is_replaceable,
+            state: Mutex::default(),
+        }
+    }
+
+    pub(super) fn ensemble(&self) -> &Arc<Ensemble> {
+        &self.ensemble
+    }
+
+    /// One reply to each request. They may have been carried out more than once: a server that did
+    /// not answer may have heard them.
+    pub(super) async fn ask(&self, requests: &[Request]) -> Result<Vec<Reply>, CellError> {
+        let mut is_second = false;
+        loop {
+            let connection = self.connection().await?;
+            let answer = connection.ask(requests.to_vec());
+            let answer = tokio::time::timeout(LOCK_MEMBER_TIMEOUT, answer).await;
+            let fault = match answer.unwrap_or(Err(Fault::Silent(LOCK_MEMBER_TIMEOUT))) {
+                Ok(replies) if is_second || !self.has_old_password(&replies).await => {
+                    for reply in &replies {
+                        self.ensemble
+                            .newest
+                            .fetch_max(reply.zxid.0, Ordering::SeqCst);
+                    }
+                    return accepted(&replies).map(|()| replies);
+                }
+                Ok(_) => Fault::Lost,
+                Err(fault) => fault,
+            };
+            let mut state = self.state.lock().await;
+            state.connection.take_if(|other| other.is_same(&connection));
+            if is_second {
+                return Err(CellError(format!("no answer of ZooKeeper: {fault}")));
+            }
+            is_second = true;
+        }
+    }
+
+    /// How long the servers keep the session after they have heard of it.
+    pub(super) async fn lasts(&self) -> Duration {
+        self.state.lock().await.lasts
+    }
+
+    /// ZooKeeper takes any password, and then permits nothing. So a refusal may mean that it was
+    /// changed since the login.
+    async fn has_old_password(&self, replies: &[Reply]) -> bool {
+        let is_refused = |reply: &Reply| reply.error == Some(Refused::NoPermission);
+        let Some(login) = &self.ensemble.login else {
+            return false;
+        };
+        replies.iter().any(is_refused)
+            && self.state.lock().await.password != Some(login.current_password())
+    }
+
+    /// The connection that there is, or a new one to the first server that serves the session.
+    async fn connection(&self) -> Result<Connection, CellError> {
+        let asked = Instant::now();
+        let mut state = self.state.lock().await;
+        if let Some(connection) = &state.connection {
+            return Ok(connection.clone());
+        }
+        // All callers that waited for the same attempt get its error.
+        if let Some((failed, error)) = &state.failed
+            && *failed >= asked
+        {
+            return Err(error.clone());
+        }
+        let connected = self.connect(&mut state).await;
+        state.failed = connected
+            .as_ref()
+            .err()
+            .map(|e| (Instant::now(), e.clone()));
+        state.connection = connected.as_ref().ok().cloned();
+        connected
+    }
+
+    async fn connect(&self, state: &mut State) -> Result<Connection, CellError> {
+        let members = &self.ensemble.members;
+        let first = self.ensemble.next.load(Ordering::Relaxed);
+        let mut reasons = Vec::new();
+        let all = members.iter().enumerate().cycle().skip(first);
+        for (index, member) in all.take(members.len()) {
+            let opened = tokio::time::timeout(LOCK_MEMBER_TIMEOUT, self.open(member, state)).await;
+            match opened.unwrap_or(Err(Fault::Silent(LOCK_MEMBER_TIMEOUT).into())) {
+                Ok(connection) => {
+                    // When it is lost, another server is more likely to be there.
+                    let next = (index + 1) % members.len();
+                    self.ensemble.next.store(next, Ordering::Relaxed);
+                    return Ok(connection);
+                }
+                Err(NoSession::Here(fault)) => reasons.push(format!("{member}: {fault}")),
+                Err(NoSession::Nowhere(error)) => return Err(error),
+            }
+        }
+        let reasons = reasons.join("; ");
+        Err(CellError(format!(
+            "no server of ZooKeeper answers: {reasons}"
+        )))
+    }
+
+    /// Opens the session at a server, or resumes it.
+    async fn open(&self, member: &Member, state: &mut State) -> Result<Connection, NoSession> {
+        let before = self.ensemble.newest.load(Ordering::SeqCst);
+        let connection = loop {
+            let stream = member.dial().await.map_err(Fault::from)?;
+            let (connection, opened) =
+                Connection::open(stream, state.key.as_ref(), self.timeout).await?;
+            match (opened.session, state.key.take()) {
+                (Some(key), _) => {
+                    state.key = Some(key);
+                    state.lasts = opened.timeout;
+                    break connection;
+                }
+                (None, Some(_)) if self.is_replaceable => {}
+                (None, _) => {
+                    let reason = "the gateway's session in ZooKeeper has expired";
+                    return Err(NoSession::Nowhere(CellError(reason.into())));
+                }
+            }
+        };
+        if let Some(login) = &self.ensemble.login {
+            let password = login.current_password();
+            let login = vec![Request::login(&login.user, &password)];
+            accepted(&connection.ask(login).await?).map_err(NoSession::Nowhere)?;
+            state.password = Some(password);
+        }
+        let replies = connection.ask(vec![barrier()]).await?;
+        accepted(&replies).map_err(NoSession::Nowhere)?;
+        let now = replies.first().map_or(Token(0), |reply| reply.zxid);
+        self.ensemble
+            .check(before, now)
+            .map_err(NoSession::Nowhere)?;
+        Ok(connection)
+    }
+}
+
+/// Whether each request was answered. That a node is missing, or there already, is an answer.
+fn accepted(replies: &[Reply]) -> Result<(), CellError> {
+    for reply in replies {
+        match reply.error {
+            None | Some(Refused::NoNode | Refused::NodeExists) => {}
+            Some(refused) => return Err(CellError(format!("ZooKeeper refuses: {refused}"))),
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,137 @@
+//! `zookeeper:<path>:<czxid>`: what the holder of a lock in ZooKeeper shows in place of a signed
+//! ticket. It proves nothing until ZooKeeper confirms the node.
+
+use lockd_protocol::types::Token;
+
+use super::message::Children;
+use super::queue;
+use crate::fence::refusal::{BadTicket, Refusal};
+use crate::fence::set::Shown;
+use crate::lock_service::ticket;
+
+/// Starts a ticket of ZooKeeper.
+const PREFIX: &str = "zookeeper:";
+
+/// A ticket as it was shown.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Ticket<'a> {
+    /// The path of a node under the lock's, as its client sees it.
+    pub(super) path: &'a str,
+    /// The node's own name.
+    name: &'a str,
+    /// The lock, and the transaction that is said to have created the node.
+    pub(super) shown: Shown,
+}
+
+impl Ticket<'_> {
+    pub(super) fn parse(text: &str) -> Result<Ticket<'_>, BadTicket> {
+        let parsed = ticket::parse(text, PREFIX, |parent| parent.strip_prefix('/'));
+        let (path, shown) = parsed.ok_or(BadTicket::NotOfZookeeper)?;
+        match path.rsplit_once('/') {
+            Some((_, name)) if queue::is_exclusive(name) => Ok(Ticket { path, name, shown }),
+            _ => Err(BadTicket::NotOfZookeeper),
+        }
+    }
+
+    /// Verifies the ticket against the lock's queue, and against the node's `czxid` if the node
+    /// exists.
+    pub(super) fn judge(self, queue: &Children, created: Option<Token>) -> Result<Shown, Refusal> {
+        let Shown { lock, token } = self.shown;
+        match created {
+            // Its session has ended, or its client has given the lock back.
+            None => Err(Refusal::Stale {
+                lock,
+                shown: token,
+                needed: None,
+            }),
+            // No other node ever has this name: Curator and kazoo have a random part in it.
+            Some(created) if created != token => Err(Refusal::BadTicket(BadTicket::OtherCzxid {
+                shown: token,
+                created,
+            })),
+            Some(created) if queue.are_led_by(self.name, created) => Ok(Shown { lock, token }),
+            Some(_) => Err(Refusal::BadTicket(BadTicket::NodeWaits(lock))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_ticket_is_the_path_of_a_node_under_that_of_a_lock_and_its_czxid() {
+        for (text, lock, token) in [
+            (
+                "zookeeper:/orders/42/_c_6a-lock-0000000012:17",
+                "orders/42",
+                17,
+            ),
+            (
+                "zookeeper:/a:b/f__lock__0000000000:9223372036854775807",
+                "a:b",
+                i64::MAX as u64,
+            ),
+        ] {
+            let ticket = Ticket::parse(text).unwrap();
+            assert_eq!(ticket.shown.lock.as_str(), lock);
+            assert_eq!(ticket.shown.token, Token(token));
+            assert_eq!(format!("zookeeper:{}:{token}", ticket.path), text);
+        }
+        let long = format!("zookeeper:/{}/lock-0000000012:1", "x".repeat(257));
+        for text in [
+            "",
+            "lk1.x",
+            "etcd:orders/42/1f:17",
+            "zookeeper:orders/42/lock-0000000012:17",
+            "zookeeper:/lock-0000000012:17",
+            "zookeeper:/orders/42/lock-0000000012",
+            "zookeeper:/orders/42/lock-0000000012:0",
+            "zookeeper:/orders/42/lock-0000000012:0x11",
+            "zookeeper:/orders/42/lock-0000000012:9223372036854775808",
+            "zookeeper:/orders/42/_c_6a-__READ__0000000012:17",
+            "zookeeper:/orders/42:17",
+            &long,
+        ] {
+            assert_eq!(
+                Ticket::parse(text),
+                Err(BadTicket::NotOfZookeeper),
+                "{text}"
+            );
+        }
+    }
+
+    #[test]
+    fn only_the_first_node_with_the_czxid_that_is_shown_holds_the_lock() {
+        let queue = Children {
+            names: vec!["a-lock-0000000001".into(), "b-lock-0000000002".into()],
+            changed: Token(18),
+        };
+        let judge = |ticket: &str, created: Option<u64>| {
+            let ticket = format!("zookeeper:/orders/42/{ticket}");
+            Ticket::parse(&ticket)
+                .unwrap()
+                .judge(&queue, created.map(Token))
+        };
+        assert!(judge("a-lock-0000000001:17", Some(17)).is_ok());
+        for (ticket, created, code, words) in [
+            (
+                "a-lock-0000000001:17",
+                None,
+                "FN001",
+                "does not grant any more",
+            ),
+            (
+                "a-lock-0000000001:16",
+                Some(17),
+                "FN003",
+                "czxid of the node is 17",
+            ),
+            ("b-lock-0000000002:18", Some(18), "FN003", "not held yet"),
+        ] {
+            let refusal = judge(ticket, created).unwrap_err();
+            assert_eq!(refusal.code(), code);
+            assert!(refusal.to_string().contains(words), "{refusal}");
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! Finds the primary among the servers of a configuration, and follows it through failovers.
+//!
+//! Each kind of server supplies its hosts and a probe ([`Topology`]). `survey` probes every address
+//! of every host, `choice` decides from the answers, and the process builds a gateway for that one
+//! address. [`Primary`] tells sessions and monitoring whether there is a primary now.
+//!
+//! The choice affects availability only. For safety each session asks on its own connection which
+//! server it has reached, and is admitted only over a connection to the same one.
+
+mod choice;
+mod primary;
+mod survey;
+
+use std::pin::Pin;
+use std::sync::Arc;
+
+pub(crate) use self::choice::{Choice, Found};
+pub(crate) use self::primary::Primary;
+pub(crate) use self::survey::{Survey, addresses};
+use crate::config::{Endpoint, Upstream};
+use crate::net::upstream::CallError;
+
+/// A call to a server.
+pub(crate) type Call<'a, T> = Pin<Box<dyn Future<Output = Result<T, CallError>> + Send + 'a>>;
+
+/// The section of a configuration whose servers can fail over.
+pub(crate) trait Topology: Send + Sync {
+    /// Returns the hosts that may be the primary. Called before each round of probes.
+    fn hosts(&self) -> Call<'_, Vec<Endpoint>>;
+
+    /// Returns the same configuration with this one server.
+    fn at(&self, endpoint: &Endpoint) -> Upstream;
+
+    /// Logs in for probes. The connection is kept between rounds.
+    fn connect<'a>(&'a self, endpoint: &'a Endpoint) -> Call<'a, Box<dyn Prober>>;
+}
+
+/// A connection that asks one server for its role.
+pub(crate) trait Prober: Send {
+    fn probe(&mut self) -> Call<'_, Probe>;
+}
+
+/// A server's answer to a probe.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Probe {
+    /// Differs between servers, and between two starts of one server.
+    pub(crate) incarnation: String,
+    pub(crate) role: Role,
+}
+
+/// Whether a server takes writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Role {
+    Primary,
+    /// Not a standby, but configured to refuse writes. Used only if it is the only server.
+    ReadOnly,
+    Standby,
+}
+
+/// Returns the topology of a configuration, if the gateway follows that kind of server.
+pub(crate) fn of(upstream: &Upstream) -> Option<Arc<dyn Topology>> {
+    match upstream {
+        Upstream::Postgres(postgres) => Some(Arc::new(postgres.clone())),
+
+        Upstream::Mysql(mysql) => Some(Arc::new(mysql.clone())),
+
+        Upstream::Redis(redis) => Some(Arc::new(redis.clone())),
+
+        Upstream::Store(_) | Upstream::Http(_) => None,
+    }
+}
+
+/// Returns the configuration with its current primary as the only server.
+pub(crate) async fn locate(upstream: &Upstream) -> Result<Upstream, CallError> {
+    match of(upstream) {
+        Some(topology) => Ok(topology.at(&find(&topology).await?)),
+        None => Ok(upstream.clone()),
+    }
+}
+
+/// Returns the address of the current primary. A single host is returned even if it is no primary,
+/// so that the caller's own connection reports the reason.
+pub(crate) async fn find(topology: &Arc<dyn Topology>) -> Result<Endpoint, CallError> {
+    let hosts = topology.hosts().await?;
+    let only = hosts.first().filter(|_| hosts.len() == 1);
+    if let Some(host) = only
+        && addresses(host).await.is_none_or(|all| all.len() == 1)
+    {
+        return Ok(host.clone());
+    }
+    match (Survey::new(Arc::clone(topology)).first().await, only) {
+        (Choice::Primary(found), _) => Ok(found.endpoint),
+        (Choice::Standbys(_) | Choice::Unreachable(_), Some(host)) => Ok(host.clone()),
+        (Choice::Standbys(reason) | Choice::Unreachable(reason) | Choice::Several(reason), _) => {
+            Err(CallError::Unsupported(reason))
+        }
+    }
+}

@@ -1,0 +1,246 @@
+//! Resolves the hosts of a topology and probes all their addresses, round after round.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use tokio::net::lookup_host;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use super::choice::{Choice, Report, choose};
+use super::{Primary, Probe, Prober, Topology};
+use crate::config::Endpoint;
+use crate::limits::{
+    ADDRESSES_PER_HOST_MAX, HOSTS_MAX, SURVEY_PATIENCE, SURVEY_PAUSE, SURVEY_PAUSE_MIN,
+    SURVEY_TIMEOUT,
+};
+use crate::net::upstream::CallError;
+
+/// The state of probing between rounds.
+pub(crate) struct Survey {
+    topology: Arc<dyn Topology>,
+    /// Number of hosts that the candidates were resolved from.
+    hosts: usize,
+    candidates: Vec<Candidate>,
+    probes: JoinSet<Probed>,
+    last: Option<Choice>,
+}
+
+struct Candidate {
+    endpoint: Endpoint,
+    link: Option<Link>,
+    report: Report,
+    is_in_flight: bool,
+    /// Its probes run into timeouts, so rounds do not wait for it.
+    is_silent: bool,
+}
+
+/// The result of one probe's task.
+struct Probed {
+    endpoint: Endpoint,
+    result: Result<(Link, Probe), CallError>,
+}
+
+struct Link {
+    prober: Box<dyn Prober>,
+    opened: Instant,
+}
+
+impl Survey {
+    pub(crate) fn new(topology: Arc<dyn Topology>) -> Survey {
+        Survey {
+            topology,
+            hosts: 0,
+            candidates: Vec::new(),
+            probes: JoinSet::new(),
+            last: None,
+        }
+    }
+
+    /// Runs the first round, which waits for every address to answer or time out.
+    pub(crate) async fn first(&mut self) -> Choice {
+        self.round(false).await
+    }
+
+    /// Runs rounds until the future is dropped, and publishes each new choice.
+    pub(crate) async fn follow(mut self, choices: watch::Sender<Choice>, primary: Arc<Primary>) {
+        loop {
+            sleep(SURVEY_PAUSE_MIN).await;
+            let pause = match self.last {
+                Some(Choice::Primary(_)) => SURVEY_PAUSE - SURVEY_PAUSE_MIN,
+                _ => std::time::Duration::ZERO,
+            };
+            let is_suspected = timeout(pause, primary.suspected()).await.is_ok();
+            let choice = self.round(is_suspected).await;
+            if *choices.borrow() != choice {
+                choices.send_replace(choice);
+            }
+        }
+    }
+
+    async fn round(&mut self, is_suspected: bool) -> Choice {
+        let patience = match self.last {
+            None => 2 * SURVEY_TIMEOUT,
+            Some(_) => SURVEY_PATIENCE,
+        };
+        let listed = timeout(patience, self.list()).await;
+        // While the name service is down, the addresses from before are probed.
+        if let Err(error) = listed.unwrap_or(Err(CallError::Timeout))
+            && self.candidates.is_empty()
+        {
+            return Choice::Unreachable(format!("the servers cannot be listed: {error}"));
+        }
+        self.start_probes(is_suspected);
+        self.collect(Instant::now() + patience).await;
+        let candidates = self.candidates.iter();
+        let reports: Vec<_> = candidates.map(|it| (&it.endpoint, &it.report)).collect();
+        let choice = choose(self.last.as_ref(), self.hosts, &reports);
+        self.last.insert(choice).clone()
+    }
+
+    /// Replaces the candidates by the current addresses of the hosts.
+    async fn list(&mut self) -> Result<(), CallError> {
+        let hosts = self.topology.hosts().await?;
+        let mut endpoints = Vec::new();
+        for host in hosts.iter().take(HOSTS_MAX) {
+            let resolved = addresses(host).await;
+            let known = self.candidates.iter().map(|it| &it.endpoint);
+            let known = known.filter(|it| it.host == host.host && it.port == host.port);
+            let known: Vec<_> = known.cloned().collect();
+            let all = match resolved {
+                Some(all) => all,
+                // The probe reports why the name cannot be resolved.
+                None if known.is_empty() => vec![host.clone()],
+                None => known,
+            };
+            for endpoint in all {
+                if !endpoints.contains(&endpoint) {
+                    endpoints.push(endpoint);
+                }
+            }
+        }
+        let mut before = std::mem::take(&mut self.candidates);
+        let candidate = |endpoint| match before.iter().position(|it| it.endpoint == endpoint) {
+            Some(at) => before.swap_remove(at),
+            None => Candidate::new(endpoint),
+        };
+        self.candidates = endpoints.into_iter().map(candidate).collect();
+        self.hosts = hosts.len();
+        Ok(())
+    }
+
+    fn start_probes(&mut self, is_suspected: bool) {
+        let has_primary = self.candidates.iter().any(|it| it.report.is_primary());
+        // A load balancer leads only new connections to a new primary.
+        let is_kept =
+            |link: &Link| !is_suspected && (has_primary || link.opened.elapsed() < SURVEY_PAUSE);
+        for candidate in self.candidates.iter_mut().filter(|it| !it.is_in_flight) {
+            candidate.is_in_flight = true;
+            let (topology, endpoint) = (Arc::clone(&self.topology), candidate.endpoint.clone());
+            let link = candidate.link.take().filter(is_kept);
+            self.probes.spawn(async move {
+                let probed = timeout(SURVEY_TIMEOUT, probe(topology.as_ref(), &endpoint, link));
+                let result = probed.await.unwrap_or(Err(CallError::Timeout));
+                Probed { endpoint, result }
+            });
+        }
+    }
+
+    /// Takes the results of probes until all are in, or until the deadline.
+    async fn collect(&mut self, deadline: Instant) {
+        loop {
+            let is_awaited = |it: &Candidate| it.is_in_flight && !it.is_silent;
+            let waits = self.candidates.iter().any(is_awaited);
+            let done = match waits {
+                true => timeout_at(deadline, self.probes.join_next())
+                    .await
+                    .ok()
+                    .flatten(),
+                false => self.probes.try_join_next(),
+            };
+            let Some(Ok(Probed { endpoint, result })) = done else {
+                break;
+            };
+            if let Some(candidate) = self
+                .candidates
+                .iter_mut()
+                .find(|it| it.endpoint == endpoint)
+            {
+                candidate.record(result);
+            }
+        }
+        for candidate in &mut self.candidates {
+            if candidate.is_in_flight && !candidate.is_silent {
+                let was_primary = candidate.report.is_primary();
+                candidate.report = Report::Late { was_primary };
+                candidate.is_silent = true;
+            }
+        }
+    }
+}
+
+impl Candidate {
+    fn new(endpoint: Endpoint) -> Candidate {
+        Candidate {
+            endpoint,
+            link: None,
+            report: Report::Late { was_primary: false },
+            is_in_flight: false,
+            is_silent: false,
+        }
+    }
+
+    fn record(&mut self, probed: Result<(Link, Probe), CallError>) {
+        self.is_in_flight = false;
+        self.is_silent = probed.as_ref().is_err_and(CallError::is_timeout);
+        self.report = match probed {
+            Ok((link, probe)) => {
+                self.link = Some(link);
+                Report::Answered(probe)
+            }
+            Err(CallError::Timeout) => Report::Unreachable("it does not answer".into()),
+            Err(
+                error @ (CallError::Server(_)
+                | CallError::NotInstalled { .. }
+                | CallError::Unsupported(_)
+                | CallError::Tls(_)),
+            ) => Report::Refused(error.to_string()),
+            Err(error) => Report::Unreachable(error.to_string()),
+        };
+    }
+}
+
+/// Probes over the kept connection, or over a new one if that has broken.
+async fn probe(
+    topology: &dyn Topology,
+    endpoint: &Endpoint,
+    kept: Option<Link>,
+) -> Result<(Link, Probe), CallError> {
+    if let Some(mut link) = kept
+        && let Ok(probe) = link.prober.probe().await
+    {
+        return Ok((link, probe));
+    }
+    let mut prober = topology.connect(endpoint).await?;
+    let probe = prober.probe().await?;
+    let opened = Instant::now();
+    Ok((Link { prober, opened }, probe))
+}
+
+/// Returns one endpoint for each address of a host, or `None` if its name cannot be resolved.
+pub(crate) async fn addresses(host: &Endpoint) -> Option<Vec<Endpoint>> {
+    if host.address.is_some() || host.host.starts_with('/') || host.host.parse::<IpAddr>().is_ok() {
+        return Some(vec![host.clone()]);
+    }
+    let resolved = lookup_host((host.host.as_str(), host.port)).await.ok()?;
+    let mut all: Vec<_> = resolved.map(|address| address.ip()).collect();
+    all.sort_unstable();
+    all.dedup();
+    all.truncate(ADDRESSES_PER_HOST_MAX);
+    let at = |address| Endpoint {
+        address: Some(address),
+        ..host.clone()
+    };
+    (!all.is_empty()).then(|| all.into_iter().map(at).collect())
+}

@@ -1,0 +1,209 @@
+//! Code shared by all upstream servers: dialling, and the errors of calls and of installing the
+//! fence.
+
+use std::io;
+use std::net::IpAddr;
+use std::path::Path;
+
+use rustls::pki_types::ServerName;
+use tokio_rustls::TlsConnector;
+
+use crate::config::{TlsFiles, UpstreamTls};
+use crate::fence::refusal::Refusal;
+use crate::limits::{ADMIN_CALL_TIMEOUT, UPSTREAM_CONNECT_TIMEOUT};
+use crate::net::stream::Stream;
+use crate::net::tls::{self, TlsError};
+use crate::net::wire::{Place, Wire};
+
+/// Where a server is and how to talk to it.
+#[derive(Clone)]
+pub(crate) struct Target {
+    /// Its name in messages.
+    server: &'static str,
+    place: Place,
+    tls: Option<(TlsConnector, ServerName<'static>)>,
+}
+
+/// A server that cannot be reached, or not in the way that was configured.
+#[derive(Debug, thiserror::Error)]
+pub enum DialError {
+    #[error("cannot connect to the {server} server at {address}: {source}")]
+    Connect {
+        server: &'static str,
+        address: String,
+        source: io::Error,
+    },
+    /// It does not answer.
+    #[error("the {server} server at {address} did not answer in time")]
+    Timeout {
+        server: &'static str,
+        address: String,
+    },
+    /// It has no TLS, but the configuration wants it.
+    #[error("the PostgreSQL server at {0} does not offer TLS; set postgres.tls = \"disable\"")]
+    NoTls(String),
+}
+
+/// Why a call of the gateway's own was not done, or is not known to have been done.
+#[derive(Debug, thiserror::Error)]
+pub enum CallError {
+    /// The certificates of the configuration cannot be used.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// No connection to the server.
+    #[error(transparent)]
+    Dial(#[from] DialError),
+    /// The fence is not there, or the gateway's user may not use it.
+    #[error("{what} ({reason}); run `gateway install`")]
+    NotInstalled {
+        /// Which of these, in the words of the server's kind.
+        what: &'static str,
+        /// What the server says.
+        reason: String,
+    },
+    /// Not a server that the fence is made for, or not the fence of this gateway.
+    #[error("{0}")]
+    Unsupported(String),
+    /// The server refused the login or the call.
+    #[error("the server says: {0}")]
+    Server(String),
+    /// The connection broke, or what came was no answer.
+    #[error("the connection to the server broke: {0}")]
+    Broken(String),
+    /// A driver that dials by itself has no connection, or it broke.
+    #[error("cannot talk to the server at {address}: {reason}")]
+    Unreachable { address: String, reason: String },
+    /// No answer in time.
+    #[error("the server did not answer within {} s", ADMIN_CALL_TIMEOUT.as_secs())]
+    Timeout,
+}
+
+/// A fence that was not installed or removed. It may be tried again.
+#[derive(Debug, thiserror::Error)]
+pub enum InstallError {
+    /// The server cannot be reached, or refused.
+    #[error(transparent)]
+    Call(#[from] CallError),
+    /// Something is missing there: a table, or a right or another administrator.
+    #[error("{0}")]
+    Missing(String),
+    /// The administrator's URL cannot be used.
+    #[error("--admin: {0}")]
+    Url(String),
+    /// The gateway's own user cannot remove itself.
+    #[error("name an administrator in --admin, as redis://user:password@host")]
+    NoAdministrator,
+}
+
+impl CallError {
+    /// Returns whether the server has left the call or the connection attempt unanswered.
+    pub(crate) fn is_timeout(&self) -> bool {
+        matches!(
+            self,
+            CallError::Timeout | CallError::Dial(DialError::Timeout { .. })
+        )
+    }
+}
+
+/// A fence that cannot be asked admits nothing.
+impl From<CallError> for Refusal {
+    fn from(error: CallError) -> Refusal {
+        Refusal::Unavailable(error.to_string())
+    }
+}
+
+impl From<TlsError> for InstallError {
+    fn from(error: TlsError) -> InstallError {
+        InstallError::Call(error.into())
+    }
+}
+
+impl Target {
+    /// A server of this kind. `ca` is for [`UpstreamTls::VerifyFull`].
+    pub(crate) fn new(
+        server: &'static str,
+        place: Place,
+        host: &str,
+        tls: UpstreamTls,
+        ca: Option<&Path>,
+    ) -> Result<Target, TlsError> {
+        Ok(Target {
+            server,
+            place,
+            tls: tls::outgoing(tls, host, ca)?,
+        })
+    }
+
+    /// Dials this address instead of resolving the host. TLS still verifies the host's name.
+    pub(crate) fn at(mut self, address: Option<IpAddr>) -> Target {
+        if let (Place::Tcp(host, _), Some(address)) = (&mut self.place, address) {
+            *host = address.to_string();
+        }
+        self
+    }
+
+    /// Presents this client certificate to the server. Only for the gateway's own logins: on a
+    /// client's session it would authenticate the client as the gateway.
+    pub(crate) fn with_identity(mut self, files: Option<&TlsFiles>) -> Result<Target, TlsError> {
+        if let (Some((connector, _)), Some(files)) = (&mut self.tls, files) {
+            *connector = tls::with_identity(connector, files)?;
+        }
+        Ok(self)
+    }
+
+    /// Where it is, for messages.
+    pub(crate) fn address(&self) -> String {
+        self.place.to_string()
+    }
+
+    /// Whether connections are encrypted.
+    pub(crate) fn wants_tls(&self) -> bool {
+        self.tls.is_some()
+    }
+
+    /// Connects, and goes on encrypted if configured.
+    pub(crate) async fn dial(&self) -> Result<Stream, DialError> {
+        self.in_time(async { self.encrypt(self.place.connect().await?).await })
+            .await?
+            .map_err(|source| self.failed(source))
+    }
+
+    /// Connects, without TLS. Also says from which of our ports: the server's name for this
+    /// connection, which it has not by a Unix socket.
+    pub(crate) async fn connect(&self) -> io::Result<(Wire, Option<u16>)> {
+        let wire = self.place.connect().await?;
+        let port = wire.own_port()?;
+        Ok((wire, port))
+    }
+
+    /// Goes on encrypted, if configured.
+    pub(crate) async fn encrypt(&self, wire: Wire) -> io::Result<Stream> {
+        match &self.tls {
+            None => Ok(Stream::Plain(wire)),
+            Some((connector, name)) => {
+                let stream = connector.connect(name.clone(), wire).await?;
+                Ok(Stream::Server(Box::new(stream)))
+            }
+        }
+    }
+
+    /// Gives up on a server that does not answer.
+    pub(crate) async fn in_time<T>(
+        &self,
+        dialled: impl Future<Output = T>,
+    ) -> Result<T, DialError> {
+        let dialled = tokio::time::timeout(UPSTREAM_CONNECT_TIMEOUT, dialled).await;
+        dialled.map_err(|_| DialError::Timeout {
+            server: self.server,
+            address: self.address(),
+        })
+    }
+
+    pub(crate) fn failed(&self, source: io::Error) -> DialError {
+        DialError::Connect {
+            server: self.server,
+            address: self.address(),
+            source,
+        }
+    }
+}

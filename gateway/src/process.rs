@@ -1,0 +1,484 @@
+//! A gateway process from its configuration: runtime, listeners, upstream, signals.
+//!
+//! On SIGHUP a new gateway, built from the current configuration, takes new clients; the old one
+//! keeps its sessions until they end. `following` does the same for a new primary. `served` is the
+//! interface to a gateway of any kind.
+
+pub(crate) mod error;
+mod following;
+mod lock_service;
+mod served;
+mod signals;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+pub use self::error::ServeError;
+use self::following::{Following, pinned};
+use self::served::{Served, make};
+use self::signals::Ends;
+use crate::backend::http;
+use crate::backend::mysql;
+use crate::backend::postgres;
+use crate::backend::redis;
+use crate::config::{Config, Policy, Upstream};
+use crate::limits::{RECHECK_PAUSE, RECHECK_TIMEOUT};
+use crate::net::draining::Draining;
+use crate::net::listen::{Address, Entrance, Listener, Serving};
+use crate::net::phase::Phase;
+use crate::net::topology::{self, Choice};
+use crate::process::lock_service::Locks;
+use crate::telemetry::certificates;
+use crate::telemetry::endpoint;
+use crate::telemetry::findings::{Finding, Severity};
+
+/// How long sessions that end after `drain_timeout` may take to say so.
+const GRACE: Duration = Duration::from_secs(1);
+
+/// Before the next attempt to take a connection, if there are too many files open.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+
+/// Serves as a configuration says, until SIGTERM or SIGINT.
+///
+/// Prints `listening on ADDR` to stdout when clients can connect.
+///
+/// # Errors
+/// [`ServeError`] if it cannot begin.
+pub fn serve(config: &Config) -> Result<(), ServeError> {
+    // Threads sleep when there is nothing to do. To look for more in a loop gains throughput only
+    // for a single client of a server with a fast disk, at several times the CPU time.
+    let mut runtime = if config.threads > 1 {
+        tokio::runtime::Builder::new_multi_thread()
+    } else {
+        tokio::runtime::Builder::new_current_thread()
+    };
+    runtime
+        .worker_threads(config.threads)
+        .enable_all()
+        .build()?
+        .block_on(run(config))
+}
+
+async fn run(config: &Config) -> Result<(), ServeError> {
+    // Before anything is announced, so that an early signal is not lost.
+    let mut ends = Ends::new()?;
+    let (address, mut server) = Server::bind(config).await?;
+    announce(&address)?;
+    tokio::select! {
+        () = server.serve() => {}
+        () = ends.next() => {}
+    }
+    tokio::select! {
+        () = server.drain() => {}
+        () = ends.next() => tracing::warn!("told to stop again: open sessions are broken off"),
+    }
+    tracing::info!("ended by a signal");
+    Ok(())
+}
+
+/// Prepares everything and listens; the address is the one really bound.
+///
+/// # Errors
+/// [`ServeError`] if it cannot begin.
+pub async fn bind(config: &Config) -> Result<(Address, Serving), ServeError> {
+    let (address, mut server) = Server::bind(config).await?;
+    Ok((address, Box::pin(async move { server.serve().await })))
+}
+
+/// What `gateway check` finds in the server of a gateway, problems first.
+///
+/// # Errors
+/// [`ServeError`] if the server cannot be asked.
+pub async fn check(upstream: &Upstream) -> Result<Vec<Finding>, ServeError> {
+    let upstream = match upstream {
+        // Its check covers the replicas as well.
+        Upstream::Redis(_) => upstream.clone(),
+        _ => topology::locate(upstream).await?,
+    };
+    Ok(match &upstream {
+        Upstream::Postgres(config) => postgres::check::recheck(config).await?,
+        Upstream::Mysql(config) => mysql::check::check(config).await?,
+        Upstream::Redis(config) => redis::check::check(config).await?,
+        Upstream::Http(config) => http::check::check(config).await?,
+        Upstream::Store(_) => Vec::new(),
+    })
+}
+
+/// A gateway that listens, and those before it that still have sessions.
+struct Server {
+    config: Config,
+    locks: Locks,
+    /// None once new clients are refused.
+    listener: Option<Listener>,
+    /// The service manager keeps the listening socket open.
+    is_inherited: bool,
+    /// Where new clients are turned away, because the socket stays open.
+    refusing: Option<Listener>,
+    draining: Arc<Draining>,
+    metrics: Option<Listener>,
+    gateway: Arc<dyn Served>,
+    /// None for a kind of server that does not fail over.
+    following: Option<Following>,
+    /// Of each gateway that has sessions, the newest last.
+    phases: Vec<watch::Sender<Phase>>,
+    /// One task for each of them.
+    serving: JoinSet<()>,
+    /// What is done beside, for the newest only.
+    beside: JoinSet<()>,
+}
+
+impl Server {
+    async fn bind(config: &Config) -> Result<(Address, Server), ServeError> {
+        let locks = Locks::new(&config.locks)?;
+        let following = Following::new(&config.upstream).await;
+        let at_primary = pinned(config, following.as_ref());
+        // The fence is checked once there is a primary.
+        let waits = matches!(
+            following.as_ref().map(Following::choice),
+            Some(Choice::Standbys(_) | Choice::Several(_))
+        );
+        // A rule that the server does not know would be worse than none.
+        let known = match waits {
+            true => Vec::new(),
+            false => insist(check(&at_primary.upstream).await?)?,
+        };
+        let gateway = make(&at_primary, &locks)?;
+        if !waits {
+            gateway.ping().await?;
+        }
+        let inherited = Listener::inherited()?;
+        let is_inherited = inherited.is_some();
+        let listener = match inherited {
+            Some(listener) => listener,
+            None => listen(&config.listen, config.socket_mode).await?,
+        };
+        let address = listener.address()?;
+        let metrics = match &config.metrics {
+            Some(address) => Some(listen(address, config.socket_mode).await?),
+            None => None,
+        };
+        if let Some(metrics) = &metrics {
+            let bound = metrics.address()?;
+            tracing::info!(%bound, "figures can be read at /metrics");
+        }
+        if let Some(standing) = gateway.standing() {
+            standing.begin(known.clone());
+            // Sets the metrics; the findings are not logged twice.
+            standing.update(known, gateway.telemetry());
+        }
+        let mut server = Server {
+            config: config.clone(),
+            locks,
+            listener: Some(listener),
+            is_inherited,
+            refusing: None,
+            draining: Arc::default(),
+            metrics,
+            gateway,
+            following,
+            phases: Vec::new(),
+            serving: JoinSet::new(),
+            beside: JoinSet::new(),
+        };
+        server.follow().await;
+        server.begin();
+        Ok((address, server))
+    }
+
+    /// Has the newest gateway take the clients.
+    fn begin(&mut self) {
+        let (phase, phases) = watch::channel(Phase::Serving);
+        if let Some(listener) = self.listener.clone() {
+            let serving = Arc::clone(&self.gateway).serve(Entrance {
+                listener,
+                phases,
+                phase: phase.clone(),
+                proxies: self.config.proxy_protocol_from.clone(),
+            });
+            self.serving.spawn(serving);
+            self.phases.push(phase);
+        }
+
+        self.beside = JoinSet::new();
+        let follows = self.config.upstream.is_eager();
+        if let Some(cell) = self.locks.followed.clone().filter(|_| follows) {
+            self.beside.spawn(Arc::clone(&self.gateway).follow(cell));
+        }
+        let shown = Arc::clone(self.gateway.telemetry());
+        self.beside
+            .spawn(certificates::watch(self.config.clone(), Arc::clone(&shown)));
+        self.beside.spawn(async move { shown.keep_logging().await });
+        if let Some(metrics) = self.metrics.clone() {
+            let (gateway, cell) = (Arc::clone(&self.gateway), Arc::clone(&self.locks.cell));
+            let draining = Arc::clone(&self.draining);
+            self.beside
+                .spawn(endpoint::serve(metrics, gateway, cell, draining));
+        }
+    }
+
+    /// Serves until the future is dropped.
+    async fn serve(&mut self) {
+        let mut hangups = signals::hangups();
+        let mut next_look = Instant::now() + RECHECK_PAUSE;
+        loop {
+            let hangup = async {
+                match &mut hangups {
+                    Some(hangups) => hangups.recv().await,
+                    None => std::future::pending().await,
+                }
+            };
+            let is_checked = tokio::select! {
+                () = tokio::time::sleep_until(next_look) => false,
+                () = self.has_to_follow() => {
+                    self.follow().await;
+                    true
+                }
+                _ = hangup => self.renew().await,
+                () = self.draining.due() => {
+                    self.close();
+                    false
+                }
+                () = self.left() => false,
+                () = turn_away(self.refusing.as_ref()) => false,
+            };
+            if !is_checked {
+                // A server that has vanished must not delay the switch to its successor.
+                let changed = Following::changed(self.following.as_ref());
+                tokio::select! {
+                    () = self.look_again() => next_look = Instant::now() + RECHECK_PAUSE,
+                    () = changed => {}
+                }
+            }
+            self.phases.retain(|phase| !phase.is_closed());
+            while self.serving.try_join_next().is_some() {}
+            if self.listener.is_none() && self.phases.is_empty() {
+                // Another gateway can be the active one now.
+                self.serving.abort_all();
+            }
+        }
+    }
+
+    /// Refuses new clients. Open sessions go on.
+    fn close(&mut self) {
+        let listener = self.listener.take();
+        self.refusing = listener.filter(|_| self.is_inherited);
+        let phase = match self.config.upstream {
+            // A connection is no session there, and some clients never close one.
+            Upstream::Http(_) | Upstream::Store(_) => self.stopping(),
+            _ => Phase::Replaced,
+        };
+        self.tell(phase);
+        self.draining.close();
+        tracing::info!("draining: new clients are refused");
+    }
+
+    /// Once new clients are refused: waits until the newest gateway has no session left.
+    async fn left(&self) {
+        match self.phases.last().filter(|_| self.listener.is_none()) {
+            Some(phase) => phase.closed().await,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// The newest gateway takes no more clients from now on. If its sessions are to end, so are
+    /// those of the gateways before it.
+    fn tell(&self, phase: Phase) {
+        let ends = matches!(phase, Phase::Stopping(_));
+        let told = if ends { self.phases.len() } else { 1 };
+        for gateway in self.phases.iter().rev().take(told) {
+            gateway.send_replace(phase);
+        }
+    }
+
+    /// Has another generation take the clients, and moves the previous one to this phase.
+    fn replace(&mut self, next: Arc<dyn Served>, previous: Phase) {
+        self.tell(previous);
+        self.gateway = next;
+        self.begin();
+    }
+
+    /// Checks whether the fence still holds, where it is something that others can open.
+    async fn look_again(&mut self) {
+        let has_no_primary = self
+            .gateway
+            .primary()
+            .is_some_and(|it| it.absence().is_some());
+        if self.gateway.standing().is_none() || has_no_primary {
+            return;
+        }
+        let upstream = pinned(&self.config, self.following.as_ref()).upstream;
+        let found = tokio::time::timeout(RECHECK_TIMEOUT, check(&upstream)).await;
+        // The last findings stand: a server that cannot be asked takes no writes either.
+        let Ok(Ok(found)) = found else {
+            return tracing::debug!("the fence cannot be looked at for now");
+        };
+        // An operator may have changed the rules, and the fence with them.
+        let is_open = self.config.policy == Policy::Require && found.iter().any(|it| it.opens);
+        if !(is_open && self.renew().await) {
+            self.take_findings(found);
+        }
+    }
+
+    fn take_findings(&self, mut found: Vec<Finding>) {
+        for finding in &mut found {
+            finding.opens &= self.config.policy == Policy::Require;
+        }
+        if let Some(standing) = self.gateway.standing() {
+            standing.update(found, self.gateway.telemetry());
+        }
+    }
+
+    /// Reloads the configuration. Returns whether it has changed and is in use now.
+    async fn renew(&mut self) -> bool {
+        let Some(file) = &self.config.file else {
+            return false;
+        };
+        let config = match Config::load(file) {
+            Ok(config) if config == self.config => return false,
+            Ok(config) => config,
+            Err(error) => {
+                tracing::error!(%error, "the configuration stays as it was");
+                return false;
+            }
+        };
+        if let Some(setting) = self.config.blocking_change(&config) {
+            tracing::warn!("{setting} has changed: restart the gateway to use the configuration");
+            return false;
+        }
+        for setting in self.config.lasting_changes(&config) {
+            tracing::warn!("{setting} has changed: restart the gateway to use it");
+        }
+        let following = Following::new(&config.upstream).await;
+        let at_primary = pinned(&config, following.as_ref());
+        let found = tokio::time::timeout(RECHECK_TIMEOUT, check(&at_primary.upstream)).await;
+        let found = match found.map(|found| found.and_then(insist)) {
+            Ok(Ok(found)) => found,
+            Ok(Err(error)) => {
+                tracing::error!(%error, "the configuration stays as it was");
+                return false;
+            }
+            Err(_) => {
+                tracing::error!("the server does not answer: the configuration stays as it was");
+                return false;
+            }
+        };
+        let next = match self.gateway.successor(&at_primary) {
+            Some(Ok(next)) => next,
+            Some(Err(error)) => {
+                tracing::error!(%error, "the configuration stays as it was");
+                return false;
+            }
+            None => {
+                tracing::warn!("the kind of server has changed: restart the gateway to use it");
+                return false;
+            }
+        };
+        let previous = match &config.upstream {
+            // A session's rights there are made from the rules that it began with.
+            Upstream::Redis(_) => self.stopping(),
+            // A connection is no session there: its next request is for the new gateway.
+            Upstream::Http(_) | Upstream::Store(_) => self.stopping(),
+            // The fence of the previous server is not checked any more.
+            server if !self.has_fence_of(server, following.as_ref()) => self.stopping(),
+            _ => Phase::Replaced,
+        };
+        (self.config, self.following) = (config, following);
+        self.replace(next, previous);
+        self.take_findings(found);
+        tracing::info!("read the configuration again: new sessions follow it");
+        self.follow().await;
+        true
+    }
+
+    /// Returns whether another configuration leads to the database that is served now.
+    fn has_fence_of(&self, other: &Upstream, following: Option<&Following>) -> bool {
+        let (own, other) = (self.config.upstream.place(), other.place());
+        match (&self.following, following) {
+            (Some(current), Some(next)) => {
+                let [own, other] = [own, other].map(|it| it.map(|(_, _, database)| database));
+                current.incarnation() == next.incarnation() && own == other
+            }
+            _ => own == other,
+        }
+    }
+
+    fn stopping(&self) -> Phase {
+        Phase::Stopping(Instant::now() + self.config.drain_timeout)
+    }
+
+    /// Takes no more clients, and waits until each session has ended its transaction.
+    async fn drain(self) {
+        let stopping = self.stopping();
+        let Server {
+            config,
+            gateway,
+            phases,
+            serving: _serving,
+            listener,
+            metrics,
+            beside,
+            ..
+        } = self;
+        // Another gateway may listen there now.
+        drop((listener, metrics, beside));
+        for phase in &phases {
+            phase.send_replace(stopping);
+        }
+        let all = async {
+            for phase in &phases {
+                phase.closed().await;
+            }
+        };
+        // What does not end by itself then is broken off with the program.
+        let limit = config.drain_timeout + GRACE;
+        if tokio::time::timeout(limit, all).await.is_err() {
+            let sessions = gateway.telemetry().figures.connections.get();
+            tracing::warn!(sessions, "open sessions are broken off");
+        }
+    }
+}
+
+/// Closes the connections of new clients, which would wait for an answer otherwise.
+async fn turn_away(listener: Option<&Listener>) {
+    let Some(listener) = listener else {
+        return std::future::pending().await;
+    };
+    loop {
+        if listener.accept().await.is_err() {
+            tokio::time::sleep(ACCEPT_PAUSE).await;
+        }
+    }
+}
+
+async fn listen(address: &Address, mode: u32) -> Result<Listener, ServeError> {
+    let listener = Listener::bind(address, mode).await;
+    listener.map_err(|source| ServeError::Listen {
+        address: address.clone(),
+        source,
+    })
+}
+
+fn announce(address: &Address) -> std::io::Result<()> {
+    use std::io::Write;
+    let mut out = std::io::stdout().lock();
+    writeln!(out, "listening on {address}")?;
+    out.flush()?;
+    lockd::supervisor::notify_ready();
+    Ok(())
+}
+
+/// Fails for a finding that opens the fence, and logs all others.
+fn insist(findings: Vec<Finding>) -> Result<Vec<Finding>, ServeError> {
+    for finding in &findings {
+        match finding.severity {
+            _ if finding.opens => return Err(ServeError::Unguarded(finding.what.clone())),
+            Severity::Problem => tracing::error!(remedy = finding.remedy, "{}", finding.what),
+            Severity::Note => tracing::info!(note = finding.what, "a way around the fence"),
+        }
+    }
+    Ok(findings)
+}

@@ -1,0 +1,49 @@
+//! Why a gateway does not serve.
+
+use crate::backend::http;
+use crate::backend::store::engine::OpenError;
+use crate::config::ConfigError;
+use crate::net::listen::Address;
+use crate::net::tls::TlsError;
+use crate::net::upstream::CallError;
+
+/// Why a gateway does not serve.
+#[derive(Debug, thiserror::Error)]
+pub enum ServeError {
+    /// The configuration cannot be used.
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    /// Certificates or keys cannot be used.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// The store cannot be opened.
+    #[error(transparent)]
+    Store(#[from] OpenError),
+    /// The address cannot be listened on.
+    #[error("cannot listen on {address}: {source}")]
+    Listen {
+        address: Address,
+        source: std::io::Error,
+    },
+    /// No threads, no signals.
+    #[error("cannot start: {0}")]
+    Machine(#[from] std::io::Error),
+    /// The server cannot be reached or used.
+    #[error(transparent)]
+    Upstream(#[from] CallError),
+    /// The control socket cannot be used.
+    #[error(transparent)]
+    Control(#[from] http::control::ControlError),
+    /// The fence does not hold there.
+    #[error("{0}; `gateway check` tells everything that is missing")]
+    Unguarded(String),
+}
+
+impl From<http::MakeError> for ServeError {
+    fn from(error: http::MakeError) -> ServeError {
+        match error {
+            http::MakeError::Tls(error) => ServeError::Tls(error),
+            http::MakeError::Control(error) => ServeError::Control(error),
+        }
+    }
+}

@@ -1,0 +1,177 @@
+//! Moves the process to a new primary: a new generation of the gateway takes the clients, and the
+//! sessions on the previous server end.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use super::{ServeError, Server, check};
+use crate::config::{Config, Upstream};
+use crate::limits::{RECHECK_TIMEOUT, SURVEY_PAUSE};
+use crate::net::phase::Phase;
+use crate::net::topology::{self, Choice, Found, Primary, Survey, Topology};
+use crate::net::upstream::CallError;
+
+/// The servers of one configuration, and the one in use.
+pub(super) struct Following {
+    topology: Arc<dyn Topology>,
+    choices: watch::Receiver<Choice>,
+    /// The server that the newest generation was built for.
+    used: Option<Found>,
+    /// The survey, until it is started. The mutex only makes it `Sync`.
+    survey: Option<(Mutex<Survey>, watch::Sender<Choice>)>,
+    task: JoinSet<()>,
+}
+
+impl Following {
+    /// Probes the servers once. Returns `None` for a kind of server that is not followed.
+    pub(super) async fn new(upstream: &Upstream) -> Option<Following> {
+        let topology = topology::of(upstream)?;
+        let mut survey = Survey::new(Arc::clone(&topology));
+        let choice = survey.first().await;
+        let used = match &choice {
+            Choice::Primary(found) => Some(found.clone()),
+            _ => None,
+        };
+        let (sender, choices) = watch::channel(choice);
+        Some(Following {
+            topology,
+            choices,
+            used,
+            survey: Some((Mutex::new(survey), sender)),
+            task: JoinSet::new(),
+        })
+    }
+
+    pub(super) fn choice(&self) -> Choice {
+        self.choices.borrow().clone()
+    }
+
+    /// Returns the incarnation of the server in use.
+    pub(super) fn incarnation(&self) -> Option<&str> {
+        self.used.as_ref().map(|used| used.incarnation.as_str())
+    }
+
+    /// Returns a future that completes when the choice differs from the one last acted on.
+    pub(super) fn changed(following: Option<&Following>) -> impl Future<Output = ()> + use<> {
+        let choices = following.map(|following| following.choices.clone());
+        async move {
+            if let Some(mut choices) = choices
+                && choices.changed().await.is_ok()
+            {
+                return;
+            }
+            std::future::pending().await
+        }
+    }
+
+    fn start(&mut self, primary: &Arc<Primary>) {
+        if let Some((survey, sender)) = self.survey.take() {
+            let survey = survey.into_inner().unwrap_or_else(PoisonError::into_inner);
+            self.task.spawn(survey.follow(sender, Arc::clone(primary)));
+        }
+    }
+}
+
+/// Returns the configuration with the server in use as its only one.
+pub(super) fn pinned(config: &Config, following: Option<&Following>) -> Config {
+    let upstream = following.and_then(|it| Some(it.topology.at(&it.used.as_ref()?.endpoint)));
+    Config {
+        upstream: upstream.unwrap_or_else(|| config.upstream.clone()),
+        ..config.clone()
+    }
+}
+
+impl Server {
+    /// Waits until [`Server::follow`] has something to do.
+    pub(super) async fn has_to_follow(&self) {
+        // A switch that has failed is tried again.
+        let is_behind = self.following.as_ref().is_some_and(|it| match it.choice() {
+            Choice::Primary(found) => it.used != Some(found),
+            _ => false,
+        });
+        tokio::select! {
+            () = Following::changed(self.following.as_ref()) => {}
+            () = tokio::time::sleep(SURVEY_PAUSE), if is_behind => {}
+        }
+    }
+
+    /// Acts on the latest choice of the survey, and starts the survey if it is new.
+    pub(super) async fn follow(&mut self) {
+        let (Some(following), Some(primary)) = (&mut self.following, self.gateway.primary()) else {
+            return;
+        };
+        let primary = Arc::clone(primary);
+        following.start(&primary);
+        let choice = following.choices.borrow_and_update().clone();
+        let lose = |reason: &str| {
+            if primary.lose(reason) {
+                tracing::error!("{reason}; new clients are held, then refused");
+            }
+        };
+        match choice {
+            Choice::Primary(found) => {
+                let endpoint = found.endpoint.clone();
+                if following.used.as_ref() != Some(&found) {
+                    if primary.absence().is_none() {
+                        primary.lose("the gateway is switching to a new primary");
+                    }
+                    let changed = Following::changed(Some(following));
+                    let switched = tokio::select! {
+                        switched = self.switch(found) => switched,
+                        () = changed => return,
+                    };
+                    if let Err(error) = switched {
+                        return lose(&format!("the primary {endpoint} cannot be used: {error}"));
+                    }
+                }
+                if primary.regain() {
+                    tracing::warn!("the primary is {endpoint}: clients are served");
+                }
+            }
+            Choice::Standbys(reason) | Choice::Unreachable(reason) => lose(&reason),
+            Choice::Several(reason) => {
+                lose(&reason);
+                if following.used.take().is_some() {
+                    self.end_sessions();
+                }
+            }
+        }
+    }
+
+    /// Checks the fence on a new primary, and serves new clients there.
+    async fn switch(&mut self, found: Found) -> Result<(), ServeError> {
+        let Some(following) = &mut self.following else {
+            return Ok(());
+        };
+        let config = Config {
+            upstream: following.topology.at(&found.endpoint),
+            ..self.config.clone()
+        };
+        let findings = tokio::time::timeout(RECHECK_TIMEOUT, check(&config.upstream)).await;
+        let findings = findings.map_err(|_| CallError::Timeout)??;
+        let Some(next) = self.gateway.successor(&config).transpose()? else {
+            return Ok(());
+        };
+        let is_same_server = following.incarnation() == Some(found.incarnation.as_str());
+        following.used = Some(found);
+        if is_same_server {
+            self.replace(next, Phase::Replaced);
+        } else {
+            next.telemetry().figures.primary_changes.inc();
+            self.replace(next, self.stopping());
+        }
+        self.take_findings(findings);
+        Ok(())
+    }
+
+    /// Ends all sessions. A new generation tells new clients why they are not served.
+    fn end_sessions(&mut self) {
+        match self.gateway.successor(&self.config) {
+            Some(Ok(next)) => self.replace(next, self.stopping()),
+            Some(Err(error)) => tracing::error!(%error, "open sessions cannot be ended"),
+            None => {}
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! The interface through which the process runs a gateway of any kind.
+
+use std::sync::Arc;
+
+use super::error::ServeError;
+use crate::admission::eager;
+use crate::admission::gateway::{Fenced, Gateway};
+use crate::backend::http;
+use crate::backend::mysql::Mysql;
+use crate::backend::postgres::Postgres;
+use crate::backend::redis::Redis;
+use crate::backend::store::engine::Store;
+use crate::backend::store::http::Service;
+use crate::config::{Config, StoreConfig, Upstream};
+use crate::lock_service::LockdCell;
+use crate::lock_service::tickets::Tickets;
+use crate::net::listen::{Entrance, Serving};
+use crate::net::tls::{self, TlsError};
+use crate::net::topology::Call;
+use crate::process::lock_service::Locks;
+use crate::telemetry::Telemetry;
+use crate::telemetry::endpoint::Watched;
+
+/// A gateway in front of one server.
+pub(crate) trait Served: Watched + 'static {
+    /// Serves the clients that come in there, until the future is dropped.
+    fn serve(self: Arc<Self>, entrance: Entrance) -> Serving;
+
+    /// Closes epochs early, until the future is dropped.
+    fn follow(self: Arc<Self>, cell: Arc<LockdCell>) -> Serving;
+
+    /// A gateway with another configuration that takes the clients from now on, while this one
+    /// keeps its sessions. `None` if the configuration is for another kind of server.
+    fn successor(&self, config: &Config) -> Option<Result<Arc<dyn Served>, TlsError>>;
+
+    /// Fails if the gateway's own connections cannot use the fence.
+    fn ping(&self) -> Call<'_, ()> {
+        Box::pin(async { Ok(()) })
+    }
+}
+
+/// Builds the gateway of this configuration, not yet serving.
+pub(super) fn make(config: &Config, locks: &Locks) -> Result<Arc<dyn Served>, ServeError> {
+    let (tickets, cell) = (locks.tickets.clone(), Arc::clone(&locks.cell));
+    Ok(match &config.upstream {
+        Upstream::Postgres(postgres) => fenced::<Postgres>(config, postgres, locks)?,
+        Upstream::Mysql(mysql) => fenced::<Mysql>(config, mysql, locks)?,
+        Upstream::Redis(redis) => fenced::<Redis>(config, redis, locks)?,
+        Upstream::Http(http) => Arc::new(http::Gateway::new(config, http, tickets, cell)?),
+        Upstream::Store(store) => {
+            let (opened, _writer) = Store::open(&store.data)?;
+            let telemetry = Telemetry::new("store", config.policy, store.rules.in_words());
+            service(config, store, opened, tickets, telemetry)?
+        }
+    })
+}
+
+fn service(
+    config: &Config,
+    section: &StoreConfig,
+    store: Store,
+    tickets: Tickets,
+    telemetry: Arc<Telemetry>,
+) -> Result<Arc<dyn Served>, TlsError> {
+    let tls = config.tls.as_ref();
+    let tls = tls.map(|files| tls::acceptor(files, &[b"http/1.1"]));
+    Ok(Arc::new(Service {
+        store,
+        tickets,
+        rules: section.rules.clone(),
+        tls: tls.transpose()?,
+        connections: config.connections,
+        handshake_timeout: config.handshake_timeout,
+        telemetry,
+    }))
+}
+
+fn fenced<S: Fenced>(
+    config: &Config,
+    section: &S::Section,
+    locks: &Locks,
+) -> Result<Arc<dyn Served>, ServeError> {
+    let (tickets, cell) = (locks.tickets.clone(), Arc::clone(&locks.cell));
+    let gateway = Gateway::<S>::new(config, section, tickets, cell)?;
+    Ok(Arc::new(gateway))
+}
+
+impl<S: Fenced> Served for Gateway<S> {
+    fn serve(self: Arc<Self>, entrance: Entrance) -> Serving {
+        Gateway::serve(self, entrance)
+    }
+
+    fn ping(&self) -> Call<'_, ()> {
+        Box::pin(S::ping(self.admin()))
+    }
+
+    fn follow(self: Arc<Self>, cell: Arc<LockdCell>) -> Serving {
+        Box::pin(eager::follow(self, cell))
+    }
+
+    fn successor(&self, config: &Config) -> Option<Result<Arc<dyn Served>, TlsError>> {
+        let next = self.succeeded(config, S::section(&config.upstream)?);
+        Some(next.map(|next| -> Arc<dyn Served> { Arc::new(next) }))
+    }
+}
+
+impl Served for http::Gateway {
+    fn serve(self: Arc<Self>, entrance: Entrance) -> Serving {
+        http::Gateway::serve(self, entrance)
+    }
+
+    fn follow(self: Arc<Self>, cell: Arc<LockdCell>) -> Serving {
+        Box::pin(eager::follow(self, cell))
+    }
+
+    fn successor(&self, config: &Config) -> Option<Result<Arc<dyn Served>, TlsError>> {
+        let Upstream::Http(http) = &config.upstream else {
+            return None;
+        };
+        let next = self.succeeded(config, http);
+        Some(next.map(|next| -> Arc<dyn Served> { Arc::new(next) }))
+    }
+}
+
+impl Served for Service {
+    fn serve(self: Arc<Self>, entrance: Entrance) -> Serving {
+        Box::pin(crate::backend::store::http::serve(entrance, self))
+    }
+
+    fn follow(self: Arc<Self>, cell: Arc<LockdCell>) -> Serving {
+        Box::pin(eager::follow(self, cell))
+    }
+
+    fn successor(&self, config: &Config) -> Option<Result<Arc<dyn Served>, TlsError>> {
+        let Upstream::Store(section) = &config.upstream else {
+            return None;
+        };
+        let (store, tickets) = (self.store.clone(), self.tickets.clone());
+        let telemetry = Arc::clone(&self.telemetry);
+        Some(service(config, section, store, tickets, telemetry))
+    }
+}

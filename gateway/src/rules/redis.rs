@@ -1,0 +1,414 @@
+//! Guard rules for keys: which lock covers which keys, and how that is said in a server's access
+//! list. Pure.
+//!
+//! A key pattern is literal text, with at most one `{id}` in it and at most one `*` at its end.
+//! Nothing else is special, so that whether two rules can meet is decided by their beginnings
+//! alone. `{id}` stands for the same text in the rule's keys and in its lock: with
+//! `keys = "order:{id}"` and `lock = "orders/{id}"` the lock `orders/7` covers `order:7` only.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use lockd_protocol::types::LockName;
+
+use crate::rules::{Guard, LockPattern};
+
+/// Where the fence keeps marks and registrations: one key, so that losing one means losing all.
+pub(crate) const FENCE_KEY: &str = "lockd:fence";
+
+/// Where the lock's own part stands in a rule.
+const ID: &str = "{id}";
+
+/// Keys by their names.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyPattern {
+    prefix: String,
+    /// The text after the id, if the pattern has an id.
+    after_id: Option<String>,
+    /// Whether anything may follow.
+    open: bool,
+}
+
+/// Which locks a rule takes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Locks {
+    /// Each of them covers all keys of the rule.
+    Any(LockPattern),
+    /// Each lock covers its own keys. The id is the text between prefix and suffix.
+    Each { prefix: String, suffix: String },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyGuard {
+    keys: Vec<KeyPattern>,
+    locks: Locks,
+}
+
+impl KeyPattern {
+    /// Reads a pattern.
+    ///
+    /// # Errors
+    /// A sentence for the configuration's error.
+    pub fn parse(text: &str) -> Result<KeyPattern, String> {
+        let wrong = |what: &str| Err(format!("{text:?}: {what}"));
+        let (body, open) = match text.strip_suffix('*') {
+            Some(body) => (body, true),
+            None => (text, false),
+        };
+        if body.contains('*') {
+            return wrong("'*' may only stand at the end, as in \"orders:*\"");
+        }
+        let (prefix, after_id) = match body.split_once(ID) {
+            Some((prefix, rest)) => (prefix, Some(rest)),
+            None => (body, None),
+        };
+        if after_id.is_some_and(|rest| rest.contains(ID)) {
+            return wrong("{id} may stand only once");
+        }
+        if after_id == Some("") && open {
+            return wrong("something has to stand between {id} and '*', as in \"order:{id}:*\"");
+        }
+        if text.is_empty() || !body.chars().all(is_usable) {
+            return wrong("spaces, control characters, quotes and backslashes cannot be used");
+        }
+        Ok(KeyPattern {
+            prefix: prefix.to_owned(),
+            after_id: after_id.map(str::to_owned),
+            open,
+        })
+    }
+
+    /// Whether some key may be named by both.
+    #[must_use]
+    pub fn meets(&self, other: &KeyPattern) -> bool {
+        match (self.is_one_key(), other.is_one_key()) {
+            (true, true) => self.prefix == other.prefix,
+            (true, false) => self.prefix.starts_with(&other.prefix),
+            (false, true) => other.prefix.starts_with(&self.prefix),
+            (false, false) => {
+                self.prefix.starts_with(&other.prefix) || other.prefix.starts_with(&self.prefix)
+            }
+        }
+    }
+
+    /// Whether all keys of the pattern are among those of this wider one, which has others as well.
+    #[must_use]
+    pub fn is_part_of(&self, wider: &KeyPattern) -> bool {
+        let is_longer = self.prefix.len() > wider.prefix.len() || self.is_one_key();
+        wider.open
+            && wider.after_id.is_none()
+            && self.prefix.starts_with(&wider.prefix)
+            && is_longer
+    }
+
+    /// The pattern without these parts of it, as the server's access list has it: its patterns know
+    /// no exceptions, so there is one for each place where a key can leave the way to a part.
+    ///
+    /// # Errors
+    /// A message, if a part's prefix has a character that a glob cannot exclude.
+    pub(crate) fn globs_without(&self, parts: &[&KeyPattern]) -> Result<Vec<String>, String> {
+        if parts.is_empty() {
+            return Ok(vec![self.glob("")]);
+        }
+        // Each beginning of a part, and the characters that lead on from there.
+        let mut ways: BTreeMap<&str, BTreeSet<char>> = BTreeMap::new();
+        for part in parts {
+            let own = part.prefix.char_indices();
+            for (at, next) in own.skip_while(|(at, _)| *at < self.prefix.len()) {
+                if !next.is_ascii() {
+                    return Err(format!(
+                        "{part} has {next:?} in it, which {self} cannot leave out"
+                    ));
+                }
+                let beginning = part.prefix.get(..at).unwrap_or_default();
+                ways.entry(beginning).or_default().insert(next);
+            }
+        }
+        let single = parts.iter().filter(|part| part.is_one_key());
+        let single: BTreeSet<&str> = single.map(|part| part.prefix.as_str()).collect();
+        let mut globs = Vec::new();
+        for (beginning, next) in &ways {
+            let class: String = next.iter().map(|&c| in_class(c)).collect();
+            globs.push(format!("{}[^{class}]*", escaped(beginning)));
+            if !beginning.is_empty() && !single.contains(beginning) {
+                globs.push(escaped(beginning));
+            }
+        }
+        let ends = single.iter().filter(|key| !ways.contains_key(*key));
+        globs.extend(ends.map(|key| format!("{}?*", escaped(key))));
+        let prefixes: BTreeSet<&str> = parts.iter().map(|part| part.prefix.as_str()).collect();
+        for prefix in prefixes {
+            let near = |part: &&&KeyPattern| {
+                part.prefix.starts_with(prefix) || prefix.starts_with(&part.prefix)
+            };
+            let ends = parts.iter().filter(near).map(|part| part.end_of(prefix));
+            let ends: Option<BTreeSet<&str>> = ends.collect();
+            if let Some(ends) = ends {
+                globs.extend(globs_with_other_ends(prefix, &ends));
+            }
+        }
+        Ok(globs)
+    }
+
+    /// Returns the fixed suffix after the id, if it alone tells this pattern's keys from other keys
+    /// with the same prefix.
+    fn end_of(&self, prefix: &str) -> Option<&str> {
+        let end = self.after_id.as_deref().filter(|end| !end.is_empty())?;
+        // Only then is no pattern of such keys that of a word: see `without_words`.
+        let is_word = prefix.chars().all(|c| c.is_ascii_alphabetic());
+        (self.prefix == prefix && !self.open && end.is_ascii() && !is_word).then_some(end)
+    }
+
+    /// Whether the pattern names keys by an id.
+    #[must_use]
+    pub fn has_id(&self) -> bool {
+        self.after_id.is_some()
+    }
+
+    /// The pattern as the server's access list has it.
+    #[must_use]
+    pub(crate) fn glob(&self, id: &str) -> String {
+        let mut glob = escaped(&self.prefix);
+        if let Some(after) = &self.after_id {
+            glob += &escaped(id);
+            glob += &escaped(after);
+        }
+        if self.open {
+            glob.push('*');
+        }
+        glob
+    }
+
+    /// A key that the pattern names.
+    #[must_use]
+    pub(crate) fn example(&self) -> String {
+        let mut key = self.prefix.clone();
+        if let Some(after) = &self.after_id {
+            key += "1";
+            key += after;
+        }
+        if self.open {
+            key += "1";
+        }
+        key
+    }
+
+    fn is_one_key(&self) -> bool {
+        self.after_id.is_none() && !self.open
+    }
+
+    /// Returns the character that terminates the id, and that an id therefore cannot contain.
+    fn ends_id(&self) -> Option<char> {
+        self.after_id
+            .as_ref()
+            .and_then(|after| after.chars().next())
+    }
+}
+
+impl fmt::Display for KeyPattern {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.prefix)?;
+        if let Some(after) = &self.after_id {
+            write!(f, "{ID}{after}")?;
+        }
+        f.write_str(if self.open { "*" } else { "" })
+    }
+}
+
+impl KeyGuard {
+    /// Reads a rule.
+    ///
+    /// # Errors
+    /// A sentence for the configuration's error.
+    pub fn parse(keys: &[String], lock: &str) -> Result<KeyGuard, String> {
+        let keys = keys
+            .iter()
+            .map(|text| KeyPattern::parse(text))
+            .collect::<Result<Vec<_>, _>>()?;
+        let each = lock.split_once(ID);
+        if keys.is_empty() || keys.iter().any(|key| key.has_id() != each.is_some()) {
+            return Err("{id} has to stand in the lock and in each of the keys, or in none".into());
+        }
+        let Some((prefix, suffix)) = each else {
+            let locks = LockPattern::parse(lock).map_err(|error| error.to_string())?;
+            return Ok(KeyGuard {
+                keys,
+                locks: Locks::Any(locks),
+            });
+        };
+        if suffix.contains(ID) || lock.contains('%') {
+            return Err(format!(
+                "{lock:?}: {{id}} may stand only once, and without '%'"
+            ));
+        }
+        // Two beginnings, one of which continues the other, could give one key two ids.
+        for (at, one) in keys.iter().enumerate() {
+            for other in keys.iter().skip(at + 1) {
+                if one.prefix != other.prefix && one.meets(other) {
+                    return Err(format!("{one} and {other} may name one key by two ids"));
+                }
+            }
+        }
+        Ok(KeyGuard {
+            keys,
+            locks: Locks::Each {
+                prefix: prefix.to_owned(),
+                suffix: suffix.to_owned(),
+            },
+        })
+    }
+
+    /// The keys of the rule.
+    #[must_use]
+    pub fn keys(&self) -> &[KeyPattern] {
+        &self.keys
+    }
+
+    /// The keys that a lock covers by this rule, as the server's access list has them. None if it
+    /// covers none.
+    #[must_use]
+    pub(crate) fn covered(&self, lock: &LockName) -> Vec<String> {
+        let id = match &self.locks {
+            Locks::Any(pattern) if pattern.covers(lock) => "",
+            Locks::Any(_) => return Vec::new(),
+            Locks::Each { prefix, suffix } => match self.id(lock, prefix, suffix) {
+                Some(id) => id,
+                None => return Vec::new(),
+            },
+        };
+        self.keys.iter().map(|key| key.glob(id)).collect()
+    }
+
+    fn id<'a>(&self, lock: &'a LockName, prefix: &str, suffix: &str) -> Option<&'a str> {
+        let id = lock.as_str().strip_prefix(prefix)?.strip_suffix(suffix)?;
+        let ends = |c: char| self.keys.iter().any(|key| key.ends_id() == Some(c));
+        let is_one = !id.is_empty() && id.chars().all(|c| is_usable(c) && !ends(c));
+        is_one.then_some(id)
+    }
+}
+
+impl fmt::Display for KeyGuard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (at, key) in self.keys.iter().enumerate() {
+            write!(f, "{}{key}", if at == 0 { "" } else { ", " })?;
+        }
+        match &self.locks {
+            Locks::Any(lock) => write!(f, " by {lock}"),
+            Locks::Each { prefix, suffix } => write!(f, " by {prefix}{ID}{suffix}"),
+        }
+    }
+}
+
+impl From<&KeyGuard> for Guard {
+    fn from(rule: &KeyGuard) -> Guard {
+        let in_words = rule.to_string();
+        // No key has a space in it.
+        let (keys, locks) = in_words.split_once(" by ").unwrap_or((&in_words, ""));
+        Guard {
+            resource: keys.to_owned(),
+            locks: locks.to_owned(),
+            pattern: match &rule.locks {
+                Locks::Any(pattern) => pattern.clone(),
+                Locks::Each { prefix, .. } => LockPattern::Prefix(prefix.clone()),
+            },
+        }
+    }
+}
+
+/// Whether an access rule can contain this character. The server interprets spaces and quotes.
+fn is_usable(c: char) -> bool {
+    !c.is_whitespace() && !c.is_control() && !matches!(c, '"' | '\'' | '\\')
+}
+
+/// A character between the brackets of one of the server's patterns.
+fn in_class(c: char) -> String {
+    if c.is_ascii_alphanumeric() {
+        c.to_string()
+    } else {
+        format!("\\{c}")
+    }
+}
+
+/// The server's patterns have more that is special than ours.
+fn escaped(literal: &str) -> String {
+    let mut text = String::with_capacity(literal.len());
+    for c in literal.chars() {
+        if matches!(c, '*' | '?' | '[' | ']' | '^') {
+            text.push('\\');
+        }
+        text.push(c);
+    }
+    text
+}
+
+/// Keys that begin so and end with none of these, as the server's patterns have them: there is one
+/// for each place where a key can leave the way back from the end.
+fn globs_with_other_ends(prefix: &str, ends: &BTreeSet<&str>) -> Vec<String> {
+    let mut ways: BTreeMap<&str, BTreeSet<char>> = BTreeMap::new();
+    for end in ends {
+        for (at, before) in end.char_indices() {
+            let behind = end.get(at + 1..).unwrap_or_default();
+            ways.entry(behind).or_default().insert(before);
+        }
+    }
+    // A key with a guarded suffix is never free.
+    ways.retain(|behind, _| !ends.iter().any(|end| behind.ends_with(end)));
+    let mut globs = Vec::new();
+    for (behind, before) in ways {
+        let class: String = before.into_iter().map(in_class).collect();
+        let (prefix, behind) = (escaped(prefix), escaped(behind));
+        globs.push(format!("{prefix}*[^{class}]{behind}"));
+        globs.push(prefix + &behind);
+    }
+    globs
+}
+
+/// A pattern of the server's without these words, which are of small letters, in any case. It may
+/// take several patterns to say so.
+pub(crate) fn without_words(glob: &str, words: &[&str]) -> Vec<String> {
+    let end = glob.find(|c: char| !c.is_ascii_alphabetic());
+    let (head, tail) = glob.split_at(end.unwrap_or(glob.len()));
+    let begun = words.iter().filter_map(|word| {
+        let (start, rest) = word.split_at_checked(head.len())?;
+        start.eq_ignore_ascii_case(head).then_some(rest)
+    });
+    without_ends(head, tail, &begun.collect::<Vec<_>>())
+}
+
+/// Excludes the words' remainders `ends` from the part of a glob that follows `head`.
+fn without_ends(head: &str, tail: &str, ends: &[&str]) -> Vec<String> {
+    let whole = format!("{head}{tail}");
+    let is_open = tail.starts_with(['*', '?', '[']);
+    if ends.is_empty() || !tail.is_empty() && !is_open {
+        return vec![whole];
+    }
+    let is_word = ends.contains(&"");
+    let mut globs = Vec::new();
+    if matches!(tail, "" | "*") && !is_word {
+        globs.push(head.to_owned());
+    }
+    if tail.is_empty() {
+        return globs;
+    }
+    // The characters that `globs_without` has already excluded at this position.
+    let closed = tail.strip_prefix("[^").and_then(|c| c.strip_suffix("]*"));
+    let closed = closed.unwrap_or_default();
+    let next: BTreeSet<char> = ends.iter().filter_map(|end| end.chars().next()).collect();
+    let both = |c: char| [c, c.to_ascii_uppercase()];
+    let class: String = next.iter().copied().flat_map(both).collect();
+    globs.push(match format!("{closed}{class}").as_str() {
+        "" => format!("{head}?*"),
+        class => format!("{head}[^{class}]*"),
+    });
+    for c in next {
+        let open: String = both(c).iter().filter(|&&c| !closed.contains(c)).collect();
+        if !open.is_empty() {
+            let ends: Vec<_> = ends.iter().filter_map(|end| end.strip_prefix(c)).collect();
+            globs.extend(without_ends(&format!("{head}[{open}]"), "*", &ends));
+        }
+    }
+    globs
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,129 @@
+//! Reports when the certificates of a configuration expire: in the metrics, in the log, and to
+//! `gateway check`. The connections that use a certificate reload it themselves.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use lockd::reload::Reloads;
+use lockd::validity::Validity;
+use lockd_client::files;
+use serde::Deserialize;
+
+use crate::config::{Config, LockService, TlsFiles, Upstream, ZookeeperConfig};
+use crate::limits::EXPIRY_REPORT_PAUSE;
+use crate::telemetry::Telemetry;
+use crate::telemetry::findings::Finding;
+
+/// A file of certificates, and its label in the metrics.
+struct Certificate {
+    label: &'static str,
+    file: PathBuf,
+}
+
+/// The files in a client configuration of lockd.
+#[derive(Default, Deserialize)]
+struct ClientFiles {
+    ca: Option<PathBuf>,
+    certificate: Option<PathBuf>,
+    #[serde(default)]
+    prefix: Vec<OtherCell>,
+}
+
+#[derive(Deserialize)]
+struct OtherCell {
+    client_config: PathBuf,
+}
+
+/// Keeps the metrics current, and logs a warning daily and after each change of the files.
+pub(crate) async fn watch(config: Config, telemetry: Arc<Telemetry>) {
+    loop {
+        let all = certificates(&config);
+        let mut paths: Vec<_> = all.iter().map(|it| it.file.clone()).collect();
+        if let LockService::Lockd(client_config) = &config.locks {
+            paths.push(client_config.clone());
+        }
+        let mut reloads = Reloads::of_files(paths);
+        let mut earliest = BTreeMap::new();
+        for certificate in &all {
+            if let Some(validity) = certificate.validity() {
+                validity.log(&certificate.name());
+                let until = earliest.entry(certificate.label).or_insert(i64::MAX);
+                *until = validity.timestamp().min(*until);
+            }
+        }
+        telemetry.figures.set_expiries(&earliest);
+        // Either a change or the pause is a reason to report again.
+        drop(tokio::time::timeout(EXPIRY_REPORT_PAUSE, reloads.next()).await);
+    }
+}
+
+/// Returns a problem for each expired certificate, and a note for each that expires soon.
+pub(crate) fn findings(config: &Config) -> Vec<Finding> {
+    let finding = |certificate: &Certificate| {
+        let validity = certificate.validity()?;
+        let warning = validity.warning(&certificate.name())?;
+        let remedy = "replace the file with a renewed certificate; a running gateway reloads it";
+        Some(match validity.is_over() {
+            true => Finding::problem(warning, remedy).harmless(),
+            false => Finding::note(warning, Some(remedy.to_owned())),
+        })
+    };
+    certificates(config).iter().filter_map(finding).collect()
+}
+
+impl Certificate {
+    /// Returns `None` for an unreadable file, which is reported where it is used.
+    fn validity(&self) -> Option<Validity> {
+        Validity::of_pem(&files::read_bytes(&self.file).ok()?)
+    }
+
+    fn name(&self) -> String {
+        format!("the certificate {}", self.file.display())
+    }
+}
+
+fn certificates(config: &Config) -> Vec<Certificate> {
+    let chain = |files: &Option<TlsFiles>| files.as_ref().map(|it| it.certificate.clone());
+    let mut all = vec![("listener", chain(&config.tls))];
+    if let Upstream::Postgres(postgres) = &config.upstream {
+        all.push(("server", chain(&postgres.identity)));
+    }
+    match &config.locks {
+        LockService::Lockd(client_config) => {
+            let own = ClientFiles::read(client_config);
+            let others = own
+                .prefix
+                .iter()
+                .map(|it| ClientFiles::read(&it.client_config));
+            let others: Vec<_> = others.collect();
+            for cell in others.into_iter().chain([own]) {
+                all.extend([("cell", cell.certificate), ("authority", cell.ca)]);
+            }
+        }
+        LockService::Etcd(servers) | LockService::Zookeeper(ZookeeperConfig { servers, .. }) => {
+            all.push(("cell", chain(&servers.certificate)));
+        }
+    }
+    let present = |(label, file): (_, Option<PathBuf>)| Some(Certificate { label, file: file? });
+    all.into_iter().filter_map(present).collect()
+}
+
+impl ClientFiles {
+    /// Reads the paths, and resolves them against the directory of the file.
+    fn read(file: &Path) -> ClientFiles {
+        let text = files::read(file).unwrap_or_default();
+        let mut read: ClientFiles = files::parse(&text).unwrap_or_default();
+        let directory = file.parent().unwrap_or(Path::new("."));
+        let others = read.prefix.iter_mut().map(|it| &mut it.client_config);
+        for path in read
+            .ca
+            .iter_mut()
+            .chain(&mut read.certificate)
+            .chain(others)
+        {
+            *path = directory.join(&*path);
+        }
+        read
+    }
+}

@@ -1,0 +1,189 @@
+//! Monitoring endpoints: `/metrics` for Prometheus, `/healthz` and `/readyz` for supervisors,
+//! `/clients` and `/fences` for people, and `/drain` for `gateway drain`. Periodically checks that
+//! the server and the lock service are reachable.
+
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use lockd::monitoring::{self, Page};
+use lockd_protocol::types::{LockName, Token};
+use serde_json::json;
+
+use crate::limits::{PROBE_PAUSE, PROBE_TIMEOUT};
+use crate::lock_service::Cell;
+use crate::net::draining::{Draining, Progress};
+use crate::net::listen::Listener;
+use crate::net::topology::Primary;
+use crate::telemetry::health::Standing;
+use crate::telemetry::{LockFence, Telemetry};
+
+const PATHS: &[&str] = &[
+    "/metrics", "/healthz", "/readyz", "/clients", "/fences", "/drain", DRAIN,
+];
+
+/// The order. Without `PUT` the path shows how far it is.
+const DRAIN: &str = "PUT /drain";
+
+/// A gateway of any kind, as far as it is shown.
+pub(crate) trait Watched: Send + Sync {
+    /// What there is to see of it.
+    fn telemetry(&self) -> &Arc<Telemetry>;
+
+    /// Whether its server can be reached and used; otherwise why not.
+    fn look(&self) -> Looking<'_>;
+
+    /// The highest token admitted for each lock, in order of lock.
+    fn fences(&self) -> Listing<'_>;
+
+    /// Whether the fence still holds, where it is something that others can open.
+    fn standing(&self) -> Option<&Arc<Standing>> {
+        None
+    }
+
+    /// Whether there is a primary, for servers that can fail over.
+    fn primary(&self) -> Option<&Arc<Primary>> {
+        None
+    }
+}
+
+/// A look at a server.
+pub(crate) type Looking<'a> = Pin<Box<dyn Future<Output = Result<(), String>> + Send + 'a>>;
+
+/// The fences of a server, or why they are not known.
+pub(crate) type Listing<'a> =
+    Pin<Box<dyn Future<Output = Result<Vec<LockFence>, String>> + Send + 'a>>;
+
+/// What was found of the two that a gateway needs: an error in words, if there was one.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct State {
+    /// The server behind the gateway.
+    server: Option<String>,
+    /// The lock service. A gateway goes on without it; it is asked when a server has forgotten.
+    cell: Option<String>,
+}
+
+/// None before the first look.
+type Seen = Mutex<Option<State>>;
+
+/// Answers until the future is dropped.
+pub(crate) async fn serve(
+    listener: Listener,
+    watched: Arc<dyn Watched>,
+    cell: Arc<dyn Cell>,
+    draining: Arc<Draining>,
+) {
+    let seen = Arc::new(Seen::default());
+    let (shown, known) = (Arc::clone(&watched), Arc::clone(&seen));
+    let page = move |path: &'static str| {
+        let (shown, known) = (Arc::clone(&shown), Arc::clone(&known));
+        let draining = Arc::clone(&draining);
+        async move {
+            match path {
+                "/fences" => fences(shown.as_ref()).await,
+                DRAIN => {
+                    draining.begin();
+                    progress(shown.as_ref(), &draining)
+                }
+                "/drain" => progress(shown.as_ref(), &draining),
+                "/readyz" if !draining.is_serving() => Page::state(false, "draining\n".into()),
+                path => page(path, shown.as_ref(), &known),
+            }
+        }
+    };
+    let answering = monitoring::serve(&listener, PATHS, page, None);
+    tokio::join!(watch(watched.as_ref(), cell.as_ref(), &seen), answering);
+}
+
+async fn watch(watched: &dyn Watched, cell: &dyn Cell, seen: &Seen) {
+    let figures = &watched.telemetry().figures;
+    loop {
+        let changed = watched.primary().map(|primary| primary.changed());
+        let server = tokio::time::timeout(PROBE_TIMEOUT, async {
+            absence(watched).map_or(Ok(()), Err)?;
+            watched.look().await
+        });
+        let cell = tokio::time::timeout(PROBE_TIMEOUT, look_at(cell));
+        let (server, cell) = tokio::join!(server, cell);
+        let late = |_| Err("it does not answer".to_owned());
+        let found = State {
+            server: server.unwrap_or_else(late).err(),
+            cell: cell.unwrap_or_else(late).err(),
+        };
+        figures.server_up.set(i64::from(found.server.is_none()));
+        figures.cell_up.set(i64::from(found.cell.is_none()));
+        *seen.lock().unwrap_or_else(PoisonError::into_inner) = Some(found);
+        match changed {
+            Some(changed) => drop(tokio::time::timeout(PROBE_PAUSE, changed).await),
+            None => tokio::time::sleep(PROBE_PAUSE).await,
+        }
+    }
+}
+
+fn absence(watched: &dyn Watched) -> Option<String> {
+    watched.primary()?.absence()
+}
+
+/// A question that changes nothing, about a name that the gateway must have a right to anyway.
+async fn look_at(cell: &dyn Cell) -> Result<(), String> {
+    let lock = LockName::new("lockd/gateway/era").map_err(|error| error.to_string())?;
+    let asked = cell.grants(&lock, Token(0)).await;
+    asked.map(drop).map_err(|error| error.to_string())
+}
+
+fn progress(watched: &dyn Watched, draining: &Draining) -> Page {
+    let progress = Progress {
+        draining: !draining.is_serving(),
+        closed: draining.is_closed(),
+        connections: watched.telemetry().figures.connections.get(),
+    };
+    Page::json(json!(progress).to_string())
+}
+
+async fn fences(watched: &dyn Watched) -> Page {
+    match tokio::time::timeout(PROBE_TIMEOUT, watched.fences()).await {
+        Ok(Ok(fences)) => {
+            let fences: Vec<_> = fences.iter().map(LockFence::to_json).collect();
+            Page::json(json!({ "fences": fences }).to_string())
+        }
+        Ok(Err(error)) => Page::state(false, error),
+        Err(_) => Page::state(false, "the server does not answer".into()),
+    }
+}
+
+fn page(path: &str, watched: &dyn Watched, seen: &Seen) -> Page {
+    let telemetry = watched.telemetry();
+    match path {
+        "/metrics" => Page::figures(telemetry.figures.registry()),
+        "/clients" => match serde_json::to_string(&telemetry.report()) {
+            Ok(report) => Page::json(report),
+            Err(error) => Page::state(false, error.to_string()),
+        },
+        "/readyz" => {
+            let objection = watched.standing().and_then(|standing| standing.objection());
+            let mut state = seen.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            if let Some(reason) = absence(watched) {
+                state.get_or_insert_default().server = Some(reason);
+            }
+            ready(&state, objection)
+        }
+        _ => Page::state(true, "ok\n".into()),
+    }
+}
+
+/// A gateway is ready if it reaches its server and the fence holds there. Without the lock service
+/// it still serves what is admitted.
+fn ready(seen: &Option<State>, objection: Option<String>) -> Page {
+    let in_words = |what: &str, error: &Option<String>| match error {
+        None => format!("{what}: ok\n"),
+        Some(error) => format!("{what}: {error}\n"),
+    };
+    let Some(state) = seen else {
+        return Page::state(false, "not known yet\n".into());
+    };
+    let is_well = state.server.is_none() && objection.is_none();
+    let mut words = in_words("server", &state.server) + &in_words("lock service", &state.cell);
+    if let Some(objection) = objection {
+        words += &format!("{objection}\n");
+    }
+    Page::state(is_well, words)
+}

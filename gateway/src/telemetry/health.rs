@@ -1,0 +1,145 @@
+//! Whether the fence still holds: while a gateway serves, it repeats the checks of `gateway check`.
+//!
+//! A table that was swapped for a view, a trigger that was disabled or a user that a restart forgot
+//! silently opens the fence. So every problem stops the service unless it is marked harmless:
+//! `serve` refuses to start, and a running gateway ends its sessions and refuses new ones until the
+//! fence is mended.
+
+use tokio::sync::watch;
+
+use crate::telemetry::Telemetry;
+use crate::telemetry::findings::{Finding, Severity};
+
+/// What the last look found.
+#[derive(Debug)]
+pub(crate) struct Standing {
+    findings: watch::Sender<Vec<Finding>>,
+}
+
+impl Default for Standing {
+    fn default() -> Standing {
+        let (findings, _) = watch::channel(Vec::new());
+        Standing { findings }
+    }
+}
+
+impl Standing {
+    /// Why no client can be served: writes would pass without the fence.
+    pub(crate) fn objection(&self) -> Option<String> {
+        objection(&self.findings.borrow())
+    }
+
+    /// Each change from now on.
+    pub(crate) fn changes(&self) -> Changes {
+        Changes(self.findings.subscribe())
+    }
+
+    /// What was found before the gateway began, and is in the log already.
+    pub(crate) fn begin(&self, known: Vec<Finding>) {
+        self.findings.send_replace(known);
+    }
+
+    /// Takes what a look has found, and logs what is new in it.
+    pub(crate) fn update(&self, found: Vec<Finding>, telemetry: &Telemetry) {
+        let problems = found.iter().filter(|f| f.severity == Severity::Problem);
+        let problems = i64::try_from(problems.count()).unwrap_or(i64::MAX);
+        telemetry.figures.problems.set(problems);
+        let is_open = objection(&found).is_some();
+        telemetry.figures.fence_open.set(i64::from(is_open));
+        self.findings.send_if_modified(|last| {
+            if *last == found {
+                return false;
+            }
+            for finding in found.iter().filter(|finding| !last.contains(finding)) {
+                log(finding);
+            }
+            if objection(last).is_some() && !is_open {
+                tracing::info!("the fence holds again: clients are served");
+            }
+            *last = found;
+            true
+        });
+    }
+}
+
+/// Tells when the fence was opened.
+pub(crate) struct Changes(watch::Receiver<Vec<Finding>>);
+
+impl Changes {
+    /// Waits until a look finds that writes would pass without the fence.
+    pub(crate) async fn opened(&mut self) {
+        while self.0.changed().await.is_ok() {
+            if objection(&self.0.borrow_and_update()).is_some() {
+                return;
+            }
+        }
+        std::future::pending().await
+    }
+}
+
+fn objection(findings: &[Finding]) -> Option<String> {
+    let open = findings.iter().find(|finding| finding.opens);
+    open.map(|finding| format!("the fence does not hold: {}", finding.what))
+}
+
+fn log(finding: &Finding) {
+    let remedy = finding.remedy.as_deref().unwrap_or_default();
+    match finding.severity {
+        Severity::Problem if finding.opens => tracing::error!(
+            remedy,
+            "{}: clients are refused until it is mended",
+            finding.what
+        ),
+        Severity::Problem => tracing::error!(remedy, "{}", finding.what),
+        Severity::Note => tracing::warn!(remedy, "a way around the fence: {}", finding.what),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::Pin;
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::config::Policy;
+
+    fn telemetry() -> Arc<Telemetry> {
+        Telemetry::new("postgres", Policy::Require, [])
+    }
+
+    #[test]
+    fn only_a_finding_that_opens_the_fence_keeps_clients_out() {
+        let (standing, telemetry) = (Standing::default(), telemetry());
+        let harmless = Finding::problem("no pooler", "start it").harmless();
+        standing.update(vec![harmless], &telemetry);
+        assert_eq!(standing.objection(), None);
+        let open = Finding::problem("orders is not under guard", "install");
+        standing.update(vec![open], &telemetry);
+        let objection = standing.objection().unwrap();
+        assert_eq!(
+            objection,
+            "the fence does not hold: orders is not under guard"
+        );
+        standing.update(Vec::new(), &telemetry);
+        assert_eq!(standing.objection(), None);
+    }
+
+    #[tokio::test]
+    async fn sessions_end_when_the_fence_is_opened_and_not_before() {
+        let (standing, telemetry) = (Standing::default(), telemetry());
+        let mut changes = standing.changes();
+        standing.update(vec![Finding::note("an owner can log in", None)], &telemetry);
+        let open = Finding::problem("orders is not under guard", "install");
+        let (mut opened, found) = (Box::pin(changes.opened()), vec![open]);
+        assert!(is_pending(&mut opened).await);
+        standing.update(found, &telemetry);
+        opened.await;
+    }
+
+    async fn is_pending(future: &mut (impl Future<Output = ()> + Unpin)) -> bool {
+        std::future::poll_fn(|context| {
+            std::task::Poll::Ready(Pin::new(&mut *future).poll(context).is_pending())
+        })
+        .await
+    }
+}
