@@ -41,40 +41,30 @@ enum Servers {
 
 /// The modules of the gateway's end-to-end tests that also run in front of current servers.
 const FENCES: &[&str] = &[
-    "row_fence::",
-    "transaction_fence::",
-    "transaction_tickets::",
-    "mysql_fence::",
-    "redis_fence::",
-    NEEDS_NEWEST,
+    "postgres::row_fence::",
+    "postgres::transaction_fence::",
+    "postgres::transaction_tickets::",
+    "mysql::fence::",
+    "mysql::transaction_tickets::",
+    "redis::fence::",
 ];
 
 /// A module with an ignored test that needs the current PgBouncer.
-const NEEDS_NEWEST: &str = "transaction_pooler::";
+const NEEDS_NEWEST: &str = "postgres::transaction_pooler::";
 
 /// The modules with floods of stale writers, which `--long` runs for longer.
 const FLOODS: &[&str] = &["flood::", "row_rules::"];
 
 /// The modules that need a database.
 const IN_FRONT_OF_DATABASES: &[&str] = &[
-    "administration::",
     "eager::",
-    "edges::",
-    "escapes::",
-    "failover::",
-    "flood::",
-    "installing::",
-    "logins::",
-    "mysql_",
+    "edge_cases::",
+    "monitoring::",
+    "mysql::",
     "passwords::",
-    "postgres_",
+    "postgres::",
     "processes::",
-    "redis_",
-    "relay::",
-    "row_",
-    "seen::",
-    "tickets::",
-    "transaction_",
+    "redis::",
 ];
 
 /// The packages that are tested in the variant that ships. Cargo unifies the features of all
@@ -273,9 +263,9 @@ fn in_front_of(servers: Servers) -> &'static [(Set, &'static [&'static str])] {
         Servers::Fences => &[(Set::Newest, FENCES)],
         Servers::All => &[
             (Set::Newest, IN_FRONT_OF_DATABASES),
-            (Set::Valkey, &["redis_"]),
-            (Set::Postgres17, &["row_", "escapes::", "transaction_"]),
-            (Set::Mysql, &["mysql_"]),
+            (Set::Valkey, &["redis::"]),
+            (Set::Postgres17, &["postgres::"]),
+            (Set::Mysql, &["mysql::"]),
         ],
     }
 }

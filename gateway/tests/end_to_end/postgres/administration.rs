@@ -19,7 +19,7 @@ use tokio_postgres::{Client, Statement};
 use crate::common::until;
 use crate::common::{Bed, connect, refused, show, start_server, start_server_with, try_connect};
 
-const GUIDE: &str = include_str!("../../../docs/gateway/postgresql.md");
+const GUIDE: &str = include_str!("../../../../docs/gateway/postgresql.md");
 
 /// What the guide's blocks for a shell say under a heading, one text for each block.
 fn documented(heading: &str) -> Vec<String> {
@@ -238,7 +238,7 @@ async fn uninstalling_removes_everything_that_was_installed() {
 }
 
 /// What release 8254c1e installs, for the bed's configuration with a lock for each row of `stock`.
-pub(crate) const RELEASED: &str = include_str!("released/fence_8254c1e.sql");
+pub(crate) const RELEASED: &str = include_str!("../released/fence_8254c1e.sql");
 
 /// What its gateway calls, as it prepares it.
 const RELEASED_CALLS: [&str; 14] = [

@@ -5,7 +5,7 @@
 use crate::common::pgbouncer::PrivatePooler;
 use crate::common::raw::{Raw, bind, execute, msg, parse, pbe, query, sync};
 use crate::common::{Bed, show};
-use crate::transaction_fence::{holder, ways};
+use crate::postgres::transaction_fence::{holder, ways};
 
 const WRITE: &str = "update orders set v = 'x' where id = 1";
 

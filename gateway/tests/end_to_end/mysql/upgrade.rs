@@ -10,8 +10,8 @@ use mysql_async::prelude::Queryable;
 
 use crate::common::mysql::{MysqlBed, is_mysql, number, refused, run, run_all, start_server};
 
-const VERSION_2: &str = include_str!("released/mysql_fence_8254c1e.sql");
-const VERSION_3: &str = include_str!("released/mysql_fence_a261fdc.sql");
+const VERSION_2: &str = include_str!("../released/mysql_fence_8254c1e.sql");
+const VERSION_3: &str = include_str!("../released/mysql_fence_a261fdc.sql");
 
 const IN_MEMORY: &str = "select count(*) from information_schema.tables
     where table_schema = 'fence' and engine <> 'InnoDB'";

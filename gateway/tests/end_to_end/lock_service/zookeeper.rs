@@ -11,7 +11,7 @@ use lockd_protocol::types::{LockName, Token};
 use crate::common::until;
 use crate::common::zookeeper::Zookeeper;
 use crate::common::{Bed, GatewayProcess, certificate, connect, start_gateway, start_server};
-use crate::etcd::{Postgres, Writer as _, assert_refused, knows_no_less};
+use crate::lock_service::etcd::{Postgres, Writer as _, assert_refused, knows_no_less};
 
 const LOCK: &str = "orders/1";
 

@@ -297,8 +297,8 @@ async fn the_administrators_connection_is_encrypted_as_its_url_says() {
 
 #[tokio::test]
 async fn a_certificate_of_version_1_will_do_where_any_does() {
-    let certificate = include_bytes!("certificates/version_1.pem").to_vec();
-    let key = include_bytes!("certificates/version_1.key").to_vec();
+    let certificate = include_bytes!("../certificates/version_1.pem").to_vec();
+    let key = include_bytes!("../certificates/version_1.key").to_vec();
     let bed = bed_with_tls(certificate, key).await;
     let mut config = bed.postgres();
     config.tls = UpstreamTls::Require;

@@ -5,7 +5,7 @@ use gateway::backend::redis::install;
 
 use crate::common::redis::RedisBed;
 
-const MANUAL: &str = include_str!("../../../docs/gateway/redis.md");
+const MANUAL: &str = include_str!("../../../../docs/gateway/redis.md");
 
 /// What each library does to its keys, as Redis' MONITOR shows it.
 const LIBRARIES: &[(&str, &[&str])] = &[

@@ -10,7 +10,7 @@ use tokio_postgres::types::Type;
 use crate::common::pgbouncer::PrivatePooler;
 use crate::common::raw::{Raw, bind, execute, msg, parse, pbe, query, sync};
 use crate::common::{Bed, Running, connect, refused, show, ticket};
-use crate::transaction_fence::{holder, ways};
+use crate::postgres::transaction_fence::{holder, ways};
 
 const WRITE: &str = "update orders set v = 'x' where id = 1";
 const PRESENT: &str = "select set_config('fence.ticket', $1, true)";
@@ -18,7 +18,11 @@ const PRESENT: &str = "select set_config('fence.ticket', $1, true)";
 /// The routes from a client to the server.
 struct Routes {
     addresses: Vec<(&'static str, SocketAddr)>,
-    _running: (Running, [crate::transaction_fence::Way; 2], PrivatePooler),
+    _running: (
+        Running,
+        [crate::postgres::transaction_fence::Way; 2],
+        PrivatePooler,
+    ),
 }
 
 async fn routes(bed: &Bed) -> Routes {

@@ -6,11 +6,11 @@ use std::process::{Command, Stdio};
 
 use crate::common::zookeeper::Zookeeper;
 use crate::common::{Bed, connect};
-use crate::etcd::{Postgres, Writer as _, assert_refused};
-use crate::etcd_guide::blocks;
-use crate::zookeeper::serve;
+use crate::lock_service::etcd::{Postgres, Writer as _, assert_refused};
+use crate::lock_service::etcd_guide::blocks;
+use crate::lock_service::zookeeper::serve;
 
-const GUIDE: &str = include_str!("../../../docs/gateway/zookeeper.md");
+const GUIDE: &str = include_str!("../../../../docs/gateway/zookeeper.md");
 
 /// The one block of the guide in this language, under a heading.
 fn documented(heading: &str, language: &str) -> &'static str {
@@ -23,7 +23,7 @@ fn documented(heading: &str, language: &str) -> &'static str {
 
 #[test]
 fn the_guides_java_is_what_the_holders_use() {
-    const PROGRAM: &str = include_str!("../drivers/java/Locks.java");
+    const PROGRAM: &str = include_str!("../../drivers/java/Locks.java");
     let class = documented("### In Java", "java");
     assert!(PROGRAM.contains(class), "the guide has another class");
 }

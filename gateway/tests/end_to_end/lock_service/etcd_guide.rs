@@ -8,7 +8,7 @@ use crate::common::etcd::Etcd;
 use crate::common::suite::outputs;
 use crate::common::{Bed, GatewayProcess, connect, refused, start_gateway, start_server};
 
-const GUIDE: &str = include_str!("../../../docs/gateway/etcd.md");
+const GUIDE: &str = include_str!("../../../../docs/gateway/etcd.md");
 
 /// The blocks of the guide in this language, under a heading.
 fn documented(heading: &str, language: &str) -> Vec<&'static str> {
@@ -154,7 +154,7 @@ async fn a_database_forgets_its_marks_as_the_guide_says() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_guides_go_gives_the_ticket_that_the_gateway_takes() {
-    const PROGRAM: &str = include_str!("../drivers/etcd/main.go");
+    const PROGRAM: &str = include_str!("../../drivers/etcd/main.go");
     let blocks = documented("### In Go", "go");
     let [function] = &blocks[..] else {
         panic!("{blocks:?}")

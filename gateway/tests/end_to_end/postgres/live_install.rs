@@ -10,9 +10,9 @@ use gateway::backend::postgres::uninstall::uninstall;
 use gateway::config::Policy;
 use tokio_postgres::Client;
 
-use crate::administration::{RELEASED, Released};
 use crate::common::{Bed, run_gateway, show, start_server, start_server_with, until};
-use crate::postgres_schema::{
+use crate::postgres::administration::{RELEASED, Released};
+use crate::postgres::schema::{
     assert_no_problem, code, installed, parsed, rule, run, text_with, try_install, write_config,
 };
 
@@ -293,5 +293,5 @@ async fn the_fence_of_8254c1e_is_upgraded_under_load() {
 
 #[tokio::test]
 async fn the_fence_of_a261fdc_is_upgraded_under_load() {
-    upgrade_under_load(include_str!("released/fence_a261fdc.sql")).await;
+    upgrade_under_load(include_str!("../released/fence_a261fdc.sql")).await;
 }

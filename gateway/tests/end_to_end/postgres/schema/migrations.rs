@@ -13,7 +13,7 @@ use super::{assert_no_problem, code, installed, rule, run, text_with};
 use crate::common::suite::outputs;
 use crate::common::{Bed, show, until};
 
-const GUIDE: &str = include_str!("../../../../docs/gateway/migrations.md");
+const GUIDE: &str = include_str!("../../../../../docs/gateway/migrations.md");
 
 /// Returns the guide's first block in this language that contains these words.
 fn block(language: &str, words: &str) -> &'static str {

@@ -1,0 +1,6 @@
+//! The gateway in front of HTTP servers.
+
+mod active;
+mod flood;
+mod order;
+mod proxy;

@@ -1,0 +1,9 @@
+//! The gateway with real lock services: lockd, etcd and ZooKeeper.
+
+pub(crate) mod etcd;
+pub(crate) mod etcd_guide;
+mod lockd;
+mod restoring;
+mod several_cells;
+pub(crate) mod zookeeper;
+mod zookeeper_guide;

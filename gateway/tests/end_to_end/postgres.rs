@@ -1,0 +1,24 @@
+//! The gateway in front of PostgreSQL.
+
+pub(crate) mod administration;
+mod escapes;
+mod failover;
+mod flood;
+mod installing;
+mod live_install;
+mod logins;
+mod relay;
+mod row_fence;
+mod row_rules;
+pub(crate) mod schema;
+mod security;
+mod tickets;
+mod topology;
+pub(crate) mod transaction_fence;
+mod transaction_flood;
+mod transaction_leaks;
+mod transaction_pooler;
+mod transaction_statements;
+mod transaction_tickets;
+mod transparency;
+mod upgrading;

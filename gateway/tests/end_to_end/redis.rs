@@ -1,0 +1,9 @@
+//! The gateway in front of Redis and Valkey.
+
+mod fence;
+mod flood;
+mod libraries;
+mod relay;
+mod server;
+mod topology;
+mod transparency;
