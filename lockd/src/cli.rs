@@ -5,7 +5,7 @@
 //! * `output`: tables and JSON. `reading`: where a listing comes from. `labels`: of sessions.
 //! * `survey`: asks every node, for `status`, `key` and `break`.
 //! * `audit`: notes what was done with a cell's keys.
-//! * `mistakes`: what is wrong with the flags, and what would be right.
+//! * `usage_error`: what is wrong with the flags, and what would be right.
 //! * `lock` runs a command under a lock.
 //! * `agent`: locks over HTTP, for programs in other languages than Rust.
 //! * `console`: the same for people in a browser.
@@ -31,7 +31,6 @@ mod lock;
 mod ls;
 mod man;
 mod member;
-mod mistakes;
 mod output;
 mod reading;
 mod restore;
@@ -39,6 +38,7 @@ mod serve;
 mod sessions;
 mod status;
 mod survey;
+mod usage_error;
 mod watch;
 mod who;
 
@@ -93,9 +93,9 @@ enum Command {
 pub fn main() -> ExitCode {
     match Cli::try_parse() {
         Ok(cli) => run(cli.command),
-        Err(error) if mistakes::is_mistake(&error) => {
+        Err(error) if usage_error::is_mistake(&error) => {
             let words: Vec<OsString> = std::env::args_os().skip(1).collect();
-            Failure::usage(mistakes::explain(&error, &words)).report()
+            Failure::usage(usage_error::explain(&error, &words)).report()
         }
         Err(error) => error.exit(),
     }

@@ -17,13 +17,14 @@
 //! * [`timers`]: ends of waits and breaks.
 //! * [`proposals`]: commands on their way into the log. [`gathering`]: how long they wait.
 //! * [`watching`]: sends changes to watches. [`history`]: recent changes kept for them.
-//! * [`members`]: the membership and its changes. [`whereabouts`]: node addresses.
+//! * [`members`]: the membership and its changes. [`address_book`]: node addresses.
 //! * [`compaction`]: when a new snapshot is due.
 //! * [`scrubbing`]: when the store is read again, and how fast.
 //! * [`replay`]: a state that follows the log.
 //! * [`figures`]: what is counted, and shown in numbers. [`spans`]: what traces are made of.
 //! * [`work`]: what a turn orders.
 
+pub mod address_book;
 mod ages;
 mod answers;
 mod audit;
@@ -49,7 +50,6 @@ mod succession;
 mod tests;
 mod timers;
 mod watching;
-pub mod whereabouts;
 mod work;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -65,6 +65,7 @@ use paxos::{
 
 use crate::limits::{LEADER_DOUBT, QUERIES_PER_TURN_MAX};
 use crate::state::{Effect, State};
+use address_book::Whereabouts;
 use answers::OwnQuestion;
 use clients::{Clients, ConnectionId, Outgoing};
 use compaction::{CompactFailure, Compaction, CompactionBounds};
@@ -76,7 +77,6 @@ use proposals::Proposals;
 use quota::Quotas;
 use replay::{Replay, apply_entry};
 use watching::Watching;
-use whereabouts::Whereabouts;
 pub use work::{Chunk, ChunkLoad, Load, Work};
 
 /// The target of log lines about what operators ask for.

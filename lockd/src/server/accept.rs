@@ -19,8 +19,8 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::task::{JoinSet, spawn_local, yield_now};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::crowd::{Crowd, Guests};
 use super::dial::{expired, is_of_tls};
+use super::handshake_queue::{Crowd, Guests};
 use super::incarnations::Refusal;
 use super::revoked::{close_as_revoked, close_when_any_is_revoked, serials_of};
 use super::shell::Shell;
