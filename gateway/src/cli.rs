@@ -17,8 +17,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Parser, Subcommand};
-use lockd::logging::{self, LogFormat, Traced};
 use lockd_client::Cells;
+use lockd_runtime::logging::{self, LogFormat, Traced};
 
 use crate::config::{Config, ConfigError, LockService};
 use crate::net::upstream::{CallError, InstallError};

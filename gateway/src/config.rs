@@ -21,9 +21,9 @@ mod tests;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use lockd::listen::Address;
-use lockd::logging::LogFormat;
-use lockd_client::files;
+use lockd_runtime::files;
+use lockd_runtime::listen::Address;
+use lockd_runtime::logging::LogFormat;
 use serde::Deserialize;
 
 pub use self::endpoint::{Endpoint, Network};

@@ -467,7 +467,7 @@ fn announce(address: &Address) -> std::io::Result<()> {
     let mut out = std::io::stdout().lock();
     writeln!(out, "listening on {address}")?;
     out.flush()?;
-    lockd::supervisor::notify_ready();
+    lockd_runtime::supervisor::notify_ready();
     Ok(())
 }
 

@@ -128,7 +128,7 @@ fn run(command: Command) -> ExitCode {
         Command::Keeper(args) => lock::keeper::run(&args),
         Command::Exec(args) => Err(lock::exec::run(&args)),
     };
-    crate::logging::finish();
+    lockd_runtime::logging::finish();
     match result {
         Ok(code) => code,
         Err(failure) => failure.report(),

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-const _: () = lockd::refuse_planted_bugs();
+const _: () = lockd_server::refuse_planted_bugs();
 
 fn main() -> ExitCode {
     lockd::cli::main()

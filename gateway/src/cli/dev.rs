@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use lockd::dev::DevCell;
+use lockd_server::dev::DevCell;
 use tempfile::TempDir;
 
 use super::install::into_postgres;

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use lockd::monitoring;
+use lockd_runtime::monitoring;
 
 use super::report::unreachable;
 use super::{CHECK_FAILED, CONFIG, Failure, runtime};

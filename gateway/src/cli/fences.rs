@@ -115,7 +115,7 @@ struct Marks {
 
 /// A gateway that runs has the store to itself, so it is asked first.
 fn marks_of_store(config: &Config, store: &StoreConfig) -> Result<Marks, Failure> {
-    let asked = runtime()?.block_on(lockd::monitoring::get(&config.listen, "/fences"));
+    let asked = runtime()?.block_on(lockd_runtime::monitoring::get(&config.listen, "/fences"));
     if let Ok(marks) = asked {
         return Ok(marks);
     }
@@ -145,7 +145,7 @@ pub(super) fn clients(config: &Config) -> Result<Option<Report>, Failure> {
     let Some(address) = &config.metrics else {
         return Ok(None);
     };
-    match runtime()?.block_on(lockd::monitoring::get(address, "/clients")) {
+    match runtime()?.block_on(lockd_runtime::monitoring::get(address, "/clients")) {
         Ok(report) => Ok(Some(report)),
         Err(reason) => {
             eprintln!("gateway: who carries tickets is not known: {reason} (does it run?)");

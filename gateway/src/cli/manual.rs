@@ -5,7 +5,7 @@ use std::path::Path;
 
 use clap::CommandFactory as _;
 use clap_complete::Shell;
-use lockd::manual;
+use lockd_runtime::manual;
 
 use super::{Cli, Failure, UNREACHABLE};
 

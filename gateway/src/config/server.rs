@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use lockd_client::files;
+use lockd_runtime::files;
 use serde::Deserialize;
 
 use super::{Endpoint, RawGuard, TlsFiles, Wrong, wrong};

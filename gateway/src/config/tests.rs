@@ -135,7 +135,7 @@ fn every_key_of_every_configuration_is_in_the_manual() {
     }
     for section in ["", "[[member]]", "[snapshot]", "[scrub]", "[quota]"] {
         let text = format!("{section}\nunknown = 1\n");
-        let node = files::parse::<lockd::server::config::NodeConfig>(&text);
+        let node = files::parse::<lockd_server::node::config::NodeConfig>(&text);
         problems.push(node.expect_err(section));
     }
     for problem in &problems {

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::time::{Duration, SystemTime};
 
-use lockd::reload::Reloads;
 use lockd_client::{Cells, Client, LockGuard, Wait};
 use lockd_protocol::limits::TOKEN_END;
 use lockd_protocol::types::{LockName, Token};
+use lockd_runtime::reload::Reloads;
 use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
 

@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use dashmap::DashMap;
-use lockd::reload::Reloads;
-use lockd_client::files;
 use lockd_protocol::cell_map::InvalidPrefix;
 use lockd_protocol::ticket::Verifier;
 use lockd_protocol::types::CellId;
+use lockd_runtime::files;
+use lockd_runtime::reload::Reloads;
 use serde::Deserialize;
 use tokio::sync::watch;
 

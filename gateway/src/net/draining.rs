@@ -38,7 +38,7 @@ impl Draining {
             let is_news = *stage == Stage::Serving;
             if is_news {
                 tracing::info!(
-                    target: lockd::logging::AUDIT,
+                    target: lockd_runtime::logging::AUDIT,
                     "draining: an operator asks to take no more clients"
                 );
                 *stage = Stage::Announced(Instant::now());

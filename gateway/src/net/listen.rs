@@ -5,8 +5,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 
-use lockd::listen::Accepted;
-pub use lockd::listen::{Address, Listener, Socket};
+use lockd_runtime::listen::Accepted;
+pub use lockd_runtime::listen::{Address, Listener, Socket};
 
 use tokio::net::TcpListener;
 use tokio::sync::watch;

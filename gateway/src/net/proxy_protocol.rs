@@ -12,7 +12,7 @@ const V2_SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
 const V1_BYTES_MAX: usize = 107;
 
 /// Returns the client's address, or `None` if the balancer names none, as in its health checks.
-pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<SocketAddr>> {
+pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<SocketAddr>> {
     // Shorter than the first message of any protocol, so that a missing header is noticed at once.
     let mut header = vec![0; 5];
     stream.read_exact(&mut header).await?;

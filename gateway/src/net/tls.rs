@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 
-use lockd::reload::Reloads;
+use lockd_runtime::reload::Reloads;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::{CryptoProvider, verify_tls13_signature_with_raw_key};
@@ -90,8 +90,8 @@ impl OwnCertificate {
 
 fn certified_key(files: &TlsFiles) -> Result<Arc<CertifiedKey>, TlsError> {
     let chain = certificates(&files.certificate)?;
-    let key = lockd_client::files::read_bytes(&files.key).map_err(|e| unusable(&files.key, e))?;
-    let key = lockd_client::files::private_key(&key);
+    let key = lockd_runtime::files::read_bytes(&files.key).map_err(|e| unusable(&files.key, e))?;
+    let key = lockd_runtime::files::private_key(&key);
     let key = key.map_err(|problem| unusable(&files.key, format!("it {problem}")))?;
     let certified = CertifiedKey::from_der(chain, key, &provider());
     Ok(Arc::new(
@@ -246,8 +246,8 @@ pub(crate) fn server_name(host: &str) -> Result<ServerName<'static>, TlsError> {
 }
 
 fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let pem = lockd_client::files::read_bytes(file).map_err(|e| unusable(file, e))?;
-    lockd_client::files::certificates(&pem)
+    let pem = lockd_runtime::files::read_bytes(file).map_err(|e| unusable(file, e))?;
+    lockd_runtime::files::certificates(&pem)
         .map_err(|problem| unusable(file, format!("it {problem}")))
 }
 

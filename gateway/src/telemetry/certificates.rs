@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use lockd::reload::Reloads;
-use lockd::validity::Validity;
-use lockd_client::files;
+use lockd_runtime::files;
+use lockd_runtime::reload::Reloads;
+use lockd_runtime::validity::Validity;
 use serde::Deserialize;
 
 use crate::config::{Config, LockService, TlsFiles, Upstream, ZookeeperConfig};

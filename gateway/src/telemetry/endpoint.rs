@@ -5,8 +5,8 @@
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use lockd::monitoring::{self, Page};
 use lockd_protocol::types::{LockName, Token};
+use lockd_runtime::monitoring::{self, Page};
 use serde_json::json;
 
 use crate::limits::{PROBE_PAUSE, PROBE_TIMEOUT};

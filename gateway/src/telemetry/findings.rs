@@ -51,12 +51,4 @@ impl Finding {
         self.opens = false;
         self
     }
-
-    /// Marks a problem because of which writes pass without the fence: a gateway that serves
-    /// refuses clients then.
-    #[must_use]
-    pub fn opening(mut self) -> Finding {
-        self.opens = true;
-        self
-    }
 }

@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 
 use lockd_protocol::CellId;
 use lockd_protocol::ticket::{KeyError, Verifier};
+use lockd_runtime::files;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde::Deserialize;
 use toml::Spanned;
 
 use crate::error::ConfigError;
-use crate::files;
 
 /// A cell, and a client's identity in it.
 #[derive(Clone)]

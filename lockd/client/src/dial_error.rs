@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use lockd_protocol::{CellId, roles};
+use lockd_runtime::reach::NO_ANSWER;
 use quinn::{ConnectionError, ReadError, TransportErrorCode, WriteError};
 
 use crate::error::ConnectError;
 use crate::link::Gone;
-use crate::reach::NO_ANSWER;
 use crate::sightings::by_reason;
 
 /// Why one node could not be used.

@@ -26,7 +26,8 @@ use crate::error::ConnectError;
 use crate::identity::Identity;
 use crate::link::{Link, Received};
 use crate::sightings::Sightings;
-use crate::{quic, reach};
+use lockd_runtime::quic;
+use lockd_runtime::reach;
 
 /// How long one node gets to answer with its Welcome. After a failover it has many to welcome, and
 /// to begin anew costs both sides more than to wait. Others are tried meanwhile.

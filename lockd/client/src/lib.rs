@@ -102,8 +102,6 @@ mod dialer;
 mod election;
 mod error;
 mod fence;
-#[doc(hidden)]
-pub mod files;
 mod guard;
 mod handle;
 mod identity;
@@ -117,10 +115,6 @@ mod node_reader;
 mod owners;
 mod pause;
 mod query;
-#[doc(hidden)]
-pub mod quic;
-#[doc(hidden)]
-pub mod reach;
 mod routes;
 mod session_builder;
 mod sightings;

@@ -8,7 +8,7 @@ use lockd_protocol::frame::{self, Decoder};
 use quinn::{ReadError, VarInt, WriteError};
 use rustls::pki_types::CertificateDer;
 
-use crate::reach;
+use lockd_runtime::reach;
 #[cfg(feature = "test-kit")]
 use {
     crate::test_kit::Pipe,

@@ -9,6 +9,7 @@ use lockd_protocol::client::{
     Stale, Status,
 };
 use lockd_protocol::{LockName, SessionId, frame};
+use lockd_runtime::reach::{NO_ANSWER, STAGGER};
 use tokio::sync::Mutex;
 
 use crate::ask::{self, Ask, Page};
@@ -18,7 +19,6 @@ use crate::dialer::Dialer;
 use crate::error::{ConnectError, QueryError};
 use crate::link::{Link, Received};
 use crate::lock::NameArg;
-use crate::reach::{NO_ANSWER, STAGGER};
 
 /// A connection to one node, for questions that it answers from what it has applied.
 ///

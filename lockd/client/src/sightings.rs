@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use lockd_runtime::reach::NO_ANSWER;
+
 use crate::dial_error::DialError;
 use crate::error::{AcquireError, ConnectError, QueryError};
-use crate::reach::NO_ANSWER;
 
 /// Most addresses that are remembered: more than a client ever tries.
 const ADDRESSES_MAX: usize = 64;

@@ -12,19 +12,17 @@ use std::path::PathBuf;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use lockd_protocol::CellId;
+use lockd_runtime::files;
+use lockd_runtime::files::IDENTITY_PREFIX;
 use serde::{Deserialize, Serialize};
 
 use crate::cells::Cells;
 use crate::config::{ClientConfig, field};
 use crate::error::ConfigError;
-use crate::files;
 
 const IDENTITY_VARIABLE: &str = "LOCKD_IDENTITY";
 const FILE_VARIABLE: &str = "LOCKD_CONFIG";
 const DEFAULT_FILE: &str = "client.toml";
-
-/// Starts an encoded identity. The digit is the version of the format.
-pub(crate) const IDENTITY_PREFIX: &str = "lkid1.";
 
 /// The place that a client's configuration is read from.
 #[derive(Clone, PartialEq, Eq)]

@@ -79,8 +79,7 @@ use replay::{Replay, apply_entry};
 use watching::Watching;
 pub use work::{Chunk, ChunkLoad, Load, Work};
 
-/// The target of log lines about what operators ask for.
-pub const AUDIT: &str = "lockd::audit";
+pub use lockd_protocol::spans::AUDIT;
 
 const DOUBT_MICROS: u64 = LEADER_DOUBT.as_micros() as u64;
 

@@ -6,3 +6,6 @@ pub const SPANS: &str = "lockd::spans";
 
 /// From a grant to its end. The leader says it at the end.
 pub const ROOT: &str = "hold";
+
+/// The target of log lines about what operators ask for.
+pub const AUDIT: &str = "lockd::audit";

@@ -34,6 +34,8 @@ use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use lockd_client::{Client, ClientBuilder, SessionBuilder};
+use lockd_runtime::listen::{Accepted, Address, Listener, Stream};
+use lockd_runtime::logging::{self, LogFormat, Traced};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
@@ -49,8 +51,6 @@ use super::exit::Failure;
 use super::labels::{self, Label};
 use super::{output, run_async};
 use crate::limits::AGENT_REQUEST_TIMEOUT;
-use crate::listen::{Accepted, Address, Listener, Stream};
-use crate::logging::{self, LogFormat, Traced};
 
 /// Permissions of a Unix socket's file: its user and its group may take locks.
 const SOCKET_MODE: u32 = 0o660;
@@ -152,7 +152,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         let monitored = figures.clone().serve(metrics, agent.client.clone());
         let (listener, bound) = listen(&args.listen).await?;
         output::print(&format!("listening on {bound}\n"))?;
-        crate::supervisor::notify_ready();
+        lockd_runtime::supervisor::notify_ready();
         let mut served = JoinSet::new();
         tokio::select! {
             never = agent.serve(&listener, &mut served) => match never {},

@@ -8,7 +8,7 @@ use std::time::SystemTime;
 
 use serde_json::json;
 
-use crate::logging::say;
+use lockd_runtime::logging::say;
 
 const FILE: &str = "audit.log";
 

@@ -3,10 +3,11 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use lockd_server::node::config::NodeConfig;
+use lockd_server::provision::backup::{Backup, BackupError};
+
 use super::exit::Failure;
 use super::{audit, output};
-use crate::backup::{Backup, BackupError};
-use crate::server::config::NodeConfig;
 
 /// Writes a backup of the cell, as one of its nodes knows it. The node may run
 #[derive(Debug, clap::Args)]

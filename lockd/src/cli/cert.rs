@@ -5,11 +5,11 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use lockd_protocol::roles::Role;
+use lockd_server::provision::renewal::renew;
 
 use super::client::{cell, failure};
 use super::exit::Failure;
 use super::{audit, output};
-use crate::renewal::renew;
 
 /// The last second of the year 9999, after 1970. No certificate can name a later one (RFC 5280,
 /// 4.1.2.5).

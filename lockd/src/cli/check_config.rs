@@ -3,19 +3,19 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use lockd_client::files::{self, Kind};
 use lockd_client::protocol::rights::{LockRights, Rights};
 use lockd_client::protocol::roles::Role;
 use lockd_client::{Cells, ClientConfig};
+use lockd_runtime::files::{self, Kind};
+use lockd_server::node::config::NodeConfig;
+use lockd_server::node::subject::Subject;
+use lockd_server::node::{self, tls};
 use rustls::pki_types::CertificateDer;
 use rustls::sign::CertifiedKey;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use super::exit::Failure;
 use super::output::{self, Table};
-use crate::server::config::NodeConfig;
-use crate::server::subject::Subject;
-use crate::server::{self, tls};
 
 /// Explains what a `client.toml` or `node.toml` will do, and what is wrong with it
 ///
@@ -116,7 +116,7 @@ fn unfit_for_clients(certificate: &CertificateDer<'_>) -> Option<&'static str> {
 
 fn explain_node(path: &Path) -> Result<Table, Failure> {
     let config = NodeConfig::load(path).map_err(Failure::usage)?;
-    server::check(&config).map_err(Failure::usage)?;
+    node::check(&config).map_err(Failure::usage)?;
     tls::verify_own(&config).map_err(Failure::usage)?;
     super::console::of_node(path, &config)?;
     let chain = tls::certificates(&config.certificate).map_err(Failure::usage)?;

@@ -7,16 +7,17 @@ use std::time::SystemTime;
 use lockd_protocol::CellId;
 use lockd_protocol::rights::{LockRights, Rights};
 use lockd_protocol::roles::Role;
+use lockd_server::provision::cell_directory;
+use lockd_server::provision::identities::{self, Revocations};
+use lockd_server::provision::init::InitError;
+use lockd_server::provision::register::{Entry, Register};
+use lockd_server::revoked_names;
 use serde_json::{Value, json};
 
 use super::audit;
 use super::config::ConfigArgs;
 use super::exit::Failure;
 use super::output::{self, Table};
-use crate::identities::{self, Revocations};
-use crate::init::InitError;
-use crate::register::{Entry, Register};
-use crate::{cell_directory, revoked_names};
 
 /// Digits of a serial number in a table.
 const SERIAL_DIGITS: usize = 8;

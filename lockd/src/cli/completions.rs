@@ -4,10 +4,10 @@ use std::process::ExitCode;
 
 use clap::CommandFactory as _;
 use clap_complete::Shell;
+use lockd_runtime::manual;
 
 use super::exit::Failure;
 use super::{Cli, output};
-use crate::manual;
 
 /// Prints a script that completes this command line in a shell
 ///

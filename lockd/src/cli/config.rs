@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use lockd_client::{Cells, Client, ClientBuilder, ClientConfig, ConfigSource};
+use lockd_runtime::reload::Reloads;
 
 use super::exit::Failure;
-use crate::reload::Reloads;
 
 /// How often a program that runs for long looks whether it has a new certificate.
 const READ_AGAIN: Duration = Duration::from_secs(60 * 60);

@@ -12,9 +12,13 @@ use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE};
 use hyper::{Method, Request, Response, StatusCode};
-use lockd_client::files;
 use lockd_client::protocol::client::Labels;
 use lockd_protocol::Token;
+use lockd_runtime::files;
+use lockd_runtime::listen::{Address, Listener};
+use lockd_runtime::monitoring::{self, Answering, Page, Site};
+use lockd_server::node::config::NodeConfig;
+use lockd_server::provision::authority::hex;
 use ring::digest::{Digest, SHA256, digest};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::Deserialize;
@@ -29,14 +33,10 @@ use super::config::ConfigArgs;
 use super::exit::{self, Failure};
 use super::reading::Reader;
 use super::{ls, output, run_async, sessions, status, who};
-use crate::authority::hex;
 use crate::limits::{
     CONSOLE_ANSWER_TIME_MAX, CONSOLE_HOLDERS_MAX, CONSOLE_ITEMS_MAX, CONSOLE_KEY_CHARS_MIN,
     CONSOLE_QUESTIONS_MAX, CONSOLE_REQUEST_BYTES_MAX,
 };
-use crate::listen::{Address, Listener};
-use crate::monitoring::{self, Answering, Page, Site};
-use crate::server::config::NodeConfig;
 
 const PAGE: &str = include_str!("console/page.html");
 

@@ -3,12 +3,12 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use lockd_runtime::logging::{self, LogFormat};
+use lockd_server::dev::DevCell;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::exit::Failure;
 use super::{output, run_async};
-use crate::dev::DevCell;
-use crate::logging::{self, LogFormat};
 
 /// Runs a cell of three nodes in this process, for development; Ctrl-C ends it
 #[derive(Debug, clap::Args)]

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 
 use lockd_client::{AcquireError, BreakError, ConnectError, QueryError};
 
-use crate::logging::say;
+use lockd_runtime::logging::say;
 
 /// Wrong flags, or a configuration that cannot be used.
 pub(super) const USAGE: u8 = 2;

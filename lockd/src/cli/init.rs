@@ -5,11 +5,11 @@ use std::process::ExitCode;
 
 use lockd_protocol::limits::{TTL_MAX_MS, TTL_MIN_MS};
 use lockd_protocol::{HostPort, Millis, Token};
+use lockd_server::provision::init::{self, CellLayout, InitOptions, Predecessor};
 use paxos::Quorums;
 
 use super::exit::Failure;
 use super::{audit, output};
-use crate::init::{self, CellLayout, InitOptions, Predecessor};
 
 /// Makes a cell: its certificates, its keys, and a directory for each node and client
 #[derive(Debug, clap::Args)]

@@ -4,13 +4,14 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use lockd_server::provision::cell_directory;
+use lockd_server::provision::init::TICKET_KEY_FILE;
+use lockd_server::provision::ticket_keys::{Step, line_for_gateways, rotate, signing_key};
+
 use super::client::{cell, failure};
 use super::exit::Failure;
 use super::survey::{Facts, Node, survey};
 use super::{audit, output, run_async};
-use crate::cell_directory;
-use crate::init::TICKET_KEY_FILE;
-use crate::ticket_keys::{Step, line_for_gateways, rotate, signing_key};
 
 /// How long nodes get to notice a key that was just put in place.
 const RELOAD_TIME: Duration = Duration::from_secs(4);

@@ -24,6 +24,7 @@ use lockd_client::protocol::limits::WANTS_MAX;
 use lockd_client::{
     Client, ClientBuilder, HeldLock, LockBuilder, LockGuard, Mode, ReleaseError, Wait,
 };
+use lockd_runtime::logging::{self, Traced};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -37,7 +38,6 @@ use super::config::ConfigArgs;
 use super::exit::{self, Failure};
 use super::labels::{self, Label};
 use super::run_async;
-use crate::logging::{self, Traced};
 
 /// How long the cell gets at least to be reached, however short `--wait` is.
 const CONNECT_MIN: Duration = Duration::from_secs(1);

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::CommandFactory as _;
+use lockd_runtime::manual;
 
 use super::exit::Failure;
 use super::{Cli, output};
-use crate::manual;
 
 /// Prints the page of lockd, or writes the pages of it and of every subcommand to a directory
 ///

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use lockd_client::{Cells, ClientConfig, ConnectError, probe};
 use lockd_protocol::{HostPort, Millis, NodeId};
+use lockd_server::provision::restore::{Restore, RestoreOptions, Restored};
 use tokio::task::JoinSet;
 
 use super::backup::failure;
 use super::exit::{self, Failure};
 use super::init::{describe, ttl};
 use super::{audit, output, run_async};
-use crate::restore::{Restore, RestoreOptions, Restored};
 
 /// How long a node of the lost cell gets to answer.
 const PATIENCE: Duration = Duration::from_secs(2);

@@ -3,15 +3,15 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use lockd_client::files::{self, Kind};
 use lockd_core::node::Fatal;
+use lockd_runtime::files::{self, Kind};
+use lockd_runtime::logging::{self, LogFormat, Traced};
+use lockd_server::node::config::NodeConfig;
+use lockd_server::node::{self, ServeError};
 use paxos::store::StoreError;
 
 use super::console;
 use super::exit::{self, Failure};
-use crate::logging::{self, LogFormat, Traced};
-use crate::server::config::NodeConfig;
-use crate::server::{self, ServeError};
 
 /// Runs a node of a cell, until SIGTERM or SIGINT
 #[derive(Debug, clap::Args)]
@@ -36,7 +36,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         // The log says so as well.
         LogFormat::Json => {}
     };
-    server::serve_config(&config, console, ready).map_err(failed)?;
+    node::serve_config(&config, console, ready).map_err(failed)?;
     Ok(ExitCode::SUCCESS)
 }
 

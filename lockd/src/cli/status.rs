@@ -3,9 +3,12 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use lockd_client::ClientConfig;
+use lockd_client::probe;
 use lockd_client::protocol::client::{REPORT_PAUSE_MS, Status};
-use lockd_client::{ClientConfig, files, probe};
 use lockd_protocol::Millis;
+use lockd_runtime::files;
+use lockd_runtime::validity::Validity;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
@@ -15,7 +18,6 @@ use super::output::{self, Table};
 use super::reading::span_to_text;
 use super::run_async;
 use super::survey::{Node, ask_all, differences, fingerprint, newest, survey};
-use crate::validity::Validity;
 
 /// Shows how every node of the cell is
 #[derive(Debug, clap::Args)]

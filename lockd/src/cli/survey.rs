@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use lockd_client::protocol::client::{Refusal, Report, Status};
 use lockd_client::{ClientConfig, NodeReader, QueryError, probe_with_certificate};
+use lockd_runtime::validity::Validity;
 use tokio::task::JoinSet;
 
 use super::exit::Failure;
-use crate::validity::Validity;
 
 /// How long a node gets to answer.
 const PATIENCE: Duration = Duration::from_secs(3);

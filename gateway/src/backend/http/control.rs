@@ -154,7 +154,7 @@ fn reply(question: Question, lanes: &Lanes) -> Reply {
             };
             let of = lock.map_or_else(|| "all locks".to_owned(), |lock| lock.to_string());
             tracing::warn!(
-                target: lockd::logging::AUDIT,
+                target: lockd_runtime::logging::AUDIT,
                 ended,
                 of,
                 "an operator vouches that nothing in doubt is under way"

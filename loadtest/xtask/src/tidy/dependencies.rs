@@ -24,7 +24,7 @@ const ALLOWED: &[Allowed] = &[
     allowed("lockd-session", &["planted", "lockd-protocol"]),
     Allowed {
         package: "lockd-client",
-        on: &["lockd-protocol", "lockd-session"],
+        on: &["lockd-protocol", "lockd-runtime", "lockd-session"],
         // Its examples need a cell to talk to.
         tests_on: &["lockd"],
     },
@@ -41,7 +41,8 @@ const ALLOWED: &[Allowed] = &[
             "lockd-protocol",
             "lockd-client",
             "lockd-core",
-            "lockd-otlp",
+            "lockd-runtime",
+            "lockd-server",
         ],
         // A client that is stopped at any moment.
         tests_on: &["lockd-session"],
@@ -56,6 +57,17 @@ const ALLOWED: &[Allowed] = &[
         "lockd-testkit",
         &["paxos", "lockd-protocol", "lockd-client", "lockd-core"],
     ),
+    allowed("lockd-runtime", &["lockd-protocol", "lockd-otlp"]),
+    allowed(
+        "lockd-server",
+        &[
+            "paxos",
+            "lockd-protocol",
+            "lockd-runtime",
+            "lockd-client",
+            "lockd-core",
+        ],
+    ),
     allowed("lockd-origin", &["lockd-protocol"]),
     allowed("lockd-fence", &["planted", "lockd-protocol"]),
     Allowed {
@@ -63,12 +75,13 @@ const ALLOWED: &[Allowed] = &[
         on: &[
             "lockd-protocol",
             "lockd-client",
-            "lockd",
+            "lockd-runtime",
+            "lockd-server",
             "lockd-fence",
             "lockd-origin",
         ],
         // The databases that it is tested with.
-        tests_on: &["lockd-servers"],
+        tests_on: &["lockd", "lockd-servers"],
     },
     allowed("lockd-models", &[]),
     allowed("lockd-servers", &[]),

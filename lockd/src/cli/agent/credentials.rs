@@ -4,12 +4,12 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use lockd_client::{Client, ClientConfig};
+use lockd_runtime::reload::Reloads;
+use lockd_runtime::validity::Validity;
 
 use super::figures::Figures;
 use crate::cli::config::ConfigArgs;
 use crate::cli::exit::Failure;
-use crate::reload::Reloads;
-use crate::validity::Validity;
 
 /// How often a warning about the expiry is repeated.
 const WARNING_INTERVAL: Duration = Duration::from_secs(24 * 3600);

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use lockd_client::{Client, QueryError};
+use lockd_runtime::listen::{Address, Listener};
+use lockd_runtime::monitoring::{self, Page};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -14,8 +16,6 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
 
 use crate::limits::{AGENT_PROBE_PAUSE, AGENT_PROBE_RETRY, AGENT_PROBE_TIME_MAX};
-use crate::listen::{Address, Listener};
-use crate::monitoring::{self, Page};
 
 const PATHS: &[&str] = &["/metrics", "/healthz", "/readyz"];
 

@@ -14,6 +14,7 @@ use std::time::Duration;
 use hyper::{Response, StatusCode};
 use lockd_client::protocol::Millis;
 use lockd_client::{Client, LockGuard, ReleaseError, SessionBuilder, Time, now};
+use lockd_server::provision::authority::hex;
 use ring::rand::SystemRandom;
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
@@ -21,7 +22,6 @@ use tokio::sync::{mpsc, oneshot};
 use super::answer::{self, Answer};
 use super::figures::Figures;
 use super::request::{PATH, Refusal, Wanted};
-use crate::authority::hex;
 use crate::limits::AGENT_KEPT_MAX;
 
 /// The session of a kept lock is renewed this often, if it is kept for long.
@@ -240,9 +240,9 @@ fn ttl_for(lease: Duration) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dev::DevCell;
     use crate::limits::{AGENT_HOLD_MAX, AGENT_HOLD_MIN};
     use lockd_client::protocol::limits::{TTL_MAX_MS, TTL_MIN_MS};
+    use lockd_server::dev::DevCell;
 
     #[test]
     fn the_lease_of_a_kept_lock_is_longer_than_its_time_and_allowed() {

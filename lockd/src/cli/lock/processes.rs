@@ -7,7 +7,7 @@ use rustix::process::{PidfdFlags, Signal, getpid, kill_process, pidfd_open, pidf
 
 pub(super) use rustix::process::Pid;
 
-use crate::logging::say;
+use lockd_runtime::logging::say;
 
 /// A process as it was when it was looked at.
 #[derive(Debug, Clone)]

@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::ValueEnum;
 use lockd_client::protocol::Millis;
 use lockd_client::{GuardState, LockGuard, LostReason, Time, now};
+use lockd_runtime::logging::say;
 use rustix::process::Signal;
 
 use super::held;
@@ -14,7 +15,6 @@ use super::keeper::{HowEnded, Report};
 use super::processes;
 use super::signals::Signals;
 use crate::cli::exit::Failure;
-use crate::logging::say;
 
 /// What to do to the command when the lock is being lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

@@ -6,11 +6,11 @@ use std::time::Duration;
 use lockd_client::protocol::client::LockDetail;
 use lockd_client::protocol::{LockName, SessionId};
 use lockd_client::{AcquireError, Client, LockBuilder, LockGuard};
+use lockd_runtime::logging::say;
 
 use super::signals::{Sent, Signals};
 use crate::cli::end_pause::in_seconds;
 use crate::cli::reading::age_to_text;
-use crate::logging::say;
 
 /// A wait that lasts longer than this is explained.
 const TELL_AFTER: Duration = Duration::from_secs(1);

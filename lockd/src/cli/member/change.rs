@@ -7,13 +7,13 @@ use lockd_client::protocol::NodeId;
 use lockd_client::protocol::client::{MemberChange, ReconfigureRefusal, Status};
 use lockd_client::{Client, ClientConfig, QueryError, ReconfigureError};
 use lockd_protocol::HostPort;
+use lockd_runtime::logging;
 
 use super::PATIENCE;
 use crate::cli::config::ConfigArgs;
 use crate::cli::exit::{self, Failure};
 use crate::cli::status::ask_leader;
 use crate::cli::{output, run_async};
-use crate::logging;
 
 /// Pause before the cell is asked again.
 const AGAIN: Duration = Duration::from_millis(200);

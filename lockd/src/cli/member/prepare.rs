@@ -7,16 +7,18 @@ use std::process::ExitCode;
 use lockd_client::protocol::NodeId;
 use lockd_client::protocol::client::Status;
 use lockd_protocol::HostPort;
+use lockd_server::node::config::{MemberConfig, NodeConfig};
+use lockd_server::provision::cell_directory;
+use lockd_server::provision::identities::take_turn;
+use lockd_server::provision::init::{
+    InitError, PrepareOptions, any_port, newest_prepared, prepare,
+};
 use paxos::store::FileStore;
 
 use super::PATIENCE;
-use crate::cell_directory;
 use crate::cli::exit::Failure;
 use crate::cli::status::ask_leader;
 use crate::cli::{output, run_async};
-use crate::identities::take_turn;
-use crate::init::{InitError, PrepareOptions, any_port, newest_prepared, prepare};
-use crate::server::config::{MemberConfig, NodeConfig};
 
 /// Makes the directory of a node that is to join the cell
 #[derive(Debug, clap::Args)]

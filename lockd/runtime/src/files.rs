@@ -1,0 +1,275 @@
+//! Reads text files as editors save them, including with a byte order mark or in UTF-16. Errors
+//! name the line and the field.
+//!
+//! For lockd's own programs, which read their configurations by this; not part of the SDK.
+
+mod pem;
+mod secrets;
+
+use std::io::{Error, ErrorKind, Read as _};
+use std::path::Path;
+
+use serde::de::DeserializeOwned;
+
+pub use self::pem::{certificates, private_key};
+pub use self::secrets::redact;
+pub use self::secrets::{IDENTITY_PREFIX, has_key_material, shown};
+
+/// Most bytes of a file that is read: a bundle of all public authorities has 256 KiB.
+const FILE_BYTES_MAX: u64 = 4 << 20;
+
+/// Reads a file.
+///
+/// # Errors
+/// It cannot be read, or has more than 4 MiB.
+pub fn read_bytes(path: &Path) -> std::io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let file = std::fs::File::open(path)?;
+    file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    match bytes.len() as u64 {
+        ..=FILE_BYTES_MAX => Ok(bytes),
+        _ => {
+            let error = format!("it has more than {FILE_BYTES_MAX} bytes");
+            Err(Error::new(ErrorKind::FileTooLarge, error))
+        }
+    }
+}
+
+/// Reads a text file.
+///
+/// # Errors
+/// Those of [`read_bytes`], or it is no text.
+pub fn read(path: &Path) -> std::io::Result<String> {
+    let decoded = decode(read_bytes(path)?);
+    decoded.map_err(|error| Error::new(ErrorKind::InvalidData, error))
+}
+
+/// The text that these bytes are, by their mark or else in UTF-8.
+fn decode(bytes: Vec<u8>) -> Result<String, String> {
+    let wide = |rest: &[u8], read: fn([u8; 2]) -> u16| {
+        let (pairs, odd) = rest.as_chunks::<2>();
+        let units: Vec<u16> = pairs.iter().map(|pair| read(*pair)).collect();
+        let text = String::from_utf16(&units).ok().filter(|_| odd.is_empty());
+        text.ok_or_else(|| "it begins as UTF-16 and does not go on so: save it as UTF-8".to_owned())
+    };
+    match bytes.as_slice() {
+        [0xef, 0xbb, 0xbf, rest @ ..] => decode_utf8(rest.to_vec()),
+        [0xff, 0xfe, rest @ ..] => wide(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => wide(rest, u16::from_be_bytes),
+        _ => decode_utf8(bytes),
+    }
+}
+
+fn decode_utf8(bytes: Vec<u8>) -> Result<String, String> {
+    String::from_utf8(bytes).map_err(|error| {
+        let good = error.utf8_error().valid_up_to();
+        let line = line_at(error.as_bytes(), good);
+        format!("line {line} is not text in UTF-8: save the file as UTF-8")
+    })
+}
+
+/// Reads TOML.
+///
+/// # Errors
+/// The line, the field, what is wrong with it, and often what to write instead. Not the value of a
+/// field that may be a secret.
+pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
+    toml::from_str(text).map_err(|error| redact(&explain(text, &error)))
+}
+
+fn explain(text: &str, error: &toml::de::Error) -> String {
+    let message = error.message().trim().replace('\n', ", ");
+    let Some(start) = error.span().map(|span| span.start.min(text.len())) else {
+        return message;
+    };
+    // What a whole file lacks is on no line of it.
+    if start == 0 && message.starts_with("missing field") {
+        return message;
+    }
+    let number = line_at(text.as_bytes(), start);
+    let line = text.lines().nth(number - 1).unwrap_or_default();
+    let key = key_of(line);
+    let place = match key {
+        Some(key) => format!("line {number}, `{key}`"),
+        None => format!("line {number}"),
+    };
+    let message = match message.rfind("expected") {
+        Some(at) if key.is_some_and(is_secret) => message[at..].to_owned(),
+        None if key.is_some_and(is_secret) => "its value cannot be read".to_owned(),
+        _ => message,
+    };
+    match remedy(line, &message) {
+        Some(remedy) => format!("{place}: {message}; {remedy}"),
+        None => format!("{place}: {message}"),
+    }
+}
+
+/// Counted from 1.
+pub fn line_at(text: &[u8], at: usize) -> usize {
+    1 + text.iter().take(at).filter(|byte| **byte == b'\n').count()
+}
+
+/// The line with a field that stands outside of all tables.
+#[must_use]
+pub fn line_of(text: &str, field: &str) -> Option<usize> {
+    let top = text
+        .lines()
+        .take_while(|line| !line.trim_start().starts_with('['));
+    let at = top.map(key_of).position(|key| key == Some(field));
+    at.map(|at| at + 1)
+}
+
+/// The text that is the value of a field outside of all tables.
+#[must_use]
+pub fn value_of(text: &str, field: &str) -> Option<String> {
+    let fields: toml::Table = toml::from_str(text).ok()?;
+    fields.get(field)?.as_str().map(str::to_owned)
+}
+
+/// The field that a line of TOML is about.
+fn key_of(line: &str) -> Option<&str> {
+    let key = line.split_once('=')?.0.trim();
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+    (!key.is_empty() && key.chars().all(is_plain)).then_some(key)
+}
+
+/// Whether a field's value must not be repeated in a message.
+fn is_secret(key: &str) -> bool {
+    ["password", "secret", "token", "url", "key"]
+        .iter()
+        .any(|word| key.contains(word))
+}
+
+fn remedy(line: &str, message: &str) -> Option<&'static str> {
+    const TYPESET: &str = "\u{201c}\u{201d}\u{201e}\u{2018}\u{2019}\u{ab}\u{bb}";
+    let value = line.split_once('=').map_or(line, |(_, value)| value).trim();
+    if value.starts_with(|c| TYPESET.contains(c)) {
+        Some("write straight quotation marks, as in \"...\"")
+    } else if line.contains('\u{a0}') {
+        Some("there is a no-break space: write a plain one")
+    } else if message.contains("escape") {
+        Some("write a backslash twice, or single quotes around the value")
+    } else {
+        None
+    }
+}
+
+/// What a configuration file is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// `client.toml`, which clients and operators have.
+    Client,
+    /// `node.toml`.
+    Node,
+    /// A gateway's.
+    Gateway,
+}
+
+impl Kind {
+    /// Tells by the fields that only one kind has.
+    #[must_use]
+    pub fn of(text: &str) -> Option<Kind> {
+        let fields: toml::Table = toml::from_str(text).ok()?;
+        let has = |field| fields.contains_key(field);
+        match (has("nodes"), has("member") || has("data"), has("listen")) {
+            (true, false, false) => Some(Kind::Client),
+            (false, true, false) => Some(Kind::Node),
+            (false, false, true) => Some(Kind::Gateway),
+            _ => None,
+        }
+    }
+}
+
+impl std::fmt::Display for Kind {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Kind::Client => "a client's configuration",
+            Kind::Node => "a node's configuration",
+            Kind::Gateway => "a gateway's configuration",
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde::Deserialize;
+
+    use super::*;
+
+    const TEXT: &str = "name = \"Zoë\"\n";
+
+    #[test]
+    fn text_is_read_with_and_without_a_mark() {
+        let wide = |write: fn(u16) -> [u8; 2], mark: [u8; 2]| {
+            let units = TEXT.encode_utf16().flat_map(write);
+            mark.into_iter().chain(units).collect::<Vec<u8>>()
+        };
+        for bytes in [
+            TEXT.as_bytes().to_vec(),
+            [b"\xef\xbb\xbf", TEXT.as_bytes()].concat(),
+            wide(u16::to_le_bytes, [0xff, 0xfe]),
+            wide(u16::to_be_bytes, [0xfe, 0xff]),
+        ] {
+            assert_eq!(decode(bytes).as_deref(), Ok(TEXT));
+        }
+        let latin = decode(b"a = 1\nname = \"Zo\xeb\"\n".to_vec());
+        assert!(latin.is_err_and(|error| error.contains("line 2")));
+        assert!(decode(b"\xff\xfea".to_vec()).is_err_and(|error| error.contains("UTF-16")));
+    }
+
+    #[derive(Debug, Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct File {
+        ca: String,
+        password: Option<String>,
+        port: Option<u16>,
+    }
+
+    fn problem(text: &str) -> String {
+        let file: Result<File, String> = parse(text);
+        file.map(|file| (file.ca, file.password, file.port))
+            .expect_err("not good")
+    }
+
+    #[test]
+    fn what_is_wrong_is_told_with_its_line_its_field_and_the_remedy() {
+        for (text, named) in [
+            ("port = 1\nca = \"ca.pem\n", "line 2, `ca`"),
+            ("\nca = \"C:\\certs\\ca.pem\"\n", "line 2, `ca`"),
+            ("ca = \"C:\\certs\\ca.pem\"\n", "single quotes"),
+            ("ca = \u{201c}ca.pem\u{201d}\n", "straight quotation marks"),
+            ("ca =\u{a0}\"ca.pem\"\n", "no-break space"),
+            ("ca = \"a\"\nport = \"x\"\n", "line 2, `port`"),
+            ("ca = \"a\"\ncolour = 3\n", "line 2, `colour`"),
+            ("port = 3\n", "missing field `ca`"),
+        ] {
+            let problem = problem(text);
+            assert!(problem.contains(named), "{text}: {problem}");
+            assert!(!problem.contains('\n'), "{problem}");
+        }
+    }
+
+    #[test]
+    fn a_secret_is_not_repeated() {
+        for text in [
+            "ca = \"a\"\npassword = 4711\n",
+            "ca = \"a\"\npassword = \"4711\\q\"\n",
+            "ca = \"a\"\npassword = '4711\n",
+        ] {
+            let problem = problem(text);
+            assert!(problem.contains("line 2, `password`"), "{problem}");
+            assert!(!problem.contains("4711"), "{problem}");
+        }
+    }
+
+    #[test]
+    fn files_are_told_apart_by_their_fields() {
+        assert_eq!(Kind::of("nodes = []\nca = \"a\""), Some(Kind::Client));
+        assert_eq!(
+            Kind::of("data = \"d\"\n[[member]]\nid = 1"),
+            Some(Kind::Node)
+        );
+        assert_eq!(Kind::of("listen = \"x\"\n[cell]"), Some(Kind::Gateway));
+        assert_eq!(Kind::of("ca = 1"), None);
+    }
+}

@@ -1,0 +1,24 @@
+//! The plumbing that nodes, clients, agents and gateways share. Not a stable interface.
+//!
+//! Clients need only configuration files and the QUIC socket. The feature `service` adds the parts
+//! of a long-running program: listening, logging, monitoring, reloading and manual pages.
+
+pub mod files;
+#[cfg(feature = "service")]
+pub mod limits;
+#[cfg(feature = "service")]
+pub mod listen;
+#[cfg(feature = "service")]
+pub mod logging;
+#[cfg(feature = "service")]
+pub mod manual;
+#[cfg(feature = "service")]
+pub mod monitoring;
+pub mod quic;
+pub mod reach;
+#[cfg(feature = "service")]
+pub mod reload;
+#[cfg(feature = "service")]
+pub mod supervisor;
+#[cfg(feature = "service")]
+pub mod validity;

@@ -1,0 +1,132 @@
+//! The log of a long-running program: lines on stderr, as text or JSON.
+//! With the feature `otlp` also its traces.
+
+use std::fmt::Display;
+use std::io::{IsTerminal as _, Write as _};
+
+use lockd_protocol::CellId;
+use serde::{Deserialize, Serialize};
+use tracing::Level;
+use tracing_subscriber::filter::{FilterExt as _, Targets};
+use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::util::SubscriberInitExt as _;
+use tracing_subscriber::{EnvFilter, Layer as _, Registry, fmt};
+
+pub use lockd_protocol::spans::AUDIT;
+
+/// How the lines of a log are written.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum LogFormat {
+    /// For people.
+    #[default]
+    Text,
+    /// For programs: a JSON object on each line.
+    Json,
+}
+
+impl LogFormat {
+    pub fn is_default(&self) -> bool {
+        *self == LogFormat::default()
+    }
+}
+
+/// A program as its traces name it, and the cell whose locks they are about.
+#[derive(Clone, Copy, Debug)]
+pub struct Traced {
+    /// Such as `lockd-node`.
+    pub service: &'static str,
+    pub cell: CellId,
+}
+
+/// Begins to log what `RUST_LOG` says, or else what `usual` does, and to send traces. No level
+/// silences [`AUDIT`]. A process that has a log of its own already keeps that.
+pub fn start(format: LogFormat, usual: &str, traced: Option<Traced>) {
+    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(usual));
+    let filter = filter.or(Targets::new().with_target(AUDIT, Level::INFO));
+    let log = fmt::layer()
+        .with_writer(std::io::stderr)
+        .with_ansi(std::io::stderr().is_terminal());
+    let log = match format {
+        LogFormat::Text => log.boxed(),
+        LogFormat::Json => log.json().flatten_event(true).boxed(),
+    };
+    let (traces, problem) = traces::of(traced);
+    let log = Some(log.with_filter(filter).boxed());
+    let layers: Vec<Layer> = log.into_iter().chain(traces).collect();
+    let _ = tracing_subscriber::registry().with(layers).try_init();
+    if let Some(problem) = problem {
+        tracing::error!(problem, "no traces are sent");
+    }
+}
+
+/// Begins to send traces in a program that has no log.
+pub fn start_traces(traced: Traced) {
+    let (traces, problem) = traces::of(Some(traced));
+    if let Some(problem) = problem {
+        say(format_args!("no traces are sent: {problem}"));
+    }
+    if traces.is_some() {
+        let _ = tracing_subscriber::registry().with(traces).try_init();
+    }
+}
+
+/// Writes a line to stderr. Unlike `eprintln!` it does not panic if that is a closed pipe, or a
+/// terminal that is gone: what this program watches over goes on.
+pub fn say(text: impl Display) {
+    let line = format!("lockd: {text}\n");
+    let _ = std::io::stderr().write_all(line.as_bytes());
+}
+
+/// Sends the last traces. For the end of a program.
+pub fn finish() {
+    traces::finish();
+}
+
+type Layer = Box<dyn tracing_subscriber::Layer<Registry> + Send + Sync>;
+
+#[cfg(feature = "otlp")]
+mod traces {
+    use std::sync::OnceLock;
+
+    use lockd_otlp::Traces;
+    use lockd_protocol::spans::SPANS;
+    use tracing::Level;
+    use tracing_subscriber::Layer as _;
+    use tracing_subscriber::filter::Targets;
+
+    use super::{Layer, Traced};
+
+    static TRACES: OnceLock<Traces> = OnceLock::new();
+
+    /// The layer that sends traces if the environment asks for it, or why it cannot.
+    pub(super) fn of(traced: Option<Traced>) -> (Option<Layer>, Option<String>) {
+        let traces = traced.map(|of| Traces::from_env(of.service, of.cell));
+        match traces.transpose() {
+            Ok(traces) => {
+                let traces = traces.flatten().map(|traces| TRACES.get_or_init(|| traces));
+                let only = Targets::new().with_target(SPANS, Level::TRACE);
+                let layer = traces.map(|traces| traces.clone().with_filter(only).boxed());
+                (layer, None)
+            }
+            Err(error) => (None, Some(error.to_string())),
+        }
+    }
+
+    pub(super) fn finish() {
+        if let Some(traces) = TRACES.get() {
+            traces.finish();
+        }
+    }
+}
+
+#[cfg(not(feature = "otlp"))]
+mod traces {
+    use super::{Layer, Traced};
+
+    pub(super) fn of(_: Option<Traced>) -> (Option<Layer>, Option<String>) {
+        (None, None)
+    }
+
+    pub(super) fn finish() {}
+}

@@ -1,0 +1,500 @@
+//! A node of the cell: the shell that gives [`lockd_core::node`] sockets and a disk.
+//!
+//! * [`config`]: reading `node.toml`.
+//! * `shell`: the one loop. `accept`, `peers`, `dial`, `tls`, `transport`, `clock`: its edges;
+//!   `incarnations`: which nodes it speaks with; `expiry`: which certificates end soon.
+//! * `disk`, `files`, `compactor`, `scrubber`, `marker`: the threads for the log's writes, for all
+//!   other file work, for making snapshots, for reading everything again, and for the store's
+//!   marker; `memory` for what is remembered of the peers' disks. Each is a `worker`, and `report`
+//!   is what they tell the loop.
+//! * `store`: what a node starts from. `verdict`: the record that it must not vote again.
+//!   `addresses`: its peers' last addresses, for backups.
+//! * `monitoring`: what monitoring systems are told.
+
+mod accept;
+pub(crate) mod addresses;
+mod clock;
+mod compactor;
+pub mod config;
+mod dial;
+mod disk;
+mod expiry;
+mod files;
+mod handshake_queue;
+mod incarnations;
+mod marker;
+mod memory;
+mod monitoring;
+mod peers;
+mod renewal;
+mod report;
+mod revoked;
+mod scrubber;
+mod session_tickets;
+mod shell;
+pub(crate) mod store;
+pub mod subject;
+pub mod tls;
+mod transport;
+mod verdict;
+mod worker;
+
+use std::future::Future;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use addresses::AddressBook;
+use compactor::Compactor;
+use config::{ConfigError, NodeConfig};
+use dial::Dialler;
+use incarnations::PeerIncarnations;
+use lockd_core::node::history::HistoryBounds;
+use lockd_core::node::{Core, Fatal, Settings};
+use lockd_protocol::NodeId;
+use lockd_protocol::limits::PEER_PROTOCOL_VERSION;
+use lockd_protocol::peer::PeerHello;
+use lockd_protocol::ticket::Signer;
+use lockd_runtime::monitoring::Site;
+use lockd_runtime::quic;
+use lockd_runtime::reload::Reloads;
+use monitoring::{Endpoint, Monitoring};
+use paxos::store::{FileStore, StoreError};
+use paxos::{Config, Replica, Timing};
+use peers::Links;
+use report::Reports;
+use ring::rand::{SecureRandom as _, SystemRandom};
+use shell::{Shell, Threads};
+use tls::NodeTls;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::{Notify, watch};
+use tokio::task::{LocalSet, spawn_local};
+
+use crate::limits::BATCH_WAIT;
+
+pub use tls::TlsError;
+pub use verdict::Verdict;
+
+/// Why a node does not start, or stops.
+#[derive(Debug, thiserror::Error)]
+pub enum ServeError {
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// The key that signs tickets is wrong.
+    #[error("{path}: {reason}")]
+    TicketKey {
+        path: PathBuf,
+        /// What is wrong with it.
+        reason: String,
+    },
+    /// The log cannot be opened.
+    #[error("the node's log cannot be used: {0}")]
+    Store(StoreError),
+    /// The operating system denies access to the node's files.
+    #[error(
+        "{0}. The disk has not failed: check the owner and the permissions of the data directory, \
+         its mount, and the limits of the process; then start the node again"
+    )]
+    Denied(StoreError),
+    /// An earlier run ended because of a rollback or a failed disk.
+    #[error(transparent)]
+    Verdict(Verdict),
+    /// A snapshot was written by another version, or holds what no version would write.
+    #[error("{0}")]
+    Unreadable(String),
+    /// The replica does not start with what the log says.
+    #[error(transparent)]
+    Replica(#[from] paxos::ConfigError),
+    /// Another node knows this one with another disk, or a later start of it.
+    #[error(
+        "node {peer} refuses this one: {reason}. A node that does not remember what it promised \
+         must not vote: delete this directory and take a new node from `lockd member prepare`"
+    )]
+    OtherDisk { peer: NodeId, reason: String },
+    /// All other nodes belong to another cell.
+    #[error(
+        "the nodes that this one knows are of another cell: node {peer} says: {reason}. Check the \
+         addresses and the certificates in node.toml"
+    )]
+    OtherCell { peer: NodeId, reason: String },
+    /// The operating system gives nothing more from the socket, or takes nothing more.
+    #[error(
+        "the node's network socket has failed, as the line before says; nothing was lost: start \
+         the node again"
+    )]
+    Socket,
+    /// The address is taken, or not this machine's.
+    #[error("cannot listen on {address}: {source}")]
+    Listen {
+        address: SocketAddr,
+        source: std::io::Error,
+    },
+    /// The address for monitoring is taken, or not this machine's.
+    #[error("`metrics`: cannot listen on {address}: {source}")]
+    Metrics {
+        address: lockd_runtime::listen::Address,
+        source: std::io::Error,
+    },
+    /// The operating system refused something.
+    #[error("cannot start: {0}")]
+    System(#[from] std::io::Error),
+    /// A write, sync or read of the node's files failed. Nothing was acknowledged after it.
+    #[error("{}", disk_failure(.0))]
+    Disk(StoreError),
+    /// The log holds what this program cannot understand.
+    #[error(transparent)]
+    Fatal(#[from] Fatal),
+}
+
+fn disk_failure(error: &StoreError) -> String {
+    match error {
+        StoreError::Full { .. } => error.to_string(),
+        error => format!(
+            "the disk failed: {error}. What reached it is unknown, so this node must not go on \
+             with it: replace the node"
+        ),
+    }
+}
+
+/// Whether the certificates that a configuration names can be used. Starts nothing.
+pub fn check(config: &NodeConfig) -> Result<(), ServeError> {
+    NodeTls::load(config)?;
+    Ok(())
+}
+
+/// Runs a node until SIGTERM or SIGINT.
+///
+/// `ready` is called with the node's address once it listens.
+///
+/// # Errors
+/// [`ServeError`] says what is in the way, or what ended the node.
+pub fn serve(config: &Path, ready: impl FnOnce(SocketAddr)) -> Result<(), ServeError> {
+    serve_config(&NodeConfig::load(config)?, None, ready)
+}
+
+/// The same, from a configuration that is read already. `console` is served beside the metrics.
+///
+/// # Errors
+/// Those of [`serve`].
+pub fn serve_config(
+    config: &NodeConfig,
+    console: Option<Arc<dyn Site>>,
+    ready: impl FnOnce(SocketAddr),
+) -> Result<(), ServeError> {
+    let edges = Edges {
+        renews: true,
+        console,
+        ..Edges::default()
+    };
+    run_with(config, edges, ready, async {
+        let (Ok(mut term), Ok(mut int)) = (
+            signal(SignalKind::terminate()),
+            signal(SignalKind::interrupt()),
+        ) else {
+            return std::future::pending().await;
+        };
+        tokio::select! {
+            _ = term.recv() => {}
+            _ = int.recv() => {}
+        }
+    })
+}
+
+/// Runs a node until `shutdown` ends. Blocks its thread.
+///
+/// # Errors
+/// [`ServeError`] says what is in the way, or what ended the node.
+pub fn run(
+    config: &NodeConfig,
+    ready: impl FnOnce(SocketAddr),
+    shutdown: impl Future<Output = ()>,
+) -> Result<(), ServeError> {
+    run_with(config, Edges::default(), ready, shutdown)
+}
+
+/// The store of a node, and the core that was recovered from it.
+struct Opened {
+    store: Arc<FileStore>,
+    core: Core,
+}
+
+/// What differs between a node in a process of its own, and one inside a program or a test.
+struct Edges {
+    /// The node has a process of its own: it handles SIGHUP, and reports to systemd.
+    renews: bool,
+    /// Drives its socket.
+    driver: Arc<dyn quinn::Runtime>,
+    console: Option<Arc<dyn Site>>,
+}
+
+impl Default for Edges {
+    fn default() -> Edges {
+        Edges {
+            renews: false,
+            driver: Arc::new(quic::Runtime),
+            console: None,
+        }
+    }
+}
+
+fn run_with(
+    config: &NodeConfig,
+    edges: Edges,
+    ready: impl FnOnce(SocketAddr),
+    shutdown: impl Future<Output = ()>,
+) -> Result<(), ServeError> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    // Received from the start: the log may take long to read, and the signal would end the node.
+    let reloads = {
+        let _inside = runtime.enter();
+        renewal::watch(config, edges.renews)
+    };
+    let tls = NodeTls::load(config)?;
+    let signer = load_signer(config)?;
+    let record_failure = |error: &ServeError| verdict::record_failure(&config.data, error);
+    let store = store::open(&config.data, config.cell(), NodeId(config.node));
+    let store = store.inspect_err(record_failure)?;
+    let core = make_core(config, &store, signer).inspect_err(record_failure)?;
+    let stopping = std::cell::Cell::new(false);
+    let mut stop = std::pin::pin!(async {
+        shutdown.await;
+        stopping.set(true);
+    });
+    let shutdown = stop.as_mut();
+    let opened = Opened { store, core };
+    let tasks = LocalSet::new();
+    let node = run_node(config, tls, reloads, edges, opened, ready, shutdown);
+    let ended = tasks.block_on(&runtime, node);
+    // The names of peers may still be looked up, which can take long.
+    drop(tasks);
+    if let Err(error) = &ended {
+        record_failure(error);
+        let stop = async {
+            if !stopping.get() {
+                stop.await;
+            }
+        };
+        runtime.block_on(verdict::record_rollback(&config.data, error, stop));
+    }
+    runtime.shutdown_background();
+    ended
+}
+
+fn make_core(config: &NodeConfig, store: &FileStore, signer: Signer) -> Result<Core, ServeError> {
+    let (recovered, replay) = store::recover(store)?;
+    let others = config
+        .member
+        .iter()
+        .filter(|member| member.id != config.node);
+    let paxos_config = Config {
+        node: paxos::NodeId(config.node),
+        seeds: others.map(|member| paxos::NodeId(member.id)).collect(),
+        timing: Timing {
+            batch_micros: BATCH_WAIT.as_micros() as u64,
+            ..Timing::default()
+        },
+        seed: clock::now().0 ^ config.node.rotate_left(48),
+    };
+    let replica = Replica::new(paxos_config, recovered, clock::now())?;
+    let status = replica.status();
+    tracing::info!(
+        node = config.node,
+        epoch = status.membership.epoch.0,
+        snapshot = status.snapshot.map_or(0, |meta| meta.slot.0),
+        applied = replay.slot.0,
+        "replayed the log"
+    );
+    let settings = Settings {
+        cell: config.cell(),
+        node: NodeId(config.node),
+        signer,
+        compaction: config.snapshot.bounds(),
+        quotas: config.quota.clone(),
+        history: HistoryBounds::default(),
+    };
+    let mut core = Core::new(settings, replica, replay, clock::now());
+    let configured = config.member.iter();
+    let configured = configured.map(|member| (NodeId(member.id), member.address.clone()));
+    core.look_at(configured.collect());
+    let report = store.report();
+    core.damage_found(report.untold + report.harmless);
+    for damage in &report.damaged {
+        match damage.slot {
+            Some(slot) => core.damaged(clock::now(), slot),
+            None => core.damage_found(1),
+        }
+    }
+    Ok(core)
+}
+
+async fn run_node(
+    config: &NodeConfig,
+    tls: NodeTls,
+    reloads: Reloads,
+    edges: Edges,
+    opened: Opened,
+    ready: impl FnOnce(SocketAddr),
+    shutdown: impl Future<Output = ()>,
+) -> Result<(), ServeError> {
+    let addresses = config.listens_at();
+    let Opened { store, core } = opened;
+    let endpoint = transport::bind(&addresses, tls.server, edges.driver).map_err(|source| {
+        let address = addresses[0];
+        ServeError::Listen { address, source }
+    })?;
+    let address = endpoint.local_addr()?;
+    let wake = Arc::new(Notify::new());
+    let monitoring = Monitoring::new(wake.clone());
+    monitoring.uses_certificates_of(config);
+    let reports = Reports::new(wake.clone());
+    let hello = introduce(config, &store)?;
+    let dialler = Dialler {
+        endpoint: endpoint.clone(),
+        config: peers::client_config(tls.peer),
+    };
+    let own = config.address().filter(|own| own.is_reachable());
+    let (told_writes, writes) = watch::channel(store.frames());
+    let links = Links::new(dialler, hello, own.cloned(), writes);
+    let peers = store.peers();
+    let threads = Threads {
+        disk: disk::start(store.clone(), reports.clone(), monitoring.clone())?,
+        files: files::start(store.clone(), reports.clone())?,
+        compactor: Compactor::start(store.clone(), reports.clone())?,
+        _scrubber: scrubber::start(store.clone(), reports.clone(), config.scrub.rate())?,
+        memory: memory::start(store.clone(), reports.clone())?,
+        addresses: AddressBook::start(config)?.into(),
+        _marker: marker::start(store, reports.clone(), told_writes)?,
+        reports,
+    };
+    let _endpoint = watch(config, &monitoring, edges.console)?;
+    let met = PeerIncarnations::new(peers);
+    let shell = Shell::new(core, wake, threads, links, met, tls.revoked, monitoring);
+    let shell = Rc::new(shell);
+    let renewing = renewal::keep_current(reloads, config.clone(), shell.clone(), endpoint.clone());
+    spawn_local(renewing);
+    spawn_local(expiry::warn_in_time(config.clone()));
+    spawn_local(accept::accept_connections(shell.clone(), endpoint.clone()));
+    spawn_local(peers::dialling::dial_members(shell.clone()));
+    tracing::info!(node = config.node, cell = %config.cell(), %address, "listening");
+    ready(address);
+    if edges.renews {
+        lockd_runtime::supervisor::notify_ready();
+    }
+    let ended = shell.run(shutdown).await;
+    endpoint.close(transport::CLOSE_STOPPING, b"the node stops");
+    // Lets the farewells leave; a peer that does not answer is not waited for.
+    let _ = tokio::time::timeout(transport::FAREWELL, endpoint.wait_idle()).await;
+    ended
+}
+
+/// Starts the endpoint for monitoring, if one is configured.
+fn watch(
+    config: &NodeConfig,
+    monitoring: &Monitoring,
+    console: Option<Arc<dyn Site>>,
+) -> Result<Option<Endpoint>, ServeError> {
+    let Some(address) = config.metrics.clone() else {
+        return Ok(None);
+    };
+    let endpoint = Endpoint::start(address.clone(), monitoring.clone(), console);
+    let endpoint = endpoint.map_err(|source| ServeError::Metrics { address, source })?;
+    Ok(Some(endpoint))
+}
+
+/// The hello that this node sends to its peers.
+fn introduce(config: &NodeConfig, store: &FileStore) -> Result<PeerHello, ServeError> {
+    let mut boot = [0; 8];
+    let drawn = SystemRandom::new().fill(&mut boot);
+    drawn.map_err(|_| std::io::Error::other("this machine gives no randomness"))?;
+    Ok(PeerHello {
+        version: PEER_PROTOCOL_VERSION,
+        cell: config.cell(),
+        node: NodeId(config.node),
+        incarnation: store.identity().incarnation.0,
+        starts: store.starts(),
+        boot: u64::from_le_bytes(boot),
+    })
+}
+
+fn load_signer(config: &NodeConfig) -> Result<Signer, ServeError> {
+    let wrong = |reason: String| ServeError::TicketKey {
+        path: config.ticket_key.clone(),
+        reason,
+    };
+    let seed = ticket_seed(config).map_err(wrong)?;
+    Signer::from_seed(config.cell(), &seed).map_err(|error| wrong(error.to_string()))
+}
+
+/// Bytes of the key that signs tickets.
+const TICKET_SEED_LEN: usize = 32;
+
+fn ticket_seed(config: &NodeConfig) -> Result<Vec<u8>, String> {
+    let text = std::fs::read_to_string(&config.ticket_key).map_err(|error| error.to_string())?;
+    let seed = decode_hex(text.trim()).filter(|seed| seed.len() == TICKET_SEED_LEN);
+    seed.ok_or_else(|| "a ticket key is 64 hexadecimal digits".to_owned())
+}
+
+pub(crate) fn decode_hex(text: &str) -> Option<Vec<u8>> {
+    let digits: Option<Vec<u8>> = text
+        .chars()
+        .map(|c| c.to_digit(16).and_then(|d| u8::try_from(d).ok()))
+        .collect();
+    let digits = digits.filter(|digits| digits.len() % 2 == 0)?;
+    Some(
+        digits
+            .chunks_exact(2)
+            .map(|pair| pair[0] << 4 | pair[1])
+            .collect(),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::Pin;
+
+    use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime};
+
+    use super::*;
+    use crate::provision::init::{InitOptions, init};
+
+    /// What the socket's driver is when it has ended with an error.
+    #[derive(Debug)]
+    struct WithoutDriver;
+
+    impl Runtime for WithoutDriver {
+        fn new_timer(&self, at: std::time::Instant) -> Pin<Box<dyn AsyncTimer>> {
+            TokioRuntime.new_timer(at)
+        }
+
+        fn spawn(&self, driver: Pin<Box<dyn Future<Output = ()> + Send>>) {
+            drop(driver);
+        }
+
+        fn wrap_udp_socket(
+            &self,
+            socket: std::net::UdpSocket,
+        ) -> std::io::Result<Arc<dyn AsyncUdpSocket>> {
+            TokioRuntime.wrap_udp_socket(socket)
+        }
+    }
+
+    #[test]
+    fn a_node_whose_socket_fails_ends_and_says_so() {
+        let directory = tempfile::tempdir().unwrap();
+        let cell = init(&directory.path().join("cell"), &InitOptions::default()).unwrap();
+        let config = NodeConfig::load(&cell.nodes[0]).unwrap();
+        let never = std::future::pending();
+        let edges = Edges {
+            driver: Arc::new(WithoutDriver),
+            ..Edges::default()
+        };
+        let ended = run_with(&config, edges, |_| (), never);
+        let error = ended.unwrap_err();
+        assert!(matches!(error, ServeError::Socket), "{error}");
+    }
+}

@@ -1,0 +1,215 @@
+//! Dials a peer at each address that it may have, and says why that fails or a connection ends.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use lockd_protocol::roles::{CLOSE_OTHER_CELL, CLOSE_OTHER_DISK, NODE_SERVER_NAME, Role};
+use lockd_protocol::{HostPort, NodeId};
+use lockd_runtime::reach::{self, NO_ANSWER, STAGGER};
+use quinn::{Connection, ConnectionError, Endpoint};
+
+use super::subject::Subject;
+use super::transport;
+use crate::limits::HANDSHAKE_TIMEOUT;
+
+#[derive(Clone)]
+pub(super) struct Dialler {
+    pub(super) endpoint: Endpoint,
+    pub(super) config: quinn::ClientConfig,
+}
+
+/// Whether a peer refuses this node for good.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Refused {
+    No,
+    OtherCell,
+    OtherDisk,
+}
+
+/// Why a connection has ended, or could not be made.
+#[derive(Debug)]
+pub(super) struct Ended {
+    pub(super) refused: Refused,
+    pub(super) reason: String,
+}
+
+impl Dialler {
+    /// Connects to the peer at the first of these addresses where it answers.
+    pub(super) async fn dial(
+        &self,
+        peer: NodeId,
+        addresses: Vec<HostPort>,
+    ) -> Result<(Connection, HostPort), Ended> {
+        let attempts = addresses.into_iter().map(|address| {
+            let dialler = self.clone();
+            async move {
+                let connected = dialler.dial_one(peer, &address).await;
+                match connected {
+                    Ok(connection) => Ok((connection, address)),
+                    Err(ended) => Err((address, ended)),
+                }
+            }
+        });
+        let reached = reach::first_of(attempts, STAGGER).await;
+        reached.map_err(Ended::at_all)
+    }
+
+    async fn dial_one(&self, peer: NodeId, address: &HostPort) -> Result<Connection, Ended> {
+        let attempt = |remote| async move {
+            let config = self.config.clone();
+            let connecting = self
+                .endpoint
+                .connect_with(config, remote, NODE_SERVER_NAME)
+                .map_err(|error| Ended::of(error.to_string()))?;
+            let connection = connecting.await?;
+            let found = Subject::shown_on(&connection).and_then(|subject| subject.role);
+            if found == Some(Role::Node(peer)) {
+                return Ok(connection);
+            }
+            let reason = b"another node was expected here";
+            connection.close(transport::CLOSE_WRONG_ROLE, reason);
+            Err(Ended::of(format!("another one is there: {found:?}")))
+        };
+        reach::at(&address.to_string(), HANDSHAKE_TIMEOUT, Ended::of, attempt).await
+    }
+}
+
+impl Ended {
+    /// A reason that is not a refusal.
+    fn of(reason: String) -> Ended {
+        Ended {
+            refused: Refused::No,
+            reason,
+        }
+    }
+
+    /// No address was of use. The peer is of another cell only if that was found at each of them.
+    fn at_all(failures: Vec<(HostPort, Ended)>) -> Ended {
+        let foreign = |(_, ended): &(_, Ended)| ended.refused == Refused::OtherCell;
+        let refused = match !failures.is_empty() && failures.iter().all(foreign) {
+            true => Refused::OtherCell,
+            false => Refused::No,
+        };
+        let mut reasons: Vec<String> = failures
+            .into_iter()
+            .map(|(address, ended)| format!("{address}: {}", ended.reason))
+            .collect();
+        reasons.sort();
+        let reason = match reasons.is_empty() {
+            true => "no address of it is known".to_owned(),
+            false => reasons.join("; "),
+        };
+        Ended { refused, reason }
+    }
+}
+
+impl From<ConnectionError> for Ended {
+    fn from(error: ConnectionError) -> Ended {
+        let reason = match &error {
+            ConnectionError::ApplicationClosed(close) => {
+                String::from_utf8_lossy(&close.reason).into_owned()
+            }
+            ConnectionError::TimedOut => NO_ANSWER.to_owned(),
+            error => expired(error).unwrap_or_else(|| error.to_string()),
+        };
+        Ended {
+            refused: classify(&error),
+            reason,
+        }
+    }
+}
+
+fn classify(error: &ConnectionError) -> Refused {
+    match error {
+        ConnectionError::ApplicationClosed(close) => match close.error_code.into_inner() {
+            code if code == u64::from(CLOSE_OTHER_CELL) => Refused::OtherCell,
+            code if code == u64::from(CLOSE_OTHER_DISK) => Refused::OtherDisk,
+            _ => Refused::No,
+        },
+        // A certificate that has expired may still be of this cell.
+        error if is_of_tls(error) && expired(error).is_none() => Refused::OtherCell,
+        _ => Refused::No,
+    }
+}
+
+/// Whether one of the two sides refused the certificate of the other.
+pub(super) fn is_of_tls(error: &ConnectionError) -> bool {
+    alert(error).is_some()
+}
+
+/// Whose certificate has expired and when, if that is why.
+pub(super) fn expired(error: &ConnectionError) -> Option<String> {
+    if alert(error)? != CERTIFICATE_EXPIRED {
+        return None;
+    }
+    let (whose, details) = match error {
+        ConnectionError::TransportError(error) => ("the other side's", error.reason.clone()),
+        ConnectionError::ConnectionClosed(close) => {
+            let details = String::from_utf8_lossy(&close.reason).into_owned();
+            ("this node's", details)
+        }
+        _ => return None,
+    };
+    let since = expired_at(&details).map_or_else(String::new, |at| format!(" on {at}"));
+    Some(format!(
+        "{whose} certificate has expired{since}, or is not valid yet"
+    ))
+}
+
+/// The expiry in the text of a TLS error, which names it in seconds.
+fn expired_at(details: &str) -> Option<String> {
+    let (_, rest) = details.split_once("is not valid after ")?;
+    let seconds = rest.split(' ').next()?.parse().ok()?;
+    let at = UNIX_EPOCH.checked_add(Duration::from_secs(seconds))?;
+    let year_9999 = Duration::from_secs(253_402_300_799);
+    let readable = at.duration_since(UNIX_EPOCH).ok()? <= year_9999;
+    readable.then(|| humantime::format_rfc3339_seconds(at).to_string())
+}
+
+/// Number of the alert (RFC 8446, 6).
+const CERTIFICATE_EXPIRED: u64 = 45;
+
+/// The TLS alert with which a connection failed.
+fn alert(error: &ConnectionError) -> Option<u64> {
+    let code: u64 = match error {
+        ConnectionError::TransportError(error) => error.code.into(),
+        ConnectionError::ConnectionClosed(close) => close.error_code.into(),
+        _ => 0,
+    };
+    // QUIC's codes for alerts (RFC 9001, 4.8).
+    code.checked_sub(0x100).filter(|alert| *alert < 0x100)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(address: &str, refused: Refused) -> (HostPort, Ended) {
+        let reason = format!("{refused:?}");
+        (address.parse().unwrap(), Ended { refused, reason })
+    }
+
+    #[test]
+    fn an_expired_certificate_is_told_with_its_date() {
+        let now = "certificate expired: verification time 9 (UNIX), but certificate is not valid \
+                   after 86400 (9 seconds ago)";
+        assert_eq!(expired_at(now).as_deref(), Some("1970-01-02T00:00:00Z"));
+        for other in [
+            "",
+            "certificate is not valid after",
+            "is not valid after 99999999999999999 ",
+        ] {
+            assert_eq!(expired_at(other), None);
+        }
+    }
+
+    #[test]
+    fn a_peer_is_of_another_cell_only_if_that_was_found_at_each_address() {
+        let old_address = at("a:1", Refused::OtherCell);
+        let both = Ended::at_all(vec![old_address, at("b:1", Refused::No)]);
+        assert_eq!(both.refused, Refused::No);
+        assert_eq!(both.reason, "a:1: OtherCell; b:1: No");
+        let one = Ended::at_all(vec![at("a:1", Refused::OtherCell)]);
+        assert_eq!(one.refused, Refused::OtherCell);
+        assert_eq!(Ended::at_all(Vec::new()).refused, Refused::No);
+    }
+}

@@ -1,0 +1,57 @@
+//! Logs a warning each day about certificates that have expired, or will within a month.
+//!
+//! A node whose certificate has expired is refused, but belongs to its cell all the same: it goes
+//! on trying, and is taken in again once it has read a new one.
+
+use std::path::Path;
+use std::time::Duration;
+
+use lockd_runtime::validity::Validity;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use super::config::NodeConfig;
+use super::tls;
+
+const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// Reads the certificates at once and again each day, so that renewed ones cause no warning.
+pub(super) async fn warn_in_time(config: NodeConfig) {
+    loop {
+        let files = config.clone();
+        // No file is touched on the loop's thread.
+        let looked = spawn_blocking(move || warn_now(&files));
+        // One that cannot be read is complained of where it is needed.
+        let _ = looked.await;
+        sleep(DAY).await;
+    }
+}
+
+/// Reads the certificates, and logs their warnings.
+pub(super) fn warn_now(config: &NodeConfig) {
+    let renew = "make a new one with `lockd cert renew`";
+    warn(&config.certificate, "the node's certificate", renew);
+    let sign = "have the authority sign a new one with its key";
+    warn(&config.ca, "the authority's certificate", sign);
+}
+
+fn warn(path: &Path, whose: &str, remedy: &str) {
+    let chain = tls::certificates(path).unwrap_or_default();
+    let path = path.display();
+    for validity in chain.iter().filter_map(|each| Validity::of(each)) {
+        let Some(warning) = validity.warning(whose) else {
+            continue;
+        };
+        match validity.is_over() {
+            true => tracing::error!(
+                %path,
+                "{warning}: other nodes and clients refuse this one; {remedy} and put it in its \
+                 place"
+            ),
+            false => tracing::warn!(
+                %path,
+                "{warning}: {remedy} and put it in its place"
+            ),
+        }
+    }
+}

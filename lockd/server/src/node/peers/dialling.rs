@@ -1,0 +1,135 @@
+//! The connections that this node dials: one to each node that it is to look for.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use lockd_protocol::{HostPort, NodeId};
+use quinn::ConnectionError;
+use tokio::task::spawn_local;
+
+use super::{Dialled, PeerLink};
+use crate::limits::{FOREIGN_REDIAL, PEER_REDIAL};
+use crate::node::accept::hear_peer;
+use crate::node::dial::{Ended, Refused};
+use crate::node::revoked::close_when_revoked;
+use crate::node::shell::Shell;
+use crate::node::subject::Subject;
+
+/// Reasons why a peer cannot be reached that are told once, until it has been reached.
+const COMPLAINTS_MAX: usize = 8;
+
+/// Dials the nodes that this one is to look for, and no others, whenever these may have changed.
+pub(in crate::node) async fn dial_members(shell: Rc<Shell>) {
+    loop {
+        shell.links().redial.notified().await;
+        let wanted = shell.core().peers();
+        let mut dialled = shell.links().dialled.borrow_mut();
+        dialled.retain(|id, _| wanted.contains(id));
+        for id in wanted {
+            dialled.entry(id).or_insert_with(|| {
+                let (link, foreign) = (Rc::<PeerLink>::default(), Rc::<Cell<bool>>::default());
+                let dialling = keep_dialling(shell.clone(), link.clone(), foreign.clone(), id);
+                let task = spawn_local(dialling).abort_handle();
+                Dialled {
+                    link,
+                    foreign,
+                    task,
+                }
+            });
+        }
+    }
+}
+
+/// Keeps a connection to a peer, until the task is aborted.
+async fn keep_dialling(
+    shell: Rc<Shell>,
+    link: Rc<PeerLink>,
+    foreign: Rc<Cell<bool>>,
+    peer: NodeId,
+) {
+    let mut complaints = BTreeSet::new();
+    // Where another cell has answered: that may have taken over an address that this one had.
+    let mut strangers: Vec<HostPort> = Vec::new();
+    loop {
+        let known = shell.core().to_dial(peer);
+        let promising = known.iter().filter(|address| !strangers.contains(address));
+        let promising: Vec<_> = promising.cloned().collect();
+        let (reached, ended) = connect_once(&shell, &link, peer, promising.clone()).await;
+        let connected = reached.is_some();
+        match ended.refused {
+            Refused::OtherCell => strangers.extend(reached.map_or(promising, |at| vec![at])),
+            _ => strangers.clear(),
+        }
+        let all = !known.is_empty() && known.iter().all(|address| strangers.contains(address));
+        foreign.set(all);
+        if all {
+            strangers.clear();
+        }
+        let reason = ended.reason.as_str();
+        let news = !complaints.contains(reason);
+        match ended.refused {
+            // `Shell::parted` has decided whether that ends this node.
+            Refused::OtherDisk if news => tracing::warn!(
+                %peer,
+                reason,
+                "a peer refuses this node's disk; after a restore, stop all nodes of the lost cell"
+            ),
+            Refused::OtherCell if shell.links().all_are_foreign() => {
+                return shell.refused_as_foreign(peer, ended.reason);
+            }
+            Refused::OtherCell if news => tracing::warn!(
+                %peer,
+                reason,
+                "a peer is of another cell; this node ends if all the others are, too"
+            ),
+            Refused::No if connected => {
+                tracing::info!(%peer, reason, "lost the connection to a peer");
+            }
+            Refused::No if news => {
+                tracing::info!(%peer, reason, "cannot reach a peer, trying on");
+            }
+            Refused::OtherCell | Refused::OtherDisk | Refused::No => {}
+        }
+        if connected && ended.refused == Refused::No || complaints.len() > COMPLAINTS_MAX {
+            complaints.clear();
+        }
+        complaints.insert(ended.reason);
+        let pause = match foreign.get() || ended.refused == Refused::OtherDisk {
+            true => FOREIGN_REDIAL,
+            false => PEER_REDIAL,
+        };
+        tokio::time::sleep(pause).await;
+    }
+}
+
+/// Connects once, and speaks and hears until the connection breaks; where that was, if anywhere.
+async fn connect_once(
+    shell: &Rc<Shell>,
+    link: &PeerLink,
+    peer: NodeId,
+    addresses: Vec<HostPort>,
+) -> (Option<HostPort>, Ended) {
+    let links = shell.links();
+    let dialler = links.dialler.borrow().clone();
+    let (connection, address) = match dialler.dial(peer, addresses).await {
+        Ok(reached) => reached,
+        Err(ended) => return (None, ended),
+    };
+    tracing::info!(%peer, %address, "connected to a peer");
+    shell.core().reached(peer, address.clone());
+    shell.wake();
+    if let Some(Subject { serial, .. }) = Subject::shown_on(&connection) {
+        let revocable = close_when_revoked(shell.revoked(), connection.clone(), serial);
+        spawn_local(revocable);
+    }
+    let ended = tokio::select! {
+        ended = link.speak(&connection, links, Some(&address)) => ended.err(),
+        () = hear_peer(shell, &connection, peer, false) => Some(connection.closed().await),
+    };
+    link.disconnected();
+    shell.core().out_of_reach(peer);
+    shell.parted(peer, &connection);
+    let ended = ended.unwrap_or(ConnectionError::LocallyClosed);
+    (Some(address), ended.into())
+}

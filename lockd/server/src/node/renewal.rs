@@ -1,0 +1,83 @@
+//! Reloads a running node's certificates, revocation lists and ticket key when their files change,
+//! and on SIGHUP.
+
+use std::rc::Rc;
+
+use lockd_runtime::reload::Reloads;
+use quinn::Endpoint;
+use tokio::task::spawn_blocking;
+
+use super::config::NodeConfig;
+use super::shell::Shell;
+use super::tls::NodeTls;
+use super::{expiry, load_signer, peers, transport};
+
+/// Starts to watch the node's credentials. A node inside another program leaves SIGHUP to that
+/// program. Needs a runtime.
+pub(super) fn watch(config: &NodeConfig, on_hangup: bool) -> Reloads {
+    let files = [
+        &config.ca,
+        &config.certificate,
+        &config.key,
+        &config.ticket_key,
+    ];
+    let files = files.into_iter().chain(&config.crl).cloned().collect();
+    match on_hangup {
+        true => Reloads::of_files(files),
+        false => Reloads::without_hangups(files),
+    }
+}
+
+/// Reloads whenever there is a reason. Files that cannot be used change nothing.
+pub(super) async fn keep_current(
+    mut reloads: Reloads,
+    config: NodeConfig,
+    shell: Rc<Shell>,
+    endpoint: Endpoint,
+) {
+    report_revocations(&shell);
+    loop {
+        reloads.next().await;
+        let (config, monitoring) = (config.clone(), shell.monitoring().clone());
+        // No file is touched on the loop's thread.
+        let loaded = spawn_blocking(move || {
+            let tls = NodeTls::load(&config);
+            let tls = tls.inspect(|_| monitoring.uses_certificates_of(&config));
+            expiry::warn_now(&config);
+            (tls, load_signer(&config))
+        });
+        let (tls, signer) = match loaded.await {
+            Ok(loaded) => loaded,
+            Err(error) => {
+                tracing::error!(%error, "the certificates were not read");
+                continue;
+            }
+        };
+        match signer {
+            Ok(signer) => shell.core().sign_with(signer),
+            Err(error) => tracing::error!(%error, "the ticket key stays as it was"),
+        }
+        let tls = match tls {
+            Ok(tls) => tls,
+            Err(error) => {
+                tracing::error!(%error, "the certificates stay as they were");
+                continue;
+            }
+        };
+        endpoint.set_server_config(Some(transport::server_config(tls.server)));
+        shell.links().dial_with(peers::client_config(tls.peer));
+        let revoked = tls.revoked.len();
+        tracing::info!(revoked, "read the certificates again");
+        shell.revoke(tls.revoked);
+        report_revocations(&shell);
+    }
+}
+
+/// Lets `lockd status` compare the revocation lists of the nodes.
+fn report_revocations(shell: &Shell) {
+    let revoked = shell.revoked();
+    let revoked = revoked.borrow();
+    let mut core = shell.core();
+    core.report_fact("revoked", revoked.len().to_string());
+    core.report_fact("revocation_list", revoked.fingerprint());
+}

@@ -1,0 +1,108 @@
+//! Revoked certificates (RFC 5280, 5): closes the connections that were made with them before.
+
+use std::collections::BTreeSet;
+
+use lockd_protocol::roles::Role;
+use quinn::Connection;
+use ring::digest::{Context, SHA256, digest};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
+use tokio::sync::watch;
+use x509_parser::prelude::{CertificateRevocationList, FromDer as _};
+
+use super::subject::Serial;
+use super::transport;
+use crate::provision::authority::hex;
+use crate::revoked_names;
+
+/// The certificates on all revocation lists.
+#[derive(Debug, Default)]
+pub(super) struct Revoked(BTreeSet<Serial>);
+
+impl Revoked {
+    /// Reads these lists.
+    ///
+    /// # Errors
+    /// Why one cannot be read.
+    pub(super) fn of(lists: &[CertificateRevocationListDer<'_>]) -> Result<Revoked, String> {
+        let mut revoked = BTreeSet::new();
+        for list in lists {
+            let (_, list) =
+                CertificateRevocationList::from_der(list).map_err(|error| error.to_string())?;
+            let authority = list.issuer().as_raw();
+            let entries = list.iter_revoked_certificates();
+            revoked.extend(entries.map(|entry| (authority.to_vec(), entry.raw_serial().to_vec())));
+        }
+        Ok(Revoked(revoked))
+    }
+
+    /// How many certificates are revoked by their serial numbers.
+    pub(super) fn len(&self) -> usize {
+        let serials = self.0.iter().map(|(_, serial)| serial);
+        serials.filter(|it| !revoked_names::is_derived(it)).count()
+    }
+
+    /// Whether one of the serial numbers from [`serials_of`] is listed.
+    pub(super) fn has_any(&self, serials: &[Serial]) -> bool {
+        serials.iter().any(|serial| self.0.contains(serial))
+    }
+
+    /// A digest that is the same at two nodes if they refuse the same certificates.
+    pub(super) fn fingerprint(&self) -> String {
+        let mut all = Context::new(&SHA256);
+        for part in self.parts() {
+            all.update(digest(&SHA256, part).as_ref());
+        }
+        hex(all.finish().as_ref())
+    }
+
+    /// The issuers and serial numbers, in order. They are the same at all nodes, even if each has a
+    /// list with a signature of its own.
+    pub(super) fn parts(&self) -> impl Iterator<Item = &[u8]> {
+        let keys = self.0.iter();
+        keys.flat_map(|(authority, serial)| [&authority[..], &serial[..]])
+    }
+}
+
+/// Returns the serial numbers that revoke the other side of a connection: its certificate's own,
+/// and for a client the one that stands for its name.
+pub(super) fn serials_of(connection: &Connection, role: Option<&Role>, own: Serial) -> Vec<Serial> {
+    let Some(Role::Client(name) | Role::Operator(name)) = role else {
+        return vec![own];
+    };
+    let chain = connection.peer_identity();
+    let chain = chain.and_then(|chain| chain.downcast::<Vec<CertificateDer<'static>>>().ok());
+    let generation = chain.and_then(|chain| Some(revoked_names::generation_of(chain.first()?)));
+    let by_name = revoked_names::serial(name, generation.unwrap_or(0));
+    vec![(own.0.clone(), by_name), own]
+}
+
+/// Closes a connection when the certificate of the other side is revoked. Ends with the connection.
+pub(super) async fn close_when_revoked(
+    revoked: watch::Receiver<Revoked>,
+    connection: Connection,
+    serial: Serial,
+) {
+    close_when_any_is_revoked(revoked, connection, vec![serial]).await;
+}
+
+/// Like [`close_when_revoked`], for the result of [`serials_of`].
+pub(super) async fn close_when_any_is_revoked(
+    mut revoked: watch::Receiver<Revoked>,
+    connection: Connection,
+    serials: Vec<Serial>,
+) {
+    let taken_back = revoked.wait_for(|revoked| revoked.has_any(&serials));
+    tokio::select! {
+        _ = connection.closed() => {}
+        Ok(_) = taken_back => close_as_revoked(&connection),
+    }
+}
+
+pub(super) fn close_as_revoked(connection: &Connection) {
+    let address = connection.remote_address();
+    tracing::warn!(%address, "closing a connection: its certificate has been revoked");
+    connection.close(
+        transport::CLOSE_WRONG_ROLE,
+        b"the certificate has been revoked",
+    );
+}

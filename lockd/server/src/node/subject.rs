@@ -1,0 +1,92 @@
+//! What a certificate says, read once for each connection.
+
+use lockd_protocol::rights::Rights;
+use lockd_protocol::roles::Role;
+use quinn::Connection;
+use rustls::pki_types::CertificateDer;
+use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
+
+/// An authority's name, and the serial number of a certificate that it has made.
+pub(super) type Serial = (Vec<u8>, Vec<u8>);
+
+/// What a certificate says of its owner.
+#[derive(Debug)]
+pub struct Subject {
+    /// `None`: it was not made by lockd.
+    pub role: Option<Role>,
+    /// What it lets a client do.
+    pub rights: Rights,
+    pub(super) serial: Serial,
+    /// When its time ended, if that is over. TLS has checked this, unless the session was resumed.
+    pub(super) expired: Option<String>,
+}
+
+impl Subject {
+    /// What the verified certificate of the other side says.
+    pub(super) fn shown_on(connection: &Connection) -> Option<Subject> {
+        let chain = connection
+            .peer_identity()?
+            .downcast::<Vec<CertificateDer<'static>>>()
+            .ok()?;
+        chain.first().map(Subject::of)
+    }
+
+    /// Reads a certificate. One that cannot be read has no role and no rights.
+    pub fn of(certificate: &CertificateDer<'_>) -> Subject {
+        let parsed = X509Certificate::from_der(certificate);
+        let mut subject = Subject {
+            role: None,
+            rights: Rights::none(),
+            serial: Serial::default(),
+            expired: None,
+        };
+        let Ok((_, parsed)) = parsed else {
+            return subject;
+        };
+        let validity = parsed.validity();
+        let is_over = !validity.is_valid();
+        subject.expired = is_over.then(|| validity.not_after.to_string());
+        subject.serial = (
+            parsed.issuer().as_raw().to_vec(),
+            parsed.raw_serial().to_vec(),
+        );
+        if let Ok(Some(names)) = parsed.subject_alternative_name() {
+            let names = &names.value.general_names;
+            subject.role = Role::from_dns_names(names.iter().filter_map(|name| match name {
+                GeneralName::DNSName(name) => Some(*name),
+                _ => None,
+            }));
+            subject.rights = Rights::from_uris(names.iter().filter_map(|name| match name {
+                GeneralName::URI(uri) => Some(*uri),
+                _ => None,
+            }));
+        }
+        subject
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, SystemTime};
+
+    use super::*;
+    use crate::node::tls::certificates;
+    use crate::provision::init::{InitOptions, init};
+    use crate::provision::renewal::renew;
+
+    #[test]
+    fn a_certificate_says_when_it_has_expired() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().join("cell");
+        let cell = init(&root, &InitOptions::default()).unwrap();
+        let own = cell.clients[0].with_file_name("cert.pem");
+        let subject = || Subject::of(&certificates(&own).unwrap()[0]);
+        assert_eq!(subject().expired, None);
+        let yesterday = SystemTime::now() - Duration::from_secs(24 * 3600);
+        let it = std::slice::from_ref(&own);
+        renew(&root, cell.cell, it, Some(yesterday)).unwrap();
+        let subject = subject();
+        assert!(subject.expired.is_some_and(|at| at.contains("20")));
+        assert_eq!(subject.role, Some(Role::Client("client".to_owned())));
+    }
+}

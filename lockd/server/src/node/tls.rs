@@ -1,0 +1,366 @@
+//! TLS of a node: mutual certificates, TLS 1.3 only, no early data. Clients may resume a session;
+//! peers may not.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use lockd_protocol::NodeId;
+use lockd_protocol::limits::{CLIENT_ALPN, PEER_ALPN, PEER_ALPN_WITH_ADDRESSES, SESSION_TICKETS};
+use lockd_protocol::roles::Role;
+use lockd_runtime::files;
+use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
+use rustls::client::danger::ServerCertVerifier as _;
+use rustls::client::{Resumption, VerifierBuilderError, WebPkiServerVerifier};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{
+    CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName, UnixTime,
+};
+use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig, version::TLS13};
+
+use super::config::NodeConfig;
+use super::revoked::Revoked;
+use super::session_tickets::SessionTickets;
+use super::subject::Subject;
+use super::ticket_seed;
+
+/// Why a node's certificates cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum TlsError {
+    /// A file cannot be read, or is not what it should be.
+    #[error("{path}: {reason}")]
+    File {
+        path: PathBuf,
+        /// What is wrong with it.
+        reason: String,
+    },
+    /// Certificate and key do not go together, or are not fit for TLS.
+    #[error("the node's certificate cannot be used: {0}")]
+    Unusable(String),
+    /// The certificate has another role.
+    #[error(
+        "{path}: the certificate is {found}, but the configuration says node {wanted}: use the \
+         files that `lockd init` made for that node, or a certificate with the DNS names \
+         node.lockd.internal and {wanted}.node.lockd.internal (docs/credentials.md)"
+    )]
+    WrongRole {
+        path: PathBuf,
+        found: String,
+        wanted: u64,
+    },
+}
+
+/// TLS settings of a node.
+pub(super) struct NodeTls {
+    /// For incoming connections from peers and clients.
+    pub(super) server: Arc<QuicServerConfig>,
+    /// For connecting to peers.
+    pub(super) peer: Arc<QuicClientConfig>,
+    /// Whose certificates are good no more.
+    pub(super) revoked: Revoked,
+}
+
+impl NodeTls {
+    pub(super) fn load(config: &NodeConfig) -> Result<NodeTls, TlsError> {
+        let trust = Trust::load(config)?;
+        let (server, peer) = (trust.server(config)?, trust.peer(config)?);
+        let no_cipher = |_| TlsError::Unusable("no QUIC cipher suite".to_owned());
+        Ok(NodeTls {
+            server: Arc::new(QuicServerConfig::try_from(server).map_err(no_cipher)?),
+            peer: Arc::new(QuicClientConfig::try_from(peer).map_err(no_cipher)?),
+            revoked: trust.revoked,
+        })
+    }
+}
+
+/// The node's certificate, and those by which it checks others.
+struct Trust {
+    chain: Vec<CertificateDer<'static>>,
+    authorities: Vec<CertificateDer<'static>>,
+    roots: Arc<RootCertStore>,
+    lists: Vec<CertificateRevocationListDer<'static>>,
+    revoked: Revoked,
+}
+
+impl Trust {
+    fn load(config: &NodeConfig) -> Result<Trust, TlsError> {
+        let chain = certificates(&config.certificate)?;
+        check_role(config, &chain)?;
+        let authorities = certificates(&config.ca)?;
+        let roots = Arc::new(roots(&config.ca, &authorities)?);
+        let lists = revocation_lists(config)?;
+        let revoked = Revoked::of(&lists).map_err(|error| crl_error(config, error))?;
+        Ok(Trust {
+            chain,
+            authorities,
+            roots,
+            lists,
+            revoked,
+        })
+    }
+
+    /// For connections that others dial.
+    fn server(&self, config: &NodeConfig) -> Result<ServerConfig, TlsError> {
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let roots = self.roots.clone();
+        let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider.clone())
+            .with_crls(self.lists.clone())
+            .build()
+            .map_err(|error| TlsError::Unusable(error.to_string()))?;
+        // With another authority's list, TLS would refuse all clients.
+        if let [own, chain @ ..] = &self.chain[..]
+            && let Err(rustls::Error::InvalidCertificate(
+                error @ (CertificateError::Revoked | CertificateError::UnknownRevocationStatus),
+            )) = verifier.verify_client_cert(own, chain, UnixTime::now())
+        {
+            let reason = format!(
+                "by this list the node's own certificate is not good: {error}; the file needs a \
+                 list from each authority of the chain"
+            );
+            return Err(crl_error(config, reason));
+        }
+        let mut server = ServerConfig::builder_with_provider(provider)
+            .with_protocol_versions(&[&TLS13])
+            .map_err(unusable)?
+            .with_client_cert_verifier(verifier)
+            .with_single_cert(self.chain.clone(), private_key(&config.key)?)
+            .map_err(unusable)?;
+        // The first that the other side speaks as well.
+        server.alpn_protocols = [&[CLIENT_ALPN.to_vec()], &of_peers()[..]].concat();
+        server.session_storage = Arc::new(NoServerSessionStorage {});
+        server.max_early_data_size = 0;
+        // Only clients that can use session tickets ask for them.
+        server.send_tls13_tickets = 0;
+        // Without a key for lock tickets a node does not start.
+        if let Ok(seed) = ticket_seed(config) {
+            let authorities = self.authorities.iter().map(AsRef::as_ref);
+            let trusted = authorities.chain(self.revoked.parts());
+            server.ticketer = Arc::new(SessionTickets::new(&seed, trusted));
+            server.max_tls13_tickets = usize::from(SESSION_TICKETS);
+        }
+        Ok(server)
+    }
+
+    /// For connections to other nodes.
+    fn peer(&self, config: &NodeConfig) -> Result<ClientConfig, TlsError> {
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let roots = self.roots.clone();
+        let verifier = WebPkiServerVerifier::builder_with_provider(roots, provider.clone())
+            .with_crls(self.lists.clone())
+            .build()
+            .map_err(|error| TlsError::Unusable(error.to_string()))?;
+        let mut peer = ClientConfig::builder_with_provider(provider)
+            .with_protocol_versions(&[&TLS13])
+            .map_err(unusable)?
+            .with_webpki_verifier(verifier)
+            .with_client_auth_cert(self.chain.clone(), private_key(&config.key)?)
+            .map_err(unusable)?;
+        peer.alpn_protocols = of_peers();
+        peer.resumption = Resumption::disabled();
+        Ok(peer)
+    }
+}
+
+/// Verifies the node's certificate as its peers and clients will: as a server's and as a client's.
+/// An expired one passes, because its expiry is reported separately.
+pub fn verify_own(config: &NodeConfig) -> Result<(), TlsError> {
+    let trust = Trust::load(config)?;
+    let Some((own, chain)) = trust.chain.split_first() else {
+        return Ok(());
+    };
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let no_verifier = |error: VerifierBuilderError| TlsError::Unusable(error.to_string());
+    let of_servers =
+        WebPkiServerVerifier::builder_with_provider(trust.roots.clone(), provider.clone());
+    let of_servers = of_servers.build().map_err(no_verifier)?;
+    let of_clients = WebPkiClientVerifier::builder_with_provider(trust.roots.clone(), provider);
+    let of_clients = of_clients.build().map_err(no_verifier)?;
+    let verify = |name: String| {
+        let name =
+            ServerName::try_from(name).map_err(|it| rustls::Error::General(it.to_string()))?;
+        of_servers.verify_server_cert(own, chain, &name, &[], UnixTime::now())?;
+        of_clients
+            .verify_client_cert(own, chain, UnixTime::now())
+            .map(drop)
+    };
+    let names = Role::Node(NodeId(config.node)).dns_names();
+    match names.iter().cloned().try_for_each(verify) {
+        Ok(())
+        | Err(rustls::Error::InvalidCertificate(
+            CertificateError::Expired | CertificateError::ExpiredContext { .. },
+        )) => Ok(()),
+        Err(error) => {
+            let reason = format!(
+                "peers and clients would refuse it ({error}): it needs the DNS names {}, the \
+                 usages serverAuth and clientAuth, and its intermediates up to `ca` behind it in \
+                 the file (docs/credentials.md)",
+                names.join(" and ")
+            );
+            Err(file_error(&config.certificate, reason))
+        }
+    }
+}
+
+/// What nodes speak with each other, newest first.
+fn of_peers() -> Vec<Vec<u8>> {
+    vec![PEER_ALPN_WITH_ADDRESSES.to_vec(), PEER_ALPN.to_vec()]
+}
+
+fn unusable(error: rustls::Error) -> TlsError {
+    TlsError::Unusable(error.to_string())
+}
+
+fn check_role(config: &NodeConfig, chain: &[CertificateDer<'_>]) -> Result<(), TlsError> {
+    let role = chain.first().and_then(|own| Subject::of(own).role);
+    let found = match role {
+        Some(Role::Node(id)) if id.0 == config.node => return Ok(()),
+        Some(Role::Node(id)) => format!("node {id}'s"),
+        Some(Role::Client(name)) => format!("that of the client {name:?}"),
+        Some(Role::Operator(name)) => format!("that of the operator {name:?}"),
+        None => "neither a node's nor a client's".to_owned(),
+    };
+    Err(TlsError::WrongRole {
+        path: config.certificate.clone(),
+        found,
+        wanted: config.node,
+    })
+}
+
+fn file_error(path: &Path, error: impl std::fmt::Display) -> TlsError {
+    TlsError::File {
+        path: path.to_owned(),
+        reason: error.to_string(),
+    }
+}
+
+/// The certificates of a PEM file.
+pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let pem = files::read_bytes(path).map_err(|error| file_error(path, error))?;
+    files::certificates(&pem).map_err(|problem| file_error(path, format!("it {problem}")))
+}
+
+fn roots(path: &Path, all: &[CertificateDer<'static>]) -> Result<RootCertStore, TlsError> {
+    let mut roots = RootCertStore::empty();
+    for certificate in all {
+        roots
+            .add(certificate.clone())
+            .map_err(|error| file_error(path, error))?;
+    }
+    Ok(roots)
+}
+
+fn revocation_lists(
+    config: &NodeConfig,
+) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
+    let Some(path) = &config.crl else {
+        return Ok(Vec::new());
+    };
+    let lists = CertificateRevocationListDer::pem_file_iter(path).and_then(Iterator::collect);
+    let lists: Vec<_> = lists.map_err(|error| file_error(path, error))?;
+    if lists.is_empty() {
+        return Err(file_error(path, "there is no revocation list in this file"));
+    }
+    Ok(lists)
+}
+
+fn crl_error(config: &NodeConfig, reason: impl std::fmt::Display) -> TlsError {
+    file_error(config.crl.as_deref().unwrap_or(Path::new("")), reason)
+}
+
+fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
+    let pem = files::read_bytes(path).map_err(|error| file_error(path, error))?;
+    files::private_key(&pem).map_err(|problem| file_error(path, format!("it {problem}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use rustls::HandshakeKind;
+    use rustls::client::TicketRequest;
+    use rustls::quic::{ClientConnection, Connection, ServerConnection, Version};
+
+    use lockd_protocol::roles::NODE_SERVER_NAME;
+
+    use super::*;
+    use crate::provision::identities::revoke;
+    use crate::provision::init::{InitOptions, init};
+
+    #[test]
+    fn a_client_resumes_with_any_node_until_a_certificate_is_revoked() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().join("cell");
+        let cell = init(&root, &InitOptions::default()).unwrap();
+        let node = |index: usize| {
+            let config = NodeConfig::load(&cell.nodes[index]).unwrap();
+            Arc::new(Trust::load(&config).unwrap().server(&config).unwrap())
+        };
+        let client = client(&cell.clients[0]);
+        assert_eq!(handshake(&client, node(0)), HandshakeKind::Full);
+        assert_eq!(handshake(&client, node(1)), HandshakeKind::Resumed);
+        revoke(&root, cell.cell, "gateway").unwrap();
+        assert_eq!(handshake(&client, node(0)), HandshakeKind::Full);
+        assert_eq!(handshake(&client, node(1)), HandshakeKind::Resumed);
+    }
+
+    #[test]
+    fn a_ticket_key_that_was_cut_off_seals_no_sessions() {
+        let directory = tempfile::tempdir().unwrap();
+        let cell = init(&directory.path().join("cell"), &InitOptions::default()).unwrap();
+        let config = NodeConfig::load(&cell.nodes[0]).unwrap();
+        let resumes = || {
+            Trust::load(&config)
+                .unwrap()
+                .server(&config)
+                .unwrap()
+                .ticketer
+                .enabled()
+        };
+        assert!(resumes());
+        std::fs::write(&config.ticket_key, "").unwrap();
+        assert!(!resumes());
+    }
+
+    fn client(config: &Path) -> Arc<ClientConfig> {
+        let [ca, own, key] =
+            ["ca.pem", "cert.pem", "key.pem"].map(|file| config.with_file_name(file));
+        let authorities = certificates(&ca).unwrap();
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let mut client = ClientConfig::builder_with_provider(provider)
+            .with_protocol_versions(&[&TLS13])
+            .unwrap()
+            .with_root_certificates(roots(&ca, &authorities).unwrap())
+            .with_client_auth_cert(certificates(&own).unwrap(), private_key(&key).unwrap())
+            .unwrap();
+        client.alpn_protocols = vec![CLIENT_ALPN.to_vec()];
+        client.send_ticket_request = Some(TicketRequest {
+            new_session_count: SESSION_TICKETS,
+            resumption_count: SESSION_TICKETS,
+        });
+        Arc::new(client)
+    }
+
+    fn handshake(client: &Arc<ClientConfig>, node: Arc<ServerConfig>) -> HandshakeKind {
+        let name = NODE_SERVER_NAME.try_into().unwrap();
+        let client = ClientConnection::new(client.clone(), Version::V1, name, Vec::new());
+        let mut client = Connection::Client(client.unwrap());
+        let node = ServerConnection::new(node, Version::V1, Vec::new());
+        let mut node = Connection::Server(node.unwrap());
+        // The last flight has the tickets.
+        for _ in 0..2 {
+            carry(&mut client, &mut node);
+            carry(&mut node, &mut client);
+        }
+        assert!(!client.is_handshaking() && !node.is_handshaking());
+        client.handshake_kind().unwrap()
+    }
+
+    fn carry(from: &mut Connection, to: &mut Connection) {
+        loop {
+            let mut bytes = Vec::new();
+            let keys = from.write_hs(&mut bytes);
+            to.read_hs(&bytes).unwrap();
+            if keys.is_none() {
+                return;
+            }
+        }
+    }
+}

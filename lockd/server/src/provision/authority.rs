@@ -1,0 +1,221 @@
+//! The cell's certificate authority, and the files of the identities that it certifies.
+
+use std::fs;
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+use std::time::SystemTime;
+
+use lockd_protocol::CellId;
+use lockd_protocol::rights::Rights;
+use lockd_protocol::roles::Role;
+use lockd_runtime::files;
+use rcgen::{BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer};
+use rcgen::{CertificateRevocationListParams, KeyIdMethod, KeyPair, KeyUsagePurpose};
+use rcgen::{PublicKeyData, RevokedCertParams, SanType, SerialNumber, date_time_ymd};
+
+use crate::provision::identities::Revocations;
+use crate::provision::init::error::InitError;
+use crate::provision::register;
+use crate::revoked_names::{current_generation, generation_uri};
+
+/// Where the authority's private key is, in the directory that `lockd init` made.
+pub(crate) const AUTHORITY_KEY_FILE: &str = "ca-key.pem";
+
+pub(crate) const AUTHORITY_FILE: &str = "ca.pem";
+
+/// The list of revoked certificates, beside the authority's key and in each node's directory.
+pub(crate) const REVOKED_FILE: &str = "crl.pem";
+
+pub(crate) struct Authority {
+    cell: CellId,
+    issuer: Issuer<'static, KeyPair>,
+    pem: String,
+}
+
+impl Authority {
+    pub(crate) fn new(cell: CellId) -> Result<Authority, rcgen::Error> {
+        let (params, key) = (params(cell)?, KeyPair::generate()?);
+        let pem = params.self_signed(&key)?.pem();
+        Ok(Authority {
+            cell,
+            issuer: Issuer::new(params, key),
+            pem,
+        })
+    }
+
+    /// Loads the authority whose files are in `dir`.
+    pub(crate) fn load(dir: &Path, cell: CellId) -> Result<Authority, InitError> {
+        let path = dir.join(AUTHORITY_KEY_FILE);
+        let key = read(&path)?;
+        files::private_key(key.as_bytes()).map_err(|problem| InitError::Unusable {
+            path,
+            reason: format!("it {problem}"),
+        })?;
+        let key = KeyPair::from_pem(&key)?;
+        let pem = read(&dir.join(AUTHORITY_FILE))?;
+        Ok(Authority {
+            cell,
+            issuer: Issuer::new(params(cell)?, key),
+            pem,
+        })
+    }
+
+    pub(crate) fn save(&self, dir: &Path) -> Result<(), InitError> {
+        write(&dir.join(AUTHORITY_FILE), &self.pem)?;
+        write_secret(
+            &dir.join(AUTHORITY_KEY_FILE),
+            &self.issuer.key().serialize_pem(),
+        )
+    }
+
+    /// Signs the list of all revoked certificates, PEM.
+    pub(crate) fn list_revoked(
+        &self,
+        revoked: Vec<RevokedCertParams>,
+    ) -> Result<String, rcgen::Error> {
+        let list = CertificateRevocationListParams {
+            this_update: SystemTime::now().into(),
+            // A list is valid until the next one is made.
+            next_update: date_time_ymd(4096, 1, 1),
+            // Entries are never removed, so this number never falls.
+            crl_number: SerialNumber::from(revoked.len() as u64),
+            issuing_distribution_point: None,
+            revoked_certs: revoked,
+            key_identifier_method: KeyIdMethod::Sha256,
+        };
+        list.signed_by(&self.issuer)?.pem()
+    }
+
+    /// Its own certificate, PEM.
+    pub(crate) fn certificate(&self) -> &str {
+        &self.pem
+    }
+
+    /// Signs a certificate for this key, PEM. Without `until` it never expires.
+    pub(crate) fn certify(
+        &self,
+        role: &Role,
+        rights: &Rights,
+        key: &impl PublicKeyData,
+        until: Option<SystemTime>,
+    ) -> Result<String, rcgen::Error> {
+        self.certify_generation(role, rights, 0, key, until)
+    }
+
+    /// Like [`Authority::certify`], for a name that may have been revoked before.
+    pub(crate) fn certify_generation(
+        &self,
+        role: &Role,
+        rights: &Rights,
+        generation: u32,
+        key: &impl PublicKeyData,
+        until: Option<SystemTime>,
+    ) -> Result<String, rcgen::Error> {
+        let mut params = CertificateParams::new(role.dns_names())?;
+        for uri in rights.uris().into_iter().chain(generation_uri(generation)) {
+            let uri = SanType::URI(uri.try_into()?);
+            params.subject_alt_names.push(uri);
+        }
+        let (name, usages) = match role {
+            Role::Node(id) => (
+                format!("node {id}"),
+                vec![
+                    ExtendedKeyUsagePurpose::ServerAuth,
+                    ExtendedKeyUsagePurpose::ClientAuth,
+                ],
+            ),
+            Role::Client(name) | Role::Operator(name) => {
+                (name.clone(), vec![ExtendedKeyUsagePurpose::ClientAuth])
+            }
+        };
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.extended_key_usages = usages;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        if let Some(until) = until {
+            params.not_after = until.into();
+        }
+        Ok(params.signed_by(key, &self.issuer)?.pem())
+    }
+}
+
+/// The name of a cell's authority in all that it signs.
+pub(crate) fn authority_name(cell: CellId) -> String {
+    format!("lockd cell {cell}")
+}
+
+/// The contents of the authority's certificate. They and the key determine its signatures.
+fn params(cell: CellId) -> Result<CertificateParams, rcgen::Error> {
+    let mut params = CertificateParams::new(Vec::new())?;
+    params
+        .distinguished_name
+        .push(DnType::CommonName, authority_name(cell));
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    Ok(params)
+}
+
+/// Makes the directory `home` with the certificate and the key of `role`, and records the
+/// certificate in the register of the parent directory.
+pub(crate) fn make_identity(
+    home: &Path,
+    authority: &Authority,
+    role: &Role,
+    rights: &Rights,
+) -> Result<(), InitError> {
+    let dir = home.parent().unwrap_or(Path::new("."));
+    let generation = match role {
+        Role::Node(_) => 0,
+        Role::Client(name) | Role::Operator(name) => {
+            current_generation(&Revocations::load(dir, authority.cell)?.serials(), name)
+        }
+    };
+    let key = KeyPair::generate()?;
+    let certificate = authority.certify_generation(role, rights, generation, &key, None)?;
+    register::record(dir, &certificate)?;
+    fs::create_dir(home).map_err(|source| InitError::Write {
+        path: home.into(),
+        source,
+    })?;
+    write(&home.join(AUTHORITY_FILE), &authority.pem)?;
+    write(&home.join("cert.pem"), &certificate)?;
+    write_secret(&home.join("key.pem"), &key.serialize_pem())
+}
+
+/// Reads a small text file.
+pub(crate) fn read(path: &Path) -> Result<String, InitError> {
+    files::read(path).map_err(|source| InitError::Read {
+        path: path.into(),
+        source,
+    })
+}
+
+/// Writes a new file.
+pub(crate) fn write(path: &Path, text: &str) -> Result<(), InitError> {
+    write_with_mode(path, text, 0o644)
+}
+
+/// Writes a new file that only its owner may read.
+pub(crate) fn write_secret(path: &Path, text: &str) -> Result<(), InitError> {
+    write_with_mode(path, text, 0o600)
+}
+
+fn write_with_mode(path: &Path, text: &str, mode: u32) -> Result<(), InitError> {
+    let written = fs::OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(mode)
+        .open(path)
+        .and_then(|mut file| {
+            file.write_all(text.as_bytes())
+                .and_then(|()| file.sync_all())
+        });
+    written.map_err(|source| InitError::Write {
+        path: path.into(),
+        source,
+    })
+}
+
+pub fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}

@@ -1,0 +1,450 @@
+//! Makes a cell: its id, its authority, its certificates, its keys, its empty logs; and later the
+//! directories of further nodes.
+//!
+//! The authority's private key stays in the directory's root and belongs nowhere near a node.
+//! Each node's and each client's directory is complete and can be copied to its machine.
+
+pub(crate) mod error;
+
+use std::fs;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use lockd_core::node::members::{Member, Members, encode_members};
+use lockd_core::state::State;
+use lockd_protocol::rights::Rights;
+use lockd_protocol::roles::Role;
+use lockd_protocol::ticket::Signer;
+use lockd_protocol::{CellId, HostPort, Millis, NodeId, Token};
+use paxos::{Epoch, Membership, MembershipError, Quorums};
+use ring::rand::{SecureRandom as _, SystemRandom};
+use serde::Serialize;
+
+use crate::node::config::{MemberConfig, NodeConfig};
+use crate::node::store;
+use crate::provision::authority::{
+    Authority, REVOKED_FILE, hex, make_identity, read, write, write_secret,
+};
+use crate::provision::backup::seconds_now;
+use crate::provision::cell_directory::TEMPLATE_FILE;
+use crate::provision::identities::{replace, unusable};
+use crate::provision::register::Register;
+
+pub use error::InitError;
+
+/// The identity that may change the members.
+const OPERATOR: &str = "operator";
+
+pub const TICKET_KEY_FILE: &str = "ticket.key";
+
+/// The highest number that a prepared node was given, beside the authority's key.
+pub(crate) const NEWEST_NODE_FILE: &str = "newest-node";
+
+/// Ports for addresses that name none: below those that the kernel gives to outgoing connections,
+/// so that a node which is started again finds its own still free.
+const PORTS: Range<u16> = 15_000..32_000;
+
+/// How many of them are tried before any free port will do.
+const PORTS_TRIED: u32 = 1000;
+
+#[derive(Clone, Debug)]
+pub struct InitOptions {
+    /// Address of each node, in order of their numbers: 1, 3 or 5 of them. Port 0 takes a free
+    /// port of this machine.
+    pub addresses: Vec<HostPort>,
+    /// Names of client identities to make, each in a directory of its name.
+    pub clients: Vec<String>,
+    /// Sizes of the quorums; majorities if not given.
+    pub quorums: Option<Quorums>,
+    /// The cell that had this one's locks before, if there was one.
+    pub predecessor: Option<Predecessor>,
+}
+
+/// What a new cell knows of the cell that had its locks before.
+#[derive(Clone, Copy, Debug)]
+pub struct Predecessor {
+    /// Its highest known token.
+    pub token: Token,
+    /// For how long its clients may still believe in their locks, if any of them may.
+    pub longest_ttl: Option<Millis>,
+}
+
+impl Default for InitOptions {
+    /// Three nodes on free ports of the loopback interface, and the clients `client` and
+    /// `gateway`.
+    fn default() -> InitOptions {
+        InitOptions {
+            addresses: vec![any_port(); 3],
+            clients: vec!["client".to_owned(), "gateway".to_owned()],
+            quorums: None,
+            predecessor: None,
+        }
+    }
+}
+
+/// A free port of the loopback interface.
+#[must_use]
+pub fn any_port() -> HostPort {
+    SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into()
+}
+
+/// The files of a new cell.
+#[derive(Clone, Debug)]
+pub struct CellLayout {
+    pub cell: CellId,
+    /// `node.toml` of each node.
+    pub nodes: Vec<PathBuf>,
+    /// `client.toml` of each client identity, in the order asked for.
+    pub clients: Vec<PathBuf>,
+    /// `client.toml` of the operator.
+    pub operator: PathBuf,
+}
+
+/// Makes a cell in `dir`, which must not exist or be empty.
+///
+/// # Errors
+/// [`InitError`] says what is in the way.
+pub fn init(dir: &Path, options: &InitOptions) -> Result<CellLayout, InitError> {
+    let random = SystemRandom::new();
+    let cell = CellId(draw(&random)?);
+    let founding = Founding {
+        cell,
+        authority: Authority::new(cell)?,
+        ticket_seed: draw::<32>(&random)?.to_vec(),
+        revoked: None,
+        newest_node: NodeId(0),
+        epoch: Epoch::FIRST,
+        state: options.predecessor.map(first_state).transpose()?,
+    };
+    let layout = found(dir, options, &founding)?;
+    // Only a new authority has issued nothing else.
+    let mut register = Register::load(dir)?;
+    register.complete = true;
+    register.save(dir)?;
+    Ok(layout)
+}
+
+/// The identity and first state of a cell: new, or from a backup of a lost one.
+pub(crate) struct Founding {
+    pub(crate) cell: CellId,
+    pub(crate) authority: Authority,
+    pub(crate) ticket_seed: Vec<u8>,
+    /// Certificates that were taken back, PEM.
+    pub(crate) revoked: Option<String>,
+    /// The highest number that was given to a node.
+    pub(crate) newest_node: NodeId,
+    /// Of the first membership.
+    pub(crate) epoch: Epoch,
+    pub(crate) state: Option<State>,
+}
+
+/// Makes a cell in `dir`, which must not exist or be empty.
+pub(crate) fn found(
+    dir: &Path,
+    options: &InitOptions,
+    founding: &Founding,
+) -> Result<CellLayout, InitError> {
+    check(options)?;
+    prepare_directory(dir)?;
+    let random = SystemRandom::new();
+    let (cell, authority) = (founding.cell, &founding.authority);
+    let members = members(&options.addresses, founding.newest_node)?;
+    let public_key = Signer::from_seed(cell, &founding.ticket_seed)
+        .map_err(|e| InitError::Machine {
+            what: "ticket key",
+            reason: e.to_string(),
+        })?
+        .public_key();
+    authority.save(dir)?;
+    let ticket_key = format!("{}\n", hex(&founding.ticket_seed));
+    write_secret(&dir.join(TICKET_KEY_FILE), &ticket_key)?;
+    if let Some(revoked) = &founding.revoked {
+        write(&dir.join(REVOKED_FILE), revoked)?;
+    }
+
+    let disks = draw_disks(&members, &random)?;
+    let membership = first_membership(&disks, options.quorums, founding.epoch)?;
+    let mut nodes = Vec::new();
+    for (id, disk) in &disks {
+        let node = NewNode {
+            cell,
+            id: *id,
+            incarnation: disk.incarnation,
+            members: members.clone(),
+            membership: membership.clone(),
+            state: founding.state.as_ref(),
+        };
+        nodes.push(node.make(dir, authority, &ticket_key)?);
+    }
+    let client_file = to_toml(&ClientFile::new(cell, &members, &public_key))?;
+    write(&dir.join(TEMPLATE_FILE), &client_file)?;
+    let make_client = |role: &Role, name: &str| {
+        let home = dir.join(name);
+        make_identity(&home, authority, role, &Rights::default())?;
+        let path = home.join("client.toml");
+        write(&path, &client_file).map(|()| path)
+    };
+    let clients = options.clients.iter();
+    let clients = clients.map(|name| make_client(&Role::Client(name.clone()), name));
+    Ok(CellLayout {
+        cell,
+        nodes,
+        clients: clients.collect::<Result<_, _>>()?,
+        operator: make_client(&Role::Operator(OPERATOR.to_owned()), OPERATOR)?,
+    })
+}
+
+/// A node that is to join a cell.
+#[derive(Clone, Debug)]
+pub struct PrepareOptions {
+    pub cell: CellId,
+    /// A number that no member ever had.
+    pub node: NodeId,
+    /// Where it will be. Port 0 takes a free port of this machine.
+    pub address: HostPort,
+    /// Where it finds the cell.
+    pub members: Vec<MemberConfig>,
+}
+
+/// Makes the directory of a node that is to join, in `dir` where `lockd init` put the cell's
+/// authority; its `node.toml` and its address.
+///
+/// # Errors
+/// [`InitError`] says what is in the way.
+pub fn prepare(dir: &Path, options: &PrepareOptions) -> Result<(PathBuf, HostPort), InitError> {
+    let authority = Authority::load(dir, options.cell)?;
+    let ticket_key = read(&dir.join(TICKET_KEY_FILE))?;
+    let address = with_ports(std::slice::from_ref(&options.address))?.remove(0);
+    let mut known = options.members.clone();
+    known.push(MemberConfig {
+        id: options.node.0,
+        address: address.clone(),
+    });
+    // First, because the directory may be moved away as soon as it is there.
+    note_newest(dir, options.node)?;
+    let node = NewNode {
+        cell: options.cell,
+        id: options.node,
+        incarnation: u64::from_le_bytes(draw(&SystemRandom::new())?),
+        members: known,
+        membership: Membership::none(),
+        state: None,
+    };
+    Ok((node.make(dir, &authority, &ticket_key)?, address))
+}
+
+/// Notes in `dir` that the numbers up to `node` have been given.
+pub(crate) fn note_newest(dir: &Path, node: NodeId) -> Result<(), InitError> {
+    let newest = newest_prepared(dir)?.max(node);
+    replace(&dir.join(NEWEST_NODE_FILE), &format!("{newest}\n"))
+}
+
+/// The highest number that [`prepare`] has given in `dir`, whether or not that node has joined; 0
+/// if it has given none.
+pub fn newest_prepared(dir: &Path) -> Result<NodeId, InitError> {
+    let path = dir.join(NEWEST_NODE_FILE);
+    if !path.exists() {
+        return Ok(NodeId(0));
+    }
+    let number = read(&path)?.trim().parse::<u32>();
+    let reason = "write the highest number into it that a node of this cell was given";
+    let number = number.map_err(|_| unusable(&path, reason))?;
+    Ok(NodeId(number.into()))
+}
+
+/// The contents of a new node's directory.
+struct NewNode<'a> {
+    cell: CellId,
+    id: NodeId,
+    incarnation: u64,
+    members: Vec<MemberConfig>,
+    membership: Membership,
+    /// What its log begins with.
+    state: Option<&'a State>,
+}
+
+impl NewNode<'_> {
+    fn make(
+        self,
+        dir: &Path,
+        authority: &Authority,
+        ticket_key: &str,
+    ) -> Result<PathBuf, InitError> {
+        let home = dir.join(format!("node-{}", self.id));
+        make_identity(&home, authority, &Role::Node(self.id), &Rights::default())?;
+        write_secret(&home.join(TICKET_KEY_FILE), ticket_key)?;
+        let revoked = dir.join(REVOKED_FILE);
+        let revoked = match revoked.exists() {
+            true => read(&revoked)?,
+            false => authority.list_revoked(Vec::new())?,
+        };
+        write(&home.join(REVOKED_FILE), &revoked)?;
+        let config = NodeConfig::standard(self.cell, self.id, self.members);
+        let path = home.join("node.toml");
+        write(&path, &to_toml(&config)?)?;
+        let data = home.join("data");
+        store::create(
+            &data,
+            self.cell,
+            self.id,
+            self.incarnation,
+            &self.membership,
+            self.state,
+        )
+        .map_err(InitError::Store)?;
+        Ok(path)
+    }
+}
+
+/// Draws a random incarnation for the disk of each member.
+fn draw_disks(members: &[MemberConfig], random: &SystemRandom) -> Result<Members, InitError> {
+    let draw = |member: &MemberConfig| {
+        let disk = Member {
+            address: member.address.to_string(),
+            incarnation: u64::from_le_bytes(draw(random)?),
+        };
+        Ok((NodeId(member.id), disk))
+    };
+    members.iter().map(draw).collect()
+}
+
+fn first_membership(
+    members: &Members,
+    quorums: Option<Quorums>,
+    epoch: Epoch,
+) -> Result<Membership, MembershipError> {
+    let mut first = Membership::first(members.keys().map(|id| paxos::NodeId(id.0)))?;
+    first.epoch = epoch;
+    first.quorums = quorums.unwrap_or(first.quorums);
+    first.context = encode_members(members);
+    first.validate()?;
+    Ok(first)
+}
+
+fn first_state(Predecessor { token, longest_ttl }: Predecessor) -> Result<State, InitError> {
+    State::above(token, seconds_now(), longest_ttl).ok_or(InitError::Tokens(token))
+}
+
+fn check(options: &InitOptions) -> Result<(), InitError> {
+    if ![1, 3, 5].contains(&options.addresses.len()) {
+        return Err(InitError::Size(options.addresses.len()));
+    }
+    let taken = |name: &&String| !lockd_protocol::roles::is_client_name(name) || *name == OPERATOR;
+    if let Some(name) = options.clients.iter().find(taken) {
+        return Err(InitError::ClientName(name.clone()));
+    }
+    for (at, address) in options.addresses.iter().enumerate() {
+        if address.port() != 0 && options.addresses[..at].contains(address) {
+            return Err(InitError::Address(address.clone()));
+        }
+    }
+    Ok(())
+}
+
+fn prepare_directory(dir: &Path) -> Result<(), InitError> {
+    let write_error = |source| InitError::Write {
+        path: dir.into(),
+        source,
+    };
+    fs::create_dir_all(dir).map_err(write_error)?;
+    let mut entries = fs::read_dir(dir).map_err(write_error)?;
+    if entries.next().is_some() {
+        Err(InitError::NotEmpty(dir.into()))
+    } else {
+        Ok(())
+    }
+}
+
+/// The nodes with their addresses; their numbers follow `newest`.
+fn members(addresses: &[HostPort], newest: NodeId) -> Result<Vec<MemberConfig>, InitError> {
+    let addresses = with_ports(addresses)?.into_iter();
+    let member = |(id, address)| MemberConfig { id, address };
+    Ok((newest.0 + 1..).zip(addresses).map(member).collect())
+}
+
+/// Gives a free port to each address without one. All are reserved until the last is found, so that
+/// none is chosen twice.
+fn with_ports(addresses: &[HostPort]) -> Result<Vec<HostPort>, InitError> {
+    let no_port = |e: std::io::Error| InitError::Machine {
+        what: "free port",
+        reason: e.to_string(),
+    };
+    let mut reserved = Vec::new();
+    let mut complete = Vec::new();
+    for address in addresses {
+        if address.port() != 0 {
+            complete.push(address.clone());
+            continue;
+        }
+        let ip = match (address.ip(), address.is_local()) {
+            (Some(own), _) => own.ip(),
+            (None, true) => Ipv4Addr::LOCALHOST.into(),
+            (None, false) => Ipv4Addr::UNSPECIFIED.into(),
+        };
+        let socket = free_port(ip).map_err(no_port)?;
+        let port = socket.local_addr().map_err(no_port)?.port();
+        complete.push(address.with_port(port));
+        reserved.push(socket);
+    }
+    Ok(complete)
+}
+
+/// A port that is free at the moment, and held until this is dropped.
+fn free_port(ip: IpAddr) -> io::Result<UdpSocket> {
+    for _ in 0..PORTS_TRIED {
+        let mut random = [0; 2];
+        let filled = SystemRandom::new().fill(&mut random);
+        filled.map_err(|_| io::Error::other("the system has no random numbers"))?;
+        let port = PORTS.start + u16::from_be_bytes(random) % (PORTS.end - PORTS.start);
+        match UdpSocket::bind((ip, port)) {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
+            bound => return bound,
+        }
+    }
+    UdpSocket::bind((ip, 0))
+}
+
+/// `client.toml`, as the client SDK reads it.
+#[derive(Serialize)]
+struct ClientFile {
+    cell: String,
+    nodes: Vec<String>,
+    ca: &'static str,
+    certificate: &'static str,
+    key: &'static str,
+    ticket_keys: Vec<String>,
+}
+
+impl ClientFile {
+    fn new(cell: CellId, members: &[MemberConfig], ticket_key: &[u8]) -> ClientFile {
+        ClientFile {
+            cell: cell.to_string(),
+            nodes: members
+                .iter()
+                .map(|member| member.address.to_string())
+                .collect(),
+            ca: "ca.pem",
+            certificate: "cert.pem",
+            key: "key.pem",
+            ticket_keys: vec![hex(ticket_key)],
+        }
+    }
+}
+
+pub(crate) fn draw<const N: usize>(random: &SystemRandom) -> Result<[u8; N], InitError> {
+    let mut bytes = [0; N];
+    random.fill(&mut bytes).map_err(|e| InitError::Machine {
+        what: "randomness",
+        reason: e.to_string(),
+    })?;
+    Ok(bytes)
+}
+
+pub(crate) fn to_toml<T: Serialize>(value: &T) -> Result<String, InitError> {
+    toml::to_string(value).map_err(|e| InitError::Machine {
+        what: "configuration",
+        reason: e.to_string(),
+    })
+}

@@ -1,0 +1,184 @@
+//! The register of issued certificates, `issued.toml` beside the authority's key.
+//!
+//! Identities are moved to their machines, so the register is the only place that still knows their
+//! serial numbers. Callers that change it hold the directory's lock.
+
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use lockd_protocol::rights::LockRights;
+use lockd_protocol::roles::Role;
+use lockd_runtime::files;
+use lockd_runtime::validity::Validity;
+use rcgen::SerialNumber;
+use serde::{Deserialize, Serialize};
+
+use crate::node::decode_hex;
+use crate::node::subject::Subject;
+use crate::provision::authority::{hex, read};
+use crate::provision::identities::{replace, unusable};
+use crate::provision::init::{InitError, to_toml};
+use crate::revoked_names::generation_of;
+
+const FILE: &str = "issued.toml";
+
+const VERSION: u32 = 1;
+
+/// The contents of `issued.toml`.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Register {
+    version: u32,
+    /// Whether the register has existed since the authority was made.
+    pub complete: bool,
+    #[serde(default, rename = "certificate", skip_serializing_if = "Vec::is_empty")]
+    pub entries: Vec<Entry>,
+}
+
+/// One certificate. A renewal keeps the serial number, and replaces the entry.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Entry {
+    /// The client's name, or `node-N`.
+    pub name: String,
+    /// `node`, `client` or `operator`.
+    pub role: String,
+    /// Hexadecimal.
+    pub serial: String,
+    /// See [`crate::revoked_names`].
+    pub generation: u32,
+    /// RFC 3339; unknown for a certificate that is older than the register.
+    pub issued: Option<String>,
+    /// RFC 3339.
+    pub expires: String,
+    /// Patterns of the locks that the client may take; all if absent.
+    pub locks: Option<Vec<String>>,
+    /// Patterns of the locks that the client may see; all if absent.
+    pub reads: Option<Vec<String>>,
+}
+
+impl Register {
+    /// Reads the register. A cell of an earlier release has an empty, incomplete one.
+    pub fn load(dir: &Path) -> Result<Register, InitError> {
+        let path = dir.join(FILE);
+        if !path.exists() {
+            return Ok(Register {
+                version: VERSION,
+                complete: false,
+                entries: Vec::new(),
+            });
+        }
+        let parsed = files::parse::<Register>(&read(&path)?);
+        let register = parsed.map_err(|error| unusable(&path, error))?;
+        if register.version != VERSION {
+            return Err(unusable(
+                &path,
+                "a later release wrote it: use that release",
+            ));
+        }
+        match register.entries.iter().find(|it| it.serial().is_none()) {
+            Some(entry) => {
+                let reason = format!("the serial of {:?} is not hexadecimal", entry.name);
+                Err(unusable(&path, reason))
+            }
+            None => Ok(register),
+        }
+    }
+
+    /// Reads the register, and adds the unlisted certificates that are still in `dir`.
+    pub fn load_with_files(dir: &Path) -> Result<Register, InitError> {
+        let mut register = Register::load(dir)?;
+        for path in in_directories(dir, "cert.pem")? {
+            // A stray file must not prevent a revocation.
+            let pem = files::read_bytes(&path).unwrap_or_default();
+            register.add_unlisted(Entry::of(&pem));
+        }
+        Ok(register)
+    }
+
+    fn add_unlisted(&mut self, entries: impl IntoIterator<Item = Entry>) {
+        for entry in entries {
+            if self.entries.iter().all(|it| it.serial != entry.serial) {
+                self.entries.push(entry);
+            }
+        }
+    }
+
+    pub fn save(&self, dir: &Path) -> Result<(), InitError> {
+        replace(&dir.join(FILE), &to_toml(self)?)
+    }
+}
+
+impl Entry {
+    /// Describes the first certificate of a PEM file; `None` if it has no role in a cell.
+    fn of(pem: &[u8]) -> Option<Entry> {
+        let chain = files::certificates(pem).ok()?;
+        let own = chain.first()?;
+        let Subject { role, rights, .. } = Subject::of(own);
+        let (name, role) = match role? {
+            Role::Node(id) => (format!("node-{id}"), "node"),
+            Role::Client(name) => (name, "client"),
+            Role::Operator(name) => (name, "operator"),
+        };
+        let patterns = |rights: LockRights| match rights {
+            LockRights::All => None,
+            LockRights::Only(all) => Some(all.iter().map(ToString::to_string).collect()),
+        };
+        let (_, parsed) = x509_parser::parse_x509_certificate(own).ok()?;
+        Some(Entry {
+            name,
+            role: role.to_owned(),
+            serial: hex(parsed.raw_serial()),
+            generation: generation_of(own),
+            issued: None,
+            expires: Validity::of(own)?.to_rfc3339(),
+            locks: patterns(rights.take),
+            reads: patterns(rights.read),
+        })
+    }
+
+    pub fn serial(&self) -> Option<SerialNumber> {
+        decode_hex(&self.serial).map(SerialNumber::from)
+    }
+
+    pub fn is_node(&self) -> bool {
+        self.role == "node"
+    }
+}
+
+/// Records a certificate that was just signed. Call it before the certificate is written, so that
+/// none exists without an entry.
+pub fn record(dir: &Path, pem: &str) -> Result<(), InitError> {
+    let mut register = Register::load(dir)?;
+    if let Some(mut entry) = Entry::of(pem.as_bytes()) {
+        entry.issued = Some(humantime::format_rfc3339_seconds(SystemTime::now()).to_string());
+        register.entries.retain(|it| it.serial != entry.serial);
+        register.entries.push(entry);
+    }
+    register.save(dir)
+}
+
+/// Adds the entries of the register in `from`, if there is one, to the register in `into`.
+///
+/// # Errors
+/// [`InitError`] names the file that cannot be read or written.
+pub fn merge(from: &Path, into: &Path) -> Result<(), InitError> {
+    if !from.join(FILE).exists() {
+        return Ok(());
+    }
+    let mut register = Register::load(into)?;
+    register.add_unlisted(Register::load(from)?.entries);
+    register.save(into)
+}
+
+/// Lists the files of this name in the subdirectories of `dir`, in order.
+pub fn in_directories(dir: &Path, name: &str) -> Result<Vec<PathBuf>, InitError> {
+    let entries = std::fs::read_dir(dir).map_err(|source| InitError::Read {
+        path: dir.into(),
+        source,
+    })?;
+    let paths = entries.flatten().map(|entry| entry.path().join(name));
+    let mut found: Vec<PathBuf> = paths.filter(|path| path.exists()).collect();
+    found.sort();
+    Ok(found)
+}

@@ -1,0 +1,166 @@
+//! Renews certificates, with the same keys, names and rights.
+//!
+//! This needs only the old certificate, which is no secret. The private key stays where it is, and
+//! one file is replaced atomically.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use lockd_protocol::CellId;
+use lockd_protocol::roles::Role;
+use lockd_runtime::files;
+use rcgen::{PublicKeyData, SerialNumber, SignatureAlgorithm};
+use rustls::RootCertStore;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::WebPkiClientVerifier;
+use x509_parser::prelude::{FromDer as _, X509Certificate};
+
+use crate::node::subject::Subject;
+use crate::provision::authority::{Authority, read};
+use crate::provision::identities::{Revocations, replace, serial_of, take_turn, unusable};
+use crate::provision::init::InitError;
+use crate::provision::register::{self, in_directories};
+use crate::revoked_names::{self, generation_of};
+
+/// A certificate that was replaced.
+#[derive(Clone, Debug)]
+pub struct Renewed {
+    pub path: PathBuf,
+    pub role: Role,
+}
+
+/// Renews these certificates, or all that are in the directories in `dir`, where `lockd init` put
+/// the cell's authority, and have not been revoked. None is replaced if one cannot be renewed.
+///
+/// # Errors
+/// [`InitError`] says what is in the way.
+pub fn renew(
+    dir: &Path,
+    cell: CellId,
+    certificates: &[PathBuf],
+    until: Option<SystemTime>,
+) -> Result<Vec<Renewed>, InitError> {
+    let authority = Authority::load(dir, cell)?;
+    let _turn = take_turn(dir)?;
+    let revoked = Revocations::load(dir, cell)?.serials();
+    let mut paths = certificates.to_vec();
+    if paths.is_empty() {
+        for path in find(dir)? {
+            if !is_revoked(&revoked, &path)? {
+                paths.push(path);
+            }
+        }
+    }
+    let renewed: Result<Vec<_>, _> = paths
+        .into_iter()
+        .map(|path| renew_one(&authority, &revoked, path, until))
+        .collect();
+    let replaced = renewed?.into_iter().map(|(renewed, pem)| {
+        register::record(dir, &pem)?;
+        replace(&renewed.path, &pem)?;
+        Ok(renewed)
+    });
+    replaced.collect()
+}
+
+/// The certificates in the subdirectories of `dir`.
+fn find(dir: &Path) -> Result<Vec<PathBuf>, InitError> {
+    let found = in_directories(dir, "cert.pem")?;
+    match found.is_empty() {
+        true => Err(unusable(dir, "there are no certificates in it: name them")),
+        false => Ok(found),
+    }
+}
+
+/// Whether the certificate in a file is revoked, by its serial number or by its name.
+fn is_revoked(revoked: &[SerialNumber], path: &Path) -> Result<bool, InitError> {
+    let by_serial = revoked.contains(&serial_of(path)?);
+    let chain = files::certificates(read(path)?.as_bytes()).unwrap_or_default();
+    let by_name = chain
+        .first()
+        .is_some_and(|own| match Subject::of(own).role {
+            Some(Role::Client(name) | Role::Operator(name)) => {
+                revoked_names::is_revoked(revoked, &name, generation_of(own))
+            }
+            _ => false,
+        });
+    Ok(by_serial || by_name)
+}
+
+fn renew_one(
+    authority: &Authority,
+    revoked: &[SerialNumber],
+    path: PathBuf,
+    until: Option<SystemTime>,
+) -> Result<(Renewed, String), InitError> {
+    let no_good = |reason: &str| unusable(&path, reason);
+    let chain = files::certificates(read(&path)?.as_bytes());
+    let chain = chain.map_err(|problem| no_good(&format!("it {problem}")))?;
+    // A chain begins with the owner's certificate.
+    let own = &chain[0];
+    let (_, parsed) =
+        X509Certificate::from_der(own).map_err(|error| no_good(&error.to_string()))?;
+    // The sender of a certificate could have written it.
+    if !is_signed_by(&chain, parsed.validity().not_before.timestamp(), authority) {
+        return Err(no_good("it is not of this cell's authority"));
+    }
+    if is_revoked(revoked, &path)? {
+        return Err(no_good("it has been revoked: add the client again"));
+    }
+    let Subject { role, rights, .. } = Subject::of(own);
+    let role = role.ok_or_else(|| no_good("it is neither a node's nor a client's"))?;
+    let key = parsed.public_key();
+    let key = PublicKey::of(key.raw, &key.subject_public_key.data);
+    let key = key.ok_or_else(|| no_good("it has a key of a kind that is not known here"))?;
+    let pem = authority.certify_generation(&role, &rights, generation_of(own), &key, until)?;
+    Ok((Renewed { path, role }, pem))
+}
+
+/// Whether the authority has made the certificate that was good from `since` on. It may be over.
+fn is_signed_by(chain: &[CertificateDer<'_>], since: i64, authority: &Authority) -> bool {
+    let mut roots = RootCertStore::empty();
+    let known = files::certificates(authority.certificate().as_bytes()).unwrap_or_default();
+    roots.add_parsable_certificates(known);
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build();
+    let since = Duration::from_secs(u64::try_from(since).unwrap_or(0));
+    let (Ok(verifier), [own, others @ ..]) = (verifier, chain) else {
+        return false;
+    };
+    let verified = verifier.verify_client_cert(own, others, UnixTime::since_unix_epoch(since));
+    verified.is_ok()
+}
+
+/// The key of a certificate.
+struct PublicKey {
+    bytes: Vec<u8>,
+    algorithm: &'static SignatureAlgorithm,
+}
+
+impl PublicKey {
+    /// The one that an X.509 `SubjectPublicKeyInfo` holds, whose own bytes are these.
+    fn of(info: &[u8], bytes: &[u8]) -> Option<PublicKey> {
+        let known = [
+            &rcgen::PKCS_ECDSA_P256_SHA256,
+            &rcgen::PKCS_ECDSA_P384_SHA384,
+            &rcgen::PKCS_ED25519,
+            &rcgen::PKCS_RSA_SHA256,
+        ];
+        let mut keys = known.into_iter().map(|algorithm| PublicKey {
+            bytes: bytes.to_vec(),
+            algorithm,
+        });
+        keys.find(|key| key.subject_public_key_info() == info)
+    }
+}
+
+impl PublicKeyData for PublicKey {
+    fn der_bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        self.algorithm
+    }
+}

@@ -1,0 +1,273 @@
+//! Makes a new cell from a backup, to replace a lost one.
+//!
+//! The cell's id, its authority and its ticket key stay, so clients and gateways go on with the
+//! files that they have. The nodes are new: they have other numbers and disks, and an epoch that
+//! the lost cell never reached. So a node of the lost cell that comes back has no vote, and finds
+//! none of its peers.
+//!
+//! [`Restore::check`] reads and checks all inputs. The caller can then look for surviving nodes
+//! before [`Restore::finish`] writes anything.
+
+pub(crate) mod credentials;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use credentials::Credentials;
+use lockd_client::Cells;
+use lockd_client::ClientConfig;
+use lockd_protocol::rights::Rights;
+use lockd_protocol::roles::Role;
+use lockd_protocol::{HostPort, Millis, NodeId};
+use lockd_runtime::files;
+use paxos::Epoch;
+use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair};
+
+use crate::node::config::NodeConfig;
+use crate::provision::authority::{AUTHORITY_FILE, REVOKED_FILE, read, write};
+use crate::provision::backup::{Backup, BackupError, Loss, seconds_now};
+use crate::provision::identities::{CLIENT_FILE, replace, unusable};
+use crate::provision::init::{
+    CellLayout, Founding, InitError, InitOptions, found, newest_prepared, note_newest, to_toml,
+};
+use crate::provision::register;
+use crate::provision::ticket_keys::RETIRED_KEYS_FILE;
+
+/// Epochs that are left out if the lost cell is ahead of the time.
+const EPOCHS_SKIPPED: u32 = 1 << 16;
+
+/// The numbers of the new nodes begin after the next multiple of this.
+const NODES_SKIPPED: u64 = 100;
+
+/// The request for a certificate of the user's own authority, beside the key.
+const REQUEST_FILE: &str = "cert.csr";
+
+/// What to make of a backup.
+#[derive(Clone, Debug, Default)]
+pub struct RestoreOptions {
+    /// Address of each node; where the members of the lost cell were, if none is given.
+    pub addresses: Vec<HostPort>,
+    /// The directory that `lockd init` made. It may be newer or older than the backup.
+    pub cell: Option<PathBuf>,
+    /// The current ticket key, for when the backup and `cell` disagree and neither says why.
+    pub ticket_key: Option<PathBuf>,
+    /// No holder of a lock is left: begin without locks, and grant at once.
+    pub without_locks: bool,
+    /// The longest TTL that a client may have had. Only the operator knows it: clients that came
+    /// after the backup are not in it.
+    pub longest_ttl: Option<Millis>,
+}
+
+/// A restore whose inputs have been checked.
+pub struct Restore {
+    from: PathBuf,
+    options: RestoreOptions,
+    backup: Backup,
+    credentials: Credentials,
+    pause: Option<Millis>,
+}
+
+/// A cell that was restored.
+#[derive(Clone, Debug)]
+pub struct Restored {
+    pub layout: CellLayout,
+    /// For how long after its start it grants nothing.
+    pub pause: Option<Millis>,
+    pub loss: Loss,
+    /// Certificate requests that the user's own authority has to sign, with their DNS names.
+    pub requests: Vec<(PathBuf, Vec<String>)>,
+    /// Whether the new node numbers could be noted where the next restore looks for them.
+    pub numbers_noted: bool,
+}
+
+/// Makes a cell in `dir`, which must not exist or be empty, of the backup in `from`.
+///
+/// # Errors
+/// [`BackupError`] says what is in the way.
+pub fn restore(from: &Path, dir: &Path, options: &RestoreOptions) -> Result<Restored, BackupError> {
+    Restore::check(from, options)?.finish(dir, NodeId(0))
+}
+
+impl Restore {
+    /// Reads the backup in `from`, and checks it and the options against each other.
+    ///
+    /// # Errors
+    /// [`BackupError`] says what is in the way.
+    pub fn check(from: &Path, options: &RestoreOptions) -> Result<Restore, BackupError> {
+        let backup = Backup::load(from)?;
+        let (cell_dir, ticket_key) = (options.cell.as_deref(), options.ticket_key.as_deref());
+        let credentials = Credentials::gather(from, cell_dir, ticket_key, backup.cell)?;
+        let known = backup.state.session_ttls().map(|(_, ttl)| ttl);
+        let (loss, longest) = (backup.loss(), known.max().unwrap_or_default());
+        let pause = match options.longest_ttl {
+            _ if options.without_locks => None,
+            Some(ttl) if ttl < longest => return Err(BackupError::ShortPause { longest }),
+            Some(ttl) => Some(ttl),
+            None => return Err(BackupError::Unconfirmed { loss, longest }),
+        };
+        if seconds_now() < backup.taken {
+            return Err(BackupError::Clock);
+        }
+        Ok(Restore {
+            from: from.into(),
+            options: options.clone(),
+            backup,
+            credentials,
+            pause,
+        })
+    }
+
+    /// Whether the nodes have certificates of the user's own authority.
+    #[must_use]
+    pub fn has_own_authority(&self) -> bool {
+        self.credentials.own_authority
+    }
+
+    /// Builds a client that looks for nodes of the lost cell at every address known for them.
+    /// `identity` is a client of that cell. Without one, the cell's authority certifies a new one.
+    ///
+    /// # Errors
+    /// If no certificate can be made.
+    pub fn client(&self, identity: Option<ClientConfig>) -> Result<ClientConfig, InitError> {
+        let dir = self.options.cell.as_ref();
+        let operator = dir.map(|dir| dir.join("operator").join(CLIENT_FILE));
+        let operator = operator.and_then(|path| Cells::load_own(path).ok());
+        let addresses = self.backup.addresses.iter().chain(&self.options.addresses);
+        let addresses = addresses.filter(|address| address.is_reachable());
+        let mut nodes: Vec<String> = addresses.map(HostPort::to_string).collect();
+        nodes.extend(
+            identity
+                .iter()
+                .chain(&operator)
+                .flat_map(|it| it.nodes.clone()),
+        );
+        nodes.sort();
+        nodes.dedup();
+        if let Some(identity) = identity.or(operator.filter(|_| self.has_own_authority())) {
+            let cell = self.backup.cell;
+            return Ok(ClientConfig {
+                cell,
+                nodes,
+                ..identity
+            });
+        }
+        let (role, key) = (
+            Role::Client("lockd-restore".to_owned()),
+            KeyPair::generate()?,
+        );
+        let authority = &self.credentials.authority;
+        let certificate = authority.certify(&role, &Rights::default(), &key, None)?;
+        Ok(ClientConfig {
+            cell: self.backup.cell,
+            nodes,
+            ca: self.credentials.trusted.clone().into_bytes(),
+            certificate: certificate.into_bytes(),
+            key: key.serialize_pem().into_bytes(),
+            ticket_keys: Vec::new(),
+        })
+    }
+
+    /// Makes the cell in `dir`, which must not exist or be empty. `newest_seen` is the highest node
+    /// number that a surviving node knows.
+    ///
+    /// # Errors
+    /// [`BackupError`] says what is in the way.
+    pub fn finish(self, dir: &Path, newest_seen: NodeId) -> Result<Restored, BackupError> {
+        let Restore {
+            from,
+            options,
+            backup,
+            credentials,
+            pause,
+        } = self;
+        let mut newest = backup.newest_node.max(newest_seen);
+        for source in credentials.sources.iter().chain([&from]) {
+            newest = newest.max(newest_prepared(source)?);
+        }
+        let (loss, now) = (backup.loss(), seconds_now());
+        let impossible = |what| unusable(&from, what);
+        // No cell has had as many epochs as seconds: a later restore is in a later epoch.
+        let by_now = u32::try_from(now).ok().filter(|now| *now > backup.epoch.0);
+        let epoch = by_now.or_else(|| backup.epoch.0.checked_add(EPOCHS_SKIPPED));
+        let founding = Founding {
+            cell: backup.cell,
+            authority: credentials.authority,
+            ticket_seed: credentials.ticket_seed,
+            revoked: credentials.revoked,
+            newest_node: NodeId((newest.0 / NODES_SKIPPED + 1) * NODES_SKIPPED),
+            epoch: Epoch(epoch.ok_or_else(|| impossible("no epochs are left"))?),
+            state: Some(backup.state.restored(now, pause).map_err(impossible)?),
+        };
+        let init = InitOptions {
+            addresses: match options.addresses.is_empty() {
+                true => backup.addresses,
+                false => options.addresses,
+            },
+            clients: Vec::new(),
+            quorums: None,
+            predecessor: None,
+        };
+        let layout = found(dir, &init, &founding)?;
+        for source in &credentials.sources {
+            register::merge(source, dir)?;
+        }
+        let retired = credentials.retired_keys.iter();
+        let retired: String = retired.flat_map(|key| [key.as_str(), "\n"]).collect();
+        replace(&dir.join(RETIRED_KEYS_FILE), &retired)?;
+
+        let first = founding.newest_node.0 + 1;
+        let roles = (first..).map(|id| Role::Node(NodeId(id)));
+        let operator = (&layout.operator, Role::Operator("operator".to_owned()));
+        let mut requests = Vec::new();
+        for (config, role) in layout.nodes.iter().zip(roles).chain([operator]) {
+            replace(&config.with_file_name(AUTHORITY_FILE), &credentials.trusted)?;
+            if credentials.without_lists && matches!(role, Role::Node(_)) {
+                drop_revocation_list(config)?;
+            }
+            if credentials.own_authority {
+                requests.push((request_certificate(config, &role)?, role.dns_names()));
+            }
+        }
+        // A backup may be on a read-only medium.
+        let last = NodeId(founding.newest_node.0 + layout.nodes.len() as u64);
+        let places = options.cell.iter().chain([&from]);
+        let noted = places.filter(|place| note_newest(place, last).is_ok());
+        Ok(Restored {
+            numbers_noted: noted.count() > 0,
+            layout,
+            pause,
+            loss,
+            requests,
+        })
+    }
+}
+
+/// A node with revocation lists refuses every certificate of an authority that has none.
+fn drop_revocation_list(config: &Path) -> Result<(), InitError> {
+    let parsed = files::parse::<NodeConfig>(&read(config)?);
+    let mut node = parsed.map_err(|error| unusable(config, error))?;
+    node.crl = None;
+    replace(config, &to_toml(&node)?)?;
+    remove(config.with_file_name(REVOKED_FILE))
+}
+
+/// Replaces the certificate beside `config`, which no client would trust, by a request for one.
+fn request_certificate(config: &Path, role: &Role) -> Result<PathBuf, InitError> {
+    let key = KeyPair::from_pem(&read(&config.with_file_name("key.pem"))?)?;
+    let mut params = CertificateParams::new(role.dns_names())?;
+    let name = &mut params.distinguished_name;
+    name.push(DnType::CommonName, role.identity());
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+    if matches!(role, Role::Node(_)) {
+        let usages = &mut params.extended_key_usages;
+        usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+    }
+    let path = config.with_file_name(REQUEST_FILE);
+    write(&path, &params.serialize_request(&key)?.pem()?)?;
+    remove(config.with_file_name("cert.pem"))?;
+    Ok(path)
+}
+
+fn remove(path: PathBuf) -> Result<(), InitError> {
+    fs::remove_file(&path).map_err(|source| InitError::Write { path, source })
+}

@@ -1,0 +1,280 @@
+//! Chooses the authority, the ticket key and the revocations of a restored cell.
+//!
+//! They come from up to three directories: the node's files in the backup, the backup's copy of the
+//! cell's directory, and the directory that the operator names. Any of these may be the oldest, and
+//! copying changes file times. So only their contents decide.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use lockd_protocol::CellId;
+use lockd_protocol::ticket::Signer;
+use lockd_runtime::files;
+use rcgen::{KeyPair, PublicKeyData as _, RevokedCertParams};
+use rustls::pki_types::CertificateRevocationListDer;
+use rustls::pki_types::pem::PemObject as _;
+use x509_parser::prelude::{CertificateRevocationList, FromDer as _, X509Certificate, X509Name};
+
+use crate::node::decode_hex;
+use crate::provision::authority::{
+    AUTHORITY_FILE, AUTHORITY_KEY_FILE, Authority, REVOKED_FILE, authority_name, hex, read,
+};
+use crate::provision::backup::{BackupError, NODE_CERTIFICATE_FILE, cell_copy_in, keys_in};
+use crate::provision::cell_directory::cell_id;
+use crate::provision::identities::{Revocations, unusable};
+use crate::provision::init::{InitError, TICKET_KEY_FILE};
+use crate::provision::ticket_keys::RETIRED_KEYS_FILE;
+
+/// The last line of each list in a PEM file.
+const LIST_END: &str = "-----END X509 CRL-----";
+
+/// The credentials of a restored cell.
+pub(super) struct Credentials {
+    pub(super) authority: Authority,
+    /// The certificates of all authorities that the lost node trusted, PEM.
+    pub(super) trusted: String,
+    /// Whether the user's own authority, and not `authority`, has to certify the nodes.
+    pub(super) own_authority: bool,
+    /// Whether the lost node trusted another authority without having a revocation list.
+    pub(super) without_lists: bool,
+    pub(super) ticket_seed: Vec<u8>,
+    /// The public halves of replaced ticket keys.
+    pub(super) retired_keys: BTreeSet<String>,
+    /// Revocation lists, PEM.
+    pub(super) revoked: Option<String>,
+    /// The directories that all of this was read from.
+    pub(super) sources: Vec<PathBuf>,
+}
+
+impl Credentials {
+    pub(super) fn gather(
+        backup: &Path,
+        cell_dir: Option<&Path>,
+        ticket_key: Option<&Path>,
+        cell: CellId,
+    ) -> Result<Credentials, BackupError> {
+        let keys = keys_in(backup);
+        if let Some(dir) = cell_dir {
+            check_cell_directory(dir, cell)?;
+        }
+        let mut sources = vec![keys.clone()];
+        sources.extend(Some(cell_copy_in(backup)).filter(|dir| dir.exists()));
+        sources.extend(cell_dir.map(PathBuf::from));
+
+        let trusted = certificates(&keys.join(AUTHORITY_FILE), cell)?;
+        // Backups of earlier releases lack the node's certificate.
+        let node = keys.join(NODE_CERTIFICATE_FILE);
+        let own_authority = match node.exists() {
+            true => !certificates(&node, cell)?.iter().any(|it| it.is_of_cell),
+            false => !trusted.iter().any(|it| it.is_of_cell),
+        };
+        let home = cell_dir.unwrap_or(&keys);
+        let authority = match own_authority && !home.join(AUTHORITY_KEY_FILE).exists() {
+            true => Authority::new(cell).map_err(InitError::from)?,
+            false => Authority::load(home, cell)?,
+        };
+        let mut retired_keys = retired_keys(&sources)?;
+        Ok(Credentials {
+            trusted: read(&keys.join(AUTHORITY_FILE))?,
+            own_authority,
+            without_lists: trusted.iter().any(|it| !it.is_of_cell)
+                && !keys.join(REVOKED_FILE).exists(),
+            ticket_seed: choose_ticket_key(&sources, ticket_key, &mut retired_keys, cell)?,
+            retired_keys,
+            revoked: unite_revocations(&sources, &authority, cell)?,
+            authority,
+            sources,
+        })
+    }
+}
+
+/// Fails unless `dir` is the directory that `lockd init` or `lockd restore` made for `cell`.
+pub(crate) fn check_cell_directory(dir: &Path, cell: CellId) -> Result<(), InitError> {
+    let path = dir.join(AUTHORITY_FILE);
+    let authorities = certificates(&path, cell)?;
+    let Some(authority) = authorities.iter().find(|it| it.is_of_cell) else {
+        // The user's own authority may have taken the place of the cell's.
+        return match cell_id(dir).is_ok_and(|id| id == cell) {
+            true => Ok(()),
+            false => Err(unusable(
+                &path,
+                format!("it is of another cell; give the directory of cell {cell}"),
+            )),
+        };
+    };
+    let path = dir.join(AUTHORITY_KEY_FILE);
+    // `Authority::load` reports a key that is needed and cannot be read.
+    match read(&path)
+        .ok()
+        .and_then(|pem| KeyPair::from_pem(&pem).ok())
+    {
+        Some(key) if key.subject_public_key_info() != authority.public_key => Err(unusable(
+            &path,
+            format!("it is of another cell; give the directory of cell {cell}"),
+        )),
+        _ => Ok(()),
+    }
+}
+
+struct Certificate {
+    /// Whether the authority that `lockd init` made for the cell has issued it.
+    is_of_cell: bool,
+    public_key: Vec<u8>,
+}
+
+fn certificates(path: &Path, cell: CellId) -> Result<Vec<Certificate>, InitError> {
+    let chain = files::certificates(read(path)?.as_bytes());
+    let chain = chain.map_err(|problem| unusable(path, format!("it {problem}")))?;
+    let parsed = chain.iter().map(|der| {
+        let (_, parsed) = X509Certificate::from_der(der).map_err(|error| unusable(path, error))?;
+        Ok(Certificate {
+            is_of_cell: names_cell(parsed.issuer(), cell),
+            public_key: parsed.public_key().raw.to_vec(),
+        })
+    });
+    parsed.collect()
+}
+
+fn names_cell(issuer: &X509Name<'_>, cell: CellId) -> bool {
+    let mut names = issuer.iter_common_name();
+    names.any(|name| name.as_str().is_ok_and(|name| name == authority_name(cell)))
+}
+
+fn retired_keys(sources: &[PathBuf]) -> Result<BTreeSet<String>, InitError> {
+    let mut retired = BTreeSet::new();
+    for path in existing(sources, RETIRED_KEYS_FILE) {
+        retired.extend(read(&path)?.split_whitespace().map(str::to_owned));
+    }
+    Ok(retired)
+}
+
+/// Returns the seed of the one key that no source knows to be replaced, or that of `chosen`. Adds
+/// the other keys to `retired`.
+fn choose_ticket_key(
+    sources: &[PathBuf],
+    chosen: Option<&Path>,
+    retired: &mut BTreeSet<String>,
+    cell: CellId,
+) -> Result<Vec<u8>, BackupError> {
+    let mut found = BTreeMap::new();
+    for path in existing(sources, TICKET_KEY_FILE) {
+        found.insert(ticket_key(&path, cell)?.0, path);
+    }
+    let live = found.iter().filter(|(key, _)| !retired.contains(*key));
+    let live: Vec<&Path> = live.map(|(_, path)| path.as_path()).collect();
+    let path = match (chosen, &live[..]) {
+        (Some(path), _) => path,
+        (None, [only]) => *only,
+        (None, []) => {
+            let reason = "it is missing or was replaced: give the current one with --ticket-key";
+            return Err(unusable(&sources[0].join(TICKET_KEY_FILE), reason).into());
+        }
+        (None, [one, other, ..]) => {
+            return Err(BackupError::TwoTicketKeys(one.into(), other.into()));
+        }
+    };
+    let (key, seed) = ticket_key(path, cell)?;
+    if retired.contains(&key) {
+        let reason = "this ticket key was replaced: give the current one";
+        return Err(unusable(path, reason).into());
+    }
+    retired.extend(found.keys().filter(|other| **other != key).cloned());
+    Ok(seed)
+}
+
+/// Reads a ticket key. Returns its public half in hexadecimal digits, and its seed.
+fn ticket_key(path: &Path, cell: CellId) -> Result<(String, Vec<u8>), InitError> {
+    let key = decode_hex(read(path)?.trim()).and_then(|seed| {
+        let signer = Signer::from_seed(cell, &seed).ok()?;
+        Some((hex(&signer.public_key()), seed))
+    });
+    key.ok_or_else(|| unusable(path, "a ticket key is 64 hexadecimal digits"))
+}
+
+/// One revocation list in a PEM file.
+struct List {
+    pem: String,
+    issuer: Vec<u8>,
+    is_of_cell: bool,
+    /// When it was issued, seconds since 1970.
+    issued: i64,
+    /// The time of revocation for each serial number.
+    entries: BTreeMap<Vec<u8>, i64>,
+}
+
+/// Returns one list for each authority. That of the cell's authority has the entries of all
+/// sources. Lists of other authorities cannot be signed here, so the latest one is taken.
+fn unite_revocations(
+    sources: &[PathBuf],
+    authority: &Authority,
+    cell: CellId,
+) -> Result<Option<String>, InitError> {
+    let mut all = Vec::new();
+    for path in existing(sources, REVOKED_FILE) {
+        all.extend(lists(&path, cell)?);
+    }
+    all.sort_by_key(|list| (list.issued, list.entries.len()));
+    let (own, others): (Vec<List>, Vec<List>) = all.into_iter().partition(|list| list.is_of_cell);
+    let covers = |list: &List, other: &List| {
+        let mut entries = other.entries.iter();
+        entries.all(|(serial, time)| list.entries.get(serial) >= Some(time))
+    };
+    let is_complete = |list: &&List| own.iter().all(|other| covers(list, other));
+    let mut text = match own.iter().rfind(is_complete) {
+        Some(complete) => complete.pem.clone(),
+        None if own.is_empty() => String::new(),
+        None => authority.list_revoked(own_entries(sources, cell)?)?,
+    };
+    let latest = others.into_iter().map(|list| (list.issuer, list.pem));
+    text.extend(latest.collect::<BTreeMap<_, _>>().into_values());
+    Ok(Some(text).filter(|text| !text.is_empty()))
+}
+
+/// All entries of the cell's own authority, each with its latest time of revocation.
+fn own_entries(sources: &[PathBuf], cell: CellId) -> Result<Vec<RevokedCertParams>, InitError> {
+    let mut entries = Vec::new();
+    for dir in sources {
+        entries.extend(Revocations::load(dir, cell)?.own);
+    }
+    entries.sort_by_key(|entry| entry.revocation_time);
+    let by_serial = entries
+        .into_iter()
+        .map(|it| (it.serial_number.to_bytes(), it));
+    Ok(by_serial
+        .collect::<BTreeMap<_, _>>()
+        .into_values()
+        .collect())
+}
+
+fn lists(path: &Path, cell: CellId) -> Result<Vec<List>, InitError> {
+    let text = read(path)?;
+    let parts = text.split_inclusive(LIST_END);
+    let parse = |pem: &str| {
+        let der = CertificateRevocationListDer::from_pem_slice(pem.as_bytes());
+        let der = der.map_err(|error| unusable(path, error))?;
+        let (_, list) =
+            CertificateRevocationList::from_der(&der).map_err(|error| unusable(path, error))?;
+        let entries = list.iter_revoked_certificates();
+        let entries = entries.map(|it| (it.raw_serial().to_vec(), it.revocation_date.timestamp()));
+        Ok(List {
+            pem: format!("{}\n", pem.trim_start()),
+            issuer: list.issuer().as_raw().to_vec(),
+            is_of_cell: names_cell(list.issuer(), cell),
+            issued: list.last_update().timestamp(),
+            entries: entries.collect(),
+        })
+    };
+    let lists = parts.filter(|part| part.contains("-----BEGIN ")).map(parse);
+    match lists.collect::<Result<Vec<List>, InitError>>()? {
+        lists if lists.is_empty() => {
+            Err(unusable(path, "there is no revocation list in this file"))
+        }
+        lists => Ok(lists),
+    }
+}
+
+/// The files of this name in the source directories.
+pub(super) fn existing(sources: &[PathBuf], name: &str) -> Vec<PathBuf> {
+    let paths = sources.iter().map(|dir| dir.join(name));
+    paths.filter(|path| path.exists()).collect()
+}

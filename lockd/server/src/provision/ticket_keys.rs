@@ -1,0 +1,198 @@
+//! Rotates the key that signs the cell's tickets, while the cell serves. Gateways get the new key,
+//! then the nodes sign with it, then gateways drop the old one. So every ticket can be verified at
+//! every moment.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use lockd_protocol::CellId;
+use lockd_protocol::ticket::Signer;
+use lockd_runtime::files;
+use ring::rand::SystemRandom;
+
+use crate::node::decode_hex;
+use crate::provision::authority::{hex, read};
+use crate::provision::cell_directory::{self, TEMPLATE_FILE};
+use crate::provision::identities::{CLIENT_FILE, replace, replace_secret, take_turn, unusable};
+use crate::provision::init::{InitError, TICKET_KEY_FILE, draw};
+use crate::provision::register::in_directories;
+
+/// The key that the nodes will sign with.
+const NEXT_KEY_FILE: &str = "ticket-next.key";
+
+/// The public halves of the replaced keys, one on each line. A restore never returns to them.
+pub(crate) const RETIRED_KEYS_FILE: &str = "retired-keys";
+
+/// The field of a client configuration.
+const FIELD: &str = "ticket_keys";
+
+/// A step of the change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Makes a key, and adds its public half to the configurations of gateways.
+    Announce,
+    /// Gives the key to the nodes.
+    Sign,
+    /// Removes the public half of the old key.
+    Finish,
+}
+
+/// Takes a step in `dir`, where `lockd init` made the cell. Returns the files that have changed,
+/// for nodes or for gateways.
+///
+/// # Errors
+/// [`InitError`] says what is in the way.
+pub fn rotate(dir: &Path, cell: CellId, step: Step) -> Result<Vec<PathBuf>, InitError> {
+    let _turn = take_turn(dir)?;
+    let next = dir.join(NEXT_KEY_FILE);
+    match step {
+        Step::Announce => {
+            // It may have been made by a call that was interrupted, and be half written.
+            let is_broken = || matches!(public_half(&next, cell), Err(InitError::Unusable { .. }));
+            if !next.exists() || is_broken() {
+                let seed: [u8; 32] = draw(&SystemRandom::new())?;
+                replace_secret(&next, &format!("{}\n", hex(&seed)))?;
+            }
+            let new = public_half(&next, cell)?;
+            in_each_client(dir, |known| {
+                known.retain(|key| *key != new);
+                known.push(new.clone());
+            })
+        }
+        Step::Sign => {
+            let key = read(&next).map_err(|_| {
+                let reason = "there is no new key: make one, without --sign";
+                unusable(&next, reason)
+            })?;
+            public_half(&next, cell).map_err(|_| {
+                let reason = "it is no ticket key: make another one, without --sign";
+                unusable(&next, reason)
+            })?;
+            retire(dir, cell)?;
+            let mut places = in_directories(dir, TICKET_KEY_FILE)?;
+            // The cell's own last: until then the step can be taken again.
+            places.push(dir.join(TICKET_KEY_FILE));
+            for path in &places {
+                replace_secret(path, &key)?;
+            }
+            fs::remove_file(&next).map_err(|source| InitError::Write { path: next, source })?;
+            Ok(places)
+        }
+        Step::Finish if next.exists() => Err(unusable(
+            &next,
+            "the nodes do not sign with this key yet: go on with --sign",
+        )),
+        Step::Finish => {
+            let current = public_half(&dir.join(TICKET_KEY_FILE), cell)?;
+            in_each_client(dir, |known| *known = vec![current.clone()])
+        }
+    }
+}
+
+/// Returns the public key that all nodes must sign with before [`Step::Finish`]; `None` before
+/// [`Step::Sign`].
+pub fn signing_key(dir: &Path, cell: CellId) -> Result<Option<String>, InitError> {
+    match dir.join(NEXT_KEY_FILE).exists() {
+        true => Ok(None),
+        false => public_half(&dir.join(TICKET_KEY_FILE), cell).map(Some),
+    }
+}
+
+/// Returns the line `ticket_keys` that gateways need now.
+pub fn line_for_gateways(dir: &Path) -> Result<String, InitError> {
+    let keys = cell_directory::strings(&cell_directory::template(dir)?, FIELD)?;
+    Ok(line_of(&keys))
+}
+
+/// Notes the key that the next one replaces.
+fn retire(dir: &Path, cell: CellId) -> Result<(), InitError> {
+    let next = public_half(&dir.join(NEXT_KEY_FILE), cell)?;
+    // A damaged key can still be replaced; an interrupted step may have replaced it already.
+    let outgoing = public_half(&dir.join(TICKET_KEY_FILE), cell).ok();
+    let Some(outgoing) = outgoing.filter(|key| *key != next) else {
+        return Ok(());
+    };
+    let path = dir.join(RETIRED_KEYS_FILE);
+    let retired = match path.exists() {
+        true => read(&path)?,
+        false => String::new(),
+    };
+    let mut keys: Vec<&str> = retired.lines().filter(|key| *key != outgoing).collect();
+    keys.push(&outgoing);
+    replace(&path, &(keys.join("\n") + "\n"))
+}
+
+fn public_half(path: &Path, cell: CellId) -> Result<String, InitError> {
+    let seed = decode_hex(read(path)?.trim());
+    let signer = seed.and_then(|seed| Signer::from_seed(cell, &seed).ok());
+    let signer = signer.ok_or_else(|| unusable(path, "a ticket key is 64 hexadecimal digits"))?;
+    Ok(hex(&signer.public_key()))
+}
+
+/// Changes the public keys that the `client.toml` of each client knows.
+fn in_each_client(
+    dir: &Path,
+    change: impl Fn(&mut Vec<String>),
+) -> Result<Vec<PathBuf>, InitError> {
+    let mut paths = in_directories(dir, CLIENT_FILE)?;
+    paths.extend(Some(dir.join(TEMPLATE_FILE)).filter(|path| path.exists()));
+    for path in &paths {
+        let mut keys = cell_directory::strings(path, FIELD)?;
+        change(&mut keys);
+        let text = read(path)?;
+        let changed = with_keys(&text, &keys);
+        // What people write in TOML has more forms than are understood here.
+        let changed = changed.filter(|text| files::parse::<toml::Table>(text).is_ok());
+        let changed = changed.ok_or_else(|| {
+            let reason = format!("write `{}` into it yourself", line_of(&keys));
+            unusable(path, reason)
+        })?;
+        replace(path, &changed)?;
+    }
+    Ok(paths)
+}
+
+/// A client configuration with these keys in the place of its own; the rest stays as it is.
+fn with_keys(text: &str, keys: &[String]) -> Option<String> {
+    let is_other = |line: &&str| {
+        let value = line.strip_prefix(FIELD);
+        !value.is_some_and(|value| value.trim_start().starts_with('='))
+    };
+    let others = text.split_inclusive('\n').take_while(is_other);
+    let (before, own) = text.split_at(others.map(str::len).sum());
+    if own.is_empty() {
+        return Some(format!("{}\n{text}", line_of(keys)));
+    }
+    let (_, after) = own.split_once(']')?;
+    Some(format!("{before}{}{after}", line_of(keys)))
+}
+
+fn line_of(keys: &[String]) -> String {
+    let keys: Vec<String> = keys.iter().map(|key| format!("\"{key}\"")).collect();
+    format!("{FIELD} = [{}]", keys.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_rest_of_a_configuration_stays_as_it_is() {
+        let keys = ["aa".to_owned(), "bb".to_owned()];
+        let new = r#"ticket_keys = ["aa", "bb"]"#;
+        for (old, wanted) in [
+            ("ticket_keys = [\"aa\"]\n# end\n", format!("{new}\n# end\n")),
+            (
+                "# a key\nticket_keys=[\n  \"aa\",\n]\ncell = 1\n",
+                format!("# a key\n{new}\ncell = 1\n"),
+            ),
+            ("cell = 1\n", format!("{new}\ncell = 1\n")),
+            (
+                "# ticket_keys = [\"aa\"]\nticket_keys = [\"aa\"]\n",
+                format!("# ticket_keys = [\"aa\"]\n{new}\n"),
+            ),
+        ] {
+            assert_eq!(with_keys(old, &keys), Some(wanted));
+        }
+    }
+}
