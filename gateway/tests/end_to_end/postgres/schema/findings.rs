@@ -24,7 +24,6 @@ enum Class {
 const BY_SQL: &[(Class, &str, &str, &str)] = &[
     (Stops, "is not installed", "drop schema fence cascade", ""),
     (Stops, "version 1", "comment on schema fence is 'lockd fence, version 1'", ""),
-    (Harmless, "version 4", "comment on schema fence is 'lockd fence, version 4'", ""),
     (Harmless, "version 6", "comment on schema fence is 'lockd fence, version 6'", ""),
     (Stops, "functions of the fence are missing",
         "drop schema fence cascade; create schema fence authorization fence_owner;
@@ -169,6 +168,15 @@ async fn each_finding_stops_the_service_or_is_harmless() {
     });
     assert_found(&changed, Harmless, "the pooler cannot be reached").await;
     assert_found(&changed, Note, "through a pooler").await;
+
+    // Without a row rule, which an earlier fence cannot enforce on every release of the server.
+    run(
+        &admin,
+        "comment on schema fence is 'lockd fence, version 4'",
+    )
+    .await;
+    let by_table = parsed(&bed, &text_with(&bed, &rule("orders", "orders/%")));
+    assert_found(&by_table, Harmless, "version 4").await;
 }
 
 #[tokio::test]
