@@ -323,6 +323,10 @@ fn make_core(config: &NodeConfig, store: &FileStore, signer: Signer) -> Result<C
     core.look_at(configured.collect());
     let report = store.report();
     core.damage_found(report.untold + report.harmless);
+    if addresses::is_damaged(&config.data) {
+        tracing::warn!("the file of the peers' addresses is damaged; it will be written again");
+        core.damage_found(1);
+    }
     for damage in &report.damaged {
         match damage.slot {
             Some(slot) => core.damaged(clock::now(), slot),

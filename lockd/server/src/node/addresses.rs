@@ -9,12 +9,15 @@ use std::path::Path;
 use lockd_core::node::members::Members;
 use lockd_protocol::{HostPort, NodeId};
 use lockd_runtime::files;
+use ring::digest::{SHA256, digest};
 
 use super::config::NodeConfig;
 use super::worker::Worker;
+use crate::provision::authority::hex;
 use crate::provision::identities::replace;
 
-/// One line for each peer: its number, its announced address, and its configured address, if any.
+/// A line with the checksum of the rest. Then one line for each peer: its number, its announced
+/// address, and its configured address, if any.
 const ADDRESSES_FILE: &str = "told-addresses";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,6 +39,7 @@ impl AddressBook {
         let path = config.data.join(ADDRESSES_FILE);
         let writer = Worker::<String>::start("lockd-addresses", move |inbox| {
             for text in inbox {
+                let text = format!("{}\n{text}", checksum(&text));
                 if let Err(error) = replace(&path, &text) {
                     tracing::warn!(%error, "a backup may have outdated addresses");
                 }
@@ -85,9 +89,24 @@ fn configured(config: &NodeConfig, node: NodeId) -> Option<HostPort> {
     Some(member.address.clone()).filter(HostPort::is_reachable)
 }
 
-/// Addresses are hints, so a missing file or a bad line is skipped.
+/// Whether the file exists and is damaged. The next announcement replaces it.
+pub(super) fn is_damaged(data: &Path) -> bool {
+    data.join(ADDRESSES_FILE).exists() && read_checked(data).is_none()
+}
+
+fn checksum(text: &str) -> String {
+    hex(digest(&SHA256, text.as_bytes()).as_ref())
+}
+
+fn read_checked(data: &Path) -> Option<String> {
+    let text = files::read(&data.join(ADDRESSES_FILE)).ok()?;
+    let (sum, rest) = text.split_once('\n')?;
+    (sum == checksum(rest)).then(|| rest.to_owned())
+}
+
+/// Addresses are hints, so a missing or damaged file counts as empty.
 fn read(data: &Path) -> BTreeMap<NodeId, Announcement> {
-    let text = files::read(&data.join(ADDRESSES_FILE)).unwrap_or_default();
+    let text = read_checked(data).unwrap_or_default();
     let parse = |line: &str| {
         let mut words = line.split(' ');
         let node = NodeId(words.next()?.parse().ok()?);
