@@ -2,7 +2,8 @@
 //! one. They are made only when a server may have forgotten its marks, never on the write path. A
 //! gateway that has to be the only one holds a lock there.
 //!
-//! How a ticket proves that its token was granted is another matter: see [`crate::lock_service::tickets`].
+//! How a ticket proves that its token was granted is another matter: see
+//! [`crate::lock_service::tickets`].
 
 mod etcd;
 mod lockd;

@@ -2,8 +2,8 @@
 //! ends. Where the client shows a ticket it stops, waits until the session is idle, has it
 //! admitted, and only then goes on reading. In transaction mode it also stops where a transaction
 //! may begin, until it is known whether one does, and puts the session's tickets in front of it.
-//! `own_messages` has the messages that it sends on the client's behalf, and `presenting` the steps for
-//! tickets that last one transaction.
+//! `own_messages` has the messages that it sends on the client's behalf, and `presenting` the steps
+//! for tickets that last one transaction.
 
 use std::future::poll_fn;
 use std::io;
