@@ -80,7 +80,8 @@ pub(super) fn choose(
     if only.is_none() && !writable.is_empty() {
         let all: Vec<_> = writable.iter().map(|it| it.endpoint.to_string()).collect();
         return Choice::Several(format!(
-            "several servers take writes ({}), so the gateway uses none: stop or demote all but one",
+            "several servers take writes ({}), so the gateway uses none: stop or demote all but \
+             one",
             all.join(", ")
         ));
     }
