@@ -1,5 +1,5 @@
-//! One admission as a state machine: what to ask of the database and of the cell, in which
-//! order, until a session carries its tickets or is refused.
+//! One admission as a state machine: the sequence of requests to the database and the cell, until a
+//! session's tickets are admitted or refused.
 //!
 //! Each step is one transaction of the database and may be repeated; another gateway may do any
 //! of them in between. The order that matters:
@@ -19,22 +19,23 @@ use super::refusal::Refusal;
 use super::set::Shown;
 use crate::limits::CELL_ROUNDS_MAX;
 
-/// Names the time since the database last began to remember marks without a gap.
+/// Identifies a period in which the database has lost no marks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Era(pub i64);
 
-/// What to do next.
+/// The next step of an admission.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Close, drain what can be drained, and register, in one transaction.
+    /// Shut out lower tokens, wait for their writers if possible, and register, in one transaction.
     Admit,
-    /// End the writers that are in the way, and wait until they are gone.
+    /// Terminate the writers that block the admission, and wait until they are gone.
     Evict,
-    /// Begin an era of the database's memory, or learn the one that another gateway has begun.
+    /// Begin a new era in the database, or join the one that another gateway has begun.
     BeginEra,
     /// Draw a fresh token from the cell: everything granted so far is below it.
     DrawToken,
-    /// Tell the database that tokens above the horizon need no question in this era.
+    /// Record in the database that tokens above the horizon need no check with the cell in this
+    /// era.
     SetHorizon(Era, Token),
     /// Ask the cell whether it grants this token now.
     AskCell(Shown),
@@ -45,17 +46,17 @@ pub enum Step {
     Refused(Refusal),
 }
 
-/// What came of a step.
+/// The result of a step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     Admit(Admitted),
     Evicted,
     EraBegun(Era),
     Drawn(Token),
-    /// Of [`Step::SetHorizon`] and [`Step::Seed`].
+    /// [`Step::SetHorizon`] or [`Step::Seed`] has completed.
     Noted,
     Granted(bool),
-    /// Of any step: it could not be done, in words.
+    /// The step failed, with this message.
     Failed(String),
 }
 
@@ -63,16 +64,16 @@ pub enum Event {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Admitted {
     Done,
-    /// Registered, and an older epoch was closed for it.
+    /// Registered, and older tokens were shut out.
     Advanced,
     /// A higher token is known for this lock.
     Stale {
         lock: LockName,
         shown: Token,
-        /// The lowest that would be taken.
+        /// The lowest token that would be accepted.
         needed: Token,
     },
-    /// Closed, but writers of lower tokens have transactions open.
+    /// Lower tokens are shut out, but their writers still have open transactions.
     Busy,
     /// The database may have forgotten marks and no gateway has begun an era since.
     Unseeded,
@@ -82,7 +83,7 @@ pub enum Admitted {
     Gone,
 }
 
-/// An admission under way.
+/// An admission in progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Admission {
     era: Option<Era>,
@@ -98,7 +99,7 @@ impl Admission {
         (Admission::default(), Step::Admit)
     }
 
-    /// The step after the one that this came of.
+    /// Returns the next step, given the result of the previous one.
     pub fn next(&mut self, event: Event) -> Step {
         match event {
             Event::Admit(answer) => self.answered(answer),
@@ -151,8 +152,8 @@ impl Admission {
         }
     }
 
-    /// A server that restarts for ever, or a seed that is lost each time, must not keep a client
-    /// waiting for ever.
+    /// Limits the rounds with the cell, so that a server that keeps restarting or losing its seed
+    /// cannot make a client wait forever.
     fn turn_to_cell(&mut self, step: Step) -> Step {
         self.cell_rounds += 1;
         if self.cell_rounds > CELL_ROUNDS_MAX {
@@ -175,14 +176,14 @@ mod tests {
     }
 
     #[test]
-    fn with_nothing_in_the_way_one_step_admits() {
+    fn uncontended_admission_takes_one_step() {
         let (mut admission, first) = Admission::start();
         assert_eq!(first, Step::Admit);
         assert_eq!(admission.next(Event::Admit(Admitted::Done)), Step::Admitted);
     }
 
     #[test]
-    fn busy_writers_are_ended_and_the_admission_is_tried_again() {
+    fn admission_is_retried_after_evicting_writers() {
         let (mut admission, _) = Admission::start();
         assert_eq!(admission.next(Event::Admit(Admitted::Busy)), Step::Evict);
         assert_eq!(admission.next(Event::Evicted), Step::Admit);
@@ -209,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_that_the_cell_does_not_grant_any_more_is_stale() {
+    fn token_no_longer_granted_is_stale() {
         let (mut admission, _) = Admission::start();
         admission.next(Event::Admit(Admitted::Unknown(Era(3), shown("a", 7))));
         let step = admission.next(Event::Granted(false));
@@ -224,14 +225,14 @@ mod tests {
     }
 
     #[test]
-    fn whatever_cannot_be_done_refuses_as_not_available() {
+    fn failed_step_refuses_as_unavailable() {
         let (mut admission, _) = Admission::start();
         let step = admission.next(Event::Failed("no cell".into()));
         assert_eq!(step, Step::Refused(Refusal::Unavailable("no cell".into())));
     }
 
     #[test]
-    fn a_database_that_forgets_for_ever_ends_the_admission() {
+    fn admission_fails_if_marks_keep_getting_lost() {
         let (mut admission, mut step) = Admission::start();
         for _ in 0..=CELL_ROUNDS_MAX {
             assert!(matches!(step, Step::Admit | Step::BeginEra));

@@ -1,6 +1,6 @@
-//! The fence decision core: what tickets may do, and the steps of an admission.
+//! The fence's decision logic: the rights that tickets give, and the steps of an admission.
 //!
-//! Pure: no sockets, no clock, no runtime. Time-outs, the database and the cell are inputs.
+//! Pure: no sockets, no clock, no runtime. Timeouts, the database and the cell are inputs.
 
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
@@ -17,18 +17,18 @@ use lockd_protocol::planted;
 
 use lockd_protocol::types::Token;
 
-/// What a shown token means against a fence's mark.
+/// How a presented token compares with a fence's mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
     /// Lower than the mark: a newer holder has been admitted.
     Stale { needed: Token },
-    /// The mark itself: admitted before.
+    /// Equal to the mark: the token was admitted before.
     Current,
-    /// Higher than the mark, or the first: the mark has to be raised before anything else.
+    /// Higher than the mark, or there is no mark yet: the mark must be raised first.
     Newer,
 }
 
-/// Compares a shown token with the highest one admitted so far, if there is one.
+/// Compares a presented token with the highest one admitted so far, if any.
 #[must_use]
 pub fn standing(mark: Option<Token>, shown: Token) -> Standing {
     match mark {

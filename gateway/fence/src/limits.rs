@@ -3,9 +3,9 @@
 /// Most tickets that one session may carry at once.
 pub const TICKETS_PER_SESSION_MAX: usize = 16;
 
-/// Most times that one admission turns to the cell before it is given up as not available.
+/// Maximum number of rounds with the cell in one admission, after which it fails as unavailable.
 pub const CELL_ROUNDS_MAX: u32 = 40;
 
-/// Most locks that the order of an HTTP upstream remembers. Idle ones beyond are forgotten, and the
-/// cell is asked for them when they come again.
+/// Maximum number of locks tracked for an HTTP upstream. Beyond that, idle locks are evicted, and
+/// their tickets are checked with the cell when they are presented again.
 pub const LANES_MAX: usize = 100_000;

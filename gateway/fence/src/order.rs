@@ -3,8 +3,8 @@
 //! Each lock has a *lane*: the highest token admitted so far (the mark), the writes that have been
 //! sent and not finally answered, and *doubts*, writes whose outcome is unknown. The rules:
 //!
-//! - a token below the mark is refused, one above it raises the mark first: the lower ones are
-//!   closed from then on, whatever becomes of the newcomer;
+//! - a token below the mark is refused, and one above it raises the mark first: lower tokens are
+//!   shut out from then on, even if the new request fails;
 //! - no request is admitted while a write under a lower token is unanswered, or in doubt;
 //! - a doubt ends when the settle time has passed, or when an operator says so;
 //! - in an unknown lane, a token up to the *horizon* may have been overtaken under an earlier
@@ -13,8 +13,8 @@
 //!
 //! So once a token has been admitted, no write under a lower one of the same lock can take effect,
 //! *as long as this is the only gateway, an answered write has taken effect or never will, and the
-//! settle time is true*. That is weaker than a fence in the server; `docs/gateway/http.md` says by
-//! how much.
+//! settle time is a true bound*. That is weaker than a fence in the server; `docs/gateway/http.md`
+//! explains the difference.
 //!
 //! A conditional request (`If-Match`) does not end a doubt. When one succeeds, that seems to prove
 //! that an older one with another tag is dead, but
@@ -37,7 +37,7 @@ use super::set::{Shown, TicketSet};
 use super::{Standing, standing};
 use crate::limits::LANES_MAX;
 
-/// Names a request for as long as it is under way.
+/// Identifies a request while it is in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
@@ -48,29 +48,29 @@ pub enum Rule {
     Drain,
     /// No request is admitted while a write under a lower token is in doubt.
     Doubt,
-    /// The cell is asked for what an earlier gateway may have overtaken.
+    /// Tokens that an earlier gateway may have superseded are checked with the cell.
     Ask,
-    /// A gateway that takes over waits for what the one before it may have sent.
+    /// A gateway that takes over waits for its predecessor's writes to settle.
     Rest,
-    /// What the cell has said does not count once lanes have been forgotten.
+    /// The cell's earlier answers are ignored once lanes have been evicted.
     Era,
 }
 
-/// Whether a request may go on.
+/// Whether a request may proceed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It may; a write counts as unanswered from now on.
+    /// The request may proceed; a write counts as unanswered from now on.
     Admitted,
     /// A higher token has been admitted.
     Stale {
         lock: LockName,
         shown: Token,
-        /// The lowest that would be taken.
+        /// The lowest token that would be accepted.
         needed: Token,
     },
-    /// The cell has to be asked whether it grants this one now; see [`Order::seed`].
+    /// The cell must confirm that it still grants this ticket; see [`Order::seed`].
     Ask(Era, Shown),
-    /// Writes under lower tokens are unanswered: try again when one of them has ended.
+    /// Writes under lower tokens are unanswered: retry when one of them has ended.
     Busy,
     /// A write under a lower token is in doubt.
     Doubtful(Quarantine),
@@ -81,14 +81,14 @@ pub enum Verdict {
 /// Why newer holders are not admitted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Quarantine {
-    /// The lock and the token of the write in doubt; none for what an earlier gateway may have
+    /// The lock and token of the write in doubt; `None` for writes that an earlier gateway may have
     /// sent.
     pub write: Option<(LockName, Token)>,
-    /// When it ends by itself. None: when an operator says so.
+    /// When the quarantine expires. `None` if only an operator can end it.
     pub until: Option<Duration>,
 }
 
-/// When a doubt ends by itself; a later end comes after an earlier one.
+/// When a doubt expires. Ordered by time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum End {
     At(Duration),
@@ -124,7 +124,7 @@ impl Lane {
         self.unanswered.range(..token).next().is_some()
     }
 
-    /// The doubt below this token that ends last, if one has not ended.
+    /// Returns the unexpired doubt below `token` that expires last.
     fn doubt_below(&self, token: Token, now: Duration) -> Option<(Token, End)> {
         let doubts = self
             .doubts
@@ -145,15 +145,15 @@ impl Lane {
     }
 }
 
-/// The lanes of all locks, for as long as one gateway is the only one.
+/// The lanes of all locks, valid while this gateway is the only active one.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Order {
     lanes: BTreeMap<LockName, Lane>,
-    /// Writes under way, with what they have shown.
+    /// Writes in flight, with their tickets.
     requests: BTreeMap<RequestId, TicketSet>,
     horizon: Token,
     era: Era,
-    /// What an earlier gateway may have sent is in doubt until then.
+    /// The time until which an earlier gateway's writes are in doubt.
     rest: End,
     settle: Option<Duration>,
     lanes_max: usize,
@@ -162,9 +162,9 @@ pub struct Order {
 }
 
 impl Order {
-    /// The order of a gateway that has become the only one at this moment, under a grant with this
-    /// token. `settle` is how long after its sender has given up on it a write may still take
-    /// effect; without it only an operator ends a doubt.
+    /// Creates the order of a gateway that has just become the only active one, under a grant with
+    /// `token`. `settle` is how long an abandoned write may still take effect; without it, only an
+    /// operator ends a doubt.
     #[must_use]
     pub fn begin(era: Era, token: Token, settle: Option<Duration>, now: Duration) -> Order {
         let mut order = Order {
@@ -208,14 +208,14 @@ impl Order {
         self
     }
 
-    /// Names what the cell's answers belong to.
+    /// Returns the current era. The cell's answers are valid only in the era of the question.
     #[must_use]
     pub fn era(&self) -> Era {
         self.era
     }
 
-    /// Admits a request that shows these tickets, or says why not yet or never. The whole set is
-    /// checked before anything is closed.
+    /// Admits a request that presents these tickets, or returns why it must wait or is refused. The
+    /// whole set is checked before any mark is raised.
     pub fn admit(
         &mut self,
         request: RequestId,
@@ -245,7 +245,8 @@ impl Order {
         Verdict::Admitted
     }
 
-    /// The first ticket that is stale, or of which only the cell knows.
+    /// Returns the verdict for the first ticket that is stale, or else must be checked with the
+    /// cell.
     fn overtaken(&self, set: &TicketSet) -> Option<Verdict> {
         let mut unknown = None;
         for shown in set.tickets() {
@@ -268,7 +269,7 @@ impl Order {
         unknown.map(|shown| Verdict::Ask(self.era, shown.clone()))
     }
 
-    /// Raises the marks; says whether there was room.
+    /// Raises the marks. Returns `false` if there is no room for new lanes.
     fn raise(&mut self, set: &TicketSet, now: Duration) -> bool {
         let is_new = |shown: &&Shown| !self.lanes.contains_key(&shown.lock);
         let new = set.tickets().iter().filter(is_new).count();
@@ -283,7 +284,7 @@ impl Order {
         true
     }
 
-    /// Forgets idle lanes, those with the lowest marks, but none of these tickets'.
+    /// Evicts the idle lanes with the lowest marks, except for the locks in `keep`.
     fn make_room(&mut self, new: usize, keep: &TicketSet, now: Duration) -> bool {
         if self.lanes.len() + new <= self.lanes_max {
             return true;
@@ -313,7 +314,7 @@ impl Order {
         lane.is_some_and(|lane| lane.mark < shown.token)
     }
 
-    /// What keeps these tickets out although they are current, if it ends only with time.
+    /// Returns the unexpired doubt that blocks these tickets although they are current, if any.
     #[must_use]
     pub fn quarantine(&self, set: &TicketSet, now: Duration) -> Option<Quarantine> {
         if !self.rest.is_over(now) && self.follows(Rule::Rest) {
@@ -342,8 +343,8 @@ impl Order {
         self.follows(Rule::Drain) && set.tickets().iter().any(busy)
     }
 
-    /// The cell has said, to a question put in this era, that it grants this ticket. An answer of
-    /// another era is worth nothing: a newer token may have come and been forgotten since.
+    /// Records the cell's confirmation of a ticket, requested in `era`. An answer from another era
+    /// is ignored, because a newer token may have been admitted and evicted since.
     pub fn seed(&mut self, era: Era, shown: &Shown, now: Duration) {
         if era != self.era || self.lanes.contains_key(&shown.lock) {
             return;
@@ -357,7 +358,7 @@ impl Order {
         }
     }
 
-    /// A write is over: it was finally answered, or never sent.
+    /// Records that a write got its final answer, or was never sent.
     pub fn finish(&mut self, request: RequestId) {
         let Some(set) = self.requests.remove(&request) else {
             return;
@@ -389,8 +390,9 @@ impl Order {
             .map_or(End::Never, |settle| End::At(now.saturating_add(settle)))
     }
 
-    /// An operator vouches that nothing in doubt will take effect any more: of one lock, or of all
-    /// and of what an earlier gateway may have sent. Says how many doubts that ends.
+    /// Ends doubts on an operator's word that their writes can no longer take effect. Without
+    /// `lock`, this covers all locks and an earlier gateway's writes. Returns the number of doubts
+    /// ended.
     pub fn settle(&mut self, lock: Option<&LockName>, now: Duration) -> usize {
         let mut ended = 0;
         for (name, lane) in &mut self.lanes {
@@ -406,8 +408,7 @@ impl Order {
         ended
     }
 
-    /// The lanes in order of lock: the mark, how many writes are unanswered, and until when what
-    /// is in doubt keeps newer tokens out.
+    /// Returns a view of each lane, sorted by lock.
     pub fn lanes(&self, now: Duration) -> impl Iterator<Item = LaneView<'_>> {
         self.lanes.iter().map(move |(lock, lane)| LaneView {
             lock,
@@ -418,7 +419,7 @@ impl Order {
     }
 }
 
-/// What there is to see of a lane.
+/// A read-only summary of a lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LaneView<'a> {
     pub lock: &'a LockName,
@@ -426,7 +427,7 @@ pub struct LaneView<'a> {
     pub mark: Token,
     /// Writes that have been sent and not finally answered.
     pub unanswered: u32,
-    /// Tokens under which a write is in doubt.
+    /// Number of tokens under which a write is in doubt.
     pub doubts: usize,
 }
 

@@ -14,89 +14,89 @@ pub enum Refusal {
         lock: LockName,
         /// Token of the ticket.
         shown: Token,
-        /// Lowest token that would be taken, if it is known.
+        /// The lowest token that would be accepted, if known.
         needed: Option<Token>,
     },
     /// `FN002`: a write that no ticket covers.
     #[error("a write to {resource} needs a ticket of {wanted}, and none was shown")]
     NoTicket {
-        /// What was to be written.
+        /// The target of the write.
         resource: String,
-        /// Which lock has to be held, in words.
+        /// A description of the lock that must be held.
         wanted: String,
     },
-    /// `FN003`: what was shown is not a ticket of this cell, or not one that admits writes.
+    /// `FN003`: the text is not a ticket of this cell, or the ticket does not allow writes.
     #[error("bad ticket: {0}")]
     BadTicket(BadTicket),
-    /// `FN004`: the fence cannot decide now. The one refusal that may be gone in a moment.
+    /// `FN004`: the fence cannot decide now. This is the only transient refusal.
     #[error("the fence is not available: {0}")]
     Unavailable(String),
-    /// `FN005`: a ticket in a place where it cannot be taken.
+    /// `FN005`: a ticket was presented at a point where it cannot be accepted.
     #[error("a ticket cannot be shown here: {0}")]
     Misplaced(&'static str),
 }
 
-/// What is wrong with a ticket.
+/// Why a ticket is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadTicket {
     #[error(transparent)]
     NotGenuine(#[from] TicketError),
-    /// Genuine, but of a cell that the lock does not belong to.
+    /// The ticket is genuine, but its lock belongs to another cell.
     #[error(
         "lock {lock:?} belongs to {belongs_to}, and this ticket is of {granted_by}: clients and \
          gateways need the same `[[prefix]]` tables in client.toml"
     )]
     WrongCell {
         lock: LockName,
-        /// Whose ticket it is, in words.
+        /// A description of the cell that signed the ticket.
         granted_by: String,
-        /// Whose tickets count, in words.
+        /// A description of the cell that owns the lock.
         belongs_to: String,
     },
-    /// Genuine, but its mode does not admit writes.
+    /// The ticket is genuine, but its mode does not allow writes.
     #[error("lock {0:?} is not held exclusively, and only an exclusive grant admits writes")]
     NotExclusive(LockName),
-    /// Not of the form that a lock in etcd has.
+    /// The text does not have the format of an etcd ticket.
     #[error(
         "this is not a ticket: it must be etcd:<key>:<revision>, with the key <lock>/<lease> that \
          holds the lock and the revision at which it was created"
     )]
     NotOfEtcd,
-    /// The key in etcd is there, and older ones are before it.
+    /// The key exists in etcd, but older keys are ahead of it.
     #[error("lock {0:?} is not held yet: an older key in etcd is before this one")]
     NotYetHeld(LockName),
-    /// The key in etcd is there, and was created earlier.
+    /// The key exists in etcd, but was created at an earlier revision.
     #[error(
         "the key was created at revision {created} of etcd, not {shown} (ETCD_LOCK_REV is another \
          number)"
     )]
     OtherRevision {
-        /// What the ticket says.
+        /// The revision in the ticket.
         shown: Token,
         created: Token,
     },
-    /// Not of the form that a lock in ZooKeeper has.
+    /// The text does not have the format of a ZooKeeper ticket.
     #[error(
         "this is not a ticket: it must be zookeeper:<path>:<czxid>, with the path of the node that \
          holds the lock, /<lock>/..lock-<number>, and the czxid of that node in decimal"
     )]
     NotOfZookeeper,
-    /// The node in ZooKeeper is there, and lower ones are before it.
+    /// The node exists in ZooKeeper, but nodes with lower numbers are ahead of it.
     #[error("lock {0:?} is not held yet: a node with a lower number is before this one")]
     NodeWaits(LockName),
-    /// The node in ZooKeeper is there, and was created by another transaction.
+    /// The node exists in ZooKeeper, but was created by another transaction.
     #[error("the czxid of the node is {created}, not {shown}")]
     OtherCzxid {
-        /// What the ticket says.
+        /// The czxid in the ticket.
         shown: Token,
         created: Token,
     },
     /// More tickets than a session may carry.
     #[error("{shown} tickets are shown, at most {most} are allowed")]
     TooMany {
-        /// How many were shown.
+        /// Number of tickets presented.
         shown: usize,
-        /// How many are allowed.
+        /// Number of tickets allowed.
         most: usize,
     },
 }
@@ -114,7 +114,7 @@ impl Refusal {
         }
     }
 
-    /// The same facts for a program: `lock=.. token_shown=.. token_needed=..`.
+    /// Returns machine-readable details: `lock=.. token_shown=.. token_needed=..`.
     #[must_use]
     pub fn detail(&self) -> Option<String> {
         match self {
@@ -132,7 +132,7 @@ impl Refusal {
         }
     }
 
-    /// What to do about it.
+    /// Returns advice on how to resolve the refusal.
     #[must_use]
     pub fn hint(&self) -> &'static str {
         match self {
@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stale_ticket_is_named_with_lock_token_shown_and_token_needed() {
+    fn stale_refusal_names_the_lock_and_both_tokens() {
         let refusal = Refusal::Stale {
             lock: LockName::new("orders/1").unwrap(),
             shown: Token(5),

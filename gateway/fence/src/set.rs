@@ -22,8 +22,8 @@ impl TicketSet {
     /// Makes a set of verified tickets.
     ///
     /// # Errors
-    /// [`Refusal::BadTicket`] if there are too many. [`Refusal::Stale`] if one lock is shown with
-    /// two tokens: the lower one was granted before the higher one and is over.
+    /// [`Refusal::BadTicket`] if there are too many. [`Refusal::Stale`] if one lock is presented
+    /// with two tokens, because the grant of the lower one has ended.
     pub fn new(mut shown: Vec<Shown>) -> Result<TicketSet, Refusal> {
         shown.sort_unstable();
         shown.dedup();

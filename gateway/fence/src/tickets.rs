@@ -11,7 +11,7 @@ use crate::verifiers::Verifiers;
 /// Verifies signed tickets separated by spaces. No ticket at all is the empty set.
 ///
 /// # Errors
-/// [`Refusal::BadTicket`] names the first that is not one; [`Refusal::Stale`] as in
+/// [`Refusal::BadTicket`] for the first invalid ticket; [`Refusal::Stale`] as in
 /// [`TicketSet::new`].
 pub fn read(verifiers: &Verifiers, text: &str) -> Result<TicketSet, Refusal> {
     let verified = words(text)?
@@ -19,7 +19,7 @@ pub fn read(verifiers: &Verifiers, text: &str) -> Result<TicketSet, Refusal> {
         .map(|text| {
             let ticket = verifiers.verify(text)?;
             match ticket.mode {
-                // A permit's ticket names a fence of its own.
+                // Each permit of a semaphore is fenced separately.
                 Mode::Exclusive | Mode::Permit { .. } => Ok(Shown {
                     lock: ticket.lock,
                     token: ticket.token,
@@ -32,7 +32,7 @@ pub fn read(verifiers: &Verifiers, text: &str) -> Result<TicketSet, Refusal> {
     TicketSet::new(verified)
 }
 
-/// The tickets that are separated by spaces.
+/// Splits `text` into tickets at whitespace.
 ///
 /// # Errors
 /// [`Refusal::BadTicket`] if there are too many.
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn a_permit_admits_writes_under_its_own_fence_and_a_shared_lock_admits_none() {
+    fn permits_allow_writes_but_shared_locks_do_not() {
         let verifiers = verifiers();
         let sign = |name: &str, mode| {
             let name = LockName::new(name).unwrap();

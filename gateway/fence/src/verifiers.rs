@@ -9,7 +9,7 @@ use lockd_protocol::ticket::{Ticket, TicketError, Verifier};
 
 use crate::refusal::BadTicket;
 
-/// What verifies the tickets of each cell.
+/// The ticket verifiers of all cells.
 #[derive(Clone, Debug)]
 pub struct Verifiers {
     map: CellMap,
@@ -26,10 +26,10 @@ impl From<Verifier> for Verifiers {
 }
 
 impl Verifiers {
-    /// Takes tickets for locks whose names begin with `prefix` from this verifier's cell only.
+    /// Accepts tickets for locks whose names begin with `prefix` only from this verifier's cell.
     ///
     /// # Errors
-    /// [`InvalidPrefix`]; nothing has changed then.
+    /// [`InvalidPrefix`], in which case nothing changes.
     pub fn insert(&mut self, prefix: &str, verifier: Verifier) -> Result<(), InvalidPrefix> {
         self.map.insert(prefix, verifier.cell())?;
         self.verifiers.push(verifier);
@@ -42,16 +42,16 @@ impl Verifiers {
         &self.map
     }
 
-    /// What `text` says, if it is a genuine ticket of the cell that its lock belongs to.
+    /// Parses `text` and verifies that it is a genuine ticket of the cell that owns its lock.
     ///
     /// # Errors
-    /// [`BadTicket`] says why it is not.
+    /// [`BadTicket`] with the reason.
     pub fn verify(&self, text: &str) -> Result<Ticket, BadTicket> {
         let mut refused = None;
         for verifier in &self.verifiers {
             match verifier.verify(text) {
                 Ok(ticket) => return self.check_cell(ticket),
-                // One that knows the key has more to say.
+                // Prefer the error of a verifier that knows the key, which is more specific.
                 Err(error) => match refused {
                     None | Some(TicketError::UnknownKey(_)) => refused = Some(error),
                     Some(_) => {}
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ticket_counts_only_if_its_lock_belongs_to_the_cell_that_signed_it() {
+    fn ticket_must_be_signed_by_the_cell_of_its_lock() {
         let mut verifiers = Verifiers::from(verifier(1));
         verifiers.insert("billing/", verifier(2)).unwrap();
         for (cell, lock) in [(1, "orders/1"), (2, "billing/1")] {
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_of_no_cell_is_told_from_an_altered_ticket() {
+    fn unknown_key_and_bad_signature_are_distinguished() {
         let mut verifiers = Verifiers::from(verifier(1));
         verifiers.insert("billing/", verifier(2)).unwrap();
         let refused = verifiers.verify(&ticket(3, "billing/1")).unwrap_err();

@@ -1,7 +1,7 @@
-//! Every order of events, within bounds, around the order of requests to an HTTP server: grants,
-//! requests that come late, answers and lost answers, effects that come late, gateways that take
-//! over, lanes that are forgotten. With a rule taken out, the search has to find a stale effect.
-// Helpers are outside of test functions; a failed one fails its test.
+//! Exhaustive, bounded search of the request order in front of an HTTP server: grants, late
+//! requests, lost responses, late effects, gateway takeovers and evicted lanes. With any rule
+//! disabled, the search must find a stale effect.
+// Helpers may unwrap too: a panic fails the calling test.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::HashSet;
@@ -13,10 +13,10 @@ use lockd_fence::order::{Order, RequestId, Rule, Verdict};
 use lockd_fence::set::{Shown, TicketSet};
 use lockd_protocol::types::{LockName, Token};
 
-/// How long a write that was given up may still take effect.
+/// How long an abandoned write may still take effect.
 const SETTLE: u64 = 1;
 
-/// How far the search goes.
+/// Limits of the search.
 #[derive(Clone, Copy)]
 struct Bounds {
     locks: usize,
@@ -25,7 +25,7 @@ struct Bounds {
     ticks: u64,
     takeovers: u32,
     lanes: usize,
-    /// How often lanes may be forgotten: without end, if requests are tried again without end.
+    /// Limits lane evictions, which endless retries would otherwise repeat forever.
     eras: i64,
 }
 
@@ -35,11 +35,11 @@ enum Phase {
     Waiting,
     /// The cell was asked, and has answered.
     Asked(Era, bool),
-    /// Sent; it may take effect.
+    /// The write was sent and may take effect.
     Sent,
-    /// It has taken effect; the answer is on its way.
+    /// The write has taken effect, and the response is in flight.
     Applied,
-    /// Given up by the gateway; it may take effect until then.
+    /// The gateway abandoned the write, which may still take effect until this time.
     Late(u64),
     Over,
 }
@@ -57,7 +57,7 @@ struct World {
     now: u64,
     next_token: u64,
     takeovers: u32,
-    /// The tokens granted of each lock; the last one is granted now.
+    /// The tokens granted for each lock; the last one is the current grant.
     granted: [Vec<u64>; 2],
     /// The highest token admitted of each lock, by any gateway.
     admitted: [u64; 2],
@@ -127,7 +127,7 @@ impl World {
         events
     }
 
-    /// What happens. An error is an effect below a token that was admitted before.
+    /// Applies an event. Fails if a write takes effect under a token below an admitted one.
     fn step(&mut self, event: Event, bounds: Bounds, without: Option<Rule>) -> Result<(), String> {
         let now = Duration::from_secs(self.now);
         match event {
@@ -181,7 +181,7 @@ impl World {
         Ok(())
     }
 
-    /// The same for worlds that differ in nothing that can still matter.
+    /// Hashes only the state that can still affect the outcome.
     fn fingerprint(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         (&self.order, self.now, self.next_token, self.takeovers).hash(&mut hasher);
@@ -231,12 +231,11 @@ fn order(bounds: Bounds, without: Option<Rule>, era: Era, token: u64, now: u64) 
         .with_lanes_max(bounds.lanes)
 }
 
-/// Looks at every world that can be reached. Says how many there are, or how a stale effect came
-/// about.
+/// Explores every reachable state. Returns their number, or the events that led to a stale effect.
 fn search(bounds: Bounds, without: Option<Rule>) -> Result<usize, Vec<String>> {
     let mut seen = HashSet::new();
     let mut todo = vec![(World::new(bounds, without), None::<usize>)];
-    // What led to each world, for the story.
+    // The event that led to each state, for the failure report.
     let mut history: Vec<(Option<usize>, Event)> = Vec::new();
     while let Some((world, came_by)) = todo.pop() {
         for event in world.events(bounds) {
@@ -289,7 +288,7 @@ const FORGETTING: Bounds = Bounds {
 };
 
 #[test]
-fn in_no_order_of_events_does_anything_below_an_admitted_token_take_effect() {
+fn no_interleaving_lets_a_stale_write_take_effect() {
     for bounds in [TAKEOVER, FORGETTING] {
         let worlds = search(bounds, None).unwrap_or_else(|story| panic!("{story:#?}"));
         eprintln!("{worlds} worlds");

@@ -39,7 +39,7 @@ impl Marks for RedbMarks<'_> {
     }
 }
 
-/// Stores an order, if its ticket is current: both in one transaction.
+/// Checks the ticket and stores an order, in one transaction.
 fn write(database: &Database, fence: &Fence, id: &str, order: &[u8]) -> Result<(), Refused> {
     fence.of(&format!("orders/{id}"))?;
     let transaction = database.begin_write().map_err(redb::Error::from)?;
@@ -63,8 +63,8 @@ fn admit_all(
     tickets.try_for_each(|ticket| admit(&mut marks, ticket))
 }
 
-/// Reads an order. A client that shows a ticket will base its writes on the result, so older
-/// holders must not change it afterwards.
+/// Reads an order. A client that presents a ticket will base its writes on the result, so older
+/// holders must not change the order afterwards.
 fn read(database: &Database, fence: Option<&Fence>, id: &str) -> Result<Option<Vec<u8>>, Refused> {
     if let Some(fence) = fence {
         let transaction = database.begin_write().map_err(redb::Error::from)?;
@@ -145,7 +145,7 @@ async fn get_order(
     }
 }
 
-/// The service, with its data in this file.
+/// Builds the service, which keeps its data in `file`.
 ///
 /// # Errors
 /// If the file cannot be opened.

@@ -1,4 +1,4 @@
-//! The tickets that a request has shown, and the comparison of their tokens with the marks.
+//! The tickets that a request presents, and the comparison of their tokens with the marks.
 
 use std::error::Error;
 use std::fmt;
@@ -21,16 +21,16 @@ pub struct Shown {
     pub token: Token,
 }
 
-/// The tickets of one request, verified: an extension of the request.
+/// The verified tickets of one request, stored as a request extension.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fence(Arc<[Shown]>);
 
-/// Why a request is refused by what it shows.
+/// Why a request's tickets are refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FenceError {
-    /// `FN002`: no ticket of the lock that covers what is to be written.
+    /// `FN002`: no ticket was presented for the lock that covers the write.
     NoTicket {
-        /// Which lock has to be held, in words.
+        /// A description of the lock that must be held.
         wanted: String,
     },
     /// `FN003`: not a ticket of this cell, or not one that admits writes.
@@ -43,7 +43,7 @@ pub enum FenceError {
         lock: LockName,
         /// Token of the ticket.
         shown: Token,
-        /// Lowest token that would be taken.
+        /// The lowest token that would be accepted.
         needed: Token,
     },
 }
@@ -72,7 +72,7 @@ impl fmt::Display for FenceError {
 impl Error for FenceError {}
 
 impl FenceError {
-    /// The document that says so to a client.
+    /// Builds the problem document for this error.
     #[must_use]
     pub fn problem(&self) -> Problem {
         let detail = self.to_string();
@@ -96,7 +96,7 @@ impl FenceError {
         }
     }
 
-    /// The answer that says so to a client.
+    /// Builds the HTTP response for this error.
     #[must_use]
     pub fn response<B: From<Bytes>>(&self) -> Response<B> {
         self.problem().response()
@@ -104,11 +104,11 @@ impl FenceError {
 }
 
 impl Fence {
-    /// Verifies what the headers of a request show. None if they show nothing.
+    /// Verifies the tickets in a request's headers. Returns `None` if there are none.
     ///
     /// # Errors
-    /// [`FenceError`] if it is not exactly one header of genuine tickets that admit writes, each of
-    /// another lock.
+    /// [`FenceError`] unless there is exactly one header, whose tickets are genuine, allow writes,
+    /// and are for distinct locks.
     pub fn read(verifier: &Verifier, headers: &HeaderMap) -> Result<Option<Fence>, FenceError> {
         let mut values = headers.get_all(TICKET_HEADER).iter();
         let Some(value) = values.next() else {
@@ -125,7 +125,7 @@ impl Fence {
         let mut shown = Vec::new();
         for text in text.split_ascii_whitespace() {
             let ticket = verifier.verify(text).map_err(|error| bad(&error))?;
-            // A permit's ticket names a fence of its own.
+            // Each permit of a semaphore is fenced separately.
             if !matches!(ticket.mode, Mode::Exclusive | Mode::Permit { .. }) {
                 let lock = ticket.lock;
                 return Err(bad(&format_args!(
@@ -151,8 +151,8 @@ impl Fence {
         Ok((!shown.is_empty()).then(|| Fence(shown.into())))
     }
 
-    /// All tickets, in order of lock. Every one has to be admitted, not only the one that covers
-    /// what is written: a holder that has lost one of its locks must not go on under the others.
+    /// Returns all tickets, sorted by lock. Admit every one, not only the one that covers the
+    /// write: a holder that has lost one of its locks must not continue under the others.
     #[must_use]
     pub fn tickets(&self) -> &[Shown] {
         &self.0
@@ -171,27 +171,26 @@ impl Fence {
     }
 }
 
-/// The marks, the highest token admitted of each lock, within one transaction of the database that
-/// has the data. Two transactions that touch the mark of one lock must not run side by side.
+/// Access to the marks (the highest admitted token of each lock) within one transaction of the
+/// database that holds the data. Transactions that touch the same mark must not run concurrently.
 pub trait Marks {
-    /// Why the database did not do it.
+    /// The database's error type.
     type Error;
 
-    /// The highest token admitted, read so that no other transaction changes it before this one
-    /// ends.
+    /// Returns the highest admitted token. No other transaction may change it until this one ends.
     ///
     /// # Errors
-    /// As the database says.
+    /// If the database fails.
     fn mark(&mut self, lock: &LockName) -> Result<Option<Token>, Self::Error>;
 
-    /// Makes this the highest token admitted.
+    /// Stores `to` as the highest admitted token.
     ///
     /// # Errors
-    /// As the database says.
+    /// If the database fails.
     fn raise(&mut self, lock: &LockName, to: Token) -> Result<(), Self::Error>;
 }
 
-/// Why a ticket was not admitted. The transaction has to be given up.
+/// Why a ticket was not admitted. The transaction must be rolled back.
 #[derive(Debug)]
 pub enum Denied<E> {
     /// A newer holder has been admitted.
@@ -207,7 +206,7 @@ impl<E> From<E> for Denied<E> {
 }
 
 impl<E: fmt::Display> Denied<E> {
-    /// The answer that says so to a client: 412, or 503 if the database failed.
+    /// Builds the HTTP response: 412, or 503 if the database failed.
     #[must_use]
     pub fn response<B: From<Bytes>>(&self) -> Response<B> {
         match self {
@@ -219,12 +218,11 @@ impl<E: fmt::Display> Denied<E> {
     }
 }
 
-/// Compares a token with the mark of its lock, and raises the mark, in the transaction of the write
-/// that the ticket is shown for. If it says yes and the transaction commits, no lower token of this
-/// lock is admitted any more.
+/// Compares a token with its lock's mark and raises the mark. Call this in the transaction of the
+/// write. Once it succeeds and the transaction commits, no lower token of this lock is admitted.
 ///
 /// # Errors
-/// [`Denied`]. Nothing may be committed then.
+/// [`Denied`], in which case the transaction must not commit.
 pub fn admit<M: Marks>(transaction: &mut M, shown: &Shown) -> Result<(), Denied<M::Error>> {
     match transaction.mark(&shown.lock)? {
         Some(needed) if shown.token < needed => Err(Denied::Stale(FenceError::Stale {
@@ -286,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn anything_else_is_refused_with_its_code() {
+    fn invalid_headers_are_refused_with_their_codes() {
         let a = ticket("a", 1, Mode::Exclusive);
         let newer = ticket("a", 2, Mode::Exclusive);
         let status = |values: &[&str]| {
@@ -332,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_only_rises_and_refuses_what_is_below() {
+    fn token_below_the_mark_is_refused() {
         let mut marks = Map(BTreeMap::new());
         let mut admitted = |token| {
             let lock = LockName::new("a").unwrap();

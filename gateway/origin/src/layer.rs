@@ -13,8 +13,8 @@ use tower_service::Service;
 
 use crate::fence::{Fence, FenceError};
 
-/// Puts a [`Fence`] into the extensions of each request that shows tickets, and answers those that
-/// show something else itself. Compares no tokens: only the transaction of the write can.
+/// Adds a [`Fence`] to the extensions of each request with valid tickets, and rejects requests with
+/// invalid ones. It compares no tokens, because only the write's transaction can do that safely.
 #[derive(Clone, Debug)]
 pub struct FenceLayer {
     verifier: Arc<Verifier>,
@@ -22,7 +22,7 @@ pub struct FenceLayer {
 }
 
 impl FenceLayer {
-    /// For routes on which every request has to show a ticket; others get 428.
+    /// Creates a layer that requires a ticket. Requests without one get 428.
     #[must_use]
     pub fn required(verifier: Verifier) -> FenceLayer {
         FenceLayer {
@@ -31,7 +31,7 @@ impl FenceLayer {
         }
     }
 
-    /// For routes that look for themselves whether there is a [`Fence`].
+    /// Creates a layer for routes that check for a [`Fence`] themselves.
     #[must_use]
     pub fn optional(verifier: Verifier) -> FenceLayer {
         FenceLayer {
@@ -96,7 +96,7 @@ where
     }
 }
 
-/// The answer of a service behind a [`FenceLayer`], or the layer's own.
+/// The response future of a service behind a [`FenceLayer`].
 pub struct Answering<F, R>(Answer<F, R>);
 
 enum Answer<F, R> {

@@ -1,9 +1,10 @@
 //! For HTTP services that refuse writes of stale lock holders themselves.
 //!
-//! The holder of a lock shows its *ticket* with each request. [`FenceLayer`] verifies it and hands
-//! the service a [`Fence`]; the service compares the token, by [`admit`], **in the transaction of
-//! the write**. That is all there is to strong fencing: once a newer holder's write, or its read
-//! with a ticket, has been committed, no older one is, whatever was paused, delayed or sent twice.
+//! The holder of a lock presents its *ticket* with each request. [`FenceLayer`] verifies it and
+//! hands the service a [`Fence`]; the service compares the token with [`admit`], **in the
+//! transaction of the write**. That is enough for strong fencing: once a newer holder's write, or
+//! its read with a ticket, has committed, no older write commits, even if it was paused, delayed or
+//! sent twice.
 //!
 //! `README.md` has the contract on the wire, for services in other languages;
 //! `examples/orders.rs` is a whole service.
@@ -47,5 +48,5 @@ pub use layer::{Answering, FenceLayer, FenceService};
 /// The header that carries tickets, several separated by spaces.
 pub const TICKET_HEADER: &str = "fencing-token";
 
-/// Most tickets in one header.
+/// Maximum number of tickets in one header.
 pub const TICKETS_MAX: usize = 16;

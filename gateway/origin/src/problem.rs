@@ -7,7 +7,7 @@ use http::{Response, StatusCode};
 use lockd_protocol::types::{LockName, Token};
 use serde::Serialize;
 
-/// What a refusal of the fence is about.
+/// The kind of a fence's refusal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// `FN001`, 412: a newer holder has been admitted. Not worth a retry.
@@ -18,7 +18,7 @@ pub enum Kind {
     BadTicket,
     /// `FN004`, 503: the fence cannot decide now.
     Unavailable,
-    /// `FN005`, 400: a ticket in a place where it cannot be taken.
+    /// `FN005`, 400: a ticket was presented where it cannot be accepted.
     Misplaced,
 }
 
@@ -59,14 +59,14 @@ impl Kind {
         }
     }
 
-    /// The status of the answer.
+    /// Returns the HTTP status.
     #[must_use]
     pub const fn status(self) -> StatusCode {
         self.facts().0
     }
 }
 
-/// The document. Tokens are strings: JSON numbers lose digits above 2^53.
+/// A problem document. Tokens are strings, because JSON numbers lose digits above 2^53.
 #[derive(Clone, Debug, Serialize)]
 pub struct Problem {
     #[serde(rename = "type")]
@@ -89,7 +89,7 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// A refusal of the fence.
+    /// Creates the document for a refusal of the fence.
     #[must_use]
     pub fn fence(kind: Kind, detail: impl Into<String>) -> Problem {
         let (status, code, urn, title) = kind.facts();
@@ -99,7 +99,7 @@ impl Problem {
         }
     }
 
-    /// Anything that is not the fence's.
+    /// Creates the document for an error unrelated to the fence.
     #[must_use]
     pub fn plain(status: StatusCode, detail: impl Into<String>) -> Problem {
         let title = status.canonical_reason().unwrap_or("Error");
@@ -126,7 +126,7 @@ impl Problem {
         }
     }
 
-    /// Which lock was shown with which token, and the lowest that would be taken, if it is known.
+    /// Adds the lock, the presented token, and the lowest acceptable token if known.
     #[must_use]
     pub fn tokens(mut self, lock: &LockName, shown: Token, needed: Option<Token>) -> Problem {
         self.lock = Some(lock.to_string());
@@ -135,21 +135,21 @@ impl Problem {
         self
     }
 
-    /// What to do about it.
+    /// Adds advice on how to resolve the problem.
     #[must_use]
     pub fn hint(mut self, hint: &'static str) -> Problem {
         self.hint = Some(hint);
         self
     }
 
-    /// When it may be tried again: the header `Retry-After`.
+    /// Sets the `Retry-After` header.
     #[must_use]
     pub fn retry_after(mut self, seconds: Option<u64>) -> Problem {
         self.retry_after_seconds = seconds;
         self
     }
 
-    /// The answer that carries the document.
+    /// Builds the HTTP response that contains the document.
     #[must_use]
     pub fn response<B: From<Bytes>>(&self) -> Response<B> {
         let body = serde_json::to_vec(self).unwrap_or_default();

@@ -1,7 +1,7 @@
 //! Stale writers and a new one race at a service that compares tokens in the transaction of the
 //! write: nothing stale may take effect once the new holder has been answered. A service that
 //! compares them before its transaction is caught by the same flood.
-// Helpers are outside of test functions; a failed one fails its test.
+// Helpers may unwrap too: a panic fails the calling test.
 #![allow(clippy::unwrap_used)]
 
 #[path = "../examples/orders.rs"]
@@ -23,9 +23,9 @@ use lockd_protocol::types::{CellId, LockName, Mode, SessionId, Token};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-/// Handovers of one flood.
+/// Number of lock handovers in one flood.
 const ROUNDS: u64 = 20;
-/// Handovers within which a broken service has to be found out.
+/// Number of handovers within which a broken service must be detected.
 const BROKEN_ROUNDS: u64 = 200;
 /// Writers under an old token.
 const WRITERS: usize = 6;
@@ -52,7 +52,7 @@ async fn start(service: Router) -> SocketAddr {
     address
 }
 
-/// Status and everything that follows it.
+/// Sends a request, and returns the status and the whole response.
 async fn call(at: SocketAddr, method: &str, headers: &str, body: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(at).await.unwrap();
     let length = body.len();
@@ -152,7 +152,7 @@ async fn nothing_stale_takes_effect_once_a_newer_holder_has_written() {
 /// The mark and the value of a service without transactions.
 type Careless = Arc<Mutex<(u64, Vec<u8>)>>;
 
-/// Compares, and writes some time later.
+/// A broken handler that compares the token first and writes later.
 async fn careless(
     Extension(state): Extension<Careless>,
     Extension(fence): Extension<Fence>,
@@ -187,7 +187,7 @@ async fn a_service_that_compares_before_its_transaction_is_caught() {
 }
 
 #[tokio::test]
-async fn the_layer_answers_what_is_no_ticket_and_a_route_may_require_one() {
+async fn layer_refuses_missing_bad_and_stale_tickets() {
     let dir = tempfile::tempdir().unwrap();
     let service = orders::service(&dir.path().join("orders.redb"), verifier()).unwrap();
     let at = start(service).await;

@@ -13,7 +13,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     run(cell.client_config()).await
 }
 
-/// What it shows, with the cell of a `client.toml`.
+/// Runs the example against the cell that `client_toml` describes.
 pub async fn run(client_toml: PathBuf) -> Result<(), Box<dyn Error>> {
     let client = Client::builder()
         .config_file(client_toml)?
@@ -21,7 +21,7 @@ pub async fn run(client_toml: PathBuf) -> Result<(), Box<dyn Error>> {
         .await?;
     let other = client.session().open().await?;
 
-    // In opposite orders, which with one lock after the other would be a deadlock.
+    // Opposite orders would deadlock if the locks were acquired one at a time.
     let (here, there) = tokio::join!(
         transfer(&client, ["account/1", "account/2"]),
         transfer(&other, ["account/2", "account/1"]),
@@ -33,7 +33,7 @@ pub async fn run(client_toml: PathBuf) -> Result<(), Box<dyn Error>> {
 async fn transfer(client: &Client, accounts: [&str; 2]) -> Result<(), Box<dyn Error>> {
     let both = client.all_of(accounts).acquire().await?;
     println!("{} and {} under {}", accounts[0], accounts[1], both.token());
-    // The tickets of both, as a gateway in front of the data takes them.
+    // Both tickets, in the format that a gateway accepts.
     assert_eq!(both.tickets().split(' ').count(), 2);
     both.release().await?;
     Ok(())

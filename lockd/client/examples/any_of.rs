@@ -13,7 +13,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     run(cell.client_config()).await
 }
 
-/// What it shows, with the cell of a `client.toml`.
+/// Runs the example against the cell that `client_toml` describes.
 pub async fn run(client_toml: PathBuf) -> Result<(), Box<dyn Error>> {
     let client = Client::builder()
         .config_file(client_toml)?

@@ -14,7 +14,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     run(cell.client_config())
 }
 
-/// What it shows, with the cell of a `client.toml`.
+/// Runs the example against the cell that `client_toml` describes.
 pub fn run(client_toml: PathBuf) -> Result<(), Box<dyn Error>> {
     let client = Client::builder()
         .config_file(client_toml)?

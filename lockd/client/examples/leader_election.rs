@@ -26,12 +26,12 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
         String::from_utf8_lossy(&leader.value)
     );
 
-    // The other one waits until it is its turn.
+    // The second candidate waits for its turn.
     let second =
         tokio::spawn(async move { two.election("jobs/leader").campaign("10.0.0.2:80").await });
 
-    // The leader says what it is at. Whatever it leads should look at its ticket or its token, or
-    // a leader that was paused for long could still act after its term.
+    // The leader publishes its status. The systems that it leads should check its ticket or token;
+    // otherwise a leader that was paused for long could still act after its term.
     lead(&first).await?;
     first.resign().await?;
 

@@ -1,4 +1,4 @@
-//! Work that stops at the moment at which its lock is lost: here because an operator takes it.
+//! Work that stops as soon as its lock is lost, here because an operator breaks the lock.
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -41,7 +41,7 @@ pub async fn run(client_toml: PathBuf, operator_toml: PathBuf) -> Result<(), Box
     println!("stopped: {reason}");
     assert!(matches!(reason, LostReason::Broken { .. }));
 
-    // The holder has stopped: only now does the lock move.
+    // The lock passes on only now that the holder has stopped.
     guard.release().await?;
     let moved = operator.lock("nightly").acquire().await?;
     println!("moved under token {}", moved.token());

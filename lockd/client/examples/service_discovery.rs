@@ -30,17 +30,17 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     let (two, _second) = instance(&config, "10.0.0.2:80").await?;
     until(&mut watch, &mut known, &["10.0.0.1:80", "10.0.0.2:80"]).await?;
 
-    // An instance moves, in one step: it is never missing.
+    // An instance changes its address atomically, so it is never missing from the list.
     first.set_metadata("10.0.0.9:80").await?;
     until(&mut watch, &mut known, &["10.0.0.2:80", "10.0.0.9:80"]).await?;
 
-    // Another one is shut down.
+    // The other instance shuts down.
     two.close().await;
     until(&mut watch, &mut known, &["10.0.0.9:80"]).await?;
     Ok(())
 }
 
-/// An instance of the service. It is found for as long as its session lives.
+/// Registers an instance of the service, which stays listed while its session lives.
 async fn instance(config: &Path, address: &str) -> Result<(Client, LockGuard), Box<dyn Error>> {
     let builder = Client::builder()
         .config_file(config)?
@@ -51,7 +51,7 @@ async fn instance(config: &Path, address: &str) -> Result<(Client, LockGuard), B
     Ok((client, guard))
 }
 
-/// Follows the service until these are its addresses.
+/// Watches the service until its addresses equal `expected`.
 async fn until(
     watch: &mut Watch,
     known: &mut Holders,

@@ -20,7 +20,7 @@ fn set(tickets: &[(&str, u64)]) -> TicketSet {
     TicketSet::new(shown.collect()).unwrap()
 }
 
-/// The only gateway since second 0, under token 100; at rest from second 10 on.
+/// A gateway that took over at second 0 under token 100. Its quarantine ends at second 10.
 fn order() -> Order {
     Order::begin(Era(1), Token(100), Some(SETTLE), at(0))
 }
@@ -30,7 +30,7 @@ fn write(order: &mut Order, id: u64, tickets: &[(&str, u64)], now: u64) -> Verdi
 }
 
 #[test]
-fn a_higher_token_closes_the_lower_one_and_waits_for_what_it_has_sent() {
+fn higher_token_waits_for_writes_of_the_lower_one() {
     let mut order = order();
     assert_eq!(write(&mut order, 1, &[("a", 101)], 10), Verdict::Admitted);
     assert_eq!(write(&mut order, 2, &[("a", 101)], 10), Verdict::Admitted);
@@ -49,7 +49,7 @@ fn a_higher_token_closes_the_lower_one_and_waits_for_what_it_has_sent() {
 }
 
 #[test]
-fn a_read_waits_like_a_write_and_is_waited_for_by_nobody() {
+fn read_waits_for_writes_but_blocks_nothing() {
     let mut order = order();
     write(&mut order, 1, &[("a", 101)], 10);
     let read = |order: &mut Order| order.admit(RequestId(2), &set(&[("a", 102)]), false, at(10));
@@ -60,11 +60,11 @@ fn a_read_waits_like_a_write_and_is_waited_for_by_nobody() {
 }
 
 #[test]
-fn a_lost_write_keeps_higher_tokens_out_until_it_has_settled_or_an_operator_vouches() {
+fn lost_write_blocks_higher_tokens_until_settled() {
     let mut order = order();
     write(&mut order, 1, &[("a", 101)], 10);
     order.lose(RequestId(1), at(20));
-    // Its own holder goes on: it was told.
+    // The lost write's own holder may continue, because it was told of the failure.
     assert_eq!(write(&mut order, 2, &[("a", 101)], 20), Verdict::Admitted);
     order.finish(RequestId(2));
     let doubtful = Verdict::Doubtful(Quarantine {
@@ -102,7 +102,7 @@ fn without_a_settle_time_only_an_operator_ends_a_doubt() {
 }
 
 #[test]
-fn after_a_takeover_nobody_is_admitted_before_the_settle_time_has_passed() {
+fn takeover_blocks_admissions_for_the_settle_time() {
     let mut order = order();
     let verdict = write(&mut order, 1, &[("a", 101)], 9);
     assert!(matches!(
@@ -113,7 +113,7 @@ fn after_a_takeover_nobody_is_admitted_before_the_settle_time_has_passed() {
 }
 
 #[test]
-fn the_cell_is_asked_up_to_the_horizon_and_its_answer_counts_in_its_era_only() {
+fn answer_of_the_cell_counts_only_in_its_era() {
     let mut order = order();
     let shown = set(&[("a", 100)]).tickets()[0].clone();
     let ask = Verdict::Ask(Era(1), shown.clone());
@@ -131,7 +131,7 @@ fn the_cell_is_asked_up_to_the_horizon_and_its_answer_counts_in_its_era_only() {
 }
 
 #[test]
-fn nothing_is_closed_by_a_set_of_which_one_ticket_is_stale() {
+fn set_with_a_stale_ticket_raises_no_mark() {
     let mut order = order();
     write(&mut order, 1, &[("b", 105)], 10);
     let both = [("a", 103), ("b", 104)];
@@ -143,7 +143,7 @@ fn nothing_is_closed_by_a_set_of_which_one_ticket_is_stale() {
 }
 
 #[test]
-fn a_write_under_two_locks_holds_up_the_next_of_either() {
+fn write_under_two_locks_blocks_both_successors() {
     let mut order = order();
     write(&mut order, 1, &[("a", 101), ("b", 101)], 10);
     assert_eq!(write(&mut order, 2, &[("b", 102)], 10), Verdict::Busy);
@@ -154,7 +154,7 @@ fn a_write_under_two_locks_holds_up_the_next_of_either() {
 }
 
 #[test]
-fn idle_lanes_are_forgotten_and_the_cell_is_asked_for_them_again() {
+fn evicted_lane_is_checked_with_the_cell_again() {
     let mut order = order().with_lanes_max(2);
     for (id, name) in [(1, "a"), (2, "b")] {
         write(&mut order, id, &[(name, 200 + id)], 10);
@@ -162,7 +162,7 @@ fn idle_lanes_are_forgotten_and_the_cell_is_asked_for_them_again() {
     assert_eq!(write(&mut order, 3, &[("c", 300)], 10), Verdict::Full);
     order.finish(RequestId(1));
     assert_eq!(write(&mut order, 3, &[("c", 300)], 10), Verdict::Admitted);
-    // The mark of a was 201: what was granted later needs no question.
+    // The mark of `a` was 201, so later grants need no check with the cell.
     assert_eq!(order.era(), Era(2));
     order.finish(RequestId(2));
     assert!(matches!(
@@ -173,7 +173,7 @@ fn idle_lanes_are_forgotten_and_the_cell_is_asked_for_them_again() {
 }
 
 #[test]
-fn what_is_under_way_can_be_seen() {
+fn lane_view_counts_writes_and_doubts() {
     let mut order = order();
     write(&mut order, 1, &[("a", 101)], 10);
     write(&mut order, 2, &[("a", 101)], 10);

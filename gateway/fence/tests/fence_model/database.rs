@@ -1,12 +1,12 @@
-//! The database with its fence: what the functions of `fence.sql` do to its tables, as one
-//! transaction each, and what the triggers ask of a write.
+//! A model of the database and its fence: the functions of `fence.sql`, each as one transaction,
+//! and the triggers' checks of a write.
 //!
-//! Two forms: *rows*, as in PostgreSQL and MariaDB, where a write locks its registrations to the
-//! end of its transaction and an advance waits for those locks; and *atomic*, as in Redis, where
-//! commands take effect one at a time and an advance takes the rights of those below at once.
+//! There are two forms. With *rows*, as in PostgreSQL and MariaDB, a write locks its registrations
+//! until its transaction ends, and an advance waits for those locks. With *atomic*, as in Redis,
+//! commands take effect one at a time, and an advance revokes the rights of lower tokens at once.
 //!
-//! Among rows a backend may be *told*, as in PostgreSQL's transaction mode: nothing is registered
-//! for it, and its writes find and lock the registration shared by all sessions with that ticket.
+//! With rows, a backend may be *told* its tickets, as in PostgreSQL's transaction mode. Such a
+//! backend has no registration; its writes lock the one shared by all sessions with that ticket.
 
 use std::collections::BTreeMap;
 
@@ -17,10 +17,9 @@ use lockd_protocol::{LockName, Token};
 use crate::rules::{Rule, Rules};
 use crate::transaction::{Epochs, Transaction};
 
-/// How many locks there are.
 pub(crate) const LOCKS: usize = 2;
 
-/// A token for each lock; 0: none. What a session shows, and what a write is sent under.
+/// A token for each lock, or 0 for none. Sessions present these, and writes are sent under them.
 pub(crate) type Tickets = [u8; LOCKS];
 
 /// A backend: a connection, as the database numbers them. No number is used twice.
@@ -33,7 +32,7 @@ pub(crate) enum Form {
     Atomic,
 }
 
-/// What a client has sent and the backend has not done yet.
+/// A statement that a client has sent and the backend has not executed yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Statement {
     /// A write, and the tickets that its sender means to write under.
@@ -41,7 +40,7 @@ pub(crate) enum Statement {
     Commit,
 }
 
-/// What a gateway asks over a connection of its own. One transaction each.
+/// A request on the gateway's admin connection. Each is one transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) enum Call {
     Admit {
@@ -70,7 +69,7 @@ pub(crate) enum Call {
     },
 }
 
-/// What comes of a call.
+/// The result of a call.
 #[derive(Clone, Debug)]
 pub(crate) enum Reply {
     Admitted(Admitted),
@@ -92,17 +91,17 @@ struct Row {
     number: u8,
 }
 
-/// What a backend has to do, and what its open transaction has done.
+/// A backend's pending statements and open transaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Serving {
     pub(crate) queue: Vec<Statement>,
-    /// Under what the writes of the open transaction were sent.
+    /// The tickets under which the open transaction has written.
     pub(crate) open: Option<Tickets>,
-    /// Told to end, and not ended yet.
+    /// The backend was told to terminate, but is still running.
     pub(crate) killed: bool,
-    /// Nothing more comes from its client.
+    /// The client has disconnected.
     pub(crate) hung_up: bool,
-    /// What its writes are sent under is said with them.
+    /// Each write names its tickets, as in transaction mode.
     pub(crate) told: bool,
     pub(crate) transaction: Transaction,
 }
@@ -114,19 +113,19 @@ struct Boot {
 }
 
 impl Serving {
-    /// Whether its open transaction has this epoch's row locked.
+    /// Whether the open transaction has locked this epoch's row.
     fn writes_under(&self, (lock, token): (u8, u8)) -> bool {
         let open = self.open.filter(|_| self.told).unwrap_or_default();
         open[usize::from(lock)] == token
     }
 }
 
-/// The tables, the backends, and what a crash may undo.
+/// The tables, the backends, and the commits that a crash may lose.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Database {
     pub(crate) marks: [Mark; LOCKS],
     rows: BTreeMap<(Backend, u8), Row>,
-    /// Locks and tokens that backends which are told may write under.
+    /// Pairs of lock and token under which *told* backends may write.
     pub(crate) epochs: Epochs,
     pub(crate) backends: BTreeMap<Backend, Serving>,
     boot: Option<Boot>,
@@ -137,7 +136,7 @@ pub(crate) struct Database {
 }
 
 impl Database {
-    /// Just installed, so that nothing can have been forgotten; or started since.
+    /// Creates a freshly installed fence, or, if `forgetful`, one whose server has since restarted.
     pub(crate) fn new(forgetful: bool) -> Database {
         let installed = Boot { era: 1, horizon: 0 };
         Database {
@@ -152,7 +151,7 @@ impl Database {
         }
     }
 
-    /// Commits so far survive a crash.
+    /// Makes all commits so far durable.
     pub(crate) fn flush(&mut self) {
         self.volatile.clear();
     }
@@ -162,8 +161,8 @@ impl Database {
         self.volatile.len()
     }
 
-    /// Ends every backend, empties what is not logged, and undoes all but `keep` of the commits
-    /// that were not flushed.
+    /// Ends every backend, empties the unlogged tables, and undoes all but `keep` of the unflushed
+    /// commits.
     pub(crate) fn crash(&mut self, keep: usize, rules: Rules) {
         if let Some((marks, floor)) = self.volatile.get(keep) {
             (self.marks, self.floor) = (*marks, *floor);
@@ -177,8 +176,8 @@ impl Database {
         }
     }
 
-    /// Executes a statement of a client. `Err`: refused, and the transaction is undone. `Ok` with
-    /// tickets: what was written under them takes effect.
+    /// Executes a client's next statement. Returns `Ok` with tickets if a write under them takes
+    /// effect, and `Err` if the write is refused and the transaction rolled back.
     pub(crate) fn execute(
         &mut self,
         backend: Backend,
@@ -243,7 +242,7 @@ impl Database {
         open && rules.on(Rule::WritesLockTheirRows)
     }
 
-    /// Does a call. `None`: it would have to wait for a writer.
+    /// Executes a call. Returns `None` if it would have to wait for a writer.
     pub(crate) fn call(&mut self, call: Call, form: Form, rules: Rules) -> Option<Reply> {
         Some(match call {
             Call::Admit { backend, .. } if self.is_admitting_elsewhere(backend) => return None,
@@ -293,7 +292,7 @@ impl Database {
         })
     }
 
-    /// Before a commit: what a crash would bring back.
+    /// Saves the state that a crash would restore. Called before a commit.
     fn note(&mut self) {
         let now = (self.marks, self.floor);
         if self.volatile.last() != Some(&now) {
@@ -376,7 +375,7 @@ impl Database {
         let waits = below.iter().any(|(of, _)| self.is_locked(*of, rules))
             || rules.on(Rule::WritesLockTheirRows) && !self.told_below(tickets, rules).is_empty();
         if advances && waits && form == Form::Rows && rules.on(Rule::AdvanceWaitsForWriters) {
-            // Closed all the same: no session can register a lower token any more.
+            // Raise the marks anyway, so that no session can register a lower token.
             self.note();
             for (lock, shown) in shown(tickets) {
                 let mark = &mut self.marks[lock];
@@ -405,7 +404,7 @@ impl Database {
         Admitted::Done
     }
 
-    /// Takes the rights of those below, and says that none is left.
+    /// Revokes the rights of lower tokens, and records that their writers are drained.
     fn advance(&mut self, tickets: Tickets, below: &[(Backend, u8)], era: i64, rules: Rules) {
         self.note();
         for ((of, lock), row) in &mut self.rows {
@@ -441,7 +440,7 @@ impl Database {
         .collect()
     }
 
-    /// Backends that have written in an open transaction under a lower token that they were told.
+    /// Returns the *told* backends whose open transaction has written under a lower token.
     fn told_below(&self, tickets: Tickets, rules: Rules) -> Vec<Backend> {
         let below = |serving: &Serving| {
             let open = serving.open.filter(|_| serving.told).unwrap_or_default();
@@ -496,7 +495,7 @@ impl Database {
     }
 }
 
-/// The locks that are shown, with their tokens.
+/// Returns the presented locks with their tokens.
 pub(crate) fn shown(tickets: Tickets) -> impl Iterator<Item = (usize, u8)> {
     let all = tickets.into_iter().enumerate();
     all.filter(|(_, token)| *token > 0)

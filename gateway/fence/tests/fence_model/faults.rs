@@ -5,7 +5,7 @@
 pub(crate) enum Fault {
     /// A write takes effect after a higher token of its lock was admitted.
     StaleEffect,
-    /// A write takes effect after something was done under a higher token, if only a read.
+    /// A write takes effect after any statement under a higher token, even a read.
     EffectBehindRead,
     /// A write of the newest admitted holder is refused, although no other session blocks it.
     ValidHolderRefused,

@@ -1,4 +1,4 @@
-//! Instances: what can happen, and how often.
+//! An instance of the model: the possible events and their bounds.
 
 use std::time::Instant;
 
@@ -8,17 +8,17 @@ use crate::database::Form;
 use crate::faults::{Fault, LIVE};
 use crate::rules::{Rule, Rules};
 
-/// How often what may happen still does.
+/// How many more times each kind of event may occur.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Bounds {
     pub(crate) grants: u8,
     pub(crate) writes: u8,
     pub(crate) returns: u8,
-    /// Connections beside the first one of each client.
+    /// Connections in addition to each client's first.
     pub(crate) connections: u8,
     pub(crate) hang_ups: u8,
     pub(crate) crashes: u8,
-    /// Answers that a gateway does not get.
+    /// Replies lost on their way to a gateway.
     pub(crate) losses: u8,
     pub(crate) restarts: u8,
     pub(crate) floors: u8,
@@ -32,34 +32,34 @@ pub(crate) struct Instance {
     pub(crate) name: &'static str,
     pub(crate) form: Form,
     pub(crate) gateways: u8,
-    /// From this gateway on they are in transaction mode: they tell what a session carries.
+    /// Gateways from this index on are in transaction mode.
     pub(crate) told_from: u8,
-    /// The clients of those gateways present tickets for one transaction.
+    /// Clients of gateways in transaction mode present tickets for one transaction.
     pub(crate) per_transaction: bool,
     /// For each client the locks that it acquires, together.
     pub(crate) wants: &'static [&'static [usize]],
     pub(crate) bounds: Bounds,
-    /// What a gateway got an answer to survives a restart of the database. Otherwise a replica
-    /// that lags behind may take its place.
+    /// Acknowledged commits survive a restart of the database. Otherwise a lagging replica may take
+    /// over.
     pub(crate) synchronous: bool,
     /// At the start the server may have forgotten marks, and no gateway has begun an era.
     pub(crate) forgetful: bool,
-    /// Of the gateway's own connections only those break over which tickets are given back.
+    /// Admin connections break only while tickets are being given back.
     pub(crate) spares_admissions: bool,
-    /// Also asks of every state whether the newest holder can still be admitted.
+    /// Also checks in every state that the newest holder can still be admitted.
     pub(crate) lively: bool,
     pub(crate) rules: Rules,
 }
 
-/// Above the lines that [`Instance::check`] prints.
+/// The header for the rows that [`Instance::check`] prints.
 pub(crate) const TABLE_HEAD: &str = "\
 | instance | distinct states | generated | depth | seconds |
 |---|---|---|---|---|";
 
-/// What a check came to.
+/// The result of a check.
 pub(crate) struct Outcome {
     pub(crate) states: usize,
-    /// The property that does not hold, and the shortest way there.
+    /// The violated property, and the shortest path to the violation.
     pub(crate) broken: Option<(&'static str, Vec<String>)>,
 }
 
@@ -69,7 +69,7 @@ impl Instance {
         self
     }
 
-    /// Looks at every state, or at those up to the first fault.
+    /// Explores all states, stopping at the first fault.
     pub(crate) fn check(self, threads: usize) -> Outcome {
         let (started, name) = (Instant::now(), self.name);
         let checker = self

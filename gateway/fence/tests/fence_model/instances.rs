@@ -1,4 +1,4 @@
-//! The instances of the ordinary run, and those that break when a rule is off.
+//! The instances of the ordinary run, and instances that must fail when a rule is disabled.
 
 use crate::database::Form;
 use crate::faults::Fault;
@@ -35,7 +35,7 @@ const RESTART: Bounds = Bounds {
 
 const TWO: &[&[usize]] = &[&[0], &[0]];
 const THREE: &[&[usize]] = &[&[0], &[0], &[0]];
-/// One holder of both locks, and one of each.
+/// One client wants both locks, the other only the first.
 const CROSSED: &[&[usize]] = &[&[0, 1], &[0]];
 
 fn instance(name: &'static str, wants: &'static [&'static [usize]], bounds: Bounds) -> Instance {
@@ -178,7 +178,7 @@ pub(crate) fn sound() -> Vec<Instance> {
     ]
 }
 
-/// Those that take minutes, and those that differ little from an ordinary one.
+/// Returns the instances that take minutes, or differ little from an ordinary one.
 pub(crate) fn large() -> Vec<Instance> {
     let lags = "told: a replica that lags takes over";
     let floor = Bounds {
@@ -326,7 +326,7 @@ const SECOND_LINE_GIVING_BACK: &[Rule] = &[
     Rule::GivingBackNamesTheRegistration,
 ];
 
-/// Without these rules another one prevents the same.
+/// Returns instances that stay safe without a rule, because another rule covers the same fault.
 pub(crate) fn second_lines() -> Vec<Instance> {
     vec![
         given_back().without(&[Rule::GivingBackNamesTheRegistration]),

@@ -1,7 +1,7 @@
-//! Model checking of the fence with `stateright`: every order in which clients, gateways, the lock
-//! service and a database can act, and all that can be lost or late between them, within the
-//! bounds of each instance. What a gateway does next is decided by the production code; what the
-//! database does is `fence.sql` in other words.
+//! Model checking of the fence with `stateright`. It explores every interleaving of clients,
+//! gateways, the lock service and a database, with lost and late messages, within the bounds of
+//! each instance. The production code decides the gateway's steps; the database is a model of
+//! `fence.sql`.
 
 mod database;
 mod faults;
@@ -17,10 +17,10 @@ use std::sync::Mutex;
 use instance::{Instance, TABLE_HEAD};
 use rules::Rule;
 
-/// Checks use much memory, so there is one at a time.
+/// Serializes the checks, because each uses much memory.
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 
-/// Distinct states that the ordinary run looks at, at least.
+/// Minimum number of distinct states that the ordinary run must explore.
 const STATES_MIN: usize = 1_000_000;
 
 #[test]
@@ -71,9 +71,9 @@ fn each_rule_switched_off_breaks_a_promise() {
     assert_eq!(missing, [Rule::OnlyTheClosedAreEvicted], "a second line");
 }
 
-/// What these rules prevent, another rule prevents as well.
+/// Each of these rules is redundant: another rule prevents the same fault.
 #[test]
-fn without_a_second_line_of_defence_the_first_one_holds() {
+fn fence_holds_without_a_redundant_rule() {
     let _alone = ONE_AT_A_TIME.lock();
     println!("{TABLE_HEAD}");
     for instance in instances::second_lines() {

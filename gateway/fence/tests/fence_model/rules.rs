@@ -2,29 +2,29 @@
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rule {
-    /// A write locks what its session has registered until its transaction ends.
+    /// A write locks its session's registrations until its transaction ends.
     WritesLockTheirRows,
-    /// An advance waits for those locks.
+    /// An advance waits for the row locks of writers.
     AdvanceWaitsForWriters,
-    /// An advance takes the rights of every session that carries a lower token.
+    /// An advance revokes the rights of every session that carries a lower token.
     AdvanceTakesRights,
     /// A token below the mark is refused.
     LowerTokensAreStale,
     /// If one of the tickets that a session carries goes stale, it may not write under the others.
     WhatIsStaleIsStaleAsAWhole,
-    /// A gateway shows tickets of a session only when nothing of it is under way.
+    /// A gateway presents a session's tickets only when the session has nothing in flight.
     ShownWhenIdle,
-    /// What follows a ticket is held until the session is registered under it.
+    /// Statements after a ticket are held back until the session is registered under it.
     HeldUntilAdmitted,
-    /// A command to give tickets back names the registration that it means.
+    /// A command to give tickets back identifies the registration to remove.
     GivingBackNamesTheRegistration,
-    /// A gateway whose own connection broke ends it in the server before it uses another one.
+    /// A gateway terminates a broken admin connection in the server before it uses another one.
     BrokenLinksAreEnded,
-    /// Writers are ended only for a token that has closed theirs.
+    /// Writers are terminated only for a token that has already raised the mark above theirs.
     OnlyTheClosedAreEvicted,
     /// After a restart the server knows that it may have forgotten marks.
     EraEndsWithTheServer,
-    /// What the cell said counts only in the era in which it was asked.
+    /// The cell's answer counts only in the era in which it was requested.
     AnswersAreOfTheEra,
     /// The cell is asked after the era has begun, not before.
     TheCellIsAskedAfterwards,
@@ -58,7 +58,7 @@ impl Rule {
     ];
 }
 
-/// Which rules are in force: all but these.
+/// The rules in force: all except those in `off`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Rules {
     pub(crate) off: &'static [Rule],

@@ -1,5 +1,5 @@
-//! A client's connection through a gateway: what the gateway does for it, step by step. Which
-//! step comes next is said by the production code, [`Admission`].
+//! A model of a client's connection through a gateway. The production code, [`Admission`], decides
+//! each step.
 
 use lockd_fence::admission::{Admission, Event, Step};
 use lockd_fence::set::Shown;
@@ -8,12 +8,12 @@ use lockd_protocol::Token;
 use crate::database::{Backend, Call, Reply, Tickets, name};
 use crate::rules::{Rule, Rules};
 
-/// The lock service, as far as the fence asks it.
+/// The part of the lock service that the fence uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Cell {
     /// The last token given out.
     pub(crate) last: u8,
-    /// What is granted now.
+    /// The current grants.
     pub(crate) granted: Tickets,
 }
 
@@ -21,31 +21,31 @@ pub(crate) struct Cell {
 pub(crate) struct Session {
     pub(crate) gateway: u8,
     pub(crate) backend: Backend,
-    /// Nothing is registered for its backend.
+    /// The session is in transaction mode, so its backend has no registration.
     pub(crate) told: bool,
-    /// What the client has shown here last, and writes under, whether it was admitted or not.
+    /// The tickets that the client presented last and writes under, whether admitted or not.
     pub(crate) shown: Tickets,
-    /// Number of the last registration that was asked for.
+    /// Number of the last requested registration.
     pub(crate) number: u8,
     pub(crate) phase: Phase,
 }
 
-/// What the gateway does for a session.
+/// The gateway's state for a session.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Phase {
-    /// Passes on what comes.
+    /// Relays the client's statements.
     Free {
-        /// What was shown last was admitted.
+        /// The tickets presented last were admitted.
         admitted: bool,
     },
-    /// Holds what comes, and does this next.
+    /// Holds the client's statements back during an admission.
     Admitting {
         admission: Admission,
         due: Due,
-        /// What the cell would have said when this began, where the gateway goes by that.
+        /// The cell's state when the admission began. Used only without `TheCellIsAskedAfterwards`.
         before: Cell,
     },
-    /// The same; what the session carried is taken away.
+    /// Holds the client's statements back while the session's registration is removed.
     GivingBack,
 }
 
@@ -69,7 +69,7 @@ impl Session {
         }
     }
 
-    /// The client shows tickets, or none.
+    /// The client presents tickets, or an empty set.
     pub(crate) fn show(&mut self, tickets: Tickets, cell: Cell, rules: Rules) {
         self.shown = tickets;
         if tickets == Tickets::default() {
@@ -88,7 +88,7 @@ impl Session {
         self.phase = Phase::Free { admitted: false };
     }
 
-    /// What the gateway asks the database next, if that is what it does next.
+    /// Returns the gateway's next step if it is a call to the database.
     pub(crate) fn call(&self) -> Option<Call> {
         match &self.phase {
             Phase::Admitting {
@@ -124,7 +124,7 @@ impl Session {
         }
     }
 
-    /// Asks the cell, if that is what comes next.
+    /// Queries the cell, if that is the next step.
     pub(crate) fn ask(&mut self, cell: &mut Cell, rules: Rules) {
         let old = !rules.on(Rule::TheCellIsAskedAfterwards);
         let Phase::Admitting {

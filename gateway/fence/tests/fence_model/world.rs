@@ -1,6 +1,6 @@
-//! The world as a transition system: a cell that grants, clients that show tickets and write, two
-//! gateways, the database, and all that can go wrong between them. Any step may be late, and most
-//! may never come.
+//! The whole system as a transition system: a cell that grants locks, clients that present tickets
+//! and write, two gateways, the database, and the failures between them. Any step may be delayed,
+//! and most may never happen.
 
 use crate::database::{Backend, Call, Database, Form, Serving, Statement, Tickets, shown};
 use crate::faults::Fault;
@@ -22,14 +22,14 @@ pub(crate) struct State {
     left: Bounds,
     /// The highest token that was admitted, for each lock.
     admitted: Tickets,
-    /// The highest token under which anything was done.
+    /// The highest token under which any statement has run.
     done_under: Tickets,
     pub(crate) fault: Option<Fault>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Client {
-    /// What the cell granted it last.
+    /// The client's latest grant.
     holds: Tickets,
     session: Option<Session>,
 }
@@ -38,11 +38,11 @@ pub(crate) struct Client {
 pub(crate) enum Action {
     /// The cell grants a client its locks; their previous holders lose them.
     Grant(usize),
-    /// The client gives back what it holds, and shows no tickets.
+    /// The client releases its locks and presents an empty set of tickets.
     Return(usize),
     Connect(usize, u8),
     Show(usize),
-    /// The gateway does the next step of an admission. `true`: it does not get the answer.
+    /// The gateway performs the next step of an admission. With `true`, the reply is lost.
     Step(usize, bool),
     Write(usize),
     Commit(usize),
@@ -51,22 +51,22 @@ pub(crate) enum Action {
     Snapshot(usize),
     /// The client's connection ends.
     HangUp(usize),
-    /// The backend does the next statement.
+    /// The backend executes its next statement.
     Execute(Backend),
-    /// A backend ends that was told to, or has nothing more to do.
+    /// A backend exits, because it was terminated or its client has gone.
     End(Backend),
     GatewayCrashes(u8),
-    /// The gateway's own connection breaks with a command under way.
+    /// The gateway's admin connection breaks with a command in flight.
     LinkBreaks(usize),
     /// A command arrives after its gateway has stopped waiting for it.
     Late(usize),
-    /// The database restarts, or another takes its place; so many unflushed commits survive.
+    /// The database restarts or fails over; this many unflushed commits survive.
     Restart(usize),
     RaiseFloor,
 }
 
 impl Instance {
-    /// Hangs up; the gateway has what was registered taken away, some time.
+    /// Disconnects the client. The gateway removes its registration at some later time.
     fn leave(state: &mut State, client: usize) {
         let Some(session) = state.clients[client].session.take() else {
             return;
@@ -97,7 +97,7 @@ impl Instance {
                 }
             }
         }
-        // Of a session whose backend has gone only the admission is brought to its end.
+        // A session whose backend has gone is kept only to finish its admission.
         let gone = !state.database.backends.contains_key(&session.backend);
         let over = gone && matches!(session.phase, Phase::Free { .. });
         state.clients[client].session = (!over).then_some(session);
@@ -182,7 +182,7 @@ impl Instance {
         }
     }
 
-    /// Whether the newest holder is admitted in the end if from here on nothing goes wrong.
+    /// Whether the newest holder is eventually admitted if there are no further failures.
     fn is_live(&self, state: &State) -> bool {
         let newest = |client: &Client| {
             client.holds != Tickets::default()
@@ -333,7 +333,7 @@ impl Instance {
     }
 }
 
-/// More than the longest way to an admission.
+/// An upper bound on the steps to an admission.
 const STEPS_TO_THE_END: usize = 60;
 
 impl Serving {
@@ -349,7 +349,7 @@ impl State {
         }
     }
 
-    /// So that states which differ only in what has no effect any more are one.
+    /// Normalizes the state, so that states which differ only in irrelevant details are equal.
     fn forget_what_cannot_matter(&mut self) {
         if self.left.restarts == 0 {
             self.database.flush();
@@ -393,8 +393,8 @@ impl State {
             .find(|session| session.backend == backend)
     }
 
-    /// Whatever a statement writes, it also reads: under the tickets that its sender has shown,
-    /// unless it was told that they are refused.
+    /// Records that a write also reads under its sender's tickets, unless the sender was told that
+    /// they are refused.
     fn note_statement(&mut self, backend: Backend) {
         let Some(session) = self.session_of(backend) else {
             return;
@@ -414,7 +414,7 @@ impl State {
         }
     }
 
-    /// Whether this is the connection of an admitted client whose tokens have not been closed.
+    /// Whether the backend serves an admitted client whose tokens have not been superseded.
     fn is_newest_holder(&self, backend: Backend) -> bool {
         self.session_of(backend).is_some_and(|session| {
             session.phase == Phase::Free { admitted: true }

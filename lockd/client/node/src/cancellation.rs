@@ -12,7 +12,7 @@ impl Cancellation {
         self.0.send_replace(true);
     }
 
-    /// Drops the work once it is cancelled.
+    /// Runs `work`, and drops it on cancellation.
     pub(crate) async fn or<T>(
         &self,
         work: impl Future<Output = Result<T, Failure>>,

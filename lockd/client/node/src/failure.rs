@@ -10,7 +10,7 @@ use lockd_client::{
 use napi::bindgen_prelude::Either;
 use napi_derive::napi;
 
-/// What a program can tell errors by: one for each kind, and some for what programs look for.
+/// Error codes: one for each `ErrorKind`, and specific ones for errors that programs often handle.
 #[napi(string_enum = "UPPER_SNAKE")]
 pub enum Code {
     Definite,
@@ -31,7 +31,7 @@ pub struct Failure {
     pub message: String,
 }
 
-/// An error that JavaScript gets as a value.
+/// Converts a result so that JavaScript receives the error as a value.
 pub(crate) fn outcome<T>(result: Result<T, Failure>) -> Either<T, Failure> {
     match result {
         Ok(value) => Either::A(value),
@@ -39,7 +39,7 @@ pub(crate) fn outcome<T>(result: Result<T, Failure>) -> Either<T, Failure> {
     }
 }
 
-/// A span of time as JavaScript has it: a number of milliseconds.
+/// Converts JavaScript milliseconds to a `Duration`.
 pub(crate) fn span(option: &str, milliseconds: f64) -> Result<Duration, Failure> {
     Duration::try_from_secs_f64(milliseconds / 1000.0).map_err(|error| {
         let text = format!("`{option}` is {milliseconds} ms: {error}");
@@ -57,7 +57,7 @@ impl Failure {
         Failure::new(Code::LockLost, reason)
     }
 
-    /// In its place the caller gets the reason of its own signal.
+    /// A placeholder: the caller receives the reason of its `AbortSignal` instead.
     pub(crate) fn cancelled() -> Failure {
         Failure::new(Code::Definite, "it was given up")
     }

@@ -30,7 +30,8 @@ pub struct Held {
 }
 
 struct Hold {
-    /// `None` once it is released. Written only for that, so that readers wait for nothing else.
+    /// `None` once released. Only the release takes the write lock, so readers wait for nothing
+    /// else.
     guard: RwLock<Option<LockGuard>>,
     /// Why the lock was lost before it was released.
     loss: OnceLock<String>,
@@ -57,7 +58,7 @@ impl Held {
 }
 
 impl Hold {
-    /// Why the lock was lost, if it was. A loss is final, also for a lock that is released then.
+    /// Returns why the lock was lost, if it was. A later release does not clear the loss.
     fn loss(&self) -> Option<String> {
         if let Ok(guard) = self.guard.try_read()
             && let Some(GuardState::Lost { reason }) = guard.as_ref().map(LockGuard::state)
@@ -87,7 +88,7 @@ impl Hold {
 
 #[napi]
 impl Held {
-    /// In the order in which they were named.
+    /// Returns the locks in the order in which they were requested.
     #[napi(getter)]
     pub fn locks(&self) -> Vec<Granted> {
         self.locks.clone()
@@ -99,8 +100,8 @@ impl Held {
         self.hold.loss()
     }
 
-    /// Calls `tell` with the reason if the lock is lost before it is released. Keeps neither the
-    /// lock nor the program.
+    /// Calls `tell` with the reason if the lock is lost before it is released. The callback keeps
+    /// neither the lock nor the process alive.
     #[napi]
     pub fn on_loss(&self, tell: ThreadsafeFunction<String, (), String, Status, false, true>) {
         let guard = self.hold.guard.try_read().ok();
@@ -118,7 +119,7 @@ impl Held {
         });
     }
 
-    /// Returns the version of what is there now.
+    /// Sets the metadata and returns its new version.
     #[napi]
     pub async fn set_metadata(&self, metadata: Either<String, Uint8Array>) -> Either<u64, Failure> {
         let set = match self.hold.guard.read().await.as_ref() {
@@ -128,14 +129,14 @@ impl Held {
         outcome(set.map(|version| version.0).map_err(Failure::from))
     }
 
-    /// Gives the lock back, and waits for the cell to confirm.
+    /// Releases the lock, and waits for the cell to confirm.
     #[napi]
     pub async fn release(&self) -> Either<(), Failure> {
         outcome(self.hold.release().await)
     }
 }
 
-/// Text or bytes that the holder puts on a lock.
+/// Returns the bytes of metadata given as text or binary.
 pub(crate) fn bytes(metadata: &Either<String, Uint8Array>) -> &[u8] {
     match metadata {
         Either::A(text) => text.as_bytes(),

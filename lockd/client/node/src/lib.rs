@@ -13,7 +13,7 @@ pub mod who;
 
 use napi::bindgen_prelude::create_custom_tokio_runtime;
 
-/// Waits for what the clients do. They have threads of their own, so one is enough here.
+/// Starts the runtime that awaits calls. One thread suffices, because clients have their own.
 #[napi_derive::module_init]
 fn start_runtime() {
     let mut runtime = tokio::runtime::Builder::new_multi_thread();

@@ -147,7 +147,7 @@ impl Model for Instance {
                 next.database.crash(keep, self.rules);
                 next.late.clear();
                 for client in &mut next.clients {
-                    // An admission under way goes on, over new connections of the gateway's own.
+                    // An admission in progress continues on new admin connections.
                     client.session = client
                         .session
                         .take()
