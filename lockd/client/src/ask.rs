@@ -1,4 +1,4 @@
-//! Questions about the state of a cell, and how the pages of the answers are put together.
+//! Queries about the state of a cell, and the pagination of their answers.
 
 use lockd_protocol::LockName;
 use lockd_protocol::SessionId;
@@ -21,7 +21,7 @@ pub struct Page<T> {
     pub more: bool,
 }
 
-/// A client, a session of it, or a connection to one node.
+/// A target of queries: a client, one of its sessions, or a connection to one node.
 pub(crate) trait Ask {
     fn ask(&self, query: Query) -> impl Future<Output = Result<Answer, QueryError>> + Send;
 }
@@ -140,7 +140,7 @@ pub(crate) async fn sessions_page(
             limit,
         };
         match cell.ask(query).await? {
-            // Of those that it looked at none has the labels.
+            // No session on this page has the labels.
             Answer::Sessions { sessions, next } if sessions.is_empty() && next > after => {
                 after = next;
             }

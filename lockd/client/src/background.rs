@@ -16,21 +16,21 @@ use crate::task::Task;
 /// Where a client's background task runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Background {
-    /// On a thread of the client's own. The default: sessions are renewed whatever the program
-    /// does with its runtime, which is worth more than what it costs: 1.2 to 1.4 times the
-    /// client's CPU time per lock with a runtime of two workers, 1.8 to 2.8 times with one (2 to
-    /// 76 us), and 6 to 28 % of the median time. All sessions over one connection share the thread,
-    /// and each of several [`Cells`](crate::Cells) has one.
+    /// On a dedicated thread. This is the default, because sessions are then renewed whatever the
+    /// program does with its runtime. It costs 1.2 to 1.4 times the client's CPU time per lock with
+    /// a runtime of two workers, 1.8 to 2.8 times with one (2 to 76 us), and 6 to 28 % of the
+    /// median time. All sessions over one connection share the thread, and each of several
+    /// [`Cells`](crate::Cells) has one.
     #[default]
     OwnThread,
-    /// On the runtime in which [`connect`](crate::ClientBuilder::connect) was called: cheaper, by
-    /// two changes of threads for each request. A program that blocks that runtime (by work that
-    /// does not await, on all of its threads) for longer than the TTL loses the session. A guard
-    /// says so when it is looked at next, because it looks at the clock itself.
+    /// On the runtime in which [`connect`](crate::ClientBuilder::connect) was called, which saves
+    /// two thread switches per request. A program that blocks all threads of that runtime for
+    /// longer than the TTL loses the session. A guard reports the loss at its next check, because
+    /// it reads the clock itself.
     CallersRuntime,
 }
 
-/// The same, with what only a test kit has.
+/// Where the background task runs: a [`Background`], or a test kit's executor.
 #[derive(Clone, Debug)]
 pub(crate) enum Place {
     Real(Background),
@@ -38,7 +38,7 @@ pub(crate) enum Place {
     Kit(crate::test_kit::Edges),
 }
 
-/// What makes the task, and the connection that it begins with, if it is to have one at once.
+/// A future that yields the task and, if the client connects at once, its first connection.
 pub(crate) trait Opening:
     Future<Output = Result<(Task, Option<Link>), ConnectError>> + Send
 {
@@ -47,7 +47,7 @@ pub(crate) trait Opening:
 impl<F: Future<Output = Result<(Task, Option<Link>), ConnectError>> + Send> Opening for F {}
 
 impl Place {
-    /// Whether a client could be connected with this configuration.
+    /// Validates the configuration.
     pub(crate) fn check(&self, config: &ClientConfig) -> Result<(), ConfigError> {
         match self {
             Place::Real(_) => config.check(),
@@ -65,7 +65,7 @@ impl Place {
         }
     }
 
-    /// Has to be called where the task runs, which is where the socket is driven.
+    /// Creates the dialer. Call this on the task's runtime, which then drives the socket.
     pub(crate) fn dialer(&self, config: &ClientConfig) -> Result<Dialer, ConnectError> {
         match self {
             Place::Real(_) => Dialer::new(config),
@@ -74,8 +74,8 @@ impl Place {
         }
     }
 
-    /// Starts the task, and waits for what it begins with. Gives the runtime that it runs on; a
-    /// test kit's that of the caller, if there is one.
+    /// Starts the task and waits for `opening`. Returns the task's runtime; with a test kit, the
+    /// caller's runtime, if any.
     pub(crate) async fn start(
         self,
         opening: impl Opening + 'static,
@@ -104,7 +104,7 @@ impl Place {
 async fn work(opening: impl Opening, mut ready: oneshot::Sender<Result<(), ConnectError>>) {
     let opened = tokio::select! {
         opened = opening => opened,
-        // The call of `connect` was dropped.
+        // The future of `connect` was dropped.
         () = ready.closed() => return,
     };
     match opened {

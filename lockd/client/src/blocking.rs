@@ -55,7 +55,7 @@ impl ClientBuilder {
             return Err(ConnectError::Invalid { field, problem });
         }
         outside_of_runtimes()?;
-        // Only for the time until the client has a thread, and with it timers.
+        // This runtime is needed only until the client has its own thread and timers.
         let runtime = tokio::runtime::Builder::new_current_thread()
             .build()
             .map_err(ConnectError::Thread)?;
@@ -70,13 +70,13 @@ fn outside_of_runtimes() -> Result<(), CannotBlock> {
     }
 }
 
-/// The runtime by whose timers to wait, if one can wait here.
+/// Returns the runtime to block on, if blocking is allowed here.
 fn can_wait(shared: &Shared) -> Result<&Handle, CannotBlock> {
     outside_of_runtimes()?;
     shared.runtime.as_ref().ok_or(CannotBlock::WithoutRuntime)
 }
 
-/// Waits for what a client does.
+/// Blocks on a future of the client.
 fn wait<T>(shared: &Shared, work: impl Future<Output = T>) -> Result<T, CannotBlock> {
     can_wait(shared).map(|runtime| runtime.block_on(work))
 }
@@ -98,7 +98,7 @@ impl Client {
         &self.0
     }
 
-    /// Waits for something that the async client does.
+    /// Blocks on a future of the async client.
     ///
     /// # Errors
     /// [`CannotBlock`].
@@ -229,7 +229,7 @@ impl Segments {
     }
 }
 
-/// How locks are to be acquired. See [`crate::LockBuilder`].
+/// The options of an acquisition. See [`crate::LockBuilder`].
 #[derive(Clone, Debug)]
 #[must_use = "nothing happens until `acquire`"]
 pub struct LockBuilder(crate::LockBuilder);
@@ -240,7 +240,7 @@ impl LockBuilder {
         self.with(|lock| lock.wait(wait))
     }
 
-    /// Sets whatever [`crate::LockBuilder`] has: `.with(|lock| lock.owner("a").barging())`.
+    /// Applies any option of [`crate::LockBuilder`]: `.with(|lock| lock.owner("a").barging())`.
     pub fn with(
         self,
         settings: impl FnOnce(crate::LockBuilder) -> crate::LockBuilder,
@@ -251,14 +251,14 @@ impl LockBuilder {
     /// See [`crate::LockBuilder::acquire`].
     ///
     /// # Errors
-    /// [`AcquireError`]. Whatever it says, nothing is held.
+    /// [`AcquireError`]. After any error, nothing is held.
     pub fn acquire(self) -> Result<LockGuard, AcquireError> {
         let session = self.0.session();
         wait(&session.shared, self.0.acquire())?.map(LockGuard::from)
     }
 }
 
-/// A held lock: all of [`crate::LockGuard`], and what it has to wait for as methods that wait.
+/// A held lock. Dereferences to [`crate::LockGuard`], and adds blocking forms of its async methods.
 #[derive(Debug)]
 #[must_use = "a guard that is dropped gives its locks back"]
 pub struct LockGuard(crate::LockGuard);
@@ -292,7 +292,7 @@ impl LockGuard {
         wait(&self.0.session.shared, self.0.lost())
     }
 
-    /// The same, but at most that long: `None` if the lock is held still.
+    /// Waits up to `within` for the loss of the lock. Returns `None` if the lock is still held.
     ///
     /// # Errors
     /// [`CannotBlock`].
@@ -304,7 +304,7 @@ impl LockGuard {
     /// See [`crate::LockGuard::downgrade`].
     ///
     /// # Errors
-    /// [`DowngradeError`], which has the guard as it was.
+    /// [`DowngradeError`], which contains the unchanged guard.
     pub fn downgrade(self) -> Result<LockGuard, DowngradeError> {
         let session = Arc::clone(&self.0.session);
         match can_wait(&session.shared) {
@@ -319,8 +319,8 @@ impl LockGuard {
     /// See [`crate::LockGuard::release`].
     ///
     /// # Errors
-    /// [`ReleaseError`]; with [`ReleaseError::CannotBlock`] the lock is given back, and the call
-    /// does not wait for the confirmation.
+    /// [`ReleaseError`]; with [`ReleaseError::CannotBlock`] the lock is still released, but the
+    /// call does not wait for the confirmation.
     pub fn release(self) -> Result<ReleaseOutcome, ReleaseError> {
         let session = Arc::clone(&self.0.session);
         wait(&session.shared, self.0.release())?

@@ -1,4 +1,4 @@
-//! How a client is set up: settings, their checks, and the first connection.
+//! The client builder: settings, their validation, and the first connection.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -39,7 +39,7 @@ pub struct ClientBuilder {
 }
 
 impl Client {
-    /// Starts the set-up of a client.
+    /// Returns a builder for a client.
     pub fn builder() -> ClientBuilder {
         ClientBuilder::new()
     }
@@ -57,13 +57,13 @@ impl ClientBuilder {
         }
     }
 
-    /// The cell and this client's identity in it. This, [`cells`](ClientBuilder::cells) or
-    /// [`config_file`](ClientBuilder::config_file) is required.
+    /// Sets the cell and this client's identity in it. This method, [`cells`](ClientBuilder::cells)
+    /// or [`config_file`](ClientBuilder::config_file) is required.
     pub fn config(self, config: ClientConfig) -> ClientBuilder {
         self.cells(Cells::from(config))
     }
 
-    /// Several cells, each for its lock names.
+    /// Sets several cells, each of which owns some lock names.
     ///
     /// The client connects to each of them, and opens a session there, when it first needs to. So
     /// [`connect`](ClientBuilder::connect) waits for none, and a cell that cannot be used is an
@@ -73,7 +73,7 @@ impl ClientBuilder {
         self
     }
 
-    /// The same, read from a `client.toml`, which may name several cells.
+    /// Reads the configuration from a `client.toml`, which may name several cells.
     ///
     /// # Errors
     /// [`ConfigError`] names the file or the field.
@@ -90,14 +90,14 @@ impl ClientBuilder {
         Ok(self.cells(ConfigSource::from_env()?.load()?))
     }
 
-    /// How long the session lives without a renewal: 10 s unless set. Whatever it holds is free
-    /// for others about this long after the client has died.
+    /// Sets how long the session lives without a renewal; 10 s by default. Its locks become free
+    /// about this long after the client has died.
     pub fn ttl(mut self, ttl: Duration) -> ClientBuilder {
         self.session.ttl = ttl;
         self
     }
 
-    /// Time between two renewals while all is well: a third of the TTL unless set.
+    /// Sets the normal interval between renewals; a third of the TTL by default.
     pub fn keepalive(mut self, keepalive: Duration) -> ClientBuilder {
         self.session.keepalive = Some(keepalive);
         self
@@ -109,8 +109,8 @@ impl ClientBuilder {
         self
     }
 
-    /// A label of the session, for operators to tell it by; another call adds another one.
-    /// `docs/limits.md` says what may be in it.
+    /// Adds a label that helps operators identify the session. `docs/limits.md` lists the
+    /// restrictions on labels.
     pub fn label(mut self, key: impl Into<String>, value: impl Into<String>) -> ClientBuilder {
         self.session.labels.insert(key.into(), value.into());
         self
@@ -123,27 +123,27 @@ impl ClientBuilder {
         self
     }
 
-    /// How long a request may stay without any answer, beyond the time it was told to wait for
-    /// the lock: 10 s unless set.
+    /// Sets how long a request may go unanswered, in addition to its wait for the lock; 10 s by
+    /// default.
     pub fn request_timeout(mut self, timeout: Duration) -> ClientBuilder {
         self.request_timeout = timeout;
         self
     }
 
-    /// Opens no session until one is needed: for a client that only asks questions.
+    /// Opens no session until one is needed, for a client that only runs queries.
     pub fn without_session(mut self) -> ClientBuilder {
         self.open_session = false;
         self
     }
 
-    /// Where the client's background task runs, which renews its sessions: on a thread of its own
-    /// unless set. See [`Background`] for what either costs and risks.
+    /// Sets where the background task that renews the sessions runs; on a dedicated thread by
+    /// default. See [`Background`] for the trade-off.
     pub fn background(mut self, background: Background) -> ClientBuilder {
         self.place = Place::Real(background);
         self
     }
 
-    /// Puts a test kit's clock, network and executor in the place of the real ones.
+    /// Replaces the real clock, network and executor with a test kit's.
     #[cfg(feature = "test-kit")]
     pub fn edges(mut self, edges: crate::test_kit::Edges) -> ClientBuilder {
         self.place = Place::Kit(edges);
@@ -153,7 +153,7 @@ impl ClientBuilder {
     /// Connects to the cell and opens a session. Has to be called within a tokio runtime.
     ///
     /// # Errors
-    /// [`ConnectError`] tells a cell that is out of reach from a configuration that is wrong.
+    /// [`ConnectError`] distinguishes an unreachable cell from a wrong configuration.
     pub async fn connect(self) -> Result<Client, ConnectError> {
         let cell = self.cells.as_ref().map(|cells| cells.own().cell);
         let span = trace::span!("connect", cell = field::Empty, outcome = field::Empty);
@@ -176,7 +176,7 @@ impl ClientBuilder {
         let configs = cells.configs().iter();
         configs.clone().try_for_each(|it| self.place.check(it))?;
         if let [only] = cells.configs() {
-            // The time is for the connection and the session together.
+            // One timeout covers both the connection and the session.
             let until = self.place.clock().now().after(self.connect_timeout);
             let shared = self.start(only.clone(), true).await?;
             return new_session(shared, settings, self.open_session, Some(until)).await;
@@ -188,8 +188,7 @@ impl ClientBuilder {
         new_sessions(cells.map().clone(), started, settings).await
     }
 
-    /// Starts the background task for a cell, with a connection or, if it need not have one at
-    /// once, without.
+    /// Starts the background task for a cell. With `at_once`, also waits for the first connection.
     async fn start(
         &self,
         config: ClientConfig,
@@ -219,7 +218,7 @@ impl ClientBuilder {
 }
 
 impl ClientBuilder {
-    /// Where the background task is to run, if that is not up to a test kit.
+    /// Returns where the background task will run, or `None` with a test kit.
     pub(crate) fn background_chosen(&self) -> Option<Background> {
         match self.place {
             Place::Real(background) => Some(background),
@@ -243,7 +242,7 @@ impl ClientBuilder {
     }
 }
 
-/// The first connection. What no retry can mend ends it at once.
+/// Makes the first connection. Fails at once on an error that a retry cannot fix.
 async fn first_link(
     dialer: &Dialer,
     clock: &Clock,

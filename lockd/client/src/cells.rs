@@ -9,14 +9,14 @@ use lockd_protocol::cell_map::InvalidPrefix;
 use crate::config::{ClientConfig, Loaded, PrefixTable, field, place};
 use crate::error::ConfigError;
 
-/// The cells of a client, and which names belong to each: the longest prefix that fits a lock's
-/// name decides, and names that no prefix fits belong to the client's own cell.
+/// The cells of a client, and which names belong to each. The longest matching prefix of a lock's
+/// name decides, and names that match no prefix belong to the client's own cell.
 ///
-/// Give it to [`ClientBuilder::cells`](crate::ClientBuilder::cells).
+/// Pass this to [`ClientBuilder::cells`](crate::ClientBuilder::cells).
 #[derive(Clone, Debug)]
 pub struct Cells {
     map: CellMap,
-    /// Of each cell once, the client's own first.
+    /// One configuration per cell, the client's own first.
     configs: Vec<ClientConfig>,
 }
 
@@ -30,7 +30,7 @@ impl From<ClientConfig> for Cells {
 }
 
 impl Cells {
-    /// Reads a `client.toml`, and those that its `[[prefix]]` tables name.
+    /// Reads a `client.toml`, and the files that its `[[prefix]]` tables name.
     ///
     /// # Errors
     /// [`ConfigError`] names the file or the field.
@@ -57,8 +57,8 @@ impl Cells {
         Ok(cells)
     }
 
-    /// Reads a `client.toml` for what has to do with the file's own cell alone, such as its
-    /// members. Other cells are left out.
+    /// Reads only the own cell of a `client.toml`, for operations on that cell alone, such as
+    /// changing its members.
     ///
     /// # Errors
     /// [`ConfigError`] names the file or the field.
@@ -67,11 +67,11 @@ impl Cells {
         Ok(loaded.own)
     }
 
-    /// Gives the names that begin with `prefix` to another cell.
+    /// Assigns the names that begin with `prefix` to another cell.
     ///
     /// # Errors
-    /// [`ConfigError::Field`]: the prefix is empty, there already or one too many, or the cell is
-    /// there already with another configuration.
+    /// [`ConfigError::Field`] if the prefix is empty or a duplicate, if there are too many
+    /// prefixes, or if the cell was already added with another configuration.
     pub fn with_prefix(mut self, prefix: &str, config: ClientConfig) -> Result<Cells, ConfigError> {
         match self.insert(prefix, config) {
             Ok(()) => Ok(self),
@@ -112,12 +112,12 @@ impl Cells {
     /// The client's own cell.
     #[must_use]
     pub fn own(&self) -> &ClientConfig {
-        // It was put there when this was made.
+        // The constructor always inserts the own cell.
         &self.configs[0]
     }
 }
 
-/// Whether a connection would be the same. Tickets may be verified by more keys.
+/// Whether both configurations connect in the same way. Their ticket keys may differ.
 fn is_same(one: &ClientConfig, other: &ClientConfig) -> bool {
     let connects = |config: &ClientConfig| {
         let ClientConfig {

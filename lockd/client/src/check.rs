@@ -33,7 +33,7 @@ pub(crate) fn check(acquire: &Acquire) -> Result<(), AcquireError> {
     in_range("reentrant", owner.reentries, 1..=REENTRIES_MAX)
 }
 
-/// Refuses a reason as the cell does, which would never answer a very long one.
+/// Validates a break's reason as the cell does. The cell would never answer a very long one.
 pub(crate) fn check_reason(reason: &str) -> Result<(), BreakError> {
     if is_text(reason) {
         return Ok(());
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_allowed_is_allowed_at_its_limits() {
+    fn values_at_their_limits_are_accepted() {
         assert_eq!(problem(one(Mode::Permit { of: PERMITS_MAX }), |_| {}), "");
         let longest = |a: &mut Acquire| a.delay = Millis(LOCK_DELAY_MAX_MS);
         assert_eq!(problem(one(Mode::Exclusive), longest), "");
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_that_is_named_twice_is_named_with_the_builder() {
+    fn duplicate_lock_error_names_the_builder_method() {
         let twice = || vec![want("gpu/0", Mode::Exclusive), want("gpu/0", Mode::Shared)];
         for (wants, field) in [
             (Wants::All(twice()), "`all_of`"),
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn an_owner_without_a_usable_name_and_a_long_semaphore_are_named() {
+    fn bad_owner_and_semaphore_names_are_reported() {
         for name in [
             String::new(),
             "x".repeat(TEXT_BYTES_MAX + 1),

@@ -21,17 +21,17 @@ use crate::routes::Routes;
 /// acquisition is left, and closed when the last of them is dropped. If it is lost, its guards
 /// are lost for good, and the next acquisition opens another session.
 ///
-/// If the cell is out of reach when the last of them is dropped, the background task goes on trying
-/// to close the session until its lease is over, for a minute at most. It ends with the program or
-/// the runtime that it runs on, and what it could not give back by then is free after the TTL.
+/// If the cell is unreachable at that point, the background task keeps trying to close the session
+/// until its lease is over, for a minute at most. The task ends with the program or its runtime,
+/// and any locks that it could not release by then become free after the TTL.
 ///
-/// A client with several [`Cells`] opens a session in each when it first needs a lock there. What
-/// is not about certain locks, such as [`status`](Client::status), is about the client's own cell.
+/// A client with several [`Cells`] opens a session in each when it first needs a lock there. Calls
+/// that name no lock, such as [`status`](Client::status), go to the client's own cell.
 #[derive(Clone, Debug)]
 pub struct Client {
-    /// In the client's own cell.
+    /// The session in the client's own cell.
     pub(crate) session: Arc<Session>,
-    /// Where the other names go, if there are several cells.
+    /// Routes lock names to sessions, if there are several cells.
     pub(crate) routes: Option<Arc<Routes>>,
 }
 
@@ -69,7 +69,7 @@ impl Client {
         Ok(first.map_or(&self.session, |want| self.session_of(&want.lock)))
     }
 
-    /// The session in the cell of all locks whose names begin so, if it is one cell.
+    /// Returns the session for all locks under `prefix`, if they belong to one cell.
     pub(crate) fn session_under(&self, prefix: &str) -> Result<&Arc<Session>, WatchError> {
         let Some(routes) = &self.routes else {
             return Ok(&self.session);
@@ -92,8 +92,8 @@ impl Client {
         self.session.current.get()
     }
 
-    /// What was seen of nodes that were of no use since the cell has served this client last: each
-    /// address with the reason. For people; `None` if all is well.
+    /// Describes the nodes that have failed since the cell last served this client, with address
+    /// and reason. The text is meant for people. Returns `None` if there were no failures.
     #[must_use]
     pub fn trouble(&self) -> Option<String> {
         let Some(routes) = &self.routes else {
@@ -112,7 +112,7 @@ impl Client {
     /// configuration that was [read](ClientConfig::load) again. Sessions and locks stay.
     ///
     /// # Errors
-    /// [`ConfigError`] if it cannot be used, or is another cell's. Nothing has changed then.
+    /// [`ConfigError`] if the configuration is invalid or for another cell. Nothing changes then.
     pub fn reload(&self, config: ClientConfig) -> Result<(), ConfigError> {
         config.check()?;
         let sessions = self.each_session().iter();
@@ -127,11 +127,11 @@ impl Client {
         Ok(())
     }
 
-    /// The same for all cells of a client, as [read](Cells::load) again.
+    /// Reloads the configurations of all cells, as [read](Cells::load) again.
     ///
     /// # Errors
-    /// [`ConfigError`] if one of them cannot be used, or if the names belong to other cells than
-    /// before: locks that are held would then be granted a second time. Nothing has changed then.
+    /// [`ConfigError`] if a configuration is invalid, or if names belong to other cells than
+    /// before, which could grant held locks a second time. Nothing changes then.
     pub fn reload_cells(&self, cells: Cells) -> Result<(), ConfigError> {
         let is_same = match &self.routes {
             Some(routes) => routes.map == *cells.map(),
@@ -156,11 +156,11 @@ impl Client {
         }
     }
 
-    /// This client in one of its [`Cells`](crate::Cells) alone: to list the sessions of that cell,
-    /// or to watch all of its locks. `None` if the client does not use this cell.
+    /// Returns this client restricted to one of its [`Cells`](crate::Cells), for example to list
+    /// that cell's sessions or watch all of its locks. `None` if the client does not use this cell.
     ///
-    /// Everything goes to this cell, whatever the names are. So acquire no lock through it that
-    /// [belongs](Client::cell_map) to another one: that one may grant it to another client.
+    /// All requests go to this cell, whatever the names are. Do not use the result to acquire a
+    /// lock that [belongs](Client::cell_map) to another cell, which may grant it to another client.
     #[must_use]
     pub fn in_cell(&self, cell: CellId) -> Option<Client> {
         let session = match &self.routes {
@@ -178,7 +178,7 @@ impl Client {
     /// holder may believe that it still holds it: then only the fence protects the data.
     ///
     /// # Errors
-    /// [`BreakError`]; its [`kind`](BreakError::kind) says whether the lock may have been broken.
+    /// [`BreakError`]; its [`kind`](BreakError::kind) tells whether the lock may have been broken.
     pub async fn break_lock(
         &self,
         name: impl Into<NameArg>,
@@ -247,9 +247,9 @@ impl Client {
         }
     }
 
-    /// Closes the session and waits until the cell has confirmed it, or for the request timeout.
-    /// Everything it holds or waits for ends at once: its guards are lost, and later
-    /// acquisitions by clones of this client fail.
+    /// Closes the session and waits for the cell to confirm, up to the request timeout. All of the
+    /// session's grants and waits end at once: its guards are lost, and later acquisitions by
+    /// clones of this client fail.
     pub async fn close(self) {
         let sessions = self.each_session().iter();
         let closing = sessions.filter_map(|session| {

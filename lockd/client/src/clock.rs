@@ -1,10 +1,8 @@
-//! The clock that leases are measured by. It is the boot-time clock, which goes on while the
-//! machine is suspended. While a time daemon slows that clock down, the raw monotonic clock counts
-//! instead.
+//! The clock that measures leases: the boot-time clock, which keeps running while the machine is
+//! suspended. While a time daemon slows that clock down, the raw monotonic clock counts instead.
 //!
-//! A client reads its clock and waits by it through [`Clock`], so that the test kit can put a
-//! clock in its place that moves only when a test says so. Without the feature `test-kit` there
-//! is one clock, and nothing to choose.
+//! A client reads the time and sleeps through [`Clock`], so that the test kit can substitute a
+//! manual clock. Without the feature `test-kit`, only the real clock exists.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -16,23 +14,23 @@ use crate::core::Time;
 #[cfg(feature = "test-kit")]
 use crate::test_kit::ManualClock;
 
-/// Tokio's timers stand still during a suspend: look at the boot-time clock this often.
+/// How often to check the boot-time clock, because Tokio's timers stop during a suspend.
 pub(crate) const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// A time daemon makes a clock run this much slower at most: one part of so many.
+/// A time daemon slows a clock by at most one part in this many.
 const SLEWED_PART: u32 = 10;
 
-/// If reading both clocks takes longer than this, microseconds, the thread was interrupted.
+/// If reading both clocks takes more microseconds than this, the thread was interrupted.
 const READ_MICROS_MAX: u64 = 50;
 
-/// How often they are read until it was not.
+/// Maximum number of attempts to read both clocks without an interruption.
 const READS_MAX: u32 = 4;
 
-/// The clock of this process, once it was read.
+/// The clock of this process, initialized on the first read.
 static CLOCK: Mutex<Option<Elapsed>> = Mutex::new(None);
 
-/// The time by which leases are measured: what `CLOCK_BOOTTIME` shows, or more if a time daemon has
-/// slowed that down since this process began to look.
+/// Returns the time that measures leases: `CLOCK_BOOTTIME`, or later if a time daemon has slowed
+/// that clock since this process first read it.
 #[must_use]
 pub fn now() -> Time {
     let mut clock = CLOCK.lock().unwrap_or_else(PoisonError::into_inner);
@@ -41,22 +39,22 @@ pub fn now() -> Time {
     Time::from_micros(elapsed.at(reading))
 }
 
-/// Keeps other threads out of [`now`]. A program that forks holds the clock meanwhile: if another
-/// thread had its lock at that moment, the child could never read the clock.
+/// Blocks other threads in [`now`]. Hold this across a fork: if another thread had the clock's lock
+/// at that moment, the child could never read the clock.
 #[derive(Debug)]
 #[must_use = "the clock is held until this is dropped"]
 pub struct HeldClock {
     _clock: MutexGuard<'static, Option<Elapsed>>,
 }
 
-/// Holds the clock until what it returns is dropped. A thread that does must not call [`now`].
+/// Locks the clock until the result is dropped. The calling thread must not call [`now`] meanwhile.
 pub fn hold_clock() -> HeldClock {
     HeldClock {
         _clock: CLOCK.lock().unwrap_or_else(PoisonError::into_inner),
     }
 }
 
-/// Both clocks at one moment.
+/// Reads both clocks at the same moment.
 fn read() -> Reading {
     let mut boot = micros(ClockId::Boottime);
     for _ in 1..READS_MAX {
@@ -78,16 +76,15 @@ fn micros(clock: ClockId) -> u64 {
     seconds * 1_000_000 + nanoseconds / 1_000
 }
 
-/// What `CLOCK_BOOTTIME` shows: the time since the machine was started, also while it slept. All
-/// programs of a machine share this clock, but a time daemon may slow it down: see
-/// [`by_a_slow_clock`].
+/// Returns `CLOCK_BOOTTIME`: the time since the machine started, including suspends. All programs
+/// of a machine share this clock, but a time daemon may slow it down: see [`by_a_slow_clock`].
 #[must_use]
 pub fn boot_time() -> Duration {
     Duration::from_micros(micros(ClockId::Boottime))
 }
 
-/// As much of a span as has passed at most when a clock shows that all of it has, one that may be
-/// slowed down meanwhile. Timers go by such a clock.
+/// Shortens `span` so that a timer set to the result fires within `span`, even if a time daemon
+/// slows the timer's clock down.
 #[must_use]
 pub fn by_a_slow_clock(span: Duration) -> Duration {
     span - span / SLEWED_PART
@@ -96,10 +93,10 @@ pub fn by_a_slow_clock(span: Duration) -> Duration {
 /// The clock of one client.
 #[derive(Clone, Debug, Default)]
 pub(crate) enum Clock {
-    /// The machine's.
+    /// The machine's clock.
     #[default]
     Boot,
-    /// A test's.
+    /// A clock that a test advances.
     #[cfg(feature = "test-kit")]
     Manual(ManualClock),
 }
@@ -113,7 +110,6 @@ impl Clock {
         }
     }
 
-    /// Lets so much time pass.
     pub(crate) async fn sleep(&self, span: Duration) {
         match self {
             Clock::Boot => tokio::time::sleep(span).await,
@@ -122,7 +118,7 @@ impl Clock {
         }
     }
 
-    /// What comes of `work`, unless it takes longer than that.
+    /// Runs `work`, and returns `None` if it takes longer than `within`.
     pub(crate) async fn timeout<T>(
         &self,
         within: Duration,

@@ -1,5 +1,4 @@
-//! What a client has to know about its cell: `client.toml` and the PEM files it names. Connects
-//! to nothing.
+//! A client's configuration: `client.toml` and the PEM files it names. Connects to nothing.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -62,9 +61,9 @@ pub(crate) struct PrefixTable {
     pub(crate) client_config: PathBuf,
 }
 
-/// What a `client.toml` says.
+/// The contents of a `client.toml`.
 pub(crate) struct Loaded {
-    /// Of the file's own cell.
+    /// The configuration of the file's own cell.
     pub(crate) own: ClientConfig,
     pub(crate) prefixes: Vec<PrefixTable>,
     pub(crate) text: String,
@@ -99,7 +98,7 @@ impl ClientConfig {
         }
     }
 
-    /// Reads the same, and which files have the other cells.
+    /// Reads `client.toml`, including its `[[prefix]]` tables, but not the other cells' files.
     pub(crate) fn load_with_prefixes(path: &Path) -> Result<Loaded, ConfigError> {
         let text = files::read(path).map_err(|source| ConfigError::Read {
             path: files::shown(path),
@@ -141,7 +140,7 @@ impl ClientConfig {
         Ok((config, file.prefix))
     }
 
-    /// Looks for what would make a connection impossible from the start.
+    /// Checks for mistakes that would make any connection impossible.
     ///
     /// # Errors
     /// [`ConfigError::Field`] names the field.
@@ -161,7 +160,7 @@ impl ClientConfig {
         self.verifier().map(drop)
     }
 
-    /// What verifies the tickets of this cell.
+    /// Returns the verifier for this cell's tickets.
     ///
     /// # Errors
     /// [`ConfigError::Field`] if a key has the wrong length.
@@ -190,13 +189,13 @@ fn certificates(
     files::certificates(pem).map_err(|problem| field(name, problem))
 }
 
-/// Where something stands in a file.
+/// Formats the file and line of byte offset `at` for a message.
 pub(crate) fn place(path: &Path, text: &str, at: usize) -> String {
     let line = files::line_at(text.as_bytes(), at);
     format!("in {}, line {line},", path.display())
 }
 
-/// Says in which file a field is wrong, and where.
+/// Adds the file and line to a field's error.
 fn in_file(error: ConfigError, path: &Path, text: &str) -> ConfigError {
     let ConfigError::Field { field, problem } = error else {
         return error;
@@ -205,7 +204,7 @@ fn in_file(error: ConfigError, path: &Path, text: &str) -> ConfigError {
         Some(line) => format!("in {}, line {line},", path.display()),
         None => format!("in {}", path.display()),
     };
-    // These say where a file is, and it is that file which has the problem.
+    // These fields name a file, and the problem is in that file.
     let named = ["ca", "certificate", "key"].contains(&field);
     let named = named.then(|| files::value_of(text, field)).flatten();
     let problem = match named.filter(|file| !files::has_key_material(file)) {

@@ -1,4 +1,4 @@
-//! Why a node could not be used, read from what QUIC and TLS report.
+//! Why a node could not be used, derived from QUIC and TLS errors.
 
 use std::time::Duration;
 
@@ -13,9 +13,9 @@ use crate::sightings::by_reason;
 /// Why one node could not be used.
 #[derive(Debug)]
 pub(crate) enum DialError {
-    /// No answer, or the network said no.
+    /// The node did not answer, or the network reported an error.
     Unreachable(String),
-    /// The node does not lead, and has had many other connections to answer.
+    /// The node is not the leader, and refused the connection under load.
     Busy,
     /// The node refused our certificate.
     CertificateRefused(String),
@@ -27,7 +27,7 @@ pub(crate) enum DialError {
     OtherCell(CellId),
     /// The node speaks another version.
     Version(String),
-    /// The node said why.
+    /// The node rejected the client with this reason.
     Rejected(String),
 }
 
@@ -45,7 +45,7 @@ impl DialError {
         }
     }
 
-    /// The same as an error of the interface.
+    /// Converts this to the public error type.
     pub(crate) fn at(self, address: &str, ours: CellId, within: Duration) -> ConnectError {
         let address = address.to_owned();
         match self {
@@ -69,12 +69,12 @@ impl DialError {
     }
 }
 
-/// Every address that was tried, with what happened there.
+/// Every address that was tried, with its error.
 #[derive(Debug, Default)]
 pub(crate) struct DialErrors(pub(crate) Vec<(String, DialError)>);
 
 impl DialErrors {
-    /// One line for a person.
+    /// Summarizes the errors in one human-readable line.
     pub(crate) fn describe(&self) -> String {
         let each = |(address, error): &(String, DialError)| (address.clone(), error.describe());
         let mut all: Vec<(String, String)> = self.0.iter().map(each).collect();
@@ -85,7 +85,7 @@ impl DialErrors {
         )
     }
 
-    /// The first error that no retry can mend.
+    /// Removes and returns the first error that a retry cannot fix.
     pub(crate) fn lasting(&mut self, ours: CellId) -> Option<ConnectError> {
         let lasting = |(_, error): &(String, DialError)| {
             use DialError::{Busy, Rejected, Unreachable};
@@ -99,8 +99,8 @@ impl DialErrors {
     }
 }
 
-/// First TLS alert as a QUIC error code, and the alerts that speak of a certificate
-/// (RFC 8446, 6.2; RFC 9001, 4.8).
+/// The QUIC error code of the first TLS alert, and the alerts about certificates (RFC 8446, 6.2;
+/// RFC 9001, 4.8).
 const CRYPTO_ERROR: u64 = 0x100;
 const ALERT_CERTIFICATE_REVOKED: u64 = 44;
 const ALERT_CERTIFICATE_EXPIRED: u64 = 45;
@@ -108,14 +108,14 @@ const ALERTS_ABOUT_CERTIFICATES: std::ops::RangeInclusive<u64> = 42..=49;
 const ALERT_CERTIFICATE_REQUIRED: u64 = 116;
 const ALERT_NO_APPLICATION_PROTOCOL: u64 = 120;
 
-/// What a failed connection says.
+/// Classifies the error of a failed connection.
 pub(crate) fn classify(error: ConnectionError) -> DialError {
     match error {
         ConnectionError::TransportError(ours) => {
             let code = u64::from(ours.code).wrapping_sub(CRYPTO_ERROR);
             match code {
                 ALERT_NO_APPLICATION_PROTOCOL => DialError::Version(ours.reason),
-                // Others may have a new one, and this one will.
+                // Retryable: other nodes may have a renewed certificate, and this one will get one.
                 ALERT_CERTIFICATE_EXPIRED => {
                     let reason = ours.reason;
                     DialError::Unreachable(format!("the node's certificate is no good: {reason}"))
@@ -159,7 +159,7 @@ pub(crate) fn classify(error: ConnectionError) -> DialError {
     }
 }
 
-/// What a stream says that came to its end.
+/// Classifies the end of a stream.
 pub(crate) fn classify_gone(gone: Gone) -> DialError {
     match gone {
         Gone::Failed(ReadError::ConnectionLost(error)) => classify(error),
@@ -167,7 +167,7 @@ pub(crate) fn classify_gone(gone: Gone) -> DialError {
     }
 }
 
-/// What a failed write says.
+/// Classifies the error of a failed write.
 pub(crate) fn classify_write(error: WriteError) -> DialError {
     match error {
         WriteError::ConnectionLost(error) => classify(error),
@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_resumed_a_session_says_that_the_certificate_has_expired() {
+    fn expired_certificate_is_reported_on_resumption() {
         let closed = ConnectionError::ApplicationClosed(ApplicationClose {
             error_code: VarInt::from_u32(roles::CLOSE_EXPIRED),
             reason: "on a day".into(),

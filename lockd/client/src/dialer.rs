@@ -29,31 +29,31 @@ use crate::sightings::Sightings;
 use lockd_runtime::quic;
 use lockd_runtime::reach;
 
-/// How long one node gets to answer with its Welcome. After a failover it has many to welcome, and
-/// to begin anew costs both sides more than to wait. Others are tried meanwhile.
+/// How long to wait for a node's Welcome. After a failover the node has many clients to greet, and
+/// starting again costs both sides more than waiting. Other nodes are tried meanwhile.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// Clients of this process that dial at once. If thousands dialled together after a failover, no
-/// handshake would finish in time.
+/// Limits how many clients of this process dial at once. If thousands dialled together after a
+/// failover, no handshake would finish in time.
 static TURNS: Semaphore = Semaphore::const_new(64);
 
-/// Where each cell's leader is, as the clients of this process know it. After a failover the first
-/// that finds the new one spares the others a node that could only refuse them.
+/// Each cell's last known leader, shared by the clients of this process. After a failover, the
+/// first client to find the new leader saves the others from dialling nodes that would refuse them.
 static LEADERS: Mutex<BTreeMap<CellId, String>> = Mutex::new(BTreeMap::new());
 
-/// After this long a client gives up its turn: its node is far away, or gone.
+/// A client gives up its turn after this long, because its node is far away or gone.
 const TURN: Duration = Duration::from_millis(100);
 
-/// After how many hours a client gets new session tickets.
+/// Hours after which a client gets new TLS session tickets.
 const TICKETS_RENEWED_HOURS: RangeInclusive<u64> = 24..=120;
 
-/// Bytes that may be under way from the node, on the one stream there is.
+/// Bytes that may be in flight from the node, on the connection's only stream.
 const RECEIVE_WINDOW: u32 = 1024 * 1024;
 
-/// Bytes that may be under way to the node.
+/// Bytes that may be in flight to the node.
 const SEND_WINDOW: u64 = 1024 * 1024;
 
-/// First congestion window, bytes: a burst of answers should not wait for round trips.
+/// Initial congestion window in bytes, so that a burst of answers need not wait for round trips.
 const FIRST_CONGESTION_WINDOW: u64 = 128 * 1024;
 
 /// After this long without any packet a connection is dead. Most often it is noticed earlier, by a
@@ -106,7 +106,7 @@ impl Dialer {
         }
     }
 
-    /// Presents itself by this configuration from now on, and so do all clones.
+    /// Uses this configuration's certificate from now on, in all clones too.
     pub(crate) fn reload(&self, config: &ClientConfig) -> Result<(), ConnectError> {
         match &self.network {
             Network::Quic(_, identity) => identity.reload(config),
@@ -115,7 +115,7 @@ impl Dialer {
         }
     }
 
-    /// The same, telling what it sees.
+    /// Records the outcome of each attempt in `sightings`.
     pub(crate) fn with_sightings(self, sightings: Sightings) -> Dialer {
         Dialer { sightings, ..self }
     }
@@ -125,37 +125,38 @@ impl Dialer {
         self.leaders()?.get(&self.cell).cloned()
     }
 
-    /// The node at this address leads.
+    /// Records that the node at this address is the leader.
     pub(crate) fn served_by(&self, address: &str) {
         if let Some(mut leaders) = self.leaders() {
             leaders.insert(self.cell, address.to_owned());
         }
     }
 
-    /// A connection to the node at this address was lost.
+    /// Forgets the leader at this address, because a connection to it was lost.
     pub(crate) fn lost(&self, address: &str) {
         if let Some(mut leaders) = self.leaders() {
             leaders.retain(|cell, leader| *cell != self.cell || leader != address);
         }
     }
 
-    /// In memory each client is a process of its own.
+    /// Returns the shared leader table. In-memory clients have none, as if each were its own
+    /// process.
     fn leaders(&self) -> Option<MutexGuard<'static, BTreeMap<CellId, String>>> {
         match self.network {
-            // Not waited for: after a fork the thread that holds the lock may not exist.
+            // Never block: after a fork the thread that holds the lock may not exist.
             Network::Quic(..) => LEADERS.try_lock().ok(),
             #[cfg(feature = "test-kit")]
             Network::Memory(_) => None,
         }
     }
 
-    /// What was seen of nodes that were of no use.
+    /// Returns the record of failed nodes.
     pub(crate) fn sightings(&self) -> &Sightings {
         &self.sightings
     }
 
-    /// The first of these nodes that answers. They are tried in order, each when the one before has
-    /// had its head start or has failed.
+    /// Connects to the first of these nodes that answers. They are tried in order, each when the
+    /// previous one has had its head start or has failed.
     pub(crate) async fn dial_any(
         self,
         addresses: Vec<String>,
@@ -172,8 +173,8 @@ impl Dialer {
                 dialled.map_err(|error| (address, error))
             }
         });
-        // A process that was forked meanwhile lacks the turns that its parent had taken: after a
-        // time it goes on without.
+        // A forked process never gets back the permits that its parent had taken, so continue
+        // without one after a timeout.
         let turn = timeout(ATTEMPT_TIMEOUT, TURNS.acquire()).await;
         let mut dialling = pin!(reach::first_of(attempts, head_start));
         let soon = timeout(TURN, &mut dialling).await;
@@ -185,8 +186,8 @@ impl Dialer {
         reached.map_err(DialErrors)
     }
 
-    /// The first of these nodes that answers, one after the other: without a runtime to try them
-    /// side by side.
+    /// Tries the nodes one at a time until one answers, for clients without a runtime to try them
+    /// concurrently.
     #[cfg(feature = "test-kit")]
     async fn dial_each(&self, addresses: Vec<String>) -> Result<Link, DialErrors> {
         let mut errors = Vec::new();
@@ -255,7 +256,7 @@ impl Dialer {
     }
 
     /// Sends Hello and waits for Welcome. Only here does a TLS 1.3 client learn that the node
-    /// refused its certificate: its own handshake was over before the node looked.
+    /// refused its certificate, because the client's handshake ends before the node checks it.
     async fn greet(&self, link: &mut Link) -> Result<(), DialError> {
         let mut hello = Vec::new();
         let frame = ClientFrame::Hello {
@@ -300,8 +301,8 @@ impl Dialer {
         Ok(())
     }
 
-    /// Gets new session tickets now and then while there is a connection: those of its handshake
-    /// are good for a week, and without one it takes longer to return after a failover.
+    /// Periodically gets new TLS session tickets while connected. Tickets are valid for a week, and
+    /// reconnecting after a failover is slower without one.
     pub(crate) async fn renew_tickets(self, address: String) -> Infallible {
         #[cfg(feature = "test-kit")]
         if matches!(self.network, Network::Memory(_)) {
@@ -317,7 +318,7 @@ impl Dialer {
         }
     }
 
-    /// Lets the last packets leave.
+    /// Waits briefly for the last packets to be sent.
     pub(crate) async fn drain(&self) {
         const LAST_PACKETS: Duration = Duration::from_millis(200);
         let endpoint = match &self.network {
@@ -325,13 +326,13 @@ impl Dialer {
             #[cfg(feature = "test-kit")]
             Network::Memory(_) => return,
         };
-        // After that the peers find out by themselves.
+        // After the timeout, the peers detect the close by themselves.
         let _ = tokio::time::timeout(LAST_PACKETS, endpoint.wait_idle()).await;
     }
 }
 
 fn endpoint() -> io::Result<quinn::Endpoint> {
-    // A machine without IPv6 has only the second.
+    // Fall back to IPv4 on a machine without IPv6.
     let socket = dual_stack().or_else(|_| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))?;
     quinn::Endpoint::new(
         EndpointConfig::default(),
@@ -377,7 +378,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn session_tickets_are_renewed_with_the_configuration_that_was_read_last() {
+    async fn ticket_renewal_uses_the_reloaded_configuration() {
         let cell = DevCell::start(None).unwrap();
         let config = ClientConfig::load(cell.client_config()).unwrap();
         let dialer = Dialer::new(&config).unwrap();

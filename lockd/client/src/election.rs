@@ -1,4 +1,4 @@
-//! Leader election: a lock whose holder leads, with metadata that says what others need to know.
+//! Leader election: the holder of a lock leads, and publishes a value as the lock's metadata.
 
 use lockd_protocol::client::{Answer, HolderSummary, Query};
 use lockd_protocol::ticket::TicketText;
@@ -32,7 +32,7 @@ pub struct LeaderInfo {
     pub token: Token,
     /// The value that the leader proclaims.
     pub value: Vec<u8>,
-    /// Which of its proclamations that is; 0 if it proclaimed nothing.
+    /// The version of the proclaimed value; 0 if the leader proclaimed nothing.
     pub version: EventNumber,
 }
 
@@ -53,7 +53,7 @@ impl Election {
     /// candidacy.
     ///
     /// # Errors
-    /// [`AcquireError`]: it does not lead.
+    /// [`AcquireError`] if this client did not become the leader.
     pub async fn campaign(&self, value: impl AsRef<[u8]>) -> Result<Leadership, AcquireError> {
         let guard = self.candidacy().metadata(value).acquire().await?;
         Ok(Leadership { guard })
@@ -97,10 +97,10 @@ impl Election {
     }
 }
 
-/// To be the leader, until this is dropped or lost.
+/// A term as the leader, which lasts until this value is dropped or the lock is lost.
 ///
-/// A leader that is paused past its deadline does not know that it is none any more; so let what
-/// it leads look at its [ticket](Leadership::ticket) or its [token](Leadership::token).
+/// A leader that is paused past its deadline does not know that its term has ended. So the systems
+/// that it leads should check its [ticket](Leadership::ticket) or its [token](Leadership::token).
 #[derive(Debug)]
 #[must_use = "a leadership that is dropped ends"]
 pub struct Leadership {
@@ -114,18 +114,18 @@ impl Leadership {
         self.guard.token()
     }
 
-    /// The signed form of it, for gateways.
+    /// Returns the signed ticket of this term, for gateways.
     #[must_use]
     pub fn ticket(&self) -> Option<&TicketText> {
         self.guard.ticket()
     }
 
-    /// The lock that this is, with its state and its deadline.
+    /// Returns the underlying lock guard, with its state and deadline.
     pub fn guard(&self) -> &LockGuard {
         &self.guard
     }
 
-    /// Proclaims something else. Returns its version.
+    /// Proclaims a new value, and returns its version.
     ///
     /// # Errors
     /// [`MetadataError`].
@@ -141,7 +141,7 @@ impl Leadership {
     /// Steps down, and waits for the cell to confirm. The next candidate leads.
     ///
     /// # Errors
-    /// [`ReleaseError`] if it was over before, or the client is closed.
+    /// [`ReleaseError`] if the term had already ended, or the client is closed.
     pub async fn resign(self) -> Result<ReleaseOutcome, ReleaseError> {
         self.guard.release().await
     }
@@ -159,7 +159,7 @@ impl From<LockGuard> for Leadership {
 pub struct Observer {
     watch: Watch,
     holders: Holders,
-    /// What was told last.
+    /// The value that `next` returned last.
     told: Option<Option<LeaderInfo>>,
 }
 
@@ -168,7 +168,7 @@ impl Observer {
     /// `None` while there is no leader. Cancel-safe.
     ///
     /// # Errors
-    /// [`WatchError`]: the watch is over.
+    /// [`WatchError`] if the watch has ended.
     pub async fn next(&mut self) -> Result<Option<LeaderInfo>, WatchError> {
         loop {
             let update = self.watch.next().await?;

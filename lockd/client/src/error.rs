@@ -1,4 +1,4 @@
-//! What can go wrong, and what the caller may conclude from it.
+//! The client's errors, each classified by an [`ErrorKind`].
 
 mod connect;
 
@@ -9,14 +9,14 @@ use lockd_protocol::{EventNumber, InvalidName, LockName, SessionId};
 
 pub use connect::{ConfigError, ConnectError};
 
-/// What the caller may conclude from an error.
+/// Whether a failed operation took effect, and whether a retry can help.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorKind {
-    /// It was not done, and doing the same again would fail the same way.
+    /// The operation had no effect, and a retry would fail the same way.
     Definite,
-    /// It was not done, and may be tried again.
+    /// The operation had no effect, and may be retried.
     Retry,
-    /// It may have been done or not.
+    /// The operation may or may not have taken effect.
     Unknown,
 }
 
@@ -57,7 +57,7 @@ impl std::fmt::Display for LostReason {
 impl std::error::Error for LostReason {}
 
 impl LostReason {
-    /// What the caller may conclude: the guard is lost for good. The lock can be acquired again.
+    /// Returns [`ErrorKind::Definite`]: the guard is lost for good. The lock can be acquired again.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         ErrorKind::Definite
@@ -68,26 +68,26 @@ impl LostReason {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CannotBlock {
-    /// It was called inside an async runtime, which it would have stopped.
+    /// The method was called inside an async runtime, which it would have blocked.
     #[error(
         "a blocking client cannot wait inside an async runtime: use the async client there \
          (`Client::client`), or a thread of your own"
     )]
     InsideRuntime,
-    /// The client was not made by `connect_blocking`, and in no runtime.
+    /// The client was created outside any runtime, and not by `connect_blocking`.
     #[error("this client has no runtime to wait by: connect it with `connect_blocking`")]
     WithoutRuntime,
 }
 
 impl CannotBlock {
-    /// What the caller may conclude.
+    /// Classifies the error as definite, retryable or of unknown outcome.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         ErrorKind::Definite
     }
 }
 
-/// Why a lock was not acquired. Whatever it says, no lock is held and no wait goes on.
+/// Why a lock was not acquired. After any of these errors, no lock is held and no wait continues.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AcquireError {
@@ -97,18 +97,18 @@ pub enum AcquireError {
     /// The metadata is not allowed.
     #[error(transparent)]
     Metadata(#[from] MetadataTooLong),
-    /// A setting of the builder that is not allowed, or two that do not go together.
+    /// A builder setting is invalid, or two settings conflict.
     #[error("`{field}` {problem}")]
     Invalid {
-        /// The setting, or the two.
+        /// The name of the setting, or of both.
         field: &'static str,
-        /// What is wrong, and what it should be.
+        /// A description of the problem and the allowed values.
         problem: String,
     },
     /// A lock is taken, and the wait was [`Wait::Try`](crate::Wait::Try).
     #[error("lock {lock:?} is {}", taken_text(*.holder))]
     NotAvailable {
-        /// Which lock; of several of which one would do, the first.
+        /// The lock that is taken; for `any_of`, the first one.
         lock: LockName,
         /// The oldest holder, if any. A lock without a holder can be reserved for an acquisition
         /// that also waits for another lock, or be closed for a while after its holder's session
@@ -118,14 +118,14 @@ pub enum AcquireError {
     /// The lock did not become free in time.
     #[error("the lock did not become free in time")]
     TimedOut,
-    /// While the cell was out of reach the acquisition ended: its wait was over, or it was
-    /// granted and broken. Or its owner holds the lock, which is just being taken from it.
+    /// The acquisition ended while the cell was unreachable: its wait expired, or it was granted
+    /// and then broken. Also returned if its owner holds the lock and that lock is being broken.
     #[error("the acquisition is over: the lock is taken away, or the wait had ended")]
     Over,
     /// The session was lost before an answer came.
     #[error("the session was lost while waiting: {0}")]
     SessionLost(LostReason),
-    /// The wait would never have ended: each waiter on the circle waits for the next one.
+    /// The wait would never have ended: each waiter in the cycle waits for the next one.
     #[error("a deadlock: {}", circle_text(.0))]
     Deadlock(Vec<InCircle>),
     /// The cell refused.
@@ -135,11 +135,11 @@ pub enum AcquireError {
     /// keeps trying, and recovers when it is given a valid one.
     #[error("{0}")]
     CertificateRefused(String),
-    /// The cell gave no answer in time. The acquisition is taken back as soon as the cell can
-    /// be reached, or ends with its session.
+    /// The cell did not answer in time. The acquisition is cancelled as soon as the cell can be
+    /// reached, or ends with its session.
     #[error("the cell gave no answer within {within:?}")]
     Unavailable {
-        /// How long it was tried.
+        /// How long the client tried.
         within: Duration,
     },
     /// The cell was restored after a loss, and grants nothing until the old leases have ended.
@@ -148,20 +148,20 @@ pub enum AcquireError {
         left.as_secs() + 1
     )]
     Paused {
-        /// The rest of the pause.
+        /// The remaining time of the pause.
         left: Duration,
     },
     /// The client was closed, or the runtime it ran on is gone.
     #[error("the client is closed")]
     Closed,
-    /// It was not waited for.
+    /// A blocking call could not wait.
     #[error(transparent)]
     CannotBlock(#[from] CannotBlock),
 }
 
 impl AcquireError {
-    /// What the caller may conclude. Never [`ErrorKind::Unknown`]: an acquisition without its
-    /// guard is given back.
+    /// Classifies the error. Never returns [`ErrorKind::Unknown`], because a grant that reaches no
+    /// guard is released.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -192,7 +192,7 @@ fn circle_text(circle: &[InCircle]) -> String {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DowngradeProblem {
-    /// It is not held any more.
+    /// The lock is no longer held.
     #[error("it had been lost: {0}")]
     Lost(LostReason),
     /// The cell refused.
@@ -201,13 +201,13 @@ pub enum DowngradeProblem {
     /// The client was closed, or the runtime it ran on is gone.
     #[error("the client is closed")]
     Closed,
-    /// It was not waited for.
+    /// A blocking call could not wait.
     #[error(transparent)]
     CannotBlock(#[from] CannotBlock),
 }
 
 impl DowngradeProblem {
-    /// What the caller may conclude.
+    /// Classifies the error as definite, retryable or of unknown outcome.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -218,21 +218,21 @@ impl DowngradeProblem {
     }
 }
 
-/// Why other metadata was not put on a lock.
+/// Why a lock's metadata was not updated.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MetadataError {
-    /// It is too long.
+    /// The metadata is too long.
     #[error(transparent)]
     TooLong(#[from] MetadataTooLong),
-    /// Another version is there than the one that was expected.
+    /// The current version differs from the expected one.
     #[error("the lock has metadata of version {version}, which is not the one that was expected")]
     OtherVersion {
-        /// The version that is there; 0 if none was ever put there.
+        /// The current version; 0 if metadata was never set.
         version: EventNumber,
     },
-    /// The lock is not held any more: if the request was under way then, the metadata may have
-    /// been there to the end.
+    /// The lock is no longer held. If the request was in flight at the time of the loss, it may
+    /// have taken effect first.
     #[error("the lock had been lost: {0}")]
     Lost(LostReason),
     /// The cell refused.
@@ -244,7 +244,7 @@ pub enum MetadataError {
 }
 
 impl MetadataError {
-    /// What the caller may conclude.
+    /// Classifies the error as definite, retryable or of unknown outcome.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -255,22 +255,22 @@ impl MetadataError {
     }
 }
 
-/// Why a watch is over.
+/// Why a watch ended.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum WatchError {
     /// The name is not allowed.
     #[error(transparent)]
     Name(#[from] InvalidName),
-    /// The locks belong to several cells, and a watch is of one.
+    /// The locks belong to several cells, but a watch covers only one.
     #[error(
         "names that begin with {prefix:?} belong to {cells}: a watch is of one cell, so watch each \
          by itself"
     )]
     SeveralCells {
-        /// How the names begin.
+        /// The watched prefix.
         prefix: String,
-        /// What belongs to each cell.
+        /// A description of the names that belong to each cell.
         cells: String,
     },
     /// The cell refused.
@@ -282,14 +282,14 @@ pub enum WatchError {
 }
 
 impl WatchError {
-    /// What the caller may conclude.
+    /// Classifies the error as definite, retryable or of unknown outcome.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         ErrorKind::Definite
     }
 }
 
-/// What a release found.
+/// The result of a confirmed release.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReleaseOutcome {
     /// The lock was held to the end, and is free.
@@ -302,19 +302,19 @@ pub enum ReleaseOutcome {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReleaseError {
-    /// The session had been lost, so that the lock may have been with someone else.
+    /// The session had been lost, so another client may have held the lock.
     #[error("the lock had been lost: {0}")]
     SessionLost(LostReason),
     /// The client was closed, or the runtime it ran on is gone.
     #[error("the client is closed: the lock becomes free when its lease ends")]
     Closed,
-    /// It was handed over, and not waited for.
+    /// The release was handed to the background task, but the blocking call could not wait for it.
     #[error("{0}; the lock is given back all the same")]
     CannotBlock(#[from] CannotBlock),
 }
 
 impl ReleaseError {
-    /// What the caller may conclude.
+    /// Classifies the error as definite, retryable or of unknown outcome.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -324,7 +324,7 @@ impl ReleaseError {
     }
 }
 
-/// Why a question was not answered.
+/// Why a query was not answered.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum QueryError {
@@ -341,22 +341,22 @@ pub enum QueryError {
     /// The cell gave no answer in time.
     #[error("the cell gave no answer within {within:?}")]
     Unavailable {
-        /// How long it was tried.
+        /// How long the client tried.
         within: Duration,
     },
-    /// The answer does not belong to the question.
+    /// The answer does not match the query.
     #[error("the node gave an answer that does not belong to the question")]
     Unexpected,
     /// The client was closed, or the runtime it ran on is gone.
     #[error("the client is closed")]
     Closed,
-    /// It was not waited for.
+    /// A blocking call could not wait.
     #[error(transparent)]
     CannotBlock(#[from] CannotBlock),
 }
 
 impl QueryError {
-    /// What the caller may conclude.
+    /// Classifies the error as definite, retryable or of unknown outcome.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -367,21 +367,21 @@ impl QueryError {
     }
 }
 
-/// Why the members of the cell are not being changed, as far as is known.
+/// Why a change of the cell's membership was not confirmed to have begun.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReconfigureError {
     /// The leader refused: nothing has changed.
     #[error(transparent)]
     Refused(ReconfigureRefusal),
-    /// There was no answer, or none to this question: it may have begun.
+    /// There was no answer, or none that matches the request. The change may have begun.
     #[error(transparent)]
     Query(#[from] QueryError),
 }
 
 impl ReconfigureError {
-    /// What the caller may conclude. Doing it again is safe in any case: a change names the epoch
-    /// that it is for, and happens once.
+    /// Classifies the error. A retry is always safe, because a change names its epoch and is
+    /// applied only once.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {
@@ -421,7 +421,7 @@ pub enum BreakError {
     /// The cell gave no answer in time: the lock may have been broken.
     #[error("the cell gave no answer within {within:?}: the lock may have been broken or not")]
     Unavailable {
-        /// How long it was tried.
+        /// How long the client tried.
         within: Duration,
     },
     /// The session that asked was lost before an answer came: the lock may have been broken.
@@ -430,13 +430,13 @@ pub enum BreakError {
     /// The client was closed, or the runtime it ran on is gone.
     #[error("the client is closed: the lock may have been broken or not")]
     Closed,
-    /// It was not waited for.
+    /// A blocking call could not wait.
     #[error(transparent)]
     CannotBlock(#[from] CannotBlock),
 }
 
 impl BreakError {
-    /// What the caller may conclude.
+    /// Classifies the error as definite, retryable or of unknown outcome.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {

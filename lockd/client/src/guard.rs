@@ -1,4 +1,4 @@
-//! What the holder of a lock can see of it, and do with it.
+//! The methods of a lock guard.
 
 use std::fmt;
 use std::sync::Arc;
@@ -48,7 +48,7 @@ impl LockGuard {
         self.first().ticket.as_ref()
     }
 
-    /// All tickets, with a space between them: what to show to a gateway.
+    /// Returns all tickets, separated by spaces, ready to present to a gateway.
     #[must_use]
     pub fn tickets(&self) -> String {
         let tickets = self.locks().iter().filter_map(|lock| lock.ticket.as_ref());
@@ -73,17 +73,17 @@ impl LockGuard {
         self.grant.lease.session
     }
 
-    /// Until when no other client is granted the lock, by [`now`](crate::now), short of a break "at
-    /// once" or the guard's own release. Every renewal moves it while the lock is not lost.
+    /// Returns the time, by [`now`](crate::now), until which no other client is granted the lock,
+    /// unless it is broken "at once" or this guard releases it. Every renewal extends the deadline.
     ///
-    /// After a loss it stays where it was: the holder of a lock that an operator breaks has until
-    /// then to stop.
+    /// After a loss the deadline no longer moves: the holder of a lock that an operator breaks has
+    /// until then to stop.
     #[must_use]
     pub fn deadline(&self) -> Time {
         self.grant.deadline()
     }
 
-    /// How long it is to the deadline; zero once the lock is lost.
+    /// Returns the time left until the deadline; zero once the lock is lost.
     #[must_use]
     pub fn remaining(&self) -> Duration {
         match self.state() {
@@ -92,17 +92,17 @@ impl LockGuard {
         }
     }
 
-    /// Whether the lock is held. Looks at the clock, so that it never says `Held` past the
+    /// Returns whether the lock is held. Reads the clock, so it never reports `Held` past the
     /// deadline, however busy or paused this process was.
     #[must_use]
     pub fn state(&self) -> GuardState {
         self.grant.state()
     }
 
-    /// An error once the lock must not be relied on any more: for work in steps.
+    /// Fails once the lock must no longer be relied on. Call this between steps of work.
     ///
     /// # Errors
-    /// Why it was lost.
+    /// The reason why the lock was lost.
     pub fn check(&self) -> Result<(), LostReason> {
         match self.state() {
             GuardState::Lost { reason } => Err(reason),
@@ -112,14 +112,14 @@ impl LockGuard {
 
     /// Resolves when the lock must not be relied on any more. Cancel-safe.
     ///
-    /// A lock that an operator breaks moves on when this guard is dropped or released, or at the
-    /// [deadline](LockGuard::deadline): so stop first, then let go.
+    /// A lock that an operator breaks passes on when this guard is dropped or released, or at the
+    /// [deadline](LockGuard::deadline). So stop the work first, then release.
     pub async fn lost(&self) -> LostReason {
         self.grant.lost().await
     }
 
-    /// Like [`lost`](LockGuard::lost), for a task of its own: it borrows nothing, and does not keep
-    /// the lock. After a release it resolves when the session ends, if not before.
+    /// Like [`lost`](LockGuard::lost), for a separate task: the future borrows nothing and does not
+    /// keep the lock. After a release it resolves when the session ends, if not before.
     pub fn lost_owned(&self) -> impl Future<Output = LostReason> + Send + use<> {
         let grant = Arc::clone(&self.grant);
         async move { grant.lost().await }
@@ -129,7 +129,7 @@ impl LockGuard {
     /// be relied on any more.
     ///
     /// # Errors
-    /// Why the lock was lost. What `work` had begun is not undone.
+    /// The reason why the lock was lost. The effects of `work` so far are not undone.
     pub async fn run<F: Future>(&self, work: F) -> Result<F::Output, LostReason> {
         let span = trace::span!(
             "run",
@@ -152,7 +152,7 @@ impl LockGuard {
     /// shared holders can be granted the lock meanwhile.
     ///
     /// # Errors
-    /// [`DowngradeError`], which has the guard as it was.
+    /// [`DowngradeError`], which contains the unchanged guard.
     pub async fn downgrade(self) -> Result<LockGuard, DowngradeError> {
         let (reply, outcome) = oneshot::channel();
         let downgrade = Command::Downgrade {
@@ -175,10 +175,10 @@ impl LockGuard {
         }
     }
 
-    /// Puts other bytes, at most 4 KiB, on the lock (of several locks, on the first one), whatever
-    /// is there. Returns their version.
+    /// Replaces the lock's metadata (of several locks, the first one's) with at most 4 KiB. Returns
+    /// the new version.
     ///
-    /// If this future is dropped, the change goes on.
+    /// The change continues if this future is dropped.
     ///
     /// # Errors
     /// [`MetadataError`].
@@ -189,11 +189,11 @@ impl LockGuard {
         self.put_metadata(None, bytes.as_ref()).await
     }
 
-    /// Puts other bytes on the lock, if what is there has this version; 0: if nothing was ever put
-    /// there. For several tasks, or several entries of one owner, that share a hold.
+    /// Replaces the lock's metadata only if it has this version, which is 0 if it was never set.
+    /// Useful when several tasks, or several reentries of one owner, share a hold.
     ///
     /// # Errors
-    /// [`MetadataError::OtherVersion`] if something else is there; other [`MetadataError`]s.
+    /// [`MetadataError::OtherVersion`] if the version differs, or another [`MetadataError`].
     pub async fn set_metadata_if(
         &self,
         version: EventNumber,
@@ -220,8 +220,8 @@ impl LockGuard {
         outcome.await.unwrap_or(Err(MetadataError::Closed))
     }
 
-    /// What is on the lock (of several locks, on the first one), as the cell has it: `None` if
-    /// nothing was ever put there, or if the lock is not held any more.
+    /// Reads the lock's metadata (of several locks, the first one's) from the cell. Returns `None`
+    /// if it was never set, or if the lock is no longer held.
     ///
     /// # Errors
     /// [`QueryError`].
@@ -232,8 +232,8 @@ impl LockGuard {
         Ok(own.and_then(|holder| holder.metadata))
     }
 
-    /// Gives the lock back, and waits for the cell to confirm. If this future is dropped, the
-    /// release goes on.
+    /// Releases the lock, and waits for the cell to confirm. The release continues if this future
+    /// is dropped.
     ///
     /// # Errors
     /// [`ReleaseError`] if the session was lost before, or the client is closed.
@@ -270,14 +270,14 @@ impl fmt::Debug for LockGuard {
 #[derive(Debug, thiserror::Error)]
 #[error("the lock was not downgraded: {problem}")]
 pub struct DowngradeError {
-    /// The guard as it was: it still holds the lock, unless the problem says that it is lost.
+    /// The unchanged guard. It still holds the lock, unless `problem` reports a loss.
     pub guard: Box<LockGuard>,
     /// Why the downgrade failed.
     pub problem: DowngradeProblem,
 }
 
 impl DowngradeError {
-    /// What the caller may conclude.
+    /// Classifies the error as definite, retryable or of unknown outcome.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         self.problem.kind()

@@ -1,5 +1,5 @@
-//! The user's end of a session: what [`Client`](crate::Client)s, guards and waiting
-//! acquisitions hold on to. When the last of them is gone, the session is closed.
+//! The user's handle to a session, shared by [`Client`](crate::Client)s, guards and waiting
+//! acquisitions. When the last of them is dropped, the session is closed.
 
 pub(crate) mod command;
 
@@ -18,13 +18,13 @@ use crate::owners::Owned;
 use crate::sightings::Sightings;
 use command::{Command, ReleaseReply, SlotId};
 
-/// The user's end of the background task.
+/// The user's handle to the background task.
 #[derive(Debug)]
 pub(crate) struct Shared {
     commands: UnboundedSender<Command>,
     last_id: AtomicU64,
     pub(crate) cell: CellId,
-    /// How long a request may stay without any answer.
+    /// How long a request may go unanswered.
     pub(crate) request_timeout: Duration,
     /// How long a session may take to be opened.
     pub(crate) open_timeout: Duration,
@@ -65,7 +65,7 @@ impl Shared {
         self.commands.send(command).map_err(|_| Gone)
     }
 
-    /// A number that was never given before.
+    /// Returns a fresh id.
     pub(crate) fn next_id(&self) -> u64 {
         self.last_id.fetch_add(1, Ordering::Relaxed) + 1
     }
@@ -89,7 +89,7 @@ impl Current {
     }
 }
 
-/// The user's end of one session.
+/// The user's handle to one session.
 #[derive(Debug)]
 pub(crate) struct Session {
     slot: SlotId,
@@ -131,15 +131,15 @@ impl Drop for Session {
 /// Not tied to a thread or a task. Dropping it hands the release to the client's background
 /// task, without waiting; [`LockGuard::release`] waits for the cell to confirm.
 ///
-/// A guard alone protects nothing: its holder can be paused past its deadline between looking
-/// and writing. Show the [ticket](LockGuard::ticket) to the gateway in front of the data, or
-/// compare the [token](LockGuard::token) where the data is.
+/// A guard alone protects nothing: its holder can be paused past its deadline between a check and a
+/// write. Present the [ticket](LockGuard::ticket) to the gateway in front of the data, or compare
+/// the [token](LockGuard::token) where the data is stored.
 #[must_use = "a guard that is dropped gives its locks back"]
 pub struct LockGuard {
     pub(crate) grant: Arc<Grant>,
     pub(crate) session: Arc<Session>,
     released: bool,
-    /// Tells a client with several cells where the lock's owner has locks.
+    /// With several cells, records in which cell the lock's owner has locks.
     _owned: Option<Box<Owned>>,
 }
 

@@ -12,18 +12,18 @@ use rustls::client::{Resumption, TicketRequest};
 use crate::config::ClientConfig;
 use crate::error::{ConfigError, ConnectError};
 
-/// Shared by everything that connects for one client.
+/// A client's TLS identity, shared by all of its connections.
 pub(crate) struct Identity {
     transport: Arc<TransportConfig>,
     shown: Mutex<Shown>,
 }
 
-/// The files that were read last, and what was made of them.
+/// The most recently loaded certificates and key, and the QUIC configuration built from them.
 struct Shown {
     ca: Vec<u8>,
     certificate: Vec<u8>,
     key: Vec<u8>,
-    /// It has the sessions that may be resumed.
+    /// Contains the cache of resumable TLS sessions.
     quic: quinn::ClientConfig,
 }
 
@@ -37,13 +37,13 @@ impl Identity {
         Ok(Identity { transport, shown })
     }
 
-    /// For the next connection.
+    /// Returns the QUIC configuration for the next connection.
     pub(crate) fn shown(&self) -> quinn::ClientConfig {
         self.lock().quic.clone()
     }
 
-    /// Shows what this configuration has from now on. If that is the same, sessions can still be
-    /// resumed.
+    /// Presents this configuration's certificate from now on. If the files are unchanged, TLS
+    /// sessions can still be resumed.
     pub(crate) fn reload(&self, config: &ClientConfig) -> Result<(), ConnectError> {
         if !self.lock().is_of(config) {
             let shown = Shown::new(config, &self.transport)?;
@@ -101,7 +101,7 @@ fn tls(config: &ClientConfig) -> Result<rustls::ClientConfig, ConnectError> {
         .with_client_auth_cert(chain, key)
         .map_err(wrong("certificate"))?;
     tls.alpn_protocols = vec![CLIENT_ALPN.to_vec()];
-    // All nodes have one name, so this is one cache.
+    // All nodes share one server name, so one cache entry is enough.
     tls.resumption = Resumption::in_memory_sessions(1);
     tls.send_ticket_request = Some(TicketRequest {
         new_session_count: SESSION_TICKETS,

@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 use crate::core::Update;
 use crate::error::WatchError;
 
-/// Most updates in an inbox. If more come, they are dropped, and the state is sent again later.
+/// Capacity of an inbox. Further updates are dropped, and the state is sent again later.
 const UPDATES_MAX: usize = 1024;
 
 #[derive(Debug, Default)]
@@ -20,7 +20,7 @@ pub(crate) struct Inbox {
 #[derive(Debug, Default)]
 struct Inside {
     updates: VecDeque<Update>,
-    /// Updates were dropped: the state is needed again once these are taken.
+    /// Updates were dropped, so the state must be sent again once the queue is empty.
     overflown: bool,
     over: Option<WatchError>,
 }
@@ -30,7 +30,7 @@ impl Inbox {
         self.inside.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds an update. `false`: the inbox is full, and the update was dropped.
+    /// Adds an update. Returns `false` if the inbox is full and the update was dropped.
     pub(crate) fn put(&self, update: Update) -> bool {
         let mut inside = self.inside();
         let room = inside.updates.len() < UPDATES_MAX;
@@ -58,7 +58,7 @@ impl Inbox {
         }
     }
 
-    /// Whether updates were dropped, once all others are taken. Returns it once.
+    /// Returns `true`, once, when the inbox is empty after an overflow.
     pub(crate) fn has_overflown(&self) -> bool {
         let mut inside = self.inside();
         inside.updates.is_empty() && std::mem::take(&mut inside.overflown)

@@ -1,4 +1,4 @@
-//! Locks of several kinds: how each of them starts an acquisition.
+//! The kinds of locks, and the methods that start their acquisitions.
 
 use std::sync::Arc;
 
@@ -45,7 +45,7 @@ impl Client {
     }
 
     /// Starts an acquisition of one of these locks: the first in this order that is free, or else
-    /// the first that becomes free. The guard's name says which one it is.
+    /// the first that becomes free. The guard's name identifies the granted lock.
     pub fn any_of<W: Into<WantArg>>(&self, wants: impl IntoIterator<Item = W>) -> LockBuilder {
         self.several(wants, Wants::Any)
     }
@@ -97,13 +97,13 @@ pub struct RwLock {
 }
 
 impl RwLock {
-    /// Starts an acquisition to read: beside other readers, and beside no writer.
+    /// Starts a shared acquisition, which excludes writers but not other readers.
     pub fn read(&self) -> LockBuilder {
         self.client.one(self.name.clone(), Mode::Shared)
     }
 
-    /// Starts an exclusive acquisition, to write. [`LockGuard::downgrade`] makes a reader of the
-    /// writer; the other way round is refused, since two that upgrade wait for each other.
+    /// Starts an exclusive acquisition, to write. [`LockGuard::downgrade`] turns the writer into a
+    /// reader. Upgrades are refused, since two upgrading readers would wait for each other.
     ///
     /// [`LockGuard::downgrade`]: crate::LockGuard::downgrade
     pub fn write(&self) -> LockBuilder {
@@ -121,8 +121,8 @@ pub struct Semaphore {
 }
 
 impl Semaphore {
-    /// Starts an acquisition of one permit. The guard's [`slot`](crate::LockGuard::slot) says
-    /// which.
+    /// Starts an acquisition of one permit. The guard's [`slot`](crate::LockGuard::slot) identifies
+    /// the permit.
     pub fn acquire(&self) -> LockBuilder {
         let of = self.permits;
         self.client.one(self.name.clone(), Mode::Permit { of })
@@ -138,7 +138,7 @@ pub struct Segments {
 }
 
 impl Segments {
-    /// Starts an acquisition of one segment, from a random one on.
+    /// Starts an acquisition of any one segment, trying them in random order.
     pub fn any(&self) -> LockBuilder {
         let allowed = 1..=WANTS_MAX as u32;
         if !allowed.contains(&self.count) {
@@ -162,7 +162,7 @@ impl Segments {
 
     /// Starts an acquisition of the one segment that belongs to `key`, always the same one.
     pub fn of(&self, key: &[u8]) -> LockBuilder {
-        // FNV-1a: the same in every program and for ever, which std's hasher does not promise.
+        // FNV-1a is stable across programs and versions, which std's hasher does not promise.
         let hash = key.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
             (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
         });

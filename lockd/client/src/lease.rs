@@ -1,4 +1,5 @@
-//! What the background task and the guards share: deadline and loss, readable without waiting.
+//! The deadline and loss of a lease, shared by the background task and the guards, and readable
+//! without waiting.
 //!
 //! A lease ends at the deadline by the reader's own clock, even if the task that renews is starved
 //! or gone. The first reader that finds the deadline passed makes the loss final for all: a renewal
@@ -19,22 +20,22 @@ use crate::error::LostReason;
 /// Whether a lock is held.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GuardState {
-    /// It is, and its lease is being renewed.
+    /// The lock is held and its lease is being renewed.
     Held,
-    /// It is, but renewals are late or the cell is out of reach: without a renewal it is lost at
-    /// `until`. A renewal brings it back to `Held`.
+    /// The lock is held, but renewals are late or the cell is unreachable. Without a renewal the
+    /// lock is lost at `until`; a renewal restores `Held`.
     Jeopardy {
-        /// When it will be lost, by the clock of [`now`](crate::now).
+        /// When the lock will be lost, by the clock of [`now`](crate::now).
         until: Time,
     },
-    /// It is not, or must not be relied on any more. Final for this guard.
+    /// The lock is not held, or must no longer be relied on. Final for this guard.
     Lost {
         /// Why the lock was lost.
         reason: LostReason,
     },
 }
 
-/// Stands for "lost" in place of a deadline.
+/// The deadline value that marks a lost lease.
 const LOST: u64 = 0;
 
 /// The lease of one session.
@@ -68,7 +69,7 @@ impl Lease {
         }
     }
 
-    /// Moves the deadline. Says `false` if someone has found the lease lost before.
+    /// Extends the deadline. Returns `false` if the lease was already found lost.
     pub(crate) fn extend(&self, deadline: Time) -> bool {
         let new = deadline.as_micros();
         let longer = |old: u64| (old != LOST).then_some(old.max(new));
@@ -81,14 +82,14 @@ impl Lease {
         moved.is_ok()
     }
 
-    /// The lease is over.
+    /// Marks the lease as lost.
     pub(crate) fn lose(&self, reason: LostReason) {
         // The first reason stays.
         let _ = self.reason.set(reason);
         self.deadline.store(LOST, Ordering::Release);
     }
 
-    /// The deadline up to which it was ever believed in.
+    /// Returns the latest deadline that the lease ever had, even after a loss.
     pub(crate) fn last_deadline(&self) -> Time {
         Time::from_micros(self.last_deadline.load(Ordering::Acquire))
     }
@@ -122,13 +123,13 @@ impl Lease {
     }
 }
 
-/// A lock that an acquisition got.
+/// A lock granted to an acquisition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HeldLock {
     /// Name of the lock that was granted.
     pub name: LockName,
-    /// How it is held.
+    /// The mode in which the lock is held.
     pub mode: Mode,
     /// The fencing token.
     pub token: Token,
@@ -138,20 +139,20 @@ pub struct HeldLock {
     pub ticket: Option<TicketText>,
 }
 
-/// What one acquisition got.
+/// The locks granted to one acquisition.
 #[derive(Debug)]
 pub(crate) struct Grant {
-    /// In order of tokens.
+    /// Sorted by token.
     pub(crate) locks: Vec<HeldLock>,
     pub(crate) acquire: Sequence,
     pub(crate) lease: Arc<Lease>,
     loss: Arc<Loss>,
 }
 
-/// Whether a grant was lost. It is the same after a downgrade.
+/// The loss of a grant, shared with its downgraded successor.
 #[derive(Debug, Default)]
 struct Loss {
-    /// Why, and the last deadline.
+    /// The reason for the loss, and the last deadline.
     why: OnceLock<(LostReason, Time)>,
     told: Notify,
 }
@@ -166,7 +167,7 @@ impl Grant {
         }
     }
 
-    /// The same grant with its locks as they are now.
+    /// Returns a copy of this grant with updated locks.
     pub(crate) fn with(&self, locks: Vec<HeldLock>) -> Grant {
         Grant {
             locks,
@@ -176,7 +177,7 @@ impl Grant {
         }
     }
 
-    /// The grant is over, whatever becomes of its session.
+    /// Marks the grant as lost, even if its session continues.
     pub(crate) fn lose(&self, reason: LostReason) {
         // The first reason stays.
         let _ = self.loss.why.set((reason, self.lease.last_deadline()));
@@ -202,8 +203,8 @@ impl Grant {
         lost.map_or_else(|| self.lease.last_deadline(), |(_, deadline)| *deadline)
     }
 
-    /// Resolves when the grant is lost. Looks at the clock itself, so that it does not depend
-    /// on the background task.
+    /// Resolves when the grant is lost. Reads the clock itself, so that it does not depend on the
+    /// background task.
     pub(crate) async fn lost(&self) -> LostReason {
         let clock = &self.lease.clock;
         loop {
@@ -236,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_goes_from_held_over_jeopardy_to_lost_by_the_readers_clock() {
+    fn lease_state_follows_the_readers_clock() {
         let lease = lease(2_000);
         let until = Time::from_micros(2_000);
         assert_eq!(lease.state(Time::from_micros(1_500)), GuardState::Held);
@@ -247,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_that_is_answered_after_the_loss_was_seen_does_not_bring_it_back() {
+    fn late_renewal_does_not_revive_a_lost_lease() {
         let lease = lease(2_000);
         assert!(matches!(
             lease.state(Time::from_micros(2_000)),

@@ -36,13 +36,14 @@
 //! # async fn work() {}
 //! ```
 //!
-//! # What a guard promises
+//! # Guarantees of a guard
 //!
-//! While [`LockGuard::state`] says [`GuardState::Held`] or [`GuardState::Jeopardy`], the cell has
-//! made no conflicting grant (an operator's break "at once" excepted), given that no machine's
+//! While [`LockGuard::state`] returns [`GuardState::Held`] or [`GuardState::Jeopardy`], the cell
+//! has made no conflicting grant (an operator's break "at once" excepted), given that no machine's
 //! crystal is more than 1 % fast or slow; clock slewing by a time daemon is allowed for. The
-//! deadline counts from the *send* time of the last renewal that was answered, on a clock that goes
-//! on while the machine is suspended: see [`now`]. [`GuardState::Lost`] is final for a guard.
+//! deadline counts from the *send* time of the last renewal that was answered, on a clock that
+//! keeps running while the machine is suspended: see [`now`]. [`GuardState::Lost`] is final for a
+//! guard.
 //!
 //! That promise holds at the moment of the check. A process can be paused between the check and a
 //! write; so let the storage refuse late writes, by ticket or by token.
@@ -62,9 +63,8 @@
 //! lost after all, its guards are lost, and the next acquisition opens another. Many sessions
 //! can share a connection: see [`Client::session`].
 //!
-//! They are renewed by a thread of the client's own, so that a program which blocks its runtime
-//! keeps its locks; [`Background`] has the other way. Programs that are not async use
-//! [`blocking`].
+//! Sessions are renewed on a dedicated thread, so that a program which blocks its runtime keeps its
+//! locks; see [`Background`] for the alternative. Programs that are not async use [`blocking`].
 //!
 //! # Errors
 //!
@@ -73,16 +73,17 @@
 //!
 //! # Layout
 //!
-//! [`core`] is the protocol without I/O, a crate of its own. The rest is the shell around it:
-//! `dialer` and `link` speak QUIC, `identity` is what they show to nodes, `reach` finds names and
-//! tries several addresses, `node_reader` asks one node, `task` runs in the background
-//! (`background` says where) and owns the `sessions` and the `watches`, `lease` is what guards read
-//! without blocking. `sightings` are for errors, `check` validates requests, `trace` has the spans.
-//! All timers use the client's `clock`. `cells` has the configurations of a client with several
-//! cells, `routes` its sessions. `source` finds the configuration.
+//! [`core`] is the protocol without I/O, in a separate crate. The rest is the shell around it:
+//! `dialer` and `link` speak QUIC, `identity` has the client's certificate, `reach` resolves names
+//! and tries several addresses, and `node_reader` queries one node. `task` runs in the background
+//! (`background` decides where) and owns the `sessions` and the `watches`; guards read their
+//! `lease` without blocking. `sightings` records failed nodes for error messages, `check` validates
+//! requests, and `trace` has the spans. All timers use the client's `clock`. `cells` has the
+//! configurations of a client with several cells, `routes` its sessions. `source` finds the
+//! configuration.
 
 #![warn(missing_docs)]
-// Without the test kit, an edge of the client has one variant.
+// Without the test kit, the enums for clock, network and executor have one variant each.
 #![cfg_attr(
     not(feature = "test-kit"),
     allow(clippy::infallible_destructuring_match)
@@ -147,7 +148,7 @@ pub use handle::command::Broken;
 pub use kinds::{RwLock, Segments, Semaphore};
 pub use lease::{GuardState, HeldLock};
 pub use lock::{LockBuilder, NameArg, Wait, WantArg};
-/// The protocol's types, for what appears in this crate's interface.
+/// The protocol crate, whose types appear in this crate's interface.
 pub use lockd_protocol as protocol;
 pub use lockd_protocol::client::{Change, Event, Holder, Metadata, Value};
 pub use lockd_protocol::{EventNumber, Mode};

@@ -16,19 +16,19 @@ use {
     tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, ReadHalf, WriteHalf},
 };
 
-/// Most bytes taken off the stream at once.
+/// Maximum number of bytes read from the stream at once.
 const READ_BYTES: usize = 64 * 1024;
 
 /// An epoch of the cell, and its members with their addresses.
 pub(crate) type Members = (u32, Vec<(NodeId, String)>);
 
-/// A connection that was welcomed.
+/// A connection on which the node has sent its Welcome.
 pub(crate) struct Link {
     /// The address that was dialled.
     pub(crate) address: String,
-    /// The node there, by its Welcome.
+    /// The node's id, from its Welcome.
     pub(crate) node: Option<NodeId>,
-    /// How long it took to be welcomed.
+    /// The time from dialling to the Welcome.
     pub(crate) welcome: Duration,
     connection: Connection,
     sender: Sender,
@@ -56,9 +56,9 @@ enum Source {
     Memory(ReadHalf<DuplexStream>),
 }
 
-/// What came off a connection.
+/// The result of a read from a connection.
 pub(crate) enum Received {
-    /// Bytes; there may be whole frames now.
+    /// Bytes arrived, so complete frames may be available.
     Some,
     /// The connection is gone.
     Gone(Gone),
@@ -76,7 +76,7 @@ pub(crate) enum Gone {
 }
 
 impl Link {
-    /// A connection to the node at `address`, with the one stream there is.
+    /// Wraps a connection to the node at `address` and its only stream.
     pub(crate) fn new(
         address: &str,
         connection: quinn::Connection,
@@ -108,12 +108,12 @@ impl Link {
         }
     }
 
-    /// The next whole frame.
+    /// Returns the next complete frame, if there is one.
     pub(crate) fn next_frame(&mut self) -> Result<Option<NodeFrame>, frame::FrameError> {
         self.decoder.next()
     }
 
-    /// Both directions, for one `select!`.
+    /// Borrows both directions, for use in one `select!`.
     pub(crate) fn split(&mut self) -> (&mut Sender, Receiver<'_>) {
         let receiver = Receiver {
             source: &mut self.source,
@@ -122,9 +122,9 @@ impl Link {
         (&mut self.sender, receiver)
     }
 
-    /// Waits until a node that does not lead names the leader. Puts the last list of members that
-    /// it sends into `members`, because it sends each list only once. Drops all other frames: it
-    /// answers each request with a redirect. `Err` if the connection is gone.
+    /// Waits until a follower names the leader. Stores the last member list in `members`, because
+    /// the node sends each list only once. Drops all other frames, since a follower answers each
+    /// request with a redirect. Fails if the connection is gone.
     pub(crate) async fn leader_named(
         &mut self,
         members: &mut Option<Members>,
@@ -158,7 +158,7 @@ impl Link {
         }
     }
 
-    /// Ends when the node's machine says that nothing listens there any more.
+    /// Resolves when the node's machine reports that its port is closed.
     pub(crate) fn closed(&self) -> impl Future<Output = ()> + use<> {
         let remote = match &self.connection {
             Connection::Quic(connection) => Some(connection.remote_address()),
@@ -173,7 +173,7 @@ impl Link {
         }
     }
 
-    /// The certificate that the node has shown, DER; nothing in memory.
+    /// Returns the node's certificate as DER; empty for an in-memory connection.
     pub(crate) fn certificate(&self) -> Vec<u8> {
         let identity = match &self.connection {
             Connection::Quic(connection) => connection.peer_identity(),
@@ -186,7 +186,7 @@ impl Link {
         own.map_or_else(Vec::new, |own| own.to_vec())
     }
 
-    /// Says good-bye. What is in memory is closed when it is dropped.
+    /// Closes the connection. An in-memory connection closes when it is dropped.
     pub(crate) fn close(&mut self) {
         match &mut self.sender {
             // Fails only if the stream is finished or reset already.
@@ -203,7 +203,7 @@ impl Link {
 }
 
 impl Sender {
-    /// Writes as much as goes at once. Cancel-safe.
+    /// Writes as many bytes as the stream accepts. Cancel-safe.
     pub(crate) async fn write(&mut self, bytes: &[u8]) -> Result<usize, WriteError> {
         match self {
             Sender::Quic(send) => send.write(bytes).await,

@@ -43,20 +43,20 @@ pub(crate) async fn locks(
         if !locks.is_empty() || !more || told_to <= after {
             return Ok(Answer::Locks { locks, more });
         }
-        // All of them were in a cell that they do not belong to.
+        // Every lock on these pages was in a cell that does not own it.
         after = told_to;
     }
 }
 
-/// The last name up to which every cell has told all that it has; `None`: to the end.
+/// Returns the name up to which the pages of all cells are complete; `None` if no cell has more.
 fn told_to(pages: &[CellPage]) -> Option<LockName> {
     let unfinished = pages.iter().filter(|page| page.more);
     let last = unfinished.filter_map(|page| page.locks.last());
     last.map(|lock| lock.lock.clone()).min()
 }
 
-/// The locks up to there that are in the cell that they belong to, in order of name, and whether
-/// there are more.
+/// Merges the pages up to `told_to` in order of name, omitting locks in a cell that does not own
+/// them. Also returns whether there are more.
 fn merge(
     map: &CellMap,
     pages: Vec<CellPage>,
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_listed_that_a_name_of_a_later_page_may_precede() {
+    fn merge_stops_at_the_end_of_an_unfinished_page() {
         let pages = vec![
             page(HOME, &["a", "c"], false),
             page(BILLING, &["b/1"], true),
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_in_a_cell_that_it_does_not_belong_to_is_left_out() {
+    fn lock_in_the_wrong_cell_is_left_out() {
         let pages = vec![page(HOME, &["b/1"], true), page(BILLING, &["a"], false)];
         assert_eq!(merged(pages, 10), (String::new(), true));
     }

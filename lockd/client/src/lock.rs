@@ -25,9 +25,9 @@ use crate::trace::{self, Asked, Names};
 pub enum Wait {
     /// Fail at once if the lock is not available.
     Try,
-    /// At most this long: counted by the cell, and after a change of leader by the client.
+    /// Wait at most this long, as measured by the cell, or by the client after a change of leader.
     For(Duration),
-    /// Until it is free.
+    /// Wait until the lock is free.
     #[default]
     Forever,
 }
@@ -98,7 +98,7 @@ impl WantArg {
     }
 }
 
-/// How locks are to be acquired.
+/// The options of an acquisition.
 #[derive(Clone, Debug)]
 #[must_use = "nothing happens until `acquire`"]
 pub struct LockBuilder {
@@ -111,9 +111,9 @@ pub struct LockBuilder {
     delay: Duration,
     metadata: Result<Value, MetadataTooLong>,
     queued: Option<Queued>,
-    /// Two settings that do not go together.
+    /// A deferred error from invalid or conflicting settings.
     invalid: Option<AcquireError>,
-    /// If the client has several cells.
+    /// Set if the client has several cells.
     routes: Option<Arc<Routes>>,
 }
 
@@ -134,7 +134,7 @@ impl LockBuilder {
         }
     }
 
-    /// An acquisition in one of several cells.
+    /// Marks this as an acquisition of a client with several cells.
     pub(crate) fn routed(mut self, routes: &Arc<Routes>) -> LockBuilder {
         self.routes = Some(Arc::clone(routes));
         self
@@ -144,20 +144,20 @@ impl LockBuilder {
         Arc::clone(&self.session)
     }
 
-    /// An acquisition that fails with this error.
+    /// Makes the acquisition fail with this error.
     pub(crate) fn invalid(mut self, error: AcquireError) -> LockBuilder {
         self.invalid.get_or_insert(error);
         self
     }
 
-    /// How long to wait if a lock is taken: for ever unless set.
+    /// Sets how long to wait if a lock is taken; forever by default.
     pub fn wait(mut self, wait: Wait) -> LockBuilder {
         self.wait = wait;
         self
     }
 
-    /// Does without the signed ticket, which saves the cell a signature. The gateway admits
-    /// writes with a ticket only.
+    /// Omits the signed ticket, which saves the cell a signature. The gateway admits no writes
+    /// without a ticket.
     pub fn without_ticket(mut self) -> LockBuilder {
         self.ticket = false;
         self
@@ -188,14 +188,14 @@ impl LockBuilder {
     }
 
     /// Names the owner within the session: a sequential actor, such as a thread. A wait that would
-    /// close a circle of owners that wait for each other is then refused at once, with
-    /// [`AcquireError::Deadlock`]; and the owner of a lock does not get it twice.
+    /// close a cycle of waiting owners is then refused at once with [`AcquireError::Deadlock`], and
+    /// an owner cannot acquire the same lock twice.
     ///
-    /// Without an owner the cell cannot tell which task waits for which: of two tasks that share a
-    /// session, one may well wait for what the other will give back.
+    /// Without an owner the cell cannot detect deadlocks, because one task of a session may validly
+    /// wait for a lock that another task of that session will release.
     ///
     /// With several [`Cells`](crate::Cells), an owner that has a lock or a wait in one cell is
-    /// refused locks of the others: no cell would see a circle through two.
+    /// refused locks of the others, because no cell could detect a cycle that spans two.
     pub fn owner(mut self, name: impl Into<String>) -> LockBuilder {
         self.owner = Some(Owner {
             name: name.into(),
@@ -205,8 +205,8 @@ impl LockBuilder {
     }
 
     /// Like [`LockBuilder::owner`], but the owner of a lock may acquire it again, up to `limit`
-    /// times at the same time, and gets the same token each time. The lock is free when the last
-    /// of its guards is.
+    /// times at once, and gets the same token each time. The lock becomes free when its last guard
+    /// is released.
     pub fn reentrant(mut self, name: impl Into<String>, limit: u32) -> LockBuilder {
         self.owner = Some(Owner {
             name: name.into(),
@@ -215,43 +215,43 @@ impl LockBuilder {
         self
     }
 
-    /// Takes what is free although others wait for it. What is not free is waited for in turn.
+    /// Skips the queue if the lock is free; otherwise waits in order.
     pub fn barging(mut self) -> LockBuilder {
         self.barge = true;
         self
     }
 
-    /// Keeps the lock closed to all clients for a while should this session expire with it: time
-    /// for this holder's writes in flight to reach storage that does not check tokens. At most a
-    /// minute.
+    /// Keeps the lock unavailable for `delay` if this session expires while holding it, so that the
+    /// holder's writes in flight can reach storage that does not check tokens. At most a minute.
     pub fn delay_after_expiry(mut self, delay: Duration) -> LockBuilder {
         self.delay = delay;
         self
     }
 
-    /// Puts these bytes, at most 4 KiB, on what is acquired, in the same step as the grant: for
-    /// clients that [watch](crate::Client::watch) or [query](crate::Client::who) the lock. They are
-    /// gone with the hold. [`LockGuard::set_metadata`] puts others there.
+    /// Attaches at most 4 KiB of metadata atomically with the grant, for clients that
+    /// [watch](crate::Client::watch) or [query](crate::Client::who) the lock. The metadata is
+    /// removed when the hold ends. [`LockGuard::set_metadata`] replaces it.
     pub fn metadata(mut self, bytes: impl AsRef<[u8]>) -> LockBuilder {
         self.metadata = Value::new(bytes.as_ref());
         self
     }
 
     /// Calls `tell` when the acquisition has to wait, with the number of waiters ahead of it (the
-    /// largest, for several locks); again after a change of leader. It is called on the client's
-    /// background task, which it must not block.
+    /// largest, for several locks), and again after a change of leader. `tell` runs on the client's
+    /// background task and must not block.
     pub fn on_queued(mut self, tell: impl Fn(u32) + Send + Sync + 'static) -> LockBuilder {
         self.queued = Some(Queued(Arc::new(tell)));
         self
     }
 
-    /// Acquires. Waiters are served in the order in which the cell got to know them.
+    /// Acquires the locks. Waiters are served in the order in which their requests reached the
+    /// cell.
     ///
-    /// Dropping the future at any moment leaves the queue; if the lock had just been granted, it
-    /// is given back.
+    /// Dropping the future at any moment leaves the queue; if the lock had just been granted, it is
+    /// released.
     ///
     /// # Errors
-    /// [`AcquireError`]. Whatever it says, nothing is held.
+    /// [`AcquireError`]. After any error, nothing is held.
     pub async fn acquire(self) -> Result<LockGuard, AcquireError> {
         let wants = self.wants?;
         let metadata = self.metadata?;
@@ -368,7 +368,7 @@ async fn attempt(
         .map_err(explain)
 }
 
-/// Calls `queued`, and counts how often the cell has said that the acquisition waits.
+/// Wraps `queued` to also count how often the cell has reported the acquisition as queued.
 fn counting(queued: Option<Queued>) -> (Queued, watch::Receiver<u64>) {
     let (count, times) = watch::channel(0);
     let tell = move |ahead| {
@@ -380,8 +380,8 @@ fn counting(queued: Option<Queued>) -> (Queued, watch::Receiver<u64>) {
     (Queued(Arc::new(tell)), times)
 }
 
-/// Ends when the limit of a wait is over and the cell has queued it again: a new leader counts the
-/// limit from its beginning.
+/// Resolves when the wait's time limit has passed and the cell has queued the acquisition a second
+/// time. The client must enforce the limit then, because a new leader restarts the timer.
 async fn overdue(clock: &Clock, limited: Option<(Duration, watch::Receiver<u64>)>) {
     if let Some((span, mut times)) = limited {
         clock.sleep(span).await;
@@ -396,7 +396,7 @@ fn millis(span: Duration) -> Millis {
     Millis(u64::try_from(span.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// An acquisition on its way. Dropped before its answer, it is taken back.
+/// An acquisition in flight, which is cancelled if this is dropped before the answer.
 struct Pending {
     session: Arc<Session>,
     request: RequestId,
@@ -408,7 +408,7 @@ impl Pending {
     }
 }
 
-/// No request has this number.
+/// Marks a `Pending` as answered. No request has this id.
 const ANSWERED: RequestId = RequestId(0);
 
 impl Drop for Pending {

@@ -20,10 +20,10 @@ use crate::error::{ConnectError, QueryError};
 use crate::link::{Link, Received};
 use crate::lock::NameArg;
 
-/// A connection to one node, for questions that it answers from what it has applied.
+/// A connection to one node, which answers queries from its own applied state.
 ///
-/// An answer may be **stale**: the cell may have gone on without this node. That is what it is for:
-/// it needs neither a leader nor a quorum. [`NodeReader::as_of`] says how far the node was.
+/// An answer may be **stale**, because the cell may have progressed without this node. In return,
+/// it needs neither a leader nor a quorum. [`NodeReader::as_of`] reports the node's progress.
 pub struct NodeReader {
     dialer: Dialer,
     talk: Mutex<Talk>,
@@ -42,15 +42,15 @@ impl std::fmt::Debug for NodeReader {
     }
 }
 
-/// How long a node that is busy with other clients is left alone.
+/// How long to wait before dialling a busy node again.
 const BUSY_WAIT: Duration = Duration::from_millis(50);
 
 impl NodeReader {
-    /// Connects to the node at `address`, which need not be among `config.nodes`. It gets `within`
-    /// for this and for each answer.
+    /// Connects to the node at `address`, which need not be among `config.nodes`. `within` is the
+    /// timeout for connecting and for each query.
     ///
     /// # Errors
-    /// [`ConnectError`], [`ConnectError::Unreachable`] if it does not answer.
+    /// [`ConnectError`]; [`ConnectError::Unreachable`] if the node does not answer.
     pub async fn connect(
         config: &ClientConfig,
         address: &str,
@@ -103,12 +103,12 @@ impl NodeReader {
         }
     }
 
-    /// Which node gave the last answer, and how far it was.
+    /// Returns which node gave the last answer, and how much of the log it had applied.
     pub async fn as_of(&self) -> Option<Stale> {
         self.talk.lock().await.as_of
     }
 
-    /// How the node is.
+    /// Returns the node's status.
     ///
     /// # Errors
     /// [`QueryError`].
@@ -191,7 +191,7 @@ impl NodeReader {
         ask::sessions_page(self, labels, after, limit).await
     }
 
-    /// Hangs up, and lets the last packets leave.
+    /// Closes the connection, and waits briefly for the last packets to be sent.
     pub async fn close(self) {
         self.talk.lock().await.link.close();
         self.dialer.drain().await;
@@ -248,7 +248,7 @@ async fn ask(link: &mut Link, id: u64, query: Query) -> Result<(Answer, Option<S
     }
 }
 
-/// How the node at `address` is, by its own account. It need not be among `config.nodes`.
+/// Asks the node at `address` for its status. The node need not be among `config.nodes`.
 ///
 /// # Errors
 /// [`ConnectError`], [`ConnectError::Unreachable`] if there is no answer within `within`.
@@ -261,10 +261,10 @@ pub async fn probe(
     probed.map(|(status, _)| status)
 }
 
-/// The same, and the certificate that the node has shown, DER.
+/// Like [`probe`], but also returns the node's certificate as DER.
 ///
 /// # Errors
-/// Those of [`probe`].
+/// See [`probe`].
 pub async fn probe_with_certificate(
     config: &ClientConfig,
     address: &str,

@@ -1,7 +1,7 @@
 //! Tracks the cell in which each owner has its locks, for a client with several cells.
 //!
-//! A cell finds a deadlock among the owners that wait in it. A circle through two cells would be
-//! seen by neither, so an owner has locks and waits in one cell at a time.
+//! A cell detects deadlocks among the owners that wait in it. No cell could detect a cycle that
+//! spans two cells, so an owner may hold and wait in only one cell at a time.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,11 +18,11 @@ pub(crate) struct Owners(Mutex<HashMap<String, Place>>);
 #[derive(Debug)]
 struct Place {
     cell: CellId,
-    /// Acquisitions that are held or waited for.
+    /// Number of acquisitions that are granted or waiting.
     acquisitions: usize,
 }
 
-/// An acquisition of an owner: counts until this is dropped.
+/// Counts as one acquisition of an owner until it is dropped.
 #[derive(Debug)]
 pub(crate) struct Owned {
     owners: Arc<Owners>,
@@ -59,7 +59,7 @@ impl Owners {
     }
 
     fn places(&self) -> MutexGuard<'_, HashMap<String, Place>> {
-        // Nothing can panic while it is changed.
+        // Nothing can panic while the mutex is held.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

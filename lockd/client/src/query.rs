@@ -1,4 +1,4 @@
-//! What a client asks about the state of its cells.
+//! A client's queries about the state of its cells.
 
 use lockd_protocol::client::{
     Answer, Labels, LockDetail, LockSummary, MemberChange, Query, SessionSummary, Status,
@@ -30,7 +30,7 @@ impl Ask for Client {
 }
 
 impl Client {
-    /// How the connected node is, by its own account. All other answers are the cell's.
+    /// Returns the connected node's own status. All other queries are answered for the whole cell.
     ///
     /// # Errors
     /// [`QueryError`].
@@ -38,11 +38,12 @@ impl Client {
         ask::status(self).await
     }
 
-    /// Asks the leader for a change of the cell's members, as an operator. `Ok`: it has begun, and
-    /// is done when the nodes' [`Status::epoch`] is above `epoch`.
+    /// Asks the leader to change the cell's members, as an operator. `Ok` means that the change has
+    /// begun; it is complete when the nodes' [`Status::epoch`] is above `epoch`.
     ///
     /// # Errors
-    /// [`ReconfigureError`]: nothing has changed, or, after no answer, it is not known.
+    /// [`ReconfigureError`]. After a refusal nothing has changed; without an answer the outcome is
+    /// unknown.
     pub async fn reconfigure(
         &self,
         epoch: u32,
@@ -76,8 +77,8 @@ impl Client {
         ask::locks_page(self, prefix, after, limit).await
     }
 
-    /// All locks whose names begin with `prefix`, in order of name. Page by page, so that it is
-    /// no picture of one instant.
+    /// Returns all locks whose names begin with `prefix`, in order of name. They are fetched page
+    /// by page, so the result is not an atomic snapshot.
     ///
     /// # Errors
     /// [`QueryError`].
@@ -120,8 +121,8 @@ impl Client {
         ask::sessions_page(self, labels, after, limit).await
     }
 
-    /// All sessions that have all of these labels, in order of id. Page by page, so that it is no
-    /// picture of one instant.
+    /// Returns all sessions that have all of these labels, in order of id. They are fetched page by
+    /// page, so the result is not an atomic snapshot.
     ///
     /// # Errors
     /// [`QueryError`].

@@ -17,7 +17,7 @@ use crate::owners::Owners;
 #[derive(Debug)]
 pub(crate) struct Routes {
     pub(crate) map: CellMap,
-    /// One for each cell, that of the client's own first.
+    /// One session per cell, that of the client's own cell first.
     pub(crate) sessions: Vec<Arc<Session>>,
     pub(crate) owners: Arc<Owners>,
 }

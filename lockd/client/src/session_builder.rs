@@ -1,4 +1,4 @@
-//! How a session is set up: settings, their checks, and opening it.
+//! The session builder: settings, their validation, and opening the session.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -20,11 +20,11 @@ use crate::trace;
 
 const TTL_DEFAULT: Duration = Duration::from_secs(10);
 
-/// A session is renewed this often within its TTL, unless said otherwise.
+/// Default number of renewals per TTL.
 const RENEWALS_PER_TTL: u32 = 3;
 
 impl Client {
-    /// Starts the set-up of another session over the same connection.
+    /// Returns a builder for another session over the same connection.
     pub fn session(&self) -> SessionBuilder {
         SessionBuilder {
             client: self.clone(),
@@ -104,7 +104,7 @@ impl SessionChoice {
         }
     }
 
-    /// Checks what was chosen and fills in the rest.
+    /// Validates the settings and fills in the defaults.
     pub(crate) fn settle(&self) -> Result<SessionSettings, ConnectError> {
         let range = Duration::from_millis(TTL_MIN_MS)..=Duration::from_millis(TTL_MAX_MS);
         if !range.contains(&self.ttl) {
@@ -138,7 +138,7 @@ impl SessionChoice {
     }
 }
 
-/// Makes a client of several cells, its own first. Each session is opened when it is first needed.
+/// Creates a client of several cells, its own first. Each session is opened on first use.
 pub(crate) async fn new_sessions(
     map: CellMap,
     cells: Vec<Arc<Shared>>,
@@ -155,8 +155,8 @@ pub(crate) async fn new_sessions(
     })
 }
 
-/// Makes a slot in the background task and, if asked for, waits for its session: until then, or as
-/// long as any session may take.
+/// Creates a slot in the background task. With `open`, also waits for its session, up to `until` or
+/// the default timeout.
 pub(crate) async fn new_session(
     shared: Arc<Shared>,
     settings: SessionSettings,

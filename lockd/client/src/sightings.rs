@@ -10,18 +10,18 @@ use lockd_runtime::reach::NO_ANSWER;
 use crate::dial_error::DialError;
 use crate::error::{AcquireError, ConnectError, QueryError};
 
-/// Most addresses that are remembered: more than a client ever tries.
+/// Maximum number of addresses recorded; more than a client ever tries.
 const ADDRESSES_MAX: usize = 64;
 
-/// Shared by the tasks that dial and those that wait.
+/// The recent failures at each node, shared by the dialling and the waiting tasks.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sightings(Arc<Mutex<Seen>>);
 
 #[derive(Debug, Default)]
 struct Seen {
-    /// Why each address was of no use when it was tried last.
+    /// Why the last attempt at each address failed.
     failed: BTreeMap<String, String>,
-    /// Where the leader is, by a node that does not lead.
+    /// The leader's address, as reported by a follower.
     leader: Option<String>,
     /// The last refusal of this client's certificate, unless a node has accepted it since.
     refusal: Option<CertificateRefusal>,
@@ -45,7 +45,7 @@ impl From<CertificateRefusal> for ConnectError {
 }
 
 impl Sightings {
-    /// An address is being tried. Until more is known, nothing has answered there.
+    /// Records an attempt at an address, which counts as unanswered until more is known.
     pub(crate) fn trying(&self, address: &str) {
         let mut seen = self.seen();
         if seen.failed.len() < ADDRESSES_MAX {
@@ -54,7 +54,7 @@ impl Sightings {
         }
     }
 
-    /// An address was of no use.
+    /// Records why an address failed.
     pub(crate) fn failed(&self, address: &str, reason: String) {
         if let Some(known) = self.seen().failed.get_mut(address) {
             *known = reason;
@@ -97,19 +97,19 @@ impl Sightings {
         Some(ConnectError::from(refusal).to_string())
     }
 
-    /// The node at an address has welcomed this client.
+    /// Records that the node at an address has welcomed this client.
     pub(crate) fn welcomed(&self, address: &str) {
         let mut seen = self.seen();
         seen.failed.remove(address);
         seen.refusal = None;
     }
 
-    /// A node that does not lead has named the leader's address, or none.
+    /// Records the leader's address from a redirect, or that the redirect named none.
     pub(crate) fn redirected(&self, leader: Option<&str>) {
         self.seen().leader = leader.map(str::to_owned);
     }
 
-    /// The cell serves this client.
+    /// Clears the record, because the cell has served this client.
     pub(crate) fn served(&self) {
         let mut seen = self.seen();
         if !seen.failed.is_empty() || seen.leader.is_some() {
@@ -117,7 +117,7 @@ impl Sightings {
         }
     }
 
-    /// Each address that was of no use, with the reason. `None` if there is none.
+    /// Lists each failed address with the reason. Returns `None` if there is none.
     pub(crate) fn describe(&self) -> Option<String> {
         let seen = self.seen();
         let failed = seen.failed.iter();
@@ -125,7 +125,7 @@ impl Sightings {
         Some(by_reason(failed)).filter(|text| !text.is_empty())
     }
 
-    /// Why no leader has served this client within this time.
+    /// Builds the error that explains why no leader has served this client in time.
     pub(crate) fn no_leader(&self, within: Duration) -> ConnectError {
         let seen = self.seen();
         if let Some(refusal) = seen.refusal.clone() {
@@ -143,12 +143,12 @@ impl Sightings {
     }
 
     fn seen(&self) -> MutexGuard<'_, Seen> {
-        // Nothing can panic while it is changed.
+        // Nothing can panic while the mutex is held.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Addresses with what happened there; those where the same did are named together.
+/// Formats failed addresses, grouped by reason.
 pub(crate) fn by_reason<'a>(failed: impl IntoIterator<Item = (&'a str, &'a str)>) -> String {
     let mut reasons: Vec<(&str, Vec<&str>)> = Vec::new();
     for (address, reason) in failed {
@@ -171,7 +171,7 @@ mod tests {
     const WITHIN: Duration = Duration::from_secs(5);
 
     #[test]
-    fn what_was_seen_is_told_by_reason_until_the_cell_serves() {
+    fn failures_are_listed_until_the_cell_serves() {
         let seen = Sightings::default();
         assert_eq!(seen.describe(), None);
         for address in ["a:1", "b:1", "c:1", "d:1"] {
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_cannot_be_reached_is_told_from_none() {
+    fn unreachable_leader_differs_from_no_leader() {
         let seen = Sightings::default();
         seen.redirected(Some("inside:1"));
         assert!(matches!(

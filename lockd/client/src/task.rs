@@ -1,8 +1,8 @@
 //! The background task: owns the connection and every session on it. Users talk to it by
 //! [`Command`]s and get their answers by oneshot channels.
 //!
-//! One turn takes everything that is ready, encodes what comes of it into one buffer, and
-//! writes that buffer at once.
+//! One turn processes all ready inputs, encodes the resulting frames into one buffer, and writes
+//! that buffer at once.
 
 mod alarm;
 mod sessions;
@@ -27,27 +27,27 @@ use alarm::Alarm;
 use sessions::Sessions;
 use watches::Watches;
 
-/// Commands taken in one turn.
+/// Maximum number of commands processed in one turn.
 const COMMANDS_PER_TURN: usize = 512;
 
-/// How long a session may still take to be opened when no user is left. Nothing is held in it.
+/// How long to wait for a session that is still opening when no user is left. It holds no locks.
 const LINGER: Duration = Duration::from_secs(1);
 
-/// How long open sessions are tried to be closed at most when no user is left. The task ends then,
-/// also if the lease of one goes on.
+/// How long to try closing open sessions when no user is left. The task ends then, even if a lease
+/// is still running.
 const CLOSING_MAX: Duration = Duration::from_secs(60);
 
-/// How long a node that knows no leader is given before it is asked again.
+/// How long to wait before asking a node that knows no leader again.
 const NO_LEADER_WAIT: Duration = Duration::from_millis(40);
 
 /// How often a node that knows no leader is asked before another is tried.
 const NO_LEADER_TRIES: u32 = 3;
 
-/// A client that lost its leader, and only holds locks, returns within this time.
+/// A client that lost its leader, and only holds locks, reconnects within this time.
 const REST_MAX: Duration = Duration::from_secs(5);
 
-/// Changes nothing at the node, but QUIC acknowledges it. Without the acknowledgement, a client
-/// that waits notices that the node is dead.
+/// A frame with no effect at the node. If QUIC does not acknowledge it, a waiting client learns
+/// that the node is dead.
 const PULSE: ClientFrame = ClientFrame::Unwatch { watch: 0 };
 
 pub(crate) struct Task {
@@ -66,11 +66,11 @@ pub(crate) struct Task {
 
 /// Why a connection is not used any more.
 enum LinkEnd {
-    /// It is not needed any more.
+    /// The task no longer needs a connection.
     Finished,
-    /// It broke, or its node does not answer.
+    /// The connection broke, or its node does not answer.
     Lost(String),
-    /// Its node redirected this client.
+    /// The node redirected this client.
     Redirected(Option<String>),
 }
 
@@ -96,8 +96,7 @@ impl Task {
         }
     }
 
-    /// Runs until it is not needed any more. Without a first connection it makes one when a
-    /// command needs it.
+    /// Runs until the task is no longer needed. Without `first`, connects when a command needs it.
     pub(crate) async fn run(mut self, first: Option<Link>) {
         let first = match first {
             None => {
@@ -112,7 +111,7 @@ impl Task {
         self.dialer.drain().await;
     }
 
-    /// Uses one connection after the other.
+    /// Serves connections, reconnecting whenever one ends.
     async fn use_links(&mut self, first: Link) {
         let mut link = first;
         loop {
@@ -172,7 +171,7 @@ impl Task {
             if !self.endpoints.is_dead(&leader) {
                 return LinkEnd::Redirected(Some(leader));
             }
-            // That was true before the leader was lost.
+            // The node still names the leader that was just lost.
             if !self.pause(NO_LEADER_WAIT).await {
                 return LinkEnd::Finished;
             }
@@ -180,7 +179,8 @@ impl Task {
         LinkEnd::Redirected(None)
     }
 
-    /// Finds another connection, while commands and timers go on. `None` if none is needed.
+    /// Finds another connection while serving commands and timers. Returns `None` if none is
+    /// needed.
     async fn reconnect(&mut self) -> Option<Link> {
         loop {
             let plan = self.endpoints.plan();
@@ -201,9 +201,9 @@ impl Task {
         }
     }
 
-    /// Pauses if no request waits, while commands and timers go on, so that the clients of a lost
-    /// leader do not all connect to the next one at once. The length follows from the time of the
-    /// next renewal, which differs between clients.
+    /// Delays reconnecting unless a request is waiting, so that the clients of a lost leader do not
+    /// all connect to the next one at once. The delay derives from the time of the next renewal,
+    /// which differs between clients. Commands and timers are served meanwhile.
     async fn rest(&mut self) {
         let lost = self.clock.now();
         let left = self.needs_connection_at().since(lost).as_micros();
@@ -212,7 +212,7 @@ impl Task {
         self.rest_until(until).await;
     }
 
-    /// Goes on without a connection until then, or until one is needed.
+    /// Serves commands and timers without a connection until `until`, or until one is needed.
     async fn rest_until(&mut self, until: Time) {
         let mut alarm = Alarm::new(&self.clock);
         while !self.is_finished() {
@@ -229,7 +229,7 @@ impl Task {
         }
     }
 
-    /// When the connection is needed next: at once if an answer or a watch waits.
+    /// Returns when a connection is next needed: at once if a query or a watch is waiting.
     fn needs_connection_at(&self) -> Time {
         match self.queries.is_empty() && self.watches.is_empty() {
             true => self.sessions.need_connection_at(),
@@ -237,7 +237,7 @@ impl Task {
         }
     }
 
-    /// Lets time pass, while commands and timers go on. `false` if the task is not needed.
+    /// Sleeps while serving commands and timers. Returns `false` if the task is no longer needed.
     async fn pause(&mut self, delay: Duration) -> bool {
         if delay.is_zero() {
             return !self.is_finished();
@@ -246,7 +246,7 @@ impl Task {
         self.meanwhile(clock.sleep(delay)).await.is_some()
     }
 
-    /// Waits for something, while commands and timers go on without a connection.
+    /// Awaits `work` while serving commands and timers without a connection.
     async fn meanwhile<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
         let mut work = pin!(work);
         let mut alarm = Alarm::new(&self.clock);
@@ -264,12 +264,12 @@ impl Task {
         }
     }
 
-    /// No user is left, and no session is open.
+    /// Whether no user is left and no session is open.
     fn is_finished(&self) -> bool {
         self.orphaned && self.sessions.is_empty()
     }
 
-    /// Uses a connection until it ends or its node does not serve.
+    /// Uses a connection until it ends or its node stops serving this client.
     async fn serve(&mut self, link: &mut Link) -> LinkEnd {
         self.sessions.connection_up();
         self.resend_queries();
@@ -287,9 +287,9 @@ impl Task {
     async fn converse(&mut self, link: &mut Link) -> LinkEnd {
         let mut alarm = Alarm::new(&self.clock);
         let mut silence = Silence::of(link.welcome);
-        // Asks the machine of a doubtful node whether its port is still open.
+        // Set while probing whether an unresponsive node's port is still open.
         let mut closed = None;
-        // A node that does not lead may have said so together with its Welcome.
+        // A follower's redirect may have arrived together with its Welcome.
         if let Some(end) = self.take_frames(link) {
             return end;
         }
@@ -306,7 +306,7 @@ impl Task {
                 .min(self.watches.next_timeout());
             let looks = silence.due().min(silence.doubt_due());
             alarm.set(due.min(looks).min(silence.pulse_due()));
-            // Counted only when it is about to be noted.
+            // Read the packet count only when `silence.sent` will record it.
             let notes = silence.due() == Time::MAX && !self.sessions.out.is_empty();
             let packets = if notes { link.packets() } else { 0 };
             let (send, receiver) = link.split();
@@ -314,7 +314,7 @@ impl Task {
                 biased;
                 sent = send.write(&self.sessions.out), if !self.sessions.out.is_empty() => {
                     match sent {
-                        // Usually all of it, so that `drain` moves nothing.
+                        // Usually the whole buffer was written, so `drain` moves nothing.
                         Ok(bytes) => {
                             self.sessions.out.drain(..bytes);
                             silence.sent(self.clock.now(), packets);
@@ -428,7 +428,7 @@ impl Task {
         self.inbox = inbox;
     }
 
-    /// The present connection goes on as it is.
+    /// Applies a new configuration to future connections. The current connection is unaffected.
     fn reload(&mut self, config: ClientConfig) {
         match self.dialer.reload(&config) {
             Ok(()) => self.endpoints.configure(config.nodes),
@@ -447,8 +447,8 @@ impl Task {
         self.queries.insert(id, (query, reply));
     }
 
-    /// Questions change nothing, so that asking again is safe; and a change of the membership names
-    /// the epoch that it is for, so that it happens once.
+    /// Resends unanswered queries. This is safe because queries change nothing, and a membership
+    /// change names its epoch and so is applied only once.
     fn resend_queries(&mut self) {
         self.queries.retain(|_, (_, reply)| !reply.is_closed());
         for (id, (query, _)) in &self.queries {
@@ -458,7 +458,7 @@ impl Task {
     }
 }
 
-/// A question to the cell, not to the connected node alone.
+/// Builds a query for the cell's current state, which the node must not answer with stale data.
 fn query_frame(id: u64, query: Query) -> ClientFrame {
     let stale = false;
     ClientFrame::Query { id, query, stale }

@@ -1,7 +1,7 @@
 //! Lets a test kit replace a client's edges: its clock, its network, and the thread that its
 //! background task runs on. Everything else is the real client.
 //!
-//! Only with the feature `test-kit`, and made for the crate `lockd-testkit`: use that.
+//! Available only with the feature `test-kit`. Tests should use the crate `lockd-testkit` instead.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,12 +19,12 @@ use crate::core::Time;
 pub struct Pipe {
     /// The client's end.
     pub stream: DuplexStream,
-    /// How many times something has come from the node, be it only that it has read what it was
-    /// sent: raised by the node's end.
+    /// Counts the packets from the node, including bare acknowledgements. The node's end increments
+    /// it.
     pub packets: Arc<AtomicU64>,
 }
 
-/// Connects to the node at an address; `None` if nothing comes back from there.
+/// Connects to the node at an address; returns `None` if the node does not answer.
 pub type Dial = Arc<dyn Fn(&str) -> Option<Pipe> + Send + Sync>;
 
 /// Takes a background task, which has to be polled until it ends.
@@ -47,7 +47,7 @@ impl fmt::Debug for Edges {
     }
 }
 
-/// A clock that stands still until it is told to move on. Clones are the same clock.
+/// A clock that advances only when it is set. Clones share the time.
 #[derive(Clone, Debug, Default)]
 pub struct ManualClock(Arc<Mutex<State>>);
 
@@ -60,7 +60,7 @@ struct State {
 }
 
 impl ManualClock {
-    /// A clock that shows this time.
+    /// Creates a clock that starts at `now`.
     #[must_use]
     pub fn new(now: Time) -> ManualClock {
         let clock = ManualClock::default();
@@ -97,7 +97,7 @@ impl ManualClock {
         state.sleepers.keys().next().map(|(time, _)| *time)
     }
 
-    /// Waits until it shows that time. Cancel-safe.
+    /// Waits until the clock reaches `time`. Cancel-safe.
     pub fn sleep_until(&self, time: Time) -> impl Future<Output = ()> + Send + use<> {
         let clock = self.clone();
         let key = None;
@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_clock_moves_when_it_is_told_to_and_wakes_those_whose_time_has_come() {
+    async fn manual_clock_wakes_sleepers_that_are_due() {
         let clock = ManualClock::new(Time::from_micros(10));
         let (near, far) = (Time::from_micros(20), Time::from_micros(30));
         let mut sleeping = Box::pin(clock.sleep_until(near));

@@ -9,8 +9,8 @@
 //! | `release` | `locks`, `outcome` |
 //! | `run` | `locks`, `outcome` |
 //!
-//! All of them are at level DEBUG, with the target `lockd_client`. For the trace of a grant there
-//! is an event beside them: see [`lockd_protocol::spans`].
+//! All spans are at level DEBUG, with the target `lockd_client`. A separate event feeds the trace
+//! of a grant: see [`lockd_protocol::spans`].
 
 use std::fmt::{self, Display, Write};
 
@@ -23,10 +23,10 @@ use crate::clock::Clock;
 use crate::core::Time;
 use crate::lease::HeldLock;
 
-/// Longest text in a field, bytes.
+/// Maximum length of a field's text, in bytes.
 const TEXT_MAX: usize = 256;
 
-/// What stands for the rest of a text that was too long.
+/// The suffix of a truncated text.
 const REST: &str = "...";
 
 /// Opens a span of this crate.
@@ -37,7 +37,7 @@ macro_rules! span {
 }
 pub(crate) use span;
 
-/// Notes what became of it.
+/// Records a result in the span's `outcome` field: `well` on success, otherwise the error.
 pub(crate) fn outcome<T, E: Display>(span: &Span, result: &Result<T, E>, well: &str) {
     if span.is_disabled() {
         return;
@@ -48,7 +48,7 @@ pub(crate) fn outcome<T, E: Display>(span: &Span, result: &Result<T, E>, well: &
     };
 }
 
-/// When an acquisition began, if there are traces.
+/// The start time of an acquisition, if tracing is enabled.
 pub(crate) struct Asked(Option<(Clock, Time)>);
 
 impl Asked {
@@ -57,7 +57,7 @@ impl Asked {
         Asked(is_traced.then(|| (clock.clone(), clock.now())))
     }
 
-    /// The locks are held.
+    /// Emits a trace event for each granted lock.
     pub(crate) fn granted(self, locks: &[HeldLock]) {
         let Some((clock, begun)) = self.0 else {
             return;
@@ -71,10 +71,10 @@ impl Asked {
     }
 }
 
-/// A text of bounded length.
+/// Formats `text`, truncated to `TEXT_MAX` bytes.
 pub(crate) fn bounded(text: impl Display) -> String {
     let mut bounded = Bounded(String::new());
-    // Fails where the bound is reached.
+    // The write fails when the limit is reached.
     if write!(bounded, "{text}").is_err() {
         bounded.0.push_str(REST);
     }

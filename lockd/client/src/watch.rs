@@ -15,11 +15,12 @@ use crate::lock::NameArg;
 /// A watch of one lock, or of all locks under a prefix: their holders, then each change, in order
 /// and without gaps.
 ///
-/// It goes on through elections and lost connections by itself. The first update is
-/// [`Update::Snapshot`]. Where something was missed after all, the next update is
-/// [`Update::Resync`], never a later event. [`Holders`](crate::Holders) puts updates together.
+/// The watch continues through elections and lost connections. The first update is
+/// [`Update::Snapshot`]. If events were missed anyway, the next update is [`Update::Resync`], never
+/// a later event. [`Holders`](crate::Holders) builds the current state from the updates.
 ///
-/// It needs no session, keeps none open, and goes on until it is dropped, also after its client.
+/// A watch needs no session and keeps none open. It lasts until it is dropped, even after its
+/// client.
 #[derive(Debug)]
 #[must_use = "a watch that is dropped ends"]
 pub struct Watch {
@@ -37,8 +38,9 @@ impl Client {
         }
     }
 
-    /// Watches every lock whose name begins with `prefix`; the empty one: all locks. With several
-    /// [`Cells`](crate::Cells) these have to belong to one: [`Client::in_cell`] has the others.
+    /// Watches every lock whose name begins with `prefix`, which may be empty. With several
+    /// [`Cells`](crate::Cells), these locks must belong to one cell; see [`Client::in_cell`] for
+    /// the others.
     pub fn watch_prefix(&self, prefix: impl Into<String>) -> Watch {
         let prefix = prefix.into();
         match self.session_under(&prefix) {
@@ -68,10 +70,10 @@ fn begin(session: &Session, scope: Result<Scope, WatchError>) -> Watch {
 }
 
 impl Watch {
-    /// The next update, when there is one. Cancel-safe.
+    /// Waits for the next update. Cancel-safe.
     ///
     /// # Errors
-    /// [`WatchError`]: the watch is over.
+    /// [`WatchError`] if the watch has ended.
     pub async fn next(&mut self) -> Result<Update, WatchError> {
         loop {
             let changed = self.inbox.changed.notified();
@@ -82,10 +84,10 @@ impl Watch {
         }
     }
 
-    /// The next update, if there is one already.
+    /// Returns the next update without waiting, if there is one.
     ///
     /// # Errors
-    /// [`WatchError`]: the watch is over.
+    /// [`WatchError`] if the watch has ended.
     pub fn try_next(&mut self) -> Result<Option<Update>, WatchError> {
         self.take()
     }
@@ -104,7 +106,7 @@ impl Watch {
 impl Drop for Watch {
     fn drop(&mut self) {
         let end = WatchCommand::End { id: self.id };
-        // Without a background task it has ended.
+        // Without a background task the watch has already ended.
         let _ = self.shared.send(Command::Watch(end));
     }
 }

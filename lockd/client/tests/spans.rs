@@ -1,6 +1,6 @@
-//! What a program's tracing subscriber gets to see. A program of its own: `tracing` remembers for
-//! the whole process whether any subscriber listens to a span, and other tests' threads would
-//! answer for this one.
+//! The spans that a program's tracing subscriber sees. This is a separate test binary, because
+//! `tracing` caches for the whole process whether any subscriber listens to a span, and other
+//! tests' threads would interfere.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -20,7 +20,7 @@ type Fields = BTreeMap<&'static str, String>;
 #[derive(Clone, Default)]
 struct Spans(Arc<Mutex<Vec<(&'static str, Fields)>>>);
 
-/// Which of them this is.
+/// A span's index in `Spans`.
 struct Place(usize);
 
 struct Into<'a>(&'a mut Fields);
@@ -63,7 +63,7 @@ impl Spans {
 }
 
 #[tokio::test]
-async fn spans_say_what_was_waited_for_and_what_came_of_it() {
+async fn spans_record_each_operation_and_its_outcome() {
     let spans = Spans::default();
     let subscriber = tracing_subscriber::registry().with(spans.clone());
     let _here = tracing::subscriber::set_default(subscriber);

@@ -1,7 +1,7 @@
 //! Reads text files as editors save them, including with a byte order mark or in UTF-16. Errors
 //! name the line and the field.
 //!
-//! For lockd's own programs, which read their configurations by this; not part of the SDK.
+//! lockd's own programs read their configurations with this module; it is not part of the SDK.
 
 mod pem;
 mod secrets;
@@ -15,13 +15,13 @@ pub use self::pem::{certificates, private_key};
 pub use self::secrets::redact;
 pub use self::secrets::{IDENTITY_PREFIX, has_key_material, shown};
 
-/// Most bytes of a file that is read: a bundle of all public authorities has 256 KiB.
+/// Maximum size of a file that is read. A bundle of all public authorities has 256 KiB.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// Reads a file.
 ///
 /// # Errors
-/// It cannot be read, or has more than 4 MiB.
+/// If the file cannot be read, or is larger than 4 MiB.
 pub fn read_bytes(path: &Path) -> std::io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     let file = std::fs::File::open(path)?;
@@ -38,13 +38,13 @@ pub fn read_bytes(path: &Path) -> std::io::Result<Vec<u8>> {
 /// Reads a text file.
 ///
 /// # Errors
-/// Those of [`read_bytes`], or it is no text.
+/// As [`read_bytes`], or if the file is not text.
 pub fn read(path: &Path) -> std::io::Result<String> {
     let decoded = decode(read_bytes(path)?);
     decoded.map_err(|error| Error::new(ErrorKind::InvalidData, error))
 }
 
-/// The text that these bytes are, by their mark or else in UTF-8.
+/// Decodes text according to its byte order mark, or as UTF-8 without one.
 fn decode(bytes: Vec<u8>) -> Result<String, String> {
     let wide = |rest: &[u8], read: fn([u8; 2]) -> u16| {
         let (pairs, odd) = rest.as_chunks::<2>();
@@ -71,7 +71,7 @@ fn decode_utf8(bytes: Vec<u8>) -> Result<String, String> {
 /// Reads TOML.
 ///
 /// # Errors
-/// The line, the field, what is wrong with it, and often what to write instead. Not the value of a
+/// A message with the line, the field, the problem, and often a remedy. It omits the value of a
 /// field that may be a secret.
 pub fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     toml::from_str(text).map_err(|error| redact(&explain(text, &error)))
@@ -82,7 +82,7 @@ fn explain(text: &str, error: &toml::de::Error) -> String {
     let Some(start) = error.span().map(|span| span.start.min(text.len())) else {
         return message;
     };
-    // What a whole file lacks is on no line of it.
+    // A missing top-level field has no line number.
     if start == 0 && message.starts_with("missing field") {
         return message;
     }
@@ -109,7 +109,7 @@ pub fn line_at(text: &[u8], at: usize) -> usize {
     1 + text.iter().take(at).filter(|byte| **byte == b'\n').count()
 }
 
-/// The line with a field that stands outside of all tables.
+/// Returns the line number of a top-level field.
 #[must_use]
 pub fn line_of(text: &str, field: &str) -> Option<usize> {
     let top = text
@@ -119,14 +119,14 @@ pub fn line_of(text: &str, field: &str) -> Option<usize> {
     at.map(|at| at + 1)
 }
 
-/// The text that is the value of a field outside of all tables.
+/// Returns the string value of a top-level field.
 #[must_use]
 pub fn value_of(text: &str, field: &str) -> Option<String> {
     let fields: toml::Table = toml::from_str(text).ok()?;
     fields.get(field)?.as_str().map(str::to_owned)
 }
 
-/// The field that a line of TOML is about.
+/// Returns the key that a line of TOML assigns.
 fn key_of(line: &str) -> Option<&str> {
     let key = line.split_once('=')?.0.trim();
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
@@ -154,19 +154,19 @@ fn remedy(line: &str, message: &str) -> Option<&'static str> {
     }
 }
 
-/// What a configuration file is for.
+/// The kind of a configuration file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// `client.toml`, which clients and operators have.
     Client,
     /// `node.toml`.
     Node,
-    /// A gateway's.
+    /// A gateway's configuration.
     Gateway,
 }
 
 impl Kind {
-    /// Tells by the fields that only one kind has.
+    /// Detects the kind from the fields that are unique to it.
     #[must_use]
     pub fn of(text: &str) -> Option<Kind> {
         let fields: toml::Table = toml::from_str(text).ok()?;
@@ -199,7 +199,7 @@ mod tests {
     const TEXT: &str = "name = \"Zoë\"\n";
 
     #[test]
-    fn text_is_read_with_and_without_a_mark() {
+    fn text_is_decoded_by_its_byte_order_mark() {
         let wide = |write: fn(u16) -> [u8; 2], mark: [u8; 2]| {
             let units = TEXT.encode_utf16().flat_map(write);
             mark.into_iter().chain(units).collect::<Vec<u8>>()
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_told_with_its_line_its_field_and_the_remedy() {
+    fn parse_error_names_line_field_and_remedy() {
         for (text, named) in [
             ("port = 1\nca = \"ca.pem\n", "line 2, `ca`"),
             ("\nca = \"C:\\certs\\ca.pem\"\n", "line 2, `ca`"),

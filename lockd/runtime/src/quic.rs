@@ -15,7 +15,7 @@ use quinn::{AsyncTimer, AsyncUdpSocket, TokioRuntime};
 
 pub use timer::Timer;
 
-/// Quinn's runtime for tokio, with another socket and other timers.
+/// Quinn's runtime for tokio, with this module's socket and timers.
 #[derive(Debug)]
 pub struct Runtime;
 

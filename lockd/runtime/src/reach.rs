@@ -1,7 +1,7 @@
 //! Reaching a node that has a name, or may be at one of several addresses. A name is looked up each
 //! time, because a machine that comes back may have another address.
 //!
-//! For lockd's own programs, which find each other by this as clients do; not part of the SDK.
+//! lockd's own programs also use this module to reach each other; it is not part of the SDK.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -11,20 +11,20 @@ use tokio::net::UdpSocket;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-/// After this long without an answer the next address is tried beside the one before.
+/// After this long without an answer, the next address is tried in parallel.
 pub const STAGGER: Duration = Duration::from_millis(250);
 
-/// Most addresses of one name that are tried.
+/// Maximum number of addresses tried for one name.
 const ADDRESSES_MAX: u32 = 4;
 
-/// What is said of an address where nothing answers.
+/// The error text for an address that does not answer.
 pub const NO_ANSWER: &str = "no answer to UDP packets";
 
-/// Tries each address of the name in `address` (`host:port`) until one is of use. The last one has
-/// all the time that the others leave. `failed` makes an error of a reason.
+/// Resolves `address` (`host:port`) and tries each result until one succeeds. The last attempt gets
+/// all the remaining time. `failed` builds an error from a message.
 ///
 /// # Errors
-/// That of the last one, or that the name has none.
+/// The error of the last attempt, or a failure to resolve the name.
 pub async fn at<T, E, F>(
     address: &str,
     within: Duration,
@@ -41,7 +41,7 @@ where
         Err(_) => return Err(failed(format!("no answer from DNS about {name}"))),
     };
     let mut remotes: Vec<SocketAddr> = remotes.take(ADDRESSES_MAX as usize).collect();
-    // Names of this machine often have an IPv6 address where only IPv4 is listened on.
+    // Prefer IPv4: local names often have an IPv6 address although the node listens only on IPv4.
     remotes.sort_by_key(SocketAddr::is_ipv6);
     let until = Instant::now() + within;
     let last = remotes.last().copied();
@@ -60,16 +60,16 @@ where
     Err(error)
 }
 
-/// Ends when the machine there says that no program listens at this port, which QUIC does not
-/// notice (ICMP, RFC 1122, 4.1.3.3). It is asked once there was no answer for a moment.
+/// Resolves when the remote machine reports a closed port (ICMP, RFC 1122, 4.1.3.3), which QUIC
+/// does not notice. The probe is sent after a short delay.
 pub async fn refused(remote: SocketAddr) {
     sleep(STAGGER).await;
     closed(remote).await;
 }
 
-/// The same, asked at once.
+/// Like [`refused`], but sends the probe at once.
 pub async fn closed(remote: SocketAddr) {
-    // A socket for both families names IPv4 addresses as IPv6 ones.
+    // A dual-stack socket reports IPv4 addresses as mapped IPv6 ones.
     let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
     let any: IpAddr = match remote.is_ipv6() {
         true => Ipv6Addr::UNSPECIFIED.into(),
@@ -78,7 +78,7 @@ pub async fn closed(remote: SocketAddr) {
     let asked = async {
         let socket = UdpSocket::bind((any, 0)).await?;
         socket.connect(remote).await?;
-        // No packet of QUIC is so short: a node drops it.
+        // A node drops this datagram, which is too short for QUIC.
         socket.send(&[0]).await?;
         socket.recv(&mut [0]).await
     };
@@ -88,8 +88,8 @@ pub async fn closed(remote: SocketAddr) {
     }
 }
 
-/// The first of these attempts that succeeds. They begin in order, each when the one before has had
-/// its head start or has failed.
+/// Returns the first of these attempts that succeeds. They start in order, each when the previous
+/// one has had its head start or has failed.
 ///
 /// # Errors
 /// All errors, in the order in which they came.
@@ -111,7 +111,7 @@ where
             joined = running.join_next() => match joined {
                 Some(Ok(Ok(reached))) => return Ok(reached),
                 Some(Ok(Err(error))) => errors.push(error),
-                // The runtime ends.
+                // The runtime is shutting down.
                 Some(Err(_)) => {}
                 None => return Err(errors),
             },
@@ -127,14 +127,14 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_silent_address_holds_the_next_one_up_for_a_moment_only() {
+    async fn silent_address_delays_the_next_only_briefly() {
         let silent: Attempt = Box::pin(pending());
         let attempts = [silent, Box::pin(ready(Ok(2)))];
         assert_eq!(first_of(attempts, Duration::from_millis(1)).await, Ok(2));
     }
 
     #[tokio::test]
-    async fn a_refusal_is_followed_by_the_next_attempt_at_once_and_all_are_told() {
+    async fn refusal_starts_the_next_attempt_at_once() {
         let refuse = |why| -> Attempt { Box::pin(ready(Err(why))) };
         let never = Duration::from_secs(1_000_000);
         let errors = first_of([refuse("a"), refuse("b")], never).await;
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_name_is_looked_up_and_one_that_does_not_exist_is_named() {
+    async fn lookup_resolves_a_name_or_reports_it() {
         let within = Duration::from_secs(60);
         let attempt = |remote: SocketAddr| ready(Ok::<_, String>(remote));
         let reached = at("localhost:7", within, |why| why, attempt).await;

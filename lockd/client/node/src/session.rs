@@ -1,4 +1,4 @@
-//! A session with a cell, and how its locks are acquired.
+//! A session with a cell, and the acquisition of locks in it.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -165,13 +165,13 @@ impl Session {
         self.0.clone().close().await;
     }
 
-    /// The same for a program that ends, and with it all that could wait.
+    /// Closes the session synchronously, for an exiting program that can no longer await.
     #[napi]
     pub fn close_within(&self, milliseconds: u32) {
         let client = self.0.clone();
         let within = Duration::from_millis(milliseconds.into());
         let closed = async { tokio::time::timeout(within, client.close()).await };
-        // Else the session ends with its lease.
+        // On a timeout the session ends with its lease.
         let _ = blocking::Client::from(self.0.clone()).wait(closed);
     }
 }
@@ -185,7 +185,7 @@ fn wants(exclusive: Vec<String>, shared: Vec<String>) -> impl Iterator<Item = (S
 #[napi]
 pub struct Acquisition {
     builder: LockBuilder,
-    /// For messages.
+    /// The lock names, for error messages.
     names: String,
     cancellation: Cancellation,
 }

@@ -23,7 +23,7 @@ pub async fn start_cell() -> Either<Cell, Failure> {
     }))
 }
 
-/// Advances the clock, so that a wait with a limit ends as it does in production.
+/// Advances the clock, so that timeouts expire as they do in production.
 async fn keep_time(cell: Weak<TestCell>) {
     loop {
         tokio::time::sleep(TICK).await;

@@ -9,8 +9,8 @@ use pyo3::prelude::*;
 use crate::errors::Exception;
 use crate::seconds::Seconds;
 
-/// The files are read once, so that a process which gives up its rights after a fork can still
-/// connect.
+/// A loaded configuration. The files are read once, so that a process which drops its privileges
+/// after a fork can still connect.
 #[pyclass(frozen)]
 pub(crate) struct Config {
     pub(crate) cells: Cells,
@@ -31,7 +31,7 @@ impl Config {
             let cells = source.load()?;
             return Ok(Config { cells, path: None });
         };
-        // A daemon has another working directory when it reloads.
+        // A daemon may have changed its working directory by the time it reloads.
         let path = std::path::absolute(path).map_err(PyErr::from)?;
         Ok(Config {
             cells: Cells::load(&path)?,
@@ -79,7 +79,7 @@ impl Settings {
 }
 
 impl Settings {
-    /// Applies the settings. `program` describes the client unless a setting does.
+    /// Applies the settings. `program` is the default description of the client.
     pub(crate) fn apply(self, mut builder: ClientBuilder, program: String) -> ClientBuilder {
         if let Some(Seconds(ttl)) = self.ttl {
             builder = builder.ttl(ttl);

@@ -7,7 +7,7 @@ use tokio::runtime::Handle;
 use crate::errors::{Exception, UnknownError};
 use crate::operation::Operation;
 
-/// A client, and the runtime that has its timers.
+/// A client, and the runtime that drives its timers.
 #[derive(Clone)]
 pub(crate) struct Connected {
     pub(crate) client: Client,
@@ -38,8 +38,8 @@ impl Connected {
         })
     }
 
-    /// Work that is done on the client's own thread. It does not end if the operation is given up,
-    /// nor does it need a thread of Python's that may be waiting for something else.
+    /// Runs `work` on the client's own thread. The work continues if the operation is cancelled,
+    /// and does not depend on a Python thread, which may be blocked elsewhere.
     pub(crate) fn background<T>(
         &self,
         work: impl Future<Output = Result<T, Exception>> + Send + 'static,

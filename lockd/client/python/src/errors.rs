@@ -19,8 +19,8 @@ pyo3::import_exception!(lockd._errors, LockLost);
 pyo3::import_exception!(lockd._errors, NotAvailable);
 pyo3::import_exception!(lockd._errors, TimedOut);
 
-/// Finds the classes, which are kept. While a program ends, nothing can be imported any more, and
-/// an exception whose class was not found before would end it by SIGABRT.
+/// Looks up and caches the exception classes. Imports fail during interpreter shutdown, so raising
+/// an exception whose class is not cached would abort the process with SIGABRT.
 pub(crate) fn find_classes(py: Python<'_>) {
     py.get_type::<DefiniteError>();
     py.get_type::<RetryError>();
@@ -32,11 +32,11 @@ pub(crate) fn find_classes(py: Python<'_>) {
     py.get_type::<TimedOut>();
 }
 
-/// Why a child process cannot use what its parent has.
+/// The message for a child process that uses an object inherited from its parent.
 pub(crate) const INHERITED: &str =
     "it belongs to the process that forked this one: acquire a lock of this process's own";
 
-/// What any error of the client becomes on its way to Python.
+/// A client error converted to a Python exception.
 pub(crate) struct Exception(PyErr);
 
 impl Exception {

@@ -41,7 +41,8 @@ pub(crate) struct Held {
 
 struct Hold {
     connected: Connected,
-    /// `None` once it is released. Written only for that, so that readers wait for nothing else.
+    /// `None` once released. Only the release takes the write lock, so readers wait for nothing
+    /// else.
     guard: RwLock<Option<LockGuard>>,
     /// Why the lock was lost before it was released.
     loss: OnceLock<String>,
@@ -71,7 +72,7 @@ impl Held {
 }
 
 impl Hold {
-    /// Why the lock was lost, if it was. A loss is final, also for a lock that is released then.
+    /// Returns why the lock was lost, if it was. A later release does not clear the loss.
     fn loss(&self) -> Option<String> {
         if let Ok(guard) = self.guard.try_read()
             && let Some(GuardState::Lost { reason }) = guard.as_ref().map(LockGuard::state)
@@ -102,19 +103,20 @@ impl Hold {
 impl Held {
     fn loss(&self, py: Python<'_>) -> Option<String> {
         match self.hold.get() {
-            // It looks at the clock, which a thread that forks may hold.
+            // Release the GIL: `loss` reads the clock, which a forking thread may hold.
             Ok(hold) => py.detach(|| hold.loss()),
             Err(_) => Some(INHERITED.to_owned()),
         }
     }
 
-    /// Whether the lock was given back.
+    /// Whether the lock was released.
     #[getter]
     fn is_released(&self) -> bool {
         self.hold.get().is_ok_and(|hold| *hold.released.borrow())
     }
 
-    /// Waits until the lock is lost, and returns why; or until it is released. Does not keep it.
+    /// Waits until the lock is lost or released, and returns the reason for a loss. The wait does
+    /// not keep the lock alive.
     fn lost(&self) -> Result<Operation, Exception> {
         let held = self.hold.get()?;
         let guard = held.guard.try_read().ok();
@@ -154,8 +156,8 @@ impl Held {
         }))
     }
 
-    /// Gives the lock back, and waits for the cell to confirm. A child process that was forked
-    /// within a `with` block leaves the lock with its parent.
+    /// Releases the lock, and waits for the cell to confirm. A child process that was forked within
+    /// a `with` block leaves the lock with its parent.
     fn release(&self) -> Result<Operation, Exception> {
         let Ok(hold) = self.hold.get().cloned() else {
             return Ok(Operation::new(None, async { Ok(None::<bool>) }));

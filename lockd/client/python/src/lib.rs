@@ -1,8 +1,8 @@
-//! `lockd._lockd`: what the Python package `lockd` needs of the Rust client.
+//! `lockd._lockd`: bindings to the Rust client for the Python package `lockd`.
 //!
-//! Nothing here blocks. Whatever takes time is an [`Operation`](operation::Operation), which the
-//! Python code waits for in its own way. So the thread that renews the sessions never waits for
-//! the interpreter, and a program that keeps the interpreter busy keeps its locks.
+//! Nothing here blocks. Every slow call returns an [`Operation`](operation::Operation), which the
+//! Python code waits for in its own way. So the thread that renews the sessions never waits for the
+//! interpreter, and a program that keeps the interpreter busy keeps its locks.
 
 mod config;
 mod connected;

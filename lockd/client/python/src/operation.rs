@@ -23,9 +23,9 @@ type Outcome = Box<dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Send>;
 
 #[pyclass(frozen)]
 pub(crate) struct Operation {
-    /// `None` once it is over.
+    /// `None` once the work has finished or was cancelled.
     work: ProcessLocal<Mutex<Option<Work>>>,
-    /// Has the timers, for work that needs some.
+    /// The runtime that provides timers, if the work needs any.
     runtime: Option<Handle>,
 }
 

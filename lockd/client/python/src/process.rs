@@ -11,15 +11,15 @@ use pyo3::prelude::*;
 
 use crate::errors::Exception;
 
-/// How many forks lie between this process and the one that loaded the module. Unlike a process
-/// id, it is never used again.
+/// The number of forks between the process that loaded the module and this one. Unlike a process
+/// id, it cannot repeat in a descendant.
 static GENERATION: AtomicU32 = AtomicU32::new(0);
 
-/// The process that asked for it last.
+/// The id of the process that last read the generation.
 static PROCESS: AtomicU32 = AtomicU32::new(0);
 
 thread_local! {
-    /// What the thread that forks holds meanwhile.
+    /// The clock's lock, held by the forking thread during a fork.
     static CLOCK: RefCell<Option<HeldClock>> = const { RefCell::new(None) };
 }
 
@@ -55,7 +55,7 @@ impl<T> Drop for ProcessLocal<T> {
     }
 }
 
-/// Differs between a process and the children that it forks.
+/// Returns a number that differs between a process and the children that it forks.
 #[pyfunction]
 pub(crate) fn generation() -> u32 {
     let own = std::process::id();
@@ -66,8 +66,8 @@ pub(crate) fn generation() -> u32 {
     GENERATION.load(Ordering::Relaxed)
 }
 
-/// Holds the client's clock. If another thread did at the moment of the fork, the child could never
-/// read it.
+/// Locks the client's clock. If another thread held that lock at the moment of the fork, the child
+/// could never read the clock.
 #[pyfunction]
 pub(crate) fn before_fork() {
     CLOCK.set(Some(hold_clock()));

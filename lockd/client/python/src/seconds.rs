@@ -1,4 +1,4 @@
-//! Spans of time as Python has them: numbers of seconds.
+//! Converts Python's seconds to a `Duration`.
 
 use std::time::Duration;
 

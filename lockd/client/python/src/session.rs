@@ -1,4 +1,4 @@
-//! A session with a cell, and how its locks are acquired.
+//! A session with a cell, and the acquisition of locks in it.
 
 use std::time::Duration;
 
@@ -121,7 +121,7 @@ pub(crate) struct Acquisition(ProcessLocal<Wanted>);
 
 struct Wanted {
     builder: LockBuilder,
-    /// For messages.
+    /// The lock names, for error messages.
     names: String,
     connected: Connected,
 }

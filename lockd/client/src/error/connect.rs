@@ -16,17 +16,17 @@ pub enum ConfigError {
     Read {
         /// Path of the offending file.
         path: String,
-        /// Where it was named, in words that follow the path.
+        /// The field that named the file, as a phrase to print after the path.
         field: String,
         /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// A file that is not TOML, or lacks something.
+    /// A file that is not valid TOML, or lacks a required field.
     #[error("{path} is not a client configuration: {message}")]
     Parse {
         /// Path of the offending file.
         path: String,
-        /// What is wrong with it.
+        /// A description of the problem.
         message: String,
     },
     /// A field with a value that is not allowed.
@@ -34,46 +34,46 @@ pub enum ConfigError {
     Field {
         /// Name of the invalid field.
         field: &'static str,
-        /// What is wrong with it, and what it should be.
+        /// A description of the problem and the allowed values.
         problem: String,
     },
 }
 
 impl ConfigError {
-    /// What the caller may conclude.
+    /// Classifies the error as definite, retryable or of unknown outcome.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         ErrorKind::Definite
     }
 }
 
-/// Why there is no client.
+/// Why a client could not connect.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectError {
     /// A setting of the builder that is not allowed.
     #[error("`{field}` {problem}")]
     Invalid {
-        /// The setting, or the two that do not go together.
+        /// The name of the setting, or of the two that conflict.
         field: &'static str,
-        /// What is wrong, and what it should be.
+        /// A description of the problem and the allowed values.
         problem: String,
     },
     /// The configuration cannot be used.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// No UDP socket.
+    /// The UDP socket could not be opened.
     #[error("cannot open a UDP socket: {0}")]
     Socket(std::io::Error),
-    /// No thread for the background task.
+    /// The thread for the background task could not be started.
     #[error("cannot start the client's thread: {0}")]
     Thread(std::io::Error),
     /// No node could be reached.
     #[error("no node of the cell could be reached within {within:?}: {tried}")]
     Unreachable {
-        /// How long it was tried.
+        /// How long the client tried.
         within: Duration,
-        /// Each address with what happened there.
+        /// Each address with the reason why it failed.
         tried: String,
     },
     /// A node refused this client's certificate.
@@ -87,14 +87,14 @@ pub enum ConnectError {
         /// The TLS alert.
         detail: String,
     },
-    /// A node's certificate was not made by the CA of this configuration.
+    /// A node's certificate was not issued by the CA of this configuration.
     #[error(
         "the certificate of {address} is not trusted ({detail}): `ca` must be the CA of the cell"
     )]
     NodeNotTrusted {
         /// Address at which the node was dialled.
         address: String,
-        /// What the verifier said.
+        /// The certificate verifier's message.
         detail: String,
     },
     /// A node belongs to another cell.
@@ -115,18 +115,18 @@ pub enum ConnectError {
         /// Describes the version mismatch.
         detail: String,
     },
-    /// A node turned the client away for a reason of its own.
+    /// A node rejected the client for another reason.
     #[error("{address} turned this client away: {reason}")]
     Rejected {
         /// Address of the node that refused this client.
         address: String,
-        /// The node's words.
+        /// The node's message.
         reason: String,
     },
     /// Nodes answer, but none of them leads.
     #[error("the cell had no leader within {within:?}: most of its nodes must be up and connected")]
     NoLeader {
-        /// How long it was tried.
+        /// How long the client tried.
         within: Duration,
     },
     /// Nodes answer and name the leader, which cannot be reached from here.
@@ -135,14 +135,14 @@ pub enum ConnectError {
          within {within:?} ({reason}): give the nodes addresses that clients reach as well"
     )]
     LeaderUnreachable {
-        /// How long it was tried.
+        /// How long the client tried.
         within: Duration,
         /// The leader's address, as the other nodes know it.
         leader: String,
         /// Why the leader could not be reached.
         reason: String,
     },
-    /// This client's certificate is out of date.
+    /// This client's certificate has expired, or is not valid yet.
     #[error(
         "{address} says that this client's certificate has expired, or is not valid yet \
          ({detail}): `lockd cert renew` makes a new one"
@@ -150,19 +150,19 @@ pub enum ConnectError {
     CertificateExpired {
         /// Address of the node that refused this client.
         address: String,
-        /// The node's words.
+        /// The node's message.
         detail: String,
     },
     /// The cell refused to open the session.
     #[error("the cell refused to open a session: {0}")]
     Refused(Refusal),
-    /// It was not waited for.
+    /// A blocking call could not wait.
     #[error(transparent)]
     CannotBlock(#[from] CannotBlock),
 }
 
 impl ConnectError {
-    /// What the caller may conclude.
+    /// Classifies the error as definite, retryable or of unknown outcome.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {
         match self {

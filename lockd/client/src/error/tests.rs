@@ -1,4 +1,4 @@
-//! The kinds of all errors, beside what the guide says of them.
+//! Checks each error's kind against the table in `docs/clients.md`.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use lockd_protocol::CellId;
 
 use super::*;
 
-/// What the guide says of a variant: its row, and the column of its kind.
+/// Whether the guide lists the variant in its error's row, in the column for `kind`.
 fn is_in_the_guide(error: &str, variant: &str, kind: ErrorKind) -> bool {
     let guide = include_str!("../../../../docs/clients.md");
     let begins = format!("| `{error}`");
@@ -43,7 +43,7 @@ fn name() -> InvalidName {
 }
 
 #[test]
-fn the_guide_has_the_kind_of_every_error_of_a_connection() {
+fn guide_lists_the_kinds_of_connection_errors() {
     let (field, problem) = ("ttl", String::new);
     let address = String::new;
     let (ours, theirs) = (CellId([1; 16]), CellId([2; 16]));
@@ -109,7 +109,7 @@ fn the_guide_has_the_kind_of_every_error_of_a_connection() {
 }
 
 #[test]
-fn the_guide_has_the_kind_of_every_error_of_an_acquisition_and_its_end() {
+fn guide_lists_the_kinds_of_lock_errors() {
     let lock = LockName::new("a").expect("a good name");
     let all = [
         AcquireError::Name(name()),
@@ -151,7 +151,7 @@ fn the_guide_has_the_kind_of_every_error_of_an_acquisition_and_its_end() {
 }
 
 #[test]
-fn the_guide_has_the_kind_of_every_other_error() {
+fn guide_lists_the_kinds_of_query_and_admin_errors() {
     let all = [
         QueryError::Name(name()),
         QueryError::Refused(Refusal::NoSession),

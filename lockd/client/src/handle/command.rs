@@ -17,19 +17,19 @@ use crate::error::{
 use crate::inbox::Inbox;
 use crate::lease::Grant;
 
-/// Which session of the task.
+/// Identifies a session slot of the background task.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct SlotId(pub(crate) u64);
 
 #[derive(Debug)]
 pub(crate) enum Command {
-    /// Make a slot; open a session in it if someone waits for that.
+    /// Create a slot, and open a session in it if there is an `opener`.
     NewSlot {
         slot: SlotId,
         settings: SessionSettings,
         current: Arc<Current>,
         opener: Option<Opener>,
-        /// When that one gives up, if it is not the usual time.
+        /// The opener's deadline, if it differs from the default timeout.
         until: Option<Time>,
     },
     /// Send a request on behalf of the slot's session.
@@ -39,21 +39,21 @@ pub(crate) enum Command {
         operation: Operation,
         waiter: Waiter,
     },
-    /// Cancel this acquisition: its future was dropped, or gave up.
+    /// Cancel this acquisition, because its future was dropped or timed out.
     TakeBack { slot: SlotId, request: RequestId },
-    /// Give this grant back.
+    /// Release this grant.
     Release {
         slot: SlotId,
         grant: Arc<Grant>,
         reply: Option<ReleaseReply>,
     },
-    /// Hold this grant as shared.
+    /// Downgrade this grant to shared.
     Downgrade {
         slot: SlotId,
         grant: Arc<Grant>,
         reply: DowngradeReply,
     },
-    /// Put other metadata on this grant.
+    /// Replace this grant's metadata.
     SetMetadata {
         slot: SlotId,
         grant: Arc<Grant>,
@@ -61,14 +61,14 @@ pub(crate) enum Command {
         value: Value,
         reply: MetadataReply,
     },
-    /// Begin, go on with or end a watch.
+    /// Begin, resume or end a watch.
     Watch(WatchCommand),
-    /// Ask about the state.
+    /// Query the cell's state.
     Query {
         query: Query,
         reply: oneshot::Sender<Answer>,
     },
-    /// Connect by this configuration from now on.
+    /// Use this configuration for future connections.
     Reload(Box<ClientConfig>),
     /// End the slot and its session.
     Close {
@@ -77,7 +77,7 @@ pub(crate) enum Command {
     },
 }
 
-/// Which watch of the task.
+/// Identifies a watch of the background task.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct WatchId(pub(crate) u64);
 
@@ -97,7 +97,7 @@ pub(crate) enum WatchCommand {
     },
 }
 
-/// What every session of a slot is opened with.
+/// The settings for every session of a slot.
 #[derive(Clone, Debug)]
 pub(crate) struct SessionSettings {
     pub(crate) ttl: Duration,
@@ -111,26 +111,26 @@ impl SessionSettings {
     }
 }
 
-/// What a break did.
+/// The result of breaking a lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Broken {
-    /// The sessions that lose the lock and the tokens of their grants, the oldest first. Of a
-    /// great many only the first are named.
+    /// The sessions that lose the lock and the tokens of their grants, the oldest first. A very
+    /// long list is truncated.
     pub holders: Vec<(SessionId, Token)>,
-    /// No grant so far has a token this high: fences the holders off at the storage.
+    /// A token higher than every grant so far, which can fence the holders off at the storage.
     pub fence: Token,
 }
 
-/// Told when the session is open, or why it is not.
+/// Delivers the outcome of opening a session.
 pub(crate) type Opener = oneshot::Sender<Result<(), ConnectError>>;
 
-/// Takes the outcome of a release.
+/// Delivers the outcome of a release.
 pub(crate) type ReleaseReply = oneshot::Sender<Result<ReleaseOutcome, ReleaseError>>;
 
-/// Takes the outcome of a downgrade.
+/// Delivers the outcome of a downgrade.
 pub(crate) type DowngradeReply = oneshot::Sender<Result<Arc<Grant>, DowngradeProblem>>;
 
-/// Takes the outcome of a change of metadata.
+/// Delivers the outcome of a change of metadata.
 pub(crate) type MetadataReply = oneshot::Sender<Result<EventNumber, MetadataError>>;
 
 /// Called when an acquisition has to wait, with the number of waiters before it.

@@ -1,4 +1,4 @@
-//! The background task's timer, on its client's clock. Moved only when it has to ring earlier.
+//! The background task's timer, on its client's clock. It is reset only to fire earlier.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::clock::{Clock, LOOK_EVERY};
 use crate::core::Time;
 
-/// A timer that may ring too early, and never too late.
+/// A timer that may fire early, but never late.
 pub(crate) struct Alarm {
     timer: Timer,
     at: Time,
@@ -29,7 +29,7 @@ impl Alarm {
         Alarm { timer, at }
     }
 
-    /// Rings at `time` at the latest; perhaps earlier.
+    /// Makes the timer fire at `time` or earlier.
     pub(crate) fn set(&mut self, time: Time) {
         if time >= self.at {
             return;
@@ -46,7 +46,7 @@ impl Alarm {
         };
     }
 
-    /// Waits. Cancel-safe.
+    /// Waits until the timer fires. Cancel-safe.
     pub(crate) async fn rings(&mut self) {
         if self.at == Time::MAX {
             return std::future::pending().await;

@@ -1,5 +1,5 @@
-//! All sessions of the background task: passes frames and commands to them, sends what they answer,
-//! and keeps their timers. Knows whether there is a connection, but not which.
+//! All sessions of the background task: passes frames and commands to them, sends their output, and
+//! keeps their timers. Knows whether there is a connection, but not which.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::handle::command::{
 use crate::lease::{Grant, GuardState, Lease};
 use crate::sightings::Sightings;
 
-/// The sessions and what they share.
+/// The sessions of one connection, and their shared state.
 pub(crate) struct Sessions {
     slots: HashMap<SlotId, Slot>,
     by_session: HashMap<SessionId, SlotId>,
@@ -29,7 +29,7 @@ pub(crate) struct Sessions {
     timers: BTreeSet<(Time, SlotId)>,
     /// Frames to be written, encoded.
     pub(crate) out: Vec<u8>,
-    /// Whether there is a connection to what may be the leader.
+    /// Whether there is a connection to a node that may be the leader.
     up: bool,
     connected: Arc<AtomicBool>,
     /// The connected node does not answer.
@@ -70,7 +70,7 @@ impl Sessions {
         encode(frame, &mut self.out);
     }
 
-    /// There is a connection.
+    /// Tells all sessions that a connection is available.
     pub(crate) fn connection_up(&mut self) {
         self.up = true;
         self.suspect = false;
@@ -78,7 +78,7 @@ impl Sessions {
         self.drive_all(|| Input::Connected);
     }
 
-    /// There is none any more.
+    /// Tells all sessions that the connection is gone.
     pub(crate) fn connection_down(&mut self) {
         self.up = false;
         self.connected.store(false, Ordering::Relaxed);
@@ -90,14 +90,14 @@ impl Sessions {
         self.timers.first().map_or(Time::MAX, |(time, _)| *time)
     }
 
-    /// When the first of them needs a connection.
+    /// Returns the earliest time at which any session needs a connection.
     pub(crate) fn need_connection_at(&self) -> Time {
         let cores = self.slots.values().filter_map(|slot| slot.core.as_ref());
         let needs = cores.map(|core| core.needs_connection_at());
         needs.min().unwrap_or(Time::MAX)
     }
 
-    /// Time has passed.
+    /// Fires the timers that are due.
     pub(crate) fn tick(&mut self) {
         let now = self.clock.now();
         while let Some(&(time, id)) = self.timers.first() {
@@ -117,8 +117,9 @@ impl Sessions {
         }
     }
 
-    /// No user is left. Sessions that are not open yet are given up at `opening`. The others end
-    /// when the cell has closed them or their leases are over, and at `open` at the latest.
+    /// Shuts all sessions down because no user is left. Unopened sessions are abandoned at
+    /// `opening`. The others end when the cell has closed them or their leases expire, and at
+    /// `open` at the latest.
     pub(crate) fn end_by(&mut self, opening: Time, open: Time) {
         self.slots.retain(|_, slot| slot.core.is_some());
         for (id, slot) in &mut self.slots {
@@ -132,7 +133,7 @@ impl Sessions {
         }
     }
 
-    /// Passes a command to its session. Queries and watches are not for sessions.
+    /// Passes a command to its session. Ignores queries and watches.
     pub(crate) fn take_command(&mut self, now: Time, command: Command) {
         match command {
             Command::NewSlot {
@@ -239,7 +240,7 @@ impl Sessions {
         }
     }
 
-    /// Makes sure that the slot has a session, or is about to.
+    /// Starts opening a session in the slot, unless it has one.
     fn open(&mut self, now: Time, id: SlotId) {
         let until = now.after(self.open_timeout);
         let Some(slot) = self.slots.get_mut(&id).filter(|slot| !slot.closing) else {
@@ -416,7 +417,7 @@ fn encode(frame: &ClientFrame, out: &mut Vec<u8>) {
     }
 }
 
-/// Keeps the slot's timer at the time it wants.
+/// Reschedules the slot's timer to its next timeout.
 fn arm(timers: &mut BTreeSet<(Time, SlotId)>, id: SlotId, slot: &mut Slot) {
     let wanted = slot.next_timeout();
     if wanted != slot.armed {

@@ -23,14 +23,14 @@ pub(crate) struct Slot {
     pub(crate) settings: SessionSettings,
     pub(crate) current: Arc<Current>,
     pub(crate) core: Option<SessionCore<Waiter>>,
-    /// The session's id, once the cell has told it.
+    /// The session's id, once the cell has assigned it.
     pub(crate) session: Option<SessionId>,
     pub(crate) lease: Option<Arc<Lease>>,
     pub(crate) grants: BTreeMap<Sequence, Arc<Grant>>,
     pub(crate) openers: Vec<Opener>,
-    /// The slot goes when its session has ended.
+    /// The slot is removed when its session has ended.
     pub(crate) closing: bool,
-    /// When opening, or closing, is given up.
+    /// The deadline for opening or closing the session.
     pub(crate) open_until: Option<Time>,
     /// When this slot wants a tick, as registered with the task's timers.
     pub(crate) armed: Option<Time>,
@@ -52,7 +52,7 @@ impl Slot {
         }
     }
 
-    /// The core of the current session; a new session if there is none.
+    /// Returns the current session's core, creating one if there is none, and whether it is new.
     pub(crate) fn core_or_new(&mut self, until: Time) -> (&mut SessionCore<Waiter>, bool) {
         let new = self.core.is_none();
         if new {
@@ -77,12 +77,12 @@ impl Slot {
         [core, self.open_until].into_iter().flatten().min()
     }
 
-    /// How long the client believes in the session after a renewal.
+    /// Returns how long the client considers the session valid after a renewal.
     pub(crate) fn lease_length(&self) -> Duration {
         self.settings.ttl_millis().client_lease().into()
     }
 
-    /// The session is open.
+    /// Records that the session is open, and notifies its openers.
     pub(crate) fn opened(&mut self, lease: Arc<Lease>) {
         self.current.set(Some(lease.session));
         self.lease = Some(lease);
@@ -95,7 +95,7 @@ impl Slot {
         }
     }
 
-    /// The session is over: every guard of it is told.
+    /// Records the end of the session, and notifies its guards and openers.
     pub(crate) fn ended(&mut self, ended: &Ended, no_leader: impl Fn() -> ConnectError) {
         let reason = lost_reason(ended);
         if let Some(lease) = self.lease.take() {
@@ -116,7 +116,7 @@ impl Slot {
         self.open_until = None;
     }
 
-    /// Closing a session ends its guards at once.
+    /// Marks all guards as lost at once, because the session is being closed.
     pub(crate) fn give_up_guards(&self) {
         if let Some(lease) = &self.lease {
             lease.lose(LostReason::Closed);
@@ -126,14 +126,14 @@ impl Slot {
         }
     }
 
-    /// One guard has lost its lock.
+    /// Marks one grant as broken by an operator.
     pub(crate) fn grant_lost(&mut self, acquire: Sequence, reason: String) {
         if let Some(grant) = self.grants.get(&acquire) {
             grant.lose(LostReason::Broken { reason });
         }
     }
 
-    /// Tells an acquisition how many wait before it, if it asked for that.
+    /// Reports the number of waiters ahead to an acquisition's callback, if it has one.
     pub(crate) fn queued(&self, sequence: Sequence, ahead: u32) {
         let waiter = self.core.as_ref().and_then(|core| core.waiter(sequence));
         if let Some(Waiter::Acquire {
@@ -145,8 +145,8 @@ impl Slot {
         }
     }
 
-    /// Sends the outcome of a request to its waiter, which may have gone. A guard that is not taken
-    /// is dropped, and so gives its lock back.
+    /// Sends the outcome of a request to its waiter, which may have gone. A guard that cannot be
+    /// delivered is dropped, which releases its lock.
     pub(crate) fn done(
         &mut self,
         waiter: Waiter,
@@ -169,7 +169,7 @@ impl Slot {
                     self.grants.insert(sequence, Arc::clone(&grant));
                     LockGuard::new(grant, session)
                 });
-                // A grant that cannot be read is given back by its guard.
+                // Dropping the guard releases a grant that does not match the request.
                 let guard = guard.filter(|guard| !guard.locks().is_empty());
                 let guard = guard.ok_or_else(|| not_acquired(&wants, outcome));
                 drop(reply.send(guard));
@@ -227,7 +227,7 @@ impl Slot {
             ..lock.clone()
         });
         let grant = Arc::new(grant.with(locks.collect()));
-        // It is gone if it was released meanwhile.
+        // The grant is gone if it was released meanwhile.
         if let Some(held) = self.grants.get_mut(&grant.acquire) {
             *held = Arc::clone(&grant);
         }
@@ -235,7 +235,7 @@ impl Slot {
     }
 }
 
-/// The granted locks. None if the cell names locks that were not asked for.
+/// Returns the granted locks; empty if the cell names locks that were not requested.
 fn held_locks(wants: &Wants, outcome: &Outcome, tickets: Vec<TicketText>) -> Vec<HeldLock> {
     let Outcome::Granted(grants) = outcome else {
         return Vec::new();
@@ -243,8 +243,8 @@ fn held_locks(wants: &Wants, outcome: &Outcome, tickets: Vec<TicketText>) -> Vec
     let mut tickets = tickets.into_iter();
     let locks = grants.iter().map(|grant| {
         let want = match (wants, grants.len()) {
-            // If an owner enters a lock again that it got with others, nodes of the first release
-            // tell its place among those.
+            // When an owner reenters a lock that it acquired together with others, nodes of the
+            // first release report the lock's index in that earlier acquisition.
             (Wants::One(want), 1) => want,
             _ => wants.each().get(grant.want as usize)?,
         };
@@ -303,7 +303,7 @@ pub(crate) fn failed(waiter: Waiter, ended: &Ended, open_timeout: Duration) {
     }
 }
 
-/// Closing a session gives back everything it holds.
+/// Returns the outcome of a release whose session ended first. A close releases all locks.
 fn released_late(ended: &Ended) -> Result<ReleaseOutcome, ReleaseError> {
     match ended {
         Ended::Closed => Ok(ReleaseOutcome::Released),

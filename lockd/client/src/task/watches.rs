@@ -14,14 +14,14 @@ use crate::error::WatchError;
 use crate::handle::command::{WatchCommand, WatchId};
 use crate::inbox::Inbox;
 
-/// How long a node that refused watches because it was busy is left alone.
+/// How long to wait before restarting watches that a busy node refused.
 const BUSY_WAIT: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Default)]
 pub(crate) struct Watches {
     all: BTreeMap<WatchId, Entry>,
-    /// By their numbers on the connection. Each start gets a new one, so that late news of an
-    /// earlier start are ignored.
+    /// Watches by their number on the connection. Each start gets a new number, so that late news
+    /// from an earlier start is ignored.
     by_number: HashMap<u64, WatchId>,
     last_number: u64,
     retry_at: Option<Time>,
@@ -32,7 +32,7 @@ struct Entry {
     core: WatchCore,
     inbox: Arc<Inbox>,
     number: Option<u64>,
-    /// Its user does not take updates.
+    /// The watch is paused because its inbox overflowed.
     stopped: bool,
 }
 
@@ -68,7 +68,7 @@ impl Watches {
         }
     }
 
-    /// There is a new connection.
+    /// Restarts all watches on a new connection.
     pub(crate) fn start_all(&mut self, out: &mut Sessions) {
         self.retry_at = None;
         self.by_number.clear();
@@ -87,7 +87,7 @@ impl Watches {
         self.retry_at.unwrap_or(Time::MAX)
     }
 
-    /// Time has passed: those that were refused because the node was busy are started again.
+    /// Restarts the watches that a busy node refused, once their delay has passed.
     pub(crate) fn tick(&mut self, out: &mut Sessions) {
         if self.retry_at.is_none_or(|at| clock::now() < at) {
             return;

@@ -8,14 +8,14 @@ use lockd_client::{
     LostReason, Wait,
 };
 
-/// Short for a test, long for a busy machine.
+/// Short enough for a test, but long enough for a busy machine.
 const TTL: Duration = Duration::from_secs(3);
 
 fn config(cell: &DevCell) -> ClientConfig {
     ClientConfig::load(cell.client_config()).expect("the cell's own configuration")
 }
 
-/// Holds a lock, and does nothing for the runtime for three TTLs.
+/// Acquires a lock, and blocks the runtime for three TTLs.
 async fn block(cell: &DevCell, background: Background) -> (Client, LockGuard) {
     let client = Client::builder()
         .config(config(cell))
@@ -47,10 +47,10 @@ async fn a_program_that_blocks_its_runtime_keeps_its_lock() {
 }
 
 #[tokio::test]
-async fn with_the_callers_runtime_it_is_told_of_the_loss_before_it_can_use_the_lock() {
+async fn blocked_callers_runtime_sees_the_loss_at_once() {
     let cell = DevCell::start(None).expect("a cell");
     let (_client, guard) = block(&cell, Background::CallersRuntime).await;
-    // Nothing was awaited yet, so that the background task knows of nothing.
+    // Nothing has been awaited yet, so the background task has not noticed the expiry.
     let reason = LostReason::LeaseRanOut;
     assert_eq!(guard.check(), Err(reason.clone()));
     assert!(guard.remaining().is_zero());
@@ -62,11 +62,11 @@ async fn with_the_callers_runtime_it_is_told_of_the_loss_before_it_can_use_the_l
 }
 
 #[test]
-fn the_callers_runtime_has_to_be_there() {
+fn callers_runtime_is_refused_outside_a_runtime() {
     let cell = DevCell::start(None).expect("a cell");
     let builder = Client::builder().config(config(&cell));
     let builder = builder.background(Background::CallersRuntime);
-    // A waker that does nothing is enough: it does not get as far as to wait.
+    // A no-op waker is enough, because `connect` fails before it waits.
     let connect = std::pin::pin!(builder.connect());
     let mut context = std::task::Context::from_waker(std::task::Waker::noop());
     let std::task::Poll::Ready(Err(error)) = connect.poll(&mut context) else {

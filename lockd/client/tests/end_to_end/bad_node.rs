@@ -1,4 +1,4 @@
-//! Nodes that do not behave: the client says what is wrong, and neither hangs nor falls over.
+//! Misbehaving nodes: the client reports the problem, and neither hangs nor panics.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -132,7 +132,7 @@ async fn a_node_that_never_says_a_word_is_unreachable() {
 }
 
 #[tokio::test]
-async fn answers_to_what_was_never_asked_open_no_session() {
+async fn unsolicited_answers_open_no_session() {
     let says = |cell| {
         frames(&[
             welcome(CLIENT_PROTOCOL_VERSION, cell),
@@ -151,7 +151,7 @@ async fn answers_to_what_was_never_asked_open_no_session() {
 }
 
 #[tokio::test]
-async fn a_leader_that_is_named_but_cannot_be_reached_is_told_with_the_reason() {
+async fn unreachable_leader_is_reported_with_its_address() {
     let free = std::net::UdpSocket::bind("127.0.0.1:0").expect("a free port");
     let nowhere = free.local_addr().expect("bound").to_string();
     drop(free);
@@ -173,7 +173,7 @@ async fn a_leader_that_is_named_but_cannot_be_reached_is_told_with_the_reason() 
 }
 
 #[tokio::test]
-async fn members_that_a_node_names_during_an_election_are_tried_when_that_node_fails() {
+async fn members_learned_in_an_election_are_dialled() {
     let member = std::net::UdpSocket::bind("127.0.0.1:0").expect("a free port");
     let address = member.local_addr().expect("bound").to_string();
     let says = |cell| {
@@ -195,7 +195,7 @@ async fn members_that_a_node_names_during_an_election_are_tried_when_that_node_f
 }
 
 #[tokio::test]
-async fn a_node_that_welcomes_and_then_talks_nonsense_does_not_hold_the_client_up() {
+async fn garbage_after_the_welcome_does_not_hang_connect() {
     let says = |cell| {
         let mut bytes = frames(&[welcome(CLIENT_PROTOCOL_VERSION, cell)]);
         bytes.extend_from_slice(&[1, 0, 0, 0, 0xff]);

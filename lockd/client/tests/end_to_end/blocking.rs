@@ -22,7 +22,7 @@ fn connect_with(config: PathBuf) -> blocking::Client {
 }
 
 #[test]
-fn locks_of_every_kind_are_acquired_waited_for_and_released_without_a_runtime() {
+fn every_kind_of_lock_works_without_a_runtime() {
     let cell = DevCell::start(None).expect("a cell");
     let (a, b) = (connect(&cell), connect(&cell));
     let first = a.lock("orders/42").acquire().expect("free");
@@ -71,7 +71,7 @@ fn locks_of_every_kind_are_acquired_waited_for_and_released_without_a_runtime() 
 }
 
 #[test]
-fn a_loss_is_waited_for_and_can_be_looked_for() {
+fn blocking_guard_reports_a_loss() {
     let cell = DevCell::start(None).expect("a cell");
     let (a, b) = (connect(&cell), connect_with(cell.operator_config()));
     let guard = a.lock("job").acquire().expect("free");
@@ -87,7 +87,7 @@ fn a_loss_is_waited_for_and_can_be_looked_for() {
 }
 
 #[test]
-fn inside_a_runtime_it_refuses_instead_of_stopping_or_panicking() {
+fn blocking_calls_are_refused_inside_a_runtime() {
     let cell = DevCell::start(None).expect("a cell");
     let client = connect(&cell);
     let guard = client.lock("job").acquire().expect("free");
@@ -111,14 +111,15 @@ fn inside_a_runtime_it_refuses_instead_of_stopping_or_panicking() {
         let refused = guard.release().unwrap_err();
         assert_eq!(refused, ReleaseError::CannotBlock(inside));
         assert_eq!(refused.kind(), ErrorKind::Unknown);
-        // What was not waited for is done all the same; and the async client is at hand.
+        // The release takes effect although the call could not wait, and the async client works
+        // here.
         let again = client.client().lock("job").acquire().await;
         drop(again.expect("given back"));
     });
 }
 
 #[test]
-fn settings_that_contradict_it_are_named() {
+fn connect_blocking_refuses_the_callers_runtime() {
     let cell = DevCell::start(None).expect("a cell");
     let builder = Client::builder()
         .config_file(cell.client_config())

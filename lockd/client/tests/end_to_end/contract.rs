@@ -10,7 +10,7 @@ use lockd_client::{Background, Client, GuardState, LostReason, Wait};
 async fn connect(cell: &DevCell, ttl: Duration) -> Client {
     let client = Client::builder().config_file(cell.client_config());
     let client = client.expect("the cell's own configuration").ttl(ttl);
-    // What the program blocks, it blocks for its renewals as well.
+    // Blocking the program's runtime must also block its renewals.
     let client = client.background(Background::CallersRuntime);
     let client = client.connect_timeout(Duration::from_secs(30));
     client.connect().await.expect("the cell runs")
@@ -33,10 +33,10 @@ async fn ttls_from_half_a_second_to_a_day_are_accepted_and_renewed() {
 }
 
 // hashicorp/consul#1843 and #9788: the holder was told half a minute to five minutes after others
-// had the lock. Here its program does nothing at all for longer than its TTL, so that nothing can
-// tell it; it looks, and knows.
+// had the lock. Here the program is stalled for longer than its TTL, so no notification can reach
+// it. The guard must detect the loss by itself.
 #[test]
-fn a_program_that_does_nothing_for_a_ttl_knows_its_lock_lost_before_anyone_else_had_it() {
+fn stalled_holder_expires_before_the_next_grant() {
     let runtime = || {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         runtime.enable_all().build().expect("a runtime")
@@ -62,7 +62,7 @@ fn a_program_that_does_nothing_for_a_ttl_knows_its_lock_lost_before_anyone_else_
                 guard.release().await.expect("held");
             });
         });
-        // The runtime of the holder stands still: its renewals, too.
+        // The holder's runtime is not running, so its renewals have stopped.
         let (since, token) = other_has_it.recv().expect("granted");
         let reason = LostReason::LeaseRanOut;
         assert_eq!(guard.state(), GuardState::Lost { reason });

@@ -1,4 +1,4 @@
-//! Every example, on a cell of its own. An example that is not here is found by the last test.
+//! Runs every example against a fresh cell. The last test detects examples that are missing here.
 
 #![allow(
     dead_code,
@@ -62,7 +62,7 @@ fn services_are_discovered() {
 }
 
 #[test]
-fn there_is_no_example_that_is_not_run_here_and_named_in_the_guide() {
+fn every_example_is_tested_and_documented() {
     let this = include_str!("examples.rs");
     let guide = include_str!("../../../../docs/clients.md");
     let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/examples");

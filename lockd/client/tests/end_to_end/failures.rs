@@ -1,4 +1,4 @@
-//! Nodes that stop, certificates that are wrong, cells that are not there.
+//! Stopped nodes, wrong certificates and unreachable cells.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ async fn connect(cell: &DevCell, ttl: Duration) -> Client {
     client.connect().await.expect("the cell runs")
 }
 
-/// Why a client cannot connect.
+/// Connects, and returns the expected error.
 async fn refusal(config: ClientConfig) -> ConnectError {
     let connected = Client::builder().config(config).connect().await;
     connected.expect_err("the node or the client refuses")
@@ -60,7 +60,7 @@ async fn grants_waits_and_requests_survive_a_change_of_leader() {
 }
 
 #[tokio::test]
-async fn a_client_takes_back_an_acquisition_through_a_change_of_leader() {
+async fn cancellation_survives_a_change_of_leader() {
     let mut cell = DevCell::start(None).expect("a cell");
     let ttl = Duration::from_secs(20);
     let (a, b) = (connect(&cell, ttl).await, connect(&cell, ttl).await);
@@ -114,7 +114,7 @@ async fn a_guard_is_in_jeopardy_and_then_lost_when_the_cell_is_gone() {
 }
 
 #[tokio::test]
-async fn an_acquisition_without_a_cell_ends_and_says_so() {
+async fn acquisition_fails_as_unavailable_without_a_cell() {
     let mut cell = DevCell::start(None).expect("a cell");
     let builder = Client::builder()
         .config(config(&cell))
@@ -146,7 +146,7 @@ async fn a_cell_that_is_not_there_is_unreachable() {
 }
 
 #[tokio::test]
-async fn a_name_that_cannot_be_looked_up_is_told() {
+async fn failed_lookup_is_reported() {
     let cell = DevCell::start(None).expect("a cell");
     let mut config = config(&cell);
     // Too long for a DNS label, so the lookup fails before any query is sent.
@@ -164,7 +164,7 @@ async fn a_name_that_cannot_be_looked_up_is_told() {
 }
 
 #[tokio::test]
-async fn a_client_uses_the_configuration_that_it_was_given_last_for_its_next_connection() {
+async fn next_connection_uses_the_reloaded_configuration() {
     let mut cell = DevCell::start(None).expect("a cell");
     let client = Client::builder().config(config(&cell));
     let client = client.without_session().connect().await;
@@ -247,7 +247,7 @@ async fn a_nodes_certificate_is_refused_as_a_clients() {
 }
 
 #[tokio::test]
-async fn a_client_of_another_cell_is_told_so() {
+async fn wrong_cell_id_is_reported() {
     let cell = DevCell::start(None).expect("a cell");
     let mut config = config(&cell);
     config.cell.0[0] ^= 1;
@@ -258,7 +258,7 @@ async fn a_client_of_another_cell_is_told_so() {
 }
 
 #[tokio::test]
-async fn settings_that_are_not_allowed_are_refused_before_anything_is_sent() {
+async fn invalid_settings_are_refused_locally() {
     let cell = DevCell::start(None).expect("a cell");
     let short = Client::builder()
         .config(config(&cell))
@@ -282,7 +282,7 @@ async fn settings_that_are_not_allowed_are_refused_before_anything_is_sent() {
 }
 
 #[tokio::test]
-async fn a_reason_for_a_break_that_is_too_long_for_any_frame_is_refused() {
+async fn oversized_break_reason_is_refused() {
     let cell = DevCell::start(None).expect("a cell");
     let client = operator(&cell).await;
     for reason in ["x".repeat(FRAME_BYTES_MAX), "\n".to_owned()] {

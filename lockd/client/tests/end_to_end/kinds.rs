@@ -12,7 +12,7 @@ fn taken(result: &Result<LockGuard, AcquireError>) -> bool {
 }
 
 #[tokio::test]
-async fn readers_share_what_a_writer_has_for_itself() {
+async fn readers_share_a_lock_and_writers_exclude() {
     let cell = DevCell::start(None).expect("a cell");
     let (a, b) = (connect(&cell).await, connect(&cell).await);
     let (one, two) = (a.rw_lock("report"), b.rw_lock("report"));
@@ -29,7 +29,7 @@ async fn readers_share_what_a_writer_has_for_itself() {
 }
 
 #[tokio::test]
-async fn whoever_has_to_wait_is_told_how_many_are_ahead() {
+async fn waiter_is_told_how_many_are_ahead() {
     let cell = DevCell::start(None).expect("a cell");
     let client = connect(&cell).await;
     let held = client.lock("desk").acquire().await.expect("free");
@@ -115,7 +115,7 @@ async fn all_of_several_locks_come_together_with_a_ticket_each() {
 }
 
 #[tokio::test]
-async fn segments_spread_those_who_do_not_care_which_one_they_get() {
+async fn any_segment_picks_a_free_one() {
     let cell = DevCell::start(None).expect("a cell");
     let client = connect(&cell).await;
     let segments = client.segments("import", 3);
@@ -135,7 +135,7 @@ async fn segments_spread_those_who_do_not_care_which_one_they_get() {
 }
 
 #[tokio::test]
-async fn an_owner_enters_again_what_it_holds_and_the_last_guard_frees_it() {
+async fn reentrant_lock_is_freed_by_its_last_guard() {
     let cell = DevCell::start(None).expect("a cell");
     let (a, b) = (connect(&cell).await, connect(&cell).await);
     let enter = || a.lock("job").reentrant("worker-1", 2).acquire();
@@ -152,7 +152,7 @@ async fn an_owner_enters_again_what_it_holds_and_the_last_guard_frees_it() {
 }
 
 #[tokio::test]
-async fn a_wait_that_would_never_end_is_refused_with_its_circle() {
+async fn deadlock_is_refused_with_its_cycle() {
     let cell = DevCell::start(None).expect("a cell");
     let (a, b) = (connect(&cell).await, connect(&cell).await);
     let left = a.lock("left").owner("a").acquire().await.expect("free");

@@ -32,7 +32,7 @@ async fn a_lock_is_held_by_one_client_at_a_time_and_tokens_rise() {
 }
 
 #[tokio::test]
-async fn a_ticket_says_what_was_granted_and_verifies_with_the_clients_configuration() {
+async fn ticket_verifies_and_matches_the_grant() {
     let cell = DevCell::start(None).expect("a cell");
     let client = connect(&cell).await;
     let config = lockd_client::ClientConfig::load(cell.client_config()).expect("readable");
@@ -114,7 +114,7 @@ async fn a_lock_that_is_broken_is_lost_to_its_holder_and_moves_on() {
 }
 
 #[tokio::test]
-async fn what_waits_for_the_loss_of_a_lock_is_told_after_a_downgrade_too() {
+async fn lost_owned_resolves_after_a_downgrade() {
     let cell = DevCell::start(None).expect("a cell");
     let (a, b) = (connect(&cell).await, operator(&cell).await);
     let guard = a.lock("orders/42").acquire().await.expect("free");
@@ -163,7 +163,7 @@ async fn dropping_the_last_handle_closes_the_session() {
 }
 
 #[tokio::test]
-async fn sessions_over_one_connection_are_strangers_to_each_other() {
+async fn sessions_on_one_connection_exclude_each_other() {
     let cell = DevCell::start(None).expect("a cell");
     let a = connect(&cell).await;
     let b = a
@@ -200,7 +200,7 @@ async fn listings_show_locks_sessions_and_the_queue() {
     assert!(a.status().await.expect("answered").leading);
 }
 
-/// Until the cell says that so many wait for the lock.
+/// Polls until the lock has this many waiters.
 async fn wait_for_waiters(client: &Client, waiters: u32) {
     loop {
         let detail = client.who("orders/42").await.expect("answered");

@@ -36,7 +36,7 @@ async fn connect_with(config: PathBuf) -> Client {
         .expect("the cell runs")
 }
 
-/// Which node leads: 0, 1, 2.
+/// Waits for a leader, and returns its index, counted from 0.
 async fn leader(client: &Client) -> usize {
     loop {
         if let Ok(status) = client.status().await

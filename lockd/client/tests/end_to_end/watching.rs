@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 
 use crate::{connect, leader, operator};
 
-/// The next update is an event: what happened, to which lock, with which metadata.
+/// Expects an event as the next update, and returns its change, lock and metadata.
 async fn event(watch: &mut Watch) -> (Change, String, Option<String>) {
     match watch.next().await.expect("the watch goes on") {
         Update::Event(event) => {
@@ -27,7 +27,7 @@ fn is(change: Change, lock: &str, metadata: Option<&str>) -> (Change, String, Op
 }
 
 #[tokio::test]
-async fn metadata_comes_with_the_lock_is_changed_by_its_holder_and_goes_with_the_lock() {
+async fn metadata_lasts_as_long_as_its_grant() {
     let cell = DevCell::start(None).expect("a cell");
     let (a, b) = (connect(&cell).await, operator(&cell).await);
     let guard = a
@@ -83,7 +83,7 @@ async fn metadata_that_is_too_long_is_refused_before_it_is_sent() {
 }
 
 #[tokio::test]
-async fn a_watch_tells_the_state_and_then_every_change() {
+async fn watch_reports_a_snapshot_then_every_change() {
     let cell = DevCell::start(None).expect("a cell");
     let (a, b) = (connect(&cell).await, operator(&cell).await);
     let held = a.lock("s/1").metadata("one").acquire().await.expect("free");
@@ -128,7 +128,7 @@ async fn a_watch_tells_the_state_and_then_every_change() {
 }
 
 #[tokio::test]
-async fn a_watch_goes_on_without_a_gap_when_the_leader_dies() {
+async fn watch_has_no_gap_when_the_leader_dies() {
     let mut cell = DevCell::start(None).expect("a cell");
     let (a, b) = (connect(&cell).await, connect(&cell).await);
     let mut watch = b.watch_prefix("job/");
@@ -168,13 +168,13 @@ async fn a_watch_goes_on_without_a_gap_when_the_leader_dies() {
 }
 
 #[tokio::test]
-async fn a_user_who_does_not_take_updates_gets_the_present_state_instead() {
+async fn slow_watcher_gets_a_resync() {
     let cell = DevCell::start(None).expect("a cell");
     let (a, b) = (connect(&cell).await, connect(&cell).await);
     let mut watch = b.watch("busy");
     let mut holders = Holders::default();
     holders.apply(&watch.next().await.expect("begins"));
-    // Far more than a watch keeps for its user.
+    // Make far more changes than a watch's inbox holds.
     let guard = a.lock("busy").acquire().await.expect("free");
     let guard = Arc::new(guard);
     let mut changes = JoinSet::new();
@@ -203,7 +203,7 @@ async fn a_user_who_does_not_take_updates_gets_the_present_state_instead() {
 }
 
 #[tokio::test]
-async fn a_watch_of_what_cannot_be_watched_says_why() {
+async fn refused_watch_reports_the_reason() {
     let cell = DevCell::start(None).expect("a cell");
     let client = connect(&cell).await;
     let bad = client.watch("a\nb").next().await;
@@ -226,7 +226,7 @@ async fn a_watch_of_what_cannot_be_watched_says_why() {
 }
 
 #[tokio::test]
-async fn an_observer_sees_every_term_that_lasts_and_never_an_earlier_one_after_a_later_one() {
+async fn observer_sees_terms_in_order() {
     let mut cell = DevCell::start(None).expect("a cell");
     let (a, b) = (connect(&cell).await, connect(&cell).await);
     let election = b.election("leader");

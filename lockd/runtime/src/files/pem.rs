@@ -8,7 +8,7 @@ use super::{decode, redact};
 /// The certificates of a PEM file, in its order.
 ///
 /// # Errors
-/// What the file has instead, in words that follow its name.
+/// A description of the problem, phrased to follow the file's name.
 pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let text = plain(pem)?;
     let all = CertificateDer::pem_slice_iter(text.as_bytes())
@@ -23,7 +23,7 @@ pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> 
 /// The first private key of a PEM file.
 ///
 /// # Errors
-/// What the file has instead, in words that follow its name.
+/// A description of the problem, phrased to follow the file's name.
 pub fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
     let text = plain(pem)?;
     if text.contains("-----BEGIN ENCRYPTED PRIVATE KEY-----") || text.contains("4,ENCRYPTED") {
@@ -52,9 +52,9 @@ fn damaged(error: &Error) -> String {
     format!("has a damaged part: {problem}")
 }
 
-/// The text without what editors and mail programs have put around its lines.
+/// Decodes the text, and trims the whitespace that editors and mail programs add to lines.
 fn plain(pem: &[u8]) -> Result<String, String> {
-    // Bundles have comments of any age and encoding.
+    // Bundles may contain old comments in any encoding.
     let text = decode(pem.to_vec());
     let text = text.unwrap_or_else(|_| String::from_utf8_lossy(pem).into_owned());
     if text.contains('\0') || (text.contains('\u{fffd}') && !text.contains("-----BEGIN ")) {
@@ -66,7 +66,7 @@ fn plain(pem: &[u8]) -> Result<String, String> {
     Ok(lines.join("\n"))
 }
 
-/// What a PEM file has in it, as words behind what it has not.
+/// Lists the sections of a PEM file, as the end of a message about a missing one.
 fn found(text: &str) -> String {
     let parts = text.lines().filter_map(|line| {
         let part = line.strip_prefix("-----BEGIN ")?;
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_file_has_instead_is_named() {
+    fn error_names_the_sections_found_instead() {
         let swapped = certificates(KEY.as_bytes()).expect_err("a key");
         assert_eq!(swapped, "has no certificate in it, but PRIVATE KEY");
         let swapped = private_key(CERTIFICATE.as_bytes()).expect_err("a certificate");
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn an_encrypted_key_is_called_so() {
+    fn encrypted_key_is_reported_as_encrypted() {
         for key in [
             "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n",
             "-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: AES\n\nAAAA\n",

@@ -1,7 +1,7 @@
 //! A UDP socket for quinn that wakes its thread only when there is something to read.
 //!
-//! Linux reports a socket as writable after each datagram that has left, so this one is not
-//! registered for that. It also does not read again after a read that emptied it.
+//! Linux reports a socket as writable after each sent datagram, so this socket does not register
+//! for writability. It also skips the extra read after one that emptied the receive buffer.
 
 use std::io::{self, ErrorKind, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
@@ -17,14 +17,14 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::time::{Sleep, sleep};
 
-/// How long a connection waits that found the socket's buffer full.
+/// How long a connection pauses after it found the send buffer full.
 const FULL_PAUSE: Duration = Duration::from_millis(1);
 
 #[derive(Debug)]
 pub(super) struct Socket {
     io: AsyncFd<UdpSocket>,
     state: UdpSocketState,
-    /// The last datagram found no room, and its connection has not paused yet.
+    /// The last send found the buffer full, and its connection has not paused yet.
     is_full: AtomicBool,
 }
 
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_pauses_after_a_full_buffer_and_goes_on() {
+    async fn connection_pauses_after_a_full_buffer() {
         let socket = Arc::new(Socket::new(bound()).unwrap());
         socket.is_full.store(true, Ordering::Relaxed);
         let (mut poller, begun) = (socket.create_io_poller(), Instant::now());

@@ -14,19 +14,19 @@ use tokio::time::{Instant, Sleep, sleep_until};
 #[derive(Debug)]
 pub struct Timer {
     deadline: Instant,
-    /// Never later than the deadline.
+    /// Tokio's timer, never set later than `deadline`.
     sleep: Pin<Box<Sleep>>,
 }
 
 impl Timer {
-    /// Has to be called in a runtime of tokio.
+    /// Creates a timer. Must be called in a tokio runtime.
     #[must_use]
     pub fn new(deadline: Instant) -> Timer {
         let sleep = Box::pin(sleep_until(deadline));
         Timer { deadline, sleep }
     }
 
-    /// Moves the deadline, also after it has passed.
+    /// Moves the deadline, even if it has passed.
     pub fn move_to(&mut self, deadline: Instant) {
         self.deadline = deadline;
         if deadline < self.sleep.deadline() {

@@ -1,4 +1,4 @@
-//! Sessions between a user, whose commands they take, and a node, whose part the tests play.
+//! Tests of `Sessions`, in which the test plays both the user and the node.
 
 use lockd_protocol::client::{
     About, Acquire, EndReason, Grant as Granted, Outcome, Wait, Want, Wants,
@@ -18,7 +18,7 @@ const SLOT: SlotId = SlotId(1);
 const ID: SessionId = SessionId(7);
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// An open session, with what its user has sent and its node has not read.
+/// An open session, with its pending commands and outgoing frames.
 struct Opened {
     sessions: Sessions,
     session: Arc<Session>,
@@ -96,7 +96,7 @@ impl Opened {
         });
     }
 
-    /// What has been sent since this was called last.
+    /// Processes pending commands, and returns the frames sent since the last call.
     fn sent(&mut self) -> Vec<ClientFrame> {
         while let Ok(command) = self.commands.try_recv() {
             let now = self.sessions.clock.now();
@@ -115,7 +115,7 @@ impl Opened {
         self.sent().into_iter().filter_map(operation).collect()
     }
 
-    /// Asks for locks, and is granted one by the place that it has for the node.
+    /// Requests locks, and answers with a grant of the lock at index `want`.
     fn acquire(&mut self, wants: Wants, want: u32) -> Result<LockGuard, AcquireError> {
         let (reply, mut answer) = oneshot::channel();
         let acquire = Acquire {
@@ -155,7 +155,7 @@ fn want(name: &str) -> Want {
 }
 
 #[test]
-fn a_grant_of_what_was_not_asked_for_is_given_back() {
+fn grant_of_an_unrequested_lock_is_released() {
     let mut opened = Opened::new();
     let refused = opened.acquire(Wants::All(vec![want("a"), want("b")]), 2);
     assert_eq!(refused.err(), Some(AcquireError::Over));
@@ -165,14 +165,14 @@ fn a_grant_of_what_was_not_asked_for_is_given_back() {
 }
 
 #[test]
-fn a_lock_that_is_entered_again_may_have_the_place_that_it_had_among_others() {
+fn reentry_accepts_the_index_of_the_first_grant() {
     let mut opened = Opened::new();
     let guard = opened.acquire(Wants::One(want("b")), 1).expect("granted");
     assert_eq!((guard.name(), guard.token()), (&lock("b"), Token(5)));
 }
 
 #[test]
-fn a_downgrade_of_a_lock_that_is_released_meanwhile_leaves_nothing_behind() {
+fn release_during_a_downgrade_leaves_no_grant() {
     let mut opened = Opened::new();
     let guard = opened.acquire(Wants::One(want("a")), 0).expect("granted");
     let (reply, _outcome) = oneshot::channel();
