@@ -1,4 +1,4 @@
-//! The numbers of traces and spans.
+//! The IDs of traces and spans.
 
 use std::cell::Cell;
 
@@ -7,10 +7,10 @@ use opentelemetry::trace::{SpanId, TraceId};
 use opentelemetry_sdk::trace::{IdGenerator, RandomIdGenerator};
 use ring::digest::{Context, SHA256};
 
-/// Hashed in front of what a trace's number follows from.
+/// The domain separator for the hash from which a trace ID is derived.
 const CONTEXT: &[u8] = b"lockd trace v1\0";
 
-/// The numbers of one grant's trace and of the first span in it.
+/// The IDs of one grant's trace and of its root span.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct GrantIds {
     pub(crate) trace: TraceId,
@@ -37,12 +37,12 @@ thread_local! {
     static NEXT: Cell<Option<GrantIds>> = const { Cell::new(None) };
 }
 
-/// Random numbers, but for the span that [`Ids::with_next`] starts.
+/// Generates random IDs, except for the span that [`Ids::with_next`] starts.
 #[derive(Debug, Default)]
 pub(crate) struct Ids(RandomIdGenerator);
 
 impl Ids {
-    /// Starts a span without a parent that gets these numbers.
+    /// Runs `start`, whose root span gets these IDs.
     pub(crate) fn with_next<T>(ids: GrantIds, start: impl FnOnce() -> T) -> T {
         NEXT.set(Some(ids));
         let started = start();
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn programs_of_all_releases_find_the_same_trace() {
+    fn trace_ids_are_stable_across_releases() {
         let GrantIds { trace, root } = GrantIds::new(CellId([1; 16]), 7);
         assert_eq!(trace.to_string(), "64a7221389a813a0297bf8c52347d865");
         assert_eq!(root.to_string(), "37e6784fdc574823");

@@ -1,12 +1,11 @@
 //! Sends traces to an OpenTelemetry collector: one trace for each grant of a lock.
 //!
-//! Clients, nodes and gateways say what they did for a grant by an event of `tracing` with the
-//! target [`SPANS`]. Its fields are the `token` of the grant and how many `micros` it took until
-//! now; its message is the name of the span. [`Traces`] is a subscriber's layer that makes spans
-//! of them.
+//! Clients, nodes and gateways report their work for a grant as a `tracing` event with the target
+//! [`SPANS`]. The event's fields are the grant's `token` and the elapsed `micros`; its message is
+//! the name of the span. [`Traces`] is a subscriber layer that turns these events into spans.
 //!
-//! The trace's number follows from the cell and the token. So all programs put their spans into the
-//! same trace, and all sample the same ones, although no message between them carries a context.
+//! The trace ID is derived from the cell and the token. So all programs put their spans into the
+//! same trace, and all sample the same traces, although no message between them carries a context.
 //! The span [`ROOT`], which the leader sends when the grant ends, is the parent of the others.
 
 #![warn(missing_docs)]
@@ -40,7 +39,7 @@ use tracing_subscriber::layer;
 use ids::{GrantIds, Ids};
 use post::Post;
 
-/// Where the collector is. Without either of them no traces are sent.
+/// The variables that name the collector. If neither is set, no traces are sent.
 const ENDPOINTS: [&str; 2] = [
     "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT",
     "OTEL_EXPORTER_OTLP_ENDPOINT",
@@ -50,23 +49,23 @@ const SAMPLER: &str = "OTEL_TRACES_SAMPLER";
 const SAMPLER_ARGUMENT: &str = "OTEL_TRACES_SAMPLER_ARG";
 const SERVICE_NAME: &str = "OTEL_SERVICE_NAME";
 
-/// How long the last spans may take at the end of a program.
+/// How long to wait for the last spans to be sent when a program ends.
 const FLUSH_MAX: Duration = Duration::from_secs(2);
 
 /// Why no traces can be sent.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A variable cannot be used.
+    /// An environment variable has an invalid value.
     #[error("{name} is {value:?}: {expected}")]
     Variable {
         /// Name of the environment variable.
         name: &'static str,
         /// The value that was rejected.
         value: String,
-        /// What it may say.
+        /// A description of the allowed values.
         expected: &'static str,
     },
-    /// The exporter cannot be set up, mostly for another variable.
+    /// The exporter cannot be built, usually because of another environment variable.
     #[error("traces cannot be sent: {0}")]
     Exporter(#[from] ExporterBuildError),
 }
@@ -86,8 +85,8 @@ impl fmt::Debug for Traces {
 }
 
 impl Traces {
-    /// Sends the spans of a program, which is called `service`, to the collector that the
-    /// environment names; `None` if it names none. The locks are those of `cell`.
+    /// Creates a layer that sends the spans of the program `service`, for locks of `cell`, to the
+    /// collector named in the environment. Returns `None` if no collector is named.
     ///
     /// # Errors
     /// [`Error`] if a variable of OpenTelemetry has a value that cannot be used.
@@ -98,7 +97,8 @@ impl Traces {
         Traces::new(service, cell, SpanExporter::builder().with_http()).map(Some)
     }
 
-    /// The same to the collector at this URL, which mostly ends with `/v1/traces`.
+    /// Like [`Traces::from_env`], but sends to `endpoint`, a URL that usually ends with
+    /// `/v1/traces`.
     ///
     /// # Errors
     /// See [`Traces::from_env`].
@@ -132,7 +132,7 @@ impl Traces {
         })
     }
 
-    /// Sends what is still queued. For the end of a program.
+    /// Flushes the queued spans. Call this when the program ends.
     pub fn finish(&self) {
         if let Err(error) = self.provider.shutdown_with_timeout(FLUSH_MAX) {
             tracing::warn!(%error, "the last traces were not sent");
@@ -176,8 +176,8 @@ fn is_set(name: &&str) -> bool {
     env::var_os(name).is_some_and(|value| !value.is_empty())
 }
 
-/// The same traces for all programs, whatever spans they have for parents: a sampler that asks the
-/// parent would take all spans but the first.
+/// Builds a sampler that ignores parent spans, so that all programs sample the same traces. A
+/// parent-based sampler would keep every span except the root.
 fn sampler() -> Result<Sampler, Error> {
     let variable = |name| match env::var(name) {
         Ok(value) => value,
@@ -204,7 +204,7 @@ fn sampler() -> Result<Sampler, Error> {
     }
 }
 
-/// What an event says.
+/// The fields of one event.
 #[derive(Default)]
 struct Done {
     name: Option<String>,
@@ -221,7 +221,7 @@ impl Visit for Done {
             _ => return self.record_str(field, &value.to_string()),
         }
         if field.name() == "token" {
-            // Tokens are too long for the numbers of some collectors.
+            // Sent as text, because tokens exceed the numeric range of some collectors.
             self.record_str(field, &value.to_string());
         }
     }

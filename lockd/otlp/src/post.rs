@@ -9,11 +9,11 @@ use opentelemetry_http::hyper::HyperClient;
 use opentelemetry_http::{HttpClient, HttpError};
 use tokio::runtime;
 
-/// How long the collector may take.
+/// The timeout for the collector's response.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
 
-/// Sends each batch over a connection of its own, on the exporter's thread. That thread has no
-/// runtime, and the program's own may have ended when the last batch is sent.
+/// Sends each batch over a new connection, on the exporter's thread. That thread has no runtime,
+/// and the program's own may have ended when the last batch is sent.
 #[derive(Debug)]
 pub(crate) struct Post;
 

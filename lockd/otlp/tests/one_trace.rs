@@ -1,5 +1,6 @@
-//! Client, leader and gateway put what they did for a grant into one trace. All of them are in this
-//! process, and the collector as well. A program of its own, because it has one subscriber.
+//! The client, leader and gateway put their spans for a grant into one trace. They and the
+//! collector all run in this process. This is a separate test binary because it installs a global
+//! subscriber.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
@@ -24,7 +25,7 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 
 type Spans = Arc<Mutex<Vec<Span>>>;
 
-/// Takes spans at the address that it returns.
+/// Starts a collector that appends to `spans`, and returns its URL.
 async fn collector(spans: Spans) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -72,7 +73,7 @@ fn attribute(span: &Span, name: &str) -> Option<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_done_for_a_grant_is_one_trace() {
+async fn spans_of_one_grant_form_one_trace() {
     let spans = Spans::default();
     let collector = collector(Arc::clone(&spans)).await;
     let cell = DevCell::start(None).unwrap();

@@ -1,4 +1,4 @@
-//! How long to hold off before the next try. Draws its jitter from a seed given from outside.
+//! Retry delays with jitter, drawn from a seed that the caller supplies.
 
 use std::time::Duration;
 
@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn delays_double_up_to_the_longest_and_lose_at_most_half_to_jitter() {
+    fn delays_double_up_to_the_limit_with_jitter() {
         let ms = Duration::from_millis;
         let mut backoff = Backoff::new(ms(20), ms(500), 7);
         for full in [20, 40, 80, 160, 320, 500, 500, 500] {

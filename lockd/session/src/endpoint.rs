@@ -7,14 +7,14 @@ use lockd_protocol::NodeId;
 
 use super::backoff::Backoff;
 
-/// Epochs that a node of the cell may lag behind. A cell that was restored is in a far later epoch
-/// than the lost one.
+/// Maximum number of epochs that a node of the cell may lag behind. A restored cell is in a far
+/// later epoch than the lost one.
 const EPOCHS_BEHIND_MAX: u32 = 16;
 
 /// Redirects followed in a row without being served, before they count as a failure.
 const REDIRECTS_MAX: u32 = 4;
 
-/// Most addresses that are taken from a node.
+/// Maximum number of addresses accepted from a node.
 const LEARNED_MAX: usize = 16;
 
 /// Shortest wait before a failed round over the nodes is repeated.
@@ -23,24 +23,24 @@ const RETRY_MIN: Duration = Duration::from_millis(20);
 /// Longest wait before a failed round over the nodes is repeated.
 const RETRY_MAX: Duration = Duration::from_millis(250);
 
-/// How long a node is given before the next is tried beside it.
+/// How long to wait for a node before the next one is tried in parallel.
 const HEAD_START: Duration = Duration::from_millis(250);
 
-/// The same after a leader was lost. All its clients come at once then, and the others are busier
-/// than they are slow to answer.
+/// The head start after a leader was lost. All its clients reconnect at once then, so a slow node
+/// is probably just busy.
 const HEAD_START_IN_CROWD: Duration = Duration::from_secs(2);
 
-/// How often that time is doubled at most, for a leader that is far away.
+/// How often the head start is doubled at most, for a distant leader.
 const DOUBLED_MAX: u32 = 4;
 
-/// What to try next.
+/// The next round of connection attempts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
     /// How long to wait first.
     pub delay: Duration,
     /// The addresses to try, best first.
     pub addresses: Vec<String>,
-    /// How long each of them is tried before the next is tried beside it.
+    /// How long to wait for each address before the next one is tried in parallel.
     pub head_start: Duration,
 }
 
@@ -48,34 +48,34 @@ pub struct Plan {
 /// the others in turn.
 #[derive(Debug)]
 pub struct EndpointCore {
-    /// Those that the client was given.
+    /// The addresses from the client's configuration.
     configured: Vec<String>,
-    /// All that are known, what a node said last before what was configured.
+    /// All known addresses: the latest member list, followed by the configured ones.
     nodes: Vec<String>,
-    /// Number of the membership that they are of; 0 before any was told.
+    /// The epoch of the latest member list; 0 before the first.
     epoch: u32,
     first: usize,
     leader: Option<String>,
-    /// The leader that was named last, and how often another node has answered before it did. Then
-    /// it is far away, and a near node would redirect the client there for ever.
+    /// The leader named in the last redirect. `overtaken` counts how often another node answered
+    /// first: the leader is then distant, and a near node would redirect the client forever.
     named: Option<String>,
     overtaken: u32,
-    /// Where each node has welcomed this client. Others may know it by an address that cannot be
-    /// reached from here, as behind a port that is forwarded.
+    /// The address at which each node has welcomed this client. Other nodes may know it by an
+    /// address that is unreachable from here, for example behind a forwarded port.
     met: BTreeMap<NodeId, String>,
     /// The leader whose connection was lost. The others may not know yet that it is gone.
     dead: Option<String>,
-    /// How long that one is given when its turn comes. It may be alive, and far away or busy.
+    /// The head start of the lost leader when its turn comes. It may be alive, but distant or busy.
     dead_head_start: Duration,
     redirects: u32,
-    /// The connected node has done what only a leader does.
+    /// The connected node has sent a frame that only a leader sends.
     serving: bool,
     wait: bool,
     backoff: Backoff,
 }
 
 impl EndpointCore {
-    /// A choice among these addresses. The seed spreads clients over the nodes.
+    /// Creates a chooser for these addresses. The seed spreads clients over the nodes.
     #[must_use]
     pub fn new(nodes: Vec<String>, seed: u64) -> EndpointCore {
         let first = usize::try_from(seed % nodes.len().max(1) as u64).unwrap_or(0);
@@ -97,7 +97,7 @@ impl EndpointCore {
         }
     }
 
-    /// What to try next.
+    /// Returns the next round of connection attempts.
     pub fn plan(&mut self) -> Plan {
         let delay = if std::mem::take(&mut self.wait) {
             self.backoff.next_delay()
@@ -111,7 +111,7 @@ impl EndpointCore {
                 addresses.push(node.clone());
             }
         }
-        // A leader that did not answer may do so at an address whose node is not known yet.
+        // A leader that did not answer may be reachable at an address whose node is not known yet.
         if self.overtaken > 0 {
             let first = usize::from(self.leader.is_some());
             let is_met = |address: &String| self.met.values().any(|met| met == address);
@@ -136,13 +136,13 @@ impl EndpointCore {
         }
     }
 
-    /// Whether a redirect to `address` only repeats what was true before that node was lost.
+    /// Whether `address` is the leader that was just lost, so that a redirect to it is out of date.
     #[must_use]
     pub fn is_dead(&self, address: &str) -> bool {
         self.dead.as_deref() == Some(address)
     }
 
-    /// The client was given other addresses.
+    /// Replaces the configured addresses.
     pub fn configure(&mut self, nodes: Vec<String>) {
         let old = std::mem::replace(&mut self.configured, nodes);
         self.nodes.retain(|node| !old.contains(node));
@@ -150,10 +150,10 @@ impl EndpointCore {
         self.learned(self.epoch, learned);
     }
 
-    /// Records the members that a node reported for `epoch`; nothing older is believed afterwards.
+    /// Records the members that a node reported for `epoch`; older lists are ignored afterwards.
     /// The configured addresses stay as the last resort.
     ///
-    /// `false`: the node belongs to the cell as it was before it was lost and restored.
+    /// Returns `false` if the node belongs to the cell as it was before it was lost and restored.
     pub fn learned(&mut self, epoch: u32, members: impl IntoIterator<Item = String>) -> bool {
         if epoch < self.epoch {
             return self.epoch - epoch <= EPOCHS_BEHIND_MAX;
@@ -179,13 +179,13 @@ impl EndpointCore {
         }
     }
 
-    /// Where to reach `node`, which others know at `told`.
+    /// Returns the address at which to reach `node`, which other nodes know as `told`.
     #[must_use]
     pub fn find(&self, node: NodeId, told: String) -> String {
         self.met.get(&node).cloned().unwrap_or(told)
     }
 
-    /// The node at `address` has welcomed this client.
+    /// Records that the node at `address` has welcomed this client.
     pub fn connected(&mut self, address: &str) {
         self.serving = false;
         if self.leader.is_some() && self.leader.as_deref() != Some(address) {
@@ -198,14 +198,15 @@ impl EndpointCore {
         }
     }
 
-    /// Another client has found the leader at `address`.
+    /// Records that another client has found the leader at `address`.
     pub fn hinted(&mut self, address: String) {
         if !self.is_dead(&address) {
             self.leader = Some(address);
         }
     }
 
-    /// The node at `address` did what only a leader does. Whether that was news.
+    /// Records that the node at `address` acted as the leader. Returns `true` the first time on a
+    /// connection.
     pub fn served(&mut self, address: &str) -> bool {
         self.dead = None;
         let is_news = !std::mem::replace(&mut self.serving, true);
@@ -218,7 +219,7 @@ impl EndpointCore {
         is_news
     }
 
-    /// The node at `from` named `leader`. Says whether it is worth following at once.
+    /// Records a redirect from the node at `from`. Returns whether to follow it at once.
     pub fn redirected(&mut self, from: &str, leader: Option<&str>) -> bool {
         self.redirects = self.redirects.saturating_add(1);
         if leader.is_some() && leader != self.named.as_deref() {
@@ -240,7 +241,7 @@ impl EndpointCore {
         }
     }
 
-    /// The node at `address` could not be reached, or was lost, or leads to nowhere.
+    /// Records that the node at `address` was unreachable, was lost, or named no usable leader.
     pub fn failed(&mut self, address: &str) {
         self.leader = None;
         self.wait = true;
@@ -249,8 +250,9 @@ impl EndpointCore {
         }
     }
 
-    /// The connection to `address` was lost. If it was of use, the others are tried at once; or
-    /// else a node that welcomes every client and then fails would be dialled without a pause.
+    /// Records that the connection to `address` was lost. The other nodes are tried at once only if
+    /// that node had served; otherwise a node that welcomes every client and then fails would be
+    /// dialled in a tight loop.
     pub fn lost(&mut self, address: &str) {
         self.failed(address);
         self.met.retain(|_, known| known != address);
@@ -259,7 +261,7 @@ impl EndpointCore {
         self.wait = !std::mem::take(&mut self.serving);
     }
 
-    /// No node at all could be reached.
+    /// Records that no node could be reached.
     pub fn all_failed(&mut self) {
         self.leader = None;
         self.wait = true;
@@ -284,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_redirect_is_followed_without_delay_even_to_an_address_that_was_not_configured() {
+    fn redirect_to_a_new_address_is_followed_at_once() {
         let mut core = core();
         assert!(core.redirected("a:1", Some("d:9")));
         let plan = core.plan();
@@ -293,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_with_an_old_list_learns_the_members_and_keeps_its_list_as_the_last_resort() {
+    fn learned_members_extend_the_configured_list() {
         let mut core = core();
         core.learned(1, ["c:1", "d:1", "e:1"].map(str::to_owned));
         assert_eq!(core.plan().addresses, ["a:1", "b:1", "c:1", "d:1", "e:1"]);
@@ -306,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn an_older_list_of_members_from_a_node_that_missed_its_removal_is_not_believed() {
+    fn older_member_list_is_ignored() {
         let mut core = core();
         core.learned(7, ["d:1", "e:1"].map(str::to_owned));
         let known = core.plan().addresses;
@@ -317,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_of_the_cell_that_was_lost_is_told_from_one_that_lags() {
+    fn node_of_the_lost_cell_differs_from_a_lagging_one() {
         let mut core = core();
         assert!(core.learned(4 + EPOCHS_BEHIND_MAX, ["d:1".to_owned()]));
         assert!(core.learned(4, ["a:1".to_owned()]));
@@ -325,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn after_its_leader_is_lost_a_client_begins_with_the_one_that_another_client_found() {
+    fn leader_found_by_another_client_is_tried_first() {
         let mut core = core();
         assert!(core.served("a:1"));
         assert!(!core.served("a:1"));
@@ -337,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_that_redirect_to_each_other_for_ever_are_held_off() {
+    fn redirect_loop_causes_a_backoff() {
         let mut core = core();
         let mut followed = 0;
         let (mut from, mut to) = ("a:1", "b:1");
@@ -350,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_without_a_leader_makes_the_client_wait_and_try_the_next() {
+    fn leaderless_node_causes_a_backoff() {
         let mut core = core();
         assert!(!core.redirected("a:1", None));
         let plan = core.plan();
@@ -359,14 +361,14 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_others_overtake_is_given_more_and_more_time_until_another_is_named() {
+    fn distant_leader_gets_a_growing_head_start() {
         let mut core = core();
         core.connected("a:1");
         assert_eq!(core.plan().head_start, HEAD_START);
         for times in [1, 2, 4, 8, 16, 16] {
             core.redirected("a:1", Some("c:1"));
             if core.plan().addresses[0] != "c:1" {
-                // Held off, as always after so many redirects.
+                // The client backed off after too many redirects, so redirect it again.
                 core.redirected("a:1", Some("c:1"));
             }
             assert_eq!(core.plan().head_start, HEAD_START * times);
@@ -381,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_is_found_although_others_know_it_by_an_address_that_leads_nowhere_from_here() {
+    fn leader_is_found_despite_an_unreachable_address() {
         let mut core = core();
         core.met(NodeId(1), "a:1");
         core.connected("a:1");
@@ -391,7 +393,7 @@ mod tests {
             core.plan().addresses
         };
         assert_eq!(redirect(&mut core, "a:1")[0], "inside:1");
-        // It does not answer, and the next one knows no better.
+        // The leader does not answer there, and the next node names the same address.
         core.met(NodeId(2), "b:1");
         core.connected("b:1");
         assert_eq!(
@@ -422,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn during_a_long_election_the_lost_leader_holds_a_client_up_only_briefly_at_first() {
+    fn lost_leader_gets_a_short_head_start_at_first() {
         let mut core = core();
         core.served("a:1");
         core.lost("a:1");
@@ -437,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_fails_before_it_has_served_is_not_dialled_again_without_a_pause() {
+    fn failure_before_serving_causes_a_backoff() {
         let mut core = core();
         core.connected("a:1");
         core.lost("a:1");

@@ -1,4 +1,4 @@
-//! What goes into a session's core and what comes out of it.
+//! The inputs and outputs of a session's core.
 
 use std::time::Duration;
 
@@ -9,56 +9,56 @@ use lockd_protocol::{Millis, Nonce, Sequence, SessionId};
 use super::requests::RequestId;
 use super::time::Time;
 
-/// What a session is opened with.
+/// The options for opening a session.
 #[derive(Clone, Debug)]
 pub struct SessionOptions {
-    /// Drawn at random, once per session.
+    /// A random value, drawn once per session.
     pub nonce: Nonce,
     /// The session's TTL.
     pub ttl: Millis,
-    /// Time between two renewals while all is well. Must be shorter than the lease.
+    /// The normal interval between renewals. Must be shorter than the lease.
     pub keepalive: Duration,
-    /// What it says of itself, for operators.
+    /// The session's description and labels, for operators.
     pub about: About,
     /// Spreads the retries of clients that were refused together.
     pub seed: u64,
 }
 
-/// What a session is told.
+/// An input to a session.
 #[derive(Debug)]
 pub enum Input<W> {
-    /// There is a connection to a node that may be the leader: send what is unanswered.
+    /// There is a connection to a node that may be the leader: resend unanswered requests.
     Connected,
     /// The connection is gone, or its node does not lead.
     Disconnected,
     /// Time has passed.
     Tick,
-    /// Do this. An acquisition may be taken back under the name `request`.
+    /// Submit an operation. An acquisition can be cancelled by its `request` id.
     Submit {
-        /// Name of the request.
+        /// The caller's id for the request.
         request: RequestId,
         /// The requested change to the replicated state.
         operation: Operation,
         /// Handed back with the outcome.
         waiter: W,
     },
-    /// Take back an acquisition: its caller has stopped waiting.
+    /// Cancel an acquisition, because its caller has stopped waiting.
     TakeBack {
         /// The id under which the acquisition was submitted.
         request: RequestId,
     },
-    /// Give back what acquisition `acquire` got.
+    /// Release the locks of an acquisition.
     Release {
         /// Number of the acquisition.
         acquire: Sequence,
         /// Handed back with the outcome.
         waiter: W,
     },
-    /// Hold as shared what acquisition `acquire` got as exclusive.
+    /// Downgrade the locks of an acquisition from exclusive to shared.
     Downgrade {
         /// Number of the acquisition.
         acquire: Sequence,
-        /// Whether the answer is to come with tickets that say so.
+        /// Whether the answer should contain tickets for the shared mode.
         ticket: bool,
         /// Handed back with the outcome.
         waiter: W,
@@ -73,7 +73,7 @@ pub enum Input<W> {
         /// Number of the KeepAlive.
         number: u64,
     },
-    /// The cell says that the session is no more.
+    /// The cell reports that the session has ended.
     SessionEnded {
         /// Why the session ended.
         reason: EndReason,
@@ -82,12 +82,12 @@ pub enum Input<W> {
     Reply {
         /// Number of the request.
         sequence: Sequence,
-        /// What came of it.
+        /// The result of the request.
         outcome: Outcome,
-        /// With grants, if asked for: one for each, in their order.
+        /// One ticket per grant, in the same order, if tickets were requested.
         tickets: Vec<TicketText>,
     },
-    /// The user does not believe in the session any more: end it for this reason.
+    /// End the session locally for this reason, because the user no longer relies on it.
     Abandon(Ended),
     /// A lock is being taken from this session.
     Lost {
@@ -98,37 +98,37 @@ pub enum Input<W> {
     },
 }
 
-/// What a session wants done.
+/// An action or notification that a session emits.
 #[derive(Debug, PartialEq)]
 #[cfg_attr(feature = "model", derive(Clone))]
 pub enum Output<W> {
     /// Send this frame to the node.
     Send(ClientFrame),
-    /// The session is open, and believed in up to the deadline.
+    /// The session is open, and valid up to the deadline.
     Opened {
         /// The id that the cell gave the session.
         session: SessionId,
-        /// When it has to be renewed.
+        /// When the lease ends unless it is renewed.
         deadline: Time,
     },
     /// A renewal has moved the deadline to this time.
     Deadline(Time),
-    /// An acquisition waits. Told again by every leader to which it had to be sent again.
+    /// An acquisition is waiting. Reported again by each new leader to which it is resent.
     Queued {
         /// Sequence number of the request.
         sequence: Sequence,
-        /// How many wait before it.
+        /// The number of waiters ahead of the acquisition.
         ahead: u32,
     },
-    /// A request is over.
+    /// A request has completed.
     Done {
         /// The waiter that was submitted with the request.
         waiter: W,
         /// Sequence number of the request.
         sequence: Sequence,
-        /// What came of it.
+        /// The result of the request.
         outcome: Outcome,
-        /// With grants, if asked for: one for each, in their order.
+        /// One ticket per grant, in the same order, if tickets were requested.
         tickets: Vec<TicketText>,
     },
     /// A request will not be answered, because its session is over.
@@ -138,8 +138,8 @@ pub enum Output<W> {
         /// Why the session is over.
         ended: Ended,
     },
-    /// This grant must not be believed in any more. It is released when its holder lets go;
-    /// otherwise the cell takes it when the lease that was known here must have ended.
+    /// This grant must no longer be relied on. It ends when its holder releases it; otherwise the
+    /// cell takes it once the lease known to this client must have ended.
     GrantLost {
         /// Number of the acquisition.
         acquire: Sequence,
@@ -148,21 +148,21 @@ pub enum Output<W> {
     },
     /// The node does not answer, although it is connected: try another.
     Suspect,
-    /// The session is over, and all its grants with it. The last output but for failures.
+    /// The session has ended, and all its grants with it. Only `Failed` outputs can follow.
     Ended(Ended),
 }
 
 /// Why a session is over.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// It could not be renewed in time.
+    /// The session was not renewed in time.
     LeaseRanOut,
-    /// The cell ended it, or does not know it.
+    /// The cell ended the session, or does not know it.
     ByCell(EndReason),
-    /// It was closed by this client.
+    /// This client closed the session.
     Closed,
-    /// The cell refused to open it.
+    /// The cell refused to open the session.
     NotOpened(Refusal),
-    /// Its user gave up on it, because it could not be opened in time.
+    /// The user abandoned the session, because it could not be opened in time.
     GivenUp,
 }

@@ -5,13 +5,13 @@
 //! call it again when [`next_timeout`](SessionCore::next_timeout) has come.
 //!
 //! * `session`: one session from its opening to its loss; ties the others together.
-//! * `interface`: what goes into a session and what comes out.
+//! * `interface`: a session's inputs and outputs.
 //! * `renewal`: KeepAlives and the deadline that follows from them.
-//! * `requests`: sequence numbers, the window, what to send again after a reconnect.
-//! * `watch`: what a watch has seen, and where it goes on.
+//! * `requests`: sequence numbers, the window, and resending after a reconnect.
+//! * `watch`: a watch's position, and resuming it at another node.
 //! * `endpoint`: which node to talk to, and when.
 //! * `silence`: whether the connected node has died.
-//! * `backoff`: how long to hold off.
+//! * `backoff`: retry delays.
 //! * `time`: points in time.
 
 #![warn(missing_docs)]

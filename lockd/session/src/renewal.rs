@@ -11,13 +11,13 @@ use lockd_protocol::Millis;
 
 use super::time::Time;
 
-/// Unanswered KeepAlives remembered. An older one could only move the deadline less far.
+/// Maximum number of unanswered KeepAlives kept. An older one would extend the deadline less.
 const UNANSWERED_MAX: usize = 64;
 
 /// Shortest time between two KeepAlives of a session.
 const RETRY_MIN: Duration = Duration::from_millis(50);
 
-/// A renewal is tried again after this part of the lease that is left.
+/// A renewal is retried after the remaining lease divided by this.
 const RETRY_PART: u32 = 8;
 
 /// Renewals of one session.
@@ -46,13 +46,13 @@ impl Renewal {
         }
     }
 
-    /// The session is open: its lease counts from the first sending of Open.
+    /// Starts the lease, which counts from the first sending of Open.
     pub(super) fn opened(&mut self, first_sent: Time) {
         self.deadline = self.deadline.max(first_sent.after(self.lease));
         self.next_send = first_sent.after(self.interval);
     }
 
-    /// Number of the KeepAlive that is being sent now.
+    /// Records that a KeepAlive is sent now, and returns its number.
     pub(super) fn send(&mut self, now: Time) -> u64 {
         let number = self.next_number;
         self.next_number += 1;
@@ -65,7 +65,7 @@ impl Renewal {
         number
     }
 
-    /// KeepAlive `number` was answered. Says whether the deadline moved.
+    /// Records the answer to KeepAlive `number`. Returns whether the deadline moved.
     pub(super) fn answered(&mut self, number: u64) -> bool {
         let Some(at) = self.unanswered.iter().position(|(n, _)| *n == number) else {
             return false;
@@ -81,7 +81,7 @@ impl Renewal {
         self.deadline > before
     }
 
-    /// From when on the session must not be believed in any more.
+    /// Returns the time from which the session must no longer be relied on.
     pub(super) fn deadline(&self) -> Time {
         self.deadline
     }
@@ -91,18 +91,18 @@ impl Renewal {
         self.next_send
     }
 
-    /// Since when the oldest unanswered KeepAlive has been under way.
+    /// Returns when the oldest unanswered KeepAlive was sent.
     pub(super) fn waiting_since(&self) -> Option<Time> {
         self.unanswered.front().map(|(_, sent)| *sent)
     }
 
-    /// How long the lease is, by this client's count.
+    /// Returns the length of the lease as this client counts it.
     pub(super) fn lease(&self) -> Duration {
         self.lease
     }
 
-    /// All that decides what renewals do next: numbers from `last` on are not told apart, and no
-    /// send time from which nothing can follow any more.
+    /// Hashes the state that determines future renewals. Ignores KeepAlives after number `last`,
+    /// and send times that can no longer matter.
     #[cfg(feature = "model")]
     pub(super) fn hash<H: std::hash::Hasher>(&self, now: Time, last: u64, hasher: &mut H) {
         use std::hash::Hash as _;
@@ -123,8 +123,8 @@ impl Renewal {
         unanswered.any(|(n, sent)| *n == number && sent.after(self.lease) > now)
     }
 
-    /// What is under way will not be answered any more on this connection. An answer that comes
-    /// all the same would still count.
+    /// Makes a KeepAlive due now, because those in flight will not be answered on a new connection.
+    /// A late answer to one of them would still count.
     pub(super) fn next_send_now(&mut self, now: Time) {
         self.next_send = now;
     }
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_answer_extends_from_the_send_time_of_its_own_number() {
+    fn late_answer_extends_from_its_own_send_time() {
         let mut renewal = opened(0);
         let first = renewal.send(at(3_000));
         let second = renewal.send(at(4_000));
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_to_a_number_never_sent_or_answered_before_extends_nothing() {
+    fn unknown_or_duplicate_answer_extends_nothing() {
         let mut renewal = opened(0);
         let number = renewal.send(at(1_000));
         assert!(!renewal.answered(number + 1));
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn renewals_come_at_their_interval_and_faster_as_the_deadline_nears() {
+    fn renewals_speed_up_as_the_deadline_nears() {
         let mut renewal = opened(0);
         assert_eq!(renewal.next_send(), at(0).after(INTERVAL));
         let number = renewal.send(at(3_333));

@@ -1,5 +1,5 @@
-//! The requests of one session: their numbers, the window, and what is sent again after a
-//! reconnect. Sends nothing itself.
+//! The requests of one session: their numbers, the window, and resending after a reconnect. Sends
+//! nothing itself.
 //!
 //! A request is *unsent* (it waits for the session or for the window), *unanswered*, or *queued*
 //! (an acquisition whose first answer said that it waits). Unanswered and queued requests are
@@ -13,20 +13,19 @@ use lockd_protocol::limits::SESSION_WINDOW;
 
 use super::time::Time;
 
-/// Names a request before it has a number. Chosen by the caller.
+/// Identifies a request before it has a sequence number. Chosen by the caller.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash)]
 pub struct RequestId(pub u64);
 
 #[derive(Debug)]
 #[cfg_attr(feature = "model", derive(Clone))]
 pub(super) struct Entry<W> {
-    /// Name by which an acquisition may be taken back.
+    /// The id by which an acquisition can be cancelled.
     pub(super) request: Option<RequestId>,
-    /// What is asked for.
     pub(super) operation: Operation,
     /// The waiter for the outcome; `None` if there never was one, or it is gone.
     pub(super) waiter: Option<W>,
-    /// The acquisition was taken back: its answer is of no interest.
+    /// The acquisition was cancelled, so its answer is ignored.
     pub(super) cancelled: bool,
     /// The lock is being broken, although the grant was not seen here yet.
     pub(super) taken: bool,
@@ -46,14 +45,14 @@ impl<W> Entry<W> {
     }
 }
 
-/// What taking back an acquisition calls for.
+/// The state in which a cancellation found its acquisition.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum TakenBack {
-    /// It is not here: it was answered. The caller that got the answer has to deal with it.
+    /// The acquisition was already answered. The caller that got the answer must deal with it.
     Unknown,
-    /// It had never been sent, and is forgotten.
+    /// The acquisition was never sent, and is now dropped.
     Unsent,
-    /// It may have taken effect under this number.
+    /// The acquisition may have taken effect under this number.
     Sent(Sequence),
 }
 
@@ -81,12 +80,12 @@ impl<W> Requests<W> {
         }
     }
 
-    /// Whether nothing is asked for.
+    /// Whether no request is pending.
     pub(super) fn is_empty(&self) -> bool {
         self.unsent.is_empty() && self.unanswered.is_empty() && self.queued.is_empty()
     }
 
-    /// Takes a request. It gets its number later, from [`Requests::number_next`].
+    /// Adds a request. It gets its number later, from [`Requests::number_next`].
     pub(super) fn push(&mut self, entry: Entry<W>) {
         self.unsent.push_back(entry);
     }
@@ -106,7 +105,7 @@ impl<W> Requests<W> {
         Some(sequence)
     }
 
-    /// Every request up to this number has been answered.
+    /// Returns the number up to which every request has been answered.
     pub(super) fn acknowledged(&self) -> Sequence {
         match self.unanswered.first_key_value() {
             Some((lowest, _)) => Sequence(lowest.0.saturating_sub(1)),
@@ -114,13 +113,12 @@ impl<W> Requests<W> {
         }
     }
 
-    /// A request that was sent and is not over.
+    /// Returns a request that was sent and has not completed.
     pub(super) fn get(&self, sequence: Sequence) -> Option<&Entry<W>> {
         let entry = self.unanswered.get(&sequence);
         entry.or_else(|| self.queued.get(&sequence))
     }
 
-    /// The same, to be changed.
     pub(super) fn get_mut(&mut self, sequence: Sequence) -> Option<&mut Entry<W>> {
         match self.unanswered.get_mut(&sequence) {
             Some(entry) => Some(entry),
@@ -128,7 +126,7 @@ impl<W> Requests<W> {
         }
     }
 
-    /// The first answer to an acquisition said that it waits.
+    /// Marks an acquisition as queued, after its first answer.
     pub(super) fn queue(&mut self, sequence: Sequence) {
         if let Some(entry) = self.unanswered.remove(&sequence) {
             self.forget_retry(sequence, &entry);
@@ -136,7 +134,7 @@ impl<W> Requests<W> {
         }
     }
 
-    /// A request is over.
+    /// Removes a completed request.
     pub(super) fn remove(&mut self, sequence: Sequence) -> Option<Entry<W>> {
         let entry = match self.unanswered.remove(&sequence) {
             Some(entry) => entry,
@@ -149,7 +147,7 @@ impl<W> Requests<W> {
         Some(entry)
     }
 
-    /// Sends a refused request again, under its number, at `time`.
+    /// Schedules a refused request to be resent at `time`, under the same number.
     pub(super) fn retry_at(&mut self, sequence: Sequence, time: Time) {
         let Some(entry) = self.get_mut(sequence) else {
             return;
@@ -165,7 +163,7 @@ impl<W> Requests<W> {
         self.retries.first().map(|(time, _)| *time)
     }
 
-    /// A request whose retry is due.
+    /// Returns a request whose retry is due, and clears its timer.
     pub(super) fn take_due(&mut self, now: Time) -> Option<Sequence> {
         let &(time, sequence) = self.retries.first()?;
         if time > now {
@@ -178,7 +176,7 @@ impl<W> Requests<W> {
         Some(sequence)
     }
 
-    /// Everything that has to be sent again on a new connection, in order.
+    /// Returns the requests to resend on a new connection, in order, and clears their retry timers.
     pub(super) fn resend_order(&mut self) -> Vec<Sequence> {
         for (time, sequence) in std::mem::take(&mut self.retries) {
             if let Some(entry) = self.get_mut(sequence) {
@@ -192,7 +190,7 @@ impl<W> Requests<W> {
         all
     }
 
-    /// Takes back an acquisition.
+    /// Cancels an acquisition.
     pub(super) fn take_back(&mut self, request: RequestId) -> TakenBack {
         if let Some(&sequence) = self.numbers.get(&request) {
             let held_off = self.get_mut(sequence).is_some_and(|entry| {

@@ -1,8 +1,8 @@
-//! One session, from its opening to its loss: what to send, what to believe, whom to tell.
+//! The state machine of one session, from its opening to its loss.
 //!
-//! A session counts as alive while `now < deadline`. The first time that this does not hold, or
-//! that the cell reports its end, it is lost, and nothing revives it: a later acquisition needs a
-//! new session. Knows nothing of connections but whether there is one.
+//! A session counts as alive while `now < deadline`. Once the deadline passes or the cell reports
+//! the session's end, it is lost, and nothing revives it: a later acquisition needs a new session.
+//! The only thing that it knows about connections is whether there is one.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -23,7 +23,7 @@ const BUSY_RETRY_MIN: Duration = Duration::from_millis(5);
 /// Longest wait before a request that was refused as busy is sent again.
 const BUSY_RETRY_MAX: Duration = Duration::from_millis(500);
 
-/// A connection on which a renewal stays unanswered for this part of the lease is suspect.
+/// A connection is suspect once a renewal goes unanswered for the lease divided by this.
 const PATIENCE_PART: u32 = 3;
 
 #[derive(Debug)]
@@ -39,11 +39,11 @@ enum Phase {
 struct Held {
     /// The lowest token, which names the grants in a release.
     token: Token,
-    /// It is being taken away, and its holder was told.
+    /// The lock is being broken, and its holder was told.
     taken: bool,
 }
 
-/// The state of one session. `W` is whatever the caller wants back with an outcome.
+/// The state of one session. `W` is the caller's waiter, which is returned with each outcome.
 #[derive(Debug)]
 #[cfg_attr(feature = "model", derive(Clone))]
 pub struct SessionCore<W> {
@@ -112,19 +112,19 @@ impl<W> SessionCore<W> {
         }
     }
 
-    /// Whether the session is open and believed in.
+    /// Whether the session is open and its lease is valid.
     #[must_use]
     pub fn is_usable(&self) -> bool {
         matches!(self.phase, Phase::Open { believed: true, .. })
     }
 
-    /// What this client counts on after a renewal.
+    /// Returns how long this client relies on the session after a renewal.
     #[must_use]
     pub fn lease(&self) -> Duration {
         self.renewal.lease()
     }
 
-    /// The next thing to do, until `None`.
+    /// Returns the next output. Call this until it returns `None`.
     pub fn poll_output(&mut self) -> Option<Output<W>> {
         self.outputs.pop_front()
     }
@@ -211,8 +211,8 @@ impl<W> SessionCore<W> {
         }
     }
 
-    /// Begins to believe in the session once its deadline lies ahead. An answer to Open that
-    /// took longer than the lease leaves that to the first renewal.
+    /// Makes the session usable once its deadline is in the future. If the answer to Open took
+    /// longer than the lease, this happens only at the first renewal.
     fn look_at_belief(&mut self, now: Time) {
         if let Phase::Open { session, believed } = &mut self.phase
             && !*believed
@@ -299,7 +299,7 @@ impl<W> SessionCore<W> {
                 self.open_at = now.after(self.busy.next_delay());
             }
             (Err(refusal), _) => self.end(Ended::NotOpened(refusal)),
-            // An answer to what was never asked.
+            // No Open was sent, so ignore this answer.
             (Ok(_), None) => {}
         }
     }
@@ -344,7 +344,7 @@ impl<W> SessionCore<W> {
         tickets: Vec<TicketText>,
     ) {
         match (entry.operation, outcome.granted_token()) {
-            // Its Cancel gives the grant back.
+            // The Cancel that was already queued releases the grant.
             (Operation::Acquire(_), _) if entry.cancelled => {}
             (Operation::Acquire(_), Some(token)) if entry.taken => {
                 let acquire = sequence;
@@ -357,8 +357,8 @@ impl<W> SessionCore<W> {
                 self.grants.insert(sequence, Held { token, taken });
                 self.finish(sequence, entry.waiter, outcome, tickets);
             }
-            // The lock was granted and taken away before this client knew. The cell repeats that
-            // until the client gives the acquisition up.
+            // The lock was granted and broken before this client knew. The cell repeats its notice
+            // until the client cancels the acquisition.
             (Operation::Acquire(_), None) if entry.taken => {
                 let acquire = sequence;
                 let cancel = Operation::Cancel { acquire };
@@ -395,7 +395,7 @@ impl<W> SessionCore<W> {
 
     fn lost(&mut self, acquire: Sequence, reason: String) {
         if let Some(held) = self.grants.get_mut(&acquire) {
-            // The cell repeats it with every renewal.
+            // The cell repeats the notice with every renewal, so report it only once.
             if !std::mem::replace(&mut held.taken, true) {
                 let lost = Output::GrantLost { acquire, reason };
                 self.outputs.push_back(lost);
@@ -474,7 +474,7 @@ impl<W> SessionCore<W> {
         }
     }
 
-    /// When this connection will have kept a renewal, or the opening, waiting for too long.
+    /// Returns when the connection becomes suspect because a renewal or the Open is unanswered.
     fn suspect_at(&self) -> Option<Time> {
         let connected_at = self.connected_at.filter(|_| !self.suspected)?;
         let waiting_since = match self.phase {

@@ -1,45 +1,44 @@
-//! Whether a node that owes us something has fallen silent. Sends nothing itself.
+//! Detects a node that has stopped responding. Sends nothing itself.
 //!
-//! An idle connection may be silent as long as it likes. But a node that got a frame answers it,
-//! or its transport at least acknowledges the packet, within milliseconds; if for half a second
-//! nothing at all comes after a frame was sent, the node is dead, stopped or cut off, and waiting
-//! for the connection's own timeout would only make a failover longer. Before that its machine can
-//! be asked whether the process still runs.
+//! An idle connection may be silent indefinitely. But a node that got a frame answers it, or its
+//! transport at least acknowledges the packet, within milliseconds. If nothing at all arrives for
+//! half a second after a frame was sent, the node is dead, stopped or cut off, and waiting for the
+//! connection's own timeout would only lengthen a failover. Before that, the node is *doubted*: its
+//! machine can be asked whether the process still runs.
 //!
 //! Like the followers' timeout, the half second shrinks to half within a minute in which the node
-//! gives no cause for doubt.
+//! is never doubted.
 
 use std::time::Duration;
 
 use super::time::Time;
 
-/// How long a node may owe us any packet at all. One that was slow to welcome this client is busy,
-/// as after a failover, and may take longer.
+/// How long to wait for any packet after sending a frame. A node that was slow to welcome this
+/// client is busy, as after a failover, and gets longer.
 const SILENCE_MIN: Duration = Duration::from_millis(500);
 
-/// The same in times of what the welcome took.
+/// The timeout is at least this multiple of the time that the Welcome took.
 const WELCOMES: u32 = 2;
 
-/// After so long without a doubt, a node may owe a packet for only half of [`SILENCE_MIN`].
+/// After this long without a doubt, the timeout is only half of [`SILENCE_MIN`].
 const CALM: Duration = Duration::from_secs(60);
 
-/// After this part of it the node is doubted.
+/// The node is doubted after the timeout divided by this.
 const DOUBT: u32 = 5;
 
-/// After so long without sending anything, a client that waits for something makes the node owe it
-/// an acknowledgement.
+/// A waiting client that has sent nothing for this long sends a frame to elicit an acknowledgement.
 const PULSE: Duration = Duration::from_secs(1);
 
-/// What was heard of a node since something was sent to it.
+/// Tracks whether a node has responded since a frame was sent to it.
 #[derive(Debug)]
 pub struct Silence {
-    /// How long the node may be silent after the oldest frame that it owes a packet for.
+    /// How long the node may be silent after the oldest unacknowledged frame.
     longest: Duration,
     welcome: Duration,
-    /// The first frame after the last doubt.
+    /// When the first frame after the last doubt was sent.
     calm_since: Option<Time>,
-    /// When the oldest frame was sent that nothing came after, and how many packets had come
-    /// from the node by then.
+    /// When the oldest unacknowledged frame was sent, and how many packets had come from the node
+    /// by then.
     owed: Option<(Time, u64)>,
     doubted: bool,
     pulse_due: Time,
@@ -52,7 +51,7 @@ impl Default for Silence {
 }
 
 impl Silence {
-    /// That of a node which took so long to welcome this client.
+    /// Creates the tracker for a node that took `welcome` to welcome this client.
     #[must_use]
     pub fn of(welcome: Duration) -> Silence {
         Silence {
@@ -65,7 +64,7 @@ impl Silence {
         }
     }
 
-    /// Something was sent, when `packets` had come from the node.
+    /// Records that a frame was sent. `packets` is the number received from the node so far.
     pub fn sent(&mut self, now: Time, packets: u64) {
         self.pulse_due = now.after(PULSE);
         if self.owed.is_none() {
@@ -77,19 +76,19 @@ impl Silence {
         }
     }
 
-    /// The node said something.
+    /// Records that data arrived from the node.
     pub fn heard(&mut self) {
         self.owed = None;
     }
 
-    /// When to look next.
+    /// Returns when to call [`Silence::is_too_long`].
     #[must_use]
     pub fn due(&self) -> Time {
         self.owed
             .map_or(Time::MAX, |(since, _)| since.after(self.longest))
     }
 
-    /// When to look whether the node is to be doubted.
+    /// Returns when to call [`Silence::is_doubtful`].
     #[must_use]
     pub fn doubt_due(&self) -> Time {
         let undoubted = self.owed.filter(|_| !self.doubted);
@@ -100,13 +99,13 @@ impl Silence {
         self.longest.max(SILENCE_MIN) / DOUBT
     }
 
-    /// When a client that waits has to send something, if it does not do so anyway.
+    /// Returns when a waiting client must send a pulse, unless it sends another frame first.
     #[must_use]
     pub fn pulse_due(&self) -> Time {
         self.pulse_due
     }
 
-    /// Whether it is due. Said once for each pulse.
+    /// Returns `true` once for each pulse that is due.
     pub fn takes_pulse(&mut self, now: Time) -> bool {
         let due = now >= self.pulse_due;
         if due {
@@ -115,8 +114,8 @@ impl Silence {
         due
     }
 
-    /// Whether nothing has come for a moment, now that `packets` have come from the node. Said
-    /// once.
+    /// Returns `true`, once, if the node has been briefly silent. `packets` is the number received
+    /// from it so far.
     pub fn is_doubtful(&mut self, now: Time, packets: u64) -> bool {
         if now < self.doubt_due() {
             return false;
@@ -129,14 +128,14 @@ impl Silence {
         is_silent
     }
 
-    /// Whether the node has been silent for too long, now that `packets` have come from it.
+    /// Whether the node has been silent for too long. `packets` is the number received so far.
     pub fn is_too_long(&mut self, now: Time, packets: u64) -> bool {
         if now < self.due() {
             return false;
         }
         match self.owed {
             Some((_, before)) if before == packets => true,
-            // It lives: it has our frame, and whatever takes so long is not the network.
+            // The node is alive: it has acknowledged the frame, so the delay is not the network's.
             _ => {
                 self.owed = None;
                 false
@@ -154,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_owes_nothing_may_be_silent() {
+    fn idle_connection_may_be_silent() {
         let mut silence = Silence::default();
         assert_eq!(silence.due(), Time::MAX);
         assert!(!silence.is_too_long(at(99_999), 7));
@@ -164,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_from_which_nothing_comes_after_a_frame_was_sent_is_given_up() {
+    fn node_silent_after_a_frame_times_out() {
         let mut silence = Silence::default();
         silence.sent(at(0), 7);
         silence.sent(at(400), 7);
@@ -186,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_punctual_node_is_given_up_sooner_until_it_has_been_doubted() {
+    fn timeout_shrinks_until_the_node_is_doubted() {
         let mut silence = Silence::default();
         for (sent, due) in [(0, 500), (30_000, 375), (90_000, 250)] {
             silence.heard();
@@ -212,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_was_busy_when_it_welcomed_this_client_is_given_time() {
+    fn slow_welcome_lengthens_the_timeout() {
         let mut silence = Silence::of(Duration::from_secs(1));
         silence.sent(at(0), 7);
         assert_eq!([silence.doubt_due(), silence.due()], [at(400), at(2000)]);

@@ -1,27 +1,27 @@
-//! One watch: what it has seen, and where it goes on at the next node. Sends nothing itself.
+//! The state of one watch, from which it can resume at another node. Sends nothing itself.
 
 use std::collections::BTreeMap;
 
 use lockd_protocol::client::{ClientFrame, Event, Holder, News, Refusal, Scope};
 use lockd_protocol::{EventNumber, LockName, Token};
 
-/// What a watch tells.
+/// An update from a watch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Update {
-    /// The first one: these are the holders.
+    /// The first update of a watch: the current holders.
     Snapshot(Snapshot),
-    /// What happened next. Nothing lies between it and what was told before.
+    /// The next event, with no gap since the previous update.
     Event(Event),
-    /// Something was missed, because this watch was behind for too long, or because the node does
-    /// not remember far enough back. What was told before does not count: these are the holders.
+    /// The current holders, which replace all earlier updates. Sent after events were missed,
+    /// because the watch lagged for too long or the node's history does not reach back far enough.
     Resync(Snapshot),
 }
 
 /// The holders of the watched locks at one instant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
-    /// The last event that it takes into account; 0 if there was none yet.
+    /// The last event that the snapshot includes; 0 if there was none yet.
     pub at: EventNumber,
     /// All holders, in order of lock and token.
     pub holders: Vec<Holder>,
@@ -32,7 +32,7 @@ pub struct Snapshot {
 pub struct Holders(BTreeMap<(LockName, Token), Holder>);
 
 impl Holders {
-    /// Takes what a watch told.
+    /// Applies an update from a watch.
     pub fn apply(&mut self, update: &Update) {
         match update {
             Update::Snapshot(snapshot) | Update::Resync(snapshot) => {
@@ -48,7 +48,7 @@ impl Holders {
         self.0.values()
     }
 
-    /// How many there are.
+    /// Returns the number of holders.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
@@ -80,15 +80,15 @@ impl Holders {
 #[derive(Clone, Debug)]
 pub struct WatchCore {
     scope: Scope,
-    /// The last event that it knows of; `None`: it needs a listing.
+    /// The last event seen; `None` if the watch needs a listing.
     seen: Option<EventNumber>,
     listing: Option<Holders>,
-    /// There was a first listing.
+    /// The first listing has been delivered.
     began: bool,
 }
 
 impl WatchCore {
-    /// A watch that knows nothing yet.
+    /// Creates a watch that has seen nothing yet.
     #[must_use]
     pub fn new(scope: Scope) -> WatchCore {
         WatchCore {
@@ -105,7 +105,7 @@ impl WatchCore {
         &self.scope
     }
 
-    /// What to send to a node that is to tell it from here on, under a new number.
+    /// Builds the frame that starts or resumes this watch at a node, under a new number.
     pub fn start(&mut self, watch: u64) -> ClientFrame {
         self.listing = None;
         ClientFrame::Watch {
@@ -115,16 +115,16 @@ impl WatchCore {
         }
     }
 
-    /// Something that it told was lost: the next start is with a listing.
+    /// Drops the position after updates were lost, so that the next start requests a listing.
     pub fn forget(&mut self) {
         self.seen = None;
         self.listing = None;
     }
 
-    /// Takes what the node tells.
+    /// Processes news from the node, and returns the resulting update, if any.
     ///
     /// # Errors
-    /// The node refuses. After [`Refusal::Busy`] it may be started again.
+    /// The node's refusal. After [`Refusal::Busy`] the watch may be started again.
     pub fn take(&mut self, news: News) -> Result<Option<Update>, Refusal> {
         match news {
             News::Listing => {
@@ -163,7 +163,7 @@ impl WatchCore {
             }
             News::Missed { .. } => self.forget(),
             News::Refused(refusal) => return Err(refusal),
-            // What a later node tells in another way.
+            // Ignore kinds of news that later releases add.
             _ => {}
         }
         Ok(None)
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn what_happens_during_the_listing_is_in_the_snapshot() {
+    fn snapshot_includes_events_during_the_listing() {
         let mut watch = watch();
         assert_eq!(after(&mut watch), None);
         let (one, two, three) = (holder("a1", 1), holder("a2", 2), holder("a1", 3));
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn it_goes_on_behind_the_last_event_and_takes_none_twice() {
+    fn watch_resumes_after_its_last_event() {
         let mut watch = watch();
         listed(&mut watch, 6, vec![]);
         let seven = event(7, Change::Granted, holder("a", 3));
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_gap_the_state_comes_anew_and_says_so() {
+    fn gap_is_followed_by_a_resync() {
         let mut watch = watch();
         listed(&mut watch, 6, vec![]);
         let missed = News::Missed {
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_set_of_holders_follows_what_it_is_told() {
+    fn holders_follow_the_updates() {
         let mut set = Holders::default();
         let at = EventNumber(1);
         let holders = vec![holder("a", 1), holder("b", 2)];

@@ -1,9 +1,9 @@
-//! A lockd cell in memory, for tests of programs that use locks: above all of what they do when a
+//! An in-memory lockd cell for testing programs that use locks, above all their behaviour when a
 //! lock is lost.
 //!
-//! The cell is three real nodes and the clients are the real client, except for their edges: there
-//! is no network, no disk, and time stands still until the test lets it pass. So a lease runs out
-//! when the test says so, and not before, and the test never sleeps.
+//! The cell has three real nodes, and the clients are the real client, but there is no network and
+//! no disk, and time advances only when the test says so. So a lease expires exactly when the test
+//! wants, and the test never sleeps.
 //!
 //! A worker that must stop when its lock is lost in the middle:
 //!
@@ -43,31 +43,30 @@
 //! # }
 //! ```
 //!
-//! # What to script
+//! # Scripted failures
 //!
-//! | | what its holder sees |
+//! | | effect on a lock's holder |
 //! |---|---|
-//! | [`TestCell::break_lock`] | this one lock lost, the session goes on |
+//! | [`TestCell::break_lock`] | this one lock is lost, and the session continues |
 //! | [`TestCell::expire`] | the lease runs out, and the cell gives its locks to others |
 //! | [`TestCell::cut`], [`TestCell::heal`] | jeopardy, and loss if it lasts |
 //! | [`TestCell::pause_leader`], [`TestCell::resume`] | nothing but a delay: another node leads |
-//! | [`TestCell::advance`], [`TestCell::until`] | time passes; what is connected is renewed |
+//! | [`TestCell::advance`], [`TestCell::until`] | time passes; connected sessions are renewed |
 //!
 //! # Time
 //!
-//! Everything that a client waits for by its clock (leases, `Wait::For`, timeouts, retries) waits
-//! until [`TestCell::advance`] has come there. A program's own `tokio::time` is not part of it; see
-//! `tokio::time::pause` for that. While no node leads, or a client has lost its connection, what it
-//! asks for waits for time to pass: use [`TestCell::until`]. A guard's
-//! [`remaining`](lockd_client::LockGuard::remaining) and
-//! [`state`](lockd_client::LockGuard::state) go by the test's clock, but not
-//! [`lockd_client::now`].
+//! A client's timers (leases, `Wait::For`, timeouts, retries) fire only when [`TestCell::advance`]
+//! reaches them. A program's own `tokio::time` is not affected; see `tokio::time::pause` for that.
+//! While no node leads, or a client has lost its connection, requests complete only as time passes:
+//! use [`TestCell::until`]. A guard's [`remaining`](lockd_client::LockGuard::remaining) and
+//! [`state`](lockd_client::LockGuard::state) use the test's clock, but [`lockd_client::now`] does
+//! not.
 //!
 //! # Layout
 //!
 //! * `world`: nodes, wires and background tasks, and how one step of time is taken.
 //! * `node`: one node: the real core, and a log in memory.
-//! * `wire`: what clients ask of the network, handed over without waiting for the world.
+//! * `wire`: clients' requests to the network, queued without waiting for the world.
 
 #![warn(missing_docs)]
 
@@ -92,35 +91,35 @@ use lockd_client::{
 use wire::Wires;
 use world::World;
 
-/// How often others get a turn after each step of time.
+/// How often to yield to other tasks after each step of time.
 const TURNS_FOR_OTHERS: usize = 8;
 
-/// What a [`TestCell`] cannot do.
+/// An error of a [`TestCell`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum KitError {
     /// A client could not be connected.
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    /// The cell could not be asked.
+    /// A query to the cell failed.
     #[error(transparent)]
     Query(#[from] QueryError),
     /// A lock could not be broken.
     #[error(transparent)]
     Break(#[from] BreakError),
-    /// No thread for the cell.
+    /// The cell's thread could not be started.
     #[error("cannot start the cell's thread: {0}")]
     Thread(std::io::Error),
     /// The cell could not be made.
     #[error("cannot make a cell: {0}")]
     Cell(String),
-    /// No node leads, and none came to lead while time passed.
+    /// No node leads, and none was elected while time passed.
     #[error("no node leads: at most one of the three may be paused")]
     NoLeader,
-    /// What was waited for did not come.
+    /// The awaited work did not finish in time.
     #[error("it was not done within {within:?} of the cell's clock")]
     NotDone {
-        /// How long time was let pass.
+        /// How far the clock was advanced.
         within: Duration,
     },
     /// The client has no session that could expire.
@@ -147,7 +146,7 @@ impl fmt::Debug for TestCell {
     }
 }
 
-/// A client of a [`TestCell`]: a [`Client`], and what names it when the network is scripted.
+/// A [`Client`] of a [`TestCell`], with the id that scripted network failures refer to.
 #[derive(Clone, Debug)]
 pub struct TestClient {
     client: Client,
@@ -155,7 +154,7 @@ pub struct TestClient {
 }
 
 impl TestClient {
-    /// The client itself, for what is tested.
+    /// Returns the plain client, to pass to the code under test.
     #[must_use]
     pub fn client(&self) -> Client {
         self.client.clone()
@@ -228,20 +227,20 @@ impl TestCell {
         Ok(TestClient { client, number })
     }
 
-    /// The configuration of its clients, to verify tickets with.
+    /// Returns the clients' configuration, for verifying tickets.
     #[must_use]
     pub fn config(&self) -> &ClientConfig {
         &self.config
     }
 
-    /// What its clock shows.
+    /// Returns the time of the cell's clock.
     #[must_use]
     pub fn now(&self) -> Time {
         self.clock.now()
     }
 
-    /// Lets so much time pass, step by step: at each moment at which a node or a client has
-    /// something to do, it does it, and then the other tasks of this runtime get a turn.
+    /// Advances the clock by `span`, stopping at each timer of a node or client. After each step,
+    /// the other tasks of this runtime get a turn.
     pub async fn advance(&self, span: Duration) {
         let until = self.clock.now().after(span);
         while self.clock.now() < until {
@@ -250,7 +249,7 @@ impl TestCell {
         }
     }
 
-    /// Lets time pass until `work` is done: for what a client does while it looks for the leader.
+    /// Advances the clock until `work` is done. Use this while a client has to find the leader.
     ///
     /// # Errors
     /// [`KitError::NotDone`] after ten minutes of the clock.
@@ -283,12 +282,12 @@ impl TestCell {
         Ok(())
     }
 
-    /// Keeps this client's renewals from the cell, and lets time pass until the cell has ended its
-    /// session and given what it held to others. The client sees its lease run out before that, and
-    /// is then looking for a node that answers it: see [`TestCell::until`].
+    /// Drops this client's renewals, and advances the clock until the cell has ended its session
+    /// and freed its locks. The client sees its lease run out before that, and then searches for a
+    /// node that answers: see [`TestCell::until`].
     ///
     /// # Errors
-    /// [`KitError::NoSession`] if it has none, [`KitError::Query`] if the cell cannot be asked.
+    /// [`KitError::NoSession`] if the client has no session, [`KitError::Query`] if a query fails.
     pub async fn expire(&self, client: &Client) -> Result<(), KitError> {
         let session = client.session_id().ok_or(KitError::NoSession)?;
         let operator = self.operator.as_ref().ok_or(KitError::NoLeader)?;
@@ -312,14 +311,14 @@ impl TestCell {
         self.world().settle();
     }
 
-    /// Lets everything through again.
+    /// Reconnects a client that was cut off.
     pub fn heal(&self, client: &TestClient) {
         self.wires.cut(client.number, false);
         self.world().settle();
     }
 
-    /// Stops the leading node, as a suspended machine stops, until it is resumed. Another node
-    /// comes to lead after about a second of [`advance`](TestCell::advance).
+    /// Pauses the leader, like a suspended machine, until it is resumed. Another node is elected
+    /// after about a second of [`advance`](TestCell::advance).
     ///
     /// # Errors
     /// [`KitError::NoLeader`].
@@ -331,13 +330,13 @@ impl TestCell {
         Ok(leader)
     }
 
-    /// Lets a node go on that was paused.
+    /// Resumes a paused node.
     pub fn resume(&self, node: NodeId) {
         self.wires.pause(node, false);
         self.world().settle();
     }
 
-    /// Lets time pass until a node leads.
+    /// Advances the clock until a node leads.
     ///
     /// # Errors
     /// [`KitError::NoLeader`] if none does within ten seconds of the clock.
@@ -360,14 +359,14 @@ impl TestCell {
     }
 }
 
-/// How much time passes between two looks at the cell.
+/// How far the clock advances between two checks of the cell.
 const STEP: Duration = Duration::from_millis(50);
 
 impl Drop for TestCell {
     fn drop(&mut self) {
         self.wires.stop();
         if let Some(driver) = self.driver.take() {
-            // It ends with a panic only after one that its test has seen.
+            // The driver panics only after a panic that the test has already seen.
             let _ = driver.join();
         }
     }
@@ -379,5 +378,5 @@ async fn let_others_run() {
     }
 }
 
-/// The nodes of a cell, in order.
+/// A value for each node, in order of id.
 type ByNode<T> = BTreeMap<NodeId, T>;

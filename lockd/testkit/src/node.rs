@@ -15,7 +15,7 @@ use paxos::{Config, Entry, Membership, Message, Recovered, Replica, Slot, Time, 
 
 use crate::KitError;
 
-/// A node of a cell in memory. Its log is never cut: a test ends before that would be of use.
+/// A node of an in-memory cell. Its log is never compacted, because tests are too short to need it.
 pub(crate) struct Node {
     core: Core,
     log: BTreeMap<Slot, Entry>,
@@ -78,16 +78,16 @@ impl Node {
         self.core.peer_message(now, from, message);
     }
 
-    /// What is to be written to a client.
+    /// Takes the bytes to be written to a client.
     pub(crate) fn take_outgoing(&mut self, connection: ConnectionId) -> Vec<u8> {
         let outgoing = self.core.take_outgoing(connection, Vec::new());
         outgoing.map_or_else(Vec::new, |outgoing| outgoing.bytes)
     }
 
-    /// Acts on everything handed in. Gives what is for the peers, and whether anything was done.
+    /// Processes all pending input. Returns the messages for peers, and whether any work was done.
     ///
     /// # Panics
-    /// If the core says that it cannot go on, which would be a mistake of lockd's.
+    /// If the core reports a fatal error, which would be a bug in lockd.
     pub(crate) fn turn(&mut self, now: Time) -> (Vec<(NodeId, Message)>, bool) {
         let work = self.core.turn(now).expect("nothing here is ever faulty");
         let mut moved = !work.messages.is_empty();

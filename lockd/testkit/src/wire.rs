@@ -12,7 +12,7 @@ use lockd_client::test_kit::{Dial, Pipe, Spawn};
 use lockd_protocol::NodeId;
 use tokio::io::DuplexStream;
 
-/// Bytes under way in one direction of a connection.
+/// Bytes that may be in flight in one direction of a connection.
 const BYTES_UNDER_WAY: usize = 256 * 1024;
 
 pub(crate) fn address(node: NodeId) -> String {
@@ -46,7 +46,7 @@ pub(crate) struct Desk {
     pub(crate) stopped: bool,
 }
 
-/// The desk and its bell.
+/// The shared request queue, and the signal that wakes the driver.
 pub(crate) struct Wires {
     desk: Mutex<Desk>,
     pub(crate) bell: Arc<Bell>,
@@ -68,7 +68,7 @@ impl Bell {
         }
     }
 
-    /// Whether it was rung since this was asked last.
+    /// Whether the bell was rung since the last call.
     pub(crate) fn was_rung(&self) -> bool {
         self.rung.swap(false, Ordering::SeqCst)
     }
@@ -92,7 +92,7 @@ impl Wires {
         self.desk.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The network of one client.
+    /// Returns the dial function for one client.
     pub(crate) fn dial(self: &Arc<Wires>, client: u64) -> Dial {
         let wires = Arc::clone(self);
         Arc::new(move |address| {
@@ -116,7 +116,7 @@ impl Wires {
         })
     }
 
-    /// What runs the background tasks.
+    /// Returns the function that spawns background tasks.
     pub(crate) fn spawn(self: &Arc<Wires>) -> Spawn {
         let wires = Arc::clone(self);
         Arc::new(move |task| {

@@ -1,5 +1,5 @@
-//! Nodes, connections and background tasks, moved by hand: [`World::settle`] does all that can be
-//! done at this time, [`World::step`] goes on to the next time at which there is something to do.
+//! Nodes, connections and background tasks, driven manually: [`World::settle`] does all work that
+//! is possible now, and [`World::step`] advances to the next timer.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -25,10 +25,10 @@ use crate::node::Node;
 use crate::wire::{Dialled, Task, Wires, address};
 use crate::{ByNode, KitError};
 
-/// When every cell begins.
+/// The initial time of every cell.
 pub(crate) const BEGINNING: Time = Time::from_micros(1_000_000);
 
-/// Nodes of a cell.
+/// The number of nodes in a cell.
 const NODES: u64 = 3;
 
 const CELL: CellId = CellId([0x7e; 16]);
@@ -36,10 +36,10 @@ const CELL: CellId = CellId([0x7e; 16]);
 /// Seed of the key that signs tickets.
 const TICKET_SEED: [u8; 32] = [0x7e; 32];
 
-/// Time moves on by this much at least.
+/// The smallest step of the clock.
 const STEP_MIN: Duration = Duration::from_millis(1);
 
-/// All there is of a cell and of its clients' edges.
+/// The whole state of a cell, with its clients' connections and background tasks.
 pub(crate) struct World {
     clock: ManualClock,
     wires: Arc<Wires>,
@@ -48,7 +48,7 @@ pub(crate) struct World {
     mail: VecDeque<(NodeId, NodeId, Message)>,
     connections: Vec<Connection>,
     tasks: Vec<Task>,
-    /// Sessions whose renewals are kept from the cell.
+    /// Sessions whose renewals are dropped.
     muted: BTreeSet<SessionId>,
     signer: Signer,
 }
@@ -99,7 +99,7 @@ impl World {
         })
     }
 
-    /// What its clients need to know. There are no certificates where there is no network.
+    /// Builds the clients' configuration. It has no certificates, because there is no network.
     pub(crate) fn config(&self) -> ClientConfig {
         ClientConfig {
             cell: CELL,
@@ -111,7 +111,7 @@ impl World {
         }
     }
 
-    /// The node that leads for sure, unless it is paused.
+    /// Returns an established leader that is not paused, if there is one.
     pub(crate) fn leader(&self) -> Option<NodeId> {
         let paused = self.wires.desk().paused.clone();
         let mut live = self.nodes.iter().filter(|(id, _)| !paused.contains(id));
@@ -126,7 +126,7 @@ impl World {
         self.muted.remove(&session);
     }
 
-    /// Goes on to the next time at which there is something to do, at most to `until`.
+    /// Advances to the next timer, but no further than `until`.
     pub(crate) fn step(&mut self, until: Time) {
         self.settle();
         let paused = self.wires.desk().paused.clone();
@@ -185,7 +185,7 @@ impl World {
             .retain_mut(|task| task.as_mut().poll(&mut context).is_pending());
     }
 
-    /// Hands the nodes what clients have sent. Says whether there was anything.
+    /// Delivers the clients' frames to the nodes. Returns whether anything was read.
     fn read_from_clients(&mut self) -> bool {
         let now = paxos_time(self.clock.now());
         let (cut, paused) = {
@@ -212,7 +212,7 @@ impl World {
                         return false;
                     }
                 }
-                // A client that sends what is no frame is lockd's own, and mistaken.
+                // Only our client connects here, so a malformed frame is a bug.
                 while let Some(frame) = connection.decoder.next().expect("a client's frames") {
                     let kept = matches!(&frame, ClientFrame::KeepAlive { session, .. }
                         if muted.contains(session));
@@ -225,7 +225,7 @@ impl World {
         moved
     }
 
-    /// Lets the nodes take turns until none has anything to say. Says whether any had.
+    /// Runs the nodes until all are idle. Returns whether any did work.
     fn turn_nodes(&mut self) -> bool {
         let now = paxos_time(self.clock.now());
         let paused = self.wires.desk().paused.clone();
@@ -233,7 +233,7 @@ impl World {
         loop {
             let mut moved = false;
             for (from, to, message) in std::mem::take(&mut self.mail) {
-                // What is sent to a node that is paused for long is lost.
+                // Messages to a paused node are lost.
                 if let Some(node) = self.nodes.get_mut(&to).filter(|_| !paused.contains(&to)) {
                     node.hear_peer(now, from, message);
                 }
@@ -253,7 +253,7 @@ impl World {
         }
     }
 
-    /// Hands clients what the nodes have for them. Says whether there was anything.
+    /// Delivers the nodes' output to the clients. Returns whether anything was written.
     fn write_to_clients(&mut self) -> bool {
         let (cut, paused) = {
             let desk = self.wires.desk();
@@ -278,7 +278,7 @@ impl World {
 }
 
 impl Connection {
-    /// Reads what there is. `false`: the client has hung up.
+    /// Reads the available bytes. Returns `false` if the client has hung up.
     fn read(&mut self, context: &mut Context<'_>) -> Poll<bool> {
         let mut bytes = [0; 4096];
         let mut buffer = ReadBuf::new(&mut bytes);
@@ -293,7 +293,7 @@ impl Connection {
         }
     }
 
-    /// Writes what fits. Says whether that was anything.
+    /// Writes as many bytes as fit. Returns whether any were written.
     fn write(&mut self, context: &mut Context<'_>) -> bool {
         let mut any = false;
         while !self.out.is_empty() {
@@ -303,7 +303,7 @@ impl Connection {
                     self.out.drain(..count);
                     any = true;
                 }
-                // The client has hung up: its end is found when it is read.
+                // The client has hung up; the next read detects that.
                 Poll::Ready(_) => self.out.clear(),
                 Poll::Pending => break,
             }
@@ -312,7 +312,7 @@ impl Connection {
     }
 }
 
-/// Starts what moves the world whenever the bell rings, without letting time pass.
+/// Starts the thread that settles the world whenever the bell rings, without advancing time.
 pub(crate) fn drive(world: Arc<Mutex<World>>, wires: Arc<Wires>) -> io::Result<JoinHandle<()>> {
     let bell = Arc::clone(&wires.bell);
     let name = "lockd-testkit".to_owned();

@@ -1,14 +1,14 @@
-//! What clients hold is given back, also by those that are gone.
+//! Clients release their locks, even after they have been dropped.
 
 use std::time::Duration;
 
 use lockd_testkit::TestCell;
 
-/// Longer than a test waits for anything: what is free before that was given back.
+/// Longer than any wait in these tests, so a lock that becomes free was released, not expired.
 const TTL: Duration = Duration::from_secs(3600);
 
 #[tokio::test]
-async fn a_client_that_is_dropped_during_an_outage_gives_its_lock_back_after_it() {
+async fn client_dropped_in_an_outage_releases_afterwards() {
     let cell = TestCell::start().await.expect("a cell");
     let connect = || cell.client_with(|builder| builder.ttl(TTL));
     let (a, b) = (
@@ -19,7 +19,7 @@ async fn a_client_that_is_dropped_during_an_outage_gives_its_lock_back_after_it(
     let first = cell.pause_leader().expect("led");
     cell.elect().await.expect("two are left");
     let second = cell.pause_leader().expect("led");
-    // Whether the last node answers or not: the client has noticed then that the others are gone.
+    // Whether or not the last node answers, the client has then noticed that the others are gone.
     drop(cell.until(a.status()).await.expect("in time"));
     drop((a, guard));
     cell.advance(Duration::from_secs(5)).await;
@@ -30,7 +30,7 @@ async fn a_client_that_is_dropped_during_an_outage_gives_its_lock_back_after_it(
 }
 
 #[tokio::test]
-async fn an_owner_enters_one_of_several_locks_again_and_gives_it_back_twice() {
+async fn owner_reenters_one_lock_of_an_all_of() {
     let cell = TestCell::start().await.expect("a cell");
     let client = cell.client().await.expect("connected");
     let both = client.all_of(["a", "b"]).reentrant("worker", 5);

@@ -1,4 +1,4 @@
-//! What a program sees when its lock is lost in each of the ways that can be scripted.
+//! A program's view of each scripted way to lose a lock.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ async fn time_alone_loses_nothing_while_the_client_is_connected() {
 }
 
 #[tokio::test]
-async fn a_client_that_is_cut_off_is_in_jeopardy_and_then_lost_before_anyone_else_gets_the_lock() {
+async fn cut_off_holder_sees_the_loss_before_the_next_grant() {
     let cell = TestCell::start().await.expect("a cell");
     let (a, b) = (
         cell.client().await.expect("connected"),
@@ -99,7 +99,7 @@ async fn work_under_a_guard_is_dropped_when_its_lock_is_broken() {
 }
 
 #[tokio::test]
-async fn a_session_that_expires_gives_its_locks_to_others_and_the_client_goes_on_with_another() {
+async fn expired_session_frees_its_locks_and_is_replaced() {
     let cell = TestCell::start().await.expect("a cell");
     let (a, b) = (
         cell.client().await.expect("connected"),
@@ -124,7 +124,7 @@ async fn a_session_that_expires_gives_its_locks_to_others_and_the_client_goes_on
 }
 
 #[tokio::test]
-async fn a_leader_that_is_paused_costs_time_and_no_lock() {
+async fn paused_leader_causes_no_loss() {
     let cell = TestCell::start().await.expect("a cell");
     let client = cell.client().await.expect("connected");
     let guard = client.lock("job").acquire().await.expect("free");

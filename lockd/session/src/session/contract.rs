@@ -1,15 +1,15 @@
-//! What a session's core promises its user whatever the network and the machine do. Where another
-//! lock service got it wrong, the comment says which.
+//! The guarantees of a session's core under any network or machine failure. Comments cite the bugs
+//! of other lock services that a test guards against.
 
 use super::tests::*;
 use super::*;
 
 const KEEPALIVE: u64 = 3_333;
 
-/// Something that the core is told.
+/// A function that builds an input.
 type Said = fn() -> Input<&'static str>;
 
-/// Ticks up to a time, as its timers ask for, and what comes of it.
+/// Fires the core's timers up to `until`, and returns the outputs.
 fn pass(core: &mut Core, until: u64) -> Vec<Output<&'static str>> {
     let mut outputs = Vec::new();
     while let Some(next) = core.next_timeout().filter(|next| *next <= at(until)) {
@@ -26,10 +26,9 @@ fn holding() -> Core {
     core
 }
 
-// redisson/redisson#775, #3194 and #5698: the watchdog renewed no more after one renewal had
-// failed.
+// redisson/redisson#775, #3194 and #5698: the watchdog stopped renewing after one renewal failed.
 #[test]
-fn renewals_that_fail_are_tried_again_until_the_deadline_and_one_that_succeeds_saves_the_lock() {
+fn failed_renewals_are_retried_until_the_deadline() {
     for answered_at in 1..20 {
         let mut core = holding();
         let mut sent = Vec::new();
@@ -38,7 +37,7 @@ fn renewals_that_fail_are_tried_again_until_the_deadline_and_one_that_succeeds_s
             now += 50;
             let outputs = give(&mut core, now, Input::Tick);
             sent.extend(keep_alives(&outputs));
-            // Each is lost on the way, or its connection is.
+            // Every renewal is lost, and sometimes the connection too.
             if now % 1_000 == 40 {
                 give(&mut core, now, Input::Disconnected);
                 sent.extend(keep_alives(&give(&mut core, now, Input::Connected)));
@@ -54,16 +53,16 @@ fn renewals_that_fail_are_tried_again_until_the_deadline_and_one_that_succeeds_s
         let number = *sent.last().unwrap();
         give(&mut core, now, Input::KeptAlive { number });
         assert!(core.is_usable());
-        // And so for another lease, and on.
+        // Renewals continue afterwards.
         let renewed = pass(&mut core, now + KEEPALIVE);
         assert!(!keep_alives(&renewed).is_empty(), "it goes on renewing");
     }
 }
 
-// redisson/redisson#7272 and #2714: the watchdog went on after the unlock, and the lock was held
-// for ever.
+// redisson/redisson#7272 and #2714: the watchdog kept running after the unlock, and the lock was
+// held forever.
 #[test]
-fn nothing_is_renewed_after_the_session_is_closed_and_no_renewal_names_a_lock() {
+fn closed_session_is_not_renewed() {
     let mut core = holding();
     let (acquire, waiter) = (Sequence(1), "r");
     give(&mut core, 40, Input::Release { acquire, waiter });
@@ -84,7 +83,7 @@ fn nothing_is_renewed_after_the_session_is_closed_and_no_renewal_names_a_lock() 
 // oborchers/proqi#62, leapmux/leapmux, pull request 403: the clock stood still while the machine
 // was suspended, so that the lock seemed to be held when it woke.
 #[test]
-fn a_machine_that_wakes_from_a_suspend_finds_its_lock_lost_before_anything_else() {
+fn loss_is_the_first_output_after_a_suspend() {
     let first: [Said; 8] = [
         || Input::Tick,
         || Input::Connected,
@@ -103,7 +102,7 @@ fn a_machine_that_wakes_from_a_suspend_finds_its_lock_lost_before_anything_else(
     for first in first {
         let mut core = holding();
         give(&mut core, 40, submit(2, "waits"));
-        // A renewal is under way when the lid is closed.
+        // A renewal is in flight when the machine is suspended.
         give(&mut core, 9_000, Input::Tick);
         let outputs = give(&mut core, 9_000 + 8 * 3_600_000, first());
         assert_eq!(outputs[0], Output::Ended(Ended::LeaseRanOut));
@@ -114,7 +113,7 @@ fn a_machine_that_wakes_from_a_suspend_finds_its_lock_lost_before_anything_else(
     }
 }
 
-// apache/curator#1121: what the session before had was taken for the new one's. Loss is final.
+// apache/curator#1121: the previous session's state was mistaken for the new one's. Loss is final.
 #[test]
 fn a_lost_session_stays_lost_whatever_comes_in_late() {
     let mut core = holding();
@@ -136,11 +135,11 @@ fn a_lost_session_stays_lost_whatever_comes_in_late() {
     }
 }
 
-// vitessio/vitess#8309: an acquisition that was cancelled returned success. etcd-io/etcd#10111: or
-// it left its key.
+// vitessio/vitess#8309: a cancelled acquisition returned success. etcd-io/etcd#10111: a cancelled
+// acquisition left its key behind.
 #[test]
-fn an_acquisition_that_was_taken_back_is_never_handed_out_however_its_answers_come() {
-    // What the cell says, in any order that it can, and when the user gives up.
+fn cancelled_acquisition_is_never_handed_out() {
+    // Each possible sequence of answers, combined with each point at which the user cancels.
     let answers: [&[Said]; 4] = [
         &[|| granted(1, 3)],
         &[|| queued(1), || granted(1, 3)],
@@ -174,7 +173,7 @@ fn an_acquisition_that_was_taken_back_is_never_handed_out_however_its_answers_co
             let cancelled = operations(&outputs)
                 .iter()
                 .any(|operation| matches!(operation, Operation::Cancel { .. }));
-            // Either the user has it, or the cell is told that the user gave it up.
+            // Either the user gets the lock, or the cell gets a Cancel.
             assert_eq!(handed_out, given_up == answers.len(), "{outputs:?}");
             assert_eq!(cancelled, given_up < answers.len(), "{outputs:?}");
         }

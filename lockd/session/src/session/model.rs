@@ -6,9 +6,9 @@ use super::super::time::Time;
 use super::{Phase, SessionCore};
 
 impl<W> SessionCore<W> {
-    /// All that decides what a session without requests does next, by times relative to `now`, if
-    /// no KeepAlive after number `last` ever arrives. Outputs must be drained. Not when it suspects
-    /// its connection, nor what it does about a cell that is busy.
+    /// Hashes the state that determines the future of a session without requests, with times
+    /// relative to `now`, assuming that no KeepAlive after number `last` arrives. Outputs must be
+    /// drained. Ignores when the connection becomes suspect, and the backoff for a busy cell.
     pub fn hash_at<H: Hasher>(&self, now: Time, last: u64, hasher: &mut H) {
         match &self.phase {
             Phase::Opening => {
@@ -25,7 +25,7 @@ impl<W> SessionCore<W> {
         self.connected_at.is_some().hash(hasher);
     }
 
-    /// From when on the session must not be believed in any more.
+    /// Returns the time from which the session must no longer be relied on.
     #[must_use]
     pub fn deadline(&self) -> Time {
         self.renewal.deadline()

@@ -49,7 +49,7 @@ pub(super) fn opened() -> Core {
 }
 
 #[test]
-fn a_session_that_waits_for_nothing_needs_no_connection_before_its_next_renewal() {
+fn idle_session_needs_no_connection_until_renewal() {
     let mut core = core();
     assert_eq!(core.needs_connection_at(), at(0), "it is to be opened");
     give(&mut core, 0, Input::Connected);
@@ -97,7 +97,7 @@ pub(super) fn queued(sequence: u64) -> Input<&'static str> {
     reply(sequence, Outcome::Queued { ahead: 0 })
 }
 
-/// Sequence and floor of every request sent.
+/// Returns the sequence number and acknowledged number of every request sent.
 fn requests(outputs: &[Output<&'static str>]) -> Vec<(u64, u64)> {
     let request = |output: &Output<_>| match output {
         Output::Send(ClientFrame::Request {
@@ -145,7 +145,7 @@ pub(super) fn failures(outputs: &[Output<&'static str>]) -> Vec<&'static str> {
 }
 
 #[test]
-fn a_session_is_opened_under_one_nonce_however_often_it_is_tried() {
+fn open_is_retried_under_the_same_nonce() {
     let mut core = core();
     let open = |outputs: &[Output<_>]| {
         let nonce = |output: &Output<_>| match output {
@@ -164,7 +164,7 @@ fn a_session_is_opened_under_one_nonce_however_often_it_is_tried() {
 }
 
 #[test]
-fn an_opening_refused_as_busy_is_tried_again_and_any_other_refusal_ends_it() {
+fn open_is_retried_only_after_a_busy_refusal() {
     let mut core = core();
     give(&mut core, 0, Input::Connected);
     let busy = Err(Refusal::Busy);
@@ -188,7 +188,7 @@ fn an_opening_refused_as_busy_is_tried_again_and_any_other_refusal_ends_it() {
 }
 
 #[test]
-fn an_answer_to_open_that_took_longer_than_the_lease_is_believed_only_after_a_renewal() {
+fn slowly_opened_session_needs_a_renewal_first() {
     let mut core = core();
     give(&mut core, 0, Input::Connected);
     give(&mut core, 1, submit(1, "a"));
@@ -201,7 +201,7 @@ fn an_answer_to_open_that_took_longer_than_the_lease_is_believed_only_after_a_re
 }
 
 #[test]
-fn requests_made_before_the_session_is_open_are_sent_when_it_is() {
+fn early_requests_are_sent_once_the_session_opens() {
     let mut core = core();
     give(&mut core, 0, submit(1, "a"));
     assert_eq!(requests(&give(&mut core, 1, Input::Connected)), []);
@@ -222,7 +222,7 @@ fn nothing_but_the_answer_to_a_keep_alive_moves_the_deadline() {
 }
 
 #[test]
-fn every_connection_gets_a_fresh_keep_alive_and_then_what_is_unanswered_in_order() {
+fn reconnect_resends_pending_requests_in_order() {
     let mut core = opened();
     give(&mut core, 20, submit(1, "queued"));
     give(&mut core, 21, submit(2, "answered"));
@@ -238,7 +238,7 @@ fn every_connection_gets_a_fresh_keep_alive_and_then_what_is_unanswered_in_order
 }
 
 #[test]
-fn a_queued_acquisition_counts_as_answered_and_gets_its_second_answer_once() {
+fn queued_acquisition_gets_its_grant_once() {
     let mut core = opened();
     assert_eq!(requests(&give(&mut core, 20, submit(1, "first"))), [(1, 0)]);
     give(&mut core, 21, queued(1));
@@ -280,7 +280,7 @@ fn a_request_refused_as_busy_is_sent_again_under_its_number() {
 }
 
 #[test]
-fn taking_back_an_acquisition_sends_a_cancel_and_its_late_grant_reaches_nobody() {
+fn late_grant_after_a_cancel_is_not_delivered() {
     let mut core = opened();
     give(&mut core, 20, submit(1, "a"));
     let request = RequestId(1);
@@ -296,7 +296,7 @@ fn taking_back_an_acquisition_sends_a_cancel_and_its_late_grant_reaches_nobody()
 }
 
 #[test]
-fn an_acquisition_taken_back_before_it_was_sent_leaves_no_trace() {
+fn acquisition_cancelled_before_sending_is_dropped() {
     let mut core = core();
     give(&mut core, 0, submit(1, "a"));
     let request = RequestId(1);
@@ -307,7 +307,7 @@ fn an_acquisition_taken_back_before_it_was_sent_leaves_no_trace() {
 }
 
 #[test]
-fn an_acquisition_taken_back_while_it_is_held_off_is_not_sent_again() {
+fn acquisition_cancelled_in_backoff_is_not_resent() {
     let mut core = opened();
     give(&mut core, 20, submit(1, "a"));
     give(&mut core, 21, reply(1, Outcome::Refused(Refusal::Busy)));
@@ -318,7 +318,7 @@ fn an_acquisition_taken_back_while_it_is_held_off_is_not_sent_again() {
 }
 
 #[test]
-fn a_release_names_its_token_and_a_second_one_finds_nothing_held() {
+fn second_release_finds_nothing_held() {
     let mut core = opened();
     give(&mut core, 20, submit(1, "a"));
     give(&mut core, 21, granted(1, 3));
@@ -339,7 +339,7 @@ fn a_release_names_its_token_and_a_second_one_finds_nothing_held() {
 }
 
 #[test]
-fn the_holder_of_a_broken_lock_is_told_once_and_its_release_lets_the_lock_move() {
+fn holder_of_a_broken_lock_is_told_once() {
     let mut core = opened();
     give(&mut core, 20, submit(1, "a"));
     give(&mut core, 21, granted(1, 3));
@@ -360,7 +360,7 @@ fn the_holder_of_a_broken_lock_is_told_once_and_its_release_lets_the_lock_move()
 }
 
 #[test]
-fn a_grant_that_was_broken_before_it_was_seen_is_given_back_and_not_handed_out() {
+fn grant_broken_before_its_arrival_is_released() {
     let mut core = opened();
     give(&mut core, 20, submit(1, "a"));
     let acquire = Sequence(1);
@@ -393,7 +393,7 @@ fn a_session_whose_deadline_passes_is_lost_for_good() {
 }
 
 #[test]
-fn a_session_that_the_cell_ended_fails_whoever_waits_in_order() {
+fn ended_session_fails_its_waiters_in_order() {
     let mut core = opened();
     give(&mut core, 20, submit(1, "queued"));
     give(&mut core, 20, submit(2, "unanswered"));
@@ -405,7 +405,7 @@ fn a_session_that_the_cell_ended_fails_whoever_waits_in_order() {
 }
 
 #[test]
-fn a_refusal_for_want_of_a_session_ends_the_session() {
+fn no_session_refusal_ends_the_session() {
     let mut core = opened();
     give(&mut core, 20, submit(1, "a"));
     let outcome = Outcome::Refused(Refusal::NoSession);
@@ -416,7 +416,7 @@ fn a_refusal_for_want_of_a_session_ends_the_session() {
 }
 
 #[test]
-fn a_connection_that_leaves_renewals_unanswered_is_suspected_once() {
+fn unanswered_renewals_raise_one_suspicion() {
     let mut core = opened();
     let mut suspected = 0;
     for ms in (3_000..9_000).step_by(50) {
@@ -442,7 +442,7 @@ fn closing_a_session_ends_it_when_the_cell_has_confirmed() {
 }
 
 #[test]
-fn a_session_that_was_never_asked_for_is_closed_without_a_word_to_the_cell() {
+fn unopened_session_is_closed_locally() {
     let mut core = core();
     let close = Input::Submit {
         request: RequestId(1),
@@ -455,7 +455,7 @@ fn a_session_that_was_never_asked_for_is_closed_without_a_word_to_the_cell() {
 }
 
 #[test]
-fn a_downgrade_names_its_token_and_what_is_not_held_is_not_asked_for() {
+fn downgrade_is_sent_only_for_a_held_grant() {
     let mut core = opened();
     give(&mut core, 20, submit(1, "a"));
     give(&mut core, 21, granted(1, 3));
@@ -475,7 +475,7 @@ fn a_downgrade_names_its_token_and_what_is_not_held_is_not_asked_for() {
     assert_eq!(done(&outputs), [("x", Outcome::NotHeld)]);
     let outputs = give(&mut core, 24, reply(2, Outcome::Downgraded));
     assert_eq!(done(&outputs), [("d", Outcome::Downgraded)]);
-    // It is still held, and given back as before.
+    // The lock is still held, and is released under the same token.
     let (acquire, waiter) = (Sequence(1), "r");
     let outputs = give(&mut core, 25, Input::Release { acquire, waiter });
     let token = Token(3);
