@@ -59,7 +59,7 @@
 //!
 //! A [`Client`] has a session, renewed in the background; everything it holds or waits for ends
 //! with it. Elections and lost connections do not end a session: the client finds the new
-//! leader and repeats what is unanswered, and each request takes effect once. If a session is
+//! leader and resends unanswered requests, each of which takes effect once. If a session is
 //! lost after all, its guards are lost, and the next acquisition opens another. Many sessions
 //! can share a connection: see [`Client::session`].
 //!

@@ -4,7 +4,7 @@
 //! | span | fields |
 //! |---|---|
 //! | `connect` | `cell`, `outcome` |
-//! | `session` | `ttl`, `label`, `outcome` |
+//! | `session` | `ttl`, `description`, `outcome` |
 //! | `acquire` | `locks`, `wait`, `token`, `outcome` |
 //! | `release` | `locks`, `outcome` |
 //! | `run` | `locks`, `outcome` |

@@ -58,7 +58,7 @@ fn each_rule_switched_off_breaks_a_promise() {
     let mut missing: Vec<Rule> = Rule::ALL.to_vec();
     for (instance, expected) in instances::broken() {
         let rules = instance.rules.off;
-        // One thread searches breadth first, so what it finds is shortest.
+        // One thread searches breadth first, so the path found is shortest.
         let outcome = instance.check(1);
         let (property, path) = outcome
             .broken
