@@ -1,9 +1,9 @@
-//! Judges every answer of a lock service while it is being driven: are grants exclusive, do
-//! tokens rise, is a release of what is held accepted?
+//! Checks every answer of a lock service under load: grants are exclusive, tokens rise, and the
+//! release of a held lock is accepted.
 //!
-//! It relies on real time as the clients saw it, and on nothing that the service says about
-//! itself. Each rule is a consequence of what a correct service promises, so a finding is a bug
-//! in the service (or its SDK), never a matter of timing:
+//! The oracle relies on real time as the clients saw it, not on the service's reports about itself.
+//! Each rule follows from the guarantees of a correct service, so a violation is a bug in the
+//! service (or its SDK), never a matter of timing:
 //!
 //! - **Order.** Tokens rise in grant order over the whole cell. A grant that was *asked for* after
 //!   another grant had been *received* must carry the higher token.
@@ -16,11 +16,10 @@
 //! - **Release.** A release that is answered while the lease still runs is not answered with
 //!   "not held".
 //!
-//! Each permit of a semaphore is a lock here. A service without tokens is judged by the last two
-//! alone: the oracle numbers its grants in the order in which they are received, which breaks no
-//! rule of order.
+//! Each permit of a semaphore counts as a lock. Only the last two rules apply to a service without
+//! tokens: the oracle numbers its grants in the order received, which breaks no ordering rule.
 //!
-//! It has no clock and does no I/O. It must stay cheap: it runs inside the measured loop.
+//! The oracle has no clock and does no I/O. It must stay cheap: it runs inside the measured loop.
 
 use std::collections::{HashSet, VecDeque};
 use std::fmt;
@@ -31,16 +30,16 @@ use crate::driver::Released;
 #[cfg(test)]
 mod tests;
 
-/// Events that are remembered of each lock, to tell how a violation came about.
+/// Events kept per lock, to explain how a violation arose.
 const EVENTS_PER_LOCK: usize = 16;
 
-/// Violations that keep their story. After these, only the first violation of each rule keeps it.
+/// Violations kept with their history. Beyond this, only the first violation of each rule is kept.
 const STORIES_MAX: usize = 8;
 
-/// Tokens that are remembered at least, before those that can no longer come are forgotten.
+/// Number of remembered tokens at which pruning starts.
 const TOKENS_MIN: usize = 1 << 16;
 
-/// Tokens lie below this (they fit a database's signed 64-bit integer).
+/// Exclusive upper bound of tokens, which fit a database's signed 64-bit integer.
 const TOKEN_END: u64 = 1 << 63;
 
 /// Number of a client in the run, from 0.
@@ -51,13 +50,13 @@ pub struct ClientIndex(pub usize);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LockIndex(pub usize);
 
-/// The judge of one run.
+/// Safety checker for one run.
 pub struct Oracle {
     started: Instant,
     clients: Vec<ClientState>,
     locks: Vec<LockState>,
     highest_token: u64,
-    /// What the numbers of grants are called.
+    /// The word for a grant's number in messages: "token", or "hold" if the service has no tokens.
     number_is: &'static str,
     tokens: HashSet<u64>,
     forget_at: usize,
@@ -65,10 +64,9 @@ pub struct Oracle {
     stories: Vec<Violation>,
 }
 
-/// What the oracle knows of a client.
 #[derive(Clone, Copy)]
 struct ClientState {
-    /// The highest token that anyone had received when the client asked for its lock.
+    /// The highest token that any client had received when this client requested its lock.
     floor: Option<u64>,
 }
 
@@ -81,7 +79,6 @@ pub struct Hold {
     pub shared: bool,
 }
 
-/// What the oracle knows of a lock.
 #[derive(Clone, Default)]
 struct LockState {
     last_token: u64,
@@ -91,7 +88,7 @@ struct LockState {
     events: VecDeque<Event>,
 }
 
-/// A client that relies on holding a lock, and until when it may.
+/// A client that relies on holding a lock, and the end of its lease.
 #[derive(Clone, Copy)]
 struct Holder {
     client: ClientIndex,
@@ -99,7 +96,7 @@ struct Holder {
     until: Instant,
 }
 
-/// Something that a client saw or did.
+/// An entry in a lock's history.
 #[derive(Clone, Copy, Debug)]
 struct Event {
     at: Duration,
@@ -116,10 +113,10 @@ enum What {
     NotHeld,
 }
 
-/// A broken promise, and how it came about.
+/// A broken guarantee, with the events that led to it.
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Violation {
-    /// Which promise, and by which tokens and clients.
+    /// Names the broken rule and the tokens and clients involved.
     pub what: String,
     /// The latest events of the lock, oldest first.
     pub history: Vec<String>,
@@ -135,7 +132,8 @@ impl fmt::Display for Violation {
 }
 
 impl Oracle {
-    /// A judge over `clients` clients, each of which does one thing at a time, and `locks` locks.
+    /// Creates an oracle for `clients` clients and `locks` locks. Each client runs one operation at
+    /// a time.
     #[must_use]
     pub fn new(started: Instant, clients: usize, locks: usize) -> Oracle {
         Oracle {
@@ -151,18 +149,18 @@ impl Oracle {
         }
     }
 
-    /// The client is about to ask for a lock.
+    /// Records that the client is about to request a lock.
     pub fn asks(&mut self, client: ClientIndex) {
         self.clients[client.0].floor = Some(self.highest_token);
     }
 
-    /// The client gave up asking, or its attempt failed.
+    /// Records that the client's request was abandoned or failed.
     pub fn gives_up(&mut self, client: ClientIndex) {
         self.clients[client.0].floor = None;
     }
 
-    /// The number of the grant that is now received: its token or, of a service that gives none,
-    /// the next one of the oracle's own.
+    /// Returns the number of a grant just received: its token, or the oracle's next number if the
+    /// service has no tokens.
     pub fn number(&mut self, token: Option<u64>) -> u64 {
         token.unwrap_or_else(|| {
             self.number_is = "hold";
@@ -170,8 +168,8 @@ impl Oracle {
         })
     }
 
-    /// The client received a grant on which it may rely until `until`. A client that acquires
-    /// several locks at once receives a grant of each.
+    /// Records a grant that the client may rely on until `until`. A client that acquires several
+    /// locks at once receives one grant per lock.
     pub fn granted(&mut self, client: ClientIndex, hold: Hold, now: Instant, until: Instant) {
         let Hold {
             lock,
@@ -197,7 +195,7 @@ impl Oracle {
         self.forget_old_tokens();
     }
 
-    /// The client was granted a permit that the semaphore does not have.
+    /// Reports a violation: the client was granted a permit that the semaphore does not have.
     pub fn no_such_permit(&mut self, client: ClientIndex, slot: usize, permits: usize) {
         let what = format!(
             "exclusion: client {} was granted permit {slot} of {permits}, counted from 0",
@@ -206,7 +204,7 @@ impl Oracle {
         self.violation(LockIndex(0), what);
     }
 
-    /// The client stops relying on the lock: it is about to send its release, or lost it.
+    /// Records that the client stops relying on the lock, which it is about to release or has lost.
     pub fn lets_go(&mut self, client: ClientIndex, lock: LockIndex, token: u64, now: Instant) {
         self.clients[client.0].floor = None;
         self.record(client, lock, What::LetGo, token, now);
@@ -214,7 +212,7 @@ impl Oracle {
         self.locks[lock.0].holders.retain(others);
     }
 
-    /// The release was answered; the lease on which the client had relied ran until `until`.
+    /// Records the answer to a release. The client's lease ran until `until`.
     pub fn released(
         &mut self,
         client: ClientIndex,
@@ -242,13 +240,13 @@ impl Oracle {
         }
     }
 
-    /// How many promises were broken.
+    /// Returns the number of violations.
     #[must_use]
     pub fn violations(&self) -> u64 {
         self.violations
     }
 
-    /// The first broken promises with their stories.
+    /// Returns the first violations, with their histories.
     #[must_use]
     pub fn stories(&self) -> &[Violation] {
         &self.stories
@@ -350,8 +348,8 @@ impl Oracle {
         }
     }
 
-    /// Forgets the tokens at or below every floor: were one of them granted again, the rule of
-    /// order would tell.
+    /// Forgets the tokens at or below every client's floor. The order rule catches a second grant
+    /// of such a token.
     fn forget_old_tokens(&mut self) {
         if self.tokens.len() < self.forget_at {
             return;

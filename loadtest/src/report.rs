@@ -1,5 +1,5 @@
-//! `loadtest report`: reads results, shows them, compares two, and fails if a figure has become
-//! worse by more than its threshold.
+//! `loadtest report`: prints a result or compares two, and fails if a metric has regressed by more
+//! than its threshold.
 
 pub mod chart;
 pub mod csv;
@@ -39,13 +39,13 @@ pub struct ReportArgs {
     pub files: Files,
 }
 
-/// Why there is nothing to report.
+/// An error that prevents a report.
 #[derive(Debug, thiserror::Error)]
 pub enum ReportError {
-    /// A file is no result.
+    /// A file could not be read as a result.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// The results do not go together.
+    /// The two results are not comparable.
     #[error(transparent)]
     CannotCompare(#[from] CannotCompare),
     /// A file could not be written.
@@ -53,7 +53,7 @@ pub enum ReportError {
     Write(#[from] WriteError),
 }
 
-/// Reports. Whether no threshold was passed, and the latest result is one of a run that passed.
+/// Prints the report. Returns true if no threshold was exceeded and the latest result's run passed.
 ///
 /// # Errors
 /// [`ReportError`].
@@ -99,7 +99,7 @@ fn has_passed(results: &Results) -> bool {
     results.rounds().all(Report::passed)
 }
 
-/// Both results as one, so that they stand beside each other.
+/// Merges two results, to show them side by side.
 fn both(first: Results, second: Results) -> Results {
     let mut results = Results::default();
     for (name, part) in [("first", first), ("second", second)] {

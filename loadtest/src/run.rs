@@ -1,6 +1,6 @@
-//! `loadtest run`: puts a workload on a cell, judges every answer, and reports what it cost.
+//! `loadtest run`: puts a workload on a cell, checks every answer, and reports the performance.
 //!
-//! All clients share one thread: on a small machine that costs the least, and leaves the most to
+//! All clients share one thread. On a small machine that is cheapest, and leaves the most CPU to
 //! the servers.
 
 pub mod arrivals;
@@ -37,7 +37,7 @@ use round::Setup;
 use scene::writes::GatewayArgs;
 use workload::{Phases, Plan, Shape, Workload};
 
-/// Most clients of one run.
+/// Maximum number of clients in a run.
 pub(crate) const CLIENTS_MAX: u64 = 100_000;
 
 /// Options of `loadtest run`.
@@ -110,30 +110,28 @@ pub struct RunArgs {
     pub dir: Option<PathBuf>,
 }
 
-/// Why there is no result.
+/// An error that prevents a run.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     /// More connections than clients.
     #[error("--connections {connections} is more than --clients {clients}: give at most as many")]
     Connections {
-        /// Connections asked for.
         connections: u64,
-        /// Clients asked for.
         clients: u64,
     },
     /// The time of the kill lies outside of the run.
     #[error("--kill-leader-at lies after the end of the run: give less than --duration")]
     KillTooLate,
-    /// Nothing is measured.
+    /// The duration is zero.
     #[error("--duration is zero: give at least 1ms")]
     NoDuration,
-    /// There is nothing to write to.
+    /// A write workload needs a cell started by this run.
     #[error("fenced-writes and unfenced-writes start a cell of their own: give no --config")]
     NotOurCell,
     /// A file could not be written.
     #[error(transparent)]
     Write(#[from] WriteError),
-    /// Something did not start, or not do as it should.
+    /// A process failed to start, or the round failed.
     #[error("{0}")]
     Failed(String),
 }
@@ -192,10 +190,10 @@ impl RunArgs {
     }
 }
 
-/// Runs a workload. `program` is this program, of which nodes are started.
+/// Runs a workload. `program` is this executable, which is also started for the nodes.
 ///
 /// # Errors
-/// [`RunError`], if it could not be run. Broken promises are in the report.
+/// [`RunError`], if the workload could not be run. Violations are in the report.
 pub async fn run(arguments: &RunArgs, program: &Path) -> Result<Report, RunError> {
     arguments.check()?;
     let directory = files::temporary_directory(arguments.dir.as_deref())?;
@@ -225,7 +223,7 @@ pub async fn run(arguments: &RunArgs, program: &Path) -> Result<Report, RunError
     Ok(report)
 }
 
-/// Writes the interval log where it was asked for.
+/// Writes the interval log to `path`, if given.
 ///
 /// # Errors
 /// [`WriteError`].

@@ -1,4 +1,4 @@
-//! Every rule of the oracle fires on a history that breaks it, and on no lawful history.
+//! Every rule of the oracle fires on a history that breaks it, and on no valid history.
 
 use super::*;
 
@@ -26,7 +26,7 @@ impl Bench {
         self.start + Duration::from_millis(ms)
     }
 
-    /// A grant with a lease of one second.
+    /// Records an exclusive grant with a lease of one second.
     fn granted(&mut self, client: ClientIndex, lock: LockIndex, token: u64, ms: u64) {
         let shared = false;
         self.holds(
@@ -40,7 +40,7 @@ impl Bench {
         );
     }
 
-    /// The same as shared.
+    /// Records a shared grant with a lease of one second.
     fn shared(&mut self, client: ClientIndex, lock: LockIndex, token: u64, ms: u64) {
         let shared = true;
         self.holds(
@@ -76,7 +76,7 @@ impl Bench {
 }
 
 #[test]
-fn a_lawful_history_has_no_violations() {
+fn valid_history_has_no_violations() {
     let mut bench = Bench::new();
     bench.oracle.asks(A);
     bench.oracle.asks(B);
@@ -89,7 +89,7 @@ fn a_lawful_history_has_no_violations() {
 }
 
 #[test]
-fn a_lower_token_for_what_was_asked_concurrently_is_lawful() {
+fn concurrent_request_may_get_a_lower_token() {
     let mut bench = Bench::new();
     bench.oracle.asks(A);
     bench.oracle.asks(B);
@@ -99,7 +99,7 @@ fn a_lower_token_for_what_was_asked_concurrently_is_lawful() {
 }
 
 #[test]
-fn a_lower_token_for_what_was_asked_later_breaks_the_order() {
+fn lower_token_for_a_later_request_breaks_order() {
     let mut bench = Bench::new();
     bench.oracle.asks(B);
     bench.granted(B, OTHER_LOCK, 2, 1);
@@ -130,7 +130,7 @@ fn a_token_granted_twice_is_no_longer_unique() {
 }
 
 #[test]
-fn a_grant_beside_a_holder_breaks_exclusion_and_tells_the_story() {
+fn exclusion_violation_is_reported_with_history() {
     let mut bench = Bench::new();
     bench.granted(A, LOCK, 1, 1);
     bench.granted(B, LOCK, 2, 400);
@@ -144,7 +144,7 @@ fn a_grant_beside_a_holder_breaks_exclusion_and_tells_the_story() {
 }
 
 #[test]
-fn a_grant_after_the_holder_s_lease_has_ended_is_lawful() {
+fn grant_after_the_lease_has_ended_is_valid() {
     let mut bench = Bench::new();
     bench.granted(A, LOCK, 1, 1);
     bench.granted(B, LOCK, 2, 1001);
@@ -162,7 +162,7 @@ fn letting_go_of_an_older_grant_does_not_hide_the_holder() {
 }
 
 #[test]
-fn a_release_refused_within_the_lease_is_a_violation_and_after_it_is_not() {
+fn refused_release_is_a_violation_only_within_the_lease() {
     let mut bench = Bench::new();
     let until = bench.at(1000);
     let mut not_held = |ms| {
@@ -186,7 +186,7 @@ fn zero_and_numbers_beyond_the_range_are_no_tokens() {
 }
 
 #[test]
-fn old_tokens_are_forgotten_and_still_caught_when_granted_again() {
+fn pruned_token_is_caught_when_granted_again() {
     let mut bench = Bench::new();
     let rounds = TOKENS_MIN as u64 * 3;
     for token in 1..=rounds {
@@ -202,7 +202,7 @@ fn old_tokens_are_forgotten_and_still_caught_when_granted_again() {
 }
 
 #[test]
-fn stories_are_limited_and_violations_are_not() {
+fn violations_are_counted_beyond_the_history_limit() {
     let mut bench = Bench::new();
     for _ in 0..100 {
         bench.granted(A, LOCK, 0, 1);
@@ -217,7 +217,7 @@ fn stories_are_limited_and_violations_are_not() {
 }
 
 #[test]
-fn grants_without_tokens_are_numbered_and_judged_by_who_holds() {
+fn tokenless_grants_are_checked_for_exclusion() {
     let mut bench = Bench::new();
     let mut granted = |client, ms| {
         bench.oracle.asks(client);
@@ -242,7 +242,7 @@ fn grants_without_tokens_are_numbered_and_judged_by_who_holds() {
 }
 
 #[test]
-fn readers_hold_a_lock_together_and_may_learn_of_it_in_any_order() {
+fn shared_grants_may_arrive_in_any_order() {
     let mut bench = Bench::new();
     bench.oracle.asks(A);
     bench.oracle.asks(B);
@@ -256,7 +256,7 @@ fn readers_hold_a_lock_together_and_may_learn_of_it_in_any_order() {
 }
 
 #[test]
-fn a_writer_beside_a_reader_breaks_exclusion_whoever_came_first() {
+fn overlapping_reader_and_writer_break_exclusion() {
     let mut bench = Bench::new();
     bench.shared(A, LOCK, 1, 1);
     bench.granted(B, LOCK, 2, 2);
@@ -268,7 +268,7 @@ fn a_writer_beside_a_reader_breaks_exclusion_whoever_came_first() {
 }
 
 #[test]
-fn a_reader_s_token_below_that_of_a_writer_breaks_the_lock_s_order() {
+fn reader_token_below_writer_token_breaks_lock_order() {
     let mut bench = Bench::new();
     bench.granted(A, LOCK, 2, 1);
     bench.lets_go(A, LOCK, 2, 2);
@@ -277,7 +277,7 @@ fn a_reader_s_token_below_that_of_a_writer_breaks_the_lock_s_order() {
 }
 
 #[test]
-fn every_lock_of_an_acquisition_of_several_is_judged_by_when_it_was_asked_for() {
+fn order_is_checked_for_each_lock_of_a_multi_lock() {
     let mut bench = Bench::new();
     bench.granted(B, LOCK, 5, 1);
     bench.lets_go(B, LOCK, 5, 2);

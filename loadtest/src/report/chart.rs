@@ -1,33 +1,33 @@
-//! Plots as SVG inside a page: lines over two axes, and bars. Colours are classes that the page's
-//! style sheet gives a meaning, so that they follow the reader's colour scheme.
+//! Line and bar charts as inline SVG. Colours are CSS classes defined by the page's style sheet, so
+//! they follow the reader's colour scheme.
 //!
-//! Plotting libraries write their colours and sizes into the drawing, and know no tooltips.
+//! Plotting libraries hard-code colours and sizes in the drawing, and have no tooltips.
 
 use maud::{Markup, html};
 
-/// Size of a plot, in its own units.
+/// Size of a plot, in SVG user units.
 const WIDTH: f64 = 560.0;
 const HEIGHT: f64 = 300.0;
 
-/// What is left around it for ticks and labels.
+/// Margins for ticks and labels.
 const LEFT: f64 = 58.0;
 const RIGHT: f64 = 28.0;
 const TOP: f64 = 26.0;
 const BOTTOM: f64 = 46.0;
 
-/// Colours that are told apart; more lines are also broken in different ways.
+/// Number of distinct colours. Further lines reuse them with dash patterns.
 pub const COLOURS: usize = 10;
 
-/// Most ticks of an axis.
+/// Maximum number of ticks on an axis.
 const TICKS_MAX: usize = 8;
 
 /// Height of a bar with the space around it.
 const BAR: f64 = 26.0;
 
-/// Where the bars begin, behind their labels.
+/// Space for labels to the left of the bars.
 const BAR_LEFT: f64 = 170.0;
 
-/// Where the bars end, before their figures.
+/// Space for values to the right of the bars.
 const BAR_RIGHT: f64 = 80.0;
 
 /// How values are placed on an axis.
@@ -47,7 +47,7 @@ pub struct Axis {
 }
 
 impl Axis {
-    /// From zero to beyond the greatest of these values.
+    /// Builds a linear axis from zero that covers all `values`.
     #[must_use]
     pub fn linear(label: &str, values: impl IntoIterator<Item = f64>) -> Axis {
         let greatest = values.into_iter().fold(0.0, f64::max);
@@ -64,7 +64,7 @@ impl Axis {
         }
     }
 
-    /// From zero to just this value.
+    /// Builds a linear axis from zero to exactly `end`.
     #[must_use]
     pub fn until(label: &str, end: f64) -> Axis {
         let mut axis = Axis::linear(label, [end]);
@@ -73,7 +73,7 @@ impl Axis {
         axis
     }
 
-    /// Around these values, those above zero, by their orders of magnitude.
+    /// Builds a logarithmic axis that covers the positive `values`.
     #[must_use]
     pub fn logarithmic(label: &str, values: impl IntoIterator<Item = f64>) -> Axis {
         let positive = values.into_iter().filter(|value| *value > 0.0);
@@ -106,7 +106,7 @@ impl Axis {
         }
     }
 
-    /// By orders of magnitude, with these ticks, of which the first and the last are its ends.
+    /// Builds a logarithmic axis from the first of `ticks` to the last.
     #[must_use]
     pub fn with_ticks(label: &str, ticks: Vec<(f64, String)>) -> Axis {
         let first = ticks.first().map_or(1.0, |(at, _)| *at);
@@ -121,7 +121,7 @@ impl Axis {
         }
     }
 
-    /// Where a value lies between the axis's ends, from 0 to 1.
+    /// Returns a value's position on the axis, from 0 to 1.
     fn share(&self, value: f64) -> f64 {
         let share = match self.scale {
             Scale::Linear => (value - self.min) / (self.max - self.min),
@@ -134,14 +134,14 @@ impl Axis {
     }
 }
 
-/// From one tick to the next of an axis from zero to this value.
+/// Returns the tick spacing of an axis from zero to `greatest`.
 fn linear_step(greatest: f64) -> f64 {
     let mut steps = steps(greatest / (TICKS_MAX as f64 * 4.0));
     let few = steps.find(|step| greatest / step <= TICKS_MAX as f64 - 2.0);
     few.unwrap_or(greatest)
 }
 
-/// 1, 2, 5, 10, 20 and so on: those that are not below this one.
+/// Returns the series 1, 2, 5, 10, 20, ..., starting at or above `least`.
 fn steps(least: f64) -> impl Iterator<Item = f64> {
     let least = least.max(f64::MIN_POSITIVE * 1e10);
     let magnitude = least.log10().floor() as i32;
@@ -150,7 +150,7 @@ fn steps(least: f64) -> impl Iterator<Item = f64> {
         .filter(move |step| *step >= least * (1.0 - 1e-9))
 }
 
-/// A number as short as it can be without misleading.
+/// Formats a number compactly, such as `12.5k`.
 #[must_use]
 pub fn short(value: f64) -> String {
     let (value, unit) = match value.abs() {
@@ -172,29 +172,28 @@ pub fn short(value: f64) -> String {
     format!("{text}{unit}")
 }
 
-/// A value of a line.
+/// A data point of a line.
 #[derive(Clone, Debug)]
 pub struct Point {
     pub x: f64,
     pub y: f64,
-    /// Between which values it lay in all rounds, if that is known.
+    /// Minimum and maximum over all rounds, if known.
     pub range: Option<(f64, f64)>,
-    /// What is told when it is pointed at.
+    /// Tooltip text.
     pub title: String,
 }
 
 /// A line of a plot.
 #[derive(Clone, Debug)]
 pub struct Line {
-    /// What it is called.
     pub name: String,
-    /// Which colour, and how broken.
+    /// Index that selects the colour and dash pattern.
     pub style: usize,
-    /// Its values, from left to right.
+    /// Points from left to right.
     pub points: Vec<Point>,
 }
 
-/// Something that happened at some point of the x axis.
+/// An event marked on the x axis.
 #[derive(Clone, Debug)]
 pub struct Mark {
     pub x: f64,
@@ -205,15 +204,13 @@ pub struct Mark {
 #[derive(Clone, Debug)]
 pub struct Plot {
     pub title: String,
-    /// From left to right.
     pub x: Axis,
-    /// From below to above.
     pub y: Axis,
     pub lines: Vec<Line>,
     pub marks: Vec<Mark>,
 }
 
-/// The class that gives a line or a bar its colour.
+/// Returns the CSS class that colours a line or a bar.
 fn colour(style: usize) -> String {
     let broken = match style / COLOURS {
         0 => "",
@@ -228,7 +225,7 @@ fn at(value: f64) -> String {
 }
 
 impl Plot {
-    /// The plot with its title and what its lines are called.
+    /// Renders the plot with its title and legend.
     #[must_use]
     pub fn markup(&self) -> Markup {
         html! {
@@ -315,29 +312,28 @@ impl Plot {
     }
 }
 
-/// A bar, made of parts that add up.
+/// A stacked bar.
 #[derive(Clone, Debug)]
 pub struct Bar {
-    /// What it is called.
     pub name: String,
-    /// The figure behind it.
+    /// The value printed after the bar.
     pub figure: String,
-    /// Its parts: how long, which colour, what is told when it is pointed at.
+    /// Length, colour and tooltip of each segment.
     pub parts: Vec<(f64, usize, String)>,
 }
 
-/// Bars below each other.
+/// A horizontal bar chart.
 #[derive(Clone, Debug)]
 pub struct Bars {
-    /// What they show, with the unit.
+    /// The chart's title, including the unit.
     pub title: String,
-    /// What the parts of each are called, with their colours.
+    /// Colour and name of each segment.
     pub legend: Vec<(usize, &'static str)>,
     pub bars: Vec<Bar>,
 }
 
 impl Bars {
-    /// The bars with their title.
+    /// Renders the bars with their title.
     #[must_use]
     pub fn markup(&self) -> Markup {
         let height = BAR * self.bars.len() as f64 + 4.0;
@@ -397,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn an_axis_has_a_few_round_ticks_that_hold_every_value() {
+    fn axis_ticks_are_round_and_cover_all_values() {
         let axis = Axis::linear("", [3.0, 19_800.0]);
         assert_eq!(ticks(&axis), ["0", "5000", "10k", "15k", "20k"]);
         assert_eq!(
@@ -418,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn values_lie_on_an_axis_in_proportion_or_by_magnitude() {
+    fn values_are_placed_linearly_or_logarithmically() {
         let linear = Axis::linear("", [10.0]);
         assert!((linear.share(5.0) - 0.5).abs() < 1e-9);
         let log = Axis::with_ticks("", vec![(1.0, "1".into()), (100.0, "100".into())]);
@@ -447,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_escaped_and_every_point_tells_its_value() {
+    fn plot_escapes_names_and_has_tooltips() {
         let point = |x, y| Point {
             x,
             y,
@@ -489,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_a_bar_follow_each_other_and_the_longest_bar_fills_the_width() {
+    fn stacked_bars_are_scaled_to_the_longest() {
         let bar = |name: &str, parts: &[f64]| Bar {
             name: name.to_owned(),
             figure: "n".to_owned(),

@@ -1,10 +1,10 @@
-//! What happened second by second, as CSV: one line for each second of each round.
+//! CSV export of a result: one line for each second of each round.
 
 use serde::Serialize;
 
 use super::results::Results;
 
-/// A line. The names of its fields are the columns'.
+/// A CSV record. The field names are the column names.
 #[derive(Serialize)]
 struct Line<'a> {
     driver: &'a str,
@@ -68,7 +68,7 @@ mod tests {
     use crate::run::latency::Latency;
 
     #[test]
-    fn each_second_is_a_line_and_names_are_quoted_where_they_must_be() {
+    fn csv_has_a_line_per_second_with_quoted_names() {
         let mut measured = measured("a, \"b\"", &[1.0, 2.0]);
         measured.rounds[1].intervals.push(Interval {
             at_s: 1.0,

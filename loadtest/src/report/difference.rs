@@ -1,39 +1,39 @@
-//! Two results side by side, or one by itself: a table, and which thresholds were passed.
+//! Text tables of one result or of two side by side, and the thresholds that were exceeded.
 
 use std::fmt;
 
 use super::results::{Figure, Key, Measured, Results};
 use super::threshold::{Metric, Threshold, change};
 
-/// What a threshold says about a figure that got worse by too much.
+/// An exceeded threshold: a metric that regressed by too much.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Passed {
     pub key: Key,
     pub metric: Metric,
     pub from: f64,
     pub to: f64,
-    /// How far it might have changed, as a share.
+    /// The allowed change, as a fraction.
     pub allowed: f64,
 }
 
-/// Why results cannot be held against each other.
+/// The reason why two results cannot be compared.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum CannotCompare {
-    /// They have nothing in common.
+    /// The results have no measurement in common.
     #[error("nothing was measured in both: the first has {first}; the second has {second}")]
     NothingInCommon {
-        /// What the first has.
+        /// The measurements in the first result.
         first: String,
-        /// What the second has.
+        /// The measurements in the second result.
         second: String,
     },
-    /// A threshold cannot be looked at.
+    /// A threshold cannot be checked, because the second result lacks a measurement.
     #[error("{key} is not in the second result: measure it there too, or leave out --fail-if")]
     NotMeasured {
-        /// What was measured only once.
+        /// The measurement that only the first result contains.
         key: Key,
     },
-    /// A figure is not known.
+    /// A metric is missing from at least one result.
     #[error("{} of {key} is not known in both results: take it out of --fail-if", .metric.name())]
     Unknown { key: Key, metric: Metric },
 }
@@ -41,12 +41,12 @@ pub enum CannotCompare {
 /// The table of two results.
 pub struct Difference<'a> {
     pairs: Vec<(&'a Measured, &'a Measured)>,
-    /// Measured in one of them only.
+    /// Measurements that only one of the results contains.
     single: Vec<(&'static str, &'a Key)>,
 }
 
 impl<'a> Difference<'a> {
-    /// What was measured in both.
+    /// Pairs the measurements that both results contain.
     ///
     /// # Errors
     /// [`CannotCompare::NothingInCommon`].
@@ -79,10 +79,10 @@ impl<'a> Difference<'a> {
         Ok(difference)
     }
 
-    /// Every figure that has changed further than it may.
+    /// Returns every metric that changed by more than its threshold.
     ///
     /// # Errors
-    /// [`CannotCompare`], if that cannot be told.
+    /// [`CannotCompare`], if a measurement or metric is missing.
     pub fn passed(&self, thresholds: &[Threshold]) -> Result<Vec<Passed>, CannotCompare> {
         let lacking = self.single.iter().find(|(only, _)| *only == "first");
         if let (Some((_, key)), false) = (lacking, thresholds.is_empty()) {
@@ -114,7 +114,7 @@ impl<'a> Difference<'a> {
     }
 }
 
-/// How many rounds, in words.
+/// Formats the number of rounds: `1 round`, `3 rounds`.
 pub(super) fn rounds(measured: &Measured) -> String {
     match measured.rounds.len() {
         1 => "1 round".to_owned(),
@@ -210,7 +210,7 @@ impl fmt::Display for Passed {
     }
 }
 
-/// One result by itself.
+/// The table of a single result.
 pub struct Overview<'a>(pub &'a Results);
 
 impl fmt::Display for Overview<'_> {
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn medians_are_held_against_the_threshold() {
+    fn medians_are_compared_with_the_threshold() {
         assert_eq!(passed(&[100.0], &[96.0], "cycles-5%"), []);
         let found = passed(&[100.0, 50.0, 150.0], &[94.0, 200.0, 1.0], "cycles-5%");
         assert_eq!(found.len(), 1);
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_has_every_figure_with_its_change_and_whether_it_may_be_chance() {
+    fn table_shows_changes_and_marks_overlapping_ranges() {
         let first = results(vec![measured("lockd", &[100.0, 90.0, 110.0])]);
         let second = results(vec![measured("lockd", &[150.0]), measured("redis", &[1.0])]);
         let words = |text: String| text.split_whitespace().collect::<Vec<_>>().join(" ");
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_compared_is_refused_with_the_reason() {
+    fn incomparable_results_are_refused_with_the_reason() {
         let lockd = results(vec![measured("lockd", &[1.0])]);
         let redis = results(vec![measured("redis", &[1.0])]);
         let both = results(vec![measured("lockd", &[1.0]), measured("redis", &[1.0])]);
@@ -304,7 +304,7 @@ mod tests {
                 .to_string()
                 .starts_with("redis, uncontended, 64 clients is not in")
         );
-        // The other way round nothing is lost that was there before.
+        // A measurement that only the second result contains is not an error.
         let difference = Difference::new(&lockd, &both).unwrap();
         assert_eq!(
             difference.passed(std::slice::from_ref(&threshold)),

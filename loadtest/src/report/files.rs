@@ -1,4 +1,4 @@
-//! Where a result is written: text, JSON, and other files beside it.
+//! Writes a result as text, JSON, CSV or HTML.
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -29,7 +29,7 @@ pub struct WriteError {
 }
 
 impl Files {
-    /// Writes them.
+    /// Writes the requested files.
     ///
     /// # Errors
     /// [`WriteError`].
@@ -58,7 +58,7 @@ fn write(path: &Path, text: &str) -> Result<(), WriteError> {
     })
 }
 
-/// Writes a result where it was asked for: as text or JSON to standard output, or both.
+/// Prints a result as text, and writes it as JSON to `json`. If that is `-`, prints only the JSON.
 ///
 /// # Errors
 /// [`WriteError`].
@@ -83,7 +83,7 @@ pub fn write_report<R: Display + Serialize>(
     std::fs::write(path, text + "\n").map_err(failed)
 }
 
-/// A directory in `parent`, or where temporary files belong. It goes when it is dropped.
+/// Creates a directory in `parent` or the system's temporary directory. It is deleted on drop.
 ///
 /// # Errors
 /// [`WriteError`].

@@ -1,5 +1,5 @@
-//! A result as one HTML page that needs nothing else: no script, no other file, no network. It
-//! follows the reader's colour scheme.
+//! Renders a result as one self-contained HTML page, without scripts, other files or network
+//! access. The page follows the reader's colour scheme.
 
 use std::collections::BTreeSet;
 
@@ -54,7 +54,7 @@ fn subject(results: &Results) -> String {
     }
 }
 
-/// The workloads, in the order in which they were measured.
+/// Returns the workloads in the order in which they were measured.
 fn workloads(results: &Results) -> Vec<String> {
     let mut seen = BTreeSet::new();
     let each = results.measured.iter().map(|it| it.key.workload.clone());
@@ -80,7 +80,7 @@ fn head(results: &Results) -> Markup {
     }
 }
 
-/// Whether the figures may be believed at all.
+/// Renders the violations, and warnings about unreliable measurements.
 fn verdict(results: &Results) -> Markup {
     let violations = results.violations();
     let saturated = results
@@ -143,7 +143,7 @@ fn section(results: &Results, workload: &str) -> Markup {
     }
 }
 
-/// The figures of the median round, of a workload that has its own.
+/// Returns the workload-specific metrics of the median round.
 fn figures(measured: &Measured) -> Vec<Figure> {
     measured
         .median_round()
@@ -239,7 +239,7 @@ fn row(measured: &Measured, has_notes: bool) -> Markup {
     }
 }
 
-/// A median, and the range if there is one.
+/// Renders a median, and its range if the rounds differ.
 fn spread(figure: Option<results::Figure>, text: impl Fn(f64) -> String) -> Markup {
     html! {
         @if let Some(figure) = figure {
@@ -257,7 +257,7 @@ fn memory(bytes: f64) -> String {
     }
 }
 
-/// So many of something.
+/// Formats a count with its noun, in the plural if needed.
 fn count(count: usize, what: &str) -> String {
     match count {
         1 => format!("1 {what}"),
@@ -265,7 +265,7 @@ fn count(count: usize, what: &str) -> String {
     }
 }
 
-/// What a reader of the figures has to know besides.
+/// Returns remarks on a measurement, such as failures, errors and injected faults.
 fn notes(measured: &Measured) -> Vec<String> {
     let mut notes: Vec<String> = measured.rounds.iter().filter_map(Report::failure).collect();
     let sum = |of: fn(&Report) -> u64| measured.rounds.iter().map(of).sum::<u64>();
@@ -303,7 +303,7 @@ fn sum_of(measured: &Measured, of: fn(&Report) -> Option<u64>) -> u64 {
     measured.rounds.iter().filter_map(of).sum()
 }
 
-/// Where all this was measured.
+/// Renders the machine and the software versions of the measurement.
 fn environment(results: &Results) -> Markup {
     let Some(round) = results.rounds().next() else {
         return html! {};
@@ -351,7 +351,7 @@ fn environment(results: &Results) -> Markup {
     }
 }
 
-/// What the figures mean.
+/// Renders the section that explains the metrics.
 fn reading() -> Markup {
     html! {
         section.reading {
@@ -391,7 +391,7 @@ mod tests {
         })
     }
 
-    /// A run of several seconds.
+    /// Builds a run of several seconds.
     fn run() -> Measured {
         let mut run = measured("lockd", &[100.0]);
         let round = &mut run.rounds[0];
@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_figures_doubtful_is_said_first() {
+    fn warnings_come_before_the_metrics() {
         let mut violated = run();
         violated.rounds[0].violations = 2;
         violated.rounds[0].violation_details.push(Violation {

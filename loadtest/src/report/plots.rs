@@ -1,4 +1,4 @@
-//! Which plots show a workload.
+//! Chooses and builds the plots for a workload.
 
 use maud::Markup;
 
@@ -8,10 +8,10 @@ use crate::run::interval::Interval;
 use crate::run::latency::milliseconds;
 use crate::run::report::{Report, several};
 
-/// Fewest seconds of a run whose course is shown.
+/// Minimum length of a run that gets a timeline, in seconds.
 const SECONDS_MIN: usize = 3;
 
-/// The lock services, in the order in which they were measured. Their places are their colours.
+/// Returns the lock services in the order measured. A service's index selects its colour.
 #[must_use]
 pub fn drivers(results: &Results) -> Vec<&str> {
     let mut drivers: Vec<&str> = Vec::new();
@@ -23,7 +23,7 @@ pub fn drivers(results: &Results) -> Vec<&str> {
     drivers
 }
 
-/// The plots of what was measured of one workload.
+/// Builds the plots for the measurements of one workload.
 #[must_use]
 pub fn of_workload(measured: &[&Measured], drivers: &[&str]) -> Vec<Markup> {
     let style = |measured: &Measured| {
@@ -58,7 +58,7 @@ pub fn of_workload(measured: &[&Measured], drivers: &[&str]) -> Vec<Markup> {
     plots
 }
 
-/// What a line or a bar is called.
+/// Returns the label of a line or a bar.
 fn name(measured: &Measured) -> String {
     match measured.key.rate() {
         Some(rate) => format!("{}, {}/s", measured.key.driver, short(rate)),
@@ -89,7 +89,7 @@ fn throughput(measured: &[(usize, &Measured)]) -> Markup {
     bars.markup()
 }
 
-/// A median, and between which values it lay.
+/// Formats a median with its range.
 fn range(figure: Figure, unit: &str, text: impl Fn(f64) -> String) -> String {
     let median = text(figure.median);
     let (min, max) = (text(figure.min), text(figure.max));
@@ -104,7 +104,7 @@ fn against_clients(measured: &[(usize, &Measured)], clients: &[u64]) -> Vec<Mark
         let ticks = clients.iter().map(|it| (*it as f64, it.to_string()));
         Axis::with_ticks("clients", ticks.collect())
     };
-    // Where nothing was granted there is no latency, and no place on a logarithmic axis.
+    // A round without grants has no latency, and zero does not fit a logarithmic axis.
     let known = |it: &Report, figure: f64| (it.cycles > 0).then_some(figure);
     let latency = |it: &Report, us: f64| known(it, us / 1e3);
     let throughput = lines(measured, "cycles/s", |it| known(it, it.cycles_per_s));
@@ -148,7 +148,7 @@ fn values(lines: &[Line]) -> impl Iterator<Item = f64> {
     })
 }
 
-/// A line for each lock service, over the numbers of clients.
+/// Builds one line per lock service, with the number of clients on the x axis.
 fn lines(
     measured: &[(usize, &Measured)],
     unit: &str,
@@ -186,7 +186,7 @@ fn lines(
     lines
 }
 
-/// What share of the requests took how long, by the share that took longer.
+/// Plots latency by percentile.
 fn spectrum(measured: &[(usize, &Measured)], clients: u64) -> Markup {
     let line = |(style, measured): &(usize, &Measured)| {
         let round = measured.median_round()?;
@@ -213,7 +213,7 @@ fn spectrum_points(round: &Report) -> Vec<Point> {
     let requests = round.cycles.max(1) as f64;
     let points = round.acquire_spectrum.iter();
     let points = points.map(|point| Point {
-        // The last point is the slowest request: one of all.
+        // The last point is the slowest request, which is 1 in `requests`.
         x: (1.0 / (1.0 - point.share)).min(requests).max(1.0),
         y: point.us / 1e3,
         range: None,
@@ -226,17 +226,17 @@ fn spectrum_points(round: &Report) -> Vec<Point> {
     points.collect()
 }
 
-/// A share in percent, as precisely as it is far from all.
+/// Formats a fraction as a percentage, with more digits the closer it is to 100 %.
 fn percent(share: f64) -> String {
     let digits = match 1.0 - share {
         left if left >= 0.01 || left <= 0.0 => 0,
-        // What is a hair less than a power of ten is that power.
+        // Tolerate floating-point error around powers of ten.
         left => (-left.log10() - 1e-6).floor() as usize - 1,
     };
     format!("{:.digits$}", share * 100.0)
 }
 
-/// Ticks at 0 %, 90 %, 99 % and so on, beyond the furthest value.
+/// Returns ticks at 0 %, 90 %, 99 % and so on, until they cover `furthest`.
 fn percentiles(furthest: f64) -> Vec<(f64, String)> {
     let mut ticks = vec![(1.0, "0 %".to_owned())];
     let mut nines = 1;
@@ -285,7 +285,7 @@ fn cpu(measured: &[(usize, &Measured)], clients: u64) -> Markup {
     bars.markup()
 }
 
-/// The course of the median rounds, if they lasted long enough to have one.
+/// Plots the median rounds over time, if they lasted long enough.
 fn timelines(measured: &[(usize, &Measured)]) -> Vec<Markup> {
     let rounds: Vec<(usize, String, &Report)> = measured
         .iter()
@@ -339,7 +339,7 @@ fn timelines(measured: &[(usize, &Measured)]) -> Vec<Markup> {
     ]
 }
 
-/// A value of a second.
+/// Extracts a metric from a one-second interval.
 type Value = fn(&Interval) -> f64;
 
 fn percentile_courses(round: &Report) -> Vec<Line> {
@@ -354,7 +354,7 @@ fn percentile_courses(round: &Report) -> Vec<Line> {
         .collect()
 }
 
-/// A value second by second, each in the middle of its second.
+/// Builds a line with one point in the middle of each second.
 fn course(
     style: usize,
     name: String,
@@ -384,7 +384,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_are_told_as_precisely_as_they_are_far_out() {
+    fn higher_percentiles_have_more_digits() {
         assert_eq!(percent(0.5), "50");
         assert_eq!(percent(0.99), "99");
         assert_eq!(percent(0.999), "99.9");

@@ -13,32 +13,30 @@ use crate::compare::report::{self as comparison, Comparison};
 use crate::run::choice::Shape;
 use crate::run::report::{self as run, Report, several};
 
-/// Largest file that is read, bytes.
+/// Maximum size of a result file, bytes.
 const FILE_MAX: u64 = 256 << 20;
 
-/// TTL of sessions unless another was asked for, milliseconds.
+/// Default TTL of sessions, milliseconds.
 const USUAL_TTL_MS: f64 = 10_000.0;
 
 #[derive(Clone, Debug, Default)]
 pub struct Results {
-    /// Each thing that was measured, with its rounds.
     pub measured: Vec<Measured>,
-    /// Rows of a comparison of which there is no round, and why.
+    /// Rows of a comparison that could not be measured, each with the reason.
     pub missing: Vec<(Key, String)>,
 }
 
-/// What was driven, and how: two results are compared where these are the same.
+/// Identifies a measurement. Only measurements with equal keys are compared.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Key {
     pub driver: String,
-    /// Which locks the clients wanted.
     pub workload: String,
     pub clients: u64,
-    /// What else made the work what it was; `None` where nothing was measured.
+    /// Further parameters of the load; `None` if nothing was measured.
     pub settings: Option<Box<Settings>>,
 }
 
-/// What a cycle was, beside its workload.
+/// Parameters of a measurement other than its workload and number of clients.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Settings {
     rate: Option<f64>,
@@ -74,53 +72,49 @@ impl Key {
         }
     }
 
-    /// Requests per second of an open loop; `None`: a closed one.
+    /// Returns the requests per second of an open loop, or `None` for a closed loop.
     #[must_use]
     pub fn rate(&self) -> Option<f64> {
         self.settings.as_ref().and_then(|settings| settings.rate)
     }
 }
 
-/// One thing that was measured.
+/// A measurement and its rounds.
 #[derive(Clone, Debug)]
 pub struct Measured {
-    /// What was driven, and how.
     pub key: Key,
-    /// Where a grant is when its holder learns of it, if that is said.
+    /// Where a grant is stored by the time its holder receives it, if the result records that.
     pub grant_is_in: Option<String>,
     /// The rounds, at least one.
     pub rounds: Vec<Report>,
 }
 
-/// A figure of several rounds.
+/// A metric summarized over several rounds.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Figure {
-    /// The round in the middle (of an even number, the lower one).
+    /// The lower median if the number of rounds is even.
     pub median: f64,
     pub min: f64,
     pub max: f64,
 }
 
-/// Why a file is no result.
+/// An error reading a result file.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// It cannot be read.
     #[error("cannot read {path}: {source}")]
     Io {
         path: PathBuf,
         source: std::io::Error,
     },
-    /// It is too long.
     #[error("{path} is longer than {FILE_MAX} bytes: give a file that `--json` has written")]
     TooLong { path: PathBuf },
-    /// It is not JSON, or its fields are others.
+    /// The file is not JSON, or has the wrong fields.
     #[error("{path} is no result of `loadtest run` or `loadtest compare`: {problem}")]
     NotAResult {
         path: PathBuf,
-        /// What is wrong with it.
         problem: String,
     },
-    /// It was written by another version.
+    /// The file has another schema version.
     #[error(
         "{path} has schema {found}, and this program reads {known}: use the loadtest that \
              wrote it"
@@ -133,18 +127,18 @@ pub enum ReadError {
     #[error("{path} has no rounds: {why}")]
     Empty {
         path: PathBuf,
-        /// Why not, as far as it says.
+        /// The reason, if the file records one.
         why: String,
     },
 }
 
-/// A comparison as it lies in a file.
+/// A comparison as stored in a file.
 #[derive(Deserialize)]
 struct ComparisonFile {
     rows: Vec<RowFile>,
 }
 
-/// A row of it.
+/// A row of a [`ComparisonFile`].
 #[derive(Deserialize)]
 struct RowFile {
     peer: String,
@@ -156,7 +150,7 @@ struct RowFile {
 }
 
 impl Results {
-    /// Reads what `--json` has written.
+    /// Reads a file written by `--json`.
     ///
     /// # Errors
     /// [`ReadError`].
@@ -232,12 +226,12 @@ impl Results {
         }
     }
 
-    /// Every round of everything.
+    /// Returns the rounds of all measurements.
     pub fn rounds(&self) -> impl Iterator<Item = &Report> {
         self.measured.iter().flat_map(|it| &it.rounds)
     }
 
-    /// How many promises were broken.
+    /// Returns the number of violations in all rounds.
     #[must_use]
     pub fn violations(&self) -> u64 {
         self.rounds().map(|round| round.violations).sum()
@@ -299,7 +293,7 @@ impl fmt::Display for Key {
 }
 
 impl Settings {
-    /// What is not as it comes.
+    /// Writes the settings that differ from the defaults.
     fn write(&self, f: &mut fmt::Formatter<'_>, clients: u64) -> fmt::Result {
         if let Some(rate) = self.rate {
             write!(f, ", open loop of {rate}/s")?;
@@ -337,7 +331,7 @@ impl Settings {
 }
 
 impl Measured {
-    /// A figure over the rounds that have it.
+    /// Summarizes a metric over the rounds that have it.
     pub fn figure(&self, of: impl Fn(&Report) -> Option<f64>) -> Option<Figure> {
         let mut values: Vec<f64> = self.rounds.iter().filter_map(of).collect();
         values.sort_by(f64::total_cmp);
@@ -349,7 +343,7 @@ impl Measured {
         })
     }
 
-    /// The round of median throughput, which stands for all where one has to be shown.
+    /// Returns the round with the median throughput, for views that show a single round.
     #[must_use]
     pub fn median_round(&self) -> Option<&Report> {
         let mut rounds: Vec<&Report> = self.rounds.iter().collect();
@@ -363,7 +357,7 @@ pub(crate) mod tests {
     use super::*;
     use crate::run::report::tests::report;
 
-    /// Rounds with these throughputs.
+    /// Builds a measurement whose rounds have these throughputs.
     pub(crate) fn measured(driver: &str, throughputs: &[f64]) -> Measured {
         let round = |&cycles_per_s: &f64| Report {
             driver: driver.to_owned(),
@@ -393,7 +387,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn results_of_other_work_are_told_apart() {
+    fn different_settings_give_different_keys() {
         let usual = Results::from(report()).measured.remove(0).key;
         let held = Report {
             hold_ms: 1.0,
@@ -408,7 +402,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_comparison_is_read_with_what_could_not_be_measured() {
+    fn comparison_keeps_its_unmeasured_rows() {
         let round = serde_json::to_value(report()).unwrap();
         let row = |peer: &str, rounds: &[&Value], why: Value| {
             serde_json::json!({
@@ -436,7 +430,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_is_no_result_is_refused_with_what_is_wrong() {
+    fn invalid_result_file_is_refused_with_the_reason() {
         let mut newer = serde_json::to_value(report()).unwrap();
         newer["schema"] = 2.into();
         let mut broken = serde_json::to_value(report()).unwrap();

@@ -1,19 +1,18 @@
-//! The figures that two results are compared by, and how far they may get worse: `p99+10%`.
+//! The metrics by which two results are compared, and regression thresholds such as `p99+10%`.
 
 use std::str::FromStr;
 
 use super::results::{Figure, Measured};
 use crate::run::report::Report;
 
-/// A figure of a result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Metric {
     Cycles,
     /// Median latency of a grant, microseconds.
     P50,
-    /// Its 99th percentile.
+    /// 99th percentile of the grant latency, microseconds.
     P99,
-    /// Its 99.9th percentile.
+    /// 99.9th percentile of the grant latency, microseconds.
     P999,
     Max,
     /// CPU time of servers and clients for each cycle, microseconds.
@@ -23,7 +22,7 @@ pub enum Metric {
 }
 
 impl Metric {
-    /// All of them, as they are shown.
+    /// All metrics, in display order.
     pub const ALL: [Metric; 7] = [
         Metric::Cycles,
         Metric::P50,
@@ -34,7 +33,7 @@ impl Metric {
         Metric::Memory,
     ];
 
-    /// Its name in a threshold.
+    /// Returns the metric's name in a threshold.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -48,7 +47,7 @@ impl Metric {
         }
     }
 
-    /// What it is, with its unit.
+    /// Returns the metric's label, with its unit.
     #[must_use]
     pub fn describe(self) -> &'static str {
         match self {
@@ -62,7 +61,7 @@ impl Metric {
         }
     }
 
-    /// Its value over the rounds, in the unit in which it is shown; `None`: it is not known.
+    /// Summarizes the metric over the rounds, in its display unit. Returns `None` if it is unknown.
     #[must_use]
     pub fn of(self, measured: &Measured) -> Option<Figure> {
         measured.figure(|round| self.of_round(round))
@@ -84,17 +83,17 @@ impl Metric {
     }
 }
 
-/// How far a figure may move, and where to.
+/// A limit on how far a metric may change in one direction.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Threshold {
     pub metric: Metric,
-    /// The furthest change that is allowed, as a share: 0.1 for up to 10 % more, -0.05 for down to
-    /// 5 % less.
+    /// The largest allowed change, as a fraction: 0.1 for up to 10 % more, -0.05 for up to 5 %
+    /// less.
     pub change: f64,
 }
 
 impl Threshold {
-    /// Whether a change from one value to another goes too far.
+    /// Returns whether the change from `from` to `to` exceeds the threshold.
     #[must_use]
     pub fn is_passed(&self, from: f64, to: f64) -> bool {
         let change = change(from, to);
@@ -106,7 +105,7 @@ impl Threshold {
     }
 }
 
-/// A change as a share of what it was before.
+/// Returns the change relative to `from`.
 #[must_use]
 pub fn change(from: f64, to: f64) -> f64 {
     match from == to {
@@ -149,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_threshold_is_a_figure_and_how_far_it_may_rise_or_fall() {
+    fn threshold_parses_into_metric_and_change() {
         for (text, metric, change) in [
             ("p99+10%", Metric::P99, 0.1),
             ("cycles-5%", Metric::Cycles, -0.05),
@@ -161,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_threshold_is_refused_with_the_names() {
+    fn invalid_threshold_error_lists_the_metrics() {
         for text in [
             "", "p99", "p99+10", "p98+10%", "+10%", "p99+%", "p99+0%", "p99++1%",
         ] {
@@ -171,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_rise_by_a_tenth_passes_the_threshold_beyond_that_and_falls_freely() {
+    fn threshold_limits_only_one_direction() {
         let rise = threshold("p99+10%");
         assert!(!rise.is_passed(100.0, 110.0) && rise.is_passed(100.0, 110.1));
         assert!(!rise.is_passed(100.0, 1.0));

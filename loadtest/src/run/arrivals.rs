@@ -1,9 +1,9 @@
-//! The open loop: requests become due by a schedule, whatever became of those before. Whichever
-//! client is free takes the one that has waited longest.
+//! The open loop: requests become due on a schedule, whether or not earlier ones have finished. A
+//! free client takes the request that has waited longest.
 //!
-//! A closed loop asks less often of a service that is slow, and so leaves out just those requests
-//! that would have waited ("coordinated omission"). Here they wait, and their latency counts from
-//! when they were due.
+//! A closed loop sends fewer requests to a slow service, and so omits exactly the requests that
+//! would have waited ("coordinated omission"). In an open loop they wait, and their latency counts
+//! from their due time.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -16,13 +16,13 @@ use super::chance::Seed;
 use super::measure::Measure;
 use super::timer::Timer;
 
-/// Most requests that wait for a client; those that become due then are skipped.
+/// Maximum number of requests waiting for a client. Further requests are skipped.
 pub const WAITING_MAX: usize = 100_000;
 
-/// Most requests that are made due at once, before clients have their turn.
+/// Maximum number of requests queued before the scheduler yields to the clients.
 const BURST_MAX: usize = 4096;
 
-/// Most requests per second.
+/// Maximum rate, in requests per second.
 const RATE_MAX: f64 = 1e7;
 
 /// How requests are spread over time.
@@ -34,12 +34,11 @@ pub enum Spacing {
     Uniform,
 }
 
-/// When requests are due.
+/// The schedule of an open loop.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Rate {
     /// Requests per second, on average.
     pub per_second: f64,
-    /// How they are spread.
     pub spacing: Spacing,
 }
 
@@ -56,7 +55,7 @@ pub struct RateArgs {
 }
 
 impl RateArgs {
-    /// The open loop that they ask for; `None`: a closed one.
+    /// Returns the requested open loop, or `None` for a closed loop.
     #[must_use]
     pub fn rate(&self) -> Option<Rate> {
         self.rate.map(|per_second| Rate {
@@ -80,7 +79,7 @@ fn parse_rate(text: &str) -> Result<f64, String> {
 }
 
 impl Rate {
-    /// How long it is from one request to the next. `random` is drawn from [0, 1).
+    /// Returns the time until the next request. `random` is drawn from [0, 1).
     #[must_use]
     pub fn gap(&self, random: f64) -> Duration {
         let mean = 1.0 / self.per_second;
@@ -95,16 +94,15 @@ impl Rate {
 /// Requests that are due and wait for a client.
 pub struct Arrivals {
     rate: Rate,
-    /// How many times as many are due at present.
+    /// Current multiplier of the rate, above 1 during a surge.
     times: Cell<u32>,
     waiting: RefCell<VecDeque<Instant>>,
-    /// As many permits as requests wait. Clients queue here, so that all have their turn.
+    /// One permit per waiting request. Clients queue here, so that each gets its turn.
     ready: Semaphore,
     over: Cell<bool>,
 }
 
 impl Arrivals {
-    /// None are due yet.
     #[must_use]
     pub fn new(rate: Rate) -> Arrivals {
         Arrivals {
@@ -116,18 +114,17 @@ impl Arrivals {
         }
     }
 
-    /// How often they are due.
     #[must_use]
     pub fn rate(&self) -> Rate {
         self.rate
     }
 
-    /// The due time of the request that the calling client should begin now; `None`: there will be
-    /// no more.
+    /// Waits for the next request and returns its due time, or `None` once the schedule has
+    /// stopped.
     pub async fn next(&self) -> Option<Instant> {
         loop {
             self.ready.acquire().await.ok()?.forget();
-            // What this was about may have been given up.
+            // The request behind this permit may have been dropped by `surge`.
             let due = self.waiting.borrow_mut().pop_front();
             if due.is_some() {
                 return due;
@@ -135,26 +132,25 @@ impl Arrivals {
         }
     }
 
-    /// From now on so many times as many requests are due. Those that wait for a client are given
-    /// up; how many.
+    /// Sets the rate multiplier. Drops the waiting requests and returns their number.
     pub fn surge(&self, times: u32) -> usize {
         self.times.set(times);
         std::mem::take(&mut *self.waiting.borrow_mut()).len()
     }
 
-    /// There will be no more.
+    /// Ends the schedule.
     pub fn stop(&self) {
         self.over.set(true);
         self.ready.close();
     }
 
-    /// When those were due that wait for a client.
+    /// Returns the due times of the requests that wait for a client.
     #[must_use]
     pub fn waiting(&self) -> Vec<Instant> {
         self.waiting.borrow().iter().copied().collect()
     }
 
-    /// A request is due; `false`: too many wait already.
+    /// Queues a due request. Returns false if the queue is full.
     fn add(&self, due: Instant) -> bool {
         let mut waiting = self.waiting.borrow_mut();
         let has_room = waiting.len() < WAITING_MAX;
@@ -166,11 +162,10 @@ impl Arrivals {
     }
 }
 
-/// Has requests become due, until they are stopped, and counts them. When they are follows from the
-/// seed.
+/// Queues and counts requests until `arrivals` is stopped. The seed determines their due times.
 ///
 /// # Errors
-/// If the kernel gives no timer.
+/// If the kernel timer fails.
 pub async fn schedule(
     arrivals: &Arrivals,
     seed: Seed,
@@ -184,7 +179,7 @@ pub async fn schedule(
     while !arrivals.over.get() {
         let mut now = Instant::now();
         if std::mem::replace(&mut times, arrivals.times.get()) != times {
-            // What would have been due by the old rate will not come.
+            // The rate has changed, so skip the backlog of the old rate.
             due = now;
         }
         let gap = arrivals.rate.gap(dice.share()) / times;
@@ -219,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn uniform_requests_are_evenly_spread_and_poisson_ones_on_average() {
+    fn mean_gap_matches_the_rate_for_both_spacings() {
         let uniform = rate(2000.0, Spacing::Uniform);
         assert_eq!(uniform.gap(0.0), Duration::from_micros(500));
         assert_eq!(uniform.gap(0.9), Duration::from_micros(500));
@@ -235,7 +230,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_request_that_waited_longest_is_begun_first_and_too_many_are_skipped() {
+    async fn due_requests_form_a_bounded_fifo_queue() {
         let arrivals = Arrivals::new(rate(1.0, Spacing::Uniform));
         let start = Instant::now();
         let at = |ms: usize| start + Duration::from_millis(ms as u64);
@@ -261,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_that_is_none_is_refused() {
+    fn invalid_rate_is_refused() {
         for text in ["0", "-1", "NaN", "inf", "fast", "1e8"] {
             assert!(parse_rate(text).is_err(), "{text}");
         }

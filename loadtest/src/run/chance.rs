@@ -1,5 +1,5 @@
-//! What is drawn at random in a run: which locks the clients want, how long they think, when
-//! requests are due. All of it follows from one seed, so that another run can draw the same.
+//! Randomness in a run: the choice of locks, think times and arrival times. All of it derives from
+//! one seed, so that another run can repeat the draws.
 
 use std::time::Duration;
 
@@ -21,31 +21,31 @@ pub struct ChanceArgs {
 }
 
 impl ChanceArgs {
-    /// The seed that was given, or one that was drawn.
+    /// Returns the given seed, or a random one.
     #[must_use]
     pub fn seed(&self) -> Seed {
         Seed(self.seed.unwrap_or_else(rand::random))
     }
 }
 
-/// From which everything follows.
+/// The source of all random draws in a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seed(pub u32);
 
 impl Seed {
-    /// Of another round of the same comparison.
+    /// Derives the seed for a round of a comparison.
     #[must_use]
     pub fn of_round(self, round: u64) -> Seed {
         Seed(self.0.wrapping_add(round as u32))
     }
 
-    /// What this client draws, whatever the others do.
+    /// Returns a client's random stream, which is independent of the other clients.
     #[must_use]
     pub fn client(self, client: usize) -> Dice {
         self.stream(client as u32)
     }
 
-    /// When requests are due.
+    /// Returns the random stream for arrival times.
     #[must_use]
     pub fn schedule(self) -> Dice {
         self.stream(u32::MAX)
@@ -62,17 +62,17 @@ impl Seed {
 pub struct Dice(Xoshiro256PlusPlus);
 
 impl Dice {
-    /// A number below this one, which is not 0.
+    /// Draws a number below `end`, which should be positive.
     pub fn below(&mut self, end: usize) -> usize {
         self.0.random_range(0..end.max(1))
     }
 
-    /// A number of [0, 1).
+    /// Draws a number from [0, 1).
     pub fn share(&mut self) -> f64 {
         self.0.random()
     }
 
-    /// How long it is to the next of many events that know nothing of each other.
+    /// Draws an exponentially distributed duration with this mean.
     pub fn exponential(&mut self, mean: Duration) -> Duration {
         let seconds = -(1.0 - self.share()).ln() * mean.as_secs_f64();
         Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX)
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_repeats_what_each_client_draws_and_clients_draw_differently() {
+    fn each_client_has_its_own_repeatable_stream() {
         let seed = Seed(7);
         assert_eq!(draws(seed.client(3)), draws(Seed(7).client(3)));
         assert_ne!(draws(seed.client(3)), draws(seed.client(4)));

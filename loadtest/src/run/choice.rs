@@ -1,4 +1,4 @@
-//! Which locks a client wants next, by workload.
+//! The workloads, and how each chooses a client's next locks.
 
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
@@ -11,7 +11,7 @@ use lockd_models::LockModel;
 /// Locks that a client of `multi-lock` takes at a time.
 const LOCKS_AT_A_TIME: usize = 3;
 
-/// Exponent of `zipf`: of the usual benchmarks of key-value stores.
+/// Exponent of `zipf`, as in common benchmarks of key-value stores.
 const ZIPF_EXPONENT: f64 = 0.99;
 
 /// Which locks the clients want.
@@ -42,7 +42,8 @@ pub enum Workload {
     WatchFanOut,
 }
 
-/// Clients that go on with locks of their own while others die in [`Workload::MassExpiry`].
+/// Number of clients that keep cycling their own locks while the sessions of
+/// [`Workload::MassExpiry`] die.
 pub const BYSTANDERS: usize = 8;
 
 /// The numbers of a workload.
@@ -77,8 +78,8 @@ impl Default for Shape {
 }
 
 impl Workload {
-    /// The beginning of its locks' names, so that runs do not meet each other's. The gateway guards
-    /// orders.
+    /// Returns a prefix for lock names that keeps runs apart. Fenced writes use `orders`, which the
+    /// gateway guards.
     #[must_use]
     pub fn prefix(self, run: &str) -> String {
         let root = match self {
@@ -88,7 +89,7 @@ impl Workload {
         format!("{root}/{}/{run}", std::process::id())
     }
 
-    /// The features that a lock service needs to run this workload.
+    /// Returns the features that a lock service needs to run this workload.
     #[must_use]
     pub fn needs(self) -> Needs {
         match self {
@@ -104,13 +105,13 @@ impl Workload {
         }
     }
 
-    /// Whether clients write while they hold their locks.
+    /// Returns whether clients write while they hold their locks.
     #[must_use]
     pub fn writes(self) -> bool {
         matches!(self, Workload::FencedWrites | Workload::UnfencedWrites)
     }
 
-    /// Whether clients want what others have.
+    /// Returns whether clients compete for locks.
     #[must_use]
     pub fn is_contended(self) -> bool {
         matches!(
@@ -123,8 +124,8 @@ impl Workload {
         )
     }
 
-    /// Clients that take and give back locks beside those that were asked for, which do something
-    /// else. They come first.
+    /// Returns the number of extra clients that acquire and release locks while the requested
+    /// clients do something else. The extra clients have the lowest indices.
     #[must_use]
     pub fn others(self) -> usize {
         match self {
@@ -134,7 +135,7 @@ impl Workload {
         }
     }
 
-    /// How many locks so many clients use, as the oracle counts them: each permit is one.
+    /// Returns the number of locks in use. As in the oracle, each permit counts as a lock.
     #[must_use]
     pub fn locks(self, clients: usize, shape: Shape) -> usize {
         match self {
@@ -149,7 +150,7 @@ impl Workload {
         }
     }
 
-    /// What each of its locks is.
+    /// Returns the linearizability model of the workload's locks.
     #[must_use]
     pub fn model(self, shape: Shape) -> LockModel {
         match self {
@@ -159,39 +160,38 @@ impl Workload {
     }
 }
 
-/// What a workload needs of a lock service.
+/// The features that a workload requires of a lock service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Needs {
-    /// Locks, as all have them.
+    /// Plain locks, which every service has.
     Locks,
     /// Sessions that are renewed, and watches.
     Sessions,
-    /// What only lockd has, as far as it is driven here.
+    /// Features that only lockd's driver implements.
     Lockd,
 }
 
-/// What a client wants to hold.
+/// The locks that a client requests in one cycle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Choice {
-    /// The locks by their numbers, each once.
+    /// The indices of the locks, without duplicates.
     pub locks: Vec<LockIndex>,
-    /// How they are wanted.
     pub kind: Kind,
 }
 
-/// How locks are wanted.
+/// The mode in which locks are requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// With no other holder.
     Exclusive,
     /// Alongside other shared holders.
     Shared,
-    /// One of so many permits.
+    /// One permit of a semaphore with this many permits.
     Permit(u32),
 }
 
 impl Choice {
-    /// What to ask a lock service for, where each lock has this name.
+    /// Builds the driver request. `names` maps lock indices to names.
     #[must_use]
     pub fn want<'a>(&self, names: &'a [String]) -> Want<'a> {
         let name = |lock: &LockIndex| names[lock.0].as_str();
@@ -210,7 +210,7 @@ impl Choice {
 pub struct Chooser {
     workload: Workload,
     shape: Shape,
-    /// For each lock of `zipf`: how often it or one before it is wanted.
+    /// Cumulative weights of the locks of `zipf`.
     cumulative: Vec<f64>,
 }
 
@@ -233,7 +233,7 @@ impl Chooser {
         }
     }
 
-    /// What this client wants next.
+    /// Draws the client's next locks.
     pub fn next(&self, client: ClientIndex, dice: &mut Dice) -> Choice {
         let one = |lock, kind| Choice {
             locks: vec![LockIndex(lock)],
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_of_its_own_lock_wants_no_other_and_all_want_the_contended_one() {
+    fn contended_and_uncontended_choose_a_fixed_lock() {
         let own = Choice {
             locks: vec![LockIndex(3)],
             kind: Kind::Exclusive,
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn zipf_wants_few_locks_often_and_every_lock_within_its_number() {
+    fn zipf_prefers_the_first_locks() {
         let shape = Shape {
             locks: 100,
             ..Shape::default()
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn three_different_locks_are_wanted_at_once_even_of_three() {
+    fn multi_lock_chooses_three_distinct_locks() {
         for locks in [3, 1000] {
             let shape = Shape {
                 locks,
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_asked_for_has_the_lock_s_names() {
+    fn request_contains_the_lock_names() {
         let names: Vec<String> = ["a", "b"].map(str::to_owned).to_vec();
         let of = |locks: &[usize], kind| Choice {
             locks: locks.iter().map(|lock| LockIndex(*lock)).collect(),

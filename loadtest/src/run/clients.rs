@@ -1,5 +1,5 @@
-//! The clients: each takes what it wants, gives it back, and begins again, until told to stop. In a
-//! closed loop it begins again at once; in an open one when a request is due.
+//! The client loop: each client acquires and releases locks until it is stopped. In a closed loop
+//! the next cycle starts at once; in an open loop, when a request is due.
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -14,9 +14,9 @@ use crate::oracle::ClientIndex;
 /// How long clients may take to finish their last cycle.
 const FINISH_GRACE: Duration = Duration::from_secs(10);
 
-/// Runs the drivers, one client each, beside `conductor`, which decides when to begin counting
-/// and when to stop ([`Shared::stop`]). Returns the conductor's result and how many clients did
-/// not come to an end in time.
+/// Runs one client per driver concurrently with `conductor`, which decides when to start measuring
+/// and when to stop ([`Shared::stop`]). Returns the conductor's result and the number of clients
+/// that did not finish in time.
 pub async fn run_clients<D: Driver + 'static, R>(
     drivers: Vec<D>,
     shared: &Rc<Shared>,
@@ -70,7 +70,7 @@ async fn cycles<D: Driver>(client: ClientIndex, mut driver: D, shared: &Shared, 
     driver.close().await;
 }
 
-/// One cycle, of a request that was due at `due`.
+/// Runs one cycle for a request that was due at `due`.
 async fn cycle<D: Driver>(
     client: ClientIndex,
     driver: &mut D,
@@ -93,8 +93,8 @@ async fn cycle<D: Driver>(
     Ok(())
 }
 
-/// Holds the lock, and does what it is held for. At the least it lets the other clients see what
-/// has arrived meanwhile, or no overlap of holders could ever show.
+/// Holds the lock and does the workload's work. Under contention it at least yields, so that other
+/// clients see their grants; otherwise overlapping holders could never be detected.
 async fn hold<G: Guard>(
     client: ClientIndex,
     guard: &G,

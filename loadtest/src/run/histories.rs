@@ -8,10 +8,10 @@ use crate::oracle::{ClientIndex, LockIndex};
 use lockd_models::check::Operation;
 use lockd_models::{LockModel, Op, Owner, Ret, Verdict, check_beginning};
 
-/// Locks that are looked at: the first ones.
+/// Only this many locks, the first ones, are checked.
 const LOCKS_MAX: usize = 128;
 
-/// Operations of a lock that are kept: the first ones.
+/// Only this many operations per lock, the first ones, are kept.
 const OPERATIONS_MAX: usize = 6000;
 
 /// The histories of a run.
@@ -20,26 +20,27 @@ pub struct Histories {
     model: LockModel,
     operations_max: usize,
     locks: BTreeMap<usize, Vec<Operation>>,
-    /// Which session of each client this is: one that had trouble may have lost its session.
+    /// Current session number of each client. It rises after an error, which may have ended the
+    /// session.
     sessions: BTreeMap<usize, u64>,
 }
 
-/// An operation under way.
+/// Handle of an operation in flight.
 #[derive(Clone, Copy, Debug)]
 pub struct Asked(Option<(usize, usize)>);
 
-/// What the histories came to.
+/// The result of checking the histories.
 #[derive(Clone, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct Judged {
-    /// Locks whose histories were looked at.
+    /// Number of locks whose histories were checked.
     pub locks: u64,
     pub operations: u64,
-    /// Histories that no lock can have, and why.
+    /// An explanation of each history that is not linearizable.
     pub refused: Vec<String>,
 }
 
 impl Histories {
-    /// Of locks of this kind, to which nothing has happened yet.
+    /// Creates empty histories for locks of this model.
     #[must_use]
     pub fn new(model: LockModel, begun: Instant) -> Histories {
         Histories {
@@ -51,7 +52,7 @@ impl Histories {
         }
     }
 
-    /// The same, of which nothing is left out: for runs that are judged when they are over.
+    /// Creates histories without a limit on operations, for runs that are checked afterwards.
     #[must_use]
     pub fn whole(model: LockModel, begun: Instant) -> Histories {
         Histories {
@@ -97,14 +98,14 @@ impl Histories {
             return;
         };
         if let Some(operations) = self.locks.get_mut(&lock)
-            // What returns when no more is kept may follow from that.
+            // Once the history is full, an answer may depend on operations that were dropped.
             && operations.len() < self.operations_max
         {
             operations[index].returned = Some((at, ret));
         }
     }
 
-    /// A client asks for a lock, in exclusive or shared mode.
+    /// Records that a client requests a lock, in exclusive or shared mode.
     pub fn asks(
         &mut self,
         client: ClientIndex,
@@ -120,13 +121,13 @@ impl Histories {
         self.returned(at, asked, Ret::Granted(Some(token)));
     }
 
-    /// A client gives a lock back.
+    /// Records that a client sends a release.
     pub fn lets_go(&mut self, client: ClientIndex, lock: LockIndex, at: Instant) -> Asked {
         let owner = self.owner(client);
         self.add(at, lock, Op::Release { owner })
     }
 
-    /// The cell has answered that.
+    /// Records the answer to a release.
     pub fn released(&mut self, asked: Asked, answer: Released, at: Instant) {
         let ret = match answer {
             Released::Yes => Ret::Done,
@@ -135,18 +136,18 @@ impl Histories {
         self.returned(at, asked, ret);
     }
 
-    /// The client's session may be over, from this time on at the earliest.
+    /// Records that the client's session may end at `from` or later.
     pub fn may_end(&mut self, client: ClientIndex, lock: LockIndex, from: Instant) {
         let session = self.owner(client).session;
         self.add(from, lock, Op::End { session });
     }
 
-    /// Something failed: the client goes on, perhaps with another session.
+    /// Records that the client continues after an error, possibly with a new session.
     pub fn goes_on(&mut self, client: ClientIndex) {
         *self.sessions.entry(client.0).or_default() += 1;
     }
 
-    /// Looks at all of them.
+    /// Checks all histories for linearizability.
     #[must_use]
     pub fn judge(&self) -> Judged {
         let mut judged = Judged::default();
@@ -163,7 +164,7 @@ impl Histories {
     }
 }
 
-/// A client, and which of its sessions, if it has lost one.
+/// Formats a client's name, with the session number unless it is the first session.
 fn client_name(owner: Owner) -> String {
     let (client, session) = (owner.session >> 32, owner.session & u64::from(u32::MAX));
     match session {
@@ -172,7 +173,7 @@ fn client_name(owner: Owner) -> String {
     }
 }
 
-/// When it was, since the run began.
+/// Formats a time since the start of the run.
 fn seconds(nanoseconds: u64) -> String {
     format!("{:.6} s", nanoseconds as f64 / 1e9)
 }
@@ -183,7 +184,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn a_refused_history_is_told_by_clients_and_seconds() {
+    fn refused_history_names_clients_and_times() {
         let begun = Instant::now();
         let at = |ms| begun + Duration::from_millis(ms);
         let mut histories = Histories::new(LockModel::FENCED_MUTEX, begun);

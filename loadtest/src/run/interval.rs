@@ -1,4 +1,4 @@
-//! What happened second by second, and the same as an interval log of HDR histograms.
+//! Per-second metrics of a run, and their export as an interval log of HDR histograms.
 
 use std::time::{Duration, SystemTime};
 
@@ -10,21 +10,20 @@ use serde::{Deserialize, Serialize};
 use super::latency::{Latency, summary};
 use crate::machine::latencies;
 
-/// How long an interval lasts.
 pub const INTERVAL: Duration = Duration::from_secs(1);
 
 /// One second of a run. The last one may be longer or shorter.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Interval {
-    /// When it began, seconds after counting began.
+    /// Start of the interval, in seconds since the measurement began.
     pub at_s: f64,
-    /// How long it lasted, seconds.
+    /// Length of the interval, seconds.
     pub for_s: f64,
-    /// Cycles that ended in it.
+    /// Cycles that ended in the interval.
     pub cycles: u64,
-    /// Operations that failed in it.
+    /// Operations that failed in the interval.
     pub errors: u64,
-    /// Of the grants that were received in it: the latency, microseconds.
+    /// Latency of the grants received in the interval, microseconds.
     pub acquire_us: Latency,
     /// Longest time without a grant among the clients that received one in this interval,
     /// milliseconds. The last interval also counts clients still without one at the end.
@@ -32,7 +31,7 @@ pub struct Interval {
     pub worst_client_gap_ms: f64,
 }
 
-/// The interval that is being counted, and those before it.
+/// The current interval and the completed ones.
 pub struct Intervals {
     acquire: Histogram<u64>,
     release: Histogram<u64>,
@@ -40,14 +39,14 @@ pub struct Intervals {
     errors: u64,
     worst_client_gap: Duration,
     begun: Duration,
-    /// How many there will be, if all goes by plan. The last one lasts as long as the run.
+    /// Planned number of intervals. The last one extends to the end of the run.
     planned: u64,
     done: Vec<Interval>,
     log: Option<HdrLog>,
 }
 
 impl Intervals {
-    /// Of a run that is to last so long.
+    /// Creates the intervals for a run of the `planned` length.
     #[must_use]
     pub fn new(planned: Duration) -> Intervals {
         let planned = planned.as_secs_f64().round();
@@ -64,23 +63,23 @@ impl Intervals {
         }
     }
 
-    /// Keeps the histograms of each interval, too. The run began at this time.
+    /// Also keeps each interval's histograms. `at` is the start of the run.
     pub fn keep_histograms(&mut self, at: SystemTime) {
         self.log = Some(HdrLog::new(at));
     }
 
-    /// A grant was received after so many nanoseconds.
+    /// Records the latency of a grant.
     pub fn granted(&mut self, nanoseconds: u64) {
         self.acquire.saturating_record(nanoseconds);
     }
 
-    /// A cycle ended, the answer to its release came after so many nanoseconds.
+    /// Records the latency of a release, which completes a cycle.
     pub fn released(&mut self, nanoseconds: u64) {
         self.release.saturating_record(nanoseconds);
         self.cycles += 1;
     }
 
-    /// A client had gone without a grant for so long.
+    /// Records how long a client went without a grant.
     pub fn client_gap(&mut self, gap: Duration) {
         self.worst_client_gap = self.worst_client_gap.max(gap);
     }
@@ -89,26 +88,26 @@ impl Intervals {
         self.errors += 1;
     }
 
-    /// Closes every interval that is over at this time, counted from the beginning.
+    /// Closes every interval that has ended by `now`, the time since the measurement began.
     pub fn pass(&mut self, now: Duration) {
         while now >= self.begun + INTERVAL && (self.done.len() as u64) + 1 < self.planned {
             self.close(self.begun + INTERVAL);
         }
     }
 
-    /// Closes the last one.
+    /// Closes the last interval.
     pub fn end(&mut self, now: Duration) {
         self.pass(now);
         self.close(now);
     }
 
-    /// Those that are over.
+    /// Returns the completed intervals.
     #[must_use]
     pub fn done(&self) -> &[Interval] {
         &self.done
     }
 
-    /// The histograms in the interval log's format, if they were kept.
+    /// Returns the histograms as an interval log, if they were kept.
     #[must_use]
     pub fn log(&self) -> Option<&str> {
         self.log.as_ref().map(|log| log.text.as_str())
@@ -173,7 +172,8 @@ impl HdrLog {
         });
     }
 
-    /// Writing to memory does not fail, and a histogram of ours fits the format.
+    /// Appends lines to the log. Cannot fail: it writes to memory, and our histograms fit the
+    /// format.
     fn write(&mut self, lines: impl FnOnce(&mut Vec<u8>) -> bool) {
         let mut buffer = Vec::new();
         assert!(lines(&mut buffer), "a histogram could not be written");
@@ -193,7 +193,7 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    /// When each interval began, how long it lasted, milliseconds, and its cycles.
+    /// Returns each interval's start and length in milliseconds, and its cycles.
     fn spans(intervals: &Intervals) -> Vec<(u64, u64, u64)> {
         let ms = |seconds: f64| (seconds * 1e3).round() as u64;
         let done = intervals.done().iter();
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_without_anything_is_an_interval_too() {
+    fn idle_second_is_recorded_as_an_interval() {
         let mut intervals = Intervals::new(ms(3000));
         intervals.pass(ms(10));
         intervals.released(MS);
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_interval_takes_what_is_left() {
+    fn last_interval_extends_to_the_end_of_the_run() {
         let of = |planned, end| {
             let mut intervals = Intervals::new(ms(planned));
             intervals.end(ms(end));

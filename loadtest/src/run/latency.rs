@@ -3,23 +3,21 @@
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
-/// Points of a spectrum each time that what is left of the distribution is halved.
+/// Points of a spectrum for each halving of the distance to 100 %.
 const POINTS_PER_HALVING: u32 = 4;
 
 /// A distribution of latencies, microseconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Latency {
     pub p50: f64,
-    /// 90th percentile.
     pub p90: f64,
-    /// 99th percentile.
     pub p99: f64,
     /// 99.9th percentile.
     pub p999: f64,
     pub max: f64,
 }
 
-/// A point of a spectrum: this share of the distribution is not above that.
+/// A point of a spectrum: the fraction `share` of all latencies is at most `us`.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Quantile {
     /// Share, from 0 to 1.
@@ -28,7 +26,7 @@ pub struct Quantile {
     pub us: f64,
 }
 
-/// What a histogram of nanoseconds says.
+/// Summarizes a histogram of nanoseconds.
 #[must_use]
 pub fn summary(histogram: &Histogram<u64>) -> Latency {
     if histogram.is_empty() {
@@ -44,8 +42,8 @@ pub fn summary(histogram: &Histogram<u64>) -> Latency {
     }
 }
 
-/// The whole of a histogram of nanoseconds, ever more closely towards its longest latencies. The
-/// last point has share 1.
+/// Returns the quantiles of a histogram of nanoseconds, denser towards the tail. The last point has
+/// share 1.
 #[must_use]
 pub fn spectrum(histogram: &Histogram<u64>) -> Vec<Quantile> {
     let points = histogram.iter_quantiles(POINTS_PER_HALVING);
@@ -57,7 +55,7 @@ pub fn spectrum(histogram: &Histogram<u64>) -> Vec<Quantile> {
         .collect()
 }
 
-/// A latency in microseconds, for people.
+/// Formats a latency given in microseconds as milliseconds.
 pub(crate) fn milliseconds(microseconds: f64) -> String {
     let milliseconds = microseconds / 1000.0;
     match milliseconds {
@@ -77,7 +75,7 @@ mod tests {
     use crate::machine::latencies;
 
     #[test]
-    fn a_spectrum_rises_to_the_longest_latency_and_is_dense_at_its_end() {
+    fn spectrum_is_monotonic_and_dense_in_the_tail() {
         let mut histogram = latencies();
         for us in 1..=10_000 {
             histogram.record(us * 1000).unwrap();
@@ -93,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_has_no_latency_and_no_spectrum() {
+    fn empty_histogram_has_no_latency_or_spectrum() {
         assert_eq!(summary(&latencies()), Latency::default());
         assert_eq!(spectrum(&latencies()), []);
     }

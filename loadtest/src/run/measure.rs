@@ -1,4 +1,4 @@
-//! What is counted while a workload runs. Warm-up is not counted.
+//! Counters and histograms of a running workload. Warm-up is not counted.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
@@ -12,24 +12,24 @@ use crate::driver::DriverError;
 use crate::machine::{latencies, nanoseconds};
 use crate::oracle::{ClientIndex, LockIndex};
 
-/// Kinds of trouble that are told apart; the rest is counted together.
+/// Maximum number of distinct error messages. Further ones are counted as "other".
 const TROUBLE_KINDS_MAX: usize = 16;
 
-/// A request that begins so much after it was due is late.
+/// A request is late if it starts more than this after its due time.
 pub const LATE: Duration = Duration::from_millis(1);
 
 /// Counts of one run.
 pub struct Measure {
     window: Option<Window>,
     acquire: Histogram<u64>,
-    /// Of that, what was granted after the mark.
+    /// Latency of the grants after the mark (the first injected fault).
     acquire_after_mark: Histogram<u64>,
     release: Histogram<u64>,
     keeps_histograms: bool,
     cycles_per_client: Vec<u64>,
-    /// When each client was granted something last, since counting began.
+    /// Time of each client's last grant since the measurement began.
     last_grants: Vec<Option<Instant>>,
-    /// Since when each client waits for a grant.
+    /// Start of each client's current wait for a grant.
     waits: Vec<Option<Instant>>,
     /// The client that was last granted each lock.
     last_holders: Vec<Option<ClientIndex>>,
@@ -38,7 +38,7 @@ pub struct Measure {
     troubles: BTreeMap<String, u64>,
 }
 
-/// The time that counts.
+/// The measured part of a run.
 struct Window {
     start: Instant,
     end: Option<Instant>,
@@ -49,43 +49,43 @@ struct Window {
     longest_gap_after_mark: Duration,
     /// The longest time that any one client went without a grant.
     worst_client_gap: Duration,
-    /// What the latency was until the mark.
+    /// Grant latency up to the mark.
     acquire_until_mark: Option<Latency>,
     intervals: Intervals,
     faults: Vec<Fault>,
 }
 
-/// Something that was done to the service.
+/// A fault injected into the service.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Fault {
-    /// When, seconds after counting began.
+    /// Seconds since the measurement began.
     pub at_s: f64,
     pub what: String,
 }
 
-/// What became of the requests that an open loop had on its schedule.
+/// Statistics of an open loop's scheduled requests.
 #[derive(Clone, Debug)]
 pub struct Schedule {
     /// Requests that became due.
     pub due: u64,
-    /// Of these: begun more than [`LATE`] after they were due.
+    /// Requests that started more than [`LATE`] after they were due.
     pub late: u64,
-    /// Of these: never begun.
+    /// Requests that were due but never started.
     pub skipped: u64,
-    /// From when each was due to when it began, nanoseconds.
+    /// Time from a request's due time to its start, nanoseconds.
     delay: Histogram<u64>,
-    /// From when each was due to when the generator noticed, nanoseconds.
+    /// Time from a request's due time until the generator queued it, nanoseconds.
     lag: Histogram<u64>,
 }
 
 impl Schedule {
-    /// From when each request was due to when it began.
+    /// Summarizes the time from a request's due time to its start.
     #[must_use]
     pub fn delay(&self) -> Latency {
         latency::summary(&self.delay)
     }
 
-    /// Of that, what the generator itself took to notice.
+    /// Summarizes the part of the start delay that the generator itself caused.
     #[must_use]
     pub fn lag(&self) -> Latency {
         latency::summary(&self.lag)
@@ -93,7 +93,6 @@ impl Schedule {
 }
 
 impl Measure {
-    /// Nothing counted yet, for so many clients and locks.
     #[must_use]
     pub fn new(clients: usize, locks: usize) -> Measure {
         Measure {
@@ -118,13 +117,13 @@ impl Measure {
         }
     }
 
-    /// Has the histograms of each interval kept, too, from [`Measure::begin`] on.
+    /// Also keeps each interval's histograms, from [`Measure::begin`] on.
     pub fn keep_histograms(&mut self) {
         self.keeps_histograms = true;
     }
 
-    /// Warm-up is over: what ends from now on counts, for so long if all goes by plan. Gaps and
-    /// intervals of an earlier time are forgotten.
+    /// Ends the warm-up and starts a measurement of the `planned` length. Discards earlier gaps and
+    /// intervals.
     pub fn begin(&mut self, now: Instant, planned: Duration) {
         let mut intervals = Intervals::new(planned);
         if self.keeps_histograms {
@@ -144,7 +143,7 @@ impl Measure {
         });
     }
 
-    /// Something was done to the cell: gaps from now on are also told by themselves.
+    /// Marks an injected fault. Gaps and latencies after the mark are also reported separately.
     pub fn mark(&mut self, now: Instant, what: String) {
         let until = self.acquire();
         if let Some(window) = &mut self.window {
@@ -173,8 +172,8 @@ impl Measure {
         }
     }
 
-    /// Counts unfinished waits with their duration so far. Shorter ones than the median say nothing
-    /// yet, and would only make it look better.
+    /// Records unfinished waits with their duration so far. Waits shorter than the median are left
+    /// out, because they would only make the latency look better.
     fn unfinished(&mut self, since: impl Iterator<Item = Instant>, now: Instant) {
         let median = self.acquire.value_at_quantile(0.5);
         let lasted = since.map(|since| nanoseconds(now.saturating_duration_since(since)));
@@ -187,14 +186,14 @@ impl Measure {
         }
     }
 
-    /// A client asks for a lock, in an open loop of a request that was due at `due`.
+    /// Records that a client requests a lock. In an open loop, `due` is the request's due time.
     pub fn asks(&mut self, client: ClientIndex, due: Instant) {
         if let Some(waits) = self.waits.get_mut(client.0) {
             *waits = Some(due);
         }
     }
 
-    /// A lock that this client asked for at `asked` was granted.
+    /// Records the grant of a lock that the client requested at `asked`.
     pub fn granted(&mut self, client: ClientIndex, asked: Instant, now: Instant) {
         let took = nanoseconds(now.saturating_duration_since(asked));
         if let Some(waits) = self.waits.get_mut(client.0) {
@@ -223,7 +222,7 @@ impl Measure {
         }
     }
 
-    /// A release sent at `sent` was answered, and with it a cycle is complete.
+    /// Records the answer to a release sent at `sent`, which completes a cycle.
     pub fn released(&mut self, client: ClientIndex, sent: Instant, now: Instant) {
         let took = nanoseconds(now - sent);
         if let Some(window) = self.open_window(now) {
@@ -233,7 +232,7 @@ impl Measure {
         }
     }
 
-    /// A request became due at `due`, and the generator noticed now.
+    /// Records that the generator queued a request that was due at `due`.
     pub fn due(&mut self, due: Instant, now: Instant) {
         if self.open_window(now).is_some() {
             self.schedule.due += 1;
@@ -242,7 +241,7 @@ impl Measure {
         }
     }
 
-    /// A request that was due at `due` begins now.
+    /// Records the start of a request that was due at `due`.
     pub fn begins(&mut self, due: Instant, now: Instant) {
         if self.open_window(now).is_some() {
             let delay = now.saturating_duration_since(due);
@@ -251,14 +250,14 @@ impl Measure {
         }
     }
 
-    /// So many requests that were due will not be begun.
+    /// Records `count` due requests that will never start.
     pub fn skipped(&mut self, count: u64, now: Instant) {
         if self.open_window(now).is_some() {
             self.schedule.skipped += count;
         }
     }
 
-    /// An operation failed. Counted at all times: trouble in the warm-up is worth knowing too.
+    /// Records a failed operation, even during warm-up.
     pub fn trouble(&mut self, trouble: DriverError, now: Instant) {
         if let Some(window) = self.open_window(now) {
             window.intervals.failed();
@@ -272,31 +271,29 @@ impl Measure {
         *self.troubles.entry(kind).or_default() += 1;
     }
 
-    /// Cycles that were completed.
+    /// Returns the number of completed cycles.
     #[must_use]
     pub fn cycles(&self) -> u64 {
         self.cycles_per_client.iter().sum()
     }
 
-    /// The cycles of each client.
     #[must_use]
     pub fn cycles_of_clients(&self) -> &[u64] {
         &self.cycles_per_client
     }
 
-    /// How often a lock came to another client than it had been with before.
+    /// Returns how often a lock passed to a different client.
     #[must_use]
     pub fn handovers(&self) -> u64 {
         self.handovers
     }
 
-    /// What became of an open loop's schedule.
     #[must_use]
     pub fn schedule(&self) -> &Schedule {
         &self.schedule
     }
 
-    /// How long was counted.
+    /// Returns the length of the measurement so far.
     #[must_use]
     pub fn duration(&self) -> Duration {
         let end = |window: &Window| window.end.unwrap_or_else(Instant::now);
@@ -304,34 +301,34 @@ impl Measure {
         self.window.as_ref().map_or(Duration::ZERO, counted)
     }
 
-    /// The seconds that are over.
+    /// Returns the completed one-second intervals.
     #[must_use]
     pub fn intervals(&self) -> &[Interval] {
         let window = self.window.as_ref();
         window.map_or(&[], |window| window.intervals.done())
     }
 
-    /// The histograms of each interval as an interval log, if they were kept.
+    /// Returns each interval's histograms as an interval log, if they were kept.
     #[must_use]
     pub fn interval_log(&self) -> Option<&str> {
         self.window.as_ref()?.intervals.log()
     }
 
-    /// What was done to the cell.
     #[must_use]
     pub fn faults(&self) -> &[Fault] {
         let window = self.window.as_ref();
         window.map_or(&[], |window| &window.faults)
     }
 
-    /// The longest time in which no client was granted anything.
+    /// Returns the longest time without a grant to any client.
     #[must_use]
     pub fn longest_gap(&self) -> Duration {
         let gap = |window: &Window| window.longest_gap;
         self.window.as_ref().map_or(Duration::ZERO, gap)
     }
 
-    /// The same, if clients have been served without a longer gap for `settle` since.
+    /// Returns the longest gap between grants, once clients have been served for `settle` after it
+    /// without a longer gap.
     #[must_use]
     pub fn longest_gap_if_over(&self, now: Instant, settle: Duration) -> Option<Duration> {
         let window = self.window.as_ref()?;
@@ -341,66 +338,66 @@ impl Measure {
         over.then_some(window.longest_gap)
     }
 
-    /// For how long nothing has been granted.
+    /// Returns the time since the last grant.
     #[must_use]
     pub fn silence(&self, now: Instant) -> Duration {
         let last = self.window.as_ref().map(|window| window.last_grant);
         last.map_or(Duration::ZERO, |last| now.saturating_duration_since(last))
     }
 
-    /// The longest time in which no client was granted anything, of the time after the mark.
+    /// Returns the longest gap between grants that ended after the mark.
     #[must_use]
     pub fn longest_gap_after_mark(&self) -> Duration {
         let gap = |window: &Window| window.longest_gap_after_mark;
         self.window.as_ref().map_or(Duration::ZERO, gap)
     }
 
-    /// The longest time that any one client went without a grant.
+    /// Returns the longest time that any one client went without a grant.
     #[must_use]
     pub fn worst_client_gap(&self) -> Duration {
         let gap = |window: &Window| window.worst_client_gap;
         self.window.as_ref().map_or(Duration::ZERO, gap)
     }
 
-    /// The latency of grants until the mark, and after it; `None` if there was no mark.
+    /// Returns the grant latency before and after the mark, or `None` if there was no mark.
     #[must_use]
     pub fn acquire_around_mark(&self) -> Option<(Latency, Latency)> {
         let until = self.window.as_ref()?.acquire_until_mark?;
         Some((until, latency::summary(&self.acquire_after_mark)))
     }
 
-    /// From asking (in an open loop: from when it was due) to the grant.
+    /// Returns the latency from request (in an open loop, from the due time) to grant.
     #[must_use]
     pub fn acquire(&self) -> Latency {
         latency::summary(&self.acquire)
     }
 
-    /// All of that distribution.
+    /// Returns the full distribution of the grant latency.
     #[must_use]
     pub fn acquire_spectrum(&self) -> Vec<Quantile> {
         latency::spectrum(&self.acquire)
     }
 
-    /// From sending the release to its answer.
+    /// Returns the latency from sending a release to its answer.
     #[must_use]
     pub fn release(&self) -> Latency {
         latency::summary(&self.release)
     }
 
-    /// What failed, and how often.
+    /// Returns the number of failures for each error message.
     #[must_use]
     pub fn troubles(&self) -> &BTreeMap<String, u64> {
         &self.troubles
     }
 
-    /// Whether what happens now counts.
+    /// Returns whether the measurement is running.
     #[must_use]
     pub fn counts(&self) -> bool {
         let window = self.window.as_ref();
         window.is_some_and(|window| window.end.is_none())
     }
 
-    /// The window, if it is open, with its intervals as far as they are over now.
+    /// Returns the window if it is open, after closing the intervals that have ended by `now`.
     fn open_window(&mut self, now: Instant) -> Option<&mut Window> {
         let window = self.window.as_mut().filter(|window| window.end.is_none())?;
         let since = now.saturating_duration_since(window.start);
@@ -422,7 +419,7 @@ impl Window {
         self.last_grant = now;
     }
 
-    /// A client went without a grant for so long.
+    /// Records how long a client went without a grant.
     fn client_gap(&mut self, gap: Duration) {
         self.worst_client_gap = self.worst_client_gap.max(gap);
         self.intervals.client_gap(gap);

@@ -16,18 +16,18 @@ use super::workload::{Phases, Shared};
 /// How often a terminal is drawn.
 const DRAW_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How often a line is written elsewhere.
+/// How often a line is written if standard error is not a terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often a cell is asked for its leader, and how long it may take to answer.
 const LEADER_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Shows progress until it is dropped or the run is over. The title says what runs. `cell` is the
-/// `client.toml` of the cell that is driven, if it is one.
+/// Shows progress until the future is dropped or the run ends. `cell` is the `client.toml` of the
+/// cell under load, if the service is lockd.
 pub async fn show(shared: &Shared, title: &str, phases: Phases, cell: Option<&Path>) {
     if std::io::stderr().is_terminal() {
         let leader = Cell::new(None);
-        // Boxed: it would be most of the future of a run.
+        // Boxed, because this future would dominate the size of the run's future.
         tokio::select! {
             () = draw(shared, title, phases, &leader, cell.is_some()) => {}
             () = Box::pin(watch_leader(cell, &leader)) => {}
@@ -74,7 +74,7 @@ async fn draw(
     bar.finish_and_clear();
 }
 
-/// The figures of the last second and of the whole.
+/// Formats the metrics of the last second and of the run so far.
 fn view(measure: &Measure, violations: u64, leads: Option<&str>) -> String {
     let now = match measure.intervals().last() {
         Some(last) => format!(
@@ -107,7 +107,7 @@ fn overall(measure: &Measure) -> String {
     )
 }
 
-/// Keeps asking the cell for its leader. Never ends.
+/// Polls the cell for its leader. Never returns.
 async fn watch_leader(cell: Option<&Path>, leader: &Cell<Option<u64>>) {
     let Some(cell) = cell else {
         return std::future::pending().await;
@@ -124,7 +124,7 @@ async fn watch_leader(cell: Option<&Path>, leader: &Cell<Option<u64>>) {
     }
 }
 
-/// A connection to whichever node answers.
+/// Connects to any node that answers.
 async fn connect(cell: &Path) -> Option<NodeReader> {
     let config = ClientConfig::load(cell).ok()?;
     NodeReader::connect_any(&config, LEADER_INTERVAL).await.ok()
@@ -162,7 +162,7 @@ mod tests {
     use crate::oracle::ClientIndex;
 
     #[test]
-    fn the_view_has_the_last_second_the_whole_the_leader_and_the_faults() {
+    fn view_shows_metrics_leader_and_faults() {
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         let mut measure = Measure::new(1, 1);

@@ -1,4 +1,4 @@
-//! The result of a run: the fields of its JSON, which has a version.
+//! The result of a run, and the fields of its versioned JSON.
 
 mod text;
 
@@ -24,12 +24,10 @@ pub(crate) use text::several;
 /// Version of the JSON. Fields may be added under the same version, never changed.
 pub const SCHEMA: u32 = 1;
 
-/// The generator is saturated when it uses more than this of a processor: all clients share a
-/// thread.
+/// The generator is saturated above this CPU use, in cores, because all clients share one thread.
 const GENERATOR_CORES_MAX: f64 = 0.9;
 
-/// The generator is saturated when it notices one request in a hundred later than this after it
-/// was due, microseconds.
+/// The generator is saturated if the p99 of its scheduling lag exceeds this, microseconds.
 const GENERATOR_LAG_MAX_US: f64 = 2000.0;
 
 /// The result of a run.
@@ -38,28 +36,28 @@ pub struct Report {
     pub schema: u32,
     /// Version of this program.
     pub version: String,
-    /// When it began, by the wall clock, RFC 3339.
+    /// Wall-clock start of the run, RFC 3339.
     #[serde(default)]
     pub measured_at: String,
-    /// Which locks the clients wanted.
+    /// Name of the workload.
     pub workload: String,
     #[serde(default)]
     pub shape: Shape,
-    /// Which lock service was driven.
+    /// Name of the lock service.
     pub driver: String,
-    /// `closed`: each client asks when it is done with what it had. `open`: requests are due by a
-    /// schedule, whatever became of those before.
+    /// `closed`: each client sends a request when its last one has finished. `open`: requests are
+    /// due on a schedule, regardless of earlier ones.
     #[serde(default = "closed", rename = "loop")]
     pub kind: String,
-    /// The schedule of an open loop, and what became of it.
+    /// Schedule and statistics of an open loop.
     #[serde(default)]
     pub open_loop: Option<OpenLoop>,
-    /// How busy the clients were themselves.
+    /// Load on the generator itself.
     #[serde(default)]
     pub generator: Generator,
     /// Sessions, each of which did one cycle after another.
     pub clients: u64,
-    /// Connections that carried them.
+    /// Connections that carried the sessions.
     pub connections: u64,
     /// Whether each grant came with its signed ticket.
     pub tickets: bool,
@@ -67,43 +65,43 @@ pub struct Report {
     pub ttl_ms: f64,
     /// How long each lock was held, milliseconds.
     pub hold_ms: f64,
-    /// How long clients thought between two cycles, on average, milliseconds.
+    /// Mean think time between two cycles, milliseconds.
     #[serde(default)]
     pub think_ms: f64,
-    /// What `--seed` repeats.
+    /// The value of `--seed` that repeats this run's random draws.
     #[serde(default)]
     pub seed: u32,
-    /// Time before counting began, seconds.
+    /// Length of the warm-up, seconds.
     pub warmup_s: f64,
-    /// Time that was counted, seconds.
+    /// Length of the measurement, seconds.
     pub duration_s: f64,
     /// Acquisitions with their releases.
     pub cycles: u64,
     pub cycles_per_s: f64,
     /// Fewest and most cycles of any client.
     pub cycles_per_client: Spread,
-    /// Jain's index of the cycles of the clients: 1 if all had as many, 1/n if one had them all.
+    /// Jain's fairness index of the clients' cycles: 1 if all are equal, 1/n if one client had all.
     #[serde(default)]
     pub fairness_jain: f64,
-    /// How often per second a lock came to another client than it had been with before.
+    /// How often per second a lock passed to a different client.
     #[serde(default)]
     pub handovers_per_s: f64,
-    /// From asking for a lock (in an open loop: from when that was due) to the grant, microseconds.
+    /// Latency from request (in an open loop, from the due time) to grant, microseconds.
     pub acquire_us: Latency,
-    /// The whole of that distribution.
+    /// The full distribution of the grant latency.
     #[serde(default)]
     pub acquire_spectrum: Vec<Quantile>,
-    /// From sending a release to its answer, microseconds.
+    /// Latency from sending a release to its answer, microseconds.
     pub release_us: Latency,
     /// CPU time, user and system, microseconds for each cycle.
     pub cpu_us_per_cycle: Cpu,
-    /// What this machine wrote to the servers' disk, bytes for each cycle.
+    /// Bytes per cycle that this machine wrote to the servers' disk.
     #[serde(default)]
     pub disk_bytes_per_cycle: Option<f64>,
-    /// Proportional memory at the end, bytes.
+    /// Proportional set size at the end, bytes.
     pub memory_bytes: Memory,
-    /// What everything else on this machine used of its processors, in processors: above 0.3 or
-    /// so, figures say little.
+    /// CPU use of all other processes on this machine, in cores. Above about 0.3, the results are
+    /// unreliable.
     pub other_load_cores: f64,
     /// Latency of a small append with `fdatasync`, measured before the run, microseconds.
     pub disk_sync_us: SyncLatency,
@@ -112,32 +110,32 @@ pub struct Report {
     /// The longest time that any one client went without a grant, milliseconds.
     #[serde(default)]
     pub worst_client_gap_ms: f64,
-    /// What only some workloads have to tell.
+    /// Workload-specific results.
     #[serde(default)]
     pub special: Option<Special>,
     /// The run second by second.
     #[serde(default)]
     pub intervals: Vec<Interval>,
-    /// What was done to the cell, and when.
+    /// Faults injected into the cell.
     #[serde(default)]
     pub faults: Vec<Fault>,
-    /// What a surge of requests did, if there was one.
+    /// Effects of a request surge, if there was one.
     #[serde(default)]
     pub surge: Option<Surge>,
-    /// The leader's end, if it was asked for.
+    /// Effects of killing the leader, if that was requested.
     pub leader_killed: Option<LeaderKill>,
     /// Operations that failed, by description.
     pub errors: BTreeMap<String, u64>,
     /// Clients whose last cycle did not end.
     pub unfinished_clients: usize,
     pub violations: u64,
-    /// What the histories of the locks came to.
+    /// Result of the linearizability check.
     pub histories: Judged,
-    /// The first of them, with their stories.
+    /// The first violations, with their histories.
     pub violation_details: Vec<Violation>,
     /// Where this was measured.
     pub machine: Machine,
-    /// Versions of the servers' programs, of another project than this.
+    /// Versions of third-party server programs.
     #[serde(default)]
     pub server_versions: BTreeMap<String, String>,
     /// The histograms of each interval as an interval log, if they were kept.
@@ -149,38 +147,37 @@ fn closed() -> String {
     "closed".to_owned()
 }
 
-/// The schedule of an open loop, and what became of it. Latencies of such a run count from when a
-/// request was due, so that a service which stands still is not spared the requests that it kept
-/// from being sent.
+/// Schedule and statistics of an open loop. Latencies count from a request's due time, so a stalled
+/// service is also charged for the requests that it delayed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct OpenLoop {
-    /// Requests that were to become due per second.
+    /// Target rate, in requests per second.
     pub rate_per_s: f64,
-    /// How they were spread: `uniform` or `poisson`.
+    /// Spacing of the requests: `uniform` or `poisson`.
     pub arrivals: String,
     /// Requests that became due.
     pub due: u64,
-    /// Of these: begun more than a millisecond after they were due.
+    /// Requests that started more than a millisecond after they were due.
     pub late: u64,
-    /// Of these: never begun, since no client was free for them.
+    /// Requests that never started, because no client was free.
     pub skipped: u64,
-    /// From when each was due to when it began, microseconds.
+    /// Time from a request's due time to its start, microseconds.
     pub delay_us: Latency,
 }
 
-/// How busy the clients were themselves.
+/// Load on the generator itself.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Generator {
-    /// Processors that they used. All clients share one thread.
+    /// CPU use in cores. All clients share one thread.
     pub cores: f64,
-    /// Of an open loop: from when a request was due to when its schedule noticed, microseconds.
+    /// In an open loop, the time from a request's due time until it was queued, microseconds.
     pub lag_us: Option<Latency>,
-    /// Whether the figures are those of the generator rather than of the service.
+    /// Whether the generator, and not the service, was the bottleneck.
     pub saturated: bool,
 }
 
 impl Generator {
-    /// Of so many processors used, and of what the schedule took to notice.
+    /// Derives saturation from the CPU use and the scheduling lag.
     #[must_use]
     pub fn new(cores: f64, lag_us: Option<Latency>) -> Generator {
         let lags = lag_us.is_some_and(|lag| lag.p99 > GENERATOR_LAG_MAX_US);
@@ -192,7 +189,7 @@ impl Generator {
     }
 }
 
-/// Jain's index of fairness: 1 if all have as much, 1/n if one has it all.
+/// Returns Jain's fairness index: 1 if all shares are equal, 1/n if only one is nonzero.
 #[must_use]
 pub fn jain(shares: &[u64]) -> f64 {
     let sum: f64 = shares.iter().map(|&share| share as f64).sum();
@@ -219,30 +216,29 @@ pub struct Memory {
 /// The leader was killed during the run.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct LeaderKill {
-    /// Which node it was.
     pub node: u64,
-    /// When, seconds after counting began.
+    /// Seconds since the measurement began.
     pub at_s: f64,
-    /// The longest time without any grant from then on, milliseconds.
+    /// The longest time without any grant after the kill, milliseconds.
     pub longest_gap_after_ms: f64,
 }
 
 impl Report {
-    /// Whether every promise was kept, and lockd did its work. That another service could not do it
-    /// is a result like any other.
+    /// Returns whether the run had no violations and, for lockd, completed its workload. Another
+    /// service's failure to complete it is a valid result.
     #[must_use]
     pub fn passed(&self) -> bool {
         let had_to_work = self.driver == Peer::Lockd.name();
         self.violations == 0 && !(had_to_work && self.failure().is_some())
     }
 
-    /// Whether clients took locks and gave them back while it counted.
+    /// Returns whether the workload acquires and releases locks during the measurement.
     #[must_use]
     pub fn has_cycles(&self) -> bool {
         !matches!(self.special, Some(Special::SessionSoak(_)))
     }
 
-    /// What this workload is about, where that is not its cycles.
+    /// Returns the workload-specific metrics.
     #[must_use]
     pub fn figures(&self) -> Vec<Figure> {
         let Some(special) = &self.special else {
@@ -259,7 +255,7 @@ impl Report {
         figures
     }
 
-    /// What should not have happened in this workload, in words.
+    /// Describes why the workload failed, if it did.
     #[must_use]
     pub fn failure(&self) -> Option<String> {
         if self.cycles == 0 && self.has_cycles() {
@@ -273,7 +269,7 @@ impl Report {
 pub(crate) mod tests {
     use super::*;
 
-    /// What became of a schedule that was not kept.
+    /// Builds an open loop with late and skipped requests.
     pub(crate) fn late_schedule() -> OpenLoop {
         OpenLoop {
             rate_per_s: 500.0,
@@ -285,7 +281,7 @@ pub(crate) mod tests {
         }
     }
 
-    /// A report of a run that went well.
+    /// Builds the report of a successful run.
     pub(crate) fn report() -> Report {
         Report {
             schema: SCHEMA,
@@ -431,7 +427,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn fairness_is_one_for_equals_and_a_share_for_one_who_has_it_all() {
+    fn jain_index_ranges_from_one_nth_to_one() {
         assert_eq!(jain(&[5, 5, 5, 5]), 1.0);
         assert_eq!(jain(&[0, 9, 0, 0]), 0.25);
         assert_eq!(jain(&[0, 0]), 1.0);

@@ -1,5 +1,5 @@
-//! One measurement of any lock service: its drivers, a warm-up, the window that counts, and the
-//! report of it.
+//! One round against any lock service: runs its drivers through a warm-up and a measurement, and
+//! builds the report.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -30,11 +30,10 @@ use crate::bench::peer::Peer;
 use crate::driver::{AnyDriver, Driver as _, DriverError};
 use crate::machine::{Machine, SyncLatency};
 
-/// What is measured, as its report repeats it.
+/// The parameters of a round, which its report repeats.
 #[derive(Clone, Debug)]
 pub struct Setup {
     pub peer: Peer,
-    /// What its clients do.
     pub plan: Plan,
     /// Connections that carry the sessions.
     pub connections: usize,
@@ -42,48 +41,47 @@ pub struct Setup {
     pub tickets: bool,
     /// TTL of sessions or locks.
     pub ttl: Duration,
-    /// How long to warm up and to measure.
     pub phases: Phases,
-    /// How fast the servers' disk is.
+    /// Sync latency of the servers' disk.
     pub disk: SyncLatency,
-    /// How many times as many requests are due through the middle third.
+    /// Rate multiplier during the middle third of the run.
     pub surge: Option<u32>,
-    /// When the leader of our own cell is killed, if it is.
+    /// When to kill the leader of a cell that we started, if at all.
     pub kill_leader_at: Option<Duration>,
     /// Whether to keep the histograms of each interval.
     pub keep_histograms: bool,
 }
 
-/// The processes that a round is about, and what can be done to them.
+/// The processes that a round measures and controls.
 pub struct Stage<'a> {
-    /// Those whose spending counts as the servers', with their children.
+    /// Server processes. Their resource use includes their children's.
     pub pids: Vec<u32>,
     /// The `client.toml` of a cell, to look up its leader.
     pub client_config: Option<PathBuf>,
-    /// What they belong to, if it is a cell of our own.
+    /// The cell, if we started it.
     pub cell: Option<&'a mut OwnCell>,
     /// The sessions that die in [`Workload::MassExpiry`].
     pub holders: Option<Process>,
-    /// What clients write to in [`Workload::FencedWrites`].
+    /// The write target in [`Workload::FencedWrites`].
     pub paper: Option<Paper>,
 }
 
-/// Why a round came to no result.
+/// An error that aborts a round.
 #[derive(Debug, thiserror::Error)]
 pub enum RoundError {
-    /// A node of the cell ended by itself.
+    /// A node of the cell exited unexpectedly.
     #[error(transparent)]
     Cell(#[from] CellError),
-    /// The clients could not be made ready.
+    /// The clients could not be prepared.
     #[error(transparent)]
     Driver(#[from] DriverError),
 }
 
-/// Runs one client for each of the drivers, of which there are as many as were asked for and the
-/// [others](Workload::others).
+/// Runs one client per driver. `drivers` covers the requested clients and the [extra
+/// ones](Workload::others).
 ///
 /// # Errors
-/// [`RoundError`]. Broken promises are in the report.
+/// [`RoundError`]. Violations are in the report.
 pub async fn measure(
     setup: &Setup,
     drivers: Vec<AnyDriver>,
@@ -150,16 +148,16 @@ pub async fn measure(
     Ok(report(setup, &shared, &outcome))
 }
 
-/// What was done while it counted, and what it took.
+/// Resource use and injected faults of the measurement.
 struct Conducted {
     spent: Spent,
-    /// Bytes that went to the servers' disk.
+    /// Bytes written to the servers' disk.
     written: Option<u64>,
     killed: Option<(NodeId, Duration)>,
     surge: Option<Span>,
 }
 
-/// Warm-up, then the window that counts, with whatever is to be done in it.
+/// Runs the warm-up and then the measurement, and injects the planned faults.
 async fn conduct(
     setup: &Setup,
     shared: &Rc<Shared>,
@@ -214,7 +212,7 @@ async fn conduct(
     })
 }
 
-/// What the workload has to tell beside the cycles.
+/// Collects the workload-specific results.
 fn special(
     setup: &Setup,
     shared: &Shared,
@@ -237,7 +235,7 @@ fn special(
     }
 }
 
-/// What a measurement gave beside the counters.
+/// The results of a round that [`Shared`] does not hold.
 struct Outcome {
     measured_at: SystemTime,
     spent: Spent,

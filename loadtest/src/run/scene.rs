@@ -1,4 +1,4 @@
-//! What some workloads do beside, or instead of, one cycle after another.
+//! Workloads that do more than, or something other than, acquire-release cycles.
 
 pub mod expiry;
 pub mod fan_out;
@@ -14,13 +14,13 @@ use fan_out::FanOut;
 use soak::Soak;
 use writes::Pens;
 
-/// How long clients may take until all of them have come to where counting can begin.
+/// Timeout for all clients to become ready for the measurement.
 pub const READY_WITHIN: Duration = Duration::from_secs(120);
 
-/// How often it is looked whether they have.
+/// Interval between polls of the clients' progress.
 const LOOK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What goes on, and how far it has come.
+/// The workload-specific state of a round.
 pub enum Scene {
     Cycles,
     /// Every client writes through a gateway while it holds its lock.
@@ -33,7 +33,7 @@ pub enum Scene {
 }
 
 impl Scene {
-    /// Waits until counting can begin; `false`: for too long.
+    /// Waits until the measurement can begin. Returns false on timeout.
     pub async fn until_ready(&self) -> bool {
         let is_ready = || match self {
             Scene::Cycles | Scene::Writes(_) | Scene::Expiry(_) => true,

@@ -1,4 +1,4 @@
-//! What nodes, clients and the rest of the machine spend between two points of a run.
+//! CPU and memory use of the nodes, the clients and the rest of the machine during a run.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::machine;
 
-/// A measurement that has begun.
+/// A running measurement of resource use.
 pub struct Meter {
     servers: Vec<Server>,
     client: Duration,
@@ -16,7 +16,7 @@ pub struct Meter {
 struct Server {
     pid: u32,
     before: Duration,
-    /// What it had spent when it was last seen.
+    /// The process's CPU time at the last sample.
     latest: Duration,
 }
 
@@ -43,7 +43,7 @@ pub struct Cpu {
 }
 
 impl Meter {
-    /// Begins to measure the nodes of these pids.
+    /// Starts measuring the nodes with these process IDs.
     #[must_use]
     pub fn begin(pids: &[u32]) -> Meter {
         let server = |&pid: &u32| {
@@ -61,7 +61,7 @@ impl Meter {
         }
     }
 
-    /// Looks at the nodes while they all exist: a node that ends takes its count with it.
+    /// Samples the nodes' CPU time. Call before killing a node, whose counter disappears with it.
     pub fn look(&mut self) {
         for server in &mut self.servers {
             server.latest = server.latest.max(machine::cpu_of(server.pid));
@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn without_nodes_their_spending_is_unknown() {
+    fn server_usage_is_unknown_without_pids() {
         let spent = Meter::begin(&[]).end();
         assert_eq!(spent.servers_cpu, None);
         assert_eq!(spent.servers_memory, None);
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_ended_keeps_what_it_had_spent_when_last_seen() {
+    fn exited_node_keeps_its_last_cpu_sample() {
         let mut meter = Meter::begin(&[std::process::id()]);
         meter.servers[0].latest += Duration::from_secs(1000);
         meter.servers[0].pid = u32::MAX;

@@ -1,4 +1,4 @@
-//! A surge: through the middle third of a run, many times as many requests are due.
+//! A surge multiplies the request rate during the middle third of a run.
 
 use std::time::{Duration, Instant};
 
@@ -7,23 +7,23 @@ use serde::{Deserialize, Serialize};
 use super::interval::Interval;
 use super::workload::Shared;
 
-/// What a surge did to the service, and for how long.
+/// The effects of a surge on the service.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Surge {
-    /// How many times as many requests were due.
+    /// Multiplier of the request rate.
     pub times: u32,
-    /// When it began, seconds after counting began.
+    /// Start of the surge, in seconds since the measurement began.
     pub from_s: f64,
-    /// When it was over.
+    /// End of the surge, in seconds since the measurement began.
     pub until_s: f64,
-    /// Cycles per second in it.
+    /// Cycles per second during the surge.
     pub cycles_per_s: f64,
-    /// How long after it the first second began in which p99 was no higher than in the worst second
-    /// before it; `None`: there was none.
+    /// Recovery time: from the end of the surge to the first second whose p99 is no higher than the
+    /// worst p99 before the surge. `None` if latency never recovered.
     pub normal_after_s: Option<f64>,
 }
 
-/// When a surge began, and when it was over.
+/// The start and end of a surge.
 #[derive(Clone, Copy, Debug)]
 pub struct Span {
     times: u32,
@@ -32,7 +32,7 @@ pub struct Span {
 }
 
 impl Span {
-    /// What came of it, by the seconds of the run.
+    /// Computes the surge's effects from the run's one-second intervals.
     #[must_use]
     pub fn judge(self, seconds: &[Interval]) -> Surge {
         let (from_s, until_s) = (self.from.as_secs_f64(), self.until.as_secs_f64());
@@ -58,7 +58,7 @@ impl Span {
     }
 }
 
-/// Makes the surge of a run that began at `begin` and lasts so long.
+/// Applies the surge to a run that began at `begin` and lasts for `planned`.
 pub async fn make(times: u32, begin: Instant, planned: Duration, shared: &Shared) -> Span {
     let third = planned / 3;
     tokio::time::sleep(third.saturating_sub(begin.elapsed())).await;
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn all_is_normal_in_the_first_second_as_quick_as_one_before_the_surge() {
+    fn recovery_ends_when_p99_is_back_to_its_old_level() {
         let span = Span {
             times: 10,
             from: Duration::from_millis(2010),

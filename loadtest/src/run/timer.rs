@@ -1,5 +1,5 @@
-//! A timer of the kernel's, since those of the runtime count in milliseconds: an open loop that
-//! sent each request up to a millisecond late would measure mostly that.
+//! A kernel timer (timerfd). The runtime's timers have millisecond resolution, and an open loop
+//! that sent each request up to a millisecond late would mostly measure that delay.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -10,27 +10,27 @@ use rustix::time::{
 };
 use tokio::net::unix::pipe::Receiver;
 
-/// Wakes one task at a time it is told.
+/// Wakes one task at a given time.
 ///
-/// The runtime has no type for a timer of the kernel's that takes no `unsafe`. Like a pipe it can
-/// be read when there is something to be read, and that is all that is asked of it.
+/// The runtime cannot wrap a timerfd without `unsafe`, so it is wrapped as a pipe. Only readiness
+/// and reads are needed, and those work alike for both.
 pub struct Timer(Receiver);
 
 impl Timer {
-    /// A timer in the current runtime.
+    /// Creates a timer in the current runtime.
     ///
     /// # Errors
-    /// If the kernel gives none: there are too many open files.
+    /// If too many files are open.
     pub fn new() -> io::Result<Timer> {
         let flags = TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC;
         let timer = timerfd_create(TimerfdClockId::Monotonic, flags)?;
         Ok(Timer(Receiver::from_owned_fd_unchecked(timer)?))
     }
 
-    /// Returns at this time, or at once, but not before others have had their turn.
+    /// Sleeps until `at`. If that has passed, only yields to other tasks.
     ///
     /// # Errors
-    /// If the kernel refuses.
+    /// If setting or reading the timerfd fails.
     pub async fn sleep_until(&self, at: Instant) -> io::Result<()> {
         let span = at.saturating_duration_since(Instant::now());
         if span.is_zero() {
@@ -55,7 +55,7 @@ fn once(span: Duration) -> Itimerspec {
             tv_sec: 0,
             tv_nsec: 0,
         },
-        // Far in the future is as good as the end of time.
+        // Saturate a span that does not fit.
         it_value: Timespec::try_from(span).unwrap_or(Timespec {
             tv_sec: i64::MAX,
             tv_nsec: 0,
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(flavor = "current_thread")]
-    async fn it_never_wakes_too_early_and_can_be_set_again() {
+    async fn reused_timer_never_wakes_early() {
         let timer = Timer::new().unwrap();
         for wait_us in [0, 300, 1, 2000] {
             let at = Instant::now() + Duration::from_micros(wait_us);

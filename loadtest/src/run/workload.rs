@@ -1,5 +1,5 @@
-//! What the clients of a run share, and how they take and release locks. Every answer goes to the
-//! oracle and to the counters.
+//! The state that a run's clients share, and how they acquire and release locks. Every answer goes
+//! to the oracle and to the counters.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -27,28 +27,26 @@ pub struct Phases {
     pub duration: Duration,
 }
 
-/// What the clients of a run do.
+/// The load that the clients of a run generate.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Which locks they want.
     pub workload: Workload,
     pub shape: Shape,
-    /// How many were asked for. There may be [others](Workload::others).
+    /// The requested number of clients. A workload may add [others](Workload::others).
     pub clients: usize,
-    /// Common beginning of the lock names, so that runs do not meet each other's locks.
+    /// Prefix of the lock names, which keeps runs apart.
     pub prefix: String,
-    /// How long they hold each lock.
+    /// How long a client holds each lock.
     pub hold: Duration,
-    /// How long they think between two cycles, on average.
+    /// Mean think time between two cycles.
     pub think: Duration,
-    /// When requests are due; `None`: each client asks when it is done with what it had.
+    /// The schedule of an open loop; `None` for a closed loop.
     pub rate: Option<Rate>,
-    /// From which everything follows that is drawn at random.
     pub seed: Seed,
 }
 
 impl Plan {
-    /// The names of all locks. A semaphore has one, whatever number its permits have.
+    /// Returns the names of all locks. A semaphore uses one name for all its permits.
     #[must_use]
     pub fn names(&self) -> Vec<String> {
         let locks = self.workload.locks(self.clients, self.shape);
@@ -57,11 +55,12 @@ impl Plan {
     }
 }
 
-/// What the clients of a run share. They all live on one thread.
+/// State shared by the clients of a run, which all run on one thread.
 pub struct Shared {
     plan: Plan,
     chooser: Chooser,
-    /// What each client draws; in an open loop, what each request draws, whichever client takes it.
+    /// One random stream per client. An open loop has a single stream, so that a request's draws do
+    /// not depend on its client.
     dice: RefCell<Vec<Dice>>,
     names: Vec<String>,
     arrivals: Option<Arrivals>,
@@ -69,7 +68,7 @@ pub struct Shared {
     over: Notify,
     pub measure: RefCell<Measure>,
     pub oracle: RefCell<Oracle>,
-    /// What each lock was asked and answered.
+    /// Each lock's requests and answers.
     pub histories: RefCell<Histories>,
 }
 
@@ -101,13 +100,12 @@ impl Shared {
         })
     }
 
-    /// What the clients do.
     #[must_use]
     pub fn plan(&self) -> &Plan {
         &self.plan
     }
 
-    /// Counting ends: what waits for a client now will not be begun.
+    /// Ends the measurement. Requests still waiting for a client count as skipped.
     pub fn end(&self, now: Instant) {
         let waiting = self.arrivals.as_ref().map(Arrivals::waiting);
         let waiting = waiting.unwrap_or_default();
@@ -116,14 +114,14 @@ impl Shared {
         measure.end(now, waiting);
     }
 
-    /// In an open loop, so many times as many requests are due from now on.
+    /// Sets the rate multiplier of an open loop.
     pub fn surge(&self, times: u32) {
         let given_up = self.arrivals.as_ref().map_or(0, |all| all.surge(times));
         let mut measure = self.measure.borrow_mut();
         measure.skipped(given_up as u64, Instant::now());
     }
 
-    /// Has every client stop after its current cycle.
+    /// Stops every client after its current cycle.
     pub fn stop(&self) {
         self.stopping.set(true);
         self.over.notify_waiters();
@@ -132,7 +130,7 @@ impl Shared {
         }
     }
 
-    /// Whether clients are to go on.
+    /// Returns whether clients should continue.
     #[must_use]
     pub fn goes_on(&self) -> bool {
         !self.stopping.get()
@@ -146,14 +144,14 @@ impl Shared {
         }
     }
 
-    /// An operation of this client failed: it goes on after a pause, perhaps with another session.
+    /// Records a client's failed operation and pauses. The client may continue with a new session.
     pub async fn trouble(&self, client: ClientIndex, trouble: DriverError) {
         self.oracle.borrow_mut().gives_up(client);
         self.measure.borrow_mut().trouble(trouble, Instant::now());
         tokio::time::sleep(AFTER_TROUBLE).await;
     }
 
-    /// What the client wants next, and how long it thinks before that.
+    /// Draws the client's next locks, and its think time before requesting them.
     pub fn next_choice(&self, client: ClientIndex) -> (Choice, Duration) {
         let mut dice = self.dice.borrow_mut();
         let of = client.0 % dice.len().max(1);
@@ -165,13 +163,12 @@ impl Shared {
         (choice, think)
     }
 
-    /// The name of a lock.
     #[must_use]
     pub fn name(&self, lock: LockIndex) -> &str {
         &self.names[lock.0]
     }
 
-    /// When the request was due that a client is to begin now; `None`: it is to stop.
+    /// Waits for the next request and returns its due time, or `None` if the client should stop.
     pub(super) async fn next_request(&self) -> Option<Instant> {
         if self.stopping.get() {
             return None;
@@ -185,7 +182,7 @@ impl Shared {
     }
 }
 
-/// Has requests become due, in an open loop.
+/// Runs the schedule of an open loop.
 pub(super) async fn schedule(shared: Rc<Shared>) {
     if let Some(arrivals) = &shared.arrivals
         && let Err(error) = arrivals::schedule(arrivals, shared.plan.seed, &shared.measure).await
@@ -195,13 +192,13 @@ pub(super) async fn schedule(shared: Rc<Shared>) {
     }
 }
 
-/// A grant, as the client has it.
+/// A grant that a client holds.
 pub(super) struct Held<G> {
     pub(super) guard: G,
     holds: Vec<Hold>,
-    /// When it was received.
+    /// When the grant was received.
     pub(super) at: Instant,
-    /// Until when the client may rely on it, if it hears nothing more.
+    /// End of the lease, unless it is renewed.
     until: Instant,
 }
 
@@ -253,7 +250,7 @@ pub(super) async fn acquire<D: Driver>(
     })
 }
 
-/// The number of a semaphore's permit among the locks that the oracle knows.
+/// Maps a semaphore's permit to the oracle's lock index.
 fn permit(oracle: &mut Oracle, client: ClientIndex, slot: usize, permits: usize) -> LockIndex {
     if slot >= permits {
         oracle.no_such_permit(client, slot, permits);
@@ -262,7 +259,7 @@ fn permit(oracle: &mut Oracle, client: ClientIndex, slot: usize, permits: usize)
     LockIndex(slot)
 }
 
-/// What came of giving something back.
+/// The answer to a release, with its timing.
 pub(super) struct Answer {
     pub(super) released: Released,
     sent: Instant,
@@ -270,7 +267,7 @@ pub(super) struct Answer {
 }
 
 impl Answer {
-    /// With this, a cycle is complete.
+    /// Counts a completed cycle if the release succeeded.
     pub(super) fn count(&self, client: ClientIndex, shared: &Shared) {
         if self.released == Released::Yes {
             let mut measure = shared.measure.borrow_mut();
@@ -319,7 +316,7 @@ pub(super) async fn release<D: Driver>(
     })
 }
 
-/// The client goes on, perhaps with another session.
+/// Records in the histories that the client's session may have ended after an error.
 fn gives_up(client: ClientIndex, choice: &Choice, from: Instant, shared: &Shared) {
     let mut histories = shared.histories.borrow_mut();
     for lock in &choice.locks {

@@ -1,4 +1,4 @@
-//! The loop counts what an honest lock service does, and catches services that lie.
+//! The client loop measures a correct lock service, and catches faulty ones.
 
 use super::*;
 use crate::driver::Released;
@@ -9,7 +9,7 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use tokio::sync::oneshot;
 
-/// A lock service in memory, and how it lies.
+/// An in-memory lock service with a selectable bug.
 struct Service {
     lie: Lie,
     last_token: u64,
@@ -23,9 +23,9 @@ enum Lie {
     None,
     /// Grants every hundredth request at once, held or not.
     GrantsTwice,
-    /// Every hundredth token is the one before.
+    /// Repeats every hundredth token.
     RepeatsTokens,
-    /// Forgets its tokens after a while, as one that restarts from an old disk would.
+    /// Resets its token counter after a while, as after a restart from an old disk.
     GoesBack,
     /// Tells every hundredth holder that it does not hold the lock.
     DeniesHolding,
@@ -156,7 +156,7 @@ fn assert_caught(lie: Lie, rule: &str) {
 }
 
 #[test]
-fn an_honest_service_is_not_accused() {
+fn correct_service_has_no_violations() {
     let shared = run(Lie::None);
     assert_eq!(shared.oracle.borrow().violations(), 0);
     let measure = shared.measure.borrow();
@@ -187,7 +187,7 @@ fn a_service_that_denies_a_release_is_caught() {
 }
 
 #[test]
-fn an_open_loop_begins_what_is_due_and_counts_from_then() {
+fn open_loop_accounts_for_every_due_request() {
     let rate = Rate {
         per_second: 20_000.0,
         spacing: arrivals::Spacing::Poisson,
@@ -196,13 +196,13 @@ fn an_open_loop_begins_what_is_due_and_counts_from_then() {
     assert_eq!(shared.oracle.borrow().violations(), 0);
     let measure = shared.measure.borrow();
     let schedule = measure.schedule();
-    // What was due was done, or waited when it was over, or was with one of the four clients.
+    // Each due request was completed, was skipped, or is in flight at one of the four clients.
     let with_clients = schedule.due - schedule.skipped - measure.cycles();
     assert!(schedule.due > 0 && with_clients <= 4, "{schedule:?}");
 }
 
 #[test]
-fn an_overloaded_open_loop_says_what_it_never_began() {
+fn overloaded_open_loop_reports_skipped_requests() {
     let rate = Rate {
         per_second: 1e7,
         spacing: arrivals::Spacing::Uniform,
@@ -211,7 +211,7 @@ fn an_overloaded_open_loop_says_what_it_never_began() {
     let measure = shared.measure.borrow();
     let schedule = measure.schedule();
     assert!(schedule.skipped > 0 && schedule.due > schedule.skipped);
-    // The longer it lasts, the longer each has waited, and all of that counts.
+    // Queueing delay grows during the run, and counts towards the latency.
     assert!(
         measure.acquire().p90 >= schedule.delay().p50,
         "{schedule:?}"
@@ -219,7 +219,7 @@ fn an_overloaded_open_loop_says_what_it_never_began() {
 }
 
 #[test]
-fn a_seed_repeats_what_each_client_wants_and_how_long_it_thinks() {
+fn seed_determines_lock_choices_and_think_times() {
     let drawn = |seed, rate, order: [usize; 2]| {
         let shared = Shared::new(Plan {
             workload: Workload::Zipf,
@@ -238,7 +238,7 @@ fn a_seed_repeats_what_each_client_wants_and_how_long_it_thinks() {
     assert_eq!(drawn(5, None, [0, 1]), drawn(5, None, [0, 1]));
     assert_ne!(drawn(5, None, [0, 1]), drawn(6, None, [0, 1]));
     assert_ne!(drawn(5, None, [0, 1]), drawn(5, None, [1, 0]));
-    // In an open loop the draw belongs to the request, whichever client takes it.
+    // In an open loop, draws belong to the request and not to the client.
     let rate = Some(Rate {
         per_second: 1.0,
         spacing: arrivals::Spacing::Uniform,

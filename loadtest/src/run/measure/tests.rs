@@ -1,4 +1,4 @@
-//! What counts as measured time, and what does not.
+//! Tests of the measurement window and its counters.
 
 use super::*;
 
@@ -8,7 +8,7 @@ const LOCK: LockIndex = LockIndex(0);
 const PLANNED: Duration = Duration::from_millis(10);
 
 #[test]
-fn only_what_ends_in_the_window_counts() {
+fn only_operations_ending_in_the_window_count() {
     let start = Instant::now();
     let at = |ms| start + Duration::from_millis(ms);
     let mut measure = Measure::new(2, 1);
@@ -33,7 +33,7 @@ fn only_what_ends_in_the_window_counts() {
 }
 
 #[test]
-fn who_waits_at_the_end_has_waited_for_so_long_at_least() {
+fn unfinished_waits_count_as_lower_bounds() {
     let start = Instant::now();
     let at = |ms| start + Duration::from_millis(ms);
     let mut measure = Measure::new(3, 1);
@@ -43,7 +43,7 @@ fn who_waits_at_the_end_has_waited_for_so_long_at_least() {
         measure.granted(CLIENT, at(ms), at(ms + 1));
     }
     measure.asks(OTHER, at(10));
-    // This one waits for less than others did, of which nothing follows.
+    // This wait is shorter than the median, so it is left out.
     measure.asks(ClientIndex(2), at(100));
     measure.end(at(100), [at(40), at(70)]);
     let acquire = measure.acquire();
@@ -72,7 +72,7 @@ fn the_longest_gap_includes_both_ends_of_the_window() {
 }
 
 #[test]
-fn the_worst_client_s_gap_may_last_from_one_end_of_the_window_to_the_other() {
+fn worst_client_gap_can_span_the_whole_window() {
     let start = Instant::now();
     let at = |ms| start + Duration::from_millis(ms);
     let gap = |others: &[u64]| {
@@ -92,7 +92,7 @@ fn the_worst_client_s_gap_may_last_from_one_end_of_the_window_to_the_other() {
 }
 
 #[test]
-fn gaps_after_the_mark_are_told_by_themselves() {
+fn gaps_after_a_fault_are_reported_separately() {
     let start = Instant::now();
     let at = |ms| start + Duration::from_millis(ms);
     let mut measure = Measure::new(1, 1);
@@ -128,7 +128,7 @@ fn a_handover_is_a_grant_to_another_client_than_the_last() {
 }
 
 #[test]
-fn a_request_is_late_that_begins_long_after_it_was_due() {
+fn request_started_long_after_its_due_time_is_late() {
     let start = Instant::now();
     let at = |us| start + Duration::from_micros(us);
     let mut measure = Measure::new(1, 1);
@@ -147,7 +147,7 @@ fn a_request_is_late_that_begins_long_after_it_was_due() {
 }
 
 #[test]
-fn kinds_of_trouble_are_limited() {
+fn distinct_error_messages_are_limited() {
     let now = Instant::now();
     let mut measure = Measure::new(1, 1);
     for kind in 0..1000 {
@@ -158,7 +158,7 @@ fn kinds_of_trouble_are_limited() {
 }
 
 #[test]
-fn the_longest_gap_is_known_once_clients_have_been_served_for_a_while() {
+fn longest_gap_is_final_after_the_settle_time() {
     let start = Instant::now();
     let at = |ms| start + Duration::from_millis(ms);
     let settle = Duration::from_millis(100);
@@ -174,7 +174,7 @@ fn the_longest_gap_is_known_once_clients_have_been_served_for_a_while() {
     assert_eq!(measure.longest_gap_if_over(at(1605), settle), None);
     let longest = Some(Duration::from_millis(510));
     assert_eq!(measure.longest_gap_if_over(at(1610), settle), longest);
-    // It may be followed by a longer one.
+    // The current gap is already longer than the recorded one.
     assert_eq!(measure.longest_gap_if_over(at(2200), settle), None);
     assert_eq!(measure.silence(at(2200)), Duration::from_millis(600));
 }

@@ -1,4 +1,4 @@
-//! The result of a run in words, for people.
+//! Formats the result of a run as human-readable text.
 
 use std::fmt;
 
@@ -202,13 +202,13 @@ impl fmt::Display for Latency {
     }
 }
 
-/// A number of things, for people: `1 client`, `16 clients`.
+/// Formats a count with its noun: `1 client`, `16 clients`.
 pub(crate) fn several(count: u64, of: &str) -> String {
     let plural = if count == 1 { "" } else { "s" };
     format!("{count} {of}{plural}")
 }
 
-/// Memory, for people.
+/// Formats bytes as MiB.
 pub(super) fn mib(bytes: u64) -> String {
     format!("{:.0} MiB", bytes as f64 / f64::from(1 << 20))
 }
@@ -220,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_text_names_what_was_measured() {
+    fn text_names_the_workload_and_its_metrics() {
         let text = report().to_string();
         for part in [
             "lockd uncontended: closed loop, 64 clients",
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn an_open_loop_tells_what_became_of_its_schedule() {
+    fn open_loop_text_reports_late_and_skipped_requests() {
         let lag = Latency {
             p99: 2001.0,
             ..Latency::default()

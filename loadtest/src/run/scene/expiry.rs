@@ -1,5 +1,5 @@
 //! Thousands of sessions that hold locks die at once. Each of their locks has a waiter, and a few
-//! other clients go on with locks of their own.
+//! bystanders keep cycling their own locks.
 
 use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
@@ -15,33 +15,32 @@ use crate::run::latency::{self, Latency};
 use crate::run::measure::Measure;
 use crate::run::workload::{self, Shared};
 
-/// How much longer than two TTL waiters are waited for.
+/// Time beyond two TTLs that the waiters have to receive their locks.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// How far it has come.
+/// State of the `mass-expiry` workload.
 pub struct Expiry {
     waiters: usize,
     died: Cell<Option<Instant>>,
-    /// From the death to each grant, nanoseconds.
+    /// Time from the sessions' death to each grant, nanoseconds.
     served: RefCell<Histogram<u64>>,
 }
 
-/// What came of it.
+/// Results of the `mass-expiry` workload.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct MassExpiry {
     pub died: u64,
     /// How many waiters were granted their locks.
     pub served: u64,
-    /// From the death to each of these grants, microseconds.
+    /// Time from the sessions' death to each waiter's grant, microseconds.
     pub served_after_us: Latency,
-    /// How long the others' grants took before, microseconds.
+    /// The bystanders' grant latency before the sessions died, microseconds.
     pub others_before_us: Latency,
-    /// How long they took from then on.
+    /// The bystanders' grant latency after the sessions died, microseconds.
     pub others_after_us: Latency,
 }
 
 impl Expiry {
-    /// Of so many sessions.
     #[must_use]
     pub fn new(sessions: usize) -> Expiry {
         Expiry {
@@ -51,7 +50,7 @@ impl Expiry {
         }
     }
 
-    /// Waits for the lock of one of those that die.
+    /// Waits for the lock of a session that will die.
     pub async fn wait<D: Driver>(&self, client: ClientIndex, mut driver: D, shared: &Shared) {
         let (choice, _) = shared.next_choice(client);
         let served = async {
@@ -73,7 +72,8 @@ impl Expiry {
         driver.close().await;
     }
 
-    /// The sessions have died. Waits until every waiter has been served, or for too long.
+    /// Records the sessions' death, and waits until every waiter has its lock or the timeout
+    /// expires.
     pub async fn until_served(&self, died: Instant, ttl: Duration) {
         self.died.set(Some(died));
         let all = self.waiters as u64;
@@ -82,7 +82,6 @@ impl Expiry {
         }
     }
 
-    /// What came of it.
     #[must_use]
     pub fn outcome(&self, measure: &Measure) -> MassExpiry {
         let served = self.served.borrow();

@@ -1,5 +1,5 @@
-//! Many clients watch a lock that another one takes and gives back. The next change is made when
-//! every watcher has been told of the last.
+//! Many clients watch a lock that one client acquires and releases. Each change waits until every
+//! watcher has seen the previous one.
 
 use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
@@ -14,42 +14,41 @@ use crate::oracle::{ClientIndex, LockIndex};
 use crate::run::latency::{self, Latency};
 use crate::run::workload::{self, Shared};
 
-/// How long watchers may take to be told of a change before the next one is made all the same.
+/// Timeout for all watchers to see a change. After it, the next change is made anyway.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// How far it has come.
+/// State of the `watch-fan-out` workload.
 pub struct FanOut {
     watchers: usize,
-    /// Watchers that will be told of every change from now on.
+    /// Watchers whose watch is established.
     ready: Cell<usize>,
-    /// The number of the latest change. Odd ones are grants, even ones their ends.
+    /// The number of the latest change. Odd numbers are grants, even ones releases.
     change: Cell<u64>,
     /// The latest change whose outcome is unknown.
     doubtful: Cell<u64>,
-    /// When the latest one was asked for.
+    /// When the latest change was requested.
     asked: Cell<Instant>,
-    /// Watchers that have been told of it.
+    /// Watchers that have seen the latest change.
     told: Cell<usize>,
     all_told: Notify,
-    /// Changes that a watcher was not told of, or not in their order.
+    /// Changes that a watcher missed or saw out of order.
     gaps: Cell<u64>,
-    /// From asking for each change until the last watcher was told, nanoseconds.
+    /// Time from requesting a change until the last watcher saw it, nanoseconds.
     last_told: RefCell<Histogram<u64>>,
 }
 
-/// What came of it.
+/// Results of the `watch-fan-out` workload.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct WatchFanOut {
     /// Changes that were counted.
     pub changes: u64,
-    /// From asking for each change until the last watcher was told, microseconds.
+    /// Time from requesting a change until the last watcher saw it, microseconds.
     pub last_told_us: Latency,
-    /// Changes that a watcher was not told of, or not in their order.
+    /// Changes that a watcher missed or saw out of order.
     pub gaps: u64,
 }
 
 impl FanOut {
-    /// To so many watchers.
     #[must_use]
     pub fn new(watchers: usize) -> FanOut {
         FanOut {
@@ -69,7 +68,7 @@ impl FanOut {
         self.ready.get() == self.watchers
     }
 
-    /// Takes the lock and gives it back, again and again.
+    /// Acquires and releases the lock in a loop.
     pub async fn change<D: Driver>(&self, client: ClientIndex, mut driver: D, shared: &Shared) {
         while !self.is_ready() && shared.goes_on() {
             tokio::time::sleep(super::LOOK_INTERVAL).await;
@@ -151,7 +150,7 @@ impl FanOut {
         driver.close().await;
     }
 
-    /// A watcher that knows of `seen` was told something.
+    /// Handles a notification to a watcher whose last known change is `seen`.
     fn told(&self, told: Told, seen: &mut Option<u64>) {
         let latest = self.change.get();
         let next = match (told, *seen) {
@@ -177,7 +176,6 @@ impl FanOut {
         }
     }
 
-    /// What came of it.
     #[must_use]
     pub fn outcome(&self) -> WatchFanOut {
         let last_told = self.last_told.borrow();
@@ -189,7 +187,6 @@ impl FanOut {
     }
 }
 
-/// Whether the change of this number is a grant.
 fn is_grant(change: u64) -> bool {
     change % 2 == 1
 }

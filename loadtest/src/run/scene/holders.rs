@@ -16,10 +16,10 @@ use crate::driver::{AnyDriver, Driver as _, DriverError, Start};
 /// The hidden subcommand that runs it.
 pub const HOLDERS_COMMAND: &str = "__holders";
 
-/// What it says when its sessions hold their locks.
+/// The line that the process prints once its sessions hold their locks.
 const HELD: &str = "held";
 
-/// How long it may take until then.
+/// Timeout for the process to acquire all locks.
 const START_GRACE: Duration = Duration::from_secs(120);
 
 /// Options of the hidden subcommand.
@@ -46,7 +46,7 @@ pub struct HoldersArgs {
 }
 
 impl HoldersArgs {
-    /// Starts such a process by running `program`, and waits until all locks are held.
+    /// Starts `program` as the holder process, and waits until all locks are held.
     ///
     /// # Errors
     /// [`ProcessError`].
@@ -67,7 +67,7 @@ impl HoldersArgs {
         ];
         let log = directory.join("holders.log");
         let mut process = Process::start("the process of holders", program, &arguments, &log)?;
-        // Not an argument, since there can be passwords in it.
+        // The URLs can contain passwords, so they are not passed as arguments.
         process.tell(&serde_json::json!(urls).to_string())?;
         match process.first_line(START_GRACE).await? {
             held if held == HELD => Ok(process),
@@ -76,10 +76,10 @@ impl HoldersArgs {
     }
 }
 
-/// Takes the locks, and holds them until it is killed.
+/// Acquires the locks and holds them until the process is killed.
 ///
 /// # Errors
-/// What it could not connect to, or why a lock was not granted.
+/// If a connection or an acquisition fails.
 pub async fn run(arguments: &HoldersArgs) -> Result<(), String> {
     let (urls, _input) = actor::told::<Vec<String>>().await?;
     let clients = Clients {

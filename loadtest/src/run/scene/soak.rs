@@ -1,5 +1,5 @@
-//! Many sessions that do nothing. Each holds a lock of its own, by which it shows in the end that
-//! it has lasted.
+//! Many idle sessions. Each holds one lock, whose release at the end proves that the session
+//! survived.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -12,28 +12,27 @@ use crate::run::spending::Cpu;
 use crate::run::spending::Spent;
 use crate::run::workload::{self, Shared};
 
-/// How far the sessions have come.
+/// State of the `session-soak` workload.
 #[derive(Default)]
 pub struct Soak {
     sessions: usize,
-    /// Those that have taken their locks, or failed to.
+    /// Sessions whose acquisition has succeeded or failed.
     begun: Cell<usize>,
-    /// Those that have given back what they held.
+    /// Sessions that released their lock successfully at the end.
     lasted: Cell<usize>,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct SessionSoak {
-    /// Renewals per second, by how often the clients renew.
+    /// Renewals per second, computed from the clients' renewal interval.
     pub renewals_per_s: f64,
-    /// CPU time of each, microseconds.
+    /// CPU time per renewal, microseconds.
     pub cpu_us_per_renewal: Cpu,
-    /// Sessions that did not hold their lock any more, or never did.
+    /// Sessions that lost their lock or never acquired it.
     pub lost: u64,
 }
 
 impl Soak {
-    /// Of so many sessions.
     #[must_use]
     pub fn new(sessions: usize) -> Soak {
         Soak {
@@ -68,7 +67,7 @@ impl Soak {
         driver.close().await;
     }
 
-    /// What was spent in `counted` while sessions were renewed so often.
+    /// Computes the results from the renewal rate and the resources spent during `counted`.
     #[must_use]
     pub fn outcome(&self, renewals_per_s: f64, counted: Duration, spent: &Spent) -> SessionSoak {
         let renewals = (renewals_per_s * counted.as_secs_f64()).max(f64::MIN_POSITIVE);

@@ -9,7 +9,7 @@ use super::writes::{FencedWrites, Rate};
 use crate::run::latency::{Latency, milliseconds};
 use crate::run::spending::Cpu;
 
-/// The figures of a workload that is more, or other, than cycles.
+/// Workload-specific results.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Special {
@@ -22,16 +22,15 @@ pub enum Special {
     FencedWrites(FencedWrites),
 }
 
-/// A figure in words.
+/// A named metric, formatted for display.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Figure {
     pub name: &'static str,
-    /// What it came to.
     pub value: String,
 }
 
 impl Special {
-    /// The figures, in an order that all of one workload have.
+    /// Returns the metrics, in a fixed order for each workload.
     #[must_use]
     pub fn figures(&self) -> Vec<Figure> {
         let figure = |(name, value)| Figure { name, value };
@@ -62,7 +61,7 @@ impl Special {
         figures.into_iter().map(figure).collect()
     }
 
-    /// What should not have happened, in words.
+    /// Describes why the workload failed, if it did.
     #[must_use]
     pub fn failure(&self) -> Option<String> {
         match self {

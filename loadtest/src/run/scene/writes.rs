@@ -16,7 +16,7 @@ use crate::oracle::ClientIndex;
 use crate::run::latency::{self, Latency};
 use crate::run::workload::{Phases, Shared};
 
-/// What all clients write.
+/// The value that all clients write.
 const VALUE: &str = "written by loadtest";
 
 /// The flags.
@@ -28,53 +28,52 @@ pub struct GatewayArgs {
     pub upstream: UpstreamChoice,
 }
 
-/// Where clients write.
+/// The targets that clients write to.
 #[derive(Clone, Debug)]
 pub struct Paper {
-    /// Through the gateway.
+    /// The target behind the gateway.
     guarded: Target,
-    /// In a table without a guard, if there are tables.
+    /// An unguarded table, if the upstream has tables.
     plain: Option<Target>,
 }
 
-/// The connections by which clients write, and how long writing took.
+/// The clients' write connections, and their write latencies.
 pub struct Pens {
     pens: Vec<RefCell<Option<Writer>>>,
     wrote: RefCell<Histogram<u64>>,
-    /// What was measured before the cycles. None if the clients write past the gateway.
+    /// Baselines measured before the cycles. `None` if the clients bypass the gateway.
     fenced: Option<FencedWrites>,
 }
 
-/// What writing cost.
+/// Results of the `fenced-writes` workload.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct FencedWrites {
-    /// What was behind the gateway: `embedded` or `postgres`.
+    /// The gateway's upstream: `embedded` or `postgres`.
     pub upstream: String,
-    /// In the cycles: from showing the ticket until the write was answered, microseconds.
+    /// Time in a cycle from presenting the ticket to the write's answer, microseconds.
     pub write_us: Latency,
-    /// Through the gateway, of clients that keep their locks.
+    /// Write rate through the gateway while clients keep their locks.
     pub lock_kept: Rate,
-    /// Without lock and gateway, if the data can be reached so.
+    /// Write rate without lock and gateway, if the upstream is directly reachable.
     pub plain: Option<Rate>,
-    /// Writes that were taken though a newer ticket of their lock had been shown: there must be
-    /// none. Each client has tried one.
+    /// Writes accepted after a newer ticket of their lock was presented. Each client attempts one,
+    /// and the count must be zero.
     #[serde(default)]
     pub stale: u64,
 }
 
-/// How often clients could write that did nothing else.
+/// Throughput and latency of clients that only write.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct Rate {
     pub writes_per_s: f64,
-    /// How long each took, microseconds.
     pub write_us: Latency,
 }
 
 impl Paper {
-    /// What is behind this gateway.
+    /// Prepares the write targets of this upstream.
     ///
     /// # Errors
-    /// [`DriverError`], if there is no table to compare with.
+    /// [`DriverError`], if the unguarded table cannot be created.
     pub async fn behind(upstream: &Upstream) -> Result<Paper, DriverError> {
         Ok(Paper {
             guarded: upstream.target().clone(),
@@ -86,7 +85,7 @@ impl Paper {
     }
 }
 
-/// Connects to the record of the client of this number, whose lock has this name.
+/// Connects a writer to the record of `client`, which `lock` guards.
 async fn connect(target: &Target, client: usize, lock: &str) -> Result<Writer, DriverError> {
     let target = target.of_client(client, lock);
     match target {
@@ -98,11 +97,11 @@ async fn connect(target: &Target, client: usize, lock: &str) -> Result<Writer, D
 }
 
 impl Pens {
-    /// Connects a client's pen for each driver, whose lock has the name at the same place. Before
-    /// that, it is measured how often they can write when they do nothing else.
+    /// Measures the baseline write rates, then connects a writer for each driver. `locks` has each
+    /// driver's lock name at the same index.
     ///
     /// # Errors
-    /// [`DriverError`] of the first that failed.
+    /// The first [`DriverError`] of any client.
     pub async fn prepare(
         paper: &Paper,
         drivers: Vec<AnyDriver>,
@@ -129,7 +128,7 @@ impl Pens {
             holders.push((pen, (client, driver, guard)));
         }
         let (lock_kept, mut holders) = write_only(holders, phases).await?;
-        // Each client has to get its own back.
+        // Restore the client order, so that each driver is paired with its own lock.
         holders.sort_by_key(|(_, (client, ..))| *client);
         let (mut drivers, mut pens) = (Vec::new(), Vec::new());
         let mut stale = 0;
@@ -150,10 +149,10 @@ impl Pens {
         Ok((Pens::new(pens, Some(fenced)), drivers))
     }
 
-    /// Connects so many clients to the table without a guard.
+    /// Connects `clients` writers to the unguarded table.
     ///
     /// # Errors
-    /// [`DriverError`] if there is none, or of the first client that failed.
+    /// [`DriverError`], if there is no such table or a client cannot connect.
     pub async fn unfenced(paper: Option<&Paper>, clients: usize) -> Result<Pens, DriverError> {
         let plain = paper.and_then(|paper| paper.plain.as_ref());
         let plain =
@@ -173,7 +172,7 @@ impl Pens {
         }
     }
 
-    /// Has a client write under what it holds.
+    /// Performs a client's write under `guard`.
     pub(in crate::run) async fn write<G: Guard>(
         &self,
         client: ClientIndex,
@@ -196,7 +195,7 @@ impl Pens {
         written.map_err(DriverError::new)
     }
 
-    /// What writing through the gateway cost.
+    /// Returns the results, or `None` if the clients bypassed the gateway.
     #[must_use]
     pub fn outcome(&self) -> Option<FencedWrites> {
         Some(FencedWrites {
@@ -206,8 +205,8 @@ impl Pens {
     }
 }
 
-/// Whether a pen can still write under the ticket that it has shown, when this other one has
-/// written under the next ticket of the same lock.
+/// Returns whether `late` can still write under its old ticket after `newer` has written under the
+/// lock's next ticket.
 async fn writes_late(
     mut late: Writer,
     newer: &mut Writer,
@@ -227,7 +226,7 @@ fn ticket_of<G: Guard>(guard: &G) -> Result<String, DriverError> {
     ticket.ok_or_else(|| DriverError::new("the grant came without a ticket"))
 }
 
-/// Has these write again and again. What comes with each pen is kept for as long, and given back.
+/// Measures writers that write in a loop. Each writer's `K` is kept alive meanwhile, and returned.
 async fn write_only<K: 'static>(
     pens: Vec<(Writer, K)>,
     phases: Phases,
@@ -254,7 +253,7 @@ async fn write_only<K: 'static>(
         let (mut all, mut pens) = (latencies(), Vec::new());
         while let Some(written) = writing.join_next().await {
             let (pen, kept, took) = written.map_err(DriverError::new)??;
-            // Both have the same bounds.
+            // Both histograms have the same bounds.
             let added = all.add(took);
             added.map_err(|error| DriverError(format!("{error:?}")))?;
             pens.push((pen, kept));
