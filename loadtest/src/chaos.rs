@@ -1,14 +1,13 @@
-//! `loadtest chaos`: real processes under faults of every kind that this machine allows, and a
-//! verdict on what their clients saw.
+//! `loadtest chaos`: runs real processes under every kind of fault that this machine allows, and
+//! checks the clients' histories.
 //!
 //! - `plan`: draws a run's faults from its seed. Pure.
-//! - `stage`: the processes, and what can be done to each; `joining`: a node in another one's
-//!   place.
-//! - `network`: carries every packet; `disk`: disks that are slow, failing or full; `backup`: disks
-//!   that are set back; `freezer`: processes that stand still without a signal.
-//! - `director`: carries out the plan; `breaking`: an operator task that breaks locks.
-//! - `worker`: a client's process; `history`: what it notes.
-//! - `judge`: whether any promise was broken.
+//! - `stage`: the processes and their controls; `joining`: node replacement.
+//! - `network`: carries every packet; `disk`: slow, failing or full disks; `backup`: disk
+//!   rollbacks; `freezer`: pauses processes without a signal.
+//! - `director`: executes the plan; `breaking`: an operator task that breaks locks.
+//! - `worker`: a client process; `history`: its record of calls and answers.
+//! - `judge`: checks the histories for violations.
 //! - `report`: the results of many runs.
 
 mod backup;
@@ -48,7 +47,7 @@ const SERVED_WITHIN: Duration = Duration::from_secs(20);
 const SMOKE_RUNS: u64 = 20;
 const FULL_RUNS: u64 = 200;
 
-/// Seeds that are drawn if none is given are below this, so that they are easily typed.
+/// Upper bound of random seeds, which keeps them easy to type.
 const SEEDS: u64 = 1_000_000;
 
 /// Options of `loadtest chaos`.
@@ -93,7 +92,7 @@ pub struct ChaosArgs {
 }
 
 impl ChaosArgs {
-    /// The plans of all runs.
+    /// Draws the plans of all runs.
     #[must_use]
     pub fn plans(&self) -> Vec<Plan> {
         let first = self.seed.unwrap_or_else(|| rand::random_range(0..SEEDS));
@@ -115,7 +114,7 @@ impl ChaosArgs {
         (0..runs).map(plan).collect()
     }
 
-    /// The command that repeats a run.
+    /// Returns the command that repeats a run.
     fn repeat(&self, seed: u64, way: Way) -> String {
         let mut command = format!("loadtest chaos --seed {seed}");
         if self.duration != Duration::from_secs(12) {
@@ -138,7 +137,7 @@ impl ChaosArgs {
     }
 
     fn says_so(&self, line: &str) {
-        // With JSON on standard output nothing else is there.
+        // Standard output must contain only the JSON.
         match self.json.as_deref() == Some(Path::new("-")) {
             true => eprintln!("{line}"),
             false => print_line(line),
@@ -146,11 +145,11 @@ impl ChaosArgs {
     }
 }
 
-/// Has this process, which must have a single thread, leave the machine's network for one of its
-/// own, if the runs are to have that.
+/// Moves this process into a private network namespace, if the runs should use one. The process
+/// must have a single thread.
 ///
 /// # Errors
-/// If it was asked for and cannot be had.
+/// If namespaces were requested but are unavailable, or the options conflict.
 pub fn enter(arguments: &ChaosArgs) -> Result<Way, String> {
     match (&arguments.upstream, arguments.network) {
         _ if arguments.plan => Ok(Way::Loopback),
@@ -165,7 +164,7 @@ pub fn enter(arguments: &ChaosArgs) -> Result<Way, String> {
     }
 }
 
-/// Has it all happen. `program` is this program, of which everything is started.
+/// Executes all runs. `program` is this executable, which is also started for every child process.
 ///
 /// # Errors
 /// If nothing could be run, or a file not be written.

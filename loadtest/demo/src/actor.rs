@@ -1,10 +1,9 @@
-//! Clients that are processes of their own, so that they can really be paused and cut off: those of
-//! the demo and of `compare --accident`. Each takes a lock and writes a record when it is told to,
-//! one line of JSON at a time, and tells what came of it.
+//! Clients that run as separate processes, so that they can really be paused and cut off. The demo
+//! and `compare --accident` use them. Each acquires a lock and writes a record on command, and
+//! reports the outcome. Commands and answers are lines of JSON.
 //!
-//! An [`Application`] is an ordinary one, and slightly careless: it writes without looking whether
-//! it still holds the lock, since between the two anything can happen. An [`Actor`] is its process,
-//! seen from the one that gives the orders.
+//! An [`Application`] writes without checking that it still holds the lock, since anything can
+//! happen between a check and the write. An [`Actor`] is the parent's handle to such a process.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -18,40 +17,39 @@ use tokio::sync::mpsc;
 use crate::story::target::TargetError;
 use crate::terminal::print_line;
 
-/// How long an actor may take to answer, unless it is to wait for something. The data may take
+/// Timeout for an actor's answer, unless the command has to wait. The data store's own timeout is
 /// nearly as long.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// What an actor is told to do.
+/// A command to an actor.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Order {
     /// Take the lock, waiting as long as it takes.
     Acquire,
-    /// Look whether the lock is held.
+    /// Check whether the lock is held.
     Look,
     Read,
-    /// Write this, without looking.
+    /// Write this value without checking the lock.
     Write(String),
-    /// Give the lock back.
     Release,
 }
 
-/// What an actor tells.
+/// An actor's answer to an [`Order`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Answer {
-    /// It is connected to the locks and to the record.
+    /// The actor is connected to the lock service and the data store.
     Ready,
-    /// It has the lock, under this token if there are any.
+    /// The lock was granted, with its token if the service has tokens.
     Granted(Option<u64>),
-    /// Whether its client library says that the lock is held.
+    /// Whether the client library considers the lock held.
     Looked {
         held: bool,
-        /// For how much longer, or why not.
+        /// The remaining lease, or the reason why the lock is not held.
         detail: String,
     },
-    /// It has read this.
+    /// The value that was read.
     Read(String),
     /// The write was accepted.
     Written,
@@ -59,22 +57,22 @@ pub enum Answer {
     Refused {
         /// `FN001` and so on.
         code: String,
-        /// In the words of the gateway or the database.
+        /// The error message of the gateway or the database.
         message: String,
     },
-    /// The lock was given back, or was not held any more.
+    /// The lock was released, or was no longer held.
     Released,
     /// The order could not be carried out, for this reason.
     Failed(String),
 }
 
-/// What an application does with a lock and the record that it guards.
+/// An application's operations on a lock and the record that the lock guards.
 #[allow(async_fn_in_trait, reason = "actors run on one thread")]
 pub trait Application {
-    /// Takes the lock. Returns its token, if it has one.
+    /// Acquires the lock. Returns the token, if the service has tokens.
     async fn acquire(&mut self) -> Result<Option<u64>, String>;
 
-    /// For how much longer the lock is held, or why it is not, as the client library says it.
+    /// Returns the remaining lease according to the client library, or why the lock is not held.
     fn look(&self) -> Result<String, String>;
 
     async fn read(&mut self) -> Result<String, TargetError>;
@@ -84,11 +82,11 @@ pub trait Application {
     async fn release(&mut self) -> Result<(), String>;
 }
 
-/// What this process is told first, and then its orders. The first line has what is no argument,
-/// since there can be passwords in it.
+/// Reads the connection settings from the first line of standard input, and returns them with the
+/// remaining lines. They can contain passwords, so they are not passed as arguments.
 ///
 /// # Errors
-/// If it is told nothing, or something else.
+/// If the first line is missing or malformed.
 pub async fn told<T: DeserializeOwned>() -> Result<(T, mpsc::Receiver<String>), String> {
     let mut orders = input_lines();
     let first = orders.recv().await;
@@ -96,10 +94,10 @@ pub async fn told<T: DeserializeOwned>() -> Result<(T, mpsc::Receiver<String>), 
     Ok((understand(&first)?, orders))
 }
 
-/// Has an application that is connected carry out orders until they end.
+/// Executes commands on a connected application until the input ends.
 ///
 /// # Errors
-/// What it did not understand.
+/// If a command is malformed.
 pub async fn perform(
     mut application: impl Application,
     mut orders: mpsc::Receiver<String>,
@@ -137,7 +135,7 @@ fn understand<T: DeserializeOwned>(line: &str) -> Result<T, String> {
     serde_json::from_str(line).map_err(|error| error.to_string())
 }
 
-/// Of what can always be written down.
+/// Serializes a value whose serialization cannot fail.
 fn json(value: &impl Serialize) -> String {
     serde_json::to_string(value).unwrap_or_default()
 }
@@ -146,8 +144,8 @@ fn json(value: &impl Serialize) -> String {
 pub struct Actor(Process);
 
 impl Actor {
-    /// Starts `program` with these arguments and this in its environment, and tells it something
-    /// first. Does not wait until it is ready.
+    /// Starts `program` and sends `first` as its first line of input. Does not wait until the actor
+    /// is ready.
     pub fn start<S: AsRef<OsStr>>(
         name: &str,
         program: &Path,
@@ -166,13 +164,12 @@ impl Actor {
         &mut self.0
     }
 
-    /// Gives an order, without waiting for what comes of it.
+    /// Sends a command without waiting for the answer.
     pub fn tell(&mut self, order: &Order) -> Result<(), ProcessError> {
         self.0.tell(&json(order))
     }
 
-    /// Waits for the answer to the oldest order that has none yet; `None` if it does not come in
-    /// time.
+    /// Waits for the answer to the oldest unanswered command. Returns `None` on timeout.
     pub async fn hear_within(&mut self, within: Duration) -> Result<Option<Answer>, ProcessError> {
         let line = match self.0.next_line(within).await {
             Ok(line) => line,
@@ -191,13 +188,13 @@ impl Actor {
         answer.ok_or_else(|| self.0.too_slow("answer", ANSWER_TIMEOUT))
     }
 
-    /// Gives an order and waits for its answer.
+    /// Sends a command and waits for its answer.
     pub async fn order(&mut self, order: &Order) -> Result<Answer, ProcessError> {
         self.tell(order)?;
         self.hear().await
     }
 
-    /// Waits until it is connected.
+    /// Waits until the actor is connected.
     pub async fn ready(&mut self) -> Result<(), ProcessError> {
         match self.hear().await? {
             Answer::Ready => Ok(()),
@@ -205,7 +202,7 @@ impl Actor {
         }
     }
 
-    /// Waits until it has the lock, and tells its token.
+    /// Waits until the actor holds the lock, and returns the token.
     pub async fn granted(&mut self) -> Result<Option<u64>, ProcessError> {
         match self.hear().await? {
             Answer::Granted(token) => Ok(token),
@@ -213,7 +210,7 @@ impl Actor {
         }
     }
 
-    /// The error of an answer that does not belong here.
+    /// Builds the error for an unexpected answer.
     pub fn out_of_place(&self, answer: Answer) -> ProcessError {
         self.0.refused(match answer {
             Answer::Failed(reason) => reason,

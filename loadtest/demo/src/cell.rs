@@ -1,4 +1,4 @@
-//! A cell of our own: three nodes as three processes on this machine, for as long as we need it.
+//! A temporary cell: three nodes as child processes on this machine.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,13 +14,13 @@ use lockd_servers::process::{Process, ProcessError};
 /// The hidden subcommand that runs a node.
 pub const NODE_COMMAND: &str = "__node";
 
-/// How long a new or restarted cell may take until it serves.
+/// Timeout for a new or restarted cell to start serving.
 const START_GRACE: Duration = Duration::from_secs(15);
 
-/// How long a node may take to say how it is.
+/// Timeout for a node's status query.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 
-/// Entries by which nodes that are well may differ at any time.
+/// Number of applied entries by which healthy nodes may differ.
 const NEARLY: u64 = 1000;
 
 /// A cell whose nodes are child processes. Dropping it kills them.
@@ -32,38 +32,37 @@ pub struct OwnCell {
     nodes: Vec<Option<Process>>,
 }
 
-/// What is not ordinary about a cell.
+/// Non-default settings of a cell.
 #[derive(Clone, Debug, Default)]
 pub struct CellOptions {
-    /// Added to the environment of its nodes.
+    /// Extra environment variables for the nodes.
     pub environment: Vec<(String, String)>,
     /// For each node behind a forwarder: its advertised address and its listening address. If
     /// empty, nodes listen on their advertised addresses.
     pub behind: Vec<(SocketAddr, SocketAddr)>,
-    /// For each node the program that runs it, where that is not the same for all.
+    /// The program of each node, if the nodes do not all run the same one.
     pub programs: Vec<PathBuf>,
 }
 
-/// Why there is no cell.
+/// An error starting or running a cell.
 #[derive(Debug, thiserror::Error)]
 pub enum CellError {
-    /// Its files could not be made.
+    /// The cell's files could not be created.
     #[error("cannot make a cell: {0}")]
     Init(#[from] InitError),
     /// A node did not run.
     #[error(transparent)]
     Process(#[from] ProcessError),
-    /// It does not answer.
     #[error("the cell elected no leader within {} s: {reason}", START_GRACE.as_secs())]
     NoLeader {
-        /// What the last attempt met.
+        /// The error of the last attempt.
         reason: String,
     },
 }
 
 impl OwnCell {
-    /// Makes a cell in `directory` (new or empty), starts its nodes by running `program`, which is
-    /// this program, with [`NODE_COMMAND`], and waits until one of them leads.
+    /// Creates a cell in `directory` (new or empty), starts its nodes by running `program` (this
+    /// executable) with [`NODE_COMMAND`], and waits for a leader.
     ///
     /// # Errors
     /// [`CellError`].
@@ -71,7 +70,7 @@ impl OwnCell {
         OwnCell::start_in(program, directory, &CellOptions::default()).await
     }
 
-    /// The same with nodes that are not quite ordinary.
+    /// Like [`OwnCell::start`], with non-default options.
     ///
     /// # Errors
     /// [`CellError`].
@@ -86,7 +85,7 @@ impl OwnCell {
         Ok(cell)
     }
 
-    /// Makes one of which nothing runs yet.
+    /// Creates a cell's files without starting its nodes.
     ///
     /// # Errors
     /// [`CellError`].
@@ -139,13 +138,12 @@ impl OwnCell {
         self.layout.cell
     }
 
-    /// The directory of a node.
     #[must_use]
     pub fn home(&self, node: NodeId) -> PathBuf {
         self.directory.join(format!("node-{node}"))
     }
 
-    /// Gives a node a new certificate, which ends at that time if one is given.
+    /// Issues a new certificate to a node, expiring at `until` if given.
     ///
     /// # Errors
     /// [`CellError::Init`].
@@ -164,7 +162,7 @@ impl OwnCell {
         self.readdress_for_clients(moved)
     }
 
-    /// The same in the configurations of clients and operators alone.
+    /// Writes new node addresses into the configurations of clients and the operator only.
     ///
     /// # Errors
     /// [`CellError::Init`].
@@ -176,7 +174,7 @@ impl OwnCell {
         rewrite(std::slice::from_ref(&self.layout.operator), moved)
     }
 
-    /// Process ids of the nodes that run.
+    /// Returns the process IDs of the running nodes.
     #[must_use]
     pub fn pids(&self) -> Vec<u32> {
         self.nodes.iter().flatten().map(Process::pid).collect()
@@ -194,7 +192,7 @@ impl OwnCell {
         self.nodes.iter_mut().for_each(|node| *node = None);
     }
 
-    /// Starts the nodes that do not run, on the data they left behind.
+    /// Restarts all stopped nodes on their existing data.
     ///
     /// # Errors
     /// [`CellError::Process`].
@@ -207,7 +205,7 @@ impl OwnCell {
         Ok(())
     }
 
-    /// Starts one that does not run, on the data it left behind.
+    /// Restarts a stopped node on its existing data.
     ///
     /// # Errors
     /// [`CellError::Process`].
@@ -223,7 +221,7 @@ impl OwnCell {
         self.slot(node)?.as_mut()
     }
 
-    /// Takes in a node that was made and started by others, with the next number.
+    /// Adopts a node that was created and started elsewhere, under the next node number.
     pub fn take_in(&mut self, config: PathBuf, program: PathBuf, process: Process) {
         self.layout.nodes.push(config);
         self.options.programs.push(program);
@@ -239,10 +237,10 @@ impl OwnCell {
         Ok(nodes.try_for_each(Process::check)?)
     }
 
-    /// Waits until the cell has a leader, and tells which node it is.
+    /// Waits until the cell has a leader, and returns its ID.
     ///
     /// # Errors
-    /// [`CellError`], if a node ends or it takes too long.
+    /// [`CellError`], if a node exits or the wait times out.
     pub async fn leader(&mut self) -> Result<NodeId, CellError> {
         let start = Instant::now();
         loop {
@@ -258,7 +256,7 @@ impl OwnCell {
         }
     }
 
-    /// Whether all nodes answer, name the same leader, and have applied nearly the same.
+    /// Returns whether all nodes answer, name the same leader, and have nearly caught up.
     pub async fn is_whole(&self) -> bool {
         let Ok(config) = ClientConfig::load(self.client_config()) else {
             return false;
@@ -280,7 +278,7 @@ impl OwnCell {
         close && matches!(leaders.as_slice(), [Some(_)])
     }
 
-    /// Stops the nodes in good order.
+    /// Stops the nodes gracefully.
     pub fn stop(mut self) {
         self.nodes.iter_mut().flatten().for_each(Process::stop);
     }
@@ -304,7 +302,7 @@ impl OwnCell {
     }
 }
 
-/// Makes a cell whose nodes listen elsewhere than where they are known.
+/// Creates a cell whose nodes' listening addresses differ from their advertised ones.
 fn init_behind(
     directory: &Path,
     behind: &[(SocketAddr, SocketAddr)],
@@ -326,10 +324,10 @@ fn init_behind(
     Ok(layout)
 }
 
-/// Has the node of this configuration listen elsewhere than where it is known.
+/// Sets `listen` in a node's configuration, leaving its advertised address unchanged.
 pub fn listen_at(config: &Path, own: SocketAddr) -> io::Result<()> {
     let text = std::fs::read_to_string(config)?;
-    // In front of the tables.
+    // Top-level TOML keys must precede all tables.
     std::fs::write(config, format!("listen = \"{own}\"\n{text}"))
 }
 
@@ -344,7 +342,7 @@ async fn leader_of(config: &Path) -> Result<NodeId, String> {
     leader.ok_or_else(|| "the node that was asked knows no leader".to_owned())
 }
 
-/// Writes other addresses into these configurations.
+/// Replaces old addresses with new ones in these configuration files.
 fn rewrite(paths: &[PathBuf], moved: &[(SocketAddr, SocketAddr)]) -> Result<(), CellError> {
     for path in paths {
         let failed = |source| {

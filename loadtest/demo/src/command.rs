@@ -1,4 +1,5 @@
-//! Runs the demo, and the hidden roles in which `demo` and `loadtest` start themselves again.
+//! Runs the demo, and the hidden subcommands with which `demo` and `loadtest` start themselves as
+//! child processes.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -74,8 +75,8 @@ impl Role {
     }
 }
 
-/// Runs a node until it is told to stop, or its parent ends. Its exit code is that of
-/// `lockd serve`.
+/// Runs a node until it is asked to stop or its parent exits. The exit code is that of `lockd
+/// serve`.
 fn serve_node(config: &Path) -> ExitCode {
     begin_to_serve();
     match lockd::server::serve(config, |_| ()) {
@@ -126,7 +127,7 @@ pub fn fail(program: &str, error: &str) -> ExitCode {
     ExitCode::from(3)
 }
 
-/// Returns 0 if all promises were kept, and 1 otherwise.
+/// Returns 0 if no guarantee was violated, and 1 otherwise.
 #[must_use]
 pub fn exit_code(passed: bool) -> ExitCode {
     ExitCode::from(u8::from(!passed))

@@ -1,5 +1,6 @@
-//! Third-party servers. Each has a keeper process, which ends it and removes its files however this
-//! process ends. The keeper takes orders to kill, pause and start its servers.
+//! Third-party servers. Each service has a keeper process, which stops its servers and removes
+//! their files however this process exits. The keeper takes commands to kill, pause and start
+//! servers.
 
 use std::path::Path;
 use std::time::Duration;
@@ -15,28 +16,28 @@ use crate::terminal::print_line;
 /// The hidden subcommand that keeps servers.
 pub const KEEPER_COMMAND: &str = "__keep";
 
-/// How long servers may take to be made and to start.
+/// Timeout for initializing and starting servers.
 const START_GRACE: Duration = Duration::from_secs(90);
 
-/// How long it may take to carry out an order.
+/// Timeout for a command to the keeper.
 const ORDER_GRACE: Duration = Duration::from_secs(90);
 
-/// What a keeper answers when it has done what it was told.
+/// The keeper's answer to a successful command.
 const DONE: &str = "done";
 
-/// Connections that are made beside those of the clients.
+/// Connections to allow in addition to the clients'.
 const OTHER_CONNECTIONS: u64 = 100;
 
-/// Instances of Redlock, as its description has them.
+/// Number of Redis instances, as in the description of Redlock.
 pub const REDLOCK_INSTANCES: usize = 5;
 
 /// Nodes of a cluster.
 pub const NODES: usize = 3;
 
-/// Memory of each ZooKeeper server, as `zkServer.sh` gives it.
+/// Heap limit of each ZooKeeper server, as `zkServer.sh` sets it.
 const HEAP: &str = "-Xmx1000m";
 
-/// What is kept.
+/// The servers that a keeper runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum Kept {
     /// A PostgreSQL server, durable as it comes.
@@ -88,10 +89,10 @@ impl Timeouts {
     }
 }
 
-/// How servers are to be.
+/// Settings for a keeper's servers.
 #[derive(Clone, Debug, Default)]
 pub struct KeepOptions {
-    /// Clients that they will have.
+    /// Expected number of clients.
     pub clients: u64,
     /// How long nodes of a cluster wait for each other.
     pub timeouts: Timeouts,
@@ -99,26 +100,26 @@ pub struct KeepOptions {
     pub environment: Vec<(String, String)>,
 }
 
-/// What can be done to a server.
+/// An action on a server process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Fate {
-    /// It is killed, as by a power cut.
+    /// Kill the server, as a power cut would.
     Kill,
-    /// It is asked to stop (SIGTERM), as for an upgrade.
+    /// Ask the server to stop (SIGTERM), as for an upgrade.
     Stop,
-    /// It is stopped in its tracks (SIGSTOP).
+    /// Pause the server (SIGSTOP).
     Pause,
-    /// It goes on.
+    /// Resume a paused server (SIGCONT).
     Resume,
-    /// It is started again, on the data it left behind.
+    /// Restart the server on its existing data.
     Run,
 }
 
 impl Fate {
     const ALL: [Fate; 5] = [Fate::Kill, Fate::Stop, Fate::Pause, Fate::Resume, Fate::Run];
 
-    /// Its name in orders and in reports.
+    /// Returns the action's name in commands and reports.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -130,7 +131,7 @@ impl Fate {
         }
     }
 
-    /// What makes it good.
+    /// Returns the action that undoes this one.
     #[must_use]
     pub fn remedy(self) -> Fate {
         match self {
@@ -139,10 +140,10 @@ impl Fate {
         }
     }
 
-    /// Does it to a process, unless that is to end at once or to begin.
+    /// Sends this action's signal to a process. Does nothing for `Kill` and `Run`.
     ///
     /// # Errors
-    /// [`ProcessError::Signal`], if it is no more.
+    /// [`ProcessError`], if the process has exited.
     pub fn meet(self, process: &mut Process) -> Result<(), ProcessError> {
         match self {
             Fate::Stop => process.ask_to_stop(),
@@ -163,7 +164,7 @@ impl Keeper {
     /// Starts servers, by starting `program` with [`KEEPER_COMMAND`].
     ///
     /// # Errors
-    /// [`ProcessError`], with what is wrong in the keeper's log.
+    /// [`ProcessError`], with the end of the keeper's log.
     pub async fn start(
         program: &Path,
         directory: &Path,
@@ -200,16 +201,17 @@ impl Keeper {
         &self.urls
     }
 
-    /// The same of the first, which may be the only one.
+    /// Administrator URL of the first server.
     #[must_use]
     pub fn url(&self) -> &str {
         self.urls.first().map_or("", String::as_str)
     }
 
-    /// Does this to one of the servers. One that is to run serves when this returns.
+    /// Applies an action to one server. After [`Fate::Run`], the server is serving when this
+    /// returns.
     ///
     /// # Errors
-    /// [`ProcessError`], if it could not be done.
+    /// [`ProcessError`], if the action failed.
     pub async fn order(&mut self, fate: Fate, server: usize) -> Result<(), ProcessError> {
         self.process.tell(&format!("{} {server}", fate.name()))?;
         let answer = self.process.next_line(ORDER_GRACE).await?;
@@ -219,7 +221,7 @@ impl Keeper {
         }
     }
 
-    /// The process whose children the servers are. It sleeps while they run.
+    /// Returns the ID of the keeper process, which is the servers' parent and is otherwise idle.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.process.pid()
@@ -233,9 +235,9 @@ impl Drop for Keeper {
 }
 
 impl Kept {
-    /// Starts it in this process, for so many clients.
+    /// Starts the servers as children of this process, sized for `clients` clients.
     fn start(self, clients: u64, timeouts: Timeouts) -> Result<Vec<Server>, ServerError> {
-        // Those of an earlier round may be on their way out.
+        // Connections of an earlier round may still be closing.
         let connections = clients.saturating_mul(2);
         let connections = connections.saturating_add(OTHER_CONNECTIONS);
         let redis = |settings| redis::start(settings);
@@ -250,7 +252,7 @@ impl Kept {
             }
             Kept::Mariadb => {
                 let flags = [
-                    // As it comes; private servers for tests are faster.
+                    // Restore the default, which private test servers relax for speed.
                     "--innodb-flush-log-at-trx-commit=1",
                     "--innodb-buffer-pool-size=128M",
                     &format!("--max-connections={connections}"),
@@ -274,7 +276,7 @@ impl Kept {
         }
     }
 
-    /// The administrator URL of one of its servers.
+    /// Returns a server's administrator URL.
     fn url(self, server: &Server) -> String {
         match self {
             Kept::Postgres => server.url("postgres", "postgres"),
@@ -288,7 +290,7 @@ impl Kept {
     }
 }
 
-/// Carries out an order, which names a fate and a server.
+/// Executes a command, which names a [`Fate`] and a server.
 fn carry_out(order: &str, servers: &mut [Server]) -> Result<(), String> {
     let words = order.split_once(' ');
     let fate = |name: &str| Fate::ALL.into_iter().find(|fate| fate.name() == name);
@@ -307,10 +309,10 @@ fn carry_out(order: &str, servers: &mut [Server]) -> Result<(), String> {
     }
 }
 
-/// Keeps servers until standard input is closed, and does to them what is ordered there.
+/// Runs the servers and executes commands from standard input until it is closed.
 ///
 /// # Errors
-/// Why they did not start.
+/// If the servers do not start.
 pub async fn keep(kept: Kept, clients: u64, timeouts: Timeouts) -> Result<(), String> {
     // A signal that ends the parent may reach this process too, but it must wait for the parent to
     // close its input. Registering a listener disables a signal's default action for good.
@@ -329,7 +331,7 @@ pub async fn keep(kept: Kept, clients: u64, timeouts: Timeouts) -> Result<(), St
     while let Some(order) = orders.recv().await {
         match carry_out(&order, &mut servers) {
             Ok(()) => print_line(DONE),
-            // One line, as every answer.
+            // Every answer must be a single line.
             Err(reason) => print_line(&reason.replace('\n', " | ")),
         }
     }

@@ -2,7 +2,7 @@
 //! beyond the product's, so that the README's first command builds quickly.
 //!
 //! - [`story`]: a lock holder is paused past its lease, and its late write is refused.
-//! - [`command`]: the command line, and the roles in which a program starts itself again.
+//! - [`command`]: the command line, and the hidden subcommands for child processes.
 //! - [`actor`]: clients as child processes.
 //! - [`cell`]: nodes as child processes, which can be paused and killed.
 //! - [`keeper`]: private servers of other projects.

@@ -1,6 +1,6 @@
 //! `loadtest demo`: the accident that a lock alone cannot prevent, and how the gateway handles it.
-//! Real processes throughout: three nodes, a gateway, and two clients, one of which is paused past
-//! its lease between looking at its lock and writing.
+//! Three nodes, a gateway and two clients run as real processes. One client is paused past its
+//! lease between checking its lock and writing.
 
 pub mod application;
 pub mod database;
@@ -27,10 +27,10 @@ const SCHEMA: u32 = 1;
 /// TTL of the clients' sessions: short, so that the accident happens quickly.
 const TTL: Duration = Duration::from_secs(1);
 
-/// The lock of the story.
+/// The lock that both clients use.
 pub const LOCK: &str = "orders/42";
 
-/// What each of the clients writes.
+/// The values that the clients write.
 const FIRST_WRITE: &str = "packed by A";
 const WRITE_OF_B: &str = "shipped by B";
 const LATE_WRITE: &str = "cancelled by A";
@@ -48,60 +48,57 @@ pub struct DemoArgs {
     pub json: bool,
 }
 
-/// What the demo showed.
+/// The result of the demo.
 #[derive(Clone, Debug, Serialize)]
 pub struct Outcome {
     /// Version of this document.
     pub schema: u32,
-    /// What was behind the gateway.
+    /// The kind of data store behind the gateway.
     pub upstream: &'static str,
-    /// The lock of the story.
     pub lock: &'static str,
-    /// Token under which A wrote, in time and late.
+    /// Token of both of A's writes, the timely and the late one.
     pub token_a: String,
     /// Token under which B wrote.
     pub token_b: String,
     /// Code with which A's late write was refused; `null` if it was accepted.
     pub late_write_refused_with: Option<String>,
-    /// What B had written.
+    /// The value that B wrote.
     pub written_by_b: &'static str,
-    /// What was there in the end.
+    /// The record's final value.
     pub read_back: String,
-    /// Whether A was refused as stale, and what B wrote stands.
+    /// Whether A was refused as stale and B's write survived.
     pub passed: bool,
-    /// How long it all took, seconds.
+    /// Total run time, seconds.
     pub took_s: f64,
     pub events: Vec<Event>,
 }
 
-/// Why the demo came to no result.
+/// An error that aborts the demo.
 #[derive(Debug, thiserror::Error)]
 pub enum DemoError {
-    /// No cell.
     #[error(transparent)]
     Cell(#[from] CellError),
-    /// No gateway, or nothing behind it.
+    /// The gateway or its upstream failed.
     #[error(transparent)]
     Upstream(#[from] UpstreamError),
-    /// A client did not do as it should.
+    /// A client process failed.
     #[error(transparent)]
     Client(#[from] ProcessError),
     /// The data could not be read back.
     #[error("cannot read back what was written: {0}")]
     Target(#[from] TargetError),
-    /// Someone ended it.
+    /// A signal ended the demo.
     #[error("interrupted")]
     Interrupted,
-    /// No place for files.
     #[error("cannot make a temporary directory: {0}")]
     Directory(std::io::Error),
 }
 
-/// Runs the demo. `program` is this program, of which everything is started. When `interrupted`
-/// ends, the story breaks off, and what it made in a database is removed all the same.
+/// Runs the demo. `program` is this executable, which is also started for every child process. If
+/// `interrupted` completes, the demo stops early but still removes its database objects.
 ///
 /// # Errors
-/// [`DemoError`], if it came to no result. A late write that was accepted is a result.
+/// [`DemoError`], if the demo was aborted. An accepted late write is a result, not an error.
 pub async fn run(
     arguments: &DemoArgs,
     program: &Path,
@@ -153,7 +150,7 @@ pub async fn run(
     Ok(outcome)
 }
 
-/// What both clients have in common.
+/// Settings shared by both clients.
 struct Setting<'a> {
     program: &'a Path,
     directory: &'a Path,
@@ -179,14 +176,14 @@ impl Setting<'_> {
     }
 }
 
-/// Has a client take the lock. Returns its token.
+/// Makes a client acquire the lock, and returns the token.
 async fn take(client: &mut Actor) -> Result<u64, ProcessError> {
     client.tell(&Order::Acquire)?;
     let token = client.granted().await?;
     token.ok_or_else(|| client.out_of_place(Answer::Granted(None)))
 }
 
-/// The story itself.
+/// Stages the accident.
 async fn accident(timeline: &mut Timeline, setting: &Setting<'_>) -> Result<Outcome, DemoError> {
     let mut a = setting.client("A").await?;
     let token_a = take(&mut a).await?;
@@ -206,7 +203,7 @@ async fn accident(timeline: &mut Timeline, setting: &Setting<'_>) -> Result<Outc
         None,
         format!("is paused (SIGSTOP) just before it writes {LATE_WRITE:?}"),
     );
-    // It waits in A's pipe: the first thing that A does when it wakes.
+    // The command waits in A's pipe, so A writes as soon as it resumes.
     a.tell(&Order::Write(LATE_WRITE.to_owned()))?;
 
     let mut b = setting.client("B").await?;
@@ -262,7 +259,7 @@ async fn accident(timeline: &mut Timeline, setting: &Setting<'_>) -> Result<Outc
     })
 }
 
-/// Writes in time: anything but acceptance ends the story.
+/// Writes within the lease. Any answer but acceptance aborts the demo.
 async fn write(
     timeline: &mut Timeline,
     who: Who,
@@ -277,7 +274,7 @@ async fn write(
     }
 }
 
-/// Tells what came of a write, and returns the code of its refusal, if it was refused.
+/// Adds a write's outcome to the timeline. Returns the error code if the write was refused.
 fn tell_write(
     timeline: &mut Timeline,
     who: Who,
@@ -320,7 +317,7 @@ async fn look(
 }
 
 impl Outcome {
-    /// What it comes to, in two lines.
+    /// Summarizes the result in two lines.
     #[must_use]
     pub fn verdict(&self) -> String {
         let late = match &self.late_write_refused_with {

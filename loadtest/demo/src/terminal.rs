@@ -1,5 +1,5 @@
-//! Printing that survives a closed pipe (`loadtest demo | head`): work and exit code count all the
-//! same.
+//! Printing that ignores a closed pipe (`loadtest demo | head`), so that the work finishes and the
+//! exit code stays meaningful.
 
 use std::io::Write;
 

@@ -14,7 +14,7 @@ use lockd_protocol::ticket::{Signer, Verifier};
 use lockd_protocol::{CellId, LockName, Millis, Mode, Nonce, Sequence, SessionId, Token, frame};
 use paxos::{Config, Input, Membership, NodeId, Output, Recovered, Replica, Role, Time, Timing};
 
-/// Its name, and what does it so many times.
+/// A benchmark's name, and a function that runs it a given number of times.
 type Work = (&'static str, fn(u64));
 
 const WORK: [Work; 5] = [
@@ -52,7 +52,7 @@ fn acquire(number: u64) -> Operation {
     Operation::Acquire(Acquire::one(lock(number), Mode::Exclusive, Wait::Try))
 }
 
-/// A lock is taken and given back, as each node applies it.
+/// Applies an acquisition and a release to the state machine, as each node does.
 fn apply(times: u64) {
     let (mut state, mut effects) = (State::default(), Vec::new());
     for nonce in 0..SESSIONS {
@@ -90,7 +90,7 @@ fn apply(times: u64) {
     }
 }
 
-/// A request and its answer, written and read.
+/// Encodes and decodes a request and its reply.
 fn frames(times: u64) {
     let request = ClientFrame::Request {
         session: SessionId(9),
@@ -119,7 +119,7 @@ fn frames(times: u64) {
     }
 }
 
-/// An entry goes from the leader through the logs of three replicas, and is decided.
+/// Replicates an entry from the leader to the logs of three replicas, until it is decided.
 fn replicate(times: u64) {
     let membership = Membership::first((1..=3).map(NodeId)).expect("a membership");
     let mut now = Time(1_000_000);
@@ -159,7 +159,7 @@ fn replicate(times: u64) {
     }
 }
 
-/// Disks are instant, and the network delivers at once.
+/// Runs the replicas until they are idle, with instant disks and an instant network.
 fn settle(replicas: &mut [Replica], now: Time) {
     let mut is_moving = true;
     while is_moving {
@@ -183,7 +183,7 @@ fn settle(replicas: &mut [Replica], now: Time) {
     }
 }
 
-/// A statement and its answer pass through the gateway to PostgreSQL and back.
+/// Relays a statement and its answer through the gateway's PostgreSQL protocol code.
 fn relay(times: u64) {
     const CLIENT: u8 = 0;
     const SERVER: u8 = 0x80;
@@ -203,7 +203,7 @@ fn relay(times: u64) {
     gateway::fuzz::target("postgres_dialog").expect("there is one")(&dialog);
 }
 
-/// A ticket is verified that was not seen before.
+/// Verifies a ticket without a cache.
 fn verify(times: u64) {
     let signer = Signer::from_seed(CELL, &[1; 32]).expect("a seed");
     let verifier = Verifier::new(CELL, [signer.public_key()]).expect("a key");

@@ -10,53 +10,54 @@ use std::fmt;
 
 use super::lock::{LockModel, LockState, Op, Owner, Ret};
 
-/// Configurations that are looked at before the search is given up.
+/// Number of configurations after which the search gives up.
 const CONFIGURATIONS_MAX: usize = 100_000;
 
-/// Operations that are listed in a refusal's description.
+/// Maximum number of operations listed in a refusal's description.
 const LISTED_MAX: usize = 12;
 
-/// An operation of a history. Times are of one clock, in any unit.
+/// An operation in a history. All times come from one clock, in any unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Operation {
-    /// When it was called.
+    /// Time of the call.
     pub called: u64,
     pub op: Op,
-    /// When it returned, and with what; `None`: the outcome is unknown.
+    /// Time and result of the return; `None` if the outcome is unknown.
     pub returned: Option<(u64, Ret)>,
 }
 
-/// What a check comes to.
+/// The result of a linearizability check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// There is such an order.
+    /// A sequential order explains the history.
     Linearizable,
     Refused(Refusal),
-    /// The search was given up.
+    /// The search reached its limit.
     Undecided,
 }
 
 impl Verdict {
-    /// Whether no lock can have done this.
+    /// Returns whether the history was found not to be linearizable.
     #[must_use]
     pub fn is_refused(&self) -> bool {
         matches!(self, Verdict::Refused(_))
     }
 }
 
-/// Why there is no order: the longest that was found, and what cannot follow it.
+/// Evidence that a history is not linearizable: the longest valid order, and the operations that
+/// cannot follow it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
-    /// Operations in that order.
+    /// Length of the longest valid order.
     pub ordered: usize,
-    /// The lock after them.
+    /// The lock's state after the longest valid order.
     pub state: LockState,
-    /// What would have to be next, and cannot have come to what it did.
+    /// The candidates for the next operation, none of which can have had its recorded result.
     pub stuck: Vec<Operation>,
 }
 
 impl Refusal {
-    /// The refusal in lines, with names for owners and for times.
+    /// Formats the refusal, using `name` for owners and `time` for times.
     #[must_use]
     pub fn describe(&self, name: &dyn Fn(Owner) -> String, time: &dyn Fn(u64) -> String) -> String {
         let mut lines = vec![
@@ -99,21 +100,21 @@ impl Operation {
     }
 }
 
-/// What has taken effect so far.
+/// A search state: the operations that have taken effect, and the resulting lock state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Configuration {
-    /// Every operation that returned before this one, in order of calls.
+    /// All returned operations before this index, in call order, have taken effect.
     before: usize,
-    /// Of those behind it, these.
+    /// Returned operations beyond `before` that have taken effect.
     beyond: BTreeSet<usize>,
-    /// Of those that never returned, these.
+    /// Operations that never returned and have taken effect.
     unseen: BTreeSet<usize>,
     state: LockState,
 }
 
-/// The same of as much of the beginning as can be decided; how many operations that is. What
-/// returned later than the last of them was called might follow from what comes after, and is not
-/// looked at.
+/// Checks a prefix of the history, halving it until the search can decide. Returns the verdict and
+/// the prefix's length. Answers that came after the prefix's last call are ignored, because they
+/// may depend on later operations.
 #[must_use]
 pub fn check_beginning(model: LockModel, history: &[Operation]) -> (Verdict, usize) {
     let mut history = history.to_vec();
@@ -131,7 +132,7 @@ pub fn check_beginning(model: LockModel, history: &[Operation]) -> (Verdict, usi
     }
 }
 
-/// Whether a lock of this kind can have had this history.
+/// Checks whether the history is linearizable for this kind of lock.
 #[must_use]
 pub fn check(model: LockModel, history: &[Operation]) -> Verdict {
     let mut search = Search::new(model, history);
@@ -139,8 +140,8 @@ pub fn check(model: LockModel, history: &[Operation]) -> Verdict {
     if search.is_done(&start) {
         return Verdict::Linearizable;
     }
-    // Only what has been tried is kept whole: where many wait, each configuration has as many that
-    // could follow.
+    // Store whole configurations only once they are visited. With many waiters, each configuration
+    // has as many possible successors.
     let mut path = vec![(search.steps(&start), start.clone())];
     let mut known = HashSet::from([start]);
     while let Some((steps, from)) = path.last_mut() {
@@ -164,11 +165,11 @@ pub fn check(model: LockModel, history: &[Operation]) -> Verdict {
     Verdict::Refused(search.refusal())
 }
 
-/// An operation that takes effect, by its place in [`Search`].
+/// An operation that takes effect, by its index in [`Search`].
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Seen(usize),
-    /// One that did not.
+    /// An operation that never returned.
     Unseen(usize),
 }
 
@@ -176,9 +177,9 @@ struct Search {
     model: LockModel,
     /// Operations that returned, in order of calls.
     seen: Vec<(Operation, u64, Ret)>,
-    /// Those that did not.
+    /// Operations that never returned.
     unseen: Vec<Operation>,
-    /// The configuration in which most had taken effect.
+    /// The configuration in which the most operations had taken effect.
     furthest: Configuration,
 }
 
@@ -204,8 +205,8 @@ impl Search {
         configuration.before == self.seen.len()
     }
 
-    /// Every operation that can take effect next, the most likely last: what was seen after what
-    /// was not, low fences after high.
+    /// Returns every operation that can take effect next, with the most likely last: returned
+    /// operations after unreturned ones, and low tokens after high ones.
     fn steps(&mut self, from: &Configuration) -> Vec<Step> {
         let done = |it: &Configuration| it.before + it.beyond.len();
         if done(from) > done(&self.furthest) {
@@ -227,8 +228,8 @@ impl Search {
         steps
     }
 
-    /// The configuration that a step leads to; `None` if the lock does not allow it, or if it
-    /// changes nothing and no client saw its outcome.
+    /// Returns the configuration after `step`. Returns `None` if the lock forbids the step, or if
+    /// the step changes nothing and no client saw its outcome.
     fn take(&self, from: &Configuration, step: Step) -> Option<Configuration> {
         match step {
             Step::Unseen(at) => {
@@ -259,8 +260,8 @@ impl Search {
         }
     }
 
-    /// When the first of those returned that have not taken effect. Whatever was called later came
-    /// after it.
+    /// Returns the earliest return time of the operations that have not taken effect. An operation
+    /// called after that time cannot be next.
     fn first_return(&self, from: &Configuration) -> u64 {
         let mut first = u64::MAX;
         for (at, (operation, returned, _)) in self.seen.iter().enumerate().skip(from.before) {
@@ -274,7 +275,7 @@ impl Search {
         first
     }
 
-    /// Operations that may take effect next.
+    /// Returns the completed operations that may take effect next.
     fn pending<'a>(
         &'a self,
         from: &'a Configuration,

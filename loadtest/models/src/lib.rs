@@ -4,8 +4,8 @@
 //! - [`lock`]: the five models of Hazelcast's lock tests for Jepsen, as one with three switches.
 //! - [`check`]: the search for an order.
 //!
-//! Locks are independent of each other, so each has a history of its own. Linearizability is closed
-//! under prefixes: of a long history, the beginning is checked.
+//! Locks are independent, so each has its own history. Linearizability is closed under prefixes, so
+//! a long history is checked by its prefix.
 
 pub mod check;
 pub mod lock;

@@ -9,41 +9,41 @@ pub struct Owner {
     pub who: u64,
 }
 
-/// What was asked of a lock.
+/// A request to a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Op {
-    /// To hold it, or one of its permits.
+    /// Acquires the lock, or one of its permits.
     Acquire {
         owner: Owner,
         /// Whether other shared holders are allowed.
         shared: bool,
     },
-    /// To give it back, once.
+    /// Releases one acquisition.
     Release { owner: Owner },
-    /// To hold as shared what is held as exclusive.
+    /// Turns an exclusive hold into a shared one.
     Downgrade { owner: Owner },
-    /// That everything of the session ends.
+    /// Ends a session and all its holds.
     End { session: u64 },
 }
 
-/// What came of it, if that is known.
+/// The result of an [`Op`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ret {
-    /// It was granted, with this fence; `None`: with one that no client saw.
+    /// Granted with this token; `None` if no client saw the token.
     Granted(Option<u64>),
     Done,
-    /// It was not done: not granted, or not held.
+    /// Not granted, or not held.
     Not,
 }
 
-/// What a lock is. Three switches make the five models of Hazelcast's tests.
+/// The kind of a lock. Three parameters give the five models of Hazelcast's tests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LockModel {
-    /// How often one owner may hold it at the same time.
+    /// How many times one owner may hold the lock at once.
     pub entries: u32,
-    /// Each grant has a higher fence than all earlier ones; a reentrant acquire keeps its fence.
+    /// Each grant has a higher token than all earlier ones; a reentrant acquire keeps its token.
     pub fenced: bool,
-    /// How many may hold it at the same time.
+    /// Maximum number of concurrent holders.
     pub permits: u32,
 }
 
@@ -54,24 +54,24 @@ impl LockModel {
         fenced: false,
         permits: 1,
     };
-    /// The same, whose owner may enter twice.
+    /// A mutex that its owner may acquire twice.
     pub const REENTRANT_MUTEX: LockModel = LockModel {
         entries: 2,
         ..LockModel::MUTEX
     };
-    /// One owner at a time, each under a higher fence.
+    /// A mutex whose grants have rising tokens.
     pub const FENCED_MUTEX: LockModel = LockModel {
         fenced: true,
         ..LockModel::MUTEX
     };
-    /// The same, whose owner may enter twice, under one fence.
+    /// A fenced mutex that its owner may acquire twice, under the same token.
     pub const REENTRANT_FENCED_MUTEX: LockModel = LockModel {
         entries: 2,
         fenced: true,
         permits: 1,
     };
 
-    /// So many at a time.
+    /// Returns the model of a semaphore with `permits` permits.
     #[must_use]
     pub fn semaphore(permits: u32) -> LockModel {
         LockModel {
@@ -85,7 +85,7 @@ impl LockModel {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct LockState {
     holders: BTreeMap<Owner, Holder>,
-    /// The highest fence that was seen.
+    /// The highest token seen so far.
     highest: u64,
 }
 
@@ -120,7 +120,7 @@ impl LockState {
 }
 
 impl LockModel {
-    /// The state after an operation that came to this, if it can have.
+    /// Returns the state after `op` returned `ret`, or `None` if that result is impossible.
     #[must_use]
     pub fn step(&self, state: &LockState, op: Op, ret: Ret) -> Option<LockState> {
         match (op, ret) {
@@ -220,7 +220,7 @@ impl Op {
 }
 
 impl Ret {
-    /// The answer, in words.
+    /// Describes the result.
     #[must_use]
     pub fn describe(self) -> String {
         match self {

@@ -65,7 +65,7 @@ fn refused(model: LockModel, history: &[Operation]) {
 }
 
 #[test]
-fn one_after_the_other_is_a_mutex_whatever_the_order_of_overlapping_calls() {
+fn overlapping_calls_may_take_effect_in_any_order() {
     holds(LockModel::MUTEX, &[]);
     let history = [
         acquire(2, 0, 30, 2),
@@ -90,23 +90,23 @@ fn two_holders_at_a_time_are_refused() {
 }
 
 #[test]
-fn a_release_by_who_does_not_hold_is_refused_and_so_is_one_that_found_nothing() {
+fn release_result_must_match_the_holder() {
     refused(LockModel::MUTEX, &[acquire(1, 0, 1, 1), release(2, 2, 3)]);
     let owner = owner(1);
     let not = operation(2, 3, Op::Release { owner }, Ret::Not);
     refused(LockModel::MUTEX, &[acquire(1, 0, 1, 1), not]);
-    // Unless its session had ended.
+    // "Not held" is valid if the owner's session has ended.
     holds(LockModel::MUTEX, &[acquire(1, 0, 1, 1), end(1, 2), not]);
 }
 
 #[test]
-fn a_mutex_is_not_entered_twice_and_a_reentrant_one_not_three_times() {
+fn reentry_is_limited_by_the_model() {
     let mut history = vec![acquire(1, 0, 1, 1), acquire(1, 2, 3, 1)];
     refused(LockModel::MUTEX, &history);
     holds(LockModel::REENTRANT_MUTEX, &history);
     history.push(acquire(1, 4, 5, 1));
     refused(LockModel::REENTRANT_MUTEX, &history);
-    // It is free when it was given back as often as it was entered.
+    // The lock is free only after as many releases as acquisitions.
     let history = [
         acquire(1, 0, 1, 1),
         acquire(1, 2, 3, 1),
@@ -138,7 +138,7 @@ fn a_fence_that_does_not_rise_is_refused() {
 }
 
 #[test]
-fn whoever_enters_again_has_the_fence_that_it_has() {
+fn reentrant_acquire_keeps_its_token() {
     let history = [acquire(1, 0, 1, 1), acquire(1, 2, 3, 2)];
     refused(LockModel::REENTRANT_FENCED_MUTEX, &history);
     holds(LockModel::REENTRANT_MUTEX, &history);
@@ -170,7 +170,7 @@ fn readers_share_and_a_writer_does_not() {
 }
 
 #[test]
-fn what_nobody_saw_may_have_happened_or_not() {
+fn unanswered_acquire_may_or_may_not_take_effect() {
     // Owner 1's acquire got no answer but took effect, so its release succeeds.
     let taken = [
         unseen_acquire(1, 0),
@@ -187,12 +187,12 @@ fn what_nobody_saw_may_have_happened_or_not() {
         acquire(2, 5, 6, 2),
     ];
     holds(LockModel::FENCED_MUTEX, &taken);
-    // Or it was not.
+    // An unanswered acquire may also have had no effect.
     holds(
         LockModel::FENCED_MUTEX,
         &[unseen_acquire(1, 0), acquire(2, 5, 6, 2)],
     );
-    // But it cannot have been before it was asked for.
+    // An unanswered acquire cannot take effect before its call.
     refused(
         LockModel::FENCED_MUTEX,
         &[release(1, 3, 4), unseen_acquire(1, 5)],
@@ -200,11 +200,11 @@ fn what_nobody_saw_may_have_happened_or_not() {
 }
 
 #[test]
-fn a_session_that_ends_frees_its_lock_and_not_before_its_lease_is_over() {
+fn session_frees_its_lock_only_after_it_ends() {
     let moved = |ended| [acquire(1, 0, 1, 1), end(1, ended), acquire(2, 5, 8, 2)];
     holds(LockModel::FENCED_MUTEX, &moved(7));
     refused(LockModel::FENCED_MUTEX, &moved(9));
-    // Nor does it free the lock of another session.
+    // The end of a session does not free another session's lock.
     refused(
         LockModel::MUTEX,
         &[acquire(1, 0, 1, 1), end(3, 2), acquire(2, 5, 8, 2)],
@@ -212,8 +212,8 @@ fn a_session_that_ends_frees_its_lock_and_not_before_its_lease_is_over() {
 }
 
 #[test]
-fn a_grant_that_was_taken_back_by_nobody_is_refused_for_the_next() {
-    // Given back, perhaps: then the next one may have it. Without that it may not.
+fn unanswered_release_may_free_the_lock() {
+    // An unanswered release may have freed the lock. Without a release, the next grant is invalid.
     let owner = owner(1);
     let taken_back = unseen(2, Op::Release { owner });
     let history = [acquire(1, 0, 1, 1), taken_back, acquire(2, 3, 4, 2)];
@@ -222,7 +222,7 @@ fn a_grant_that_was_taken_back_by_nobody_is_refused_for_the_next() {
 }
 
 #[test]
-fn a_long_history_with_much_overlap_is_decided_and_one_fault_in_it_is_found() {
+fn single_fault_is_found_in_a_long_history() {
     let mut history = Vec::new();
     for n in 0..3000u64 {
         // Every client asks early and is granted in turn; one release in ten gets no answer.
@@ -242,7 +242,7 @@ fn a_long_history_with_much_overlap_is_decided_and_one_fault_in_it_is_found() {
 }
 
 #[test]
-fn a_refusal_is_told_in_lines_with_names() {
+fn refusal_description_names_owners_and_times() {
     let history = [
         acquire(1, 0, 10, 1),
         acquire(2, 11, 20, 2),
@@ -262,7 +262,7 @@ fn a_refusal_is_told_in_lines_with_names() {
 }
 
 #[test]
-fn a_refusal_lists_a_few_of_many() {
+fn refusal_description_truncates_long_lists() {
     let mut history = vec![acquire(1, 0, 1, 1)];
     history.extend((2..50).map(|session| acquire(session, 2, 100, session)));
     let Verdict::Refused(refusal) = check(LockModel::FENCED_MUTEX, &history) else {

@@ -1,13 +1,12 @@
-//! Private members of one etcd cluster, by Debian's package `etcd-server` or another `etcd` on the
-//! `PATH`.
+//! A private etcd cluster, using Debian's package `etcd-server` or another `etcd` on the `PATH`.
 
 use crate::server::{Home, Server, ServerError, Sign, at_free_ports, find, start_all};
 
-/// Starts a cluster of so many members, durable as they are by default. They serve clients by
-/// `scheme`, for which `https` needs further flags.
+/// Starts a cluster with default durability. `scheme` is that of the client URLs; `https` needs
+/// further `flags`.
 ///
 /// # Errors
-/// [`ServerError`] says what to install or what went wrong.
+/// [`ServerError`], if etcd is not installed or does not start.
 pub fn start(members: usize, scheme: &str, flags: &[&str]) -> Result<Vec<Server>, ServerError> {
     let program = find("etcd", "etcd", "etcd-server")?;
     at_free_ports(3 * members, |ports| {
@@ -29,13 +28,13 @@ pub fn start(members: usize, scheme: &str, flags: &[&str]) -> Result<Vec<Server>
                 .arg(format!("--listen-peer-urls={peer}"))
                 .arg(format!("--initial-advertise-peer-urls={peer}"))
                 .arg(format!("--initial-cluster={}", cluster.join(",")))
-                // Answers without TLS and a client's certificate.
+                // The metrics listener needs neither TLS nor a client certificate.
                 .arg(format!(
                     "--listen-metrics-urls=http://127.0.0.1:{}",
                     health[member]
                 ))
                 .args(flags);
-            // It is healthy once it has a leader that answers.
+            // A member is healthy once it has a leader that answers.
             let sign = Sign::Answer {
                 port: health[member],
                 question: "GET /health HTTP/1.0\r\n\r\n",

@@ -3,7 +3,7 @@
 //! that matters.
 //!
 //! - [`postgres`], [`mariadb`], [`redis`], [`nginx`], [`pgbouncer`], [`etcd`], [`zookeeper`]: each
-//!   has a `start`, which says what to install if the server is missing.
+//!   has a `start`, whose error names the package to install if the server is missing.
 //! - [`process`]: any other program that is to be paused, killed or talked to.
 //!
 //! Nothing here knows lockd, and no published crate depends on this one except for its tests.

@@ -19,11 +19,11 @@ const BUFFER_POOL: &str = "--innodb-buffer-pool-size=32M";
 /// Starts a server with fresh data. The administrator `root` needs no password. Its Unix socket is
 /// called `socket`.
 ///
-/// `flags` come after others, and may name `files`, which only the server can read. `{dir}` in them
-/// stands for the directory of these files.
+/// `flags` follow the built-in flags, and may refer to `files`, which only the server can read.
+/// `{dir}` in a flag stands for the directory of these files.
 ///
 /// # Errors
-/// [`ServerError`] says what to install or what went wrong.
+/// [`ServerError`], if the server is not installed or does not start.
 pub fn start(flags: &[&str], files: &[(&str, Vec<u8>)]) -> Result<Server, ServerError> {
     let mysql = std::env::var_os(MYSQL_PROGRAM).map(PathBuf::from);
     let program = match &mysql {
@@ -54,7 +54,7 @@ pub fn start(flags: &[&str], files: &[(&str, Vec<u8>)]) -> Result<Server, Server
                 // MySQL's second protocol, which MariaDB does not know.
                 "--loose-mysqlx=OFF",
             ])
-            // Debian's MySQL wants a directory to be there that its package makes.
+            // By default, Debian's MySQL needs a directory that its package creates.
             .arg(format!("--secure-file-priv={directory}"))
             .args(flags.iter().map(|flag| flag.replace("{dir}", &directory)));
         let sign = Sign::Words {
@@ -78,7 +78,7 @@ fn make_mysql_data(home: &Home, program: &Path) -> Result<(), ServerError> {
     succeed(&mut initialize)
 }
 
-/// What the server and the programs that make its data are told alike.
+/// Returns the flags shared by the server and the programs that initialize its data.
 fn places(home: &Home) -> [String; 4] {
     let directory = home.path().display();
     [

@@ -8,7 +8,7 @@ use crate::server::{Home, Server, ServerError, Sign, at_free_ports, find};
 /// Starts a server. Every client may read and write every file.
 ///
 /// # Errors
-/// [`ServerError`] says what to install or what went wrong.
+/// [`ServerError`], if nginx is not installed or does not start.
 pub fn start() -> Result<Server, ServerError> {
     let program = find("nginx", "nginx", "nginx")?;
     at_free_ports(1, |ports| {
@@ -27,13 +27,13 @@ pub fn start() -> Result<Server, ServerError> {
     })
 }
 
-/// The files that a server has.
+/// Returns the server's document root.
 #[must_use]
 pub fn files(server: &Server) -> PathBuf {
     server.directory().join("files")
 }
 
-/// One process in the foreground, which keeps everything below its directory.
+/// Configures one foreground process that keeps all its files below its directory.
 fn settings(port: u16) -> String {
     format!(
         "daemon off; master_process off; pid nginx.pid; error_log stderr;\n\

@@ -7,7 +7,7 @@ use crate::server::{Home, LOG, Server, ServerError, Sign, at_free_ports, find};
 /// `settings` are lines of `pgbouncer.ini`. They may name `files`, which only the pooler can read.
 ///
 /// # Errors
-/// [`ServerError`] says what to install or what went wrong.
+/// [`ServerError`], if PgBouncer is not installed or does not start.
 pub fn start(
     server_port: u16,
     settings: &str,

@@ -8,15 +8,15 @@ use rustix::process::Signal;
 
 use crate::server::{Home, Server, ServerError, Sign, at_free_ports, succeed};
 
-/// The directory of its data, in that of the server.
+/// The data directory, relative to the server's directory.
 const DATA: &str = "data";
 
-/// What is different from a plain cluster.
+/// Changes to the default configuration.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// Lines of `postgresql.conf`, which overrule those that are always there.
+    /// Lines of `postgresql.conf`, which override the built-in settings.
     pub settings: Vec<String>,
-    /// Lines of `pg_hba.conf`, before those that trust every user on this machine.
+    /// Lines of `pg_hba.conf`, placed before the lines that trust every local user.
     pub access: Vec<String>,
     /// Files for the data directory, readable by the server alone: certificates and keys.
     pub files: Vec<(&'static str, Vec<u8>)>,
@@ -26,7 +26,7 @@ pub struct Options {
 /// Unix socket is in its directory.
 ///
 /// # Errors
-/// [`ServerError`] says what to install or what went wrong.
+/// [`ServerError`], if PostgreSQL is not installed or does not start.
 pub fn start(options: &Options) -> Result<Server, ServerError> {
     let programs = programs()?;
     at_free_ports(1, |ports| {
@@ -36,11 +36,11 @@ pub fn start(options: &Options) -> Result<Server, ServerError> {
     })
 }
 
-/// Starts another server with a copy of the primary's data, which it follows until it is promoted.
-/// A line of the primary's `access` has to let `postgres` replicate.
+/// Starts a streaming replica from a copy of the primary's data. A line of the primary's `access`
+/// must allow `postgres` to replicate.
 ///
 /// # Errors
-/// [`ServerError`] says what went wrong.
+/// [`ServerError`], if the copy or the start fails.
 pub fn replica(primary: &Server) -> Result<Server, ServerError> {
     let programs = programs()?;
     let from = format!("host=127.0.0.1 port={} user=postgres", primary.port());
@@ -54,15 +54,15 @@ pub fn replica(primary: &Server) -> Result<Server, ServerError> {
     })
 }
 
-/// Where the server's programs are (`psql`, `pgbench`): those of the server in the `PATH`, or else
-/// of the newest version in Debian's places.
+/// Returns the directory of PostgreSQL's programs (`psql`, `pgbench`): that of the server on the
+/// `PATH`, or else of the newest version in Debian's layout.
 ///
 /// # Errors
 /// [`ServerError::NotInstalled`].
 pub fn programs() -> Result<PathBuf, ServerError> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let mut in_path = std::env::split_paths(&path).map(|dir| dir.join("postgres"));
-    // A link there leads to the other programs.
+    // Follow symbolic links to the directory with the other programs.
     let server = in_path.find_map(|file| fs::canonicalize(file).ok());
     if let Some(directory) = server.as_deref().and_then(Path::parent) {
         return Ok(directory.to_path_buf());
@@ -110,13 +110,13 @@ fn server(home: Home, programs: &Path, port: u16) -> Server {
     let mut command = home.command(&programs.join("postgres"));
     command.args(["-D", DATA, "-p", &port.to_string(), "-k"]);
     command.arg(home.path());
-    // The last line of its lock file is its state.
+    // The last line of PostgreSQL's lock file is the server's state.
     let sign = Sign::Words {
         file: "data/postmaster.pid",
         words: "\nready ",
     };
     let mut server = Server::new("postgres", home, port, command, sign);
-    // Its other processes end with it, so that it can be started again at once.
+    // SIGQUIT also ends the backends, so the server can be restarted at once.
     server.crash_signal = Signal::QUIT;
     server.stop_signal = Signal::INT;
     server

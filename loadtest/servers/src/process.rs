@@ -1,8 +1,8 @@
-//! Processes that can be paused, killed and talked to. Often a program starts itself again in
-//! another role, so that one build gives nodes, gateway and clients.
+//! Child processes that can be paused, killed and sent commands. Often a program starts itself in
+//! another role, so that one binary provides nodes, gateway and clients.
 //!
-//! Such a child does not outlive its parent, however that ends: a [`Process`] that is dropped is
-//! killed by its pid, and each child holds a [`lifeline`] to its parent.
+//! A child never outlives its parent, however the parent exits: dropping a [`Process`] kills it by
+//! its pid, and each child holds a [`lifeline`] to its parent.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -20,14 +20,14 @@ use tokio::sync::mpsc;
 /// How long a process that was asked to stop may take before it is killed.
 const STOP_GRACE: Duration = Duration::from_secs(3);
 
-/// How long a process that is cleaning up may take before it is killed: longer than servers may
-/// take to start, for one that is at that comes to its end first.
+/// Time that a process has to clean up before it is killed. Longer than the servers' startup
+/// timeout, because a process finishes starting its servers first.
 const CLOSE_GRACE: Duration = Duration::from_secs(100);
 
-/// How often a process that was asked for something is looked at.
+/// Interval between polls of a process's state.
 const LOOK_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Most of a log that is shown in a message, bytes.
+/// Maximum length of the log excerpt in an error, bytes.
 const LOG_TAIL_BYTES: usize = 2000;
 
 pub struct Process {
@@ -37,25 +37,23 @@ pub struct Process {
     output: Option<Lines<BufReader<ChildStdout>>>,
 }
 
-/// A process did not do what it should.
+/// A failure of a child process.
 #[derive(Debug, thiserror::Error)]
 pub enum ProcessError {
-    /// It could not be started.
     #[error("cannot start {name}: {source}")]
     Start { name: String, source: io::Error },
-    /// It ended by itself.
+    /// The process exited unexpectedly.
     #[error("{name} ended ({status}); its log says:\n{log}")]
     Ended {
         name: String,
         status: ExitStatus,
-        /// The end of what it wrote.
+        /// The end of the process's log.
         log: String,
     },
-    /// It would not do what it was told.
+    /// The process refused a command.
     #[error("{name} did not do what it was told: {answer}")]
     Refused {
         name: String,
-        /// What it said instead.
         answer: String,
     },
     /// A signal could not be sent.
@@ -64,23 +62,23 @@ pub enum ProcessError {
         name: String,
         source: rustix::io::Errno,
     },
-    /// It did not come to where it should.
+    /// The process timed out.
     #[error("{name} did not {what} within {} s; its log says:\n{log}", .after.as_secs())]
     TooSlow {
         name: String,
-        /// What it should have done.
+        /// The expected action, as a verb.
         what: &'static str,
-        /// How long it had.
+        /// The timeout that expired.
         after: Duration,
-        /// The end of what it wrote.
+        /// The end of the process's log.
         log: String,
     },
 }
 
 impl Process {
-    /// Starts this program again with other arguments; what it logs goes to `log`.
+    /// Starts `program` with piped input and output. Standard error goes to `log`.
     ///
-    /// The thread that calls this must live as long as the process shall.
+    /// The calling thread must live as long as the process should.
     ///
     /// # Errors
     /// [`ProcessError::Start`].
@@ -93,7 +91,7 @@ impl Process {
         Process::start_in(name, program, arguments, &[], log)
     }
 
-    /// The same with this added to the environment.
+    /// Like [`Process::start`], with extra environment variables.
     ///
     /// # Errors
     /// [`ProcessError::Start`].
@@ -113,7 +111,7 @@ impl Process {
         Process::spawn(name, &mut command, log)
     }
 
-    /// Starts a command, whose errors go to `log`.
+    /// Starts a command whose standard error goes to `log`.
     pub(crate) fn spawn(
         name: &str,
         command: &mut Command,
@@ -133,7 +131,7 @@ impl Process {
         })
     }
 
-    /// What it is called in messages.
+    /// Returns the process's name in messages.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
@@ -144,13 +142,13 @@ impl Process {
         self.child.id()
     }
 
-    /// The UDP ports that it has open at the moment.
+    /// Returns the UDP ports that the process has open.
     #[must_use]
     pub fn udp_ports(&self) -> Vec<u16> {
         udp_ports(self.pid())
     }
 
-    /// Fails if it has ended.
+    /// Fails if the process has exited.
     ///
     /// # Errors
     /// [`ProcessError::Ended`] with the end of its log.
@@ -169,10 +167,10 @@ impl Process {
         }
     }
 
-    /// Stops the process in its tracks, and returns when it stands still.
+    /// Sends SIGSTOP, and waits until the process is stopped.
     ///
     /// # Errors
-    /// [`ProcessError`], if it is no more or does not stop.
+    /// [`ProcessError`], if the process has exited or does not stop.
     pub fn pause(&mut self) -> Result<(), ProcessError> {
         self.signal(Signal::STOP)?;
         let start = Instant::now();
@@ -186,14 +184,14 @@ impl Process {
         Ok(())
     }
 
-    /// Whether it stands still. Another process may have had it go on, as a terminal does that
-    /// closes.
+    /// Returns whether the process is stopped. Something else, such as a closing terminal, may have
+    /// resumed it.
     #[must_use]
     pub fn is_paused(&self) -> bool {
         is_stopped(self.pid())
     }
 
-    /// Lets a paused process go on.
+    /// Resumes a paused process.
     ///
     /// # Errors
     /// [`ProcessError::Signal`].
@@ -208,8 +206,8 @@ impl Process {
 
     /// Sends a signal that ends the process, and returns when it is gone.
     pub(crate) fn end(&mut self, signal: Signal) {
-        // A paused process takes no other signal than the last one of these. Failing means that it
-        // has ended already.
+        // A paused process handles the signal only after SIGCONT. An error means that the process
+        // has already exited.
         let _ = self.signal(signal);
         let _ = self.signal(Signal::CONT);
         let _ = self.child.wait();
@@ -244,18 +242,18 @@ impl Process {
         self.kill();
     }
 
-    /// The first line that the process prints.
+    /// Waits for the first line that the process prints.
     ///
     /// # Errors
-    /// [`ProcessError`], if it ends or takes too long.
+    /// [`ProcessError`], if the process exits or times out.
     pub async fn first_line(&mut self, within: Duration) -> Result<String, ProcessError> {
         self.line(within, "start").await
     }
 
-    /// The next line that it prints.
+    /// Waits for the next line that the process prints.
     ///
     /// # Errors
-    /// [`ProcessError`], if it ends or takes too long.
+    /// [`ProcessError`], if the process exits or times out.
     pub async fn next_line(&mut self, within: Duration) -> Result<String, ProcessError> {
         self.line(within, "answer").await
     }
@@ -267,7 +265,7 @@ impl Process {
             let Some(Ok(output)) = output else {
                 return Err(too_slow(self, Duration::ZERO));
             };
-            // Kept open: whatever else it prints is not to fail.
+            // Keep the pipe open, so that the child's later writes do not fail.
             self.output = Some(BufReader::new(output).lines());
         }
         let Some(lines) = &mut self.output else {
@@ -280,10 +278,10 @@ impl Process {
         }
     }
 
-    /// Sends it a line, for which there is always room.
+    /// Writes a line to the process's input. Assumes that the pipe has room.
     ///
     /// # Errors
-    /// [`ProcessError::Start`], if it does not listen any more.
+    /// [`ProcessError::Start`], if the pipe is closed.
     pub fn tell(&mut self, line: &str) -> Result<(), ProcessError> {
         let told = match &mut self.child.stdin {
             Some(input) => input.write_all(format!("{line}\n").as_bytes()),
@@ -295,7 +293,7 @@ impl Process {
         })
     }
 
-    /// The error of an answer that says no.
+    /// Builds the error for a refused command.
     #[must_use]
     pub fn refused(&self, answer: String) -> ProcessError {
         ProcessError::Refused {
@@ -304,7 +302,7 @@ impl Process {
         }
     }
 
-    /// The error of having ended, for a process that has closed its output.
+    /// Waits for a process that has closed its output to exit, and builds the error.
     async fn ended(&mut self) -> ProcessError {
         let start = Instant::now();
         while start.elapsed() < STOP_GRACE {
@@ -316,7 +314,7 @@ impl Process {
         self.too_slow("end after it closed its output", STOP_GRACE)
     }
 
-    /// The end of what the process wrote to its log.
+    /// Returns the end of the process's log.
     #[must_use]
     pub fn log_tail(&self) -> String {
         let log = std::fs::read(&self.log).unwrap_or_default();
@@ -324,7 +322,7 @@ impl Process {
         String::from_utf8_lossy(tail).trim().to_owned()
     }
 
-    /// The error of being too slow.
+    /// Builds a timeout error.
     #[must_use]
     pub fn too_slow(&self, what: &'static str, after: Duration) -> ProcessError {
         ProcessError::TooSlow {
@@ -337,7 +335,7 @@ impl Process {
 
     fn signal(&mut self, signal: Signal) -> Result<(), ProcessError> {
         let sent = match self.child.try_wait() {
-            // It has not been waited for, so its pid cannot have passed to another process.
+            // The child has not been reaped, so its pid cannot have been reused.
             Ok(None) => rustix::process::kill_process(Pid::from_child(&self.child), signal),
             _ => Err(rustix::io::Errno::SRCH),
         };
@@ -360,7 +358,7 @@ fn is_stopped(pid: u32) -> bool {
     state.is_some_and(|fields| fields.starts_with('T'))
 }
 
-/// The UDP ports that a process has open, as the kernel lists them.
+/// Reads a process's open UDP ports from `/proc`.
 fn udp_ports(pid: u32) -> Vec<u16> {
     let sockets = std::fs::read_dir(format!("/proc/{pid}/fd"));
     let inode = |entry: std::fs::DirEntry| {
@@ -392,23 +390,23 @@ fn udp_ports(pid: u32) -> Vec<u16> {
     ports
 }
 
-/// Ties this process, started by [`Process::start`], to its parent: it dies with it.
+/// Makes this process, started by [`Process::start`], exit when its parent does.
 pub fn lifeline() {
     die_with_parent();
     std::thread::spawn(|| {
-        // The parent never writes to a process that is tied this way: this ends when it closes.
+        // The parent never writes to such a child, so the read returns when the pipe closes.
         let _ = io::stdin().read(&mut [0]);
         std::process::exit(0);
     });
 }
 
-/// Has the kernel kill this process when its parent ends, even while it is paused.
+/// Asks the kernel to kill this process when its parent exits, even if it is paused.
 pub fn die_with_parent() {
     // Where this fails, the closed input still ends a process that is not paused.
     let _ = rustix::process::set_parent_process_death_signal(Some(Signal::KILL));
 }
 
-/// Lines of this process's standard input, read beside everything else that it does.
+/// Returns the lines of standard input, read on a background thread.
 #[must_use]
 pub fn input_lines() -> mpsc::Receiver<String> {
     let (sender, receiver) = mpsc::channel(1);
@@ -475,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernel_tells_which_udp_ports_a_process_has() {
+    fn open_udp_ports_are_listed() {
         let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let port = socket.local_addr().unwrap().port();
         assert!(udp_ports(std::process::id()).contains(&port));

@@ -2,11 +2,11 @@
 
 use crate::server::{Home, LOG, Server, ServerError, Sign, at_free_ports, find};
 
-/// Starts a server with further words on its command line, such as `--appendonly yes`. Every client
-/// may do everything there until the fence is installed.
+/// Starts a server with extra arguments, such as `--appendonly yes`. Every client has all
+/// permissions until the fence is installed.
 ///
 /// # Errors
-/// [`ServerError`] says what to install or what went wrong.
+/// [`ServerError`], if Redis is not installed or does not start.
 pub fn start(settings: &[&str]) -> Result<Server, ServerError> {
     let program = find("redis-server", "Redis", "redis-server")?;
     at_free_ports(1, |ports| {
@@ -16,7 +16,7 @@ pub fn start(settings: &[&str]) -> Result<Server, ServerError> {
             .args(["--bind", "127.0.0.1", "--port", &ports[0].to_string()])
             .args(["--save", "", "--daemonize", "no"])
             .args(settings);
-        // It accepts connections before it has loaded its data, and says so after.
+        // Redis accepts connections before it has loaded its data, so wait for this log line.
         let sign = Sign::Words {
             file: LOG,
             words: "Ready to accept connections",

@@ -1,5 +1,5 @@
-//! What all private servers share: a directory, a user and a port, and a process that can be ended
-//! and started again.
+//! The common parts of all private servers: a directory, a user, a port, and a process that can be
+//! stopped and restarted.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -15,26 +15,25 @@ use tempfile::TempDir;
 
 use crate::process::{Process, ProcessError};
 
-/// How long servers may take until all of them serve.
+/// Timeout for all servers to become ready.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// How often they are asked whether they do.
+/// Interval between readiness checks.
 const LOOK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long a server may take to answer that.
+/// Timeout for the answer to a readiness probe.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Longest such answer that is read, bytes.
+/// Maximum size of the answer to a readiness probe, bytes.
 const ANSWER_BYTES_MAX: u64 = 64 * 1024;
 
-/// How often servers are started at other ports if another program has taken one of theirs.
+/// Number of attempts to start servers, each on new ports, if another program takes a port first.
 const ATTEMPTS: u32 = 5;
 
-/// Ports are taken from below those that the kernel gives to outgoing connections: a server that is
-/// started again must find its own still free.
+/// Ports below the kernel's ephemeral range, so that a restarted server finds its port still free.
 const PORTS: std::ops::Range<u16> = 15_000..32_000;
 
-/// What a server prints, in its directory.
+/// The file in a server's directory that receives its output.
 pub(crate) const LOG: &str = "log";
 
 /// A private server. Dropping it ends the process and removes the directory.
@@ -49,14 +48,14 @@ pub struct Server {
     home: Home,
 }
 
-/// How a server shows that it serves.
+/// A server's readiness check.
 pub(crate) enum Sign {
-    /// These words in a file of its directory.
+    /// A file in the server's directory contains `words`.
     Words {
         file: &'static str,
         words: &'static str,
     },
-    /// A line with these words, if it is asked this at a port.
+    /// The answer to `question` on `port` has a line that contains `words`.
     Answer {
         port: u16,
         question: &'static str,
@@ -67,31 +66,30 @@ pub(crate) enum Sign {
 /// A server's directory, and the user that it runs as.
 pub(crate) struct Home {
     directory: TempDir,
-    /// User and group, if they are others than this process has.
+    /// User and group IDs, if they differ from this process's.
     user: Option<(u32, u32)>,
 }
 
 /// A server that did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
-    /// Its program is missing.
     #[error("no {server} server is installed: run `apt-get install {package}`")]
     NotInstalled {
         server: &'static str,
-        /// Debian's package that has it.
+        /// The Debian package to install.
         package: &'static str,
     },
-    /// This process is root, the server refuses to be, and there is no user for it.
+    /// This process is root, the server refuses to run as root, and no other user exists.
     #[error("{server} does not run as root, and there is no user {user} or nobody")]
     NoUser {
         server: &'static str,
-        /// The user that its package makes.
+        /// The user that the server's package creates.
         user: &'static str,
     },
-    /// A program that makes its data failed.
+    /// A program that initializes the server's data failed.
     #[error("{program} failed: {output}")]
     Program { program: String, output: String },
-    /// Its process ended, or does not serve.
+    /// The server's process exited or did not become ready.
     #[error(transparent)]
     Process(#[from] ProcessError),
     #[error("cannot start a private server: {0}")]
@@ -99,7 +97,8 @@ pub enum ServerError {
 }
 
 impl Server {
-    /// A server that does not run yet. Its name in messages is also the scheme of its URLs.
+    /// Creates a server without starting it. `scheme` is both its URL scheme and its name in
+    /// messages.
     pub(crate) fn new(
         scheme: &'static str,
         home: Home,
@@ -119,7 +118,7 @@ impl Server {
         }
     }
 
-    /// Runs it for the first time.
+    /// Starts the server for the first time.
     pub(crate) fn started(mut self) -> Result<Server, ServerError> {
         self.run()?;
         Ok(self)
@@ -142,23 +141,23 @@ impl Server {
         format!("{}://{user}@{}/{database}", self.scheme, self.address())
     }
 
-    /// Where it keeps its files.
+    /// Returns the directory of the server's files.
     #[must_use]
     pub fn directory(&self) -> &Path {
         self.home.path()
     }
 
-    /// Its process, if it was started and not ended since.
+    /// Returns the server's process, unless it was stopped or never started.
     pub fn process(&mut self) -> Option<&mut Process> {
         self.process.as_mut()
     }
 
-    /// Ends it at once, without a chance to tidy up.
+    /// Ends the server at once, without a clean shutdown.
     pub fn crash(&mut self) {
         self.end(self.crash_signal);
     }
 
-    /// Ends it in order, with its sessions.
+    /// Shuts the server down cleanly, which ends its sessions.
     pub fn stop(&mut self) {
         self.end(self.stop_signal);
     }
@@ -169,7 +168,7 @@ impl Server {
         }
     }
 
-    /// Starts it on the port and data that it had, and waits until it serves.
+    /// Starts the server on its existing port and data, and waits until it is ready.
     ///
     /// # Errors
     /// [`ServerError`] with the end of its log.
@@ -181,7 +180,7 @@ impl Server {
     fn spawn(&mut self) -> Result<(), ServerError> {
         self.crash();
         if let Sign::Words { file, .. } = self.sign {
-            // The words of an earlier process say nothing about this one.
+            // An earlier process's readiness message must not count for this one.
             let _ = fs::remove_file(self.directory().join(file));
         }
         let log = self.directory().join(LOG);
@@ -197,7 +196,7 @@ impl Server {
             let Some(process) = &mut self.process else {
                 return Ok(());
             };
-            // The answer may be that of another program, which was faster to take the port.
+            // The answer may come from another program that took the port first.
             process.check()?;
             if serves {
                 return Ok(());
@@ -244,7 +243,7 @@ impl Sign {
 }
 
 impl Home {
-    /// A directory for a server that runs as the user of this process.
+    /// Creates a directory for a server that runs as the current user.
     pub(crate) fn new(server: &str) -> io::Result<Home> {
         let prefix = format!("lockd-{server}-").to_lowercase();
         Ok(Home {
@@ -253,8 +252,8 @@ impl Home {
         })
     }
 
-    /// The same for a server that refuses to be root. If this process is, the server runs as
-    /// `user`, or else as `nobody`.
+    /// Creates a directory for a server that refuses to run as root. If this process is root, the
+    /// server runs as `user`, or else as `nobody`.
     pub(crate) fn without_root(
         server: &'static str,
         user: &'static str,
@@ -288,7 +287,7 @@ impl Home {
         }
     }
 
-    /// A program that runs here as the server's user.
+    /// Builds a command that runs in this directory as the server's user.
     pub(crate) fn command(&self, program: &Path) -> Command {
         let mut command = Command::new(program);
         command.current_dir(self.path()).stdin(Stdio::null());
@@ -299,7 +298,7 @@ impl Home {
     }
 }
 
-/// The numbers of a user and of its group in `/etc/passwd`.
+/// Finds a user's UID and GID in the text of `/etc/passwd`.
 fn numbers_of(user: &str, users: &str) -> Option<(u32, u32)> {
     users.lines().find_map(|line| {
         let mut fields = line.split(':');
@@ -309,7 +308,7 @@ fn numbers_of(user: &str, users: &str) -> Option<(u32, u32)> {
     })
 }
 
-/// Runs a program that makes a server's data.
+/// Runs a program that initializes a server's data, and fails with its output if it fails.
 pub(crate) fn succeed(command: &mut Command) -> Result<(), ServerError> {
     let output = command.output()?;
     if output.status.success() {
@@ -322,7 +321,7 @@ pub(crate) fn succeed(command: &mut Command) -> Result<(), ServerError> {
     })
 }
 
-/// Finds a server's program in the `PATH`, or where Debian has those that users do not run.
+/// Finds a server's program on the `PATH` or in `/usr/sbin`.
 pub(crate) fn find(
     program: &str,
     server: &'static str,
@@ -336,7 +335,7 @@ pub(crate) fn find(
     found.ok_or(ServerError::NotInstalled { server, package })
 }
 
-/// Starts something at so many free ports; at others if another program takes one meanwhile.
+/// Calls `start` with `count` free ports, and retries if another program takes one meanwhile.
 pub(crate) fn at_free_ports<T>(
     count: usize,
     start: impl Fn(&[u16]) -> Result<T, ServerError>,
@@ -351,7 +350,7 @@ pub(crate) fn at_free_ports<T>(
     start(&free_ports(count)?)
 }
 
-/// Starts the nodes of a cluster, none of which serves before the others run.
+/// Starts all nodes of a cluster before waiting, because none is ready until the others run.
 pub(crate) fn start_all(mut nodes: Vec<Server>) -> Result<Vec<Server>, ServerError> {
     nodes.iter_mut().try_for_each(Server::spawn)?;
     let begun = Instant::now();
@@ -359,10 +358,10 @@ pub(crate) fn start_all(mut nodes: Vec<Server>) -> Result<Vec<Server>, ServerErr
     Ok(nodes)
 }
 
-/// Ports of 127.0.0.1 that are free at the moment, each another one.
+/// Returns distinct ports of 127.0.0.1 that are currently free.
 ///
 /// # Errors
-/// If this machine lets no port be opened.
+/// If no port can be bound.
 pub fn free_ports(count: usize) -> io::Result<Vec<u16>> {
     let mut held = Vec::new();
     while held.len() < count {

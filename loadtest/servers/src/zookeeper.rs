@@ -7,27 +7,26 @@ use std::path::Path;
 
 use crate::server::{Home, Server, ServerError, Sign, at_free_ports, find, start_all};
 
-/// The server. Its manifest names the other jars that it needs.
+/// The server's jar. Its manifest names the other jars that it needs.
 const JAR: &str = "/usr/share/java/zookeeper.jar";
 
-/// The same with what it logs with, and what its manifest forgets for TLS.
+/// The server's jar, a logging backend, and a jar for TLS that the manifest omits.
 const CLASS_PATH: &str = "/usr/share/java/zookeeper.jar:/usr/share/java/slf4j-simple.jar:\
                           /usr/share/java/netty-codec.jar";
 
 const MAIN: &str = "org.apache.zookeeper.server.quorum.QuorumPeerMain";
 
-/// The settings of the example that comes with it: a follower gives its leader up after 5 ticks of
-/// 2 s, and a session lasts 2 to 20 ticks.
+/// The settings of ZooKeeper's sample configuration: a follower abandons its leader after 5 ticks
+/// of 2 s, and a session lasts 2 to 20 ticks.
 const SETTINGS: &str = "tickTime=2000\ninitLimit=10\nsyncLimit=5\n\
                         clientPortAddress=127.0.0.1\nmaxClientCnxns=0\nadmin.enableServer=false\n";
 
-/// Starts an ensemble of so many servers, durable as they are by default.
+/// Starts an ensemble with default durability.
 ///
-/// `java` are options of the virtual machine. `settings` are lines of `zoo.cfg`, which overrule
-/// those that are always there.
+/// `java` are JVM options. `settings` are lines of `zoo.cfg`, which override the built-in settings.
 ///
 /// # Errors
-/// [`ServerError`] says what to install or what went wrong.
+/// [`ServerError`], if ZooKeeper is not installed or does not start.
 pub fn start(servers: usize, java: &[&str], settings: &str) -> Result<Vec<Server>, ServerError> {
     let program = find("java", "ZooKeeper", "zookeeper")?;
     if !Path::new(JAR).is_file() {

@@ -1,5 +1,5 @@
-//! A node's disk that is set back in place, as a volume is to a snapshot: its files have their old
-//! bytes, and are still the same files.
+//! Rolls a node's disk back in place, like a volume restored from a snapshot: the files keep their
+//! identity but get their old contents.
 
 use std::fs;
 use std::io;
@@ -8,24 +8,24 @@ use std::path::{Path, PathBuf};
 use lockd_protocol::{CellId, NodeId};
 use paxos::store::FileStore;
 
-/// The only file that a store replaces by another one.
+/// The only file that a store replaces instead of modifying.
 const MARKER: &str = "marker";
 
-/// The data directory of a node as it was once.
+/// An earlier copy of a node's data directory.
 pub(super) struct Backup {
     cell: CellId,
     node: NodeId,
     data: PathBuf,
     kept: PathBuf,
-    /// Writes that its log had then.
+    /// Number of writes in the log when the backup was taken.
     writes: u64,
 }
 
 impl Backup {
-    /// Takes a backup of a node that does not run.
+    /// Takes a backup of a stopped node.
     ///
     /// # Errors
-    /// What is in the way.
+    /// If the store cannot be opened or copied.
     pub(super) fn take(home: &Path, cell: CellId, node: NodeId) -> Result<Backup, String> {
         let mut backup = Backup {
             cell,
@@ -40,7 +40,7 @@ impl Backup {
         Ok(backup)
     }
 
-    /// Opens the store, which counts a start.
+    /// Opens the store, which increments its start counter.
     fn open(&self) -> Result<FileStore, String> {
         let (cell, node) = (paxos::CellId(self.cell.0), paxos::NodeId(self.node.0));
         FileStore::open(&self.data, cell, node).map_err(|error| error.to_string())
@@ -59,20 +59,22 @@ impl Backup {
         Ok(())
     }
 
-    /// Whether the node of this directory will know also after a restart that the disk was further.
+    /// Returns whether the node in `home` has durably recorded that the disk is ahead of this
+    /// backup.
     pub(super) fn is_outdated_for(&self, home: &Path) -> bool {
         let memory = FileStore::peers_in(&home.join("data"));
         memory.frames(paxos::NodeId(self.node.0)) > self.writes
     }
 
-    /// Sets the disk back. The node does not run.
+    /// Rolls the disk back. The node must be stopped.
     ///
     /// # Errors
-    /// What is in the way.
+    /// If the files cannot be restored or the store cannot be opened.
     pub(super) fn restore(self) -> Result<(), String> {
         let put_back = self.put_back();
         put_back.map_err(|error| format!("{}: {error}", self.data.display()))?;
-        // A snapshot of a running node has counted the start that the others know.
+        // Count a start, as a snapshot of a running node would include the start that its peers
+        // know.
         self.open().map(drop)
     }
 
@@ -88,7 +90,7 @@ impl Backup {
             let data = self.data.join(file.file_name());
             match file.file_name() == MARKER {
                 true => fs::rename(file.path(), data)?,
-                // Into the file that is there, unless the store has removed it.
+                // Overwrite the existing file in place, unless the store has removed it.
                 false => fs::copy(file.path(), data).map(drop)?,
             }
         }

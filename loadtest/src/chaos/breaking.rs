@@ -1,4 +1,4 @@
-//! An operator task that keeps taking locks from their holders, so that promises are broken.
+//! An operator task that keeps taking locks from their holders, to provoke violations.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -21,7 +21,7 @@ pub(super) async fn break_locks(config: PathBuf) {
     };
     loop {
         for lock in LOCKS {
-            // One without a holder, or that the cell cannot break now, is broken in the next
+            // Ignore errors: a lock that is free or cannot be broken now is retried in the next
             // round.
             let broken = operator.break_lock(lock, "to see that it is noticed", true);
             let _ = broken.await;

@@ -1,4 +1,4 @@
-//! Carries out a plan: begins and ends each fault when it is due, and notes which really happened.
+//! Executes a plan: starts and ends each fault on schedule, and records which faults took effect.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -23,36 +23,36 @@ use super::stage::Stage;
 /// How long a node may take to join after all faults.
 const JOINED_WITHIN: Duration = Duration::from_secs(60);
 
-/// How long a node whose disk was set back may take to be refused, after all faults.
+/// Timeout, after the last fault, for a rolled-back node to be refused.
 const REFUSED_WITHIN: Duration = Duration::from_secs(20);
 
-/// A certificate that has expired did so this long ago.
+/// How far in the past an expired certificate ends.
 const EXPIRED_SINCE: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Pause between two looks at a node that is to end.
+/// Interval between polls of a node's state.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
-/// Nodes write down how far the disks of others are every five seconds, if they have the time.
+/// Timeout for peers to record a disk's progress, which they do every five seconds if not busy.
 const KNOWN_WITHIN: Duration = Duration::from_secs(20);
 
-/// Longest time that each sync of a slow disk takes.
+/// Maximum delay of each sync on a slow disk.
 const SLOW_SYNC_MAX_US: u64 = 300_000;
 
-/// What became of a planned fault.
+/// The outcome of a planned fault.
 #[derive(Clone, Debug, Serialize)]
 pub struct Outcome {
     #[serde(flatten)]
     pub fault: Fault,
     pub whom: String,
-    /// Whether it really happened.
+    /// Whether the fault took effect.
     pub fired: bool,
-    /// What it did, or why it did nothing.
+    /// The fault's effect, or the reason why it had none.
     pub what: String,
 }
 
 /// A fault that has begun.
 enum Ongoing {
-    /// It is over already, or ends with the run.
+    /// The fault is already over, or ends with the run.
     Over,
     Node(NodeId),
     Sync(NodeId, SyncFault),
@@ -62,18 +62,18 @@ enum Ongoing {
     Other,
 }
 
-/// What a fault did, if it did anything.
+/// A description of a fault's effect, or the reason why it had none.
 type Fired = Result<String, String>;
 
 pub(super) struct Director<'a> {
     pub(super) stage: &'a mut Stage,
     pub(super) plan: &'a Plan,
-    /// What was not to happen.
+    /// Violations that the director observed.
     pub(super) broken: Vec<String>,
-    /// Nodes that others are to replace, one after the other.
+    /// Nodes waiting to be replaced, one at a time.
     leaving: VecDeque<NodeId>,
     joining: Option<JoinHandle<Result<Joined, String>>>,
-    /// A node whose disk was set back.
+    /// A node whose disk was rolled back.
     set_back: Option<NodeId>,
     /// Nodes whose certificates have expired and could not be renewed yet, as on a full disk.
     expired: BTreeSet<NodeId>,
@@ -92,7 +92,7 @@ impl<'a> Director<'a> {
         }
     }
 
-    /// Has everything happen that is planned, and puts all right again.
+    /// Injects all planned faults, then restores the system.
     pub(super) async fn run(&mut self, tell: impl Fn(&str)) -> Vec<Outcome> {
         let begun = Instant::now();
         let operator = self.stage.cell.operator_config().to_owned();
@@ -103,7 +103,7 @@ impl<'a> Director<'a> {
             steps.push((fault.at, at, true));
             steps.push((fault.at + fault.lasts, at, false));
         }
-        // What begins and ends at the same time begins first.
+        // A fault of zero length must begin before it ends.
         steps.sort_by_key(|(due, at, begins)| (*due, *at, !begins));
         let mut ongoing: Vec<_> = self.plan.faults.iter().map(|_| None).collect();
         let mut outcomes = Vec::new();
@@ -140,12 +140,12 @@ impl<'a> Director<'a> {
         outcomes
     }
 
-    /// Notices what has come about meanwhile.
+    /// Handles events since the last step: exited nodes, new ports, pending renewals and joins.
     async fn look_around(&mut self) {
         self.broken.extend(self.stage.look_after_nodes());
         self.stage.tell_ports();
         for node in std::mem::take(&mut self.expired) {
-            // If it is still not possible, the next look tries again.
+            // On failure, the next call retries.
             let _ = self.end_for_node(Kind::CertificateExpiry, node);
         }
         if let Some(joining) = self.joining.take_if(|joining| joining.is_finished()) {
@@ -168,7 +168,7 @@ impl<'a> Director<'a> {
         self.have_next_join();
     }
 
-    /// After the last fault everything runs again.
+    /// Gets all nodes running again after the last fault.
     async fn put_right(&mut self) {
         self.look_around().await;
         if let Some(node) = self.set_back.take() {
@@ -183,7 +183,7 @@ impl<'a> Director<'a> {
         }
     }
 
-    /// The others refuse a node whose disk was set back, and a new one takes its place.
+    /// Waits for a rolled-back node to be refused by its peers and exit, then replaces it.
     async fn has_to_end(&mut self, node: NodeId) {
         let give_up = Instant::now() + REFUSED_WITHIN;
         let runs = |process: &mut Process| process.check().is_ok();
@@ -198,7 +198,7 @@ impl<'a> Director<'a> {
         self.replace(node);
     }
 
-    /// Begins a fault; whom it meets.
+    /// Starts a fault. Also returns the name of its victim.
     async fn begin(&mut self, fault: &Fault) -> (String, Result<Ongoing, String>) {
         match fault.victim {
             Victim::Leader | Victim::Node(_) => match self.stage.node(fault.victim).await {
@@ -233,7 +233,7 @@ impl<'a> Director<'a> {
             Kind::NodeKill => self.stage.cell.kill(node),
             Kind::NodePause => process.pause().map_err(reason)?,
             Kind::RollingRestart => {
-                // One that stands still would not hear that it is to stop.
+                // A paused node would not handle the request to stop.
                 process.resume().map_err(reason)?;
                 process.stop();
                 self.stage.cell.kill(node);
@@ -340,7 +340,7 @@ impl<'a> Director<'a> {
             Kind::Delay => Effect::Delay(most(60)),
             Kind::Duplication => Effect::Duplication(50 + strength / 2),
             Kind::Reordering => Effect::Reordering(50 + strength / 2, most(30)),
-            // From just above what every QUIC packet may be to just below what an Ethernet carries.
+            // From just above QUIC's minimum datagram size to just below Ethernet's MTU.
             Kind::MtuHole => Effect::Hole(1240 + strength as usize / 5),
             _ => Effect::Loss(10 + strength / 5),
         };
@@ -352,7 +352,8 @@ impl<'a> Director<'a> {
         }))
     }
 
-    /// Whether the others are enough without this one's disk: of three, one may be lost at a time.
+    /// Fails if another node has already lost its disk. A cell of three survives only one loss at a
+    /// time.
     fn can_lose(&self, node: NodeId) -> Result<(), String> {
         let lost = |other: &NodeId| *other != node && self.stage.failing.contains(other);
         match self.stage.members().iter().any(lost) {
@@ -375,7 +376,7 @@ impl<'a> Director<'a> {
         Ongoing::Network(trouble)
     }
 
-    /// Has a new node take the place of this one, when others have.
+    /// Queues `old` for replacement by a new node.
     fn replace(&mut self, old: NodeId) {
         if !self.leaving.contains(&old) && !self.stage.gone.contains(&old) {
             self.leaving.push_back(old);
@@ -399,7 +400,7 @@ impl<'a> Director<'a> {
         self.joining = Some(spawn_local(joining.run()));
     }
 
-    /// Ends a fault; what it did.
+    /// Ends a fault and describes its effect.
     async fn end(&mut self, fault: &Fault, ongoing: Ongoing) -> Fired {
         match ongoing {
             Ongoing::Over => Ok("done".to_owned()),
@@ -434,8 +435,8 @@ impl<'a> Director<'a> {
         }
     }
 
-    /// Sets a node's disk back, if that can be noticed: a node that no other one knows to have been
-    /// further would break promises.
+    /// Rolls a node's disk back, but only once its peers can detect that. An undetected rollback
+    /// would break the guarantees.
     async fn set_back(&mut self, node: NodeId, backup: Backup) -> Fired {
         if self.stage.gone.contains(&node) || self.stage.failing.contains(&node) {
             return Err("another one has taken its place".to_owned());
@@ -465,7 +466,7 @@ impl<'a> Director<'a> {
     fn end_for_node(&mut self, kind: Kind, node: NodeId) -> Fired {
         match kind {
             Kind::NodePause => {
-                // Another fault may have ended it.
+                // Another fault may have killed the node.
                 let process = self.stage.cell.process(node);
                 let _ = process.map(Process::resume);
                 Ok("it stood still".to_owned())
@@ -528,7 +529,7 @@ impl<'a> Director<'a> {
                 moved.map(|()| "killed, and started elsewhere".to_owned())
             }
             (Kind::ClockJump, _) => {
-                // Nodes that have joined have the machine's clock.
+                // Nodes that joined later use the machine's real clock.
                 let members = self.stage.members().into_iter();
                 let mut met = members.filter_map(|node| {
                     let process = self.stage.cell.process(node)?;
@@ -562,7 +563,7 @@ impl<'a> Director<'a> {
 }
 
 impl Outcome {
-    /// It in a line.
+    /// Formats the outcome as one line.
     fn line(&self) -> String {
         let (at, kind) = (self.fault.at.as_secs_f64(), self.fault.kind.name());
         let lasts = self.fault.lasts.as_secs_f64();
@@ -575,7 +576,7 @@ impl Outcome {
     }
 }
 
-/// Whether anything can be done to a process: one that is frozen would not notice until it goes on.
+/// Fails if the process is frozen, because it would not notice a fault until it is thawed.
 fn can_be_met(process: &Process) -> Result<(), String> {
     match is_frozen(process.pid()) {
         true => Err("it was frozen at the time".to_owned()),
@@ -583,7 +584,7 @@ fn can_be_met(process: &Process) -> Result<(), String> {
     }
 }
 
-/// Whether the clocks of a process are asked by way of the library that changes them.
+/// Fails unless the process has loaded libfaketime.
 fn has_another_clock(pid: u32) -> Result<(), String> {
     let maps = std::fs::read_to_string(format!("/proc/{pid}/maps")).unwrap_or_default();
     match maps.contains("libfaketime") {

@@ -1,4 +1,4 @@
-//! Disks that are slow, that fail and that are full, for nodes that run.
+//! Slow, failing and full disks for running nodes.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
@@ -13,17 +13,18 @@ use rustix::process::{Pid, Signal, kill_process};
 /// The thread of a node that writes its log.
 const DISK_THREAD: &str = "lockd-disk";
 
-/// A fault in the syncs of a node's log, until this is ended.
+/// A fault injected into the syncs of a node's log. Ends on drop.
 pub(super) struct SyncFault {
     strace: Child,
     met: Arc<AtomicU64>,
 }
 
 impl SyncFault {
-    /// What strace calls an injection, like `error=EIO:when=3`.
+    /// Attaches strace to the node. `fault` uses strace's injection syntax, like
+    /// `error=EIO:when=3`.
     ///
     /// # Errors
-    /// Why not, and what to do about it.
+    /// If strace cannot start or attach. The message says how to fix that.
     pub(super) fn inject(process: u32, fault: &str) -> Result<SyncFault, String> {
         let thread = thread_of(process).ok_or("the node has no thread for its disk")?;
         let inject = format!("inject=fdatasync:{fault}");
@@ -42,7 +43,7 @@ impl SyncFault {
             let mut lines = BufReader::new(said).lines().map_while(Result::ok);
             let first = lines.next().unwrap_or_default();
             if !first.contains("attached") {
-                // It has ended, or will in a moment.
+                // strace has exited, or is about to.
                 let _ = strace.kill();
                 let _ = strace.wait();
                 return Err(format!(
@@ -61,7 +62,7 @@ impl SyncFault {
         Ok(SyncFault { strace, met })
     }
 
-    /// How many syncs it has met.
+    /// Returns the number of syncs affected so far.
     pub(super) fn met(&self) -> u64 {
         self.met.load(Ordering::Relaxed)
     }
@@ -69,7 +70,7 @@ impl SyncFault {
 
 impl Drop for SyncFault {
     fn drop(&mut self) {
-        // Told to end, it lets go of what it traces. It has ended already if that has.
+        // SIGTERM makes strace detach. If the node has exited, strace has too.
         let pid = i32::try_from(self.strace.id()).ok().and_then(Pid::from_raw);
         let _ = pid.map(|pid| kill_process(pid, Signal::TERM));
         let _ = self.strace.wait();
@@ -85,17 +86,17 @@ fn thread_of(process: u32) -> Option<String> {
     named?.file_name().into_string().ok()
 }
 
-/// A file system in memory in the place of a node's directory, with what was in it. It needs a
-/// mount namespace that is ours, and is gone when this is dropped.
+/// A small tmpfs mounted over a node's directory, with the directory's contents. Needs a private
+/// mount namespace, and is unmounted on drop.
 pub(super) struct SmallDisk {
     at: PathBuf,
 }
 
 impl SmallDisk {
-    /// Gives one of so many bytes to a node that does not run.
+    /// Mounts a disk of `bytes` bytes over the directory of a stopped node.
     ///
     /// # Errors
-    /// If the machine refuses.
+    /// If mounting or copying fails.
     pub(super) fn over(at: &Path, bytes: u64) -> Result<SmallDisk, String> {
         let text = |error: &dyn std::fmt::Display| format!("no disk of its own: {error}");
         let original = at.with_extension("original");
@@ -110,10 +111,10 @@ impl SmallDisk {
         Ok(disk)
     }
 
-    /// Uses up all the room that is left.
+    /// Fills all free space.
     ///
     /// # Errors
-    /// If it cannot be written to at all.
+    /// If the filler file cannot be created.
     pub(super) fn fill(&self) -> std::io::Result<()> {
         let mut file = std::fs::File::create(self.filler())?;
         for bytes in [&[1; 4096][..], &[1]] {
@@ -122,10 +123,10 @@ impl SmallDisk {
         Ok(())
     }
 
-    /// Gives it back.
+    /// Frees the space that [`SmallDisk::fill`] used.
     ///
     /// # Errors
-    /// If nothing was used up.
+    /// If the disk was not filled.
     pub(super) fn make_room(&self) -> std::io::Result<()> {
         std::fs::remove_file(self.filler())
     }
@@ -137,7 +138,7 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Failing leaves it to the end of this process, with which its mounts go.
+        // On failure, the mount disappears when this process exits.
         let _ = umount2(&self.at, MntFlags::MNT_DETACH);
     }
 }

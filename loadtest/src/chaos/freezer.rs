@@ -1,26 +1,26 @@
-//! The kernel's freezer: a process stands still without a signal, as those of a container that is
-//! paused do. It takes control groups of version 2, and the right to make one.
+//! The kernel's freezer, which stops a process without a signal, as when a container is paused.
+//! Requires cgroup v2 and permission to create a group.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// Where the groups are; where those of version 1 are there as well, they are in the second.
+/// Mount points of cgroup v2. The second applies if version 1 is mounted too.
 const HIERARCHIES: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
 
-/// What the name of a group of ours begins with; the process in it follows.
+/// Prefix of our groups' names, followed by the process ID.
 const GROUP: &str = "lockd-chaos-";
 
-/// How long it may take until a process stands still.
+/// Timeout for a process to freeze.
 const FROZEN_WITHIN: Duration = Duration::from_secs(1);
 
-/// How often it is looked whether it does.
+/// Interval between checks of whether a process has frozen.
 const LOOK_INTERVAL: Duration = Duration::from_millis(1);
 
-/// A process that is frozen, until this is dropped.
+/// A frozen process, which is thawed on drop.
 pub(super) struct Frozen {
     process: u32,
-    /// The group that it came from, and goes back to.
+    /// The process's original group, to which it returns.
     home: PathBuf,
     group: PathBuf,
 }
@@ -29,7 +29,7 @@ impl Frozen {
     /// Freezes a process that is in the same group as this one.
     ///
     /// # Errors
-    /// Why not, and what it takes.
+    /// If the freezer is unavailable. The message lists its requirements.
     pub(super) fn freeze(process: u32) -> Result<Frozen, String> {
         let refused = |error: io::Error| {
             format!("the freezer takes root, and control groups of version 2 to write to: {error}")
@@ -62,14 +62,14 @@ impl Frozen {
 
 impl Drop for Frozen {
     fn drop(&mut self) {
-        // A process that was killed meanwhile is nowhere any more.
+        // Ignore errors: the process may have been killed meanwhile.
         let _ = std::fs::write(self.group.join("cgroup.freeze"), "0");
         let _ = move_to(&self.home, self.process);
         let _ = std::fs::remove_dir(&self.group);
     }
 }
 
-/// Whether a process is frozen. It does not even notice that it is to stop.
+/// Returns whether a process is frozen. A frozen process does not even notice a request to stop.
 pub(super) fn is_frozen(process: u32) -> bool {
     let groups = std::fs::read_to_string(format!("/proc/{process}/cgroup"));
     groups.is_ok_and(|groups| groups.contains(GROUP))
@@ -79,7 +79,7 @@ fn move_to(group: &Path, process: u32) -> io::Result<()> {
     std::fs::write(group.join("cgroup.procs"), process.to_string())
 }
 
-/// The group of this process.
+/// Returns the cgroup directory of this process.
 fn own_group() -> io::Result<PathBuf> {
     let groups = std::fs::read_to_string("/proc/self/cgroup")?;
     let own = groups.lines().find_map(|line| line.strip_prefix("0::/"));
@@ -95,7 +95,7 @@ mod tests {
     use lockd_servers::process::Process;
 
     #[tokio::test]
-    async fn a_frozen_process_answers_when_it_is_let_go_and_who_may_not_freeze_is_told_why() {
+    async fn freezing_is_reversible_or_fails_with_a_hint() {
         let directory = tempfile::tempdir().unwrap();
         let log = directory.path().join("log");
         let mut process = Process::start("cat", Path::new("cat"), &[] as &[&str], &log).unwrap();

@@ -1,8 +1,8 @@
 //! A client's calls and answers, written to a file as they happen so that they survive its death.
 //!
-//! Times are of the machine's boot-time clock, which all processes share, in nanoseconds. A call is
-//! noted before it is made and its answer after it came, so a process that is paused in between
-//! only makes the time longer in which it may have taken effect.
+//! Times are nanoseconds of the machine's boot-time clock, which all processes share. A call is
+//! recorded before it is made and an answer after it arrives, so a pause only widens the interval
+//! in which the operation may have taken effect.
 
 use std::cell::RefCell;
 use std::fs::File;
@@ -12,33 +12,33 @@ use std::path::Path;
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
-/// Something that one task of a client's process saw or did.
+/// An action or observation of one task in a client process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     pub at: u64,
-    /// Which task: it does one thing at a time.
+    /// Index of the task. Each task runs one operation at a time.
     pub task: usize,
     #[serde(flatten)]
     pub what: What,
 }
 
-/// What was seen or done. Tokens are those of the grant under which it happens.
+/// The kind of an event. A token is that of the grant under which the event happens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum What {
-    /// It asks for a lock.
+    /// The task requests a lock.
     Asks { lock: usize },
-    /// It has the lock.
+    /// The task received the lock.
     Granted {
         token: u64,
-        /// Time until which no other client can have it, if nothing more is heard.
+        /// End of the lease unless it is renewed. No other client can have the lock before then.
         until: u64,
     },
-    /// It does not know whether it has, or had, the lock.
+    /// The task does not know whether it holds, or held, the lock.
     GivesUp,
-    /// It sends a write of the guarded record.
+    /// The task sends a write of the guarded record.
     Writes {
-        /// Under this token, which is also what it writes.
+        /// The write's token, which is also the written value.
         token: u64,
     },
     /// The write took effect.
@@ -46,32 +46,31 @@ pub enum What {
     /// The write was refused as stale.
     Refused {
         token: u64,
-        /// Time until which no other client can have the lock, as the client knows after the
-        /// answer.
+        /// End of the lease, as the client knows it after the answer.
         until: u64,
     },
-    /// It asks what is in the guarded record.
+    /// The task sends a read of the guarded record.
     Reads,
     Saw {
-        /// The token under which that was written.
+        /// The token under which the record's value was written.
         token: u64,
     },
-    /// What came of a write or a read is not known.
+    /// The outcome of a write or a read is unknown.
     NoAnswer,
-    /// It sends the release of its lock.
+    /// The task sends the release of its lock.
     LetsGo {
-        /// Time until which no other client could have it.
+        /// End of the lease.
         until: u64,
     },
     /// The release was answered.
     Released {
-        /// Whether the lock had been held to then.
+        /// Whether the lock was still held.
         held: bool,
     },
 }
 
-/// The boot-time clock, nanoseconds. It is asked without the C library, so that a clock that is
-/// faked for a process does not change what it tells.
+/// Reads the boot-time clock, in nanoseconds. Bypasses the C library, so that libfaketime does not
+/// affect the result.
 #[must_use]
 pub fn now() -> u64 {
     let now = clock_gettime(ClockId::Boottime);
@@ -79,35 +78,35 @@ pub fn now() -> u64 {
     part(now.tv_sec) * 1_000_000_000 + part(now.tv_nsec)
 }
 
-/// The file that a client's process writes.
+/// Writes the history file of a client process.
 pub struct Recorder(RefCell<File>);
 
 impl Recorder {
-    /// Makes the file.
+    /// Creates the history file.
     ///
     /// # Errors
-    /// If it cannot be made.
+    /// If the file cannot be created.
     pub fn create(path: &Path) -> io::Result<Recorder> {
         Ok(Recorder(RefCell::new(File::create(path)?)))
     }
 
-    /// Notes what happens now.
+    /// Records an event at the current time.
     ///
     /// # Errors
-    /// If it cannot be written: then nothing more must be done that would not be told.
+    /// If the write fails. The caller must then stop, or its actions would go unrecorded.
     pub fn note(&self, task: usize, what: What) -> io::Result<()> {
         let mut file = self.0.borrow_mut();
         let at = now();
-        // In one call each, so that a process that is killed leaves whole lines.
+        // One write per line, so that a killed process leaves only whole lines.
         let line = serde_json::to_string(&Event { at, task, what })? + "\n";
         file.write_all(line.as_bytes())
     }
 }
 
-/// Reads what a client's process has written: nothing, if it was killed before it came to that.
+/// Reads a client's history, which is empty if the client was killed before creating the file.
 ///
 /// # Errors
-/// If it cannot be read, or is not what was written.
+/// If the file is unreadable or malformed.
 pub fn read(path: &Path) -> io::Result<Vec<Event>> {
     let text = match std::fs::read_to_string(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -122,13 +121,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_that_was_killed_at_once_has_done_nothing() {
+    fn missing_file_is_an_empty_history() {
         let directory = tempfile::tempdir().unwrap();
         assert!(read(&directory.path().join("history")).unwrap().is_empty());
     }
 
     #[test]
-    fn what_was_noted_is_read_again_in_order() {
+    fn recorded_events_are_read_back_in_order() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("history");
         let recorder = Recorder::create(&path).unwrap();

@@ -13,13 +13,13 @@ use tokio::time::sleep;
 use super::network::Network;
 use super::network::links::Host;
 
-/// A link to this program by which it is the command `lockd`.
+/// Name of a symbolic link that makes this program act as the `lockd` command.
 const LOCKD: &str = "lockd";
 
-/// How long a command may take. The cell may be without a leader for as long as faults go on.
+/// Timeout for a command. The cell may have no leader for as long as faults continue.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Pause before a command is given again.
+/// Pause before a command is retried.
 const AGAIN: Duration = Duration::from_millis(200);
 
 /// Whether this program was started as the command `lockd`.
@@ -41,14 +41,14 @@ pub(super) struct Joined {
 pub(super) struct Joining {
     pub(super) network: Rc<Network>,
     pub(super) program: PathBuf,
-    /// Where the cell was made.
+    /// The cell's directory.
     pub(super) directory: PathBuf,
     pub(super) old: NodeId,
     pub(super) new: NodeId,
 }
 
 impl Joining {
-    /// Makes the node, starts it, and has it take the old one's place.
+    /// Creates and starts the new node, and swaps it for the old one.
     ///
     /// # Errors
     /// The error message of the step that failed.
@@ -86,14 +86,15 @@ impl Joining {
         })
     }
 
-    /// Gives a command until it is carried out, and returns the first line of what it says.
+    /// Retries a `lockd member` command until it succeeds, and returns the first line of its
+    /// output.
     async fn operate(&self, arguments: &[&str]) -> Result<String, String> {
         let give_up = tokio::time::Instant::now() + PATIENCE;
         let replaced = format!("node {} is no member of the cell", self.old);
         loop {
             match self.command(arguments).await {
                 Ok(said) => return Ok(said),
-                // An earlier attempt has done it, and its answer was lost.
+                // An earlier attempt succeeded, but its answer was lost.
                 Err(error) if error.to_string().contains(&replaced) => return Ok(replaced),
                 Err(error) if tokio::time::Instant::now() > give_up => {
                     return Err(format!("`lockd member {}`: {error}", arguments.join(" ")));

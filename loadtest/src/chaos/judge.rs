@@ -1,7 +1,7 @@
-//! Judges a run by what its clients saw: the oracle of every load, an order of operations that
-//! explains each lock's answers, and what became of the record behind the gateway.
+//! Checks a run by its clients' histories: with the oracle, for linearizability of each lock, and
+//! for the fencing of the record behind the gateway.
 //!
-//! Of the record it asks:
+//! The rules for the record are:
 //!
 //! - **Fence.** Once a write under a token is accepted, no write sent later under a lower token
 //!   takes effect, and no client reads anything older.
@@ -19,13 +19,13 @@ use crate::oracle::{ClientIndex, Hold, LockIndex, Oracle, Violation};
 use crate::run::histories::{Asked, Histories};
 use lockd_models::LockModel;
 
-/// Events of the record that a violation's story has.
+/// Number of the record's events shown with a violation.
 const STORY: usize = 16;
 
-/// Violations of the record that are told; further ones are only counted.
+/// Number of the record's violations that are described. Further ones are only counted.
 const TOLD_MAX: usize = 8;
 
-/// What the clients of a run saw.
+/// The result of checking a run's histories.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Judgement {
     pub grants: u64,
@@ -33,13 +33,12 @@ pub struct Judgement {
     pub writes: u64,
     /// Writes that were refused as stale.
     pub stale_writes_refused: u64,
-    /// Answers that did not come.
+    /// Operations whose outcome is unknown.
     pub unanswered: u64,
-    /// Operations that an order was found for.
+    /// Operations covered by the linearizability check.
     pub operations: u64,
-    /// Promises that were broken.
     pub violations: u64,
-    /// The first of them, each with the piece of history that shows it.
+    /// The first violations, each with the relevant part of the history.
     pub stories: Vec<Violation>,
 }
 
@@ -47,11 +46,11 @@ pub struct Judgement {
 #[derive(Clone, Debug)]
 pub struct Account {
     pub client: String,
-    /// What it saw, in order.
+    /// The client's events, in order.
     pub events: Vec<Event>,
 }
 
-/// Judges the accounts of all that took part in a run.
+/// Checks the histories of all clients of a run.
 #[must_use]
 pub fn judge(accounts: &[Account]) -> Judgement {
     let mut events = Vec::new();
@@ -77,7 +76,7 @@ pub fn judge(accounts: &[Account]) -> Judgement {
 }
 
 struct Judge {
-    /// The time of the first event, on the clients' clock and on the one that the oracle knows.
+    /// The time of the first event on the clients' clock. `epoch` is the same time for the oracle.
     begun: u64,
     epoch: Instant,
     names: BTreeMap<usize, String>,
@@ -88,19 +87,19 @@ struct Judge {
     sum: Judgement,
 }
 
-/// What a task is at.
+/// A task's current operation.
 #[derive(Clone, Copy, Debug, Default)]
 struct Doing {
     lock: usize,
     entry: Option<Asked>,
     token: u64,
-    /// From when on it may have lost whatever it has.
+    /// The earliest time at which the task may have lost its lock.
     ends: u64,
-    /// Whether a grant is under way, held, or being given back.
+    /// Whether a lock is being acquired, held or released.
     open: bool,
     /// Whether the oracle knows of the grant.
     known: bool,
-    /// What the record's fence was when it sent what it waits for.
+    /// The record's fence when the task sent its pending read or write.
     floor: u64,
 }
 
@@ -153,7 +152,7 @@ impl Judge {
                 if let Some(entry) = doing.entry.take() {
                     self.histories.granted(entry, token, at);
                 }
-                // A process that was paused may learn of its grant when that is long over.
+                // A paused process may learn of its grant long after the lease has ended.
                 doing.known = event.at < until;
                 if doing.known {
                     let shared = false;

@@ -1,9 +1,9 @@
 //! The network between the processes of a run. Every packet passes through this module, and may be
-//! lost, late, repeated or overtaken.
+//! lost, delayed, duplicated or reordered.
 //!
-//! - `links`: what is done to packets. Pure.
+//! - `links`: the effects of faults on packets. Pure.
 //! - `tunnels`: hosts with network namespaces of their own.
-//! - `relays`: hosts on loopback, where those cannot be had.
+//! - `relays`: hosts on loopback, if namespaces are unavailable.
 
 pub mod links;
 mod relays;
@@ -42,11 +42,11 @@ pub enum Way {
 }
 
 impl Way {
-    /// Has this process, which must have a single thread, leave the machine's network and mounts
-    /// for its own, if it may. Whatever is made there is gone when the last process is.
+    /// Moves this process into private network and mount namespaces, if permitted. They disappear
+    /// with their last process. This process must have a single thread.
     ///
     /// # Errors
-    /// If namespaces were asked for and cannot be had.
+    /// If namespaces were requested but are unavailable.
     pub fn enter(wanted: Option<Way>) -> Result<Way, String> {
         if wanted == Some(Way::Loopback) {
             return Ok(Way::Loopback);
@@ -76,12 +76,12 @@ fn leave_the_machine() -> io::Result<()> {
     }
     unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS)?;
     let nothing = None::<&str>;
-    // What is mounted from here on is not to be seen outside.
+    // Keep later mounts invisible outside this namespace.
     let private = MsFlags::MS_PRIVATE | MsFlags::MS_REC;
     Ok(mount(nothing, "/", nothing, private, nothing)?)
 }
 
-/// Something that the thread which forwards has in common with others.
+/// A value shared between the forwarding thread and other threads.
 struct Shared<T>(Arc<Mutex<T>>);
 
 impl<T> Shared<T> {
@@ -90,7 +90,7 @@ impl<T> Shared<T> {
     }
 
     fn lock(&self) -> MutexGuard<'_, T> {
-        // Nothing panics while it is locked.
+        // No code panics while holding this mutex.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -101,15 +101,15 @@ impl<T> Clone for Shared<T> {
     }
 }
 
-/// The network of one run. Dropping it ends it.
+/// The network of one run. Forwarding stops on drop.
 pub struct Network {
     links: Shared<Links>,
     places: Places,
-    /// This program, and where scripts that start it as a host are written.
+    /// This executable. The scripts that start it as a host go into `directory`.
     program: PathBuf,
     directory: PathBuf,
     gateway: SocketAddr,
-    /// How often all nodes have come back elsewhere.
+    /// How many times all nodes have moved to new addresses.
     moves: Cell<u16>,
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
@@ -124,10 +124,11 @@ enum Places {
 }
 
 impl Network {
-    /// Connects all hosts there may be. `program` is this program, `directory` for its files.
+    /// Connects all possible hosts. `program` is this executable; `directory` receives start
+    /// scripts.
     ///
     /// # Errors
-    /// If the machine refuses.
+    /// If the devices or sockets cannot be created.
     pub fn start(way: Way, seed: u64, program: &Path, directory: &Path) -> io::Result<Network> {
         let links = Shared::new(Links::new(seed));
         let (stop, stopped) = oneshot::channel();
@@ -167,7 +168,7 @@ impl Network {
                         Ok(())
                     });
                 });
-                // Let go again: the gateway takes it in a moment, and later once more.
+                // Release the port at once. The gateway binds it shortly, and again after restarts.
                 let gateway = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
                 (thread, Places::Loopback { nodes, ports }, gateway)
             }
@@ -184,7 +185,7 @@ impl Network {
         })
     }
 
-    /// Where a node is known, and where it listens.
+    /// Returns a node's advertised address and its listening address.
     #[must_use]
     pub fn node(&self, node: u8) -> (SocketAddr, SocketAddr) {
         match &self.places {
@@ -200,7 +201,7 @@ impl Network {
     /// Gives all nodes new addresses.
     ///
     /// # Errors
-    /// If they cannot have others.
+    /// On loopback, where addresses are fixed.
     pub fn move_nodes(&self) -> Result<(), String> {
         match &self.places {
             Places::Namespaces(_) => {
@@ -219,10 +220,10 @@ impl Network {
         self.gateway
     }
 
-    /// A program that is this one, started as that host and with more in its environment.
+    /// Writes a script that starts this executable as `host`, with extra environment variables.
     ///
     /// # Errors
-    /// If it cannot be written.
+    /// If the script cannot be written.
     pub fn program(&self, host: Host, environment: &[(String, String)]) -> io::Result<PathBuf> {
         let path = self.directory.join(format!("start-{host:?}.sh"));
         let mut script = "#!/bin/sh\n".to_owned();
@@ -245,8 +246,8 @@ impl Network {
         Ok(path)
     }
 
-    /// Tells that what is sent from these UDP ports is that host's. In namespaces its address says
-    /// so.
+    /// Attributes datagrams from these UDP ports to `host`. With namespaces, the source address
+    /// already identifies the host.
     pub fn belongs(&self, own: Vec<u16>, host: Host) {
         if let Places::Loopback { ports, .. } = &self.places {
             let own = own.into_iter().map(|port| (port, host));
@@ -254,12 +255,12 @@ impl Network {
         }
     }
 
-    /// Has this trouble begin.
+    /// Starts a link fault.
     pub fn begin(&self, trouble: LinkFault) {
         self.links.lock().begin(trouble);
     }
 
-    /// Ends it; how many packets it met.
+    /// Ends a link fault, and returns the number of packets that it affected.
     pub fn end(&self, trouble: LinkFault) -> u64 {
         self.links.lock().end(trouble)
     }
@@ -269,7 +270,7 @@ impl Drop for Network {
     fn drop(&mut self) {
         drop(self.stop.take());
         if let Some(thread) = self.thread.take() {
-            // It has nothing to tell.
+            // The thread has no result.
             let _ = thread.join();
         }
     }
@@ -282,7 +283,7 @@ fn runtime(work: impl Future<Output = io::Result<()>>) -> io::Result<()> {
     runtime.block_on(LocalSet::new().run_until(work))
 }
 
-/// Works until it is told to stop.
+/// Runs `work` until `stopped` completes.
 async fn until(stopped: oneshot::Receiver<()>, work: impl Future<Output = ()>) {
     tokio::select! {
         _ = stopped => {}
@@ -312,7 +313,7 @@ mod tests {
     use tokio::net::UdpSocket;
 
     #[tokio::test]
-    async fn on_loopback_datagrams_of_a_host_that_is_cut_off_are_lost_and_those_of_others_are_not()
+    async fn loopback_cut_drops_only_the_victims_datagrams()
     {
         let nowhere = Path::new("/nonexistent");
         let network = Network::start(Way::Loopback, 1, nowhere, nowhere).unwrap();

@@ -1,5 +1,5 @@
 //! The plan of a run: which faults hit which hosts, when, and for how long. A pure function of the
-//! seed, the time that the run takes, and the kinds that were asked for.
+//! seed, the run's duration and the requested kinds.
 //!
 //! Each run draws its own rates of kinds, so that together they cover combinations that no fixed
 //! mixture would ("swarm testing": Groce et al., ISSTA 2012).
@@ -15,10 +15,10 @@ use serde::Serialize;
 /// Nodes that a cell begins with.
 pub const NODES: u8 = 3;
 
-/// Clients' processes at any time.
+/// Number of concurrent client processes.
 pub const CLIENTS: u8 = 3;
 
-/// Before the first fault clients see the cell as it should be.
+/// Fault-free time at the start of a run.
 const CALM_MS: u64 = 300;
 
 /// Mean times from one fault to the next.
@@ -92,13 +92,13 @@ pub enum Kind {
     CertificateExpiry,
 }
 
-/// Whom a fault meets.
+/// The target of a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Victim {
-    /// The node that leads when it begins.
+    /// The node that leads when the fault begins.
     Leader,
-    /// The node that has this number, or that has taken its place.
+    /// The node with this number, or its replacement.
     Node(u8),
     /// The client of this number.
     Client(u8),
@@ -107,18 +107,16 @@ pub enum Victim {
     All,
 }
 
-/// A fault that is planned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Fault {
     pub kind: Kind,
-    /// When it begins, since the beginning of the run.
+    /// Start of the fault, relative to the start of the run.
     #[serde(serialize_with = "as_seconds")]
     pub at: Duration,
-    /// How long it lasts.
     #[serde(serialize_with = "as_seconds")]
     pub lasts: Duration,
     pub victim: Victim,
-    /// How bad it is, out of a thousand.
+    /// Severity, from 0 to 1000.
     pub strength: u16,
 }
 
@@ -126,13 +124,13 @@ pub struct Fault {
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Plan {
     pub seed: u64,
-    /// How long faults go on.
+    /// Length of the period in which faults are injected.
     #[serde(serialize_with = "as_seconds")]
     pub duration: Duration,
     /// TTL of the clients' sessions.
     #[serde(serialize_with = "as_seconds")]
     pub ttl: Duration,
-    /// An operator takes locks from their holders at once, so that no promise holds.
+    /// Whether an operator takes locks from their holders at once, which voids the guarantees.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub breaks_locks: bool,
     /// The faults, in order of time.
@@ -144,13 +142,14 @@ fn as_seconds<S: serde::Serializer>(time: &Duration, to: S) -> Result<S::Ok, S::
 }
 
 impl Kind {
-    /// Whether it can happen once in a run only: it uses up a node's number, or a disk.
+    /// Returns whether this kind occurs at most once per run, because it uses up a node number or a
+    /// disk.
     fn is_unique(self) -> bool {
         let unique = [Kind::NodeReplace, Kind::DiskError, Kind::DiskFull];
         unique.contains(&self) || self.is_lasting()
     }
 
-    /// Whether it is there from the beginning of the run to its end.
+    /// Returns whether this kind lasts for the whole run.
     fn is_lasting(self) -> bool {
         [Kind::DiskSetBack, Kind::ClockDrift, Kind::ClockSlew].contains(&self)
     }
@@ -192,7 +191,7 @@ impl Kind {
 }
 
 impl Plan {
-    /// The plan of this seed, with faults of these kinds alone.
+    /// Draws the plan for `seed`, using only faults of these kinds.
     #[must_use]
     pub fn draw(seed: u64, duration: Duration, kinds: &[Kind]) -> Plan {
         let mut dice = StdRng::seed_from_u64(seed);
@@ -233,7 +232,7 @@ impl Plan {
         let left = self.duration.saturating_sub(at);
         let (at, lasts) = match kind {
             _ if kind.is_lasting() => (Duration::ZERO, self.duration),
-            // A log has some room ahead of it, which is used up first.
+            // The log has preallocated space, which must be used up first.
             Kind::DiskFull => (at, left),
             _ => (at, lasts.min(left)),
         };
@@ -259,7 +258,6 @@ impl Plan {
         }
     }
 
-    /// The faults of this kind.
     pub fn of(&self, kind: Kind) -> impl Iterator<Item = &Fault> {
         self.faults.iter().filter(move |fault| fault.kind == kind)
     }
@@ -322,13 +320,13 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_is_always_the_same_plan_and_others_are_other_plans() {
+    fn seed_determines_the_plan() {
         assert_eq!(plan(7), plan(7));
         assert_ne!(plan(7).faults, plan(8).faults);
     }
 
     #[test]
-    fn every_fault_ends_before_its_run_does_and_some_are_there_once_at_most() {
+    fn faults_fit_the_run_and_unique_kinds_occur_once() {
         for seed in 0..500 {
             let plan = plan(seed);
             assert!(!plan.faults.is_empty(), "{plan}");
@@ -350,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_was_asked_for_is_planned() {
+    fn only_requested_kinds_are_planned() {
         for seed in 0..20 {
             let plan = Plan::draw(seed, DURATION, &[Kind::NodeKill]);
             assert!(plan.faults.len() > 3);

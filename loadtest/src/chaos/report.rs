@@ -11,29 +11,28 @@ use super::judge::Judgement;
 use super::network::Way;
 use super::plan::{Kind, Plan};
 
-/// Version of the JSON. It changes when a field changes its meaning or goes.
+/// Version of the JSON. It changes when a field is removed or changes its meaning.
 const SCHEMA: u32 = 1;
 
 #[derive(Clone, Debug, Serialize)]
 pub struct Run {
-    /// What it follows from.
     pub seed: u64,
-    /// How long it took, with start and judgement.
+    /// Total run time, including startup and checking.
     pub took_s: f64,
     /// TTL of the clients' sessions.
     pub ttl_s: f64,
-    /// What was planned, and what became of it.
+    /// The planned faults and their outcomes.
     pub faults: Vec<Outcome>,
-    /// How long it took after the last fault until every client was served; `null`: too long.
+    /// Time from the last fault until every client was served; `null` on timeout.
     pub served_after_s: Option<f64>,
-    /// What its clients saw.
+    /// The result of checking the clients' histories.
     #[serde(flatten)]
     pub judgement: Judgement,
-    /// Where histories and logs are, if a promise was broken.
+    /// The directory with histories and logs, which is kept after a violation.
     pub kept: Option<String>,
-    /// The command that repeats it.
+    /// The command that repeats the run.
     pub repeat: String,
-    /// Why it could not be run, if it could not.
+    /// The error that prevented the run, if any.
     pub failed: Option<String>,
 }
 
@@ -47,7 +46,7 @@ pub struct Report {
     writes: u64,
     stale_writes_refused: u64,
     operations: u64,
-    /// How often each kind of fault happened, of those that were planned.
+    /// How often each planned kind of fault took effect.
     fired: BTreeMap<Kind, u64>,
     /// Kinds that were planned, and never happened.
     never_fired: Vec<Kind>,
@@ -55,7 +54,7 @@ pub struct Report {
 }
 
 impl Run {
-    /// One that could not be run.
+    /// Builds the result of a run that could not be executed.
     pub(super) fn that_failed(plan: &Plan, why: String) -> Run {
         Run {
             seed: plan.seed,
@@ -70,7 +69,7 @@ impl Run {
         }
     }
 
-    /// It in a line.
+    /// Formats the run as one line.
     pub(super) fn line(&self) -> String {
         let seed = self.seed;
         if let Some(why) = &self.failed {
@@ -129,13 +128,13 @@ impl Report {
         self.runs.push(run);
     }
 
-    /// Whether no promise was broken.
+    /// Returns whether no run had a violation.
     #[must_use]
     pub fn passed(&self) -> bool {
         self.violations == 0
     }
 
-    /// Runs that could not be run.
+    /// Returns the number of runs that could not be executed.
     #[must_use]
     pub fn failed(&self) -> usize {
         self.runs.iter().filter(|run| run.failed.is_some()).count()

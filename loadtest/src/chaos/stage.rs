@@ -1,5 +1,5 @@
-//! The processes of a run: a cell, a gateway in front of a guarded record, and clients; and what
-//! can be done to each.
+//! Starts and controls the processes of a run: a cell, a gateway in front of a guarded record, and
+//! clients.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -29,31 +29,31 @@ const TASKS: &str = "2";
 /// How long a client may take until each of its tasks has had a lock, before any fault.
 const START_GRACE: Duration = Duration::from_secs(30);
 
-/// How long a node may take to say whether it leads.
+/// Timeout for a node's status query.
 const ANSWER_WITHIN: Duration = Duration::from_millis(300);
 
-/// How long a leader is looked for: there may be none just now, or it may be busy.
+/// Timeout for finding the leader, which may be missing or busy for a while.
 const LED_WITHIN: Duration = Duration::from_secs(2);
 
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
-/// Room on the disk of a node whose disk is to be full.
+/// Size of the disk that the disk-full fault fills.
 const SMALL_DISK_BYTES: u64 = 16 << 20;
 
-/// How wrong clocks may be at most, with something left for what this machine itself is wrong.
+/// Maximum injected clock drift, which leaves a margin for this machine's own drift.
 const DRIFT_MAX: f64 = 0.009;
 
 /// How much faster or slower chrony makes a clock that it slews.
 const SLEW: f64 = 0.083;
 
-/// Exit codes of a node whose disk is full, whose disk was set back, that was removed from its
-/// cell, whose disk has failed.
+/// Exit codes of a node after a full disk, a disk rollback, removal from its cell, and a disk
+/// failure.
 const DISK_FULL: i32 = 116;
 const SET_BACK: i32 = 117;
 const REMOVED: i32 = 118;
 const DISK_FAILED: i32 = 119;
 
-/// What a run is made of.
+/// The settings of a run.
 pub(super) struct Setting<'a> {
     pub(super) program: &'a Path,
     pub(super) directory: &'a Path,
@@ -62,18 +62,18 @@ pub(super) struct Setting<'a> {
 }
 
 pub(super) struct Stage {
-    // In this order they end.
+    // These fields are dropped in this order.
     clients: Vec<Client>,
     pub(super) upstream: Upstream,
     pub(super) cell: OwnCell,
     pub(super) disk: Option<SmallDisk>,
     pub(super) clock: Option<WallClock>,
     pub(super) network: Rc<Network>,
-    /// Which node is in the place of each that the cell began with.
+    /// The initial nodes, or their current replacements.
     members: Vec<NodeId>,
-    /// Nodes that are not to run any more.
+    /// Nodes that must not be restarted.
     pub(super) gone: BTreeSet<NodeId>,
-    /// Nodes whose disk fails, or has, or was set back.
+    /// Nodes whose disk is failing, has failed or was rolled back.
     pub(super) failing: BTreeSet<NodeId>,
     program: PathBuf,
     directory: PathBuf,
@@ -91,7 +91,7 @@ impl Stage {
     /// Starts everything, and waits until each client has had a lock.
     ///
     /// # Errors
-    /// What did not start, and why.
+    /// If a process does not start.
     pub(super) async fn set(setting: &Setting<'_>, plan: &Plan) -> Result<Stage, String> {
         let text = |error: &dyn std::fmt::Display| error.to_string();
         let (program, directory) = (setting.program, setting.directory);
@@ -176,7 +176,7 @@ impl Stage {
         &self.program
     }
 
-    /// Which node a fault meets; `None`: none leads.
+    /// Resolves a victim to a node. Returns `None` if the victim is the leader and no node leads.
     pub(super) async fn node(&self, victim: Victim) -> Option<NodeId> {
         match victim {
             Victim::Node(place) => self.members.get(usize::from(place) - 1).copied(),
@@ -207,19 +207,18 @@ impl Stage {
         None
     }
 
-    /// The nodes that are members.
     pub(super) fn members(&self) -> Vec<NodeId> {
         self.members.clone()
     }
 
-    /// The number of a node that joins next.
+    /// Returns the number for the next node that joins.
     pub(super) fn next_node(&self) -> NodeId {
         let highest = self.members.iter().max();
         NodeId(highest.map_or(1, |highest| highest.0 + 1))
     }
 
-    /// A new node is in the place of another one. Puts its address in the place of the old one's
-    /// into the clients' configurations, as an operator does.
+    /// Records a node's replacement, and updates the address in the clients' configurations as an
+    /// operator would.
     pub(super) fn welcome(&mut self, joined: Joined) -> Result<(), String> {
         let text = |error: &dyn std::fmt::Display| error.to_string();
         let address = |node: NodeId| {
@@ -240,7 +239,7 @@ impl Stage {
         Ok(())
     }
 
-    /// Starts all nodes that are to run and do not.
+    /// Restarts all stopped members that are neither removed nor failing.
     pub(super) fn start_nodes(&mut self) -> Result<(), String> {
         for node in self.members() {
             if !self.gone.contains(&node) && !self.failing.contains(&node) {
@@ -271,7 +270,7 @@ impl Stage {
         self.upstream.start_again().map_err(|error| text(&error))
     }
 
-    /// Notices nodes that have ended by themselves. Those that had no reason to are told.
+    /// Reaps nodes that have exited, and returns an error message for each unexpected exit.
     pub(super) fn look_after_nodes(&mut self) -> Vec<String> {
         let mut told = Vec::new();
         for number in 1..=self.next_node().0 {
@@ -359,7 +358,7 @@ impl Stage {
         Ok(())
     }
 
-    /// Tells the network which ports clients have opened by now.
+    /// Registers the current UDP ports of the clients and the gateway with the network.
     pub(super) fn tell_ports(&mut self) {
         for client in &self.clients {
             if let Some(process) = &client.process {
@@ -371,8 +370,8 @@ impl Stage {
         self.network.belongs(gateway, Host::Gateway);
     }
 
-    /// Has each task of each client take one more lock, write under it, and end. How long the last
-    /// one took.
+    /// Makes every client task acquire one more lock, write under it, and exit. Returns how long
+    /// the slowest took.
     ///
     /// # Errors
     /// Names the clients that were not served within that time.
@@ -405,10 +404,10 @@ impl Stage {
         }
     }
 
-    /// What the clients have seen, once they have ended.
+    /// Reads the clients' histories. The clients must have exited.
     ///
     /// # Errors
-    /// If it cannot be read.
+    /// If a history cannot be read.
     pub(super) fn accounts(&self) -> Result<Vec<Account>, String> {
         let histories = self.clients.iter().flat_map(|client| &client.histories);
         let account = |path: &PathBuf| {
@@ -424,8 +423,8 @@ impl Stage {
     }
 }
 
-/// What a node is told by its clocks: a wrong rate by most of them, or anything by the wall clock
-/// alone.
+/// Returns the environment that fakes a node's clocks: a wrong rate for most clocks, or jumps of
+/// the wall clock alone.
 fn node_clock(
     plan: &Plan,
     node: u8,

@@ -1,8 +1,8 @@
-//! A client's process: a few tasks, each with a session of its own, that take locks, write the
-//! guarded record under one of them, and note all that they see.
+//! A client process: a few tasks, each with its own session, that acquire locks, write the guarded
+//! record under one of them, and record every call and answer.
 //!
-//! They are careless on purpose. They write without looking whether they still hold the lock, and
-//! now and then once more after they gave it back: it is the gateway that has to refuse.
+//! The tasks are careless on purpose. They write without checking that they still hold the lock,
+//! and sometimes again after releasing it, so that the gateway has to refuse.
 
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -25,31 +25,31 @@ use crate::driver::{Driver as _, Released};
 /// The hidden subcommand that runs a client.
 pub const WORKER_COMMAND: &str = "__worker";
 
-/// What a client says when each of its tasks has had a lock.
+/// The line that a client prints once each of its tasks has held a lock.
 pub const READY: &str = "ready";
 
-/// What ends a client: each of its tasks is to have one more lock, and be done.
+/// The command that ends a client, after each of its tasks has held one more lock.
 pub const FINISH: &str = "finish";
 
-/// What a client says when they are.
+/// The line that a client prints once all its tasks have finished.
 pub const FINISHED: &str = "finished";
 
 /// The locks. The first one covers the record behind the gateway.
 pub const LOCKS: [&str; 4] = [LOCK, "chaos/1", "chaos/2", "chaos/3"];
 
-/// Code of a refusal that calls a ticket stale.
+/// Error code for a stale ticket.
 const STALE: &str = "FN001";
 
 /// Pause after something failed.
 const AFTER_TROUBLE: Duration = Duration::from_millis(30);
 
-/// How long a task waits for the gateway before it takes another connection.
+/// Timeout for the gateway, after which a task reconnects.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Longest time for which a task thinks while it holds a lock.
+/// Maximum think time while a task holds a lock.
 const THINK_MS: u64 = 12;
 
-/// Longest time after which a task that is impatient gives an acquisition up.
+/// Maximum timeout of an impatient acquisition.
 const IMPATIENCE_MS: u64 = 60;
 
 /// Options of the hidden subcommand.
@@ -69,11 +69,10 @@ pub struct WorkerArgs {
     pub tasks: usize,
 }
 
-/// Runs a client until it is told to finish. The first line that it is told is where the guarded
-/// record is.
+/// Runs a client until it receives [`FINISH`]. The first line of input locates the guarded record.
 ///
 /// # Errors
-/// What it did not understand, or could not note.
+/// If the input is malformed or the history cannot be written.
 pub async fn run(arguments: &WorkerArgs) -> Result<(), String> {
     let text = |error: &dyn std::fmt::Display| error.to_string();
     let (target, mut orders) = actor::told::<Target>().await?;
@@ -102,7 +101,7 @@ pub async fn run(arguments: &WorkerArgs) -> Result<(), String> {
             std::future::pending::<()>().await;
         };
         let told = async {
-            // An input that is closed ends this process as well.
+            // A closed input also ends this process.
             let _ = orders.recv().await;
             finish.send_replace(true);
             while let Some(task) = tasks.join_next().await {
@@ -158,7 +157,7 @@ impl Task {
         }
     }
 
-    /// Takes a lock, does something under it, and gives it back. Whether all of that was done.
+    /// Acquires a lock, works under it, and releases it. Returns whether every step succeeded.
     async fn cycle(
         &mut self,
         driver: &mut LockdDriver,
@@ -207,7 +206,7 @@ impl Task {
         Ok(done && held)
     }
 
-    /// Writes the token of the grant into the guarded record. Whether it took effect.
+    /// Writes the grant's token into the guarded record. Returns whether the write took effect.
     async fn write(
         &mut self,
         token: u64,
@@ -285,7 +284,7 @@ async fn think() {
     sleep(Duration::from_millis(rand::random_range(0..=THINK_MS))).await;
 }
 
-/// Connects, however long the cell is away.
+/// Connects to the cell, retrying forever.
 async fn connect(arguments: &WorkerArgs) -> LockdDriver {
     let options = LockdOptions {
         clients: 1,

@@ -8,7 +8,7 @@ use lockd_client::{Client, LockGuard, Wait};
 use super::target::{Target, TargetError, Writer};
 use crate::actor::{self, Application};
 
-/// The hidden subcommand that runs it.
+/// The hidden subcommand that runs the demo's application.
 pub const ACTOR_COMMAND: &str = "__actor";
 
 /// Options of the hidden subcommand.
@@ -28,10 +28,10 @@ pub struct ActorArgs {
     pub ttl: Duration,
 }
 
-/// Connects to the cell and to the data, and carries out orders until they end.
+/// Connects to the cell and the data store, and executes commands until the input ends.
 ///
 /// # Errors
-/// What it could not connect to, or did not understand.
+/// If a connection fails or a command is malformed.
 pub async fn run(arguments: &ActorArgs) -> Result<(), String> {
     let (target, orders) = actor::told::<Target>().await?;
     let writer = Writer::connect(&target).await;

@@ -7,7 +7,7 @@ use tokio_postgres::{Client, NoTls};
 
 use super::target::{PLAIN_TABLE, ROWS, TABLE};
 
-/// The database, which must not exist.
+/// Name of the demo's database, which must not exist yet.
 const DATABASE: &str = "lockd_demo";
 
 /// The application's database role.
@@ -25,15 +25,15 @@ pub struct Database {
     address: String,
     application_password: String,
     gateway_password: String,
-    /// Roles that were there before, and stay.
+    /// Whether the fence's owner role existed before the demo, and so must not be dropped.
     keep_fence_owner: bool,
 }
 
 impl Database {
-    /// Makes the database with its table and the application's role.
+    /// Creates the database with its table and the application's role.
     ///
     /// # Errors
-    /// What the server refused, or what is wrong with the URL.
+    /// If the URL is invalid or the server refuses a statement.
     pub async fn create(admin_url: &str) -> Result<Database, String> {
         let database = Database {
             admin_url: admin_url.to_owned(),
@@ -50,7 +50,7 @@ impl Database {
             ..database
         };
         if let Err(error) = database.fill(&admin).await {
-            // What was made of it must not stand in the way of the next demo.
+            // A half-created database would block the next demo.
             let _ = database.remove().await;
             return Err(error);
         }
@@ -95,11 +95,11 @@ impl Database {
         run(&inside, &table).await
     }
 
-    /// Makes a table like the guarded one that no rule covers, to compare with. Returns how the
-    /// application connects to it, which is past the gateway.
+    /// Creates an unguarded copy of the table, as a baseline. Returns a connection string that
+    /// bypasses the gateway.
     ///
     /// # Errors
-    /// What the server refused.
+    /// If the server refuses a statement.
     pub async fn make_plain_table(&self) -> Result<String, String> {
         let inside = connect(&self.admin_url, Some(DATABASE)).await?;
         let table = format!(
@@ -112,7 +112,7 @@ impl Database {
         Ok(self.connection(host.trim_matches(['[', ']']), port))
     }
 
-    /// The settings of a gateway in front of it.
+    /// Returns the settings of a gateway in front of this database.
     #[must_use]
     pub fn gateway_settings(&self, lock: &str) -> String {
         format!(
@@ -122,7 +122,7 @@ impl Database {
         )
     }
 
-    /// How the application connects by way of the gateway.
+    /// Returns the application's connection string through the gateway.
     #[must_use]
     pub fn application(&self, gateway: std::net::SocketAddr) -> String {
         self.connection(&gateway.ip().to_string(), &gateway.port().to_string())
@@ -141,10 +141,10 @@ impl Database {
         &self.admin_url
     }
 
-    /// Removes it, and all roles that came with it.
+    /// Drops the database and the roles that the demo created.
     ///
     /// # Errors
-    /// What is left behind, and why.
+    /// If a statement fails, which leaves objects behind.
     pub async fn remove(self) -> Result<(), String> {
         let admin = connect(&self.admin_url, None).await?;
         let mut statements = vec![
@@ -162,14 +162,14 @@ impl Database {
     }
 }
 
-/// Connects to a server's database of this name, or to the URL's.
+/// Connects to `database`, or to the database in the URL.
 pub async fn connect(url: &str, database: Option<&str>) -> Result<Client, String> {
     let mut config = parse(url)?;
     if let Some(database) = database {
         config.dbname(database);
     }
     let (client, connection) = config.connect(NoTls).await.map_err(|e| words(&e))?;
-    // An error of the connection shows in the statements.
+    // Connection errors surface in the statements.
     tokio::spawn(async move { drop(connection.await) });
     Ok(client)
 }

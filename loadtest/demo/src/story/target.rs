@@ -1,4 +1,4 @@
-//! The data behind the gateway, as an application sees it: one record, that it writes and reads.
+//! The application's view of the data behind the gateway: one record to write and read.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -16,30 +16,30 @@ use tokio_postgres::{NoTls, Statement};
 /// Table of the demo in PostgreSQL.
 pub const TABLE: &str = "public.orders";
 
-/// A table like it that no guard covers.
+/// An unguarded table with the same columns as [`TABLE`].
 pub const PLAIN_TABLE: &str = "public.plain_orders";
 
 /// Key of the demo's row in PostgreSQL.
 pub const ROW: i64 = 42;
 
-/// Rows that there are, by the numbers from 1.
+/// Number of rows, with keys from 1.
 pub const ROWS: i64 = 1000;
 
-/// Longest problem document that is read, bytes.
+/// Maximum size of an HTTP response body, bytes.
 const ANSWER_BYTES_MAX: usize = 64 * 1024;
 
-/// How long the data may take to answer.
+/// Timeout for a read or a write.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Where a record is.
+/// The location of a record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Target {
     /// In the gateway's embedded store.
     Store { address: SocketAddr, key: String },
-    /// In PostgreSQL, by way of a gateway or not.
+    /// In PostgreSQL, directly or through a gateway.
     Row {
-        /// How the application connects.
+        /// The application's connection string.
         connection: String,
         table: String,
         id: i64,
@@ -47,8 +47,8 @@ pub enum Target {
 }
 
 impl Target {
-    /// A record beside this one: that of the client of this number, from 0, whose lock has this
-    /// name.
+    /// Returns a separate record in the same store for `client` (counted from 0), whose lock is
+    /// `lock`.
     #[must_use]
     pub fn of_client(&self, client: usize, lock: &str) -> Target {
         let mut own = self.clone();
@@ -61,7 +61,7 @@ impl Target {
     }
 }
 
-/// Why something was not written or read.
+/// A failed write or read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TargetError {
     /// The gateway or the database refused.
@@ -72,18 +72,18 @@ pub enum TargetError {
         /// The refusing server's own message.
         message: String,
     },
-    /// There was no proper answer.
+    /// The connection failed or timed out, or the answer was unexpected.
     #[error("the data cannot be reached: {0}")]
     Broken(String),
 }
 
-/// A connection by which one record is written.
+/// A connection that writes one record.
 pub enum Writer {
-    /// To the embedded store.
+    /// A connection to the embedded store.
     Store {
         sender: SendRequest<Full<Bytes>>,
         key: String,
-        /// What was shown last.
+        /// The ticket presented last.
         ticket: String,
     },
     Row {
@@ -95,7 +95,7 @@ pub enum Writer {
 }
 
 impl Writer {
-    /// Connects.
+    /// Connects to the record's store.
     ///
     /// # Errors
     /// [`TargetError`].
@@ -104,7 +104,7 @@ impl Writer {
             Target::Store { address, key } => {
                 let stream = TcpStream::connect(address).await.map_err(broken)?;
                 let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(broken)?;
-                // An error of the connection shows in the requests.
+                // Connection errors surface in the requests.
                 tokio::spawn(async move { drop(connection.await) });
                 Ok(Writer::Store {
                     sender,
@@ -140,10 +140,10 @@ impl Writer {
         }
     }
 
-    /// Shows the gateway a ticket, under which everything is written from now on.
+    /// Presents a ticket to the gateway, for all later writes.
     ///
     /// # Errors
-    /// [`TargetError::Refused`], if it is stale.
+    /// [`TargetError::Refused`], if the ticket is stale.
     pub async fn show(&mut self, shown: &str) -> Result<(), TargetError> {
         if let Writer::Store { ticket, .. } = self {
             shown.clone_into(ticket);
@@ -156,7 +156,7 @@ impl Writer {
     /// Runs statements that have no parameters.
     ///
     /// # Errors
-    /// [`TargetError`], also if there is no SQL.
+    /// [`TargetError`], also for the embedded store, which has no SQL.
     pub async fn run(&self, statements: &str) -> Result<(), TargetError> {
         match self {
             Writer::Store { .. } => Err(broken("the embedded store has no SQL")),
@@ -167,7 +167,7 @@ impl Writer {
     /// Writes the record.
     ///
     /// # Errors
-    /// [`TargetError::Refused`] by the fence, most likely.
+    /// [`TargetError::Refused`], typically from the fence.
     pub async fn write(&mut self, value: &str) -> Result<(), TargetError> {
         let write = async {
             match self {
@@ -196,10 +196,10 @@ impl Writer {
         within(write).await
     }
 
-    /// Shows a ticket, and writes under it.
+    /// Presents a ticket, and writes under it.
     ///
     /// # Errors
-    /// As for both.
+    /// As for [`Writer::show`] and [`Writer::write`].
     pub async fn write_under(&mut self, ticket: &str, value: &str) -> Result<(), TargetError> {
         let write = async {
             self.show(ticket).await?;
@@ -255,7 +255,7 @@ async fn exchange(
     Ok((status, body))
 }
 
-/// Reads a problem document, if the answer is one.
+/// Converts an error response, usually a problem document, into a [`TargetError`].
 fn accepted(status: StatusCode, body: &[u8]) -> Result<(), TargetError> {
     if status.is_success() {
         return Ok(());
@@ -290,7 +290,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_of_the_store_has_its_code_and_words() {
+    fn store_refusal_has_its_code_and_message() {
         let body = br#"{"title":"Stale ticket","code":"FN001","detail":"stale: shown 1"}"#;
         assert_eq!(
             accepted(StatusCode::PRECONDITION_FAILED, body),
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_target_survives_its_way_through_a_command_line() {
+    fn target_round_trips_through_json() {
         let target = Target::Store {
             address: SocketAddr::from(([127, 0, 0, 1], 80)),
             key: "orders/42".into(),

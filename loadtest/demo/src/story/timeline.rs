@@ -10,15 +10,14 @@ use crate::terminal::print_line;
 
 #[derive(Clone, Debug, Serialize)]
 pub struct Event {
-    /// Since the beginning, milliseconds.
+    /// Time since the start of the demo, milliseconds.
     pub at_ms: f64,
-    /// To whom, or by whom.
+    /// The participant that the event is about.
     pub who: Who,
     pub what: String,
-    /// Under which token, if under any. A string: not every reader of JSON has 64-bit integers.
+    /// The token involved, if any. A string, because not every JSON parser has 64-bit integers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
-    /// How it is to be seen.
     pub tone: Tone,
 }
 
@@ -36,31 +35,32 @@ pub enum Who {
     Data,
 }
 
-/// How an event is to be seen.
+/// The kind of an event, which selects its mark and colour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Tone {
-    /// In the ordinary course of things.
+    /// An ordinary step.
     Plain,
     /// An operation was accepted.
     Accepted,
     /// An operation was refused.
     Refused,
-    /// A fault was put in.
+    /// A fault was injected.
     Fault,
 }
 
-/// How the story is told.
+/// How the timeline is printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Style {
-    /// Each event in a line, as it happens.
+    /// Print one line per event, as it happens.
     Lines { colour: bool },
-    /// Nothing now: the caller prints all events in the end.
+    /// Print nothing; the caller prints all events at the end.
     Quiet,
 }
 
 impl Style {
-    /// Lines, coloured if standard output is a terminal on which colour is wanted.
+    /// Returns the line style, with colour if standard output is a terminal and `NO_COLOR` is
+    /// unset.
     #[must_use]
     pub fn for_people() -> Style {
         let wanted = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
@@ -87,13 +87,12 @@ impl Timeline {
         }
     }
 
-    /// How long the story has been going on.
     #[must_use]
     pub fn elapsed(&self) -> Duration {
         self.start.elapsed()
     }
 
-    /// Tells the next event.
+    /// Records an event, and prints it unless the style is quiet.
     pub fn tell(&mut self, who: Who, tone: Tone, token: Option<u64>, what: impl Into<String>) {
         let event = Event {
             at_ms: (self.start.elapsed().as_secs_f64() * 1e6).round() / 1e3,
@@ -108,7 +107,7 @@ impl Timeline {
         self.events.push(event);
     }
 
-    /// A line that is not an event, for people only.
+    /// Prints a heading that is not recorded as an event.
     pub fn say(&self, text: &str) {
         if let Style::Lines { colour } = self.style {
             let bold = if colour { ("\x1b[1m", RESET) } else { ("", "") };
@@ -116,7 +115,6 @@ impl Timeline {
         }
     }
 
-    /// Everything that was told.
     #[must_use]
     pub fn events(&self) -> &[Event] {
         &self.events
@@ -198,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_tells_when_who_under_which_token_and_what() {
+    fn line_has_time_actor_token_and_text() {
         assert_eq!(
             event().line(false),
             "   1.234 s  A        token 7   ✓ writes"

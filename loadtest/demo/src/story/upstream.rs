@@ -1,4 +1,4 @@
-//! What is behind the gateway in the demo, and the gateway itself, a process of its own.
+//! The demo's gateway process and the data store behind it.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -17,28 +17,28 @@ use crate::keeper::{KeepOptions, Keeper, Kept};
 /// The hidden subcommand that runs a gateway.
 pub const GATEWAY_COMMAND: &str = "__gateway";
 
-/// Most clients of a server of our own.
+/// Maximum number of clients of a private server.
 const CLIENTS_MAX: u64 = ROWS as u64;
 
-/// How long the gateway may take until it serves.
+/// Timeout for the gateway to start serving.
 const START_GRACE: Duration = Duration::from_secs(20);
 
-/// What the user chose.
+/// The data store chosen with `--upstream`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum UpstreamChoice {
     /// The gateway's own store.
     Embedded,
     /// A PostgreSQL server of the demo's own.
     PrivatePostgres,
-    /// A PostgreSQL server that exists.
+    /// An existing PostgreSQL server.
     Postgres {
-        /// Where it is, with a role that may create what the demo needs.
+        /// URL with a role that may create the demo's database and roles.
         url: String,
     },
 }
 
 impl UpstreamChoice {
-    /// Its name in reports.
+    /// Returns the upstream's name in reports.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
@@ -69,11 +69,10 @@ pub enum Locks {
     /// The cell of this `client.toml`.
     Cell(PathBuf),
     Other {
-        /// Its name in the gateway's configuration.
+        /// The service's name in the gateway's configuration.
         service: &'static str,
-        /// Where its servers are.
         endpoints: Vec<String>,
-        /// What a lock of this name is called there.
+        /// Maps a lock's name to its name in that service.
         name: fn(&str) -> String,
     },
 }
@@ -85,7 +84,7 @@ impl From<&Path> for Locks {
 }
 
 impl Locks {
-    /// What a lock of this name is called.
+    /// Returns a lock's name in this service.
     fn name(&self, lock: &str) -> String {
         match self {
             Locks::Cell(_) => lock.to_owned(),
@@ -93,7 +92,7 @@ impl Locks {
         }
     }
 
-    /// The section of the gateway's configuration.
+    /// Returns this service's section of the gateway's configuration.
     fn section(&self) -> String {
         match self {
             Locks::Cell(file) => {
@@ -107,27 +106,26 @@ impl Locks {
     }
 }
 
-/// There is nothing to write to.
+/// An error setting up the gateway or its data store.
 #[derive(Debug, thiserror::Error)]
 pub enum UpstreamError {
     /// The gateway did not run.
     #[error(transparent)]
     Process(#[from] ProcessError),
-    /// The gateway did not say where it listens.
+    /// The gateway did not announce its listening address.
     #[error("the gateway said {0:?} where it should have told its address")]
     Announcement(String),
     /// A file could not be written.
     #[error("cannot set up the gateway: {0}")]
     Machine(#[from] io::Error),
-    /// The database was not as it must be.
     #[error("cannot set up PostgreSQL: {0}")]
     Postgres(String),
 }
 
-/// A gateway with something behind it.
+/// A running gateway and its data store.
 pub struct Upstream {
     starter: Starter,
-    // In this order they end.
+    // These fields are dropped in this order.
     gateway: Process,
     database: Option<Database>,
     keeper: Option<Keeper>,
@@ -136,7 +134,8 @@ pub struct Upstream {
 }
 
 impl Upstream {
-    /// Starts what was chosen, and the gateway in front of it, which takes tickets of these locks.
+    /// Starts the chosen data store, and a gateway in front of it that accepts tickets from
+    /// `locks`.
     ///
     /// # Errors
     /// [`UpstreamError`].
@@ -150,7 +149,7 @@ impl Upstream {
         Upstream::start_at(anywhere, choice, program, directory, locks).await
     }
 
-    /// The same with a gateway that listens there.
+    /// Like [`Upstream::start`], with the gateway listening on `listen`.
     ///
     /// # Errors
     /// [`UpstreamError`].
@@ -185,13 +184,13 @@ impl Upstream {
         }
     }
 
-    /// Where the clients write.
+    /// Returns the record that the clients write.
     #[must_use]
     pub fn target(&self) -> &Target {
         &self.target
     }
 
-    /// The processes that were started for it.
+    /// Returns the process IDs of the gateway and of the database's keeper, if there is one.
     #[must_use]
     pub fn pids(&self) -> Vec<u32> {
         let keeper = self.keeper.as_ref().map(Keeper::pid);
@@ -201,8 +200,8 @@ impl Upstream {
             .collect()
     }
 
-    /// Makes a table that no guard covers, to compare with. Returns a record in it; `None`: there
-    /// are no tables.
+    /// Creates an unguarded table as a baseline, and returns a record in it. Returns `None` for the
+    /// embedded store.
     ///
     /// # Errors
     /// [`UpstreamError::Postgres`].
@@ -231,19 +230,19 @@ impl Upstream {
         Ok(())
     }
 
-    /// What it is, for the story.
+    /// Describes the gateway for the timeline.
     #[must_use]
     pub fn describe(&self) -> &str {
         &self.description
     }
 
-    /// Ends it all, and removes what the demo made in a database that is not its own.
+    /// Stops all processes, and removes the demo's objects from a user-supplied server.
     ///
     /// # Errors
     /// [`UpstreamError::Postgres`], if something was left behind.
     pub async fn stop(mut self) -> Result<(), UpstreamError> {
         self.gateway.stop();
-        // A server of our own goes as a whole.
+        // A private server is deleted as a whole.
         match self.database.take() {
             Some(database) if self.keeper.is_none() => {
                 database.remove().await.map_err(UpstreamError::Postgres)
@@ -253,11 +252,11 @@ impl Upstream {
     }
 }
 
-/// What it takes to start a gateway.
+/// The settings needed to start a gateway.
 pub struct Starter {
     pub listen: SocketAddr,
     pub program: PathBuf,
-    /// What has the program be a gateway.
+    /// The subcommand that runs `program` as a gateway.
     pub command: &'static str,
     pub directory: PathBuf,
     pub locks: Locks,
@@ -295,7 +294,7 @@ impl Starter {
                 database: Some(database),
             }),
             Err(error) => {
-                // The error that matters is the first.
+                // Report the original error, even if the cleanup fails too.
                 let _ = database.remove().await;
                 Err(error)
             }
@@ -314,7 +313,7 @@ impl Starter {
         self.start().await
     }
 
-    /// Writes the configuration of a gateway in front of what these settings say.
+    /// Writes the gateway's configuration, with `settings` as the upstream's section.
     pub fn configure(&self, settings: &str) -> Result<Config, UpstreamError> {
         let path = self.config();
         let (listen, locks) = (self.listen, self.locks.section());
@@ -323,7 +322,7 @@ impl Starter {
         Ok(Config::load(&path).map_err(io::Error::other)?)
     }
 
-    /// Starts the gateway of the configuration that was written. Returns where it listens, too.
+    /// Starts the configured gateway, and returns it with its listening address.
     pub async fn start(&self) -> Result<(Process, SocketAddr), UpstreamError> {
         let mut gateway = self.spawn()?;
         let line = gateway.first_line(START_GRACE).await?;

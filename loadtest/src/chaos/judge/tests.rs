@@ -1,10 +1,10 @@
-//! Histories that a correct system can have, and lies, each of which must be caught.
+//! Valid histories, and invalid ones that the judge must catch.
 
 use super::*;
 
 const MS: u64 = 1_000_000;
 
-/// What a client with one task saw, at these milliseconds.
+/// Builds the history of a client with one task. Times are in milliseconds.
 fn account(client: &str, events: &[(u64, What)]) -> Account {
     let event = |(at, what): &(u64, What)| Event {
         at: at * MS,
@@ -17,7 +17,7 @@ fn account(client: &str, events: &[(u64, What)]) -> Account {
     }
 }
 
-/// Asks for the guarded record's lock and is granted it, for a second.
+/// Builds a request for the guarded record's lock, and its grant with a lease of one second.
 fn granted(asks: u64, receives: u64, token: u64) -> [(u64, What); 2] {
     let until = (asks + 1000) * MS;
     [
@@ -41,7 +41,7 @@ fn releases(sends: u64, hears: u64) -> [(u64, What); 2] {
     ]
 }
 
-/// What A and B saw, as one violation's words, if there is exactly one.
+/// Asserts that the histories of A and B have exactly one violation, and returns its text.
 fn only_violation(a: &[[(u64, What); 2]], b: &[[(u64, What); 2]]) -> String {
     let judgement = judge(&[account("A", &a.concat()), account("B", &b.concat())]);
     let stories = judgement.stories.iter().map(Violation::to_string);
@@ -51,12 +51,12 @@ fn only_violation(a: &[[(u64, What); 2]], b: &[[(u64, What); 2]]) -> String {
 }
 
 #[test]
-fn a_handover_with_a_stale_write_that_is_refused_breaks_nothing() {
+fn refused_stale_write_is_no_violation() {
     let refused = What::Refused {
         token: 1,
         until: 1000 * MS,
     };
-    // It was paused from 5 on.
+    // A is paused from 5 ms on.
     let a = [
         granted(0, 1, 1),
         writes(2, 3, 1),
@@ -80,7 +80,7 @@ fn a_handover_with_a_stale_write_that_is_refused_breaks_nothing() {
 }
 
 #[test]
-fn a_grant_that_a_paused_client_learns_of_when_it_is_over_breaks_nothing() {
+fn grant_received_after_its_lease_is_no_violation() {
     let a = [
         [
             (0, What::Asks { lock: 0 }),
@@ -103,7 +103,7 @@ fn a_grant_that_a_paused_client_learns_of_when_it_is_over_breaks_nothing() {
 }
 
 #[test]
-fn a_client_that_was_killed_keeps_its_lock_until_its_lease_ends_and_no_longer() {
+fn killed_client_holds_its_lock_until_the_lease_ends() {
     let a = [granted(0, 1, 1)];
     let late = [granted(4, 1001, 2), releases(1002, 1003)];
     let judgement = judge(&[account("A", &a.concat()), account("B", &late.concat())]);
@@ -156,7 +156,7 @@ fn a_record_that_goes_back_is_caught() {
 }
 
 #[test]
-fn a_write_that_was_on_its_way_while_a_newer_one_was_accepted_may_come_before_it() {
+fn write_in_flight_may_precede_a_newer_write() {
     let a = [granted(0, 1, 1), writes(2, 1200, 1)];
     let b = [
         granted(4, 1100, 2),

@@ -18,10 +18,10 @@ pub enum Host {
     Client(u8),
 }
 
-/// Most nodes that a run ever has, those in the place of others included.
+/// Maximum number of nodes in a run, including replacements.
 pub const NODES_MAX: u8 = 5;
 
-/// Most clients at a time.
+/// Maximum number of concurrent clients.
 pub const CLIENTS_MAX: u8 = 4;
 
 impl Host {
@@ -34,7 +34,7 @@ impl Host {
             .chain(clients)
     }
 
-    /// Its number among all, from 0.
+    /// Returns the host's index among all hosts, from 0.
     #[must_use]
     pub fn index(self) -> u8 {
         match self {
@@ -50,7 +50,7 @@ impl Host {
 pub struct Hosts(u32);
 
 impl Hosts {
-    /// Every node there may ever be.
+    /// All possible nodes.
     #[must_use]
     pub fn nodes() -> Hosts {
         (1..=NODES_MAX).map(Host::Node).collect()
@@ -83,20 +83,20 @@ impl From<Host> for Hosts {
     }
 }
 
-/// What is done to packets. Shares are out of a thousand.
+/// A fault's effect on packets. Shares are per thousand.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// None arrives.
+    /// All packets are lost.
     Cut,
-    /// This share is lost.
+    /// This share of packets is lost.
     Loss(u32),
-    /// Each takes this much longer, and up to twice that.
+    /// Each packet is delayed by between one and two times this duration.
     Delay(Duration),
-    /// This share comes twice.
+    /// This share of packets arrives twice.
     Duplication(u32),
-    /// This share is overtaken by what is sent up to so much later.
+    /// This share of packets is delayed by up to this duration, so that later ones overtake them.
     Reordering(u32, Duration),
-    /// Longer ones than this are lost, bytes.
+    /// Packets longer than this many bytes are lost.
     Hole(usize),
 }
 
@@ -105,13 +105,12 @@ pub enum Effect {
 pub struct LinkFault {
     pub from: Hosts,
     pub to: Hosts,
-    /// Whether those in the other direction, too.
+    /// Whether packets in the opposite direction are affected too.
     pub both_ways: bool,
-    /// What is done to them.
     pub effect: Effect,
 }
 
-/// When each copy of a packet is to arrive. A packet without copies is lost.
+/// The delay of each copy of a packet. A packet without copies is lost.
 pub type Copies = [Option<Duration>; 2];
 
 #[derive(Debug)]
@@ -129,12 +128,12 @@ impl Links {
         }
     }
 
-    /// Has this trouble begin.
+    /// Starts a link fault.
     pub fn begin(&mut self, trouble: LinkFault) {
         self.troubles.push((trouble, 0));
     }
 
-    /// Ends it; how many packets it met.
+    /// Ends a link fault, and returns the number of packets that it affected.
     pub fn end(&mut self, trouble: LinkFault) -> u64 {
         let at = self
             .troubles
@@ -143,7 +142,7 @@ impl Links {
         at.map_or(0, |at| self.troubles.remove(at).1)
     }
 
-    /// What becomes of a packet.
+    /// Applies the active faults to a packet.
     pub fn pass(&mut self, from: Host, to: Host, bytes: usize) -> Copies {
         let (mut copies, mut delay) = (1, Duration::ZERO);
         let dice = &mut self.dice;
@@ -198,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_one_way_cut_leaves_the_other_way_and_ends() {
+    fn one_way_cut_spares_the_other_direction() {
         let (one, two) = (Host::Node(1), Host::Node(2));
         let cut = trouble(one, false, Effect::Cut);
         let mut links = Links::new(1);
@@ -211,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hole_takes_long_packets_only_and_in_both_directions() {
+    fn mtu_hole_drops_only_long_packets() {
         let (client, node) = (Host::Client(1), Host::Node(2));
         let mut links = Links::new(1);
         links.begin(trouble(client, true, Effect::Hole(1300)));

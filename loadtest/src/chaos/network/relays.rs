@@ -16,7 +16,7 @@ use super::{Shared, pass_on};
 /// Longest datagram, bytes.
 const DATAGRAM_BYTES: usize = 64 * 1024;
 
-/// Which host sends from a port of 127.0.0.1.
+/// Maps source ports of 127.0.0.1 to hosts.
 pub(super) type Ports = BTreeMap<u16, Host>;
 
 /// The forwarding socket at a node's advertised address.
@@ -28,10 +28,10 @@ pub(super) struct Relay {
 }
 
 impl Relay {
-    /// One for each node that there may be.
+    /// Creates a relay for each possible node.
     ///
     /// # Errors
-    /// If the machine gives no ports.
+    /// If a port cannot be bound.
     pub(super) fn all() -> io::Result<Vec<Relay>> {
         let relay = |node| {
             let socket = StdSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
@@ -46,13 +46,13 @@ impl Relay {
         (1..=NODES_MAX).map(relay).collect()
     }
 
-    /// Where the node itself is: at the same port of an address of its own.
+    /// Returns the node's listening address: the relay's port on the node's own loopback address.
     pub(super) fn own(&self) -> SocketAddr {
         SocketAddr::from((Ipv4Addr::new(127, 0, 0, 1 + self.node), self.known.port()))
     }
 }
 
-/// Passes datagrams on, until this is dropped.
+/// Forwards datagrams until the future is dropped.
 pub(super) async fn forward(relays: Vec<Relay>, links: Shared<Links>, ports: Shared<Ports>) {
     let mut tasks = JoinSet::new();
     for relay in relays {
@@ -73,7 +73,7 @@ async fn serve(relay: Relay, links: Shared<Links>, ports: Shared<Ports>) {
     let mut answers = JoinSet::new();
     let mut piece = vec![0; DATAGRAM_BYTES];
     loop {
-        // An error is of a sender that is gone.
+        // An error means that a sender is gone.
         let Ok((length, sender)) = socket.recv_from(&mut piece).await else {
             continue;
         };
@@ -108,7 +108,7 @@ async fn answer(
 ) {
     let mut piece = vec![0; DATAGRAM_BYTES];
     loop {
-        // An error is of a node that is not there at the moment.
+        // An error means that the node is currently down.
         let Ok(length) = from.recv(&mut piece).await else {
             tokio::task::yield_now().await;
             continue;
@@ -124,7 +124,8 @@ async fn answer(
 async fn connected(to: SocketAddr) -> io::Result<UdpSocket> {
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await?;
     socket.connect(to).await?;
-    // Before the runtime knows that it is, the first datagram would be lost.
+    // Until the runtime knows that the socket is writable, `try_send` would drop the first
+    // datagram.
     socket.writable().await?;
     Ok(socket)
 }

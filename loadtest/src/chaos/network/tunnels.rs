@@ -16,13 +16,12 @@ use super::{Shared, pass_on};
 /// The first three bytes of every host's address. They are visible only inside the run.
 const NETWORK: [u8; 3] = [10, 77, 0];
 
-/// Longest packet, bytes, as in an Ethernet.
+/// Maximum packet size in bytes, as on Ethernet.
 const MTU_BYTES: i32 = 1500;
 
-/// Where the destination is in the header of an IPv4 packet.
+/// Position of the destination address in an IPv4 header.
 const DESTINATION: std::ops::Range<usize> = 16..20;
 
-/// The address of a host.
 pub(super) fn address(host: Host) -> Ipv4Addr {
     let [a, b, c] = NETWORK;
     Ipv4Addr::new(a, b, c, host.index() + 1)
@@ -35,11 +34,11 @@ pub(super) struct Tunnel {
     pub(super) namespace: File,
 }
 
-/// Makes a namespace with a device for each host but the first, which stays where this thread is.
-/// The thread ends up in the last one.
+/// Creates a TUN device for each host, each in a new namespace except the first host's. The calling
+/// thread ends up in the last namespace.
 ///
 /// # Errors
-/// If the kernel does not let it.
+/// If the kernel refuses a namespace or a device.
 pub(super) fn dig() -> io::Result<Vec<Tunnel>> {
     let mut tunnels = Vec::new();
     for host in Host::all() {
@@ -62,7 +61,7 @@ pub(super) fn dig() -> io::Result<Vec<Tunnel>> {
     Ok(tunnels)
 }
 
-/// Passes packets on, until this is dropped.
+/// Forwards packets until the future is dropped.
 pub(super) async fn forward(tunnels: Vec<Tunnel>, links: Shared<Links>) {
     let tunnels = Rc::new(tunnels);
     let mut readers = JoinSet::new();
@@ -72,7 +71,7 @@ pub(super) async fn forward(tunnels: Vec<Tunnel>, links: Shared<Links>) {
     while readers.join_next().await.is_some() {}
 }
 
-/// Reads what one host sends.
+/// Reads and forwards the packets that one host sends.
 async fn read(tunnels: Rc<Vec<Tunnel>>, at: usize, links: Shared<Links>) {
     let mut packet = [0; MTU_BYTES as usize];
     let from = &tunnels[at];
@@ -84,13 +83,13 @@ async fn read(tunnels: Rc<Vec<Tunnel>>, at: usize, links: Shared<Links>) {
         let copies = links.lock().pass(from.host, tunnels[to].host, length);
         let tunnels = Rc::clone(&tunnels);
         pass_on(copies, packet, move |packet| {
-            // What the host has no room for is lost, as on any network.
+            // A packet that the host has no room for is lost, as on any network.
             let _ = tunnels[to].device.try_send(packet);
         });
     }
 }
 
-/// Which host a packet is for. Devices also send what is for no host: IPv6, groups.
+/// Returns the index of a packet's destination host, or `None` for IPv6 and multicast.
 fn destination(packet: &[u8], tunnels: &[Tunnel]) -> Option<usize> {
     let is_version_4 = packet.first()? >> 4 == 4;
     let [a, b, c, last] = packet.get(DESTINATION)?.try_into().ok()?;
