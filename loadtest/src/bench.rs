@@ -1,5 +1,5 @@
-//! The one way in which any lock service is measured: its servers, started here or given, its
-//! clients, and a round of work.
+//! The harness that measures every lock service alike: it starts servers or uses given ones,
+//! connects clients, and runs a round.
 
 pub mod clients;
 pub mod peer;
@@ -25,22 +25,22 @@ use servers::{Servers, leader_of, reason};
 pub struct Bench {
     program: PathBuf,
     directory: PathBuf,
-    /// The most clients that a service will have.
+    /// Maximum number of clients of any service.
     clients_max: u64,
     services: BTreeMap<Service, Result<Running, String>>,
-    /// What is to be behind a gateway, ...
+    /// The data store to put behind the gateway.
     upstream: UpstreamChoice,
-    /// ... and the gateway, once it was needed.
+    /// The gateway and its write targets, started on first use.
     gateway: Option<(Upstream, Paper)>,
-    /// Those on which a round was run.
+    /// Services on which a round was run.
     used: BTreeSet<Service>,
-    /// The versions of their programs, by their names.
+    /// Versions of each service's programs, by program name.
     versions: BTreeMap<Service, BTreeMap<String, String>>,
 }
 
 /// A service that can be used.
 pub enum Running {
-    /// By its URLs, and the processes whose spending is its own, if they are known.
+    /// User-supplied servers: their URLs, and their process IDs if known.
     Given {
         urls: Vec<String>,
         pids: Vec<u32>,
@@ -49,8 +49,8 @@ pub enum Running {
 }
 
 impl Bench {
-    /// These services, for so many clients at most. What else is needed will be started by running
-    /// `program`, with its files in `directory`.
+    /// Creates a harness with these services, for at most `clients_max` clients. Other services are
+    /// started on demand by running `program`, with their files in `directory`.
     #[must_use]
     pub fn new(
         program: &Path,
@@ -75,7 +75,7 @@ impl Bench {
     /// Runs one round.
     ///
     /// # Errors
-    /// Why the peer cannot be measured, and what to do about it.
+    /// If the peer cannot be measured. The message says how to fix that.
     pub async fn round(&mut self, setup: &Setup) -> Result<Report, String> {
         let mut report = self.drive(setup).await?;
         let service = setup.peer.service();
@@ -105,7 +105,7 @@ impl Bench {
         let mut client_config = None;
         match peer.service() {
             Service::Cell => client_config = urls.first().map(PathBuf::from),
-            // A cluster serves best the clients of its leader.
+            // A cluster is fastest for clients that connect to its leader.
             Service::Kept(kept) => {
                 if let Some(leader) = leader_of(kept, &urls).await {
                     urls.rotate_left(leader);
@@ -155,7 +155,7 @@ impl Bench {
         measured.map_err(|error| error.to_string())
     }
 
-    /// What clients write to behind a gateway of our cell.
+    /// Returns the write targets, starting a gateway for our cell on first use.
     async fn paper(&mut self) -> Result<Paper, String> {
         if let Some((_, paper)) = &self.gateway {
             return Ok(paper.clone());
@@ -172,10 +172,10 @@ impl Bench {
         Ok(paper)
     }
 
-    /// Ends what was started, and removes what was made in databases that were given.
+    /// Stops the servers started here, and removes our objects from user-supplied servers.
     ///
     /// # Errors
-    /// What was left behind.
+    /// If objects were left behind.
     pub async fn stop(self) -> Result<(), String> {
         let mut left = Vec::new();
         if let Some((gateway, _)) = self.gateway
@@ -198,10 +198,11 @@ impl Bench {
                 Service::Kept(Kept::Mariadb) => mariadb::clean(first).await,
                 Service::Kept(Kept::Etcd) => etcd::clean(&urls).await,
                 Service::Kept(Kept::Zookeeper) => zookeeper::clean(&urls).await,
-                // Keys in Redis end by themselves.
+                // Keys in Redis expire.
                 _ => Ok(()),
             };
-            // Where nothing was measured, there may be nothing to clean, nor a way to.
+            // Ignore errors of an unused service, which may be unreachable and have nothing to
+            // clean.
             if let (Err(trouble), true) = (cleaned, self.used.contains(&service)) {
                 left.push(format!("{}: {trouble}", service.name()));
             }

@@ -1,4 +1,4 @@
-//! The `loadtest` command: the demo, the measurements, and the hidden roles of its child processes.
+//! The `loadtest` command: the demo, the measurements, and hidden subcommands for child processes.
 
 mod measuring;
 

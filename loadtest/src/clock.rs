@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use tempfile::TempDir;
 
-/// A wall clock that can be moved, for whatever runs with its environment.
+/// An adjustable wall clock for processes that run with [`WallClock::environment`].
 pub(crate) struct WallClock {
     file: PathBuf,
     library: String,
@@ -14,10 +14,10 @@ pub(crate) struct WallClock {
 }
 
 impl WallClock {
-    /// A clock that is off by so many seconds, as libfaketime writes it.
+    /// Creates a clock that is off by `offset` seconds, in libfaketime's syntax.
     ///
     /// # Errors
-    /// What to install.
+    /// If libfaketime is not installed.
     pub(crate) fn new(offset: &str) -> Result<WallClock, String> {
         // Database servers run as another user and must be able to read the file.
         let directory = tempfile::Builder::new()
@@ -34,20 +34,20 @@ impl WallClock {
         Ok(clock)
     }
 
-    /// Moves it: it is off by so many seconds from now on.
+    /// Changes the clock's offset.
     ///
     /// # Errors
-    /// If its file cannot be written.
+    /// If the clock's file cannot be written.
     pub(crate) fn set(&self, offset: &str) -> Result<(), String> {
         let set = std::fs::write(&self.file, offset);
         set.map_err(|error| format!("cannot write {}: {error}", self.file.display()))
     }
 
-    /// Clocks that count from the boot of the machine go on as they are.
+    /// Returns the variables that make a process use this clock. Monotonic clocks are unaffected.
     pub(crate) fn environment(&self) -> Vec<(String, String)> {
         let file = self.file.display().to_string();
-        // A program with an allocator of its own, as Redis, may ask for the time in its very first
-        // allocation, which the library cannot bear: it is given the C library's instead.
+        // A custom allocator, as in Redis, may read the time in its very first allocation, which
+        // libfaketime cannot handle. Preload the C library's allocator instead.
         let libraries = format!("{}:libc.so.6", self.library);
         let variables = [
             ("LD_PRELOAD", libraries.as_str()),
@@ -66,9 +66,8 @@ impl Drop for WallClock {
     }
 }
 
-/// Removes what libfaketime has made for programs that were killed: two small files each, by the
-/// number of the process. They would fill the memory, and a program of another user that is given
-/// the same number could not start.
+/// Removes libfaketime's leftovers from killed processes: two small files per pid. They would fill
+/// the memory, and prevent another user's process with the same pid from starting.
 fn forget_the_dead() {
     let files = std::fs::read_dir("/dev/shm")
         .into_iter()
@@ -81,13 +80,13 @@ fn forget_the_dead() {
             .iter()
             .find_map(|prefix| name.strip_prefix(prefix)?.parse::<u32>().ok());
         if number.is_some_and(|number| !Path::new("/proc").join(number.to_string()).exists()) {
-            // Another user's stay; the next run of that user removes them.
+            // Other users' files cannot be removed; their next run removes them.
             let _ = std::fs::remove_file(file.path());
         }
     }
 }
 
-/// Where the package keeps the library.
+/// Finds libfaketime where Debian's package installs it.
 fn library() -> Result<String, String> {
     forget_the_dead();
     let places = std::fs::read_dir("/usr/lib")
@@ -100,11 +99,11 @@ fn library() -> Result<String, String> {
     Ok(found.display().to_string())
 }
 
-/// What a process has in its environment whose clocks all run at this rate. The time since the
-/// machine's boot is among them.
+/// Returns the variables that make all clocks of a process, including the boot-time clock, run at
+/// `rate`.
 ///
 /// # Errors
-/// What to install.
+/// If libfaketime is not installed.
 pub(crate) fn at_rate(rate: f64) -> Result<Vec<(String, String)>, String> {
     let variables = [
         ("LD_PRELOAD", format!("{}:libc.so.6", library()?)),
@@ -120,9 +119,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_library_made_for_a_dead_process_is_removed_and_for_a_live_one_stays() {
+    fn only_files_of_dead_processes_are_removed() {
         let file = |number: u32| PathBuf::from(format!("/dev/shm/faketime_shm_{number}"));
-        // Linux gives no process a number as high.
+        // Linux never assigns a pid this high.
         let (dead, alive) = (file(u32::MAX), file(std::process::id()));
         for file in [&dead, &alive] {
             std::fs::write(file, "").unwrap();

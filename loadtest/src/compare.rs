@@ -1,6 +1,5 @@
-//! `loadtest compare`: the same work on lockd and on what people use for locks, in rounds that
-//! alternate between them, on servers that are started here; or the same accidents, or the loss of
-//! their leaders.
+//! `loadtest compare`: runs the same workload on lockd and on other lock services, in alternating
+//! rounds on locally started servers. Can also compare their behaviour in accidents and failovers.
 
 pub mod accident;
 pub mod failover;
@@ -27,13 +26,12 @@ use accident::system::Accident;
 use clap::ValueEnum;
 use report::{Comparison, Row};
 
-/// Most rounds.
 const ROUNDS_MAX: u64 = 1000;
 
-/// Most holders of one accident, each with a row of its own; and most leaders that are lost.
+/// Maximum number of trials: holders per accident, each with its own row, or leader losses.
 const TRIALS_MAX: u64 = 100;
 
-/// Shortest TTL: the oldest recipe knows whole seconds only.
+/// Minimum TTL, because the oldest Redis recipe only supports whole seconds.
 const TTL_MIN: Duration = Duration::from_secs(1);
 
 /// Options of `loadtest compare`.
@@ -152,16 +150,16 @@ impl FromStr for Endpoint {
     }
 }
 
-/// Why there is no result.
+/// An error that prevents a comparison.
 #[derive(Debug, thiserror::Error)]
 pub enum CompareError {
-    /// Nothing is measured.
+    /// The duration is zero.
     #[error("--duration is zero: give at least 1ms")]
     NoDuration,
-    /// Locks would end before they are given back.
+    /// Locks would expire before they are released.
     #[error("--ttl is too short: at least {} s, and more than twice --hold", TTL_MIN.as_secs())]
     TtlTooShort,
-    /// There is nothing that could be guarded.
+    /// The database for the accidents did not start.
     #[error("there is no database for the rows that holders write: {0}")]
     NoDatabase(String),
     /// A file could not be written.
@@ -170,7 +168,7 @@ pub enum CompareError {
 }
 
 impl CompareArgs {
-    /// Whether this can be asked for.
+    /// Validates the options.
     ///
     /// # Errors
     /// [`CompareError`].
@@ -194,12 +192,11 @@ impl CompareArgs {
         everyone.filter(chosen).collect()
     }
 
-    /// Whether peers were chosen one by one. Each of them is to be measured then.
+    /// Returns whether peers were chosen by name, in which case each must be measured.
     fn names_peers(&self) -> bool {
         !self.peers.is_empty() && !self.peers.contains(&Chosen::All)
     }
 
-    /// The most clients that a service will have.
     fn clients_max(&self) -> u64 {
         self.clients.iter().max().copied().unwrap_or(1)
     }
@@ -213,7 +210,7 @@ impl CompareArgs {
         endpoints
     }
 
-    /// How many connections the clients of a row share.
+    /// Returns the number of connections for a row's clients.
     fn connections(&self, row: &Row) -> u64 {
         let shared = self.connections.filter(|_| row.peer.shares_connections());
         shared.unwrap_or(row.clients).min(row.clients)
@@ -231,12 +228,12 @@ impl CompareArgs {
     }
 }
 
-/// Puts the same work on all of them. `program` is this program, which is also every process that
-/// is started.
+/// Runs the same workloads on all peers. `program` is this executable, which is also started for
+/// every child process.
 ///
 /// # Errors
-/// [`CompareError`], if nothing could be compared at all. A peer that cannot be measured is in the
-/// result, with the reason, and so are broken promises.
+/// [`CompareError`], if nothing could be compared at all. The result contains violations, and the
+/// reason for each peer that could not be measured.
 pub async fn compare(arguments: &CompareArgs, program: &Path) -> Result<Comparison, CompareError> {
     let directory = files::temporary_directory(None)?;
     let disk = machine::sync_latency(directory.path()).map_err(|source| WriteError {
@@ -262,12 +259,13 @@ pub async fn compare(arguments: &CompareArgs, program: &Path) -> Result<Comparis
                     workload: row.workload,
                     shape: arguments.shape,
                     clients: usize::try_from(row.clients).unwrap_or(usize::MAX),
-                    // A lock that one round has left behind is not waited for in the next.
+                    // A separate prefix keeps a round from waiting for locks that an earlier one
+                    // left behind.
                     prefix: row.workload.prefix(&format!("{round}/{number}")),
                     hold: arguments.hold,
                     think: arguments.chance.think,
                     rate: arguments.rate.rate(),
-                    // Each peer draws the same, and each round something else.
+                    // All peers of a round share a seed; each round has a different one.
                     seed: seed.of_round(round),
                 },
                 connections: usize::try_from(arguments.connections(row)).unwrap_or(usize::MAX),
@@ -356,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn connections_are_shared_by_those_who_can() {
+    fn connections_are_shared_only_where_supported() {
         let shared = arguments(&["--connections", "4"]);
         let row = |peer, clients| Row::new(peer, Workload::Contended, clients);
         for (peer, clients, connections) in [

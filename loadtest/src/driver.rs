@@ -1,4 +1,4 @@
-//! What a workload needs of a lock service, so that the same work can be put on any of them.
+//! The interface between workloads and lock services, so that any workload can run on any service.
 //!
 //! A driver is one client with a session of its own. It is called by one task at a time, and
 //! dispatched statically: the harness must cost less than what it measures.
@@ -27,8 +27,8 @@ pub trait Driver {
     /// A lock that is held.
     type Guard: Guard;
 
-    /// How often its library renews a session in each TTL while it has nothing else to say; 0:
-    /// there are no sessions that are renewed.
+    /// Returns how many times per TTL the library renews an idle session, or 0 if it has no
+    /// sessions.
     fn renewals_per_ttl(&self) -> f64 {
         0.0
     }
@@ -36,13 +36,13 @@ pub trait Driver {
     /// Takes the lock, waiting for it as long as it takes.
     ///
     /// # Errors
-    /// [`DriverError`], when it was not acquired. The caller may ask again.
+    /// [`DriverError`], if the lock was not acquired. The caller may retry.
     fn acquire(&mut self, lock: &str) -> impl Future<Output = Result<Self::Guard, DriverError>>;
 
-    /// The same of what not every lock service has.
+    /// Acquires any [`Want`]. By default, only exclusive locks are supported.
     ///
     /// # Errors
-    /// [`DriverError`], also when this one does not have it.
+    /// [`DriverError`], also if the service does not support this kind of lock.
     fn take(&mut self, want: Want<'_>) -> impl Future<Output = Result<Self::Guard, DriverError>> {
         async move {
             match want {
@@ -52,17 +52,16 @@ pub trait Driver {
         }
     }
 
-    /// Gives the lock back.
+    /// Releases the lock.
     ///
     /// # Errors
-    /// [`DriverError`], when it is not known whether it was given back.
+    /// [`DriverError`], if the outcome is unknown.
     fn release(
         &mut self,
         guard: Self::Guard,
     ) -> impl Future<Output = Result<Released, DriverError>>;
 
-    /// Watches a lock, or all whose names begin so, and tells what happens to them until that
-    /// fails.
+    /// Watches a lock or a prefix, and passes each event to a callback until the watch fails.
     fn watch(
         &mut self,
         _scope: Scope,
@@ -76,7 +75,7 @@ pub trait Driver {
     fn close(self) -> impl Future<Output = ()>;
 }
 
-/// What a client wants to hold.
+/// A request for one or more locks.
 #[derive(Clone, Debug)]
 pub enum Want<'a> {
     /// A lock in exclusive mode.
@@ -86,14 +85,14 @@ pub enum Want<'a> {
     /// A permit of a semaphore.
     Permit {
         lock: &'a str,
-        /// How many it has.
+        /// The semaphore's number of permits.
         of: u32,
     },
     /// All of these locks at once.
     All(Vec<&'a str>),
 }
 
-/// What is watched.
+/// The scope of a watch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Scope {
@@ -107,57 +106,56 @@ pub enum Scope {
 /// An event delivered to a watcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Told {
-    /// Everything that happens from now on will be told.
+    /// The watch is established, and reports every later change.
     Begun,
     /// A lock was granted.
     Granted,
     /// A grant has ended.
     Ended,
-    /// Something may have happened that was not told.
+    /// Events may have been missed.
     Missed,
 }
 
 /// A lock that is held.
 pub trait Guard {
-    /// Number of the grant, of a service that gives one. It rises from grant to grant.
+    /// Returns the grant's token, if the service has tokens. Tokens rise from grant to grant.
     fn token(&self) -> Option<u64>;
 
-    /// The same of one of several locks that were acquired at once, in the order in which they were
-    /// named.
+    /// Returns the token of one of several locks acquired at once, by its index in the request.
     fn token_of(&self, _lock: usize) -> Option<u64> {
         self.token()
     }
 
-    /// Which permit of a semaphore this is, counted from 0.
+    /// Returns the index of the semaphore permit, from 0.
     fn slot(&self) -> usize {
         0
     }
 
-    /// For how long from now the client may rely on holding the lock, if it hears nothing more.
+    /// Returns how much longer the client may rely on the lock without a renewal.
     fn valid_for(&self) -> Duration;
 
-    /// What a gateway wants to see, of a service that gives such a thing.
+    /// Returns the ticket to present to a gateway, if the service has tickets.
     fn ticket(&self) -> Option<String> {
         None
     }
 }
 
-/// How long a lock may be relied on that has no lease, and is held for as long as its connection
-/// lives: longer than any run.
+/// The validity of a lock that has no lease and lasts as long as its connection: longer than any
+/// run.
 pub const WHILE_CONNECTED: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Which member of a cluster each client connects to at first, and so whether any is expected to
-/// fail.
+/// The cluster member that each client first connects to, which also tells the driver whether to
+/// expect member failures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Start {
-    /// All of them to the first. It stays.
+    /// All clients connect to the first member, which is not expected to fail.
     First,
-    /// Each to another one, for members will fail.
+    /// Clients spread over the members, which are expected to fail.
     Spread,
 }
 
 impl Start {
-    /// Number of the member to which this client connects, before it is wrapped around.
+    /// Returns the client's member index, to be taken modulo the cluster size.
     fn of(self, client: usize) -> usize {
         match self {
             Start::First => 0,
@@ -166,28 +164,27 @@ impl Start {
     }
 }
 
-/// What a lock service answered to a release.
+/// A lock service's answer to a release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Released {
-    /// The lock was held, and is not any more.
+    /// The lock was held and is now released.
     Yes,
     /// The lock was not held (any more).
     NotHeld,
 }
 
-/// An operation that did not come to its end, as counted in the report.
+/// A failed operation. The report counts errors by their message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct DriverError(pub String);
 
 impl DriverError {
-    /// DriverError of this description.
     pub fn new(what: impl fmt::Display) -> DriverError {
         DriverError(what.to_string())
     }
 }
 
-/// What tells a holder from all others, where the client has to say it.
+/// Returns a unique owner ID, for recipes in which the client supplies one.
 fn random_owner() -> String {
     format!("{:032x}", rand::random::<u128>())
 }

@@ -1,12 +1,12 @@
 //! Drives lockd and its gateway, and proves safety while it does.
 //!
 //! - [`cli`]: the command.
-//! - [`bench`]: the one way in which any lock service is measured.
+//! - [`bench`]: the harness that measures every lock service alike.
 //! - [`run`]: workloads on a cell, judged by an [`oracle`] while they run.
-//! - [`compare`]: the same on other lock services.
-//! - [`chaos`]: real processes under faults, judged by what their clients saw.
+//! - [`compare`]: runs those workloads on other lock services too.
+//! - [`chaos`]: real processes under faults, checked by their clients' histories.
 //! - [`report`]: compares results and writes them as readable files.
-//! - [`scale`]: a cell with very many sessions and locks, and what they cost.
+//! - [`scale`]: the resource use of a cell with very many sessions and locks.
 //! - [`overhead`]: the cost of the gateway in front of a database.
 //! - [`driver`]: the interface between a workload and a lock service.
 //! - [`machine`]: CPU, memory and disk of the machine.

@@ -1,5 +1,5 @@
-//! What the machine and its processes spend, as the kernel tells it (Linux), and how fast the
-//! disk syncs.
+//! CPU and memory use of the machine and its processes, as Linux reports them, and the disk's sync
+//! latency.
 
 pub mod environment;
 
@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 use rustix::time::ClockId;
 
-/// Appends and syncs that the disk's latency is taken from.
+/// Number of samples for the disk's sync latency.
 const SYNC_SAMPLES: usize = 200;
 
-/// Longest latency that is told apart from longer ones.
+/// Upper bound of latency histograms.
 const LATENCY_MAX: Duration = Duration::from_secs(3600);
 
 /// Bytes of each append: about a small log record.
@@ -28,8 +28,8 @@ pub fn own_cpu() -> Duration {
     Duration::try_from(spent).unwrap_or_default()
 }
 
-/// CPU time of a process and of all that descend from it so far, user and system, also of those
-/// that have ended; zero if it is no more.
+/// Returns the user and system CPU time of a process and all its descendants, including exited
+/// ones. Zero if the process is gone.
 #[must_use]
 pub fn cpu_of(pid: u32) -> Duration {
     let spent = |pid: &u32| {
@@ -39,15 +39,15 @@ pub fn cpu_of(pid: u32) -> Duration {
     family_of(pid).iter().map(spent).sum()
 }
 
-/// CPU time of a process and its threads alone. Its clock is asked, since `/proc` rounds down to
-/// ticks: of a server with a process for each client, most would be lost.
+/// Returns the CPU time of a process without its children. Uses its CPU clock, because `/proc`
+/// rounds down to ticks, which loses most of the time of a server with one process per client.
 fn own_cpu_of(pid: u32) -> Option<Duration> {
     let pid = nix::unistd::Pid::from_raw(i32::try_from(pid).ok()?);
     let clock = nix::time::clock_getcpuclockid(pid).ok()?;
     nix::time::clock_gettime(clock).ok().map(Duration::from)
 }
 
-/// A process, its children, their children and so on, as they are now.
+/// Returns a process and all its current descendants.
 fn family_of(pid: u32) -> Vec<u32> {
     let parents = parents();
     let mut family = vec![pid];
@@ -117,14 +117,14 @@ fn ticks(count: u64) -> Duration {
     Duration::from_secs_f64(count as f64 / per_second as f64)
 }
 
-/// Memory of a process and of all that descend from it, bytes: their own and their share of what
-/// they share. Zero if it is no more.
+/// Returns the proportional set size of a process and all its descendants, in bytes. Zero if the
+/// process is gone.
 #[must_use]
 pub fn memory_of(pid: u32) -> u64 {
     family_of(pid).into_iter().map(own_memory_of).sum()
 }
 
-/// Memory of a process without those that descend from it, bytes.
+/// Returns the proportional set size of a process without its descendants, in bytes.
 #[must_use]
 pub fn own_memory_of(pid: u32) -> u64 {
     let rollup = std::fs::read_to_string(format!("/proc/{pid}/smaps_rollup"));
@@ -135,7 +135,7 @@ fn proportional_bytes(rollup: &str) -> Option<u64> {
     Some(kib_of(rollup, "Pss:")? * 1024)
 }
 
-/// The most memory that a process has had, bytes. Zero if it is no more.
+/// Returns the peak resident memory of a process, in bytes. Zero if the process is gone.
 #[must_use]
 pub fn peak_memory_of(pid: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
@@ -154,18 +154,18 @@ pub struct SyncLatency {
     pub p50: f64,
     /// 99th percentile, microseconds.
     pub p99: f64,
-    /// What kind of file system that is, and on which device.
+    /// The file system's type and device.
     #[serde(default)]
     pub filesystem: String,
 }
 
 impl SyncLatency {
-    /// Bytes that this machine has written to the device so far; `None` if it is no disk.
+    /// Returns the bytes written to the device so far, or `None` if it is not a block device.
     #[must_use]
     pub fn written(&self) -> Option<u64> {
         let (_, device) = self.filesystem.rsplit_once(" on /dev/")?;
         let stat = std::fs::read_to_string(format!("/sys/class/block/{device}/stat")).ok()?;
-        // The kernel counts sectors of 512 bytes, whatever the device has.
+        // The kernel counts 512-byte sectors, regardless of the device's sector size.
         let sectors: u64 = stat.split_whitespace().nth(6)?.parse().ok()?;
         Some(sectors * 512)
     }
@@ -192,7 +192,8 @@ pub fn sync_latency(directory: &Path) -> std::io::Result<SyncLatency> {
     })
 }
 
-/// An empty histogram of latencies, in nanoseconds: three digits between a microsecond and an hour.
+/// Creates a latency histogram in nanoseconds, with three significant digits from a microsecond to
+/// an hour.
 #[must_use]
 pub fn latencies() -> Histogram<u64> {
     // These bounds are sound, so this cannot fail.
@@ -200,7 +201,7 @@ pub fn latencies() -> Histogram<u64> {
         .unwrap_or_else(|error| panic!("the histogram's bounds are wrong: {error}"))
 }
 
-/// A duration as histograms take it.
+/// Converts a duration to nanoseconds, saturating.
 #[must_use]
 pub fn nanoseconds(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
@@ -212,7 +213,7 @@ mod tests {
     use std::io::BufRead;
 
     #[test]
-    fn the_kernel_s_line_is_read_behind_any_program_name() {
+    fn stat_is_parsed_with_any_program_name() {
         let stat = "7 (a) b (c)) S 3 7 7 0 -1 4194560 100 0 0 0 20 10 31 11 20 0 1 0 5 1 1";
         assert_eq!(ended_children_ticks(stat), Some(42));
         assert_eq!(parent(stat), Some(3));
@@ -221,11 +222,11 @@ mod tests {
     }
 
     #[test]
-    fn what_a_process_spends_is_told_however_little_it_is() {
+    fn cpu_time_has_sub_tick_resolution() {
         let own = std::process::id();
         let before = cpu_of(own);
         assert!(before > Duration::ZERO);
-        // Looking costs far less than a tick.
+        // Reading the time costs far less than a tick, so this proves sub-tick resolution.
         assert!(cpu_of(own) > before);
         assert_eq!(own_cpu_of(u32::MAX), None);
     }
@@ -238,7 +239,7 @@ mod tests {
             .spawn()
             .unwrap();
         let own = std::process::id();
-        // The shell makes its child in its own time.
+        // The shell forks its child asynchronously.
         let child = loop {
             let family = family_of(shell.id());
             if let [_, child] = family[..] {
@@ -256,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_ended_child_has_spent_stays_with_its_parent() {
+    fn cpu_time_includes_exited_children() {
         let count = "i=0; while [ $i -lt 300000 ]; do i=$((i+1)); done";
         let mut shell = std::process::Command::new("sh")
             .args(["-c", &format!("({count}); echo counted; read forever")])
@@ -292,7 +293,7 @@ mod tests {
     #[test]
     fn this_process_uses_memory_and_time() {
         let memory = memory_of(std::process::id());
-        // The kernel brings the peak up to date in steps, for each processor apart.
+        // The kernel updates the peak in per-CPU batches, so it can lag.
         assert!(memory > 0 && peak_memory_of(std::process::id()) >= memory / 2);
         assert!(own_cpu() > Duration::ZERO);
         assert!(machine_cpu() > Duration::ZERO);

@@ -1,6 +1,6 @@
-//! `loadtest overhead`: what the gateway costs in front of a database. Tools that people know put
-//! the same load on a server directly, through the gateway, and on PostgreSQL through PgBouncer
-//! too, in rounds that alternate between them.
+//! `loadtest overhead`: the cost of the gateway in front of a database. Standard benchmark tools
+//! put the same load on a server directly, through the gateway, and for PostgreSQL also through
+//! PgBouncer, in alternating rounds.
 
 pub mod advance;
 pub mod mariadb;
@@ -27,14 +27,13 @@ use report::{Overhead, Row};
 use ticket::{LOCK, Ticket};
 use tool::{Bed, Load, Sample};
 
-/// Most rounds.
 const ROUNDS_MAX: u64 = 1000;
 
-/// Most clients: a server of ours admits them all, and those that prepare it.
+/// Maximum number of clients. Our servers admit this many in addition to setup connections.
 const CLIENTS_MAX: u64 = 256;
 
-/// After a run: until a server has taken note that the processes which served it have ended. What a
-/// process spent cannot be seen in between.
+/// Pause after a run, for the server to reap its exited backends. Their CPU time is invisible until
+/// then.
 const UNTIL_REAPED: Duration = Duration::from_millis(50);
 
 /// Options of `loadtest overhead`.
@@ -67,7 +66,7 @@ pub struct OverheadArgs {
     pub json: Option<PathBuf>,
 }
 
-/// What PostgreSQL takes for its `commit_delay`.
+/// The maximum of PostgreSQL's `commit_delay`.
 const FLUSH_DELAY_MAX: Duration = Duration::from_millis(100);
 
 fn flush_delay(text: &str) -> Result<Duration, String> {
@@ -78,7 +77,7 @@ fn flush_delay(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// What the gateway can be in front of here.
+/// A database that can be measured behind the gateway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Database {
@@ -90,11 +89,11 @@ pub enum Database {
     Redis,
 }
 
-/// Measures everything that was asked for.
+/// Runs all requested measurements.
 ///
 /// # Errors
-/// Why no cell can be started, or that its lock was lost meanwhile; a database that cannot be
-/// started is part of the result.
+/// If the cell does not start or its lock is lost. A database that does not start is reported in
+/// the result instead.
 pub async fn measure(arguments: &OverheadArgs, program: &Path) -> Result<Overhead, String> {
     let directory = directory_for_all().map_err(|error| error.to_string())?;
     let cell = OwnCell::start(program, directory.path()).await;
@@ -156,26 +155,25 @@ async fn measure_one(
     Ok(())
 }
 
-/// Where a bed is made.
+/// The programs, files and ticket needed to set up a [`Bed`].
 pub struct Place<'a> {
-    /// This program, which is a gateway and a keeper of servers too.
+    /// This executable, which also runs the gateway and the servers' keepers.
     pub program: &'a Path,
-    /// Another one that is the gateway.
+    /// A separate gateway executable to use instead.
     pub gateway: Option<&'a Path>,
-    /// For files.
     pub directory: &'a Path,
-    /// What a gateway knows of the cell.
+    /// The gateway's `client.toml` for the cell.
     pub cell: &'a Path,
-    /// What a holder of locks knows of it.
+    /// A lock holder's `client.toml` for the cell.
     pub holder: &'a Path,
-    /// Of a lock that is held all the time, under [`LOCK`].
+    /// The ticket of [`LOCK`], which is held throughout.
     pub ticket: &'a str,
 }
 
 impl Place<'_> {
     async fn keep(&self, kept: Kept) -> Result<Keeper, String> {
         let options = KeepOptions {
-            // Beside those of one tool.
+            // Leave room for connections besides the tool's.
             clients: 2 * CLIENTS_MAX,
             ..KeepOptions::default()
         };
@@ -202,7 +200,7 @@ fn words(error: impl std::fmt::Display) -> String {
     error.to_string()
 }
 
-/// All ways to one server under each load, in turns.
+/// Measures every route to one server under each load, in alternating rounds.
 async fn rounds(arguments: &OverheadArgs, bed: &Bed) -> Result<Vec<Row>, String> {
     let mut rows = Vec::new();
     for load in bed.loads {
@@ -223,7 +221,7 @@ async fn rounds(arguments: &OverheadArgs, bed: &Bed) -> Result<Vec<Row>, String>
                 );
                 let mut ways: Vec<_> = bed.ways.iter().zip(&mut of_load).collect();
                 if round % 2 == 1 {
-                    // Alternate the order, so that no way always gets the rested machine.
+                    // Alternate the order, so that no route always runs first.
                     ways.reverse();
                 }
                 for (way, row) in ways {
@@ -237,7 +235,7 @@ async fn rounds(arguments: &OverheadArgs, bed: &Bed) -> Result<Vec<Row>, String>
     Ok(rows)
 }
 
-/// One run of the tool, with what the processes spent meanwhile.
+/// Runs the tool once, and measures the CPU time of the server and the relay.
 async fn one_round(
     bed: &Bed,
     load: &Load,
@@ -264,7 +262,7 @@ async fn one_round(
     ))
 }
 
-/// Servers that become other users have to find their files in it.
+/// Creates a world-readable temporary directory, for servers that run as other users.
 fn directory_for_all() -> std::io::Result<tempfile::TempDir> {
     use std::os::unix::fs::PermissionsExt as _;
     let directory = tempfile::tempdir()?;

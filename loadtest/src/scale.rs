@@ -1,5 +1,5 @@
-//! `loadtest scale`: a cell of three real processes with very many sessions and held locks. What
-//! they cost in memory, CPU time and disk; and what a change of leader costs them.
+//! `loadtest scale`: fills a cell of three real processes with very many sessions and locks, and
+//! measures their memory, CPU time and disk use, and the cost of a leader change.
 
 mod population;
 pub mod report;
@@ -19,23 +19,23 @@ use crate::run::spending::Meter;
 use population::{Population, PopulationError};
 use report::{Failover, Memory, Renewals, Report, Snapshot};
 
-/// How long the sessions are only renewed, to measure what that costs.
+/// Length of the phase that measures the cost of renewals alone.
 const WATCH: Duration = Duration::from_secs(20);
 
-/// How often it is looked whether all sessions have been renewed.
+/// Interval between checks of whether all sessions have been renewed.
 const LOOK: Duration = Duration::from_millis(100);
 
 /// How long a change of leader may take until every session is renewed or lost.
 const FAILOVER_MAX: Duration = Duration::from_secs(300);
 
-/// How long a node may take to answer how it is.
+/// Timeout for a node's status query.
 const ANSWER_MAX: Duration = Duration::from_secs(20);
 
-/// How long snapshots that are being made are waited for, so that what they cost is not counted as
-/// the cost of something else.
+/// Timeout for snapshots in progress to finish, so that their cost is not attributed to the next
+/// phase.
 const SETTLE_MAX: Duration = Duration::from_secs(90);
 
-/// No snapshot takes longer to be made, so that after such a time without a new one none is.
+/// Longer than any snapshot takes, so after this long without a new one none is in progress.
 const QUIET: Duration = Duration::from_secs(12);
 
 /// Options of `loadtest scale`.
@@ -66,7 +66,7 @@ pub struct ScaleArgs {
     pub dir: Option<PathBuf>,
 }
 
-/// Why there is no result.
+/// An error that aborts the measurement.
 #[derive(Debug, thiserror::Error)]
 pub enum ScaleError {
     /// There are fewer sessions than connections, or fewer locks than sessions.
@@ -75,17 +75,14 @@ pub enum ScaleError {
              many locks as sessions, and as many sessions as connections"
     )]
     Shape {
-        /// Locks asked for.
         locks: u64,
-        /// Sessions asked for.
         sessions: u64,
-        /// Connections asked for.
         connections: u64,
     },
     /// The cell could not be run.
     #[error(transparent)]
     Cell(#[from] CellError),
-    /// The cell's description cannot be used.
+    /// The cell's client configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// The cell could not be filled.
@@ -94,11 +91,11 @@ pub enum ScaleError {
     /// There is no directory for the nodes.
     #[error(transparent)]
     Write(#[from] WriteError),
-    /// A node does not say how it is.
+    /// A node does not answer a status query.
     #[error("node {node} does not answer how it is: {reason}")]
     Silent {
         node: u64,
-        /// What its probe met.
+        /// The query's error.
         reason: String,
     },
     /// The first lock after the kill was not granted.
@@ -113,11 +110,11 @@ struct Bench<'a> {
     config: ClientConfig,
 }
 
-/// Fills a cell, measures it, and kills its leader. `program` is this program, of which nodes are
-/// started.
+/// Fills a cell, measures it, and kills its leader. `program` is this executable, which is also
+/// started for the nodes.
 ///
 /// # Errors
-/// [`ScaleError`], if it could not be run. What was lost is in the report.
+/// [`ScaleError`], if the measurement was aborted. Lost locks are in the report.
 pub async fn run(arguments: &ScaleArgs, program: &Path) -> Result<Report, ScaleError> {
     let ScaleArgs {
         locks,
@@ -208,7 +205,7 @@ impl Bench<'_> {
         pids.map(machine::peak_memory_of).collect()
     }
 
-    /// Waits until the nodes have applied the same, and until no snapshot is being made.
+    /// Waits until all nodes have applied the same entries and no snapshot is in progress.
     async fn settle(&mut self) -> Result<(), ScaleError> {
         let (begun, mut last) = (Instant::now(), Vec::new());
         let mut changed = begun;
@@ -247,7 +244,7 @@ impl Bench<'_> {
         self.status(leader).await
     }
 
-    /// What the sessions cost when nothing is done but to renew them.
+    /// Measures the cost of renewing the sessions while the cell is otherwise idle.
     async fn watch_renewals(&mut self, population: &Population) -> Result<Renewals, ScaleError> {
         let meter = Meter::begin(&self.cell.pids());
         let begun = Instant::now();
@@ -308,7 +305,7 @@ impl Bench<'_> {
         })
     }
 
-    /// Starts the killed node again; how long until it has all that the others have.
+    /// Restarts the killed node, and returns how long it takes to catch up.
     async fn restart(&mut self) -> Result<Duration, ScaleError> {
         let begun = Instant::now();
         self.cell.restart()?;
@@ -327,7 +324,7 @@ impl Bench<'_> {
         }
     }
 
-    /// The snapshots that the nodes have made, by their own account.
+    /// Reads the snapshots that the nodes made from their logs.
     fn snapshots(&self) -> Vec<Snapshot> {
         let nodes = 1..=self.config.nodes.len();
         let logs = nodes.map(|node| self.cell.directory().join(format!("node-{node}.log")));
@@ -336,13 +333,13 @@ impl Bench<'_> {
     }
 }
 
-/// Each connection has a socket of its own, and few systems allow thousands without being asked.
-/// It also has buffers of 3 MB, most of which are never touched: with huge pages they would be.
+/// Raises the open-file limit, because each connection has its own socket. Also disables huge
+/// pages, which would commit each connection's mostly untouched 3 MB of buffers.
 fn allow_open_files() {
     let _ = nix::sys::prctl::set_thp_disable(true);
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
-    // What is still too many is told by the connection that fails.
+    // If the limit is still too low, a failing connection reports it.
     let _ = setrlimit(Resource::Nofile, limit);
 }
 

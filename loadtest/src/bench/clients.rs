@@ -1,4 +1,4 @@
-//! Clients of any peer, made in one place.
+//! Connects the clients of any peer.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,28 +13,28 @@ use crate::driver::redlock::RedlockDriver;
 use crate::driver::zookeeper::{self, ZookeeperDriver};
 use crate::driver::{AnyDriver, DriverError, Start};
 
-/// Which clients are wanted.
+/// The settings of a group of clients.
 #[derive(Clone, Copy, Debug)]
 pub struct Clients<'a> {
     pub peer: Peer,
-    /// Where its servers are; of lockd, the cell's `client.toml`.
+    /// Server URLs; for lockd, the path of the cell's `client.toml`.
     pub urls: &'a [String],
-    /// To which member of a cluster they connect at first.
+    /// The cluster member that each client first connects to.
     pub start: Start,
     pub count: usize,
-    /// Connections that they share, where [they can](Peer::shares_connections).
+    /// Number of connections, if the peer's clients [can share them](Peer::shares_connections).
     pub connections: usize,
     /// TTL of sessions or locks.
     pub ttl: Duration,
-    /// Whether grants are to come with their tickets.
+    /// Whether to request a ticket with each grant.
     pub tickets: bool,
 }
 
 impl Clients<'_> {
-    /// Connects them.
+    /// Connects all clients.
     ///
     /// # Errors
-    /// [`DriverError`] of the first that cannot.
+    /// The [`DriverError`] of the first client that cannot connect.
     pub async fn connect(self) -> Result<Vec<AnyDriver>, DriverError> {
         let Clients {
             peer,

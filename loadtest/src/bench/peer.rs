@@ -47,14 +47,14 @@ pub enum Peer {
     Liar,
 }
 
-/// What is chosen by its name.
+/// A value of `--peers`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Chosen {
     All,
     One(Peer),
 }
 
-/// Where a peer's locks are.
+/// The servers that store a peer's locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Service {
     /// A cell, by its `client.toml`.
@@ -64,7 +64,7 @@ pub enum Service {
 }
 
 impl Peer {
-    /// Everything that is compared, lockd first: all but the liar.
+    /// Returns all peers except the liar, lockd first.
     #[must_use]
     pub fn all() -> &'static [Peer] {
         Peer::value_variants()
@@ -72,7 +72,7 @@ impl Peer {
             .map_or(&[], |(_, all)| all)
     }
 
-    /// Where its locks are.
+    /// Returns the service that stores this peer's locks.
     #[must_use]
     pub fn service(self) -> Service {
         match self {
@@ -92,7 +92,7 @@ impl Peer {
         }
     }
 
-    /// Where a grant is when its holder learns of it.
+    /// Describes where a grant is stored by the time its holder receives it.
     #[must_use]
     pub fn grant_is_in(self) -> &'static str {
         match self {
@@ -108,7 +108,7 @@ impl Peer {
         }
     }
 
-    /// Whether its grants carry a number that rises, by which the oracle judges them too.
+    /// Returns whether grants carry a rising number that the oracle can check.
     #[must_use]
     pub fn has_tokens(self) -> bool {
         matches!(
@@ -117,15 +117,15 @@ impl Peer {
         )
     }
 
-    /// Whether it has sessions that are renewed, and watches, which are driven here.
+    /// Returns whether the peer's driver supports renewed sessions and watches.
     #[must_use]
     pub fn has_sessions(self) -> bool {
-        // They are what the tokens of these come from.
+        // These peers' tokens come from their sessions, so the two sets are equal.
         self.has_tokens()
     }
 
-    /// Whether several clients can share a connection. Elsewhere the connection is the session, or
-    /// what holds the lock.
+    /// Returns whether several clients can share a connection. For the other peers, the connection
+    /// is the session or holds the lock.
     #[must_use]
     pub fn shares_connections(self) -> bool {
         !matches!(
@@ -162,7 +162,7 @@ impl ValueEnum for Chosen {
 }
 
 impl Service {
-    /// Its name, on the command line too.
+    /// Returns the service's name, as used on the command line.
     #[must_use]
     pub fn name(self) -> String {
         match self {

@@ -1,5 +1,5 @@
-//! The servers of a peer, started here: a cell of our own, or servers of another project. Each of
-//! them can be killed, stopped, paused and started again.
+//! A peer's locally started servers: a lockd cell or third-party servers. Each server can be
+//! killed, stopped, paused and restarted.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -13,10 +13,10 @@ use lockd_servers::process::ProcessError;
 use super::peer::Service;
 use crate::driver::{etcd, zookeeper};
 
-/// How long a cluster may take until all of its nodes are well.
+/// Timeout for all nodes of a cluster to become healthy.
 const WHOLE_WITHIN: Duration = Duration::from_secs(120);
 
-/// How often it is looked whether they are.
+/// Interval between health checks.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 
 pub enum Servers {
@@ -29,10 +29,10 @@ pub enum Servers {
 }
 
 impl Servers {
-    /// Starts those of this service by running `program`, with their files in `directory`.
+    /// Starts the service's servers by running `program`, with their files in `directory`.
     ///
     /// # Errors
-    /// Why not, and what to install.
+    /// If the servers do not start. The message names any missing package.
     pub async fn start(
         service: Service,
         program: &Path,
@@ -52,7 +52,7 @@ impl Servers {
         }
     }
 
-    /// Where clients find them.
+    /// Returns the server URLs; for lockd, the path of the cell's `client.toml`.
     #[must_use]
     pub fn urls(&self) -> Vec<String> {
         match self {
@@ -61,7 +61,7 @@ impl Servers {
         }
     }
 
-    /// The same for a gateway. Beside cells, it knows etcd and ZooKeeper.
+    /// Returns the lock service settings for a gateway, which supports lockd, etcd and ZooKeeper.
     #[must_use]
     pub fn locks(&self) -> Locks {
         let (service, name, keeper): (_, fn(&str) -> String, _) = match self {
@@ -78,7 +78,7 @@ impl Servers {
         }
     }
 
-    /// The processes whose spending, with their children's, is the service's.
+    /// Returns the processes whose resource use, with their children's, counts as the service's.
     #[must_use]
     pub fn pids(&self) -> Vec<u32> {
         match self {
@@ -87,10 +87,11 @@ impl Servers {
         }
     }
 
-    /// Which server leads, from 0, by the cluster's own account. Of others it is the first.
+    /// Returns the index of the leader as the cluster reports it, or 0 if the service has no leader
+    /// role.
     ///
     /// # Errors
-    /// If none does.
+    /// If the cluster has no leader.
     pub async fn leader(&mut self) -> Result<usize, String> {
         let leader = match self {
             Servers::Cell(cell) => {
@@ -104,10 +105,10 @@ impl Servers {
         leader.ok_or_else(|| "the cluster has no leader".to_owned())
     }
 
-    /// Does this to one of them.
+    /// Applies an action to one server.
     ///
     /// # Errors
-    /// If it could not be done.
+    /// If the action failed.
     pub async fn order(&mut self, fate: Fate, server: usize) -> Result<(), String> {
         let cell = match self {
             Servers::Cell(cell) => cell,
@@ -117,7 +118,7 @@ impl Servers {
         match fate {
             Fate::Kill => cell.kill(node),
             Fate::Run => {
-                // One that was asked to stop has not been waited for.
+                // A node that was asked to stop has not been reaped yet.
                 cell.kill(node);
                 cell.start_again(node).map_err(text)?;
             }
@@ -133,7 +134,7 @@ impl Servers {
     /// Waits until all nodes of a cluster serve and agree on the leader.
     ///
     /// # Errors
-    /// If they do not.
+    /// On timeout.
     pub async fn until_whole(&mut self) -> Result<(), String> {
         let begun = Instant::now();
         loop {
@@ -155,7 +156,7 @@ impl Servers {
         }
     }
 
-    /// Ends them. What a keeper has started ends with it.
+    /// Stops the servers. A keeper's servers stop when the keeper is dropped.
     pub fn stop(self) {
         if let Servers::Cell(cell) = self {
             cell.stop();
@@ -163,7 +164,7 @@ impl Servers {
     }
 }
 
-/// Which of these servers leads a cluster; the first, if they are none.
+/// Returns the index of a cluster's leader, or 0 if the servers are not a cluster.
 pub async fn leader_of(kept: Kept, urls: &[String]) -> Option<usize> {
     match kept {
         Kept::Etcd => etcd::leader(urls).await,
@@ -172,7 +173,7 @@ pub async fn leader_of(kept: Kept, urls: &[String]) -> Option<usize> {
     }
 }
 
-/// What a keeper said before it ended, without the rest: it names what to install.
+/// Extracts an exited keeper's own error message, which names any missing package.
 pub(crate) fn reason(error: ProcessError) -> String {
     match error {
         ProcessError::Ended { log, .. } => {

@@ -1,4 +1,4 @@
-//! The measuring commands, and the roles in which they start this program again.
+//! The measuring commands, and the hidden subcommands for their child processes.
 
 use std::fmt::Display;
 use std::path::Path;
@@ -20,7 +20,7 @@ use crate::report::results::Results;
 use crate::run::scene::holders::{self, HoldersArgs};
 use crate::{chaos, compare, overhead, report, run, scale};
 
-/// Exit code for a result that cannot be used, as for flags that cannot.
+/// Exit code for an unusable result file; the same as for a usage error.
 const UNUSABLE: u8 = 2;
 
 /// A client of a measurement, a process of its own.
@@ -37,7 +37,7 @@ pub(super) enum Role {
     Holder(HolderArgs),
 }
 
-/// Plays a role until the parent ends it.
+/// Runs a hidden subcommand until the parent ends it.
 pub(super) fn play(role: Role) -> Result<ExitCode, String> {
     process::die_with_parent();
     match role {
@@ -61,7 +61,7 @@ pub(super) fn run(measurement: Measurement) -> Result<ExitCode, String> {
     }
 }
 
-/// Does the work of a command, writes its result, and concludes from it. An interruption drops the
+/// Runs a command's work, writes its result, and derives the exit code. An interrupt drops the
 /// work, which ends every process that it has started.
 async fn conclude<R: Display + Serialize, E: Display>(
     work: impl Future<Output = Result<R, E>>,
@@ -143,7 +143,7 @@ fn have_chaos(arguments: &ChaosArgs) -> Result<ExitCode, String> {
         plans.iter().for_each(|plan| print_line(&plan.to_string()));
         return Ok(ExitCode::SUCCESS);
     }
-    // Namespaces are of a process that has a single thread: so before anything else.
+    // Entering namespaces requires a single thread, so do it before the runtime starts.
     let way = chaos::enter(arguments)?;
     in_runtime(async {
         let program = this_program()?;

@@ -1,9 +1,8 @@
-//! `loadtest compare --accident`: a holder meets with an accident between reading a row of a real
-//! database and writing it, the next holder writes first, and then the first one writes all the
-//! same. It counts the writes that are lost by that, for each way of taking a lock.
+//! `loadtest compare --accident`: a holder suffers an accident between reading a row of a real
+//! database and writing it. The next holder writes first, and the first holder then writes anyway.
+//! Counts the resulting lost writes for each way of taking a lock.
 //!
-//! All servers are started for it, anew for each accident of each system; all holders are
-//! processes.
+//! Servers are started afresh for each accident of each system. All holders are processes.
 
 pub mod forwarder;
 pub mod holder;
@@ -25,11 +24,11 @@ use report::{Accidents, Row};
 use scene::Scene;
 use system::{Accident, System};
 
-/// Plays every accident with every system.
+/// Runs every accident on every system.
 ///
 /// # Errors
-/// [`CompareError`], if there is no database for the rows. An accident that could not be played is
-/// in the result, with the reason, and so are lost writes.
+/// [`CompareError`], if there is no database for the rows. The result contains lost writes, and the
+/// reason for each accident that could not be run.
 pub async fn compare(arguments: &CompareArgs, program: &Path) -> Result<Accidents, CompareError> {
     let directory = files::temporary_directory(None)?;
     let options = KeepOptions::default();

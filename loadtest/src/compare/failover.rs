@@ -25,23 +25,23 @@ use report::{Failovers, Row};
 /// How long clients must have been served again after a trial.
 const SETTLE: Duration = Duration::from_secs(2);
 
-/// A trial begins up to so much later, at random, so that it does not meet the servers in step.
+/// Maximum random delay before a trial, so that trials are not in step with the servers' timers.
 const DELAY_MS_MAX: u64 = 500;
 
-/// How often it is looked whether clients are served again.
+/// Interval between checks of whether clients are served again.
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// After this long without a grant a trial is given up.
+/// A trial is abandoned after this long without a grant.
 const GAP_MAX: Duration = Duration::from_secs(120);
 
 /// How leaders are lost.
 const LOSSES: [Fate; 3] = [Fate::Kill, Fate::Stop, Fate::Pause];
 
-/// Takes leaders away from every cluster.
+/// Measures the failovers of every cluster.
 ///
 /// # Errors
-/// [`CompareError`], if nothing could be tried at all. A cluster that could not be tried is in the
-/// result, with the reason, and so are broken promises.
+/// [`CompareError`], if nothing could be tried at all. The result contains violations, and the
+/// reason for each cluster that could not be tried.
 pub async fn compare(arguments: &CompareArgs, program: &Path) -> Result<Failovers, CompareError> {
     let directory = files::temporary_directory(None)?;
     let clients = arguments.clients_max();
@@ -76,7 +76,7 @@ pub async fn compare(arguments: &CompareArgs, program: &Path) -> Result<Failover
     Ok(Failovers::new(rows, clients, arguments, all_asked_for))
 }
 
-/// Connects the clients of a cluster, and takes its leader away so many times.
+/// Connects a cluster's clients and runs all trials.
 async fn drive(
     arguments: &CompareArgs,
     servers: &mut Servers,
@@ -133,8 +133,8 @@ async fn drive(
     outcome
 }
 
-/// Takes the leader away once. Returns the longest time without any grant from then on, and that of
-/// the slowest client. The cluster is whole again by then.
+/// Takes the leader down once, and waits for the cluster to recover. Returns the longest time
+/// without any grant, and the longest for a single client.
 async fn trial(
     servers: &mut Servers,
     loss: Fate,

@@ -26,36 +26,35 @@ pub struct Comparison {
     pub machine: Machine,
     /// Latency of a small append with `fdatasync`, measured before the first round, microseconds.
     pub disk_sync_us: SyncLatency,
-    /// What was measured, and what was to be.
+    /// All planned measurements, including failed ones.
     pub rows: Vec<Row>,
-    /// What could not be removed from servers that were given, and what to do about it.
+    /// Objects that could not be removed from user-supplied servers, with a remedy.
     pub left_behind: Option<String>,
-    /// Whether a peer that cannot be measured is a failure: it was asked for by its name.
+    /// Whether peers were chosen by name, so that an unmeasured one is a failure.
     #[serde(skip)]
     all_asked_for: bool,
 }
 
-/// One peer with so many clients of one workload.
+/// The measurement of one peer, workload and number of clients.
 #[derive(Clone, Debug, Serialize)]
 pub struct Row {
     pub peer: Peer,
-    /// Which locks the clients wanted.
     pub workload: Workload,
     /// Clients, each with a connection of its own.
     pub clients: u64,
-    /// Where a grant is when its holder learns of it.
+    /// Where a grant is stored by the time its holder receives it.
     pub grant_is_in: &'static str,
-    /// Whether the oracle could judge by the order of tokens, too.
+    /// Whether the oracle also checked the order of tokens.
     pub tokens: bool,
-    /// Why there are not as many rounds as were asked for, and what to do about it.
+    /// The reason why rounds are missing, with a remedy.
     pub not_measured: Option<String>,
-    /// Which of the rounds, from 0, has the median throughput (of an even number, the lower one).
+    /// Index of the round with the (lower) median throughput.
     pub median_round: Option<usize>,
     /// Every round, as `loadtest run` reports it.
     pub rounds: Vec<Report>,
 }
 
-/// Why a peer is not put to a workload.
+/// Returns the reason why a peer cannot run a workload, if there is one.
 fn not_here(peer: Peer, workload: Workload) -> Option<String> {
     let name = workload.name();
     match workload.needs() {
@@ -104,7 +103,7 @@ impl Row {
         self.rounds.get(self.median_round?)
     }
 
-    /// Whether every round was run and came to something.
+    /// Returns whether every round ran and completed its workload.
     fn is_measured(&self) -> bool {
         let mut rounds = self.rounds.iter();
         self.not_measured.is_none() && rounds.all(|round| round.failure().is_none())
@@ -116,7 +115,7 @@ impl Row {
 }
 
 impl Comparison {
-    /// Of these rows. `all_asked_for`: whether peers were chosen by name.
+    /// Builds the result. `all_asked_for` is whether peers were chosen by name.
     #[must_use]
     pub fn new(mut rows: Vec<Row>, disk: SyncLatency, all_asked_for: bool) -> Comparison {
         rows.iter_mut().for_each(Row::find_median);
@@ -131,15 +130,15 @@ impl Comparison {
         }
     }
 
-    /// Whether every promise was kept, and lockd did its work.
+    /// Returns whether there were no violations and lockd completed its workloads.
     #[must_use]
     pub fn passed(&self) -> bool {
         let mut rounds = self.rows.iter().flat_map(|row| &row.rounds);
         rounds.all(Report::passed)
     }
 
-    /// Whether everything was measured that had to be, which is lockd and every peer asked for by
-    /// its name, and nothing was left behind.
+    /// Returns whether lockd and every peer chosen by name were measured, and nothing was left
+    /// behind.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         let needed = |row: &&Row| self.all_asked_for || row.peer == Peer::Lockd;
@@ -193,7 +192,7 @@ impl Comparison {
     }
 }
 
-/// The rows of one workload with one number of clients.
+/// Writes the rows of one workload and number of clients.
 fn write_table(f: &mut fmt::Formatter<'_>, rows: &[Row]) -> fmt::Result {
     let Some(first) = rows.first() else {
         return Ok(());
@@ -247,7 +246,7 @@ fn write_table(f: &mut fmt::Formatter<'_>, rows: &[Row]) -> fmt::Result {
     writeln!(f)
 }
 
-/// The rows of a workload that has figures of its own.
+/// Writes the rows of a workload that has its own metrics.
 fn write_figures(f: &mut fmt::Formatter<'_>, rows: &[Row], figures: &[Vec<Figure>]) -> fmt::Result {
     let names: Vec<&str> = figures
         .iter()
@@ -312,7 +311,7 @@ fn write_cycles(f: &mut fmt::Formatter<'_>, row: &Row, round: &Report) -> fmt::R
     writeln!(f, "  {}", row.grant_is_in)
 }
 
-/// Where a row's figures are not those of the service, or not of all that was asked of it.
+/// Warns if the generator was saturated, or requests were late or skipped.
 fn write_load(f: &mut fmt::Formatter<'_>, row: &Row) -> fmt::Result {
     let rounds = row.rounds.len();
     let saturated = row.rounds.iter().filter(|round| round.generator.saturated);
@@ -342,7 +341,7 @@ fn write_load(f: &mut fmt::Formatter<'_>, row: &Row) -> fmt::Result {
     Ok(())
 }
 
-/// What went wrong with a row.
+/// Writes a row's errors and warnings.
 fn write_trouble(f: &mut fmt::Formatter<'_>, row: &Row) -> fmt::Result {
     if let Some(reason) = &row.not_measured {
         writeln!(f, "  {:<20} not measured: {reason}", row.peer.name())?;
@@ -384,7 +383,7 @@ mod tests {
         }
     }
 
-    /// A row of rounds with these throughputs.
+    /// Builds a row whose rounds have these throughputs.
     fn row(peer: Peer, throughputs: &[f64]) -> Row {
         let round = |&cycles_per_s: &f64| Report {
             driver: peer.name(),
@@ -402,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn the_round_of_median_throughput_stands_for_all() {
+    fn table_shows_the_round_of_median_throughput() {
         for (throughputs, median) in [
             (&[30.0, 10.0, 20.0][..], Some(2)),
             (&[30.0, 10.0], Some(1)),
@@ -417,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_cannot_be_measured_is_in_the_table_and_fails_only_if_it_was_asked_for() {
+    fn unmeasured_peer_fails_only_if_chosen_by_name() {
         let missing = || Row {
             not_measured: Some("no Redis server is installed".to_owned()),
             ..row(Peer::Redis, &[])
@@ -437,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn a_standstill_is_a_result_unless_it_is_lockd_that_stood_still_or_who_was_asked_for() {
+    fn zero_cycles_fail_only_lockd_or_a_named_peer() {
         let still = |peer| {
             let mut still = row(peer, &[0.0]);
             still.rounds[0].cycles = 0;
@@ -456,7 +455,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_says_where_its_figures_are_not_those_of_the_service() {
+    fn row_warns_of_saturation_and_late_requests() {
         let mut busy = row(Peer::Redis, &[1.0, 2.0]);
         busy.rounds[1].generator = Generator::new(0.99, None);
         busy.rounds[0].open_loop = Some(late_schedule());
@@ -470,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn one_violation_in_one_round_fails_with_its_story() {
+    fn single_violation_fails_and_shows_its_history() {
         let mut violated = row(Peer::Redis, &[1.0, 2.0]);
         violated.rounds[1].violations = 3;
         violated.rounds[1].violation_details.push(Violation {

@@ -14,12 +14,12 @@ use super::{Driver, DriverError, Guard, Released, Scope, Told, Want};
 
 macro_rules! any_of {
     ($($service:ident($driver:ty)),* $(,)?) => {
-        /// A client of one of them.
+        /// A client of any supported lock service.
         pub enum AnyDriver {
             $(#[doc = concat!("Of ", stringify!($service), ".")] $service($driver),)*
         }
 
-        /// A lock that is held by the client of one of them.
+        /// A lock held by an [`AnyDriver`].
         pub enum AnyGuard {
             $(
                 #[doc = concat!("Of ", stringify!($service), ".")]

@@ -2,11 +2,11 @@
 //! lock's name that ends with the session's lease. The client with the oldest key holds the lock,
 //! and each waiter watches the next older key.
 //!
-//! One thing is different. That package deletes its key by its name, which is the same in all holds
-//! of a session: an attempt to delete it that was given up can still arrive, and end a later hold.
-//! Since attempts are given up here, a key is deleted only if it is the one that was meant.
+//! There is one difference. The Go package deletes its key by name, which is the same for all holds
+//! of a session, so an abandoned delete can arrive late and end a later hold. This driver does
+//! abandon attempts, so it deletes a key only if its creation revision matches.
 //!
-//! Its grants have a number that rises: the revision at which the holder's key was created.
+//! A grant's token is the revision at which the holder's key was created.
 
 mod link;
 mod messages;
@@ -26,7 +26,7 @@ use messages::{
     TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 
-/// What all keys begin with.
+/// Prefix of all keys.
 pub const PREFIX: &str = "lockd_loadtest/";
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -38,7 +38,7 @@ const LEASE_REVOKE: &str = "/etcdserverpb.Lease/LeaseRevoke";
 const LEASE_KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 
-/// A session is prolonged so many times in its TTL, as by etcd's own client.
+/// Renewals of a session per TTL, as in etcd's own client.
 const RENEWALS_PER_TTL: u32 = 3;
 
 /// How long a renewal may stay unanswered before another member is asked.
@@ -58,7 +58,7 @@ pub struct EtcdGuard {
     lease: Arc<Lease>,
 }
 
-/// A lease that is prolonged for as long as this lives.
+/// A lease that is renewed until this value is dropped.
 struct Session {
     lease: Arc<Lease>,
     renewal: JoinHandle<()>,
@@ -66,15 +66,15 @@ struct Session {
 
 struct Lease {
     id: i64,
-    /// Until when it surely runs.
+    /// The earliest time at which the lease can expire.
     until: Mutex<Instant>,
 }
 
 /// Why a lock was not acquired.
 enum Failure {
-    /// The session has ended: with another one it may be.
+    /// The session has ended; retry with a new one.
     SessionEnded,
-    /// Something was in the way that is not any more.
+    /// A leftover key was deleted; retry.
     LeftBehind,
     Other(DriverError),
 }
@@ -86,11 +86,11 @@ impl From<Status> for Failure {
 }
 
 impl EtcdDriver {
-    /// So many clients of the cluster at `urls` over so many connections, with sessions of this TTL
-    /// (or of the shortest that the cluster permits).
+    /// Connects `clients` clients over `connections` connections. Sessions have this TTL, or the
+    /// cluster's minimum if that is longer.
     ///
     /// # Errors
-    /// [`DriverError`] of the first that cannot connect.
+    /// The [`DriverError`] of the first client that cannot connect.
     pub async fn connect_all(
         urls: &[String],
         start: Start,
@@ -130,8 +130,8 @@ impl EtcdDriver {
         let oldest = kvs.next().flatten().map(|key| key.create_revision);
         let create_revision = answer.header.map_or(0, |header| header.revision);
         if let Some(own) = own.filter(|_| !answer.succeeded) {
-            // An attempt that was given up has put it there, of this hold or of an earlier one: its
-            // number may be lower than what others have been granted since.
+            // An abandoned attempt of this or an earlier hold created the key. Its revision may be
+            // lower than tokens granted since.
             self.delete(&key, own.create_revision).await?;
             return Err(Failure::LeftBehind);
         }
@@ -144,7 +144,7 @@ impl EtcdDriver {
             return Ok(guard);
         }
         self.wait_for_older(&prefix, create_revision).await?;
-        // The session may have ended while it waited, and its key with it.
+        // The session, and with it the key, may have expired during the wait.
         let answer = self.link.call(RANGE, &one_key(&guard.key)).await?;
         let answer: RangeResponse = answer.message;
         match answer.kvs.is_empty() {
@@ -153,7 +153,7 @@ impl EtcdDriver {
         }
     }
 
-    /// Deletes a key if it is still the one that was created then. Returns whether it was.
+    /// Deletes a key if it still has this creation revision. Returns whether it was deleted.
     async fn delete(&self, key: &[u8], create_revision: i64) -> Result<bool, Status> {
         let delete = RequestOp {
             delete: Some(DeleteRangeRequest {
@@ -169,11 +169,11 @@ impl EtcdDriver {
         };
         let answer = self.link.call(TXN, &request).await?;
         let deleted: TxnResponse = answer.message;
-        // An attempt that was not answered may have deleted it.
+        // An unanswered earlier attempt may have deleted the key.
         Ok(deleted.succeeded || answer.attempts > 1)
     }
 
-    /// Waits until no key of this prefix is older.
+    /// Waits until no key with this prefix is older than `create_revision`.
     async fn wait_for_older(&self, prefix: &[u8], create_revision: i64) -> Result<(), Status> {
         loop {
             let next_older = RangeRequest {
@@ -188,7 +188,7 @@ impl EtcdDriver {
                 return Ok(());
             };
             let revision = answer.header.map_or(0, |header| header.revision);
-            // Where the watch broke, whether the key is still there is looked up again.
+            // If the watch fails, the next iteration checks again whether the key exists.
             if self.wait_for_deletion(older.key, revision).await.is_err() {
                 pause().await;
             }
@@ -341,7 +341,7 @@ impl Lease {
     }
 }
 
-/// Prolongs a lease until it has ended.
+/// Renews a lease until it expires.
 async fn renew(link: Link, lease: Arc<Lease>, interval: Duration) {
     tokio::time::sleep(interval).await;
     loop {
@@ -360,8 +360,8 @@ async fn renew(link: Link, lease: Arc<Lease>, interval: Duration) {
     }
 }
 
-/// Prolongs a lease, for which a request was sent, until that fails; returns whether it may still
-/// run.
+/// Renews a lease on a stream whose first request was sent at `sent`, until that fails. Returns
+/// whether the lease may still be alive.
 async fn keep_renewing(
     renewals: &mut link::Stream<LeaseRequest, LeaseKeepAliveResponse>,
     lease: &Lease,
@@ -372,7 +372,7 @@ async fn keep_renewing(
         match tokio::time::timeout(RENEWAL_TIMEOUT, renewals.next()).await {
             Ok(Ok(answer)) if answer.ttl > 0 => lease.set(sent + duration(answer.ttl)),
             Ok(Ok(_)) => {
-                // It has ended, whatever was known of it.
+                // The lease has expired, regardless of the local deadline.
                 lease.set(Instant::now());
                 return false;
             }
@@ -386,7 +386,7 @@ async fn keep_renewing(
     }
 }
 
-/// Which of these members leads; `None` if none of them knows.
+/// Returns the index of the leader, or `None` if no member claims to lead.
 pub async fn leader(urls: &[String]) -> Option<usize> {
     for (index, status) in statuses(urls).await.into_iter().enumerate() {
         let leads = |status: StatusResponse| {
@@ -400,7 +400,7 @@ pub async fn leader(urls: &[String]) -> Option<usize> {
     None
 }
 
-/// Whether all members are there, and name the same leader.
+/// Returns whether all members answer and name the same leader.
 pub async fn is_whole(urls: &[String]) -> bool {
     let statuses = statuses(urls).await;
     let leaders = statuses
@@ -423,7 +423,7 @@ async fn statuses(urls: &[String]) -> Vec<Option<StatusResponse>> {
     statuses
 }
 
-/// Removes what the drivers have made at a cluster.
+/// Deletes the drivers' keys from a cluster.
 ///
 /// # Errors
 /// [`DriverError`], if something may be left behind.
@@ -448,7 +448,7 @@ async fn check(urls: &[String], client: usize) -> Result<(), DriverError> {
     )))
 }
 
-/// Puts the key there unless it is, and tells whose key is the oldest.
+/// Builds the transaction that creates the key unless it exists, and reads the oldest key.
 fn first_step(prefix: &[u8], key: &[u8], lease: i64) -> TxnRequest {
     let put = RequestOp {
         put: Some(PutRequest {
@@ -474,7 +474,7 @@ fn first_step(prefix: &[u8], key: &[u8], lease: i64) -> TxnRequest {
     }
 }
 
-/// That a key was created at this revision; 0 for one that is not there.
+/// Builds the condition that a key was created at `revision`, or does not exist if that is 0.
 fn created(key: &[u8], revision: i64) -> Compare {
     Compare {
         result: EQUAL,
@@ -491,7 +491,8 @@ fn one_key(key: &[u8]) -> RangeRequest {
     }
 }
 
-/// All keys that begin so. The prefix ends with a slash, so its end is the same with the next byte.
+/// Builds the range of all keys with this prefix. It ends with a slash, so incrementing the last
+/// byte gives the range's end.
 fn all_keys(prefix: &[u8]) -> RangeRequest {
     let mut range_end = prefix.to_vec();
     if let Some(last) = range_end.last_mut() {
@@ -508,7 +509,7 @@ fn duration(seconds: i64) -> Duration {
     Duration::from_secs(u64::try_from(seconds).unwrap_or_default())
 }
 
-/// A lease that the cluster does not know has ended.
+/// Treats an unknown lease as an ended session.
 fn lease_or_other(status: Status) -> Failure {
     match status.code() {
         tonic::Code::NotFound => Failure::SessionEnded,

@@ -1,4 +1,4 @@
-//! lockd by its own SDK: one session for each client, several of which may share a connection.
+//! The driver for lockd, using its SDK. Each client has a session; sessions may share a connection.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tokio::task::{JoinError, JoinSet};
 
 use super::{Driver, DriverError, Guard, Released, Scope, Told, Want};
 
-/// Sessions that are opened at the same time.
+/// Maximum number of sessions being opened concurrently.
 const OPENING_MAX: usize = 64;
 
 /// How long a request may stay unanswered. Longer than any failover: a client that gave up early
@@ -28,11 +28,11 @@ pub struct LockdDriver {
 #[derive(Clone, Copy, Debug)]
 pub struct LockdOptions {
     pub clients: usize,
-    /// Connections that carry them.
+    /// Connections that carry the sessions.
     pub connections: usize,
     /// TTL of the sessions.
     pub ttl: Duration,
-    /// Whether grants are to come with their tickets.
+    /// Whether to request a ticket with each grant.
     pub tickets: bool,
 }
 
@@ -40,7 +40,7 @@ impl LockdDriver {
     /// Opens all sessions of a run, spread evenly over its connections.
     ///
     /// # Errors
-    /// [`ConnectError`] of the first that failed.
+    /// The first [`ConnectError`] of any client.
     pub async fn connect_all(
         config: &Path,
         options: LockdOptions,
@@ -72,16 +72,16 @@ impl LockdDriver {
 }
 
 impl LockdDriver {
-    /// A session that was lost stays lost: the client goes on with a new one.
+    /// Replaces a lost session with a new one.
     async fn reopen(&mut self) {
-        // Failing leaves the lost session, and the next attempt comes here again.
+        // On failure the lost session stays, so the next acquisition retries this.
         if let Ok(client) = self.client.session().ttl(self.ttl).open().await {
             self.client = client;
         }
     }
 }
 
-/// A task that opens a session has ended without a result.
+/// Converts the failure of a task that opens a session.
 fn broken(error: JoinError) -> ConnectError {
     ConnectError::Socket(error.into())
 }
@@ -91,7 +91,7 @@ async fn connect(config: &Path, ttl: Duration) -> Result<Client, ConnectError> {
         .config_file(config)?
         .ttl(ttl)
         .request_timeout(REQUEST_TIMEOUT)
-        // Nothing here blocks the runtime, and threads beside it would be part of the figures.
+        // Nothing here blocks the runtime, and extra threads would distort the measurement.
         .background(Background::CallersRuntime)
         .description("loadtest")
         .connect()
@@ -154,7 +154,7 @@ impl Driver for LockdDriver {
     }
 
     async fn close(self) {
-        // The cell frees everything of a session that does not say good-bye, only later.
+        // If closing fails, the cell still frees the session's locks when it expires.
         let _ = self.client.close().await;
     }
 }

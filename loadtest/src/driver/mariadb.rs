@@ -1,5 +1,4 @@
-//! Locks in a MariaDB (or MySQL) server, by the recipes that people use. None gives its holder a
-//! number that rises.
+//! The common lock recipes for a MariaDB (or MySQL) server. None provides a fencing token.
 
 use std::time::Duration;
 
@@ -11,11 +10,11 @@ use super::{Driver, DriverError, Guard, Released, WHILE_CONNECTED, polling, rand
 /// The database that holds the rows that are locked.
 const DATABASE: &str = "lockd_loadtest";
 
-/// A row of that name is there already.
+/// Error code for a duplicate key.
 const DUPLICATE: u16 = 1062;
 
-/// The server has undone the statement to end a deadlock. Inserts and deletes of one row can meet
-/// in one; the remedy is to run the statement again.
+/// Error code for a statement rolled back to resolve a deadlock. Inserts and deletes of one row can
+/// deadlock, and are retried.
 const DEADLOCK: u16 = 1213;
 
 /// How long `GET_LOCK` waits, seconds: longer than any run.
@@ -49,10 +48,10 @@ pub struct MariadbGuard {
 }
 
 impl MariadbDriver {
-    /// So many clients of the server at `url`. Makes a database for their rows there.
+    /// Connects `clients` clients to the server at `url`, and creates a database for their rows.
     ///
     /// # Errors
-    /// [`DriverError`] of the first that cannot connect, or may not do what it has to.
+    /// The [`DriverError`] of the first client that cannot connect or lacks a privilege.
     pub async fn connect_all(
         url: &str,
         scheme: Scheme,
@@ -100,7 +99,7 @@ impl MariadbDriver {
 
     async fn get_lock(&mut self, name: &str) -> Result<(), DriverError> {
         let answer = self.connection.exec_first(&self.acquire, (name,)).await;
-        // 1: granted. 0: it took too long. NULL: the server could not.
+        // 1: granted. 0: timeout. NULL: server error.
         match answer.map_err(DriverError::new)? {
             Some(Some(1)) => Ok(()),
             other => Err(DriverError::new(format!("GET_LOCK answered {other:?}"))),
@@ -133,7 +132,7 @@ impl MariadbDriver {
         }
     }
 
-    /// Locks the name's row in a transaction, and makes it first if it is not there yet.
+    /// Locks the name's row in a transaction, inserting the row first if it is missing.
     async fn lock_row(&mut self, name: &str) -> Result<(), Error> {
         loop {
             self.connection.query_drop("START TRANSACTION").await?;
@@ -141,7 +140,8 @@ impl MariadbDriver {
             if let Ok(Some(1)) = locked {
                 return Ok(());
             }
-            // It has locked the place where the row will be, for which another may wait as well.
+            // The SELECT took a gap lock for the missing row, which another client may be waiting
+            // for.
             self.connection.query_drop("ROLLBACK").await?;
             locked?;
             let insert = format!("INSERT IGNORE INTO {DATABASE}.locks VALUES (?)");
@@ -159,7 +159,7 @@ impl MariadbDriver {
     }
 }
 
-/// Removes what the drivers have made at a server.
+/// Drops the drivers' database from a server.
 ///
 /// # Errors
 /// [`DriverError`], if something was left behind.
@@ -202,7 +202,7 @@ impl Driver for MariadbDriver {
     }
 
     async fn close(self) {
-        // The server frees everything of a connection that does not say good-bye, too.
+        // The server also frees the locks of a connection that ends uncleanly.
         let _ = self.connection.disconnect().await;
     }
 }

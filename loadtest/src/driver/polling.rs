@@ -1,5 +1,4 @@
-//! How clients wait for a lock of a service that does not tell them when it is free: they ask again
-//! after a while.
+//! Polling, for lock services that do not notify waiters when a lock becomes free.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Locks in a PostgreSQL server, by the recipes that people use. The server queues waiters, and a
-//! lock lasts as long as its connection. None gives its holder a number that rises.
+//! The common lock recipes for a PostgreSQL server. The server queues waiters, and a lock lasts as
+//! long as its connection. No recipe provides a fencing token.
 
 use std::time::Duration;
 
@@ -36,10 +36,10 @@ enum Statements {
 pub struct PostgresGuard(String);
 
 impl PostgresDriver {
-    /// So many clients of the server at `url`. Makes a schema for their rows there.
+    /// Connects `clients` clients to the server at `url`, and creates a schema for their rows.
     ///
     /// # Errors
-    /// [`DriverError`] of the first that cannot connect, or may not do what it has to.
+    /// The [`DriverError`] of the first client that cannot connect or lacks a privilege.
     pub async fn connect_all(
         url: &str,
         scheme: Scheme,
@@ -58,7 +58,7 @@ impl PostgresDriver {
         Ok(drivers)
     }
 
-    /// Locks the name's row in a transaction, and makes it first if it is not there yet.
+    /// Locks the name's row in a transaction, inserting the row first if it is missing.
     async fn lock_row(&self, name: &str) -> Result<(), Error> {
         let Statements::ForUpdate { insert, lock } = &self.statements else {
             return Ok(());
@@ -106,7 +106,7 @@ impl Statements {
     }
 }
 
-/// Removes what the drivers have made at a server.
+/// Drops the drivers' schema from a server.
 ///
 /// # Errors
 /// [`DriverError`], if something was left behind.
@@ -148,7 +148,7 @@ impl Driver for PostgresDriver {
 
     async fn close(self) {
         drop(self.client);
-        // However the connection ended, it has ended.
+        // An error while closing does not matter.
         let _ = self.connection.await;
     }
 }
@@ -170,7 +170,7 @@ async fn connect(url: &str) -> Result<(Client, JoinHandle<Result<(), Error>>), D
     Ok((client, tokio::spawn(connection)))
 }
 
-/// The library tells apart what failed and why it did.
+/// Formats an error with its cause, which tokio-postgres keeps separate.
 fn describe(error: Error) -> DriverError {
     let why = std::error::Error::source(&error).map(|source| format!(": {source}"));
     DriverError::new(format!("{error}{}", why.unwrap_or_default()))

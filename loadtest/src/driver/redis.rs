@@ -1,7 +1,7 @@
-//! Locks in one Redis server, by the recipes that people use.
+//! The common lock recipes for a single Redis server.
 //!
-//! All of them poll: Redis does not tell a client that a lock has become free. None of them gives
-//! its holder a number that rises.
+//! All recipes poll, because Redis does not notify a client that a lock has become free. None
+//! provides a fencing token.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -18,7 +18,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 const COMPARE_AND_DELETE: &str =
     "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0";
 
-/// One request in so many is granted by [`Scheme::Liar`] without asking whether the lock is free.
+/// [`Scheme::Liar`] grants one in this many requests without checking that the lock is free.
 const LIE_EVERY: u64 = 10;
 
 /// How a lock is taken and given back.
@@ -32,8 +32,8 @@ pub enum Scheme {
     /// `SETNX` of the time at which the lock ends, and `GETSET` of a lock whose time has passed:
     /// the recipe of Redis's manual before `SET` could do it. It rests on the clients' clocks.
     Getset,
-    /// [`Scheme::SetNxPx`], but now and then it takes the lock from its holder: to prove that the
-    /// oracle sees it.
+    /// Like [`Scheme::SetNxPx`], but sometimes steals the lock, to prove that the oracle detects
+    /// that.
     Liar,
 }
 
@@ -54,11 +54,10 @@ pub struct RedisGuard {
 }
 
 impl RedisDriver {
-    /// So many clients of the server at `url` over so many connections, whose locks end after
-    /// `ttl`.
+    /// Connects `clients` clients over `connections` connections. Their locks expire after `ttl`.
     ///
     /// # Errors
-    /// [`DriverError`] of the first that cannot connect.
+    /// The [`DriverError`] of the first client that cannot connect.
     pub async fn connect_all(
         url: &str,
         scheme: Scheme,
@@ -83,7 +82,7 @@ impl RedisDriver {
         Ok(drivers)
     }
 
-    /// Asks once. Returns what the key was set to, if the lock was granted.
+    /// Tries to acquire once. Returns the key's new value if the lock was granted.
     async fn ask(&mut self, key: &str) -> RedisResult<Option<String>> {
         let connection = &mut self.connection;
         match self.scheme {
@@ -156,7 +155,7 @@ impl Guard for RedisGuard {
     }
 }
 
-/// A connection that waits long for answers, and sends each command at once.
+/// Opens a connection with a long response timeout and `TCP_NODELAY`.
 pub(super) async fn connect(url: &str) -> Result<MultiplexedConnection, DriverError> {
     let failed = |error| DriverError::new(format!("cannot connect to {url}: {error}"));
     let at_once = TcpSettings::default().set_nodelay(true);
@@ -167,12 +166,12 @@ pub(super) async fn connect(url: &str) -> Result<MultiplexedConnection, DriverEr
     connecting.await.map_err(failed)
 }
 
-/// The script that gives a lock back.
+/// Returns the script that releases a lock.
 pub(super) fn compare_and_delete() -> Script {
     Script::new(COMPARE_AND_DELETE)
 }
 
-/// Sets the key unless it is set. Returns whether it was not.
+/// Sets the key unless it exists. Returns whether this call set it.
 pub(super) async fn set_nx_px(
     connection: &mut MultiplexedConnection,
     key: &str,
@@ -194,7 +193,7 @@ async fn setnx_expire(
     if !setnx.arg((key, &owner)).query_async(connection).await? {
         return Ok(None);
     }
-    // Whole seconds, rounded up: the lock must not end before its holder takes it to.
+    // Round up to whole seconds: the lock must not expire before its holder's deadline.
     let seconds = ttl.as_millis().div_ceil(1000).max(1);
     let mut expire = redis::cmd("EXPIRE");
     let expires: bool = expire

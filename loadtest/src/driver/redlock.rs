@@ -13,10 +13,10 @@ use super::{Driver, DriverError, Guard, Released, polling, random_owner};
 /// Instances that have to agree.
 const QUORUM: usize = REDLOCK_INSTANCES / 2 + 1;
 
-/// The part of the TTL by which clocks may differ, as its description has it, in hundredths ...
+/// Allowance for clock drift in percent of the TTL, as in the description of Redlock.
 const DRIFT_PERCENT: u32 = 1;
 
-/// ... and what it adds to that.
+/// Fixed allowance for clock drift, added to [`DRIFT_PERCENT`].
 const DRIFT_MORE: Duration = Duration::from_millis(2);
 
 /// A client with a connection of its own to each instance.
@@ -34,11 +34,11 @@ pub struct RedlockGuard {
 }
 
 impl RedlockDriver {
-    /// So many clients of the servers at `urls`, over so many connections to each, whose locks end
+    /// Connects `clients` clients over `connections` connections to each server. Their locks expire
     /// after `ttl`.
     ///
     /// # Errors
-    /// [`DriverError`], if there are not five URLs, or of the first that cannot connect.
+    /// [`DriverError`], if there are not five URLs or a client cannot connect.
     pub async fn connect_all(
         urls: &[String],
         clients: usize,
@@ -61,7 +61,7 @@ impl RedlockDriver {
         Ok(drivers)
     }
 
-    /// Asks all instances at once. Returns how many granted the lock, and the first trouble.
+    /// Asks all instances at once. Returns how many granted the lock, and the first error.
     async fn ask(&mut self, key: &str, owner: &str) -> (usize, Option<DriverError>) {
         let ttl = self.ttl;
         let [a, b, c, d, e] = &mut self.instances;
@@ -75,8 +75,7 @@ impl RedlockDriver {
         count([a, b, c, d, e])
     }
 
-    /// Gives the lock back at all instances at once. Returns how many had it, and the first
-    /// trouble.
+    /// Releases the lock at all instances at once. Returns how many had it, and the first error.
     async fn give_back(&mut self, key: &str, owner: &str) -> (usize, Option<DriverError>) {
         let mut release = self.release.key(key);
         let release = &*release.arg(owner);
@@ -121,7 +120,7 @@ impl Driver for RedlockDriver {
                 let key = lock.to_owned();
                 return Ok(RedlockGuard { key, owner, until });
             }
-            // Also where it was not granted: the answer may have been lost.
+            // Release at every instance, because the answer to a grant may have been lost.
             self.give_back(lock, &owner).await;
             match trouble {
                 Some(trouble) => return Err(trouble),

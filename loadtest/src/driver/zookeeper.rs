@@ -1,7 +1,6 @@
-//! Locks in ZooKeeper by the two recipes that people use. Both are nodes that end with their
-//! session.
+//! The two common lock recipes for ZooKeeper. Both use ephemeral nodes.
 //!
-//! Their grants have a number that rises: the transaction in which the holder's node was created.
+//! A grant's token is the ID of the transaction that created the holder's node.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +13,7 @@ use zookeeper_client::{
 
 use super::{Driver, DriverError, Guard, Released, Scope, Start, Told, random_owner};
 
-/// What all nodes are under.
+/// Parent of all our nodes.
 const ROOT: &str = "/lockd_loadtest";
 
 const PERSISTENT: CreateOptions<'static> = CreateMode::Persistent.with_acls(Acls::anyone_all());
@@ -22,38 +21,38 @@ const EPHEMERAL: CreateOptions<'static> = CreateMode::Ephemeral.with_acls(Acls::
 const SEQUENTIAL: CreateOptions<'static> =
     CreateMode::EphemeralSequential.with_acls(Acls::anyone_all());
 
-/// Digits of the number at the end of a sequential node's name, at least.
+/// Minimum number of digits in a sequential node's suffix.
 const SEQUENCE_DIGITS: usize = 10;
 
 /// How long all attempts of one request may take together. Longer than any failover: a client that
 /// gave up early would hide how long one takes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Pause after an attempt that failed, milliseconds, drawn from these bounds.
+/// Range of the random backoff after a failed attempt, milliseconds.
 const PAUSE_MS: std::ops::RangeInclusive<u64> = 10..=50;
 
-/// How long a server may take to say how it is.
+/// Timeout for a server's status query.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Longest such answer that is read, bytes.
+/// Maximum size of a status response, bytes.
 const ANSWER_BYTES_MAX: u64 = 64 * 1024;
 
-/// A connection on which nothing was heard for so many fifths of the session's timeout is given up:
-/// the most that the library permits. ZooKeeper's own client waits for two thirds.
+/// Connection timeout, in fifths of the session timeout: the most that the library permits.
+/// ZooKeeper's own client uses two thirds.
 const SILENCE_FIFTHS: u32 = 3;
 
-/// What a holder may rely on whose library is connected, but has not asked for anything lately: the
-/// lock is held now, and ZooKeeper's own client says no more either.
+/// Minimum validity of a lock while its client is connected but idle. The lock is held right now,
+/// and ZooKeeper's own client promises no more.
 const FOR_NOW: Duration = Duration::from_millis(1);
 
-/// What the names of the nodes begin with that Curator makes.
+/// Prefix of the node names that Curator creates.
 const CURATOR_NODE: &str = "_c_";
 
 /// How a lock is taken and given back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scheme {
-    /// Every client tries to make the same node, and watches it while it is there: all of them wake
-    /// when it goes.
+    /// Every client tries to create the same node and watches it while it exists, so all wake when
+    /// it is deleted.
     Herd,
     /// Every client makes a node with the next number; the lowest holds the lock, and each of the
     /// others watches the one before it. This is the mutex of the library Curator.
@@ -73,16 +72,16 @@ pub struct ZookeeperGuard {
     client: Client,
     path: String,
     created: i64,
-    /// Until when the session surely runs.
+    /// The earliest time at which the session can expire.
     until: Instant,
 }
 
 impl ZookeeperDriver {
-    /// So many clients of the ensemble at these addresses, with sessions of this timeout (or of one
-    /// within what the ensemble permits).
+    /// Connects `clients` clients to the ensemble. Sessions have the timeout `ttl`, clamped to the
+    /// ensemble's limits.
     ///
     /// # Errors
-    /// [`DriverError`] of the first that cannot connect.
+    /// The [`DriverError`] of the first client that cannot connect.
     pub async fn connect_all(
         addresses: &[String],
         start: Start,
@@ -96,7 +95,7 @@ impl ZookeeperDriver {
                 addresses.join(", ")
             )));
         }
-        // The library draws the server that it begins with from those that it is given.
+        // The library picks its first server at random from the given list.
         let cluster = match (start, addresses.first()) {
             (Start::First, Some(first)) => first.clone(),
             _ => addresses.join(","),
@@ -119,13 +118,14 @@ impl ZookeeperDriver {
         ZookeeperGuard {
             path,
             created,
-            // The answer said that the session ran, and began to run anew, after it was asked.
+            // The answer proves that the session was alive, and its timeout restarted, after
+            // `asked`.
             until: asked + self.client.session_timeout(),
             client: self.client.clone(),
         }
     }
 
-    /// Makes a node, and its directory first if that is not there yet.
+    /// Creates a node, and first its directory if that is missing.
     async fn create(
         &self,
         directory: &str,
@@ -154,7 +154,7 @@ impl ZookeeperDriver {
             }
             let (stat, watcher) = self.client.check_and_watch_stat(&path).await?;
             match stat {
-                // An attempt that was not answered has made it.
+                // An unanswered earlier attempt created the node.
                 Some(stat) if self.is_ours(&stat) => {
                     return Ok(self.guard(path, stat.czxid, asked));
                 }
@@ -170,8 +170,8 @@ impl ZookeeperDriver {
         stat.ephemeral_owner == self.client.session_id().0
     }
 
-    /// `name` is the same in all attempts of one acquisition, so that the node of an attempt that
-    /// was not answered is found again.
+    /// Acquires by Curator's recipe. `name` is the same in all attempts of one acquisition, so that
+    /// the node of an unanswered attempt is found again.
     async fn curator(
         &self,
         lock: &str,
@@ -195,7 +195,7 @@ impl ZookeeperDriver {
             let asked = Instant::now();
             let mut nodes = self.client.list_children(&directory).await?;
             nodes.sort_by(|a, b| sequence(a).cmp(sequence(b)));
-            // Without its node, the session is gone too.
+            // If our node is missing, the session has expired.
             let place = nodes.iter().position(|other| *other == node);
             let place = place.ok_or(Error::SessionExpired)?;
             let Some(before) = place.checked_sub(1).and_then(|place| nodes.get(place)) else {
@@ -212,7 +212,7 @@ impl ZookeeperDriver {
         }
     }
 
-    /// The node that begins so, and when it was created.
+    /// Finds the node with this prefix, and returns its name and creating transaction.
     async fn find(&self, directory: &str, prefix: &str) -> Result<Option<(String, i64)>, Error> {
         let nodes = match self.client.list_children(directory).await {
             Err(Error::NoNode) => return Ok(None),
@@ -228,8 +228,8 @@ impl ZookeeperDriver {
         Ok(stat.map(|stat| (node, stat.czxid)))
     }
 
-    /// The same session again, or another one if it has ended. Only the ensemble says so: this
-    /// library gives a session up by itself after a while, and ZooKeeper's own client never does.
+    /// Resumes the session, or opens a new one if the ensemble reports it expired. Needed because
+    /// this library abandons a session after a while, unlike ZooKeeper's own client.
     async fn resume(&self) -> Result<Client, Error> {
         let session = self.client.session().clone();
         match connect_as(Some(session), &self.cluster, self.ttl).await {
@@ -238,13 +238,13 @@ impl ZookeeperDriver {
         }
     }
 
-    /// Goes on after a failure, with another session if that one is over.
+    /// Prepares a retry after an error, reconnecting if the session is unusable.
     async fn recover(&mut self, error: Error, begun: Instant) -> Result<(), DriverError> {
         if begun.elapsed() > REQUEST_TIMEOUT {
             return Err(describe(&error));
         }
         if is_over(&error, self.client.state()) {
-            // Where that fails, the next attempt comes here again.
+            // On failure, the next attempt retries this.
             if let Ok(client) = self.resume().await {
                 self.client = client;
             }
@@ -260,7 +260,7 @@ impl ZookeeperDriver {
 impl Driver for ZookeeperDriver {
     type Guard = ZookeeperGuard;
 
-    /// One when nothing was sent for three eighths of the longest silence.
+    /// The library pings after being idle for three eighths of the connection timeout.
     fn renewals_per_ttl(&self) -> f64 {
         8.0 / 3.0 * 5.0 / f64::from(SILENCE_FIFTHS)
     }
@@ -290,7 +290,7 @@ impl Driver for ZookeeperDriver {
             }
             match self.client.delete(&guard.path, None).await {
                 Ok(()) => return Ok(Released::Yes),
-                // An attempt that was not answered may have deleted it.
+                // An unanswered earlier attempt may have deleted the node.
                 Err(Error::NoNode) if attempts > 0 => return Ok(Released::Yes),
                 Err(Error::NoNode) => return Ok(Released::NotHeld),
                 Err(error) => self.recover(error, begun).await?,
@@ -344,8 +344,8 @@ impl Guard for ZookeeperGuard {
         u64::try_from(self.created).ok()
     }
 
-    /// The ensemble keeps a session for its timeout after it has heard of the client, and it had
-    /// when it answered the last request.
+    /// The ensemble keeps a session for its timeout after the last contact, and the last answer
+    /// proves such a contact.
     fn valid_for(&self) -> Duration {
         let left = self.until.saturating_duration_since(Instant::now());
         match self.client.state() {
@@ -360,14 +360,14 @@ impl Guard for ZookeeperGuard {
     }
 }
 
-/// What the gateway calls a lock of this name that is taken as Curator does it.
+/// Returns the gateway's name for a lock taken by Curator's recipe.
 #[must_use]
 pub fn lock_name(lock: &str) -> String {
     let directory = format!("{ROOT}/{}", node_name(lock));
     directory.trim_start_matches('/').to_owned()
 }
 
-/// Which of these servers leads; `None` if none does.
+/// Returns the index of the leader, or `None` if no server leads.
 pub async fn leader(addresses: &[String]) -> Option<usize> {
     let statuses = statuses(addresses).await;
     let leads = |status: &Option<String>| {
@@ -377,12 +377,12 @@ pub async fn leader(addresses: &[String]) -> Option<usize> {
     statuses.iter().position(leads)
 }
 
-/// Whether all servers serve, one of them as leader.
+/// Returns whether all servers are serving and one leads.
 pub async fn is_whole(addresses: &[String]) -> bool {
     statuses(addresses).await.iter().all(Option::is_some) && leader(addresses).await.is_some()
 }
 
-/// What each server answers to `srvr`, of those that serve.
+/// Returns each server's answer to `srvr`, or `None` if it is not serving.
 async fn statuses(addresses: &[String]) -> Vec<Option<String>> {
     let mut statuses = Vec::new();
     for address in addresses {
@@ -393,7 +393,7 @@ async fn statuses(addresses: &[String]) -> Vec<Option<String>> {
     statuses
 }
 
-/// What a server answers to the one of its words of four letters that it knows as it comes.
+/// Sends `srvr`, the only four-letter command that is enabled by default.
 async fn srvr(address: &str) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(address).await?;
     stream.write_all(b"srvr").await?;
@@ -405,14 +405,14 @@ async fn srvr(address: &str) -> std::io::Result<String> {
     Ok(answer)
 }
 
-/// Removes what the drivers have made at an ensemble.
+/// Deletes the drivers' nodes from an ensemble.
 ///
 /// # Errors
 /// [`DriverError`], if something may be left behind.
 pub async fn clean(addresses: &[String]) -> Result<(), DriverError> {
     let client = connect(&addresses.join(","), REQUEST_TIMEOUT).await;
     let client = client.map_err(|error| refused(&error))?;
-    // Directories of locks are the only ones, and have no more than one level.
+    // The only directories are those of locks, and they are one level deep.
     let failed = |error: Error| describe(&error);
     let locks = match client.list_children(ROOT).await {
         Err(Error::NoNode) => return Ok(()),
@@ -439,7 +439,7 @@ async fn connect(cluster: &str, ttl: Duration) -> Result<Client, Error> {
     connect_as(None, cluster, ttl).await
 }
 
-/// With this session, if there is one.
+/// Connects, resuming `session` if given.
 async fn connect_as(
     session: Option<SessionInfo>,
     cluster: &str,
@@ -465,7 +465,7 @@ async fn pause() {
     tokio::time::sleep(time).await;
 }
 
-/// Whether a session that met this error is not to be used any more.
+/// Returns whether the client is unusable after this error.
 fn is_over(error: &Error, state: SessionState) -> bool {
     let ended = matches!(state, SessionState::Expired | SessionState::Closed);
     let terminal = matches!(
@@ -475,7 +475,7 @@ fn is_over(error: &Error, state: SessionState) -> bool {
     ended || terminal
 }
 
-/// Whether another attempt, perhaps at another server, may do what this one did not.
+/// Returns whether an error is worth retrying, possibly at another server.
 fn may_pass(error: &Error) -> bool {
     matches!(
         error,
@@ -487,13 +487,13 @@ fn may_pass(error: &Error) -> bool {
     )
 }
 
-/// A name without slashes, which would lead into other directories.
+/// Converts a lock name to a node name by replacing slashes, which are path separators.
 fn node_name(lock: &str) -> String {
     lock.replace('/', ":")
 }
 
-/// The number at the end of a sequential node's name. All have so many digits that it sorts as text
-/// for as long as one lock lives here.
+/// Returns a sequential node's numeric suffix. It is zero-padded, so it sorts as text for the
+/// lifetime of a lock here.
 fn sequence(node: &str) -> &str {
     let at = node.len().saturating_sub(SEQUENCE_DIGITS);
     node.get(at..).unwrap_or_default()
@@ -508,7 +508,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_are_ordered_by_their_number_and_not_by_whom_they_belong_to() {
+    fn nodes_sort_by_sequence_number_not_by_owner() {
         let mut nodes = [
             "_c_b-lock-0000000003",
             "_c_z-lock-0000000001",

@@ -1,4 +1,5 @@
-//! The machine that produced a result. Check it before comparing figures from two machines.
+//! Describes the machine that produced a result. Check it before comparing results from two
+//! machines.
 
 use std::collections::BTreeMap;
 use std::os::unix::process::CommandExt as _;
@@ -9,16 +10,16 @@ use serde::{Deserialize, Serialize};
 
 use super::{family_of, kib_of};
 
-/// Longest version of a program that is kept, characters.
+/// Maximum length of a program's version string, characters.
 const VERSION_MAX: usize = 120;
 
-/// The machine of a run, recorded so that figures can be compared.
+/// The machine of a run, recorded so that results can be compared.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Machine {
     /// Processors that this process may use.
     pub cores: usize,
     pub kernel: String,
-    /// What the processors are called.
+    /// The CPU's model name.
     #[serde(default)]
     pub cpu: String,
     /// Memory, bytes.
@@ -58,7 +59,7 @@ fn pretty_name(release: &str) -> Option<String> {
     Some(value.trim_matches('"').to_owned())
 }
 
-/// What kind of file system a directory is on, and on which device: `ext4 on /dev/vda1`.
+/// Returns the type and device of a directory's file system: `ext4 on /dev/vda1`.
 #[must_use]
 pub fn filesystem_of(directory: &Path) -> String {
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
@@ -66,7 +67,7 @@ pub fn filesystem_of(directory: &Path) -> String {
     filesystem_in(&mounts, &directory).unwrap_or_else(|| "unknown".to_owned())
 }
 
-/// Of several mounts at the same place, the last one is on top.
+/// Finds a directory's mount in `mountinfo`. Of several mounts at one place, the last is on top.
 fn filesystem_in(mounts: &str, directory: &Path) -> Option<String> {
     let mounted = |line: &str| {
         let (mount, source) = line.split_once(" - ")?;
@@ -84,8 +85,8 @@ fn filesystem_in(mounts: &str, directory: &Path) -> Option<String> {
     deepest.map(|(_, filesystem)| filesystem)
 }
 
-/// The versions of the programs that these processes and those that descend from them run, by the
-/// program's name, as each tells when asked with `--version`. This program is not asked.
+/// Returns the `--version` output of the programs that these processes and their descendants run,
+/// by program name. Skips this executable.
 #[must_use]
 pub fn versions_of(pids: &[u32]) -> BTreeMap<String, String> {
     let own = std::env::current_exe().ok();
@@ -104,7 +105,7 @@ pub fn versions_of(pids: &[u32]) -> BTreeMap<String, String> {
     versions
 }
 
-/// `name` is what the program was started as: some are several programs, and go by that.
+/// Runs `program --version` with `name` as `argv[0]`, which multi-call binaries depend on.
 fn version_of(program: &Path, name: &str) -> Option<String> {
     let output = Command::new(program)
         .arg0(name)
@@ -129,7 +130,7 @@ mod tests {
 32 31 254:3 / /tmp/my\\040disk rw - btrfs /dev/vdc rw\n";
 
     #[test]
-    fn the_deepest_and_last_mount_tells_the_file_system() {
+    fn deepest_and_last_mount_determines_the_file_system() {
         let of = |path: &str| filesystem_in(MOUNTS, Path::new(path));
         assert_eq!(of("/home/me").as_deref(), Some("ext4 on /dev/vda1"));
         assert_eq!(of("/tmp/x").as_deref(), Some("tmpfs on tmpfs"));
@@ -158,7 +159,7 @@ mod tests {
             .stdin(Stdio::piped())
             .spawn()
             .unwrap();
-        // The kernel lets `spawn` return when the program has taken the place of this one.
+        // `spawn` returns only after `exec`, so the child already runs bash.
         let versions = versions_of(&[shell.id()]);
         drop(shell.stdin.take());
         shell.wait().unwrap();

@@ -1,6 +1,5 @@
-//! How long a new holder waits: from showing its ticket to the answer, while sessions of the holder
-//! before it write without a pause, and while there are none. An ordinary write is measured for
-//! comparison.
+//! Measures how long a new holder waits for its ticket to be admitted, with and without sessions of
+//! the previous holder that write continuously. An ordinary write is measured for comparison.
 
 use std::time::{Duration, Instant};
 
@@ -19,37 +18,37 @@ const LOCK: &str = "overhead/2";
 /// Sessions of the old holder that write.
 const BUSY_SESSIONS: usize = 20;
 
-/// How long they write before the lock goes on.
+/// How long the old holder's sessions write before the lock is handed over.
 const BUSY_FOR: Duration = Duration::from_millis(50);
 
-/// How long a session of the old holder may take to learn that it is none any more.
+/// Timeout for all sessions of the old holder to be refused.
 const REFUSED_WITHIN: Duration = Duration::from_secs(10);
 
 /// A connection through the gateway, by which one row of the guarded table is written.
 pub trait Session: Send + 'static {
     fn show(&mut self, ticket: &str) -> impl Future<Output = Result<(), String>> + Send;
 
-    /// Adds one to this row; `false`: refused, because the ticket is stale.
+    /// Increments this row. Returns false if the write is refused as stale.
     fn write(&mut self, row: usize) -> impl Future<Output = Result<bool, String>> + Send;
 }
 
-/// What was measured in front of one server.
+/// Admission latencies in front of one server.
 #[derive(Clone, Debug, Serialize)]
 pub struct Advances {
-    /// One write under a ticket, and nothing else, microseconds.
+    /// Latency of a single guarded write, microseconds.
     pub write_us: Latency,
-    /// From a newer ticket to its answer, if no session writes, microseconds.
+    /// Latency of presenting a newer ticket while no session writes, microseconds.
     pub idle_us: Latency,
-    /// The same with this many busy sessions of the holder before.
+    /// Number of the previous holder's sessions that write during `busy_us`.
     pub busy_sessions: usize,
-    /// Microseconds.
+    /// Latency of presenting a newer ticket while the previous holder writes, microseconds.
     pub busy_us: Latency,
 }
 
-/// Has the lock go on so many times, idle and busy each.
+/// Hands the lock over `times` times while idle, and as often while the old holder writes.
 ///
 /// # Errors
-/// What failed; and that a session of an old holder was not refused.
+/// If a step fails, or a session of an old holder is not refused.
 pub async fn measure<S: Session>(
     times: u32,
     place: &Place<'_>,
@@ -104,7 +103,7 @@ pub async fn measure<S: Session>(
     })
 }
 
-/// Passes the lock to its next holder and shows the new ticket.
+/// Passes the lock to its next holder and presents the new ticket.
 async fn pass_on<S: Session>(
     held: Ticket,
     place: &Place<'_>,

@@ -38,7 +38,7 @@ const SCRIPT_FILE: &str = "statement.lua";
 /// Starts a server and a gateway, and fills the tables.
 ///
 /// # Errors
-/// What is missing.
+/// If a program is missing or the setup fails.
 pub async fn start(place: &Place<'_>) -> Result<Bed, String> {
     let keeper = place.keep(Kept::Mariadb).await?;
     let url = keeper.url();
@@ -88,7 +88,7 @@ impl Session {
     /// Logs in.
     ///
     /// # Errors
-    /// What the server or the gateway says.
+    /// If the server or the gateway refuses the connection.
     pub async fn connect(port: u16) -> Result<Session, String> {
         let url = format!("mysql://app:app@127.0.0.1:{port}/shop?prefer_socket=false");
         let connected = mysql_async::Conn::from_url(url).await;
@@ -136,10 +136,10 @@ async fn fill(url: &str) -> Result<u16, mysql_async::Error> {
     Ok(port)
 }
 
-/// Runs the tool once.
+/// Runs sysbench once.
 ///
 /// # Errors
-/// What it said.
+/// If sysbench fails or its output cannot be parsed.
 pub async fn run(
     bed: &Bed,
     load: &Load,
@@ -177,7 +177,7 @@ pub async fn run(
     read(&said).ok_or(format!("sysbench says {said:?}"))
 }
 
-/// Out of sysbench's report: `(N per sec.)` behind the transactions, and the histogram's lines of
+/// Parses sysbench's report: `(N per sec.)` after the transactions, and the histogram's lines of
 /// `milliseconds |*** count`.
 fn read(said: &str) -> Option<Measured> {
     let (_, events) = said.split_once("transactions:")?;

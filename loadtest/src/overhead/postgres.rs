@@ -16,8 +16,8 @@ use super::ticket::LOCK_PATTERN;
 use super::tool::{Bed, Load, Measured, Way, number_after, output};
 use super::{Database, Place, words};
 
-/// pgbench's own scripts: one row by its key; and one row updated and read, one added, in one
-/// transaction of five statements. And one that is a single statement.
+/// pgbench's built-in `select-only` (one row by key) and `simple-update` (update, read and insert
+/// in a transaction of five statements), and our single-statement update.
 const LOADS: &[Load] = &[
     Load {
         name: "select, simple protocol",
@@ -46,22 +46,21 @@ const LOADS: &[Load] = &[
     },
 ];
 
-/// Not one of pgbench's own: the file of [`ONE_UPDATE_TEXT`].
+/// File name of our own script, [`ONE_UPDATE_TEXT`].
 const ONE_UPDATE: &str = "one-update.sql";
 
 const ONE_UPDATE_TEXT: &str = "\\set aid random(1, 100000)
 update pgbench_accounts set abalance = abalance + 1 where aid = :aid;
 ";
 
-/// 100,000 rows each.
+/// pgbench's scale factor, in units of 100,000 rows.
 const SCALE: &str = "5";
 
-/// Where the same tables are once more, under guard.
+/// The schema with a guarded copy of the tables.
 const GUARDED_SCHEMA: &str = "guarded";
 
-/// PgBouncer in session mode, which is what a gateway is most like. It uses no connection to the
-/// server twice: its next client would find a backend whose caches are filled, and those of the
-/// other ways have to fill them.
+/// PgBouncer in session mode, which is closest to the gateway. Server connections are not reused,
+/// because warm backend caches would favour it over the other routes.
 const POOLER: &str = "auth_type = trust\nauth_file = users\npool_mode = session\n\
                       default_pool_size = 1000\nmax_client_conn = 1000\n\
                       server_reset_query =\nserver_lifetime = 0\n";
@@ -69,7 +68,7 @@ const POOLER: &str = "auth_type = trust\nauth_file = users\npool_mode = session\
 /// Starts a server, a pooler and a gateway, and fills the tables.
 ///
 /// # Errors
-/// What is missing.
+/// If a program is missing or the setup fails.
 pub async fn start(place: &Place<'_>, flush_delay: Option<Duration>) -> Result<Bed, String> {
     let keeper = place.keep(Kept::Postgres).await?;
     let url = keeper.url();
@@ -119,12 +118,12 @@ impl Session {
     /// Logs in.
     ///
     /// # Errors
-    /// What the server or the gateway says.
+    /// If the server or the gateway refuses the connection.
     pub async fn connect(port: u16) -> Result<Session, String> {
         let url = format!("postgres://app@127.0.0.1:{port}/postgres");
         let connected = tokio_postgres::connect(&url, NoTls).await;
         let (client, connection) = connected.map_err(|error| error.to_string())?;
-        // An error of the connection shows in the statements.
+        // Connection errors surface in the statements.
         tokio::spawn(async move { drop(connection.await) });
         Ok(Session(client))
     }
@@ -170,7 +169,7 @@ async fn fill(url: &str, port: u16, flush_delay: Option<Duration>) -> Result<(),
     }
     if let Some(delay) = flush_delay {
         let delay = format!("alter system set commit_delay = {}", delay.as_micros());
-        // Each in a message of its own: this is not done within a transaction.
+        // Send each separately, because ALTER SYSTEM cannot run in a transaction.
         for setting in [
             delay.as_str(),
             "alter system set commit_siblings = 0",
@@ -180,12 +179,12 @@ async fn fill(url: &str, port: u16, flush_delay: Option<Duration>) -> Result<(),
         }
     }
     drop(client);
-    // Its end was ours.
+    // We closed the connection, so its result does not matter.
     let _ = connection.await;
     Ok(())
 }
 
-/// Where pgbench comes from.
+/// The package that provides pgbench.
 const PACKAGE: &str = "postgresql";
 
 fn pgbench(port: u16, role: &str) -> Command {
@@ -205,10 +204,10 @@ fn port_of(url: &str) -> Result<u16, String> {
         .ok_or(format!("{url} has no port"))
 }
 
-/// Runs the tool once.
+/// Runs pgbench once.
 ///
 /// # Errors
-/// What it said.
+/// If pgbench fails or its output cannot be parsed.
 pub async fn run(
     bed: &Bed,
     load: &Load,
@@ -246,7 +245,7 @@ pub async fn run(
     })
 }
 
-/// Out of pgbench's log: the third field of each line is a transaction's time in microseconds.
+/// Parses pgbench's logs: the third field of each line is a transaction's time in microseconds.
 fn latencies(directory: &Path) -> std::io::Result<Histogram<u64>> {
     let mut latencies = Histogram::new(3).map_err(std::io::Error::other)?;
     for entry in std::fs::read_dir(directory)? {

@@ -1,6 +1,6 @@
-//! Redis under redis-benchmark: directly, and through the gateway. The tool cannot show a ticket,
-//! so its keys are unguarded. The server fences other keys by checking the user's rights, and makes
-//! that check on both paths.
+//! Redis under redis-benchmark: directly, and through the gateway. The tool cannot present a
+//! ticket, so its keys are unguarded. The server fences other keys by checking the user's rights,
+//! and makes that check on both paths.
 
 use std::time::Duration;
 
@@ -37,12 +37,11 @@ const LOADS: &[Load] = &[
     },
 ];
 
-/// The tool counts requests, not seconds: so many for each second asked for and each request that
-/// is sent at a time.
+/// Requests per second of the duration and per pipelined command. The tool takes a request count,
+/// not a duration.
 const REQUESTS_PER_S: u64 = 20_000;
 
-/// Installing the fence takes the rights of clients that do not log in, so another user has to be
-/// able to change users.
+/// Creates an administrator, because installing the fence removes the default user's rights.
 async fn administrator(url: &str) -> ::redis::RedisResult<()> {
     let mut server = ::redis::Client::open(url)?
         .get_multiplexed_async_connection()
@@ -54,7 +53,7 @@ async fn administrator(url: &str) -> ::redis::RedisResult<()> {
 /// Starts a server and a gateway.
 ///
 /// # Errors
-/// What is missing.
+/// If a program is missing or the setup fails.
 pub async fn start(place: &Place<'_>) -> Result<Bed, String> {
     let keeper = place.keep(Kept::Redis).await?;
     let url = keeper.url();
@@ -94,10 +93,10 @@ pub async fn start(place: &Place<'_>) -> Result<Bed, String> {
     })
 }
 
-/// Runs the tool once.
+/// Runs redis-benchmark once.
 ///
 /// # Errors
-/// What it said.
+/// If redis-benchmark fails or its output cannot be parsed.
 pub async fn run(
     load: &Load,
     way: &Way,
@@ -116,8 +115,8 @@ pub async fn run(
     read(&said, operations).ok_or(format!("redis-benchmark says {said:?}"))
 }
 
-/// The last line: name, requests a second, then latencies in milliseconds: average, least, p50,
-/// p95, p99, most.
+/// Parses the last line: name, requests per second, then the average, minimum, p50, p95, p99 and
+/// maximum latency in milliseconds.
 fn read(said: &str, operations: u64) -> Option<Measured> {
     let fields = said.trim_end().lines().next_back()?.split(',').skip(1);
     let numbers: Option<Vec<f64>> = fields.map(|f| f.trim_matches('"').parse().ok()).collect();

@@ -16,37 +16,35 @@ use crate::run::report::several;
 /// Version of the JSON: raised when a field changes its name or its meaning.
 const SCHEMA: u32 = 1;
 
-/// The name of the way that others are held against.
+/// Name of the baseline route.
 const DIRECT: &str = "direct";
 
 #[derive(Clone, Debug, Serialize)]
 pub struct Overhead {
-    /// Version of this form.
+    /// Version of the JSON.
     pub schema: u32,
-    /// Where it was measured.
     pub machine: Machine,
-    /// In the order in which they were measured.
+    /// Rows in the order measured.
     pub rows: Vec<Row>,
-    /// How long new holders waited, by the server.
+    /// Admission latencies of new holders, by database.
     pub advances: Vec<(Database, Advances)>,
-    /// What could not be measured, and why.
+    /// Databases that could not be measured, each with the reason.
     pub missing: Vec<(Database, String)>,
 }
 
-/// One load on one way.
+/// One load on one route to the server.
 #[derive(Clone, Debug, Serialize)]
 pub struct Row {
     pub database: Database,
     pub load: &'static str,
-    /// Connections that carried it.
+    /// Number of clients, each with its own connection.
     pub clients: u64,
     pub way: &'static str,
-    /// In order; the rounds of the ways of one load were taken in turns.
+    /// The rounds in order, which alternated between the routes of one load.
     pub rounds: Vec<Sample>,
 }
 
 impl Row {
-    /// Nothing is measured yet.
     #[must_use]
     pub fn new(database: Database, load: &Load, clients: u64, way: &'static str) -> Row {
         Row {
@@ -58,14 +56,14 @@ impl Row {
         }
     }
 
-    /// The round of median throughput, of an even number the lower one.
+    /// Returns the round with the (lower) median throughput.
     fn median(&self) -> Option<&Sample> {
         let mut rounds: Vec<&Sample> = self.rounds.iter().collect();
         rounds.sort_by(|a, b| a.per_s.total_cmp(&b.per_s));
         rounds.get(rounds.len().saturating_sub(1) / 2).copied()
     }
 
-    /// The median of what this way had of the throughput of the direct one, round by round.
+    /// Returns the median ratio of this route's throughput to the direct route's in the same round.
     fn share_of(&self, direct: &Row) -> Option<f64> {
         let pairs = self.rounds.iter().zip(&direct.rounds);
         let mut shares: Vec<f64> = pairs.map(|(own, of)| own.per_s / of.per_s).collect();
@@ -75,7 +73,6 @@ impl Row {
 }
 
 impl Overhead {
-    /// Nothing is measured yet.
     #[must_use]
     pub fn new(machine: Machine) -> Overhead {
         Overhead {
@@ -195,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_way_is_held_against_the_direct_one_of_the_same_round() {
+    fn throughput_ratio_is_computed_round_by_round() {
         // The machine was three times as busy in the second round.
         let direct = row(DIRECT, &[900.0, 300.0, 900.0]);
         let gateway = row("gateway", &[810.0, 270.0, 450.0]);
@@ -204,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_has_a_line_for_each_way_and_says_what_is_missing() {
+    fn table_lists_routes_and_unmeasured_databases() {
         let mut overhead = Overhead::new(Machine::default());
         overhead.rows = vec![row(DIRECT, &[1000.0]), row("gateway", &[900.0])];
         let reason = "cannot run sysbench".to_owned();

@@ -4,10 +4,10 @@ use std::path::Path;
 
 use lockd_client::{Client, LockGuard};
 
-/// The lock under which the tools write what is guarded.
+/// The lock under which the tools write guarded data.
 pub const LOCK: &str = "overhead/1";
 
-/// Its pattern in guard rules.
+/// The pattern that matches [`LOCK`] in guard rules.
 pub const LOCK_PATTERN: &str = "overhead/%";
 
 /// A lock that is held, with its ticket.
@@ -20,7 +20,7 @@ impl Ticket {
     /// Acquires this lock in the cell of this `client.toml`.
     ///
     /// # Errors
-    /// Why it is not granted.
+    /// If the lock is not granted.
     pub async fn acquire(cell: &Path, lock: &str) -> Result<Ticket, String> {
         let builder = Client::builder().config_file(cell);
         let builder = builder.map_err(|error| error.to_string())?;
@@ -31,16 +31,16 @@ impl Ticket {
         Ok(Ticket { guard, text })
     }
 
-    /// As it is shown.
+    /// Returns the ticket as it is presented to the gateway.
     #[must_use]
     pub fn text(&self) -> &str {
         &self.text
     }
 
-    /// Whether it was held to the end; then the lock is released.
+    /// Checks that the lock is still held, and releases it.
     ///
     /// # Errors
-    /// Why it was lost: what was measured under it may have been refused.
+    /// If the lock was lost, in which case measured writes may have been refused.
     pub async fn give_back(self) -> Result<(), String> {
         let held = self.guard.check();
         held.map_err(|reason| format!("the lock was lost meanwhile: {reason}"))?;

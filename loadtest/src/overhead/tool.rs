@@ -1,4 +1,4 @@
-//! A load from a third-party tool: its way to the server, and the figures read from its output.
+//! A load from a third-party tool: its route to the server, and the metrics parsed from its output.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -12,18 +12,18 @@ use tokio::process::Command;
 
 use super::Database;
 
-/// A server with ways to it.
+/// A running server and the routes to it.
 pub struct Bed {
     pub database: Database,
-    /// What can be put on it.
+    /// The loads that this database supports.
     pub loads: &'static [Load],
     /// The first way is the direct one.
     pub ways: Vec<Way>,
-    /// Under which guarded data is written.
+    /// The ticket for writing guarded data.
     pub ticket: String,
-    /// For the tool's files.
+    /// Directory for the tool's files.
     pub directory: PathBuf,
-    // In this order they end.
+    // These fields are dropped in this order.
     pub gateway: Process,
     pub pooler: Option<Server>,
     pub keeper: Keeper,
@@ -32,33 +32,32 @@ pub struct Bed {
 /// One kind of operation, over and over.
 #[derive(Clone, Copy, Debug)]
 pub struct Load {
-    /// Its name in the table.
+    /// The load's name in the table.
     pub name: &'static str,
-    /// Its name, or its script, in the tool's own terms.
+    /// The tool's name for the operation, or its script.
     pub script: &'static str,
-    /// In which protocol, or how many at a time, in the tool's own terms.
+    /// The tool's protocol or pipeline depth.
     pub manner: &'static str,
 }
 
-/// From the tool to the server.
+/// A route from the tool to the server.
 #[derive(Clone, Copy, Debug)]
 pub struct Way {
-    /// Its name in the table.
+    /// The route's name in the table.
     pub name: &'static str,
     /// Where the tool connects, on loopback.
     pub port: u16,
-    /// The process in between.
+    /// Process ID of the gateway or pooler on this route.
     pub relay: Option<u32>,
-    /// Whether what is written is under guard, so that a ticket has to be shown.
+    /// Whether the written table is guarded, so that a ticket must be presented.
     pub guarded: bool,
 }
 
-/// What a tool says.
+/// The metrics that a tool reports.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Measured {
-    /// Operations that it has done.
     pub operations: u64,
-    /// How many a second.
+    /// Operations per second.
     pub per_s: f64,
     /// Median latency, microseconds.
     pub p50_us: f64,
@@ -66,7 +65,7 @@ pub struct Measured {
     pub p99_us: f64,
 }
 
-/// One round: what the tool said, and what the processes spent.
+/// One round: the tool's metrics and the CPU time of the processes.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Sample {
     pub per_s: f64,
@@ -76,12 +75,12 @@ pub struct Sample {
     pub p99_us: f64,
     /// CPU time of the server for one operation, microseconds.
     pub server_cpu_us: f64,
-    /// The same of what is in between.
+    /// CPU time of the gateway or pooler for one operation, microseconds.
     pub relay_cpu_us: f64,
 }
 
 impl Sample {
-    /// The spending is that of the round's whole time.
+    /// Builds a sample. `server` and `relay` are CPU times of the whole round.
     #[must_use]
     pub fn new(measured: Measured, server: Duration, relay: Duration) -> Sample {
         let each = |spent: Duration| spent.as_secs_f64() * 1e6 / measured.operations.max(1) as f64;
@@ -95,10 +94,10 @@ impl Sample {
     }
 }
 
-/// Runs a program to its end; what it prints.
+/// Runs a program to completion and returns its standard output.
 ///
 /// # Errors
-/// What it said instead, or which package has it.
+/// The program's output if it fails, or the package to install if it is missing.
 pub async fn output(command: &mut Command, package: &str) -> Result<String, String> {
     let program = command
         .as_std()
@@ -117,7 +116,7 @@ pub async fn output(command: &mut Command, package: &str) -> Result<String, Stri
     Err(format!("{program} failed: {words}"))
 }
 
-/// The number in front of which this stands.
+/// Parses the number that follows `words` in `text`.
 #[must_use]
 pub fn number_after(text: &str, words: &str) -> Option<f64> {
     let (_, rest) = text.split_once(words)?;
@@ -131,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_is_read_where_it_stands() {
+    fn number_is_parsed_after_its_label() {
         let text = "scaling: 5\ntps = 1234.5 (without initial connection time)";
         assert_eq!(number_after(text, "tps ="), Some(1234.5));
         assert_eq!(number_after("tps =", "tps ="), None);

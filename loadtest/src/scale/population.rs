@@ -14,13 +14,13 @@ use super::ScaleArgs;
 use crate::machine::{latencies, nanoseconds};
 use crate::run::latency::{self, Latency};
 
-/// Longer than any pause that the cell makes: what is measured is to be seen, not given up.
+/// Client timeout. Longer than any stall of the cell, so that stalls are measured and do not fail.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Connections that are made at once. Each takes milliseconds of this machine's time.
+/// Maximum number of concurrent handshakes, each of which costs milliseconds of CPU time.
 const CONNECTING_MAX: usize = 64;
 
-/// From so many connections on they share threads.
+/// Number of connections from which clients share threads.
 const CROWD: u64 = 100;
 
 /// Why the cell could not be filled.
@@ -43,9 +43,9 @@ pub enum PopulationError {
 /// All sessions, each with its guards.
 pub(super) struct Population {
     members: Vec<Member>,
-    /// What clients without a thread of their own run on.
+    /// The runtime for clients without their own thread.
     _threads: Threads,
-    /// How long a client counts on a renewal.
+    /// The lease that a client gains from a renewal.
     lease: Duration,
 }
 
@@ -63,7 +63,7 @@ impl Threads {
 
 impl Drop for Threads {
     fn drop(&mut self) {
-        // Nothing of theirs is waited for, which a task must not do.
+        // A plain drop would block, which is not allowed in an async task.
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
         }
@@ -99,7 +99,7 @@ impl Population {
         let limit = Arc::new(Semaphore::new(in_flight(asked).min(CONNECTING_MAX)));
         let mut tasks = JoinSet::new();
         let background = match asked.connections {
-            // This machine stands for all of theirs, and has not as many threads.
+            // One machine simulates all clients, and cannot afford a thread for each.
             CROWD.. => Background::CallersRuntime,
             _ => Background::OwnThread,
         };
@@ -142,7 +142,7 @@ impl Population {
         self.members.len()
     }
 
-    /// Has every session acquire its share of the locks, one after the other.
+    /// Makes every session acquire its share of the locks, one at a time.
     pub(super) async fn acquire(&mut self, asked: &ScaleArgs) -> Result<Latency, PopulationError> {
         let limit = Arc::new(Semaphore::new(in_flight(asked)));
         let mut tasks = JoinSet::new();
@@ -176,7 +176,7 @@ impl Population {
         Ok(latency::summary(&histogram))
     }
 
-    /// How many sessions have no renewal yet that was sent after this time and answered.
+    /// Counts the sessions that have no acknowledged renewal sent after `time`.
     pub(super) fn not_renewed_since(&self, time: lockd_client::Time) -> usize {
         let renewed = |member: &&Member| {
             let guard = member.guards.first();
@@ -188,7 +188,7 @@ impl Population {
         self.members.len() - self.members.iter().filter(renewed).count()
     }
 
-    /// How many guards are lost.
+    /// Counts the lost guards.
     pub(super) fn lost(&self) -> usize {
         let guards = self.members.iter().flat_map(|member| &member.guards);
         guards

@@ -1,4 +1,4 @@
-//! What a very full cell costs, as a table and as JSON with a version.
+//! The resource use of a very full cell, as a table and as versioned JSON.
 
 use std::fmt;
 
@@ -19,9 +19,9 @@ pub struct Report {
     pub version: &'static str,
     /// Locks that were held.
     pub locks: u64,
-    /// Sessions that held them.
+    /// Sessions that held the locks.
     pub sessions: u64,
-    /// Connections that carried them.
+    /// Connections that carried the sessions.
     pub connections: u64,
     /// TTL of the sessions, milliseconds.
     pub ttl_ms: f64,
@@ -38,9 +38,9 @@ pub struct Report {
     /// Snapshots that the nodes made.
     pub snapshots: Vec<Snapshot>,
     pub renewals: Renewals,
-    /// What became of the sessions when the leader was killed.
+    /// The effect of killing the leader on the sessions.
     pub failover: Failover,
-    /// From the start of the killed node to its having all that the others have, seconds.
+    /// Time for the restarted node to catch up, seconds.
     pub restart_s: f64,
     /// The cell before its leader was killed.
     pub before: Counts,
@@ -54,37 +54,37 @@ pub struct Report {
 /// Memory of a node, the mean of all nodes, bytes.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Memory {
-    /// Of an empty node.
+    /// Memory of an empty node.
     pub empty: u64,
     pub with_sessions: u64,
-    /// With all sessions and locks.
+    /// Memory with all sessions and locks.
     pub with_locks: u64,
-    /// The most that any node had, while it made a snapshot.
+    /// Peak memory of any node, reached during a snapshot.
     pub peak: u64,
-    /// What a session adds.
+    /// Additional memory per session.
     pub per_session: f64,
-    /// What a held lock adds.
+    /// Additional memory per held lock.
     pub per_lock: f64,
 }
 
 /// A snapshot, as the node that made it logged it.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Snapshot {
-    /// The last slot of the log in it.
+    /// The last log slot that the snapshot covers.
     pub slot: u64,
     pub bytes: u64,
-    /// How long the thread that made it took, with its pauses, milliseconds.
+    /// Wall time of the snapshot thread, including its pauses, milliseconds.
     pub took_ms: u64,
 }
 
-/// What renewals cost while nothing else was done.
+/// The cost of renewals in an otherwise idle cell.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Renewals {
-    /// Renewals per second, by their interval.
+    /// Renewals per second, computed from the renewal interval.
     pub per_s: f64,
-    /// CPU time of all nodes for each, microseconds.
+    /// CPU time of all nodes per renewal, microseconds.
     pub servers_us: f64,
-    /// CPU time of this process for each, microseconds.
+    /// CPU time of this process per renewal, microseconds.
     pub client_us: f64,
     /// Processors that the nodes used.
     pub servers_cores: f64,
@@ -99,8 +99,8 @@ pub struct Failover {
     pub killed: u64,
     /// From the kill to the first grant, milliseconds.
     pub first_grant_ms: f64,
-    /// From the kill to the last answer to a first renewal of each session; `null`: there were
-    /// sessions that were neither renewed nor lost.
+    /// Time from the kill until every session was renewed, milliseconds; `null` if some were
+    /// neither renewed nor lost.
     pub all_renewed_ms: Option<f64>,
     /// CPU time of the nodes meanwhile, seconds.
     pub cpu_s: f64,
@@ -110,7 +110,7 @@ pub struct Failover {
     pub lost: u64,
 }
 
-/// What is in the cell.
+/// The cell's session, lock and token counters.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Counts {
     pub sessions: u64,
@@ -153,7 +153,7 @@ impl Memory {
 }
 
 impl Snapshot {
-    /// Every snapshot that a node's log tells of.
+    /// Parses all snapshots in a node's log.
     pub(super) fn all_in(log: &str) -> Vec<Snapshot> {
         let lines = log.lines().filter(|line| line.contains("made a snapshot"));
         let plain = lines.map(without_colours);
@@ -173,7 +173,7 @@ impl Snapshot {
     }
 }
 
-/// A line of a log without what makes terminals colour it.
+/// Removes ANSI colour codes from a log line.
 fn without_colours(line: &str) -> String {
     let mut parts = line.split('\u{1b}');
     let first = parts.next().unwrap_or_default().to_owned();

@@ -1,5 +1,4 @@
-//! Forwarders on loopback between a client and its servers, which can stop forwarding: then neither
-//! side hears the other, and neither is told.
+//! TCP forwarders on loopback that simulate a silent partition between a client and its servers.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -9,22 +8,22 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// Longest piece that is forwarded at once, bytes.
+/// Size of the forwarding buffer, bytes.
 const PIECE_BYTES: usize = 64 * 1024;
 
-/// What a forwarder of connections does with them.
+/// The state of a forwarder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Open,
-    /// It holds everything back.
+    /// Nothing is forwarded.
     Cut,
-    /// It still does, and the server has given its clients up.
+    /// Nothing is forwarded, and the server side of each connection is closed.
     GivenUp,
-    /// It forwards again; clients of connections that the server has given up are told.
+    /// Forwarding resumes. Clients whose server side was closed see their connection end.
     Healed,
 }
 
-/// Forwards connections to some servers, for one client. Dropping it ends them.
+/// Forwards one client's connections to a set of servers. Dropping it closes the connections.
 pub struct Forwarder {
     phase: watch::Sender<Phase>,
     addresses: Vec<SocketAddr>,
@@ -35,7 +34,7 @@ impl Forwarder {
     /// Listens in front of each of these servers.
     ///
     /// # Errors
-    /// If the machine gives no port.
+    /// If a port cannot be bound.
     pub async fn start(servers: &[SocketAddr]) -> io::Result<Forwarder> {
         let (phase, watched) = watch::channel(Phase::Open);
         let mut addresses = Vec::new();
@@ -52,7 +51,7 @@ impl Forwarder {
         })
     }
 
-    /// Where it listens, in the order of the servers.
+    /// Returns the listening addresses, in the order of the servers.
     #[must_use]
     pub fn addresses(&self) -> &[SocketAddr] {
         &self.addresses
@@ -62,13 +61,13 @@ impl Forwarder {
         self.phase.send_replace(Phase::Cut);
     }
 
-    /// The servers' ends of all connections are closed, as by a server that gives up a client that
-    /// does not answer any more. The client is not told.
+    /// Closes the server side of all connections, as a server does with an unresponsive client. The
+    /// client does not notice yet.
     pub fn give_up(&self) {
         self.phase.send_replace(Phase::GivenUp);
     }
 
-    /// Forwards again. Where the server has given up, the client learns it now.
+    /// Resumes forwarding, and closes the client side of connections that the server has dropped.
     pub fn heal(&self) {
         self.phase.send_replace(Phase::Healed);
     }
@@ -84,8 +83,7 @@ async fn accept(listener: TcpListener, server: SocketAddr, phase: watch::Receive
 
 /// Forwards one connection until it ends.
 async fn forward(mut client: TcpStream, server: SocketAddr, mut phase: watch::Receiver<Phase>) {
-    // One that is made while nothing passes is made, as far as its client can tell, and hears
-    // nothing.
+    // A connection opened during a cut looks established to its client, but stays silent.
     if phase.wait_for(|phase| passes(*phase)).await.is_err() {
         return;
     }
@@ -109,8 +107,7 @@ async fn forward(mut client: TcpStream, server: SocketAddr, mut phase: watch::Re
                 .map_err(|_| io::ErrorKind::Other.into()),
             Phase::GivenUp => {
                 drop(server);
-                // What comes first, the end of the forwarder or of the cut, closes the client's
-                // end.
+                // Close the client side when the cut or the forwarder ends, whichever is first.
                 let _ = phase.wait_for(|phase| passes(*phase)).await;
                 return;
             }
@@ -137,7 +134,7 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
-    /// How long a client that hears nothing is listened to.
+    /// How long a test waits to confirm that a connection is silent.
     const SILENCE: Duration = Duration::from_millis(20);
 
     async fn echo() -> (SocketAddr, JoinSet<()>) {
@@ -157,7 +154,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_cut_hears_nothing_until_it_is_healed() {
+    async fn cut_connection_is_silent_until_healed() {
         let (server, _tasks) = echo().await;
         let forwarder = Forwarder::start(&[server]).await.unwrap();
         let mut client = TcpStream::connect(forwarder.addresses()[0]).await.unwrap();
@@ -175,7 +172,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_that_was_given_up_learns_it_when_it_can_be_told() {
+    async fn dropped_client_sees_the_close_only_after_healing() {
         let (server, _tasks) = echo().await;
         let forwarder = Forwarder::start(&[server]).await.unwrap();
         let mut client = TcpStream::connect(forwarder.addresses()[0]).await.unwrap();

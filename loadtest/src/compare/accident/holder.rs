@@ -30,10 +30,10 @@ pub struct HolderArgs {
     pub ttl: Duration,
 }
 
-/// Connects to the lock service and to the row, and carries out orders until they end.
+/// Connects to the lock service and to the row, and executes commands until the input ends.
 ///
 /// # Errors
-/// What it could not connect to, or did not understand.
+/// If a connection fails or a command is malformed.
 pub async fn run(arguments: &HolderArgs) -> Result<(), String> {
     let ((urls, target), orders) = actor::told::<(Vec<String>, Target)>().await?;
     let writer = Writer::connect(&target).await;
@@ -64,7 +64,7 @@ pub async fn run(arguments: &HolderArgs) -> Result<(), String> {
     actor::perform(apart, orders).await
 }
 
-/// The lock and the row are apart.
+/// A holder that reaches its lock and its row over separate connections.
 struct Apart {
     driver: AnyDriver,
     guard: Option<AnyGuard>,
@@ -75,7 +75,7 @@ struct Apart {
 }
 
 impl Apart {
-    /// Connects anew if the connection has ended, as a pool does.
+    /// Reconnects if the connection is closed, as a pool does.
     async fn reconnect(&mut self) -> Result<(), TargetError> {
         if self.writer.is_closed() {
             self.writer = Writer::connect(&self.target).await?;
@@ -122,11 +122,11 @@ impl Application for Apart {
     }
 }
 
-/// The lock is held by the connection that writes the row, and taken by statements.
+/// A holder that takes its lock by SQL, on the connection that writes the row.
 struct Inside {
     writer: Writer,
     acquire: String,
-    /// What a write takes effect with.
+    /// The statement that commits a write, if one is needed.
     commit: &'static str,
     release: String,
 }
@@ -136,7 +136,7 @@ impl Inside {
         let Target::Row { table, id, .. } = target else {
             return Err("there is no row".to_owned());
         };
-        // The lock is the row's own, for the length of a transaction; else it is an advisory lock.
+        // Use either a row lock, held for one transaction, or an advisory lock.
         let locks_row = arguments.peer == Peer::PostgresForUpdate;
         let key = format!("hashtextextended('{}', 0)", arguments.lock);
         Ok(match locks_row {
@@ -162,7 +162,7 @@ impl Application for Inside {
         acquired.map(|()| None).map_err(|error| error.to_string())
     }
 
-    /// Nothing tells a holder but that its statements fail.
+    /// Always reports the lock as held: this holder learns of a loss only when a statement fails.
     fn look(&self) -> Result<String, String> {
         Ok("as long as it is connected".to_owned())
     }

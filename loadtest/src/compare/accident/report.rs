@@ -20,15 +20,14 @@ pub struct Accidents {
     pub schema: u32,
     /// Version of this program.
     pub version: &'static str,
-    /// Where this was done.
     pub machine: Machine,
-    /// Holders that met with each accident.
+    /// Number of holders per accident.
     pub trials: u64,
     /// TTL of sessions and of locks that have one, milliseconds.
     pub ttl_ms: f64,
-    /// One for each accident of each system.
+    /// One row for each accident of each system.
     pub rows: Vec<Row>,
-    /// Whether a system that cannot be tried is a failure: it was asked for by its name.
+    /// Whether systems were chosen by name, so that an untried one is a failure.
     #[serde(skip)]
     all_asked_for: bool,
 }
@@ -38,27 +37,26 @@ pub struct Accidents {
 pub struct Row {
     /// How the lock was taken and the row reached.
     pub system: String,
-    /// What happened to the holders.
+    /// Name of the accident.
     pub accident: String,
     /// Holders whose lock was granted to the next one before they had written.
     pub granted_meanwhile: usize,
-    /// Writes that were lost: two were accepted, and the counter is one higher.
+    /// Lost updates: two writes were accepted, but the counter rose by only one.
     pub lost: i64,
-    /// Of the holders whose lock was granted to the next one: how many had been told by their
-    /// library, right before they wrote.
+    /// Superseded holders whose library reported the loss just before they wrote.
     pub told: usize,
-    /// Locks that were never granted again, after all was well.
+    /// Locks that were never granted again after the accident ended.
     pub stuck: usize,
     /// Writes that were refused, by code.
     pub refused: BTreeMap<String, usize>,
-    /// Why there are no trials, and what to do about it.
+    /// The reason why no trials ran, with a remedy.
     pub not_tried: Option<String>,
-    /// What came of each holder.
+    /// The outcome for each holder.
     pub trials: Vec<Trial>,
-    /// Whether a lost write is a broken promise.
+    /// Whether the system guarantees that no write is lost.
     #[serde(skip)]
     promised: bool,
-    /// Whether this cannot be tried at all.
+    /// Whether this accident cannot be staged for this system.
     #[serde(skip)]
     impossible: bool,
     #[serde(skip)]
@@ -66,7 +64,7 @@ pub struct Row {
 }
 
 impl Row {
-    /// Of what was played.
+    /// Summarizes the trials, or records why there were none.
     #[must_use]
     pub fn new(system: System, accident: Accident, played: Result<Vec<Trial>, String>) -> Row {
         let (trials, not_tried) = match played {
@@ -96,7 +94,7 @@ impl Row {
 }
 
 impl Accidents {
-    /// Of these rows. `all_asked_for`: whether systems were chosen by name.
+    /// Builds the result. `all_asked_for` is whether systems were chosen by name.
     #[must_use]
     pub fn new(rows: Vec<Row>, trials: u64, ttl: Duration, all_asked_for: bool) -> Accidents {
         Accidents {
@@ -110,15 +108,15 @@ impl Accidents {
         }
     }
 
-    /// Whether no write was lost behind the gateway. What others lose, they never promised to keep.
+    /// Returns whether no write was lost behind the gateway. The other systems make no such
+    /// guarantee.
     #[must_use]
     pub fn passed(&self) -> bool {
         let mut promised = self.rows.iter().filter(|row| row.promised);
         promised.all(|row| row.lost == 0)
     }
 
-    /// Whether everything was tried that had to be, which is lockd and every system asked for by
-    /// its name.
+    /// Returns whether lockd and every system chosen by name were tried.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         let needed =
@@ -141,7 +139,7 @@ impl fmt::Display for Accidents {
 }
 
 impl Accidents {
-    /// The rows of one accident.
+    /// Writes the rows of one accident.
     fn write_table(&self, f: &mut fmt::Formatter<'_>, rows: &[Row]) -> fmt::Result {
         let Some(first) = rows.first() else {
             return Ok(());
@@ -207,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_lost_behind_the_gateway_fails_and_one_lost_elsewhere_is_a_result() {
+    fn lost_write_fails_only_behind_the_gateway() {
         let safe = || row(Peer::Lockd, Way::Gateway, Ok(vec![lost(0), lost(0)]));
         let unsafe_row = || row(Peer::Redis, Way::Apart, Ok(vec![lost(1), lost(1)]));
         let good = of(vec![safe(), unsafe_row()], false);
@@ -228,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_not_be_tried_is_in_the_table_and_fails_only_if_it_was_asked_for() {
+    fn untried_system_fails_only_if_chosen_by_name() {
         let missing = || row(Peer::Redis, Way::Apart, Err("no Redis".to_owned()));
         let some = of(vec![missing()], false);
         assert!(some.is_complete());

@@ -18,32 +18,32 @@ use super::service::{Service, forwarded, speaks_tcp};
 use super::system::{Accident, System, Way};
 use crate::clock::WallClock;
 
-/// The table of rows that no gateway guards. It is like the demo's, which the gateway does guard.
+/// The table for systems without a gateway. It has the same columns as the demo's guarded table.
 const TABLE: &str = "public.lockd_loadtest_rows";
 
-/// How much longer than its lease the next holder waits for a lock, at most.
+/// Time beyond two TTLs that the next holder waits for a lock.
 const GRANT_GRACE: Duration = Duration::from_secs(5);
 
-/// How long a write is given before what is cut is healed: on a connection that is cut it would
-/// never be answered.
+/// Time allowed for a write before the partition is healed. A write on a cut connection would
+/// otherwise never be answered.
 const WRITE_GRACE: Duration = Duration::from_secs(1);
 
-/// What came of one holder.
+/// The outcome for one holder.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Trial {
     /// Whether the next holder was granted the lock before the first had written.
     pub granted_meanwhile: bool,
-    /// Whether the first holder's library said, right before the write, that the lock was lost.
+    /// Whether the first holder's library reported the lock as lost just before the write.
     pub told: bool,
-    /// Code with which its write was refused; `null` if it was accepted.
+    /// Code with which the first holder's write was refused; `null` if it was accepted.
     pub refused: Option<String>,
-    /// Writes that were accepted, by which the counter is not higher.
+    /// Accepted writes that the counter does not reflect.
     pub lost: i64,
-    /// Whether the lock was never granted again, after all was well.
+    /// Whether the lock was never granted again after the accident ended.
     pub stuck: bool,
 }
 
-/// A scene to be played.
+/// The settings of one accident on one system.
 pub(super) struct Scene<'a> {
     pub(super) program: &'a Path,
     pub(super) directory: &'a Path,
@@ -51,7 +51,7 @@ pub(super) struct Scene<'a> {
     pub(super) accident: Accident,
     pub(super) trials: usize,
     pub(super) ttl: Duration,
-    /// The server that has the rows, unless the locks are there too.
+    /// URL of the server with the rows, unless the lock server stores them.
     pub(super) data: &'a str,
 }
 
@@ -59,17 +59,17 @@ pub(super) struct Scene<'a> {
 struct Stage {
     service: Service,
     upstream: Option<Upstream>,
-    /// A row, beside which each lock has its own.
+    /// The row from which each lock's own row is derived.
     row: Target,
 }
 
 /// One lock with its two holders.
 struct Act {
     first: Actor,
-    /// What the first holder has read.
+    /// The counter value that the first holder read.
     read: i64,
     forwarder: Option<Forwarder>,
-    /// What the first holder sees of time, if that is not the truth.
+    /// The first holder's faked wall clock, if any.
     _clock: Option<WallClock>,
     next: Option<Actor>,
     /// Whether the next holder has written.
@@ -78,10 +78,10 @@ struct Act {
 }
 
 impl Scene<'_> {
-    /// Plays it.
+    /// Stages the accident and returns each trial's outcome.
     ///
     /// # Errors
-    /// What did not do as it should, or what to install.
+    /// If a process fails or a package is missing.
     pub(super) async fn play(&self) -> Result<Vec<Trial>, String> {
         let service = Service::start(self.program, self.directory, self.system, self.accident);
         let service = service.await?;
@@ -93,7 +93,7 @@ impl Scene<'_> {
         played
     }
 
-    /// Makes the rows, with a gateway in front of them if there is to be one.
+    /// Creates the rows, and starts a gateway if the system uses one.
     async fn set(&self, service: Service) -> Result<Stage, String> {
         let data = match self.system.lock_is_with_the_row() {
             true => service.servers.urls().first().cloned().unwrap_or_default(),
@@ -152,7 +152,7 @@ impl Scene<'_> {
         Ok(acts.into_iter().map(|act| act.trial).collect())
     }
 
-    /// Starts a holder of the lock of this number, and does not wait until it is connected.
+    /// Starts a holder of lock `number`, without waiting until it is connected.
     fn holder(
         &self,
         which: &str,
@@ -228,7 +228,7 @@ impl Scene<'_> {
         }
     }
 
-    /// Starts the next holders; they ask for the locks at once.
+    /// Starts the next holders, which request the locks at once.
     async fn call_next(&self, stage: &Stage, acts: &mut [Act]) -> Result<(), String> {
         let urls = stage.service.servers.urls();
         for (number, act) in acts.iter_mut().enumerate() {
@@ -249,7 +249,7 @@ impl Scene<'_> {
         until: Instant,
     ) -> Result<(), String> {
         if self.accident == Accident::Partition {
-            // By then a server has noticed that a client does not answer any more.
+            // After one TTL, a server would have noticed the unresponsive client.
             tokio::time::sleep_until((struck + self.ttl).into()).await;
             for act in acts.iter() {
                 act.forwarder.iter().for_each(Forwarder::give_up);
@@ -262,10 +262,11 @@ impl Scene<'_> {
         Ok(())
     }
 
-    /// Has the first holders write.
+    /// Makes the first holders write.
     async fn wake(&self, stage: &Stage, acts: &mut [Act]) -> Result<(), String> {
         for act in acts.iter_mut() {
-            // In the pipe of one that is paused: the first things that it does when it wakes.
+            // A paused holder finds these commands in its pipe, and runs them as soon as it
+            // resumes.
             act.first.tell(&Order::Look).map_err(words)?;
             act.first.tell(&one_higher(act.read)).map_err(words)?;
             if self.accident == Accident::Pause {
@@ -285,7 +286,7 @@ impl Scene<'_> {
         Ok(())
     }
 
-    /// How long it may take until a lock is granted whose holder is silent.
+    /// Returns the timeout for granting a lock whose holder is silent.
     fn patience(&self) -> Duration {
         self.ttl * 2 + GRANT_GRACE
     }
@@ -316,8 +317,7 @@ impl Act {
         process.resume()
     }
 
-    /// The next holder, if it is granted the lock in time, reads and writes. Returns whether it
-    /// was.
+    /// Waits for the next holder's grant, then makes it read and write. Returns false on timeout.
     async fn next_writes(&mut self, within: Duration) -> Result<bool, ProcessError> {
         let Some(next) = &mut self.next else {
             return Ok(false);
@@ -335,7 +335,7 @@ impl Act {
         Ok(true)
     }
 
-    /// The first holder tells what it sees, and what came of its write.
+    /// Collects the first holder's view of its lock, and the outcome of its write.
     async fn first_writes(&mut self) -> Result<(), ProcessError> {
         match self.first.hear().await? {
             Answer::Looked { held, .. } => self.trial.told = !held,
@@ -344,37 +344,38 @@ impl Act {
         self.trial.refused = match self.first.hear().await? {
             Answer::Written => None,
             Answer::Refused { code, .. } => Some(code),
-            // There was no server to say a code.
+            // The connection failed, so there is no error code.
             Answer::Failed(_) => Some("closed".to_owned()),
             other => return Err(self.first.out_of_place(other)),
         };
         Ok(())
     }
 
-    /// A next holder that is still waiting is granted the lock when the first holder gives it back.
+    /// If the next holder is still waiting, releases the first holder's lock and lets the next
+    /// write.
     async fn end(&mut self, patience: Duration) -> Result<(), ProcessError> {
         if self.next_wrote {
             return Ok(());
         }
         self.first.tell(&Order::Release)?;
-        // It may have lost the lock service; then its lock ends with its lease.
+        // The holder may have lost its connection, in which case its lock ends with its lease.
         let _ = self.first.hear().await?;
         self.trial.stuck = !self.next_writes(patience).await?;
         Ok(())
     }
 
-    /// Writes that were accepted.
+    /// Returns the number of accepted writes.
     fn writes(&self) -> i64 {
         i64::from(self.next_wrote) + i64::from(self.trial.refused.is_none())
     }
 }
 
-/// The name of a lock, which is one that the gateway's rule covers.
+/// Returns a lock name that the gateway's rule covers.
 fn lock(number: usize) -> String {
     format!("orders/{}", number + 1)
 }
 
-/// Has a holder read its row.
+/// Makes a holder read its row.
 async fn read(holder: &mut Actor) -> Result<i64, ProcessError> {
     match holder.order(&Order::Read).await? {
         Answer::Read(value) => Ok(counter(&value)),
@@ -382,7 +383,7 @@ async fn read(holder: &mut Actor) -> Result<i64, ProcessError> {
     }
 }
 
-/// What is in a row. The demo's rows begin with a word.
+/// Parses a row's counter. The demo's rows start with a word, which counts as 0.
 fn counter(value: &str) -> i64 {
     value.parse().unwrap_or_default()
 }
@@ -391,7 +392,7 @@ fn one_higher(read: i64) -> Order {
     Order::Write((read + 1).to_string())
 }
 
-/// Makes the table at the server of this URL, with so many rows.
+/// Creates the table with `rows` rows on the server at `url`.
 async fn make_table(url: &str, rows: usize) -> Result<(), String> {
     let make = format!(
         "SET client_min_messages = warning;

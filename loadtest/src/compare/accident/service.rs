@@ -1,4 +1,4 @@
-//! A lock service for one scene, made for it and ended with it, and what can happen to it.
+//! Starts a lock service for one scene, and injects faults into it.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -16,19 +16,19 @@ use crate::chaos::network::links::{Effect, Host, Hosts, LinkFault};
 use crate::chaos::network::{Network, Way};
 use crate::clock::WallClock;
 
-/// How long a node that was killed stays away.
+/// Downtime of a killed node.
 const AWAY: Duration = Duration::from_secs(1);
 
-/// Instances of Redlock that are killed: most of them.
+/// Number of Redlock instances that are killed: a majority.
 const REDLOCK_KILLED: usize = REDLOCK_INSTANCES / 2 + 1;
 
-/// What the cell's network takes all holders for that are cut off.
+/// The host that stands for all partitioned holders in the cell's network.
 const CUT_OFF: Host = Host::Client(1);
 
 pub(super) struct Service {
     pub(super) servers: Servers,
     clock: Option<WallClock>,
-    /// Between a cell and its clients, if any are to be cut off.
+    /// The network between a cell and its clients, in a partition accident.
     network: Option<Network>,
 }
 
@@ -36,7 +36,7 @@ impl Service {
     /// Starts the servers that this accident of the system needs.
     ///
     /// # Errors
-    /// Why not, and what to do about it.
+    /// If the servers do not start. The message names any missing package.
     pub(super) async fn start(
         program: &Path,
         directory: &Path,
@@ -82,7 +82,7 @@ impl Service {
         })
     }
 
-    /// The cell and these clients of it do not hear each other any more.
+    /// Partitions these clients from the cell.
     pub(super) fn cut<'a>(&self, clients: impl Iterator<Item = &'a mut Process>) {
         if let Some(network) = &self.network {
             clients.for_each(|client| network.belongs(client.udp_ports(), CUT_OFF));
@@ -96,14 +96,14 @@ impl Service {
         }
     }
 
-    /// Its wall clocks are an hour ahead from now on.
+    /// Sets the servers' wall clocks an hour ahead.
     pub(super) fn jump_ahead(&self) -> Result<(), String> {
         self.clock
             .as_ref()
             .map_or(Ok(()), |clock| clock.set("+3600"))
     }
 
-    /// Kills the leader or the only server, and starts it again: a node of a cluster after a while.
+    /// Kills the leader or the only server, and restarts it. A cluster node stays down for a while.
     pub(super) async fn fail_over(&mut self) -> Result<(), String> {
         let first = self.servers.leader().await?;
         let (killed, away) = match &self.servers {
@@ -123,7 +123,7 @@ impl Service {
     }
 }
 
-/// What is done to the packets of those that are cut off.
+/// Returns the link fault that partitions the holders from the nodes.
 fn cut() -> LinkFault {
     LinkFault {
         from: CUT_OFF.into(),
@@ -133,7 +133,7 @@ fn cut() -> LinkFault {
     }
 }
 
-/// Where the server of this URL listens, which is one that was started here.
+/// Returns the address in the URL of a locally started server.
 pub(super) fn address(url: &str) -> Result<SocketAddr, String> {
     const HOST: &str = "127.0.0.1:";
     let port = url.split_once(HOST).map(|(_, rest)| rest);
@@ -142,7 +142,7 @@ pub(super) fn address(url: &str) -> Result<SocketAddr, String> {
     Ok(SocketAddr::from((Ipv4Addr::LOCALHOST, port)))
 }
 
-/// The same servers by way of a forwarder in front of them.
+/// Starts a forwarder for these servers, and returns it with URLs that lead through it.
 pub(super) async fn forwarded(urls: &[String]) -> Result<(Forwarder, Vec<String>), String> {
     let servers: Result<Vec<SocketAddr>, String> = urls.iter().map(|url| address(url)).collect();
     let servers = servers?;
@@ -155,7 +155,7 @@ pub(super) async fn forwarded(urls: &[String]) -> Result<(Forwarder, Vec<String>
     Ok((forwarder, by_way))
 }
 
-/// Whether its clients connect by TCP, so that a forwarder of connections can stand between.
+/// Returns whether the system's clients use TCP, which [`Forwarder`] requires.
 pub(super) fn speaks_tcp(system: System) -> bool {
     system.peer != Peer::Lockd
 }

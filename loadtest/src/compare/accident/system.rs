@@ -31,14 +31,14 @@ impl System {
         let ways: &[Way] = match peer {
             Peer::Lockd | Peer::Etcd | Peer::ZookeeperCurator => &[Way::Gateway, Way::Apart],
             Peer::PostgresAdvisory => &[Way::Apart, Way::SameConnection],
-            // The row that is locked is the row that is written: there is no other way to use it.
+            // This recipe locks the written row itself, so it needs the same connection.
             Peer::PostgresForUpdate => &[Way::SameConnection],
             _ => &[Way::Apart],
         };
         ways.iter().map(|&way| System { peer, way }).collect()
     }
 
-    /// Its name in reports.
+    /// Returns the system's name in reports.
     #[must_use]
     pub fn name(self) -> String {
         let name = self.peer.name();
@@ -72,7 +72,6 @@ pub enum Accident {
 }
 
 impl Accident {
-    /// What happens, in a few words.
     #[must_use]
     pub fn describe(self) -> &'static str {
         match self {
@@ -84,14 +83,14 @@ impl Accident {
         }
     }
 
-    /// Whether the next holder waits for the end of a lease. In the other accidents it waits for
-    /// less: a grant in that time must be due to the accident.
+    /// Returns whether the next holder waits for the lease to end. In the other accidents it waits
+    /// less, so that any grant must be due to the accident.
     #[must_use]
     pub fn outlasts_the_lease(self) -> bool {
         matches!(self, Accident::Pause | Accident::Partition)
     }
 
-    /// Why this cannot be done to the system.
+    /// Returns the reason why this accident cannot be staged for the system, if there is one.
     #[must_use]
     pub fn impossible(self, system: System) -> Option<&'static str> {
         match (self, system.peer) {

@@ -29,11 +29,11 @@ pub struct Failovers {
     pub clients: u64,
     /// TTL of the sessions, milliseconds.
     pub ttl_ms: f64,
-    /// How often each leader was to be taken away.
+    /// Requested number of trials per row.
     pub trials: u64,
-    /// One for each cluster and way of losing its leader.
+    /// One row for each cluster and way of losing its leader.
     pub rows: Vec<Row>,
-    /// Whether a cluster that cannot be tried is a failure: it was asked for by its name.
+    /// Whether clusters were chosen by name, so that an untried one is a failure.
     #[serde(skip)]
     all_asked_for: bool,
 }
@@ -45,25 +45,24 @@ pub struct Row {
     pub peer: Peer,
     /// How the leader was lost.
     pub loss: Fate,
-    /// What the nodes wait for, and for how long.
+    /// A description of the cluster's timeouts.
     pub timeouts: &'static str,
-    /// The longest time without any grant, of each trial, milliseconds.
+    /// Each trial's longest time without any grant, milliseconds.
     #[serde(rename = "gaps_ms", serialize_with = "milliseconds")]
     pub gaps: Vec<Duration>,
-    /// The longest time that one client went without a grant, of each trial, milliseconds.
+    /// Each trial's longest time without a grant for a single client, milliseconds.
     #[serde(rename = "client_gaps_ms", serialize_with = "milliseconds")]
     pub client_gaps: Vec<Duration>,
     /// Operations that failed, by description.
     pub errors: BTreeMap<String, u64>,
     /// Clients whose last cycle did not end.
     pub unfinished_clients: usize,
-    /// Broken promises.
     pub violations: u64,
-    /// The first of them, with their stories.
+    /// The first violations, with their histories.
     pub violation_details: Vec<Violation>,
-    /// Histories that no lock can have.
+    /// An explanation of each history that is not linearizable.
     pub not_linearizable: Vec<String>,
-    /// Why there are not as many trials as were asked for, and what to do about it.
+    /// The reason why trials are missing, with a remedy.
     pub not_measured: Option<String>,
 }
 
@@ -72,7 +71,6 @@ fn milliseconds<S: serde::Serializer>(gaps: &[Duration], to: S) -> Result<S::Ok,
 }
 
 impl Row {
-    /// Nothing tried yet.
     #[must_use]
     pub fn new(peer: Peer, loss: Fate, timeouts: Timeouts) -> Row {
         Row {
@@ -91,7 +89,7 @@ impl Row {
     }
 }
 
-/// The gap in the middle (of an even number, the lower one), the shortest and the longest.
+/// Returns the (lower) median, the minimum and the maximum.
 fn median_min_max(gaps: &[Duration]) -> Option<[Duration; 3]> {
     let mut sorted = gaps.to_vec();
     sorted.sort_unstable();
@@ -106,7 +104,7 @@ fn in_words(gap: Duration) -> String {
     }
 }
 
-/// What a cluster waits for until it takes its leader to be gone, and what its clients wait for.
+/// Describes the cluster's leader timeout and its clients' timeouts.
 fn describe(peer: Peer, timeouts: Timeouts) -> &'static str {
     match (peer, timeouts) {
         (Peer::Lockd, _) => {
@@ -129,7 +127,7 @@ fn describe(peer: Peer, timeouts: Timeouts) -> &'static str {
 }
 
 impl Failovers {
-    /// Of these rows. `all_asked_for`: whether clusters were chosen by name.
+    /// Builds the result. `all_asked_for` is whether clusters were chosen by name.
     #[must_use]
     pub fn new(
         rows: Vec<Row>,
@@ -149,14 +147,13 @@ impl Failovers {
         }
     }
 
-    /// Whether every promise was kept.
+    /// Returns whether there were no violations.
     #[must_use]
     pub fn passed(&self) -> bool {
         self.rows.iter().all(|row| row.violations == 0)
     }
 
-    /// Whether everything was tried that had to be, which is lockd and every cluster asked for by
-    /// its name.
+    /// Returns whether lockd and every cluster chosen by name were tried.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         let needed = |row: &&Row| self.all_asked_for || row.peer == Peer::Lockd;
@@ -283,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_promise_fails_and_so_does_what_was_asked_for_and_not_tried() {
+    fn violation_or_untried_named_cluster_fails() {
         let mut broken = row(&[1]);
         broken.violations = 1;
         broken.not_linearizable.push("lock 0: no order".into());

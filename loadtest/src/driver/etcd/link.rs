@@ -19,23 +19,21 @@ use crate::driver::{DriverError, Start};
 /// gave up early would hide how long one takes.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long one attempt may take where members fail, milliseconds; drawn from these bounds, so that
-/// clients do not try again in step. A member without a leader keeps a request for seconds before
-/// it refuses it. Where none fails, etcd's own client has no such limit, and nor have we: a request
-/// that is given up because the cluster is busy is work done twice.
+/// Range of the per-attempt timeout if members are expected to fail, milliseconds. It is random so
+/// that clients do not retry in step, and needed because a leaderless member holds a request for
+/// seconds. Otherwise there is no such timeout, as in etcd's own client: retrying on a busy cluster
+/// does the work twice.
 const ATTEMPT_MS: std::ops::RangeInclusive<u64> = 150..=350;
 
-/// Pause after a member that did not answer, milliseconds, drawn from these bounds.
+/// Range of the random backoff after a member did not answer, milliseconds.
 const PAUSE_MS: std::ops::RangeInclusive<u64> = 10..=50;
 
-/// How long a connection may take to be made.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How often a silent connection is asked whether it lives: the shortest that etcd permits as it
-/// comes.
+/// Interval of keep-alive pings: the shortest that etcd permits by default.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long it may take to answer that.
+/// Timeout for a keep-alive ping.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Requests of a stream that may wait to be sent.
@@ -51,14 +49,14 @@ struct Shared {
     current: Mutex<Current>,
 }
 
-/// The member that is spoken with.
+/// The connection to the current member.
 struct Current {
-    /// How often it was changed.
+    /// Number of switches to another member so far.
     change: u64,
     channel: Channel,
 }
 
-/// What came of a request, and after how many attempts.
+/// A response, and the number of attempts that it took.
 pub(super) struct Answer<A> {
     pub(super) message: A,
     pub(super) attempts: u32,
@@ -72,7 +70,7 @@ pub(super) struct Stream<Q, A> {
 }
 
 impl Link {
-    /// A connection of this client to the cluster at these URLs.
+    /// Creates a client's lazy connection to the cluster at these URLs.
     pub(super) fn new(urls: &[String], start: Start, client: usize) -> Result<Link, DriverError> {
         let mut members = Vec::new();
         for url in urls {
@@ -103,7 +101,7 @@ impl Link {
     }
 
     fn current(&self) -> MutexGuard<'_, Current> {
-        // Nothing panics while it is locked.
+        // No code panics while holding this mutex.
         let current = self.0.current.lock();
         current.unwrap_or_else(PoisonError::into_inner)
     }
@@ -144,7 +142,7 @@ impl Link {
         }
     }
 
-    /// Sends a request once, to the member that is spoken with.
+    /// Sends a request to the current member, without retries.
     pub(super) async fn ask<Q, A>(&self, path: &'static str, request: Q) -> Result<A, Status>
     where
         Q: Message + 'static,
@@ -155,8 +153,7 @@ impl Link {
         answer.map_err(|_| Status::deadline_exceeded("the member did not answer"))?
     }
 
-    /// Opens a stream to the member that is spoken with. Where that fails, the next one is spoken
-    /// with.
+    /// Opens a stream to the current member. On failure, switches to the next member.
     pub(super) async fn open<Q, A>(
         &self,
         path: &'static str,
@@ -178,7 +175,7 @@ impl Link {
         opened
     }
 
-    /// The stream has ended or is silent: its member is not spoken with any more.
+    /// Switches away from the member of a stream that has ended or is silent.
     pub(super) fn give_up<Q, A>(&self, stream: &Stream<Q, A>) {
         self.move_on(stream.change);
     }
@@ -262,7 +259,7 @@ async fn ready(channel: Channel) -> Result<Grpc<Channel>, Status> {
     Ok(grpc)
 }
 
-/// The library says that the transport failed, and why it did only in the causes.
+/// Returns an error's root cause, because tonic's own message only reports a transport failure.
 fn describe(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
@@ -273,7 +270,7 @@ fn describe(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// Whether another attempt, or another member, may do what this one did not.
+/// Returns whether an error is worth retrying, possibly at another member.
 fn may_pass(status: &Status) -> bool {
     matches!(
         status.code(),

@@ -14,7 +14,7 @@ pub(super) const EQUAL: i32 = 0;
 /// A key was deleted.
 pub(super) const DELETE: i32 = 1;
 
-/// What comes with every answer.
+/// The header of every response.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Header {
     /// The member that answers.
@@ -28,7 +28,6 @@ pub(super) struct Header {
 pub(super) struct KeyValue {
     #[prost(bytes = "vec", tag = "1")]
     pub(super) key: Vec<u8>,
-    /// The revision at which it was created.
     #[prost(int64, tag = "2")]
     pub(super) create_revision: i64,
 }
@@ -37,7 +36,7 @@ pub(super) struct KeyValue {
 pub(super) struct RangeRequest {
     #[prost(bytes = "vec", tag = "1")]
     pub(super) key: Vec<u8>,
-    /// The first key that is not meant; nothing for one key.
+    /// Exclusive end of the range; empty for a single key.
     #[prost(bytes = "vec", tag = "2")]
     pub(super) range_end: Vec<u8>,
     #[prost(int64, tag = "3")]
@@ -46,7 +45,7 @@ pub(super) struct RangeRequest {
     pub(super) sort_order: i32,
     #[prost(int32, tag = "6")]
     pub(super) sort_target: i32,
-    /// None that was created later.
+    /// Excludes keys created after this revision.
     #[prost(int64, tag = "13")]
     pub(super) max_create_revision: i64,
 }
@@ -63,7 +62,7 @@ pub(super) struct RangeResponse {
 pub(super) struct PutRequest {
     #[prost(bytes = "vec", tag = "1")]
     pub(super) key: Vec<u8>,
-    /// The lease with which it ends.
+    /// The lease whose expiry deletes the key.
     #[prost(int64, tag = "3")]
     pub(super) lease: i64,
 }
@@ -72,7 +71,7 @@ pub(super) struct PutRequest {
 pub(super) struct DeleteRangeRequest {
     #[prost(bytes = "vec", tag = "1")]
     pub(super) key: Vec<u8>,
-    /// The first key that is not meant; nothing for one key.
+    /// Exclusive end of the range; empty for a single key.
     #[prost(bytes = "vec", tag = "2")]
     pub(super) range_end: Vec<u8>,
 }
@@ -86,19 +85,19 @@ pub(super) struct DeleteRangeResponse {
 /// A condition of a transaction.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Compare {
-    /// How it is compared.
+    /// The comparison operator.
     #[prost(int32, tag = "1")]
     pub(super) result: i32,
     #[prost(int32, tag = "2")]
     pub(super) target: i32,
     #[prost(bytes = "vec", tag = "3")]
     pub(super) key: Vec<u8>,
-    /// With this revision; 0 for a key that is not there.
+    /// The revision to compare with; 0 for a key that does not exist.
     #[prost(int64, optional, tag = "5")]
     pub(super) create_revision: Option<i64>,
 }
 
-/// A step of a transaction: one of these.
+/// A step of a transaction. Exactly one field is set.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct RequestOp {
     #[prost(message, optional, tag = "1")]
@@ -109,7 +108,7 @@ pub(super) struct RequestOp {
     pub(super) delete: Option<DeleteRangeRequest>,
 }
 
-/// What came of a step.
+/// The result of a transaction's step.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct ResponseOp {
     #[prost(message, optional, tag = "1")]
@@ -118,56 +117,52 @@ pub(super) struct ResponseOp {
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct TxnRequest {
-    /// If all of this is so,
+    /// Conditions that must all hold.
     #[prost(message, repeated, tag = "1")]
     pub(super) compare: Vec<Compare>,
-    /// do this,
+    /// Steps to run if the conditions hold.
     #[prost(message, repeated, tag = "2")]
     pub(super) success: Vec<RequestOp>,
-    /// or else this.
+    /// Steps to run if a condition does not hold.
     #[prost(message, repeated, tag = "3")]
     pub(super) failure: Vec<RequestOp>,
 }
 
-/// What came of a transaction.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct TxnResponse {
     #[prost(message, optional, tag = "1")]
     pub(super) header: Option<Header>,
-    /// Whether it was so.
+    /// Whether the conditions held.
     #[prost(bool, tag = "2")]
     pub(super) succeeded: bool,
-    /// What came of each step.
+    /// The result of each step.
     #[prost(message, repeated, tag = "3")]
     pub(super) responses: Vec<ResponseOp>,
 }
 
-/// What is sent to a stream of watches.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct WatchRequest {
     #[prost(message, optional, tag = "1")]
     pub(super) create: Option<WatchCreateRequest>,
 }
 
-/// Tells what happens to keys.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct WatchCreateRequest {
     #[prost(bytes = "vec", tag = "1")]
     pub(super) key: Vec<u8>,
-    /// The first key that is not meant; nothing for one key.
+    /// Exclusive end of the range; empty for a single key.
     #[prost(bytes = "vec", tag = "2")]
     pub(super) range_end: Vec<u8>,
-    /// From this revision on.
     #[prost(int64, tag = "3")]
     pub(super) start_revision: i64,
 }
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct WatchResponse {
-    /// Whether the watch has begun with this.
+    /// Whether this response confirms the new watch.
     #[prost(bool, tag = "3")]
     pub(super) created: bool,
-    /// Whether there is nothing more to come.
+    /// Whether the watch has ended.
     #[prost(bool, tag = "4")]
     pub(super) canceled: bool,
     #[prost(string, tag = "6")]
@@ -176,7 +171,7 @@ pub(super) struct WatchResponse {
     pub(super) events: Vec<Event>,
 }
 
-/// Something that happened to a key.
+/// A change of a key.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Event {
     #[prost(int32, tag = "1")]
@@ -185,7 +180,7 @@ pub(super) struct Event {
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct LeaseGrantRequest {
-    /// For so many seconds.
+    /// Requested TTL, seconds.
     #[prost(int64, tag = "1")]
     pub(super) ttl: i64,
 }
@@ -194,31 +189,30 @@ pub(super) struct LeaseGrantRequest {
 pub(super) struct LeaseGrantResponse {
     #[prost(int64, tag = "2")]
     pub(super) id: i64,
-    /// For so many seconds, which may be more than was asked for.
+    /// Granted TTL in seconds, which may exceed the requested one.
     #[prost(int64, tag = "3")]
     pub(super) ttl: i64,
 }
 
-/// Names a lease: to end it, or to prolong it.
+/// A request to revoke or renew a lease.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct LeaseRequest {
     #[prost(int64, tag = "1")]
     pub(super) id: i64,
 }
 
-/// A lease was prolonged.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct LeaseKeepAliveResponse {
-    /// By so many seconds; 0 if there is no such lease any more.
+    /// The new TTL in seconds; 0 if the lease no longer exists.
     #[prost(int64, tag = "3")]
     pub(super) ttl: i64,
 }
 
-/// Asks for nothing, or tells nothing that matters here.
+/// An empty request, or a response whose fields are not needed.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Nothing {}
 
-/// How a member is.
+/// The status of a member.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct StatusResponse {
     #[prost(message, optional, tag = "1")]
@@ -233,14 +227,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_are_on_the_wire_as_etcd_has_them() {
+    fn messages_match_the_etcd_wire_format() {
         let compare = Compare {
             result: EQUAL,
             target: CREATION,
             key: b"k".to_vec(),
             create_revision: Some(0),
         };
-        // A revision of 0 is sent: it is one of several kinds, and tells which.
+        // A revision of 0 is still encoded, because it selects the `oneof` variant.
         assert_eq!(compare.encode_to_vec(), b"\x10\x01\x1a\x01k\x28\x00");
         let range = RangeRequest {
             key: b"a".to_vec(),
