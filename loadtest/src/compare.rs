@@ -61,10 +61,10 @@ pub struct CompareArgs {
     /// When requests are due.
     #[command(flatten)]
     pub rate: RateArgs,
-    /// What is drawn at random.
+    /// Seed and think time.
     #[command(flatten)]
     pub chance: ChanceArgs,
-    /// What is behind the gateway in `fenced-writes`.
+    /// The gateway's upstream in `fenced-writes`.
     #[command(flatten)]
     pub gateway: GatewayArgs,
     /// How often everything is measured; the table shows the round of median throughput.

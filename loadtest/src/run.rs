@@ -57,10 +57,10 @@ pub struct RunArgs {
     #[arg(long, value_name = "TIMES", requires = "rate",
           value_parser = clap::value_parser!(u32).range(2..=10_000))]
     pub surge: Option<u32>,
-    /// What is drawn at random.
+    /// Seed and think time.
     #[command(flatten)]
     pub chance: ChanceArgs,
-    /// What is behind the gateway in `fenced-writes`.
+    /// The gateway's upstream in `fenced-writes`.
     #[command(flatten)]
     pub gateway: GatewayArgs,
     /// Clients, each with a session of its own, each doing one thing at a time.

@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use crate::common::{printed, run};
 
-/// The rows of a comparison, in which nothing is missing.
+/// Runs a comparison, asserts that every row was tried, and returns the rows.
 fn rows(arguments: &[&str]) -> Vec<Value> {
     let all = [&["compare", "--accident", "--json", "-"], arguments].concat();
     let output = run(&all);
@@ -23,7 +23,7 @@ fn rows(arguments: &[&str]) -> Vec<Value> {
     rows
 }
 
-/// System, how many locks were passed on, and how many writes were lost.
+/// Returns each row's system, number of locks passed on, and number of lost writes.
 fn outcomes(rows: &[Value]) -> Vec<(&str, u64, i64)> {
     let outcome = |row| -> Option<(&str, u64, i64)> {
         let row: &Value = row;
@@ -37,7 +37,7 @@ fn outcomes(rows: &[Value]) -> Vec<(&str, u64, i64)> {
 }
 
 #[test]
-fn a_holder_paused_past_its_lease_overwrites_its_successor_except_where_the_row_is_guarded() {
+fn paused_holder_loses_writes_unless_fenced() {
     let rows = rows(&[
         "--accidents=pause",
         "--trials=2",
@@ -57,13 +57,13 @@ fn a_holder_paused_past_its_lease_overwrites_its_successor_except_where_the_row_
     for guarded in [&rows[0], &rows[2], &rows[4]] {
         assert_eq!(guarded["refused"]["FN001"], 2, "{guarded:#}");
     }
-    // lockd's library tells a holder that wakes before it does anything.
+    // lockd's library reports the loss to a resumed holder before it writes.
     assert_eq!(rows[1]["told"], 2, "{:#}", rows[1]);
 }
 
 #[test]
 #[ignore = "takes a minute: cargo test -p loadtest --test end_to_end accident -- --ignored"]
-fn a_lock_without_a_lease_is_kept_by_a_holder_that_stands_still() {
+fn paused_holder_keeps_a_lock_without_a_lease() {
     let rows = rows(&[
         "--accidents=pause",
         "--trials=2",
@@ -82,7 +82,7 @@ fn a_lock_without_a_lease_is_kept_by_a_holder_that_stands_still() {
 
 #[test]
 #[ignore = "takes a minute: cargo test -p loadtest --test end_to_end accident -- --ignored"]
-fn a_holder_cut_off_from_its_locks_overwrites_its_successor_except_where_the_row_is_guarded() {
+fn partitioned_holder_loses_writes_unless_fenced() {
     let rows = rows(&[
         "--accidents=partition",
         "--trials=1",
@@ -95,7 +95,7 @@ fn a_holder_cut_off_from_its_locks_overwrites_its_successor_except_where_the_row
         ("etcd+gateway", 1, 0),
         ("etcd", 1, 1),
         ("postgres-advisory", 1, 1),
-        // It cannot reach the row, either.
+        // This holder is cut off from the row too.
         ("postgres-advisory, same connection", 1, 0),
     ];
     assert_eq!(outcomes(&rows), expected);
@@ -108,7 +108,7 @@ fn a_holder_cut_off_from_its_locks_overwrites_its_successor_except_where_the_row
 
 #[test]
 #[ignore = "takes a minute: cargo test -p loadtest --test end_to_end accident -- --ignored"]
-fn a_clock_moved_or_a_server_lost_passes_on_the_locks_that_rest_on_them() {
+fn clock_jumps_and_restarts_break_redis_locks() {
     let rows = rows(&[
         "--accidents=server-clock,holder-clock,failover",
         "--trials=1",
@@ -116,17 +116,17 @@ fn a_clock_moved_or_a_server_lost_passes_on_the_locks_that_rest_on_them() {
         "--peers=redis,redis-getset",
     ]);
     let expected = [
-        // The server's clock ends the keys of Redis, ...
+        // The server's clock expires Redis keys.
         ("lockd+gateway", 0, 0),
         ("lockd", 0, 0),
         ("redis", 1, 1),
         ("redis-getset", 0, 0),
-        // ... its clients' clocks are in the older recipe, ...
+        // The GETSET recipe depends on its clients' clocks.
         ("lockd+gateway", 0, 0),
         ("lockd", 0, 0),
         ("redis", 0, 0),
         ("redis-getset", 1, 1),
-        // ... and a restart forgets both.
+        // A restart of Redis loses the locks of both recipes.
         ("lockd+gateway", 0, 0),
         ("lockd", 0, 0),
         ("redis", 1, 1),
@@ -136,7 +136,7 @@ fn a_clock_moved_or_a_server_lost_passes_on_the_locks_that_rest_on_them() {
 }
 
 #[test]
-fn what_cannot_be_combined_is_refused_with_what_to_do() {
+fn invalid_options_are_refused_with_a_hint() {
     for (arguments, expected) in [
         (vec!["--accident", "--failover"], "cannot be used with"),
         (

@@ -1,5 +1,5 @@
-//! `loadtest chaos`, as a user starts it: short runs of few kinds of faults, since each takes as
-//! long as it takes.
+//! `loadtest chaos`, as a user starts it. Runs take real time, so they are short and have few kinds
+//! of faults.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -17,7 +17,7 @@ fn chaos(arguments: &[&str]) -> (Output, Value) {
     (output, json)
 }
 
-/// Whether every fault happened, and nothing was broken by it.
+/// Asserts that every planned kind of fault took effect and caused no violation.
 fn assert_all_is_well(output: &Output, json: &Value) {
     assert!(output.status.success(), "{}", printed(output));
     assert_eq!(json["violations"], 0);
@@ -46,11 +46,11 @@ fn nothing_is_broken_by_faults_of_processes_network_and_disk() {
 }
 
 #[test]
-fn a_node_whose_disk_is_set_back_is_refused() {
-    // Without slewed clocks: the library that slews them holds up the thread by which a node tells
-    // the others how long its log is.
+fn node_with_a_rolled_back_disk_is_refused() {
+    // No slewed clocks: libfaketime stalls the thread by which a node reports its log's length to
+    // its peers.
     let faults = "disk-set-back,client-pause";
-    // So long that the other nodes have written down how far the disk was.
+    // Long enough for the peers to record the disk's progress.
     let arguments = ["--seed", "1", "--duration", "9s", "--faults", faults];
     let (output, json) = chaos(&arguments);
     assert_all_is_well(&output, &json);
@@ -66,7 +66,7 @@ fn nothing_is_broken_by_slewed_clocks() {
 }
 
 #[test]
-fn nothing_is_broken_by_new_addresses_and_by_certificates_that_expire() {
+fn new_addresses_and_expired_certificates_are_safe() {
     let network = ["--network", "namespaces"];
     let faults = "address-change,certificate-expiry";
     let arguments = ["--seed", "1", "--duration", "5s", "--faults", faults];
@@ -76,7 +76,7 @@ fn nothing_is_broken_by_new_addresses_and_by_certificates_that_expire() {
 }
 
 #[test]
-fn without_namespaces_the_same_happens_on_loopback() {
+fn faults_are_injected_on_loopback() {
     let faults = "gateway-kill,client-cut,client-kill,delay";
     let network = ["--network", "loopback"];
     let arguments = ["--seed", "5", "--duration", "4s", "--faults", faults];
@@ -86,7 +86,7 @@ fn without_namespaces_the_same_happens_on_loopback() {
 }
 
 #[test]
-fn locks_that_are_taken_from_their_holders_at_once_break_promises_and_that_is_noticed() {
+fn breaking_locks_is_reported_as_a_violation() {
     let faults = "client-pause";
     let arguments = ["--seed", "1", "--duration", "4s", "--faults", faults];
     let (output, json) = chaos(&[&arguments[..], &["--break-locks"]].concat());
@@ -104,7 +104,7 @@ fn locks_that_are_taken_from_their_holders_at_once_break_promises_and_that_is_no
 }
 
 #[test]
-fn a_plan_is_printed_without_anything_happening_and_is_always_the_same() {
+fn printed_plan_is_deterministic() {
     let plan = || {
         let output = run(&["chaos", "--plan", "--seed", "7", "--runs", "2"]);
         assert!(output.status.success(), "{}", printed(&output));

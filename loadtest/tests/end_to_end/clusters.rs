@@ -1,5 +1,4 @@
-//! `loadtest compare` on clusters: their leaders are taken away, and clusters that the user
-//! supplies are left as they were.
+//! `loadtest compare` on clusters: failovers, and cleanup of user-supplied clusters.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -10,13 +9,13 @@ use serde_json::Value;
 use crate::common::{printed, run};
 
 #[test]
-fn lockd_and_etcd_grant_locks_again_after_their_leaders_were_killed_or_paused() {
+fn lockd_and_etcd_recover_from_leader_loss() {
     grants_again("etcd");
 }
 
 #[test]
 #[ignore = "takes a minute: cargo test -p loadtest --test end_to_end clusters -- --ignored"]
-fn zookeeper_grants_locks_again_after_its_leader_was_killed_or_paused() {
+fn zookeeper_recovers_from_leader_loss() {
     grants_again("zookeeper-curator");
 }
 
@@ -27,7 +26,8 @@ fn grants_again(peer: &str) {
         "--trials=1",
         "--clients=4",
         "--timeouts=like-lockd",
-        // Long against the pause: etcd's old leader may end shorter leases when it goes on.
+        // Much longer than the pause, because etcd's old leader may revoke short leases when it
+        // resumes.
         "--ttl=30s",
         "--json=-",
         "--peers",
@@ -50,7 +50,7 @@ fn grants_again(peer: &str) {
     assert_eq!(tried, expected);
 }
 
-/// How many keys an etcd has, by its own account in JSON.
+/// Returns etcd's key count, as a fragment of its JSON response.
 fn keys(url: &str) -> String {
     let address = url.strip_prefix("http://").unwrap();
     let mut stream = TcpStream::connect(address).unwrap();
@@ -64,7 +64,7 @@ fn keys(url: &str) -> String {
     let mut answer = String::new();
     stream.read_to_string(&mut answer).unwrap();
     assert!(answer.contains("\"revision\""), "{answer}");
-    // A count of nothing is left out.
+    // etcd omits a count of zero.
     let count = answer.split_once("\"count\"").map(|(_, count)| count);
     count.unwrap_or("none").to_owned()
 }
@@ -77,7 +77,7 @@ async fn nodes(addresses: &[String]) -> Vec<String> {
 }
 
 #[test]
-fn somebody_s_own_clusters_are_used_and_left_as_they_were() {
+fn user_supplied_clusters_are_left_unchanged() {
     let etcd = etcd::start(3, "http", &[]).unwrap();
     let etcd: Vec<_> = etcd
         .iter()

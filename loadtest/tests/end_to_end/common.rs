@@ -1,4 +1,4 @@
-//! What the end-to-end tests share: the program under test, and a place for its files.
+//! Helpers shared by the end-to-end tests: running the program and inspecting its processes.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -9,7 +9,7 @@ pub(crate) fn program() -> &'static Path {
     Path::new(env!("CARGO_BIN_EXE_loadtest"))
 }
 
-/// Where `lockd` and `gateway` are: beside this program, if the whole workspace was built.
+/// Returns the directory with `lockd` and `gateway`, which requires a build of the whole workspace.
 pub(crate) fn binaries() -> PathBuf {
     let directory = program().parent().unwrap();
     for program in ["lockd", "gateway"] {
@@ -31,7 +31,7 @@ pub(crate) fn run(arguments: &[&str]) -> Output {
         .expect("the program was built together with this test")
 }
 
-/// What the program printed, for messages.
+/// Formats the exit status and output for assertion messages.
 pub(crate) fn printed(output: &Output) -> String {
     format!(
         "{}\n{}\n{}",
@@ -41,7 +41,7 @@ pub(crate) fn printed(output: &Output) -> String {
     )
 }
 
-/// The children of a process, and theirs: the keeper of a server has the server.
+/// Returns the children and grandchildren of a process. Servers are children of their keeper.
 pub(crate) fn descendants(pid: u32) -> Vec<u32> {
     let mut processes = children(pid);
     processes.extend(processes.clone().into_iter().flat_map(children));

@@ -26,7 +26,7 @@ const PEERS: [&str; 15] = [
     "mariadb-for-update",
 ];
 
-/// Short rounds, though not too short for a busy machine: one, unless the arguments say otherwise.
+/// Adds default arguments for one short round that is still long enough on a busy machine.
 fn short<'a>(arguments: &[&'a str]) -> Vec<&'a str> {
     let mut all = vec!["compare", "--warmup=50ms"];
     for option in ["--rounds=1", "--duration=500ms"] {
@@ -44,7 +44,7 @@ fn json(output: &Output) -> Value {
 }
 
 #[test]
-fn every_peer_is_measured_lockd_first_and_none_breaks_a_promise() {
+fn every_peer_is_measured_without_violations() {
     let output = run(&short(&[
         "--clients=3",
         "--workloads=contended",
@@ -116,7 +116,7 @@ fn rounds_alternate_between_peers() {
 }
 
 #[test]
-fn an_open_loop_puts_the_same_rate_on_each_and_lockd_alone_has_semaphores() {
+fn open_loop_runs_on_each_peer_with_the_workload() {
     let output = run(&short(&[
         "--peers=redis",
         "--workloads=uncontended,semaphore",
@@ -125,7 +125,7 @@ fn an_open_loop_puts_the_same_rate_on_each_and_lockd_alone_has_semaphores() {
         "--duration=1s",
         "--json=-",
     ]));
-    // Redis was asked for by its name, and is not measured with all workloads.
+    // Exit code 3: Redis was chosen by name but cannot run all workloads.
     assert_eq!(output.status.code(), Some(3), "{}", printed(&output));
     let json = json(&output);
     let rows = json["rows"].as_array().unwrap();
@@ -148,7 +148,7 @@ fn an_open_loop_puts_the_same_rate_on_each_and_lockd_alone_has_semaphores() {
 }
 
 #[test]
-fn a_service_that_grants_twice_fails_the_comparison_with_the_history_that_shows_it() {
+fn double_grant_fails_the_comparison_with_history() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("result.json");
     let output = run(&short(&[
@@ -185,7 +185,7 @@ fn a_service_that_grants_twice_fails_the_comparison_with_the_history_that_shows_
         last.ends_with("was granted it") && last != of_holder[0],
         "{history:#?}"
     );
-    // The first story is on the terminal.
+    // The first violation's history is printed.
     let table = String::from_utf8_lossy(&output.stdout).into_owned();
     let (_, verdict) = table.split_once("FAILED: ").unwrap();
     assert!(verdict.contains(&text(&stories[0]["what"])), "{table}");
@@ -197,7 +197,7 @@ fn a_service_that_grants_twice_fails_the_comparison_with_the_history_that_shows_
 }
 
 #[test]
-fn a_program_that_is_missing_is_in_the_table_with_what_to_install() {
+fn missing_server_is_reported_with_its_package() {
     let empty = tempfile::tempdir().unwrap();
     let output = Command::new(program())
         .args(short(&[
@@ -215,7 +215,7 @@ fn a_program_that_is_missing_is_in_the_table_with_what_to_install() {
     assert!(table.contains("2 of 3 disks"), "{table}");
 }
 
-/// Names that a server shows for this query.
+/// Returns the names of a PostgreSQL database's schemas.
 async fn schemas(url: &str) -> Vec<String> {
     let (client, connection) = tokio_postgres::connect(url, tokio_postgres::NoTls)
         .await
@@ -239,7 +239,7 @@ async fn databases(url: &str) -> Vec<String> {
 }
 
 #[test]
-fn somebody_s_own_servers_are_used_and_left_as_they_were() {
+fn user_supplied_servers_are_left_unchanged() {
     let redis = redis::start(&[]).unwrap();
     let postgres = postgres::start(&Default::default()).unwrap();
     let mariadb = mariadb::start(&[], &[]).unwrap();
@@ -282,7 +282,7 @@ fn somebody_s_own_servers_are_used_and_left_as_they_were() {
 }
 
 #[test]
-fn a_server_that_does_not_answer_is_in_the_table_and_the_rest_is_measured() {
+fn unreachable_server_does_not_stop_the_comparison() {
     let output = run(&short(&[
         "--peers=redis,postgres-advisory",
         "--endpoint=redis=redis://127.0.0.1:1",
@@ -332,7 +332,7 @@ fn killing_the_comparison_ends_every_server_it_started() {
 }
 
 #[test]
-fn wrong_usage_is_refused_with_what_to_do() {
+fn wrong_usage_is_refused_with_a_hint() {
     for (arguments, code, expected) in [
         (vec!["compare", "--peers", "oracle"], 2, "postgres-advisory"),
         (vec!["compare", "--endpoint", "redis"], 2, "give NAME=URL"),

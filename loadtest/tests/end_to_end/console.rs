@@ -20,19 +20,20 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 const ORDER: &str = "orders/1";
 
-/// A name that a page must not take for its own text.
+/// A lock name with HTML that the page must escape.
 const NAME: &str = "orders/<img src=x onerror=document.title='taken'>";
 
-// Keys, as browsers' drivers take them.
+// WebDriver key codes.
 const TAB: &str = "\u{e004}";
 const ENTER: &str = "\u{e007}";
 const ESCAPE: &str = "\u{e00c}";
 
-/// A program that ends with this.
+/// A child process that is killed on drop.
 struct Program(Child);
 
 impl Program {
-    /// Starts it, and waits for a line that begins so; what follows there.
+    /// Starts the command, waits for a line with the prefix `announces`, and returns the rest of
+    /// it.
     fn start(command: &mut Command, announces: &str) -> (Program, String) {
         let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
@@ -51,7 +52,7 @@ impl Drop for Program {
     }
 }
 
-/// A browser with one page. Its driver speaks the WebDriver protocol, of which this takes a little.
+/// A browser with one page, controlled by a minimal WebDriver client.
 struct Browser {
     session: String,
     address: String,
@@ -70,13 +71,13 @@ impl Browser {
             "--headless".to_owned(),
             "--disable-gpu".to_owned(),
             "--no-first-run".to_owned(),
-            // It has nothing to look for on the internet.
+            // Keep the browser off the internet.
             "--disable-background-networking".to_owned(),
             "--disable-component-update".to_owned(),
             "--disable-sync".to_owned(),
         ];
         if rustix::process::geteuid().is_root() {
-            // Its sandbox does not work for root.
+            // Chrome's sandbox does not work for root.
             arguments.push("--no-sandbox".to_owned());
         }
         let mut browser = Browser {
@@ -93,7 +94,7 @@ impl Browser {
         browser
     }
 
-    /// Status line and body of the answer.
+    /// Sends a WebDriver request, and returns the response's status line and body.
     fn send(&self, method: &str, command: &str, body: &str) -> io::Result<(String, String)> {
         let (path, length) = (&self.session, body.len());
         let mut stream = TcpStream::connect(&self.address)?;
@@ -128,12 +129,12 @@ impl Browser {
         body["value"].take()
     }
 
-    /// What a function of these lines returns in the page.
+    /// Runs a JavaScript function body in the page, and returns its result.
     fn run(&self, script: &str) -> Value {
         self.ask("/execute/sync", &json!({ "script": script, "args": [] }))
     }
 
-    /// Waits until this is true in the page.
+    /// Waits until a JavaScript condition is true in the page.
     fn wait_until(&self, condition: &str) {
         let start = Instant::now();
         while self.run(&format!("return {condition}")) != true {
@@ -163,7 +164,7 @@ impl Browser {
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        // Without this the browser outlives its driver.
+        // Delete the session, or the browser would outlive its driver.
         let _ = self.send("DELETE", "", "");
     }
 }
@@ -185,7 +186,7 @@ async fn acquire(config: PathBuf, lock: &str) -> LockGuard {
     client.lock(lock).acquire().await.unwrap()
 }
 
-/// A gateway in front of a store, which has refused the write of an earlier holder.
+/// Starts a gateway with an embedded store, and makes it refuse a stale write.
 async fn gateway_that_refused(cell: &DevCell, dir: &Path) -> JoinHandle<()> {
     let file = dir.join("gateway.toml");
     let text = format!(
@@ -209,7 +210,7 @@ async fn gateway_that_refused(cell: &DevCell, dir: &Path) -> JoinHandle<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_operator_sees_a_cell_in_a_browser_and_breaks_a_lock_with_the_keyboard() {
+async fn operator_breaks_a_lock_by_keyboard_in_a_browser() {
     let cell = DevCell::start(None).unwrap();
     let dir = tempfile::tempdir().unwrap();
     let gateway = gateway_that_refused(&cell, dir.path()).await;
@@ -234,7 +235,7 @@ async fn an_operator_sees_a_cell_in_a_browser_and_breaks_a_lock_with_the_keyboar
     browser.wait_for("queue", "waits, 1.");
     browser.press("it hangs");
     browser.press(TAB);
-    // "At once".
+    // Tick the "At once" checkbox.
     browser.press(" ");
     browser.press(ENTER);
     browser.wait_for("said", "It has moved.");

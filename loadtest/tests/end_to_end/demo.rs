@@ -34,7 +34,7 @@ fn on_postgresql_the_late_write_is_refused() {
     assert_refused_late_write(&demo_json("postgres"));
 }
 
-/// Databases and roles of a server, whose superuser's URL this is.
+/// Returns a server's databases and roles. `url` is a superuser's.
 async fn inventory(url: &str) -> Vec<String> {
     let (client, connection) = tokio_postgres::connect(url, tokio_postgres::NoTls)
         .await
@@ -48,7 +48,7 @@ async fn inventory(url: &str) -> Vec<String> {
 }
 
 #[test]
-fn on_a_postgresql_of_one_s_own_nothing_is_left_behind() {
+fn user_supplied_postgresql_is_left_unchanged() {
     let server = postgres::start(&Default::default()).unwrap();
     let url = server.url("postgres", "postgres");
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -70,7 +70,7 @@ fn on_a_postgresql_of_one_s_own_nothing_is_left_behind() {
 }
 
 #[test]
-fn a_postgresql_that_cannot_be_used_is_named_with_what_to_do() {
+fn unreachable_postgresql_is_reported() {
     let output = run(&[
         "demo",
         "--upstream",
@@ -82,7 +82,7 @@ fn a_postgresql_that_cannot_be_used_is_named_with_what_to_do() {
 }
 
 #[test]
-fn the_story_is_told_line_by_line_without_colour_where_there_is_no_terminal() {
+fn piped_timeline_is_in_order_and_without_colour() {
     let output = run(&["demo"]);
     assert!(output.status.success(), "{}", printed(&output));
     let story = String::from_utf8(output.stdout).unwrap();
@@ -149,7 +149,7 @@ fn interrupting_the_demo_ends_every_process_it_started() {
 }
 
 #[test]
-fn killing_the_demo_ends_every_process_it_started_even_a_paused_one() {
+fn killing_the_demo_ends_even_paused_children() {
     for upstream in ["embedded", "postgres"] {
         // PostgreSQL's server, which is not root, has its files here too.
         let directory = tempfile::tempdir().unwrap();

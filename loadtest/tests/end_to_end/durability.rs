@@ -1,5 +1,5 @@
-//! `kill -9` of any one node, the leader included, loses no acknowledged grant, no session and no
-//! token order; of all three and a restart, likewise. With real processes and real disks.
+//! No acknowledged grant, session or token order is lost by `kill -9` of any one node, including
+//! the leader, or of all three followed by a restart. Uses real processes and disks.
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -37,7 +37,7 @@ struct Bench {
     guards: Vec<LockGuard>,
     other: Client,
     highest_token: u64,
-    // Behind the cell, so that its nodes end before their files go.
+    // Declared after the cell, so that the nodes exit before their files are deleted.
     _directory: tempfile::TempDir,
 }
 
@@ -76,8 +76,8 @@ impl Bench {
         self.guards.push(guard);
     }
 
-    /// Every grant is still there: for its holder, for the cell, and for a client that asks for its
-    /// lock.
+    /// Asserts that every grant still holds: for its holder, for the cell, and for a competing
+    /// client.
     async fn nothing_is_lost(&mut self) {
         self.hold(&format!("new/{}", self.guards.len())).await;
         for guard in &self.guards {
@@ -100,7 +100,7 @@ impl Bench {
         }
     }
 
-    /// Every release finds the grant that it names.
+    /// Releases all locks, and asserts that each was still held.
     async fn everything_is_released(self) {
         for guard in self.guards {
             assert_eq!(guard.release().await, Ok(ReleaseOutcome::Released));
@@ -118,7 +118,7 @@ async fn connect(cell: &OwnCell, label: &str) -> Client {
 }
 
 #[test]
-fn killing_any_one_node_loses_no_grant_no_session_and_no_token_order() {
+fn killing_any_one_node_loses_no_state() {
     in_runtime(async {
         let mut bench = Bench::start().await;
         for node in NODES {
@@ -135,7 +135,7 @@ fn killing_any_one_node_loses_no_grant_no_session_and_no_token_order() {
 }
 
 #[test]
-fn killing_all_nodes_and_restarting_them_loses_no_grant_no_session_and_no_token_order() {
+fn killing_and_restarting_all_nodes_loses_no_state() {
     in_runtime(async {
         let mut bench = Bench::start().await;
         for _ in 0..3 {

@@ -35,7 +35,7 @@ fn each_load_is_measured_directly_and_through_the_gateway() {
 }
 
 #[test]
-fn a_gateway_that_is_named_is_the_one_that_is_measured() {
+fn gateway_flag_selects_the_measured_program() {
     let mut arguments = SHORT.to_vec();
     arguments.push("--gateway=/bin/false");
     let output = run(&arguments);
@@ -46,7 +46,7 @@ fn a_gateway_that_is_named_is_the_one_that_is_measured() {
 }
 
 #[test]
-fn what_cannot_be_started_is_reported_and_the_run_fails() {
+fn missing_server_is_reported_and_fails_the_run() {
     let output = Command::new(program())
         .args(SHORT)
         .env("PATH", "/nonexistent")

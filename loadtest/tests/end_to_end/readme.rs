@@ -1,4 +1,4 @@
-//! The README's path to one's own PostgreSQL, command by command, on a server of the test's own.
+//! Runs the README's PostgreSQL walkthrough, command by command, on a private server.
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -18,7 +18,7 @@ const ADMINISTRATOR: &str = "sudo -u postgres psql";
 const SERVER: &str = "127.0.0.1:5432";
 const GATEWAY_PORT: &str = "6543";
 
-/// The commands of the README's part, without the build, which this test comes after.
+/// Returns the walkthrough's commands, except the build, which has already happened.
 fn commands() -> Vec<String> {
     let (_, part) = README.split_once(HEADING).unwrap();
     let part = part.split("\n## ").next().unwrap();
@@ -48,7 +48,7 @@ fn script(server: &Server, gateway_port: u16) -> String {
     let blocks: Vec<String> = commands().iter().map(on_this_server).collect();
     let [table, cell, gateway, writes] = blocks.try_into().unwrap();
     let can_connect = format!("(exec 3<>/dev/tcp/127.0.0.1/{gateway_port}) 2>/dev/null");
-    // A person takes a moment before the next block; here the gateway is waited for.
+    // A person pauses before the next block; the script waits for the gateway instead.
     format!(
         "trap 'kill $(jobs -p); wait' EXIT\n{table}\n{cell}\n{gateway}\n\
          for i in $(seq 600); do {can_connect} && break; sleep 0.1; done\n{writes}\n\

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::common::{printed, run};
 
-/// A result, and others that are made of it.
+/// A real result, and a directory for modified copies of it.
 struct Bench {
     directory: tempfile::TempDir,
     result: Value,
@@ -43,7 +43,7 @@ impl Bench {
         std::fs::write(self.path(name), result.to_string()).unwrap();
     }
 
-    /// The result with some fields of its own.
+    /// Writes a copy of the result with some fields changed.
     fn write_changed(&self, name: &str, change: impl FnOnce(&mut Value)) {
         let mut result = self.result.clone();
         change(&mut result);
@@ -62,7 +62,7 @@ impl Bench {
 }
 
 #[test]
-fn a_figure_that_became_worse_by_too_much_fails_and_one_that_did_not_passes() {
+fn regression_fails_only_beyond_its_threshold() {
     let bench = Bench::new();
     bench.write_changed("b.json", |result| {
         let p99 = result["acquire_us"]["p99"].as_f64().unwrap();
@@ -121,7 +121,7 @@ fn one_result_is_shown_and_written_as_a_page_and_as_csv() {
 }
 
 #[test]
-fn two_results_stand_beside_each_other_on_one_page() {
+fn two_results_are_shown_on_one_page() {
     let bench = Bench::new();
     let html = bench.path("both.html");
     let flags = ["--html", html.to_str().unwrap()];
@@ -132,7 +132,7 @@ fn two_results_stand_beside_each_other_on_one_page() {
 }
 
 #[test]
-fn a_broken_promise_in_a_result_fails_whatever_its_figures() {
+fn violation_fails_regardless_of_metrics() {
     let bench = Bench::new();
     bench.write_changed("b.json", |result| result["violations"] = 1.into());
     for files in [&["b.json"][..], &["a.json", "b.json"]] {
@@ -144,7 +144,7 @@ fn a_broken_promise_in_a_result_fails_whatever_its_figures() {
 }
 
 #[test]
-fn what_cannot_be_used_is_refused_with_2_and_what_to_do() {
+fn unusable_input_exits_with_2_and_a_hint() {
     let bench = Bench::new();
     bench.write_changed("newer.json", |result| result["schema"] = 99.into());
     bench.write_changed("other.json", |result| result["clients"] = 3.into());

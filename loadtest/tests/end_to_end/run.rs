@@ -109,7 +109,7 @@ fn each_workload_is_measured_without_violations() {
 }
 
 #[test]
-fn sessions_that_do_nothing_are_renewed_and_last() {
+fn idle_sessions_are_renewed_and_survive() {
     let soak = ["--workload=session-soak", "--clients=30", "--connections=3"];
     let json = measured_for("3s", &[&soak[..], &["--ttl=1s"]].concat());
     assert_eq!(json["violations"], 0, "{json}");
@@ -121,7 +121,7 @@ fn sessions_that_do_nothing_are_renewed_and_last() {
 }
 
 #[test]
-fn the_locks_of_sessions_that_die_together_are_granted_to_those_who_wait() {
+fn mass_expiry_grants_every_lock_to_its_waiter() {
     let dying = ["--workload=mass-expiry", "--clients=30", "--connections=3"];
     let json = measured(&[&dying[..], &["--ttl=2s"]].concat());
     assert_measured(&json);
@@ -141,7 +141,7 @@ fn the_locks_of_sessions_that_die_together_are_granted_to_those_who_wait() {
 }
 
 #[test]
-fn everybody_who_watches_is_told_of_each_change() {
+fn every_watcher_sees_each_change() {
     for watch in ["lock", "prefix"] {
         let watching = [
             "--workload=watch-fan-out",
@@ -161,7 +161,7 @@ fn everybody_who_watches_is_told_of_each_change() {
 }
 
 #[test]
-fn each_write_through_the_gateway_has_the_ticket_of_its_own_cycle() {
+fn fenced_writes_are_measured_on_each_upstream() {
     for upstream in ["embedded", "postgres"] {
         let writes = ["--workload=fenced-writes", "--clients=3"];
         let json = measured_for("500ms", &[&writes[..], &["--upstream", upstream]].concat());
@@ -190,7 +190,7 @@ fn unfenced_writes_need_no_tickets() {
 }
 
 #[test]
-fn an_open_loop_sends_what_is_due_and_says_what_became_of_it() {
+fn open_loop_reports_its_schedule() {
     for arrivals in ["poisson", "uniform"] {
         let rate = ["--clients", "4", "--rate", "100", "--arrivals", arrivals];
         let json = measured(&rate);
@@ -200,7 +200,7 @@ fn an_open_loop_sends_what_is_due_and_says_what_became_of_it() {
         assert_eq!(open["rate_per_s"], 100.0);
         assert_eq!(open["arrivals"], arrivals);
         let count = |of: &Value| of.as_u64().unwrap();
-        // What was due before the window may have ended in it.
+        // A request due before the window may have finished within it.
         assert!(
             count(&open["due"]) > 0 && count(&json["cycles"]) > 0,
             "{json}"
@@ -214,7 +214,7 @@ fn an_open_loop_sends_what_is_due_and_says_what_became_of_it() {
 }
 
 #[test]
-fn each_second_is_in_the_csv_and_in_the_interval_log_and_the_page_is_complete() {
+fn run_writes_csv_interval_log_and_html() {
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();
     let (csv, hdr, html) = (path("run.csv"), path("run.hdr"), path("run.html"));
@@ -293,7 +293,7 @@ fn a_surge_passes_and_no_session_ends() {
     assert_eq!(json["errors"], serde_json::json!({}), "{json}");
     let surge = &json["surge"];
     assert_eq!(surge["times"], 1000, "{json}");
-    // So many requests do not become due in the calm thirds.
+    // Only the surge can produce this rate; the base rate is 50 per second.
     assert!(surge["cycles_per_s"].as_f64() > Some(100.0), "{json}");
     let skipped = json["open_loop"]["skipped"].as_u64();
     assert!(skipped > Some(0), "more than a cell can do: {json}");
@@ -321,7 +321,7 @@ fn the_report_goes_to_a_file_and_the_text_to_the_terminal() {
 }
 
 #[test]
-fn wrong_usage_is_refused_with_what_to_do() {
+fn wrong_usage_is_refused_with_a_hint() {
     for (arguments, code, expected) in [
         (vec!["run", "--clients", "0"], 2, "0 is not in 1..=100000"),
         (vec!["run", "--duration", "soon"], 2, "--duration"),

@@ -56,7 +56,7 @@ impl System {
     }
 }
 
-/// What happens to a holder between reading the row and writing it.
+/// A fault that hits a holder between reading the row and writing it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Accident {
     /// The holder's process stands still (SIGSTOP) for longer than its lease.
