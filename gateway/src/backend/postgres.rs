@@ -1,11 +1,11 @@
 //! PostgreSQL behind the gateway, with the row fence and the transaction fence.
 //!
-//! A session's bytes are relayed as they are, one upstream connection per client connection. The
-//! gateway looks for one thing, a ticket being shown, and asks the database to register the session
-//! under it, over connections of its own. A trigger on each guarded table keeps stale writers out.
-//! A gateway that is paused, killed or wrong can do no harm there, provided that it keeps two
-//! rules: input after a ticket is held until the ticket is registered, and tickets change only when
-//! the session is idle.
+//! A session's bytes are relayed unchanged, one upstream connection per client connection. The
+//! gateway watches only for a ticket being presented, and then registers the session under that
+//! ticket, over its own connections. A trigger on each guarded table keeps stale writers out. A
+//! paused, killed or faulty gateway can do no harm there, provided that it keeps two rules: input
+//! after a ticket is held until the ticket is registered, and tickets change only when the session
+//! is idle.
 //!
 //! # Transaction mode
 //!
@@ -18,20 +18,19 @@
 //! the trigger of a guarded table finds the row of each pass and locks it to the end of the
 //! writer's transaction. Deleting the row conflicts with that lock, so an advance waits for writes
 //! in flight; a later writer finds no row and is refused. Only the passes prove anything: if the
-//! gateway errs in what it names, a write is refused, never wrongly accepted.
+//! gateway names the wrong ones, a write is refused, never wrongly accepted.
 //!
-//! Where a transaction may begin, the gateway has to know whether one does. So a session with
-//! tickets has one unit (a Query, or the messages up to a Sync) under way at a time. Tables need
-//! the trigger in this mode too: without it, the gateway would have to tell from the text which
-//! statement writes.
+//! The gateway must know whether a message begins a transaction. So a session with tickets has only
+//! one unit (a Query, or the messages up to a Sync) in flight at a time. Tables need the trigger in
+//! this mode too: without it, the gateway would have to tell from the text which statement writes.
 //!
 //! # How to read the code
 //!
-//! From the outside in: [`Gateway`] takes connections, `startup` and `login` bring them to the
-//! server, `relay` moves bytes between `from_client` and `from_server`, which walk over message
-//! headers and keep the count of `idle`; `session` shows tickets to the fence through
-//! `admitting` and `admin`; `ticket_injection` says in transaction mode how the server learns them.
-//! `local_tickets` has the tickets that last one transaction. `sql/fence.sql` is the fence itself.
+//! From the outside in: [`Gateway`] accepts connections, and `startup` and `login` connect them to
+//! the server. `relay` moves bytes between `from_client` and `from_server`, which scan message
+//! headers and update `idle`. `session` presents tickets to the fence through `admitting` and
+//! `admin`. `ticket_injection` sends them to the server in transaction mode, and `local_tickets`
+//! handles tickets that last one transaction. `sql/fence.sql` is the fence itself.
 
 use std::sync::Arc;
 
@@ -90,7 +89,7 @@ mod upstream;
 /// A gateway in front of one database.
 pub type Gateway = gateway::Gateway<Postgres>;
 
-/// What a gateway keeps for PostgreSQL.
+/// The PostgreSQL-specific state of a gateway.
 pub struct Postgres {
     database: String,
     /// The gateway's own role, which no client may log in as.
@@ -98,11 +97,11 @@ pub struct Postgres {
     /// No write is refused for lack of a ticket.
     observes: bool,
     allow_superusers: bool,
-    /// Where clients' sessions go: the server, or a pooler.
+    /// The target of client sessions: the server, or a pooler.
     target: Target,
     mode: FenceMode,
     unguarded: Unguarded,
-    /// Sessions have no backend of their own.
+    /// A pooler is in between, so sessions have no dedicated backend.
     pooled: bool,
 }
 
@@ -167,7 +166,7 @@ impl Fenced for Postgres {
         }
     }
 
-    /// What the database has noted takes less room there once it is counted.
+    /// Periodically folds the refusals recorded in observe mode into counts, to save space.
     async fn look_after(gateway: &Gateway) {
         if !gateway.server.observes {
             return;
@@ -182,7 +181,8 @@ impl Fenced for Postgres {
 }
 
 impl Gateway {
-    /// From the first byte to a session that is ready to be relayed. `None`: a cancel request.
+    /// Handles a connection from its first byte until the session is ready to be relayed. Returns
+    /// `None` for a cancel request.
     async fn begin(
         self: &Arc<Gateway>,
         stream: Wire,
@@ -197,7 +197,7 @@ impl Gateway {
             }
             Err(error) => return Err(NoSession::Quiet(error.to_string())),
         };
-        // pg_isready asks about the served database, whichever it names.
+        // Whichever database pg_isready names, answer for the one that this gateway serves.
         let is_probe = startup.asks_for_readiness();
         if is_probe {
             startup.set_database(&self.server.database);
@@ -209,8 +209,8 @@ impl Gateway {
         gateway.open_session(client, server, &startup, peer).await
     }
 
-    /// Connects to the primary, and returns the generation that serves it. A failover that is under
-    /// way is waited for, unless the client only asks whether the server is ready.
+    /// Connects to the primary, and returns the generation that serves it. Waits for a failover in
+    /// progress, unless the client is a readiness probe.
     async fn reach(
         self: &Arc<Gateway>,
         client: &mut Stream,
@@ -379,7 +379,7 @@ impl Gateway {
         Ok(Some(identity.backend))
     }
 
-    /// A cancel request goes to the server as it came: the key in it is the server's own.
+    /// Forwards a cancel request unchanged, because its key was issued by the server.
     async fn cancel(&self, bytes: &[u8]) -> Result<(), String> {
         let mut server = upstream::dial(&self.server.target)
             .await
@@ -387,7 +387,8 @@ impl Gateway {
         let sent = async {
             server.write_all(bytes).await?;
             server.flush().await?;
-            // The server closes when it has done it. The client waits for the same.
+            // The server closes the connection after handling the request; the client waits for
+            // that.
             tokio::io::copy(&mut server, &mut tokio::io::sink()).await
         };
         sent.await.map(drop).map_err(|error| error.to_string())

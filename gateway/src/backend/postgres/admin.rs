@@ -1,5 +1,5 @@
-//! The gateway's own connections to the server: every call of the fence's functions goes over
-//! them. Knows SQL and reconnecting; decides nothing.
+//! The gateway's own connections to the server, which carry every call of the fence's functions.
+//! Handles SQL and reconnection; makes no decisions.
 //!
 //! All calls for one session, except its evictions, go over one connection, in order. When a
 //! connection breaks, its backend is ended before a new one is used, so no call in flight can take
@@ -32,16 +32,16 @@ use crate::net::upstream::{CallError, Target};
 pub use crate::telemetry::Mark;
 use crate::telemetry::{Cause, Listed, Telemetry};
 
-/// What every connection of the gateway is pinned to. The fence's functions lock first and look
-/// afterwards, which only READ COMMITTED makes right. Marks need no sync of their own: a crash
-/// empties the unlogged tables, and then the lock service is asked.
+/// Session settings of the gateway's own connections. The fence's functions lock first and read
+/// afterwards, which is correct only under READ COMMITTED. Marks need no synchronous commit: a
+/// crash empties the unlogged tables, and then the lock service is asked.
 const SETTINGS: &str = "-c default_transaction_isolation=read\\ committed \
     -c default_transaction_read_only=off -c synchronous_commit=off -c lock_timeout=5000 \
     -c statement_timeout=0 -c idle_in_transaction_session_timeout=0 -c jit=off \
     -c search_path=pg_catalog,pg_temp";
 
-/// What every login of the gateway's role is pinned to: nothing that others may create is found by
-/// its name alone.
+/// The search path of every login of the gateway's role. Unqualified names must not resolve to
+/// objects that other roles can create.
 const PATH: &str = "-c search_path=pg_catalog,pg_temp";
 
 const ELSEWHERE: &str = "this session is on another server than the one that the gateway's own \
@@ -67,7 +67,7 @@ pub(super) enum Call {
     Refusals,
 }
 
-/// In the order of [`Call`].
+/// The SQL of each [`Call`], in the order of the variants.
 const CALLS: [&str; 15] = [
     "select started, superuser, port, here from fence.identify($1)",
     "select status, at_lock, at_shown, at_needed, era, told
@@ -97,17 +97,17 @@ pub(crate) struct Backend {
     pub(super) port: i32,
 }
 
-/// What the server says of a backend.
+/// The server's description of a backend.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Identity {
     pub(super) backend: Backend,
-    /// Whether it may become a superuser.
+    /// Whether the backend's role may become a superuser.
     pub(super) superuser: bool,
-    /// Whether it is in the gateway's database.
+    /// Whether the backend is connected to the gateway's database.
     pub(super) here: bool,
 }
 
-/// Connections of the gateway's own.
+/// The pool of the gateway's own connections.
 pub struct Admin {
     links: Vec<Mutex<Link>>,
     target: Target,
@@ -115,7 +115,7 @@ pub struct Admin {
     telemetry: Arc<Telemetry>,
 }
 
-/// One place for a connection.
+/// A slot for one connection.
 #[derive(Default)]
 struct Link {
     connected: Option<Arc<Connected>>,
@@ -131,7 +131,7 @@ struct Connected {
 
 impl Admin {
     pub(super) fn new(config: &PostgresConfig, target: Target, telemetry: Arc<Telemetry>) -> Admin {
-        // As many again for evictions, which take their time; connected when they are needed.
+        // The second half is for evictions, which are slow. Connections are opened on demand.
         let links = (0..2 * config.admin_connections)
             .map(|_| Mutex::default())
             .collect();
@@ -143,7 +143,6 @@ impl Admin {
         }
     }
 
-    /// What there is to see of the gateway.
     pub(super) fn telemetry(&self) -> &Telemetry {
         &self.telemetry
     }
@@ -173,7 +172,7 @@ impl Admin {
         }))
     }
 
-    /// Takes a session's tickets away that were registered under this number or before.
+    /// Removes a session's tickets that were registered under this number or an earlier one.
     pub(super) async fn give_back(
         &self,
         backend: Backend,
@@ -190,7 +189,7 @@ impl Admin {
         .map(drop)
     }
 
-    /// The same after the client's connection has ended.
+    /// Removes a session's registration after the client's connection has ended.
     pub(super) async fn forget(
         &self,
         backend: Backend,
@@ -214,7 +213,7 @@ impl Admin {
         get(&self.row(link, Call::IsBehind, &[&lock, &token]).await?, 0)
     }
 
-    /// Whether a newer holder has been admitted for any of these.
+    /// Whether a newer holder has been admitted for any of these tickets' locks.
     pub(super) async fn is_overtaken(&self, set: &TicketSet) -> Result<bool, CallError> {
         let (locks, tokens) = columns(set);
         let link = i32::try_from(tokens.first().map_or(0, |token| token & 0xffff)).unwrap_or(0);
@@ -240,7 +239,7 @@ impl Admin {
         get(&row, 0)
     }
 
-    /// The marks, in order of lock.
+    /// Returns the marks, ordered by lock.
     ///
     /// # Errors
     /// [`CallError`] if the server cannot be asked.
@@ -259,7 +258,7 @@ impl Admin {
             .collect()
     }
 
-    /// The highest token that was ever admitted.
+    /// Returns the highest token that was ever admitted.
     ///
     /// # Errors
     /// [`CallError`] if the server cannot be asked.
@@ -268,8 +267,8 @@ impl Admin {
         Ok(Token(u64::try_from(highest).unwrap_or(0)))
     }
 
-    /// What the fence would have refused while it only observed, the most frequent first; with the
-    /// address that each came from.
+    /// Returns the refusals recorded in observe mode, most frequent first, each with the client's
+    /// address.
     ///
     /// # Errors
     /// [`CallError`] if the server cannot be asked.
@@ -295,15 +294,15 @@ impl Admin {
             .collect()
     }
 
-    /// Whether the server can be reached and the fence be used.
+    /// Checks that the server is reachable and the fence is usable.
     ///
     /// # Errors
-    /// [`CallError`] says why not.
+    /// [`CallError`] with the reason.
     pub async fn ping(&self) -> Result<(), CallError> {
         self.rows(None, 0, Call::Marks, &[&0_i32]).await.map(drop)
     }
 
-    /// Calls a function that gives one row, over the connection that is this session's.
+    /// Calls a function that returns one row, over the connection assigned to this session.
     pub(super) async fn row(
         &self,
         pid: i32,
@@ -326,7 +325,7 @@ impl Admin {
             .ok_or_else(|| CallError::Server("a function of the fence gave no row".into()))
     }
 
-    /// Calls a function over the connection that is this session's, reconnecting once.
+    /// Calls a function over the connection assigned to this session, reconnecting once.
     async fn rows(
         &self,
         server: Option<Incarnation>,
@@ -336,7 +335,7 @@ impl Admin {
     ) -> Result<Vec<Row>, CallError> {
         let each = self.links.len() / 2;
         let place = pid.unsigned_abs() as usize % each.max(1);
-        // An eviction may be repeated, and may come late: it need not be in order with the rest.
+        // Evictions may be repeated or arrive late, so they need no order with other calls.
         let place = place + if call == Call::Evict { each } else { 0 };
         let Some(link) = self.links.get(place) else {
             return Err(CallError::Broken("no connection is configured".into()));
@@ -440,7 +439,7 @@ impl Admin {
     }
 }
 
-/// How the gateway's own role logs in.
+/// Builds the login settings of the gateway's own role.
 pub(super) fn login(config: &PostgresConfig) -> tokio_postgres::Config {
     let mut login = tokio_postgres::Config::new();
     login
@@ -456,7 +455,7 @@ pub(super) fn login(config: &PostgresConfig) -> tokio_postgres::Config {
     login
 }
 
-/// Connects and logs in. The target has done what there is to do about TLS before the login begins.
+/// Connects and logs in. TLS is negotiated while dialling, before the driver sees the stream.
 pub(super) async fn log_in(
     target: &Target,
     config: &tokio_postgres::Config,
@@ -466,7 +465,7 @@ pub(super) async fn log_in(
     config
         .ssl_mode(SslMode::Require)
         .ssl_negotiation(SslNegotiation::Direct);
-    // A login that need not be bound is not: something may end the encryption on the way.
+    // Use channel binding only if required, because a proxy may terminate TLS on the way.
     if config.get_channel_binding() == ChannelBinding::Prefer {
         config.channel_binding(ChannelBinding::Disable);
     }

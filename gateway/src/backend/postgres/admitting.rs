@@ -1,5 +1,5 @@
-//! One session's admission in the terms of PostgreSQL: which function of the fence does which step.
-//! Knows SQL values; decides nothing.
+//! Maps each step of a session's admission to a function of the PostgreSQL fence. Converts SQL
+//! values; makes no decisions.
 //!
 //! The fence registers the session's backend. In transaction mode a session has no backend of its
 //! own, so the fence registers the epoch of its tickets, and returns the passes to name in each of
@@ -23,8 +23,8 @@ use crate::telemetry::Telemetry;
 /// The admission of one session.
 pub(super) struct Admitting<'a> {
     admin: &'a Admin,
-    /// Which of the gateway's own connections does it. For a backend always the same one, so that
-    /// nothing overtakes.
+    /// Selects one of the gateway's own connections. A backend always uses the same one, so that
+    /// its calls stay in order.
     link: i32,
     backend: Option<Backend>,
     /// The server that the session is on. No other may admit it.
@@ -43,8 +43,8 @@ impl<'a> Admitting<'a> {
         }
     }
 
-    /// Registers the epochs of these tickets. Nothing is done for a session that could be
-    /// overtaken: any connection will do.
+    /// Prepares to register the epochs of these tickets. No per-session state depends on the order
+    /// of the calls, so any connection will do.
     pub(super) fn epoch(admin: &'a Admin, set: &TicketSet) -> Admitting<'a> {
         let first = set.tickets().first().map_or(0, |ticket| ticket.token.0);
         Admitting {
@@ -61,7 +61,7 @@ impl<'a> Admitting<'a> {
         Admitting { server, ..self }
     }
 
-    /// What to tell each transaction of the session, once it is admitted. Empty: nothing.
+    /// Returns the passes to send before each transaction of the admitted session; may be empty.
     pub(super) fn told(self) -> String {
         self.told.into_inner().unwrap_or_default()
     }
@@ -78,7 +78,7 @@ impl<'a> Admitting<'a> {
         match get::<&str>(row, 0)? {
             status @ ("ok" | "advanced") => {
                 if let Some(told) = get::<Option<String>>(row, 5)? {
-                    // Admitted twice is told twice the same.
+                    // A repeated admission returns the same value.
                     let _ = self.told.set(told);
                 }
                 Ok(match status {

@@ -14,7 +14,7 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use super::bounded_stream::Bounded;
 
-/// For the library that logs in: the connection is encrypted already, if it is to be.
+/// A no-op TLS connector for the driver: dialling has already encrypted the stream, if configured.
 pub(super) struct AsItIs;
 
 impl TlsConnect<Bounded> for AsItIs {
@@ -36,7 +36,7 @@ impl TlsStream for Bounded {
     }
 }
 
-/// The hash of a certificate by the function that it was signed with, but none weaker than SHA-256.
+/// Hashes a certificate with the hash function of its signature, but at least with SHA-256.
 fn end_point(certificate: &[u8]) -> Option<Vec<u8>> {
     let (_, read) = X509Certificate::from_der(certificate).ok()?;
     let signed_by = &read.signature_algorithm.algorithm;

@@ -1,6 +1,6 @@
-//! Limits what a server may send on the gateway's own connections. The library that reads them
-//! takes an answer of any length into memory, and computes as many rounds of SCRAM as the server
-//! asks for, in the thread that serves all clients. Knows message headers and one kind of message.
+//! Limits the data that a server may send on the gateway's own connections. The driver buffers
+//! replies of any length, and computes as many SCRAM iterations as the server asks for, on the
+//! thread that serves all clients. Parses only message headers and authentication messages.
 
 use std::io;
 use std::pin::Pin;
@@ -12,10 +12,10 @@ use super::messages::{self, HEADER_BYTES};
 use crate::limits::{ADMIN_REPLY_BYTES_MAX, LOGIN_MESSAGE_BYTES_MAX, SCRAM_ITERATIONS_MAX};
 use crate::net::stream::Stream;
 
-/// The server's turn in SCRAM, as an authentication message names it.
+/// The code of `AuthenticationSASLContinue`.
 const SASL_CONTINUE: u32 = 11;
 
-/// A connection to a server that ends when too much comes.
+/// A server connection that fails when the server exceeds a limit.
 pub(super) struct Bounded {
     stream: Stream,
     bounds: Bounds,
@@ -37,14 +37,14 @@ impl Bounded {
     }
 }
 
-/// Follows the messages without keeping them.
+/// Tracks message boundaries without buffering the messages.
 #[derive(Default)]
 struct Bounds {
-    /// The message that begins: its header, and all of it if it is one of the login.
+    /// The header of the current message, or the whole of an authentication message.
     head: Vec<u8>,
-    /// Bytes that are left of a message that need not be looked at.
+    /// Bytes of the current message that remain to be skipped.
     skip: usize,
-    /// Bytes that have come since the last ReadyForQuery.
+    /// Bytes received since the last ReadyForQuery.
     answer: usize,
 }
 
@@ -73,7 +73,7 @@ impl Bounds {
         Ok(())
     }
 
-    /// How many bytes are missing of what has to be looked at.
+    /// Returns how many more bytes are needed to inspect the current message.
     fn wanted(&self) -> io::Result<usize> {
         let header = messages::header(&self.head).map_err(|error| hostile(&error.to_string()))?;
         let whole = match header {
@@ -105,7 +105,7 @@ impl Bounds {
     }
 }
 
-/// How many rounds the server asks for, if this is where it does.
+/// Returns the SCRAM iteration count, if this message contains one.
 fn iterations(message: &[u8]) -> Option<u64> {
     let (kind, text) = message.split_first_chunk::<4>()?;
     if u32::from_be_bytes(*kind) != SASL_CONTINUE {
@@ -113,7 +113,7 @@ fn iterations(message: &[u8]) -> Option<u64> {
     }
     let mut attributes = text.split(|byte| *byte == b',');
     let count = attributes.find_map(|attribute| attribute.strip_prefix(b"i="))?;
-    // What is no number here is none to the library either.
+    // A count that fails to parse here also fails in the driver.
     std::str::from_utf8(count).ok()?.parse().ok()
 }
 
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_pass_in_any_pieces_and_each_counts_for_itself() {
+    fn byte_count_restarts_with_each_reply() {
         let answer = [
             scram("4096"),
             message(b'D', &[7; 3000]),
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_end_is_refused_before_it_is_kept() {
+    fn oversized_input_is_refused_before_buffering() {
         let refuses = |bytes: &[u8]| Bounds::default().take(bytes).is_err();
         assert!(refuses(&scram("100001")) && refuses(&scram("4294967295")));
         assert!(refuses(b"R\x7f\xff\xff\xff") && refuses(b"D\0\0\0\x03"));

@@ -60,12 +60,13 @@ const RIGHTS_OVER_GUARDS: &str = "
              'as it', a.rolname), null
       from administrator a";
 
-/// Publications that carry the fence's own tables along: `for all tables` can leave none out.
+/// Finds publications that include the fence's own tables: `for all tables` cannot exclude any.
 const PUBLICATIONS: &str = "
     select string_agg(quote_ident(p.pubname), ', ' order by p.pubname)
       from pg_publication p where p.puballtables";
 
-/// What their subscribers need: the tables, which stay empty unless the subscription is refreshed.
+/// The fence's tables, which subscribers to a publication for all tables need. They stay empty
+/// unless the subscription is refreshed.
 const TABLES_FOR_SUBSCRIBERS: &str = "create schema fence
   create table hw (lock text primary key, token bigint, drained bigint, seen_era bigint)
   create table floor (one boolean primary key, floor bigint)
@@ -73,8 +74,8 @@ const TABLES_FOR_SUBSCRIBERS: &str = "create schema fence
     client text, writes bigint, last timestamptz);
 -- in the database of each subscription that is not under guard itself";
 
-/// What roles may do, without a trigger noticing, by rights that can be taken back: what, whose,
-/// and the statement.
+/// Finds revocable privileges that allow writes which no trigger sees. Each row has the problem and
+/// the statement that fixes it.
 const RIGHTS: &str = "
     select 'large objects can be written by everybody, and no trigger guards them',
            'revoke execute on function ' || string_agg(p.oid::regprocedure::text, ', ')
@@ -112,7 +113,8 @@ const RIGHTS: &str = "
       join pg_trigger t on t.tgrelid = r.srrelid and t.tgname = 'fence_guard'";
 
 impl Checked {
-    /// What has to be known before a fence is relied on: `install` tells it as well.
+    /// Reports roles that could remove the guards, and publications of the fence's tables.
+    /// `install` reports these too.
     pub(super) async fn rights_over_guards(&mut self) -> Outcome<()> {
         for row in &self.rows(RIGHTS_OVER_GUARDS, &[]).await? {
             self.note(get::<&str>(row, 0)?, get(row, 1)?);

@@ -1,4 +1,4 @@
-//! `gateway check`: finds what a database lacks for its guard rules to hold, and names the remedy.
+//! `gateway check`: finds problems that keep a database's guard rules from holding, with remedies.
 //!
 //! It reads catalogs as the gateway's own role, and takes no lock on a guarded table. A running
 //! gateway repeats it, so the number of queries does not grow with the number of rules.
@@ -71,8 +71,8 @@ pub async fn check(config: &PostgresConfig) -> Result<Vec<Finding>, CallError> {
     Ok(checked.sorted())
 }
 
-/// The check of a gateway that starts or serves. It guards new partitions and tenants that no event
-/// trigger has guarded, and tries no logins that the server would log as failures.
+/// Runs the check for a starting or running gateway. Guards new partitions and tenants that no
+/// event trigger has guarded, and tries no logins that the server would log as failures.
 ///
 /// # Errors
 /// [`CallError`] if the server cannot be asked.
@@ -317,8 +317,8 @@ impl Checked {
         Ok(())
     }
 
-    /// Checks only that the pooler is reachable. Which users may log in, and which server it leads
-    /// to, shows when a client connects. If it leads to another server, all writes are refused.
+    /// Checks only that the pooler is reachable. Its permitted users and its server become known
+    /// only when a client connects. If the pooler leads to another server, all writes are refused.
     async fn pooler(&mut self, pooler: &Target) {
         if let Err(error) = upstream::dial(pooler).await {
             self.harmless(

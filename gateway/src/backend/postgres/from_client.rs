@@ -1,8 +1,8 @@
-//! The client's side of a relay: walks over message headers in the read buffer, says how much of
-//! it may go to the server, and stops where the gateway has something to do. No I/O.
+//! The client's side of a relay: scans message headers in the read buffer, clears bytes for the
+//! server, and stops at messages that the gateway must act on. No I/O.
 //!
-//! Only the beginnings of Query, Parse and Bind messages are looked at. Everything else, known or
-//! not, goes by length.
+//! Only the beginnings of Query, Parse and Bind messages are inspected. All other messages, known
+//! or not, are forwarded by length.
 
 use lockd_protocol::ticket;
 
@@ -17,7 +17,7 @@ use super::ticket_injection::{self, TicketInjection};
 use crate::limits::{RELAY_BUFFER_BYTES, STATEMENT_LOOK_BYTES};
 use crate::net::buffer::Buffer;
 
-/// Where the scan has stopped: the message at the front, once all before it has been sent.
+/// The reason why the scan stopped at a message. It is handled once all earlier bytes are sent.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Stop {
     Show(Shown),
@@ -37,23 +37,22 @@ pub(super) enum Stop {
         kind: u8,
         total: usize,
     },
-    /// A unit begins, and the server has to know first whether it may write.
+    /// A unit begins, and the session's read-only setting must be corrected first.
     Settle,
-    /// The bytes are not the protocol's.
+    /// The bytes violate the protocol.
     Violation(String),
 }
 
-/// Tickets shown in a message.
+/// Session tickets presented in a message.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Shown {
     pub(super) tickets: String,
-    /// In which kind of message.
     pub(super) form: Form,
     /// Length of the message.
     pub(super) total: usize,
 }
 
-/// The kinds of message that show tickets, with the prepared statement's name.
+/// The kinds of message that present tickets, with the prepared statement's name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Form {
     Query,
@@ -77,11 +76,11 @@ pub(super) enum Why {
     ReadOnly,
 }
 
-/// What a client has sent and the server has not got yet.
+/// Bytes received from the client and not yet sent to the server.
 #[derive(Debug)]
 pub(super) struct FromClient {
     pub(super) buffer: Buffer,
-    /// How much of a message that was taken out is still to come.
+    /// Bytes of a removed message that have not arrived yet and must be discarded.
     dropping: usize,
     stop: Option<Stop>,
     prepared: PreparedStatements,
@@ -115,7 +114,7 @@ enum PipelinedEnd {
 }
 
 impl FromClient {
-    /// Begins with what the client sent while it logged in.
+    /// Starts with the bytes that the client sent ahead during its login.
     pub(super) fn new(ahead: &[u8]) -> FromClient {
         FromClient {
             buffer: Buffer::holding(ahead, RELAY_BUFFER_BYTES),
@@ -138,17 +137,17 @@ impl FromClient {
         &self.login_tickets
     }
 
-    /// Where the scan has stopped, if everything before it has been sent.
+    /// Returns the current stop, once all bytes before it have been sent.
     pub(super) fn stopped(&self) -> Option<&Stop> {
         self.stop.as_ref().filter(|_| self.buffer.all_sent())
     }
 
-    /// Whether there is a stop, now or behind what is yet to be sent.
+    /// Whether the scan has stopped, even if earlier bytes are still unsent.
     pub(super) fn will_stop(&self) -> bool {
         self.stop.is_some()
     }
 
-    /// Goes on after a stop. The message itself is let through.
+    /// Continues after a stop, and forwards the message.
     pub(super) fn let_through(&mut self, total: usize, kind: u8, idle: &mut Idle) {
         self.stop = None;
         self.record(Header { kind, total }, idle);
@@ -188,7 +187,7 @@ impl FromClient {
         std::mem::take(&mut self.control)
     }
 
-    /// Goes on after a stop. The message itself is taken out.
+    /// Continues after a stop, and discards the message.
     pub(super) fn take_out(&mut self, total: usize) {
         self.stop = None;
         if self.reset == Reset::Done {
@@ -199,7 +198,7 @@ impl FromClient {
         self.dropping = total - here;
     }
 
-    /// Goes on after a stop, with the same message.
+    /// Continues after a stop, and scans the same message again.
     pub(super) fn look_again(&mut self) {
         self.stop = None;
     }
@@ -218,18 +217,18 @@ impl FromClient {
         self.prepared.insert(name, held);
     }
 
-    /// A name stands for another statement now.
+    /// Forgets a prepared statement whose name is being reused.
     pub(super) fn forget(&mut self, name: &[u8]) {
         self.prepared.remove(name);
     }
 
-    /// Whether the server has got whole messages only.
+    /// Whether the server has received only complete messages.
     pub(super) fn is_between_messages(&self) -> bool {
         self.buffer.all_sent() && !self.buffer.is_passing()
     }
 
-    /// Walks over what has come in. `carried` is what the session shows now, `injection` what
-    /// its transactions know of that.
+    /// Scans the buffered input. `carried` contains the session's current tickets, and `injection`
+    /// tracks whether its transaction has them.
     pub(super) fn scan(
         &mut self,
         idle: &mut Idle,
@@ -308,12 +307,12 @@ impl FromClient {
         }
     }
 
-    /// Whether a unit that begins with this message is the client's first question.
+    /// Whether this message is the client's first query and asks whether the server accepts writes.
     fn asks(&self, Header { kind, total }: Header, read_only: &mut ReadOnly) -> bool {
         read_only.asks(statement_text(kind, total, self.buffer.rest()))
     }
 
-    /// Whether a message is refused because of what it could do to what is not under guard.
+    /// Returns a refusal if the message could let a read-only session write to unguarded objects.
     fn look_closer(
         &self,
         Header { kind, total }: Header,
@@ -401,7 +400,7 @@ impl FromClient {
 
 enum Look {
     Pass,
-    /// Not enough of the message is there.
+    /// More bytes of the message are needed.
     More,
     Present(Presentation),
     Stop(Stop),
@@ -474,12 +473,12 @@ fn look(
     })
 }
 
-/// A message behind its header, as far as it is looked at, and nothing of the next one.
+/// Returns the inspected part of a message's body, without any bytes of the next message.
 fn looked_at(total: usize, message: &[u8]) -> Option<&[u8]> {
     message.get(HEADER_BYTES..total.min(HEADER_BYTES + STATEMENT_LOOK_BYTES))
 }
 
-/// The text of a Query or Parse, as far as it is looked at and there.
+/// Returns the inspected part of the text of a Query or Parse, if it has arrived.
 fn statement_text(kind: u8, total: usize, message: &[u8]) -> Option<&[u8]> {
     let body = looked_at(total, message)?;
     let text = match kind {
@@ -490,8 +489,8 @@ fn statement_text(kind: u8, total: usize, message: &[u8]) -> Option<&[u8]> {
     Some(c_string(text).map_or(text, |(text, _)| text))
 }
 
-/// `again`: it begins a unit. What the session carries may have been lost, so a statement that is
-/// executed once more shows its ticket once more, though it is the same.
+/// Inspects a Bind. `again` is true if the Bind begins a unit: the session's registration may have
+/// been lost, so a re-executed statement presents its ticket again even if the ticket is unchanged.
 fn look_at_bind(
     header: Header,
     body: &[u8],
@@ -540,7 +539,7 @@ fn bound_statement(body: &[u8]) -> Option<&[u8]> {
     Some(c_string(rest)?.0)
 }
 
-/// Whether a Bind gives a statement the name of the setting, and a ticket: `set_config($1, $2,
+/// Whether a Bind's parameters contain the setting's name and a ticket, as for `set_config($1, $2,
 /// ..)`.
 fn binds_ticket(body: &[u8]) -> bool {
     let is_ticket = |value: &[u8]| {

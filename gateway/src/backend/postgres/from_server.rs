@@ -1,6 +1,5 @@
-//! The server's side of a relay: walks over message headers and tells the idle count what the
-//! server has said. Everything goes to the client as it came, except the answers to messages that
-//! the gateway itself has sent. No I/O.
+//! The server's side of a relay: scans message headers and reports them to the idle tracker. All
+//! messages reach the client unchanged, except the answers to the gateway's own messages. No I/O.
 
 use super::idle::Idle;
 use super::messages::{self, HEADER_BYTES, Refused, Severity};
@@ -9,10 +8,10 @@ use super::ticket_injection::TicketInjection;
 use crate::limits::{ERROR_LOOK_BYTES, RELAY_BUFFER_BYTES};
 use crate::net::buffer::Buffer;
 
-/// How much of a command's tag is looked at.
+/// Inspected length of a command tag.
 const TAG_LOOK_BYTES: usize = 16;
 
-/// What the server has sent and the client has not got yet.
+/// Bytes received from the server and not yet sent to the client.
 #[derive(Debug)]
 pub(super) struct FromServer {
     pub(super) buffer: Buffer,
@@ -23,7 +22,7 @@ pub(super) struct FromServer {
 }
 
 impl FromServer {
-    /// Begins with what is still to be told from the login.
+    /// Starts with the bytes left over from the login.
     pub(super) fn new(ahead: &[u8]) -> FromServer {
         FromServer {
             buffer: Buffer::holding(ahead, RELAY_BUFFER_BYTES),
@@ -37,22 +36,22 @@ impl FromServer {
         self.buffer.is_passing() || !self.buffer.rest().is_empty()
     }
 
-    /// Whether all that the server has said is with the client.
+    /// Whether all of the server's output has been sent to the client.
     pub(super) fn is_silent(&self) -> bool {
         !self.buffer.is_passing() && self.buffer.filled().is_empty()
     }
 
-    /// Whether the last that the server said was an error.
+    /// Whether the server's last message was an error.
     pub(super) fn said_error(&self) -> bool {
         self.said_error
     }
 
-    /// Refusals of the fence among the server's errors since this was last asked.
+    /// Returns the fence's refusals found among the server's errors since the last call.
     pub(super) fn take_refused(&mut self) -> Vec<Refused> {
         std::mem::take(&mut self.refused)
     }
 
-    /// Walks over what has come in.
+    /// Scans the buffered input.
     pub(super) fn scan(
         &mut self,
         idle: &mut Idle,
@@ -73,7 +72,7 @@ impl FromServer {
                 if header.total > HEADER_BYTES + body_max {
                     return Err(messages::BadLength(header.kind));
                 }
-                // Taken out at the front only, once what is before it has been sent.
+                // A message can be removed only at the front, once all earlier bytes are sent.
                 if !self.buffer.all_sent() || rest.len() < header.total {
                     return Ok(());
                 }
@@ -103,7 +102,7 @@ impl FromServer {
                     };
                     let refused = Refused::read(fields);
                     if let Some(refusal) = read_only.in_place_of(fields) {
-                        // Exchanged at the front only, once what is before it has been sent.
+                        // A message can be replaced only at the front, once earlier bytes are sent.
                         if !self.buffer.all_sent()
                             || rest.len() < header.total.min(RELAY_BUFFER_BYTES)
                         {
@@ -141,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_counted_and_go_through_unchanged_in_any_pieces() {
+    fn answers_pass_unchanged_in_any_chunk_size() {
         let mut bytes = message(b'T', &[1; 50_000]);
         bytes.extend(ready());
         bytes.extend(message(b'E', b"x"));
@@ -170,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn the_answers_to_the_gateways_own_messages_are_taken_out_in_any_pieces() {
+    fn answers_to_injected_messages_are_removed() {
         let answers = b"3132323".iter().flat_map(|kind| message(*kind, b""));
         let answers: Vec<u8> = answers.collect();
         let before = message(b'A', &[5; 40]);
@@ -192,7 +191,7 @@ mod tests {
                 while !chunk.is_empty() {
                     let taken = from_server.buffer.push(chunk);
                     chunk = &chunk[taken..];
-                    // Each look may find something at the front that the one before has uncovered.
+                    // Each scan may move another removable answer to the front.
                     for _ in 0..8 {
                         let read_only = &mut ReadOnly::default();
                         from_server

@@ -10,8 +10,8 @@ use super::statement::{SETTING, Verdict, judge};
 use super::ticket_injection::TicketInjection;
 use crate::fuzz::pieces::{Flow, PIECES_BYTES_MAX, two_sides};
 
-/// A start-up packet behind its length: what is written for the server can be read again, and
-/// has no ticket in it any more.
+/// Fuzzes a start-up packet without its length. The packet encoded for the server must parse again
+/// and contain no ticket.
 pub(crate) fn startup(input: &[u8]) {
     let Some((version, rest)) = input.split_first_chunk::<4>() else {
         return;
@@ -27,7 +27,7 @@ pub(crate) fn startup(input: &[u8]) {
     assert_eq!(again.encode(), told);
 }
 
-/// The text of a statement: no ticket is seen where there is none.
+/// Fuzzes a statement's text. A ticket may be found only in a text that contains `fence`.
 pub(crate) fn statement(input: &[u8]) {
     if let Verdict::Ticket(_) = judge(input) {
         let named = |part: &[u8]| part.eq_ignore_ascii_case(b"fence");
@@ -35,10 +35,9 @@ pub(crate) fn statement(input: &[u8]) {
     }
 }
 
-/// A session: after a byte of options, records of one byte (its highest bit says which side, the
-/// others how much) and what that side says. What the gateway has no business with goes on as it
-/// came, the same is found however the bytes are cut, and no session is idle that has a query
-/// unanswered.
+/// Fuzzes a session. The input is an options byte, then records: one byte (the highest bit selects
+/// the side, the others give a length) and that side's data. Ordinary messages must pass unchanged,
+/// the stops must not depend on chunking, and a session with an unanswered query must not be idle.
 pub(crate) fn dialog(input: &[u8]) {
     let whole = talk(input, usize::MAX);
     if input.len() <= PIECES_BYTES_MAX {
@@ -46,7 +45,7 @@ pub(crate) fn dialog(input: &[u8]) {
     }
 }
 
-/// Both directions of a session as the relay drives them, with a fence that is always of one mind.
+/// Both directions of a session as the relay drives them, with a fence whose answer is fixed.
 struct Talk<'a> {
     from_client: FromClient,
     from_server: FromServer,
@@ -55,17 +54,17 @@ struct Talk<'a> {
     read_only: ReadOnly,
     up: Flow<'a>,
     down: Flow<'a>,
-    /// Tickets are taken; otherwise they are refused.
+    /// Whether tickets are admitted or refused.
     takes: bool,
     carried: String,
-    /// Queries that the server has got, and how often it has said that it is ready.
+    /// Queries sent to the server; `readies` counts its ReadyForQuery messages.
     queries: Count,
     readies: Count,
-    /// Where in the client's bytes there was something to do, and what.
+    /// The offset in the client's bytes and the description of each stop.
     stops: Vec<(usize, String)>,
 }
 
-/// What there was to do in a session.
+/// Runs a session, and returns its stops.
 fn talk(input: &[u8], step: usize) -> Vec<(usize, String)> {
     let Some((&options, records)) = input.split_first() else {
         return Vec::new();
@@ -98,7 +97,7 @@ fn talk(input: &[u8], step: usize) -> Vec<(usize, String)> {
 }
 
 impl Talk<'_> {
-    /// One side says so many bytes, so many at once. `None`: the session has ended.
+    /// Delivers `count` bytes from one side, `step` at a time. Returns `None` if the session ends.
     fn say(&mut self, side: usize, mut count: usize, step: usize) -> Option<()> {
         while count > 0 {
             let most = count.min(step);
@@ -111,12 +110,12 @@ impl Talk<'_> {
                 self.hear()?;
             }
         }
-        // What a session may do depends on how far the server is. So what the server says in one
-        // go is one event, however it is cut.
+        // The relay's next step depends on the server's progress. So one record from the server is
+        // one event, however it is chunked.
         self.settle()
     }
 
-    /// Passes on what the server has said.
+    /// Forwards the server's output.
     fn hear(&mut self) -> Option<()> {
         loop {
             self.scan_server()?;
@@ -127,7 +126,7 @@ impl Talk<'_> {
         }
     }
 
-    /// Runs until it needs more input from either side. `None`: the session has ended.
+    /// Runs until more input is needed from either side. Returns `None` if the session ends.
     fn settle(&mut self) -> Option<()> {
         loop {
             self.scan_client();
@@ -155,7 +154,7 @@ impl Talk<'_> {
         let (client, idle) = (&mut self.from_client, &mut self.idle);
         let before = client.buffer.filled().len();
         client.scan(idle, &self.carried, &self.injection, &mut self.read_only);
-        // The rest of what was taken out before.
+        // Count the discarded remainder of a removed message.
         self.up.gone += before - client.buffer.filled().len();
     }
 
@@ -168,7 +167,7 @@ impl Talk<'_> {
         scanned.ok()
     }
 
-    /// Does what there is to do where the client's side has stopped. Whether there was anything.
+    /// Handles the stop on the client's side. Returns whether one was handled.
     fn stop(&mut self) -> Option<bool> {
         let is_idle = self.idle.is_idle() && self.from_server.buffer.filled().is_empty();
         let (total, form, tickets) = match self.from_client.stopped() {

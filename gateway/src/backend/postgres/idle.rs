@@ -1,15 +1,15 @@
-//! When is a session idle? Counted from what was sent to the server and what it answered.
+//! Decides whether a session is idle, by counting the messages sent to the server and its answers.
 //! Pure bookkeeping: sees message types, never bytes or sockets.
 //!
 //! Query, Sync and FunctionCall are each answered by one ReadyForQuery. Exceptions:
 //! - During COPY FROM STDIN the server swallows every Sync up to CopyDone or CopyFail. Clients
-//!   may send them before the server has said that the copy begins, so what was sent is kept in
-//!   order until it is answered.
-//! - After an error in a message of the extended protocol the server throws everything away up to
-//!   the next Sync. So each of those messages is counted too, until the server has answered it: a
-//!   client may prepare a statement, wait for the answer to a Flush, and go on with a Query. A
-//!   client whose Query was thrown away waits for an answer that never comes, and what follows
-//!   cannot be counted: such a session never counts as idle again.
+//!   may send a Sync before the server announces the copy, so sent messages are kept in order until
+//!   they are answered.
+//! - After an error in an extended-protocol message the server discards everything up to the next
+//!   Sync. So each such message is also counted until it is answered: a client may prepare a
+//!   statement, wait for the answer to a Flush, and continue with a Query. If a Query is discarded,
+//!   its answer never comes and later messages cannot be counted: such a session never counts as
+//!   idle again.
 //!
 //! Taking a busy session for idle would let a statement run under a ticket that it was not sent
 //! under. So in case of doubt a session counts as busy.
@@ -21,30 +21,28 @@ use crate::limits::UNANSWERED_MESSAGES_MAX;
 /// The transaction state in ReadyForQuery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Transaction {
-    /// None is open.
     #[default]
     None,
     Open,
-    /// One has failed, and waits for its end.
+    /// The transaction has failed and awaits its rollback.
     Failed,
 }
 
-/// What was sent and has an effect on the count.
+/// A sent message that affects the count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Sent {
     /// Answered by one ReadyForQuery.
     Query,
     /// Answered by one ReadyForQuery, unless a copy swallows it.
     Sync,
-    /// So many messages of the extended protocol in a row that are not answered yet. An Execute
-    /// among them may begin a copy.
+    /// A run of unanswered extended-protocol messages. An Execute among them may begin a copy.
     Extended(usize),
     /// One CopyData, or several in a row.
     CopyData,
     CopyEnd,
 }
 
-/// What messages of the extended protocol have done since the last Sync, the most of it.
+/// The strongest effect of the extended-protocol messages since the last Sync.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum Unit {
     #[default]
@@ -57,17 +55,17 @@ enum Unit {
     Runs,
 }
 
-/// The count of one session.
+/// Tracks the unanswered messages of one session.
 #[derive(Debug, Default)]
 pub(super) struct Idle {
     unanswered: VecDeque<Sent>,
     /// Queries and Syncs among the unanswered.
     answers_due: usize,
-    /// What is open without a Sync after it.
+    /// The unit that no Sync has ended yet.
     unit: Unit,
-    /// The server throws away what it gets, up to a Sync.
+    /// The server discards messages until the next Sync.
     skipping: bool,
-    /// The server takes copy data, and its end has not been sent.
+    /// The server accepts copy data, and the client has not ended the copy.
     copying: bool,
     /// Data of the copy has been sent, so a Sync would come in the middle of it.
     copy_data: bool,
@@ -83,13 +81,13 @@ impl Idle {
         self.answers_due == 0 && self.is_unit_boundary()
     }
 
-    /// Whether the next message begins a unit of its own.
+    /// Whether the next message begins a new unit.
     pub(super) fn is_unit_boundary(&self) -> bool {
         self.unit == Unit::None && !self.skipping && !self.copying && !self.uncountable
     }
 
-    /// Whether a unit is open in which nothing was run. A Sync in the client's place would end it,
-    /// once everything is answered, and the client would not miss anything.
+    /// Whether a unit is open in which nothing was run. Once everything is answered, the gateway
+    /// can end such a unit with its own Sync without the client noticing.
     pub(super) fn is_unit_unused(&self) -> bool {
         let is_unused = matches!(self.unit, Unit::Closes | Unit::Prepares);
         is_unused && !self.skipping && !self.copying && !self.uncountable
@@ -110,17 +108,17 @@ impl Idle {
         !self.uncountable && !self.copying
     }
 
-    /// Whether the server throws away what it gets, because of an error before.
+    /// Whether the server discards messages because of an earlier error.
     pub(super) fn is_skipping(&self) -> bool {
         self.skipping
     }
 
-    /// Whether more may be sent before the server has answered some of it.
+    /// Whether another message may be sent without waiting for answers.
     pub(super) fn has_room(&self) -> bool {
         self.unanswered.len() < UNANSWERED_MESSAGES_MAX
     }
 
-    /// Whether the client has ended the session, and expects to hear of it no more.
+    /// Whether the client has sent Terminate, and so expects no further messages.
     pub(super) fn is_over(&self) -> bool {
         self.over
     }
@@ -130,7 +128,7 @@ impl Idle {
         self.transaction
     }
 
-    /// A message of this type is sent to the server.
+    /// Records a message of this type sent to the server.
     pub(super) fn sent(&mut self, kind: u8) {
         match kind {
             b'Q' | b'F' => {
@@ -138,7 +136,7 @@ impl Idle {
                 self.unit = Unit::None;
                 self.push(Sent::Query);
             }
-            // After an error in the data the server would answer it, otherwise not.
+            // The server answers a Sync within a copy only after an error in the data.
             b'S' if self.copying => self.uncountable |= self.copy_data,
             b'S' => {
                 (self.unit, self.skipping) = (Unit::None, false);
@@ -171,13 +169,12 @@ impl Idle {
         if matches!(sent, Sent::Query | Sent::Sync) {
             self.answers_due += 1;
         }
-        // A copy's end matters only behind something that is still unanswered, or in an open unit;
-        // an end of nothing is dropped when the next answer comes.
+        // The end of a copy matters only after an unanswered message or in an open unit. A stray
+        // one is dropped when the next answer arrives.
         self.unanswered.push_back(sent);
     }
 
-    /// The server says something of this type: perhaps the answer to a message of the extended
-    /// protocol.
+    /// Records a server message of this type, which may answer an extended-protocol message.
     pub(super) fn heard(&mut self, kind: u8) {
         let Some(Sent::Extended(count)) = self.unanswered.front_mut() else {
             return;
@@ -190,13 +187,13 @@ impl Idle {
         }
     }
 
-    /// The server says that something has failed.
+    /// Records an ErrorResponse.
     pub(super) fn failed(&mut self) {
-        // What the client still sends of a copy is thrown away as well.
+        // The server also discards any remaining copy data.
         self.copying = false;
         let of_unit = match self.unanswered.front() {
             Some(sent) => matches!(sent, Sent::Extended(_)),
-            // The copy of a unit.
+            // With nothing unanswered, the error comes from a copy in the open unit, if any.
             None => self.unit != Unit::None,
         };
         if !of_unit {
@@ -212,14 +209,14 @@ impl Idle {
         self.skipping = true;
     }
 
-    /// The server says ReadyForQuery.
+    /// Records a ReadyForQuery.
     pub(super) fn ready(&mut self, state: u8) {
         self.transaction = match state {
             b'I' => Transaction::None,
             b'T' => Transaction::Open,
             _ => Transaction::Failed,
         };
-        // A copy that fails ends here, whatever the client still sends of it.
+        // A failed copy ends here, even if the client sends more data.
         self.copying = false;
         loop {
             match self.unanswered.pop_front() {
@@ -240,7 +237,7 @@ impl Idle {
         self.drop_leftovers_of_copy();
     }
 
-    /// The data of a copy that never began, or that has failed, is ignored by the server.
+    /// Drops the messages of a copy that failed or never began, which the server ignores.
     fn drop_leftovers_of_copy(&mut self) {
         while matches!(
             self.unanswered.front(),
@@ -250,9 +247,9 @@ impl Idle {
         }
     }
 
-    /// The server says CopyInResponse.
+    /// Records a CopyInResponse.
     pub(super) fn copy_begins(&mut self) {
-        // The statement that began it: the Query at the front, or an Execute before any answer.
+        // The copy was begun by the Query at the front, or else by an Execute.
         self.drop_leftovers_of_copy();
         let simple = self.unanswered.front() == Some(&Sent::Query);
         let behind = usize::from(simple);
@@ -261,7 +258,7 @@ impl Idle {
         while let Some(&sent) = self.unanswered.get(behind) {
             match sent {
                 Sent::Query => {
-                    // Sent during a copy: that is an error, and the answers are unpredictable.
+                    // A Query during a copy is an error, and the answers are unpredictable.
                     self.uncountable = true;
                     return;
                 }
@@ -279,7 +276,7 @@ impl Idle {
             }
         }
         if !simple && self.answers_due == 0 {
-            // The unit of the copy still wants its Sync.
+            // The copy's unit still needs a Sync.
             self.unit = Unit::Runs;
         }
     }
@@ -289,7 +286,7 @@ impl Idle {
 mod tests {
     use super::*;
 
-    /// The types of the client's messages; `>` before each of the server's.
+    /// Replays message types. `>` precedes each of the server's; the others are the client's.
     fn after(messages: &str) -> Idle {
         let mut idle = Idle::default();
         let mut bytes = messages.bytes();
@@ -354,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_under_way_is_not_idle() {
+    fn a_session_with_messages_in_flight_is_not_idle() {
         for messages in [
             "Q",
             "PBE",
@@ -375,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_counted_is_busy_for_ever() {
+    fn an_uncountable_session_never_becomes_idle() {
         for messages in [
             "PBE Q >1 >E",
             "PBE >1 >E Q",
@@ -405,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn a_unit_may_execute_as_often_as_it_likes() {
+    fn executions_within_a_unit_are_unlimited() {
         let mut idle = Idle::default();
         for _ in 0..2 * UNANSWERED_MESSAGES_MAX {
             idle.sent(b'B');

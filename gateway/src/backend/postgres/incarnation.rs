@@ -49,8 +49,8 @@ impl fmt::Display for Incarnation {
 /// Asks on a client's connection, between its login and its first statement. Returns `None` if the
 /// server refuses the query.
 ///
-/// `ahead` has the bytes that the server has sent since the login. Afterwards it has those that
-/// are still meant for the client.
+/// `ahead` contains the bytes that the server has sent since the login. On return it contains the
+/// bytes that are still meant for the client.
 pub(super) async fn ask(
     server: &mut Stream,
     ahead: &mut Vec<u8>,

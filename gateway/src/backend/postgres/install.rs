@@ -85,7 +85,7 @@ async fn log_in_by_url(config: &PostgresConfig, url: &str) -> Result<Client, Ins
         identity,
     } = PostgresUrl::parse(url).map_err(InstallError::Url)?;
     let mut encrypted = config.clone();
-    // What the URL asks for is done at least: a password may be sent.
+    // Use at least the TLS mode that the URL asks for, because a password may be sent.
     encrypted.tls = config.tls.max(tls.unwrap_or_default());
     encrypted.ca = ca.or(encrypted.ca);
     encrypted.identity = identity.or(encrypted.identity);
@@ -98,7 +98,7 @@ async fn log_in_by_url(config: &PostgresConfig, url: &str) -> Result<Client, Ins
 }
 
 /// Runs statements in one transaction, and returns the notes that they leave. Retries while other
-/// sessions are in the way, and logs which.
+/// sessions block the transaction, and logs the obstacle.
 pub(super) async fn run(
     client: &Client,
     config: &PostgresConfig,

@@ -9,22 +9,21 @@ use super::messages;
 use crate::limits::LOGIN_MESSAGE_BYTES_MAX;
 use crate::net::stream::Stream;
 
-/// A login that the server has accepted; its ReadyForQuery is not yet with the client.
+/// A login that the server has accepted. Its ReadyForQuery has not been sent to the client yet.
 pub(super) struct LoggedIn {
-    /// The number of the server's backend, if it told one.
+    /// The process ID of the server's backend, if the server reported one.
     pub(super) pid: Option<i32>,
-    /// Whether the server says that this is a superuser.
+    /// Whether the server reports the role as a superuser.
     pub(super) superuser: bool,
-    /// What the client has already sent behind its login.
+    /// Bytes that the client has already sent after its login.
     pub(super) client_ahead: Vec<u8>,
-    /// What the server has already sent behind its ReadyForQuery.
+    /// Bytes that the server has already sent after its ReadyForQuery.
     pub(super) server_ahead: Vec<u8>,
 }
 
-/// A login that came to nothing.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum LoginError {
-    /// The server refused; the client has its answer.
+    /// The server refused, and its error has been forwarded to the client.
     #[error("the server refused the login")]
     Refused,
     #[error("the server's connection broke during the login: {0}")]
@@ -35,7 +34,7 @@ pub(super) enum LoginError {
     Violation(String),
 }
 
-/// Relays until the server says ReadyForQuery.
+/// Relays until the server sends ReadyForQuery.
 pub(super) async fn relay(
     client: &mut Stream,
     server: &mut Stream,
@@ -76,7 +75,7 @@ struct Login {
 }
 
 impl Login {
-    /// Passes whole messages on. `true` once the server is ready; that message is kept back.
+    /// Forwards complete messages. Returns `true` at ReadyForQuery, which is withheld.
     async fn take_from_server(
         &mut self,
         bytes: &mut Vec<u8>,
@@ -120,8 +119,8 @@ impl Login {
     }
 }
 
-/// The server's list of ways to log in, without the one that binds to a TLS channel, if it has
-/// that. A client without TLS could not use it, and libpq refuses to go on where it is offered.
+/// Removes `SCRAM-SHA-256-PLUS` from the server's list of SASL mechanisms, if present. A client
+/// without TLS cannot use channel binding, and libpq aborts if it is offered.
 fn without_channel_binding(message: &[u8]) -> Option<Vec<u8>> {
     const LIST: &[u8] = &[0, 0, 0, 10];
     const BINDING: &[u8] = b"SCRAM-SHA-256-PLUS\0";
@@ -135,7 +134,7 @@ fn without_channel_binding(message: &[u8]) -> Option<Vec<u8>> {
     Some(messages::message(b'R', &others))
 }
 
-/// Passes whole answers to the server's questions on; anything else waits for the session.
+/// Forwards complete authentication responses. Other messages wait until the session starts.
 async fn take_from_client(bytes: &mut Vec<u8>, server: &mut Stream) -> Result<(), LoginError> {
     let mut whole = 0;
     while let Some(rest) = bytes.get(whole..) {

@@ -1,5 +1,5 @@
-//! The few messages of PostgreSQL's protocol that the gateway itself makes or takes apart.
-//! Everything else is relayed by length and never looked at.
+//! The few messages of PostgreSQL's protocol that the gateway builds or parses. All others are
+//! relayed by length and never inspected.
 
 use std::ops::Range;
 
@@ -21,7 +21,7 @@ pub(super) struct Header {
 #[error("a message of type {0} has an impossible length")]
 pub(super) struct BadLength(pub(super) u8);
 
-/// Reads the header at the beginning of `bytes`, if it is all there.
+/// Reads the header at the beginning of `bytes`, if it is complete.
 pub(super) fn header(bytes: &[u8]) -> Result<Option<Header>, BadLength> {
     let Some(&[kind, a, b, c, d]) = bytes.first_chunk::<HEADER_BYTES>() else {
         return Ok(None);
@@ -57,7 +57,6 @@ pub(super) fn set_done() -> Vec<u8> {
     bytes
 }
 
-/// How bad an error is for the session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Severity {
     Error,
@@ -95,7 +94,7 @@ pub(super) fn error(
     message(b'E', &body)
 }
 
-/// A refusal of the fence as ErrorResponse.
+/// Encodes a refusal of the fence as an ErrorResponse.
 pub(super) fn refusal(severity: Severity, refusal: &Refusal) -> Vec<u8> {
     error(
         severity,
@@ -106,7 +105,7 @@ pub(super) fn refusal(severity: Severity, refusal: &Refusal) -> Vec<u8> {
     )
 }
 
-/// A refusal of the fence that the server has told a client.
+/// A refusal of the fence that the server has sent to a client.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Refused {
     code: String,
@@ -148,15 +147,15 @@ impl Refused {
     }
 }
 
-/// The lock in a refusal's detail: see [`Refusal::detail`].
+/// Extracts the lock from a refusal's detail: see [`Refusal::detail`].
 fn lock_in(detail: &str) -> String {
     let rest = detail.strip_prefix("lock=").unwrap_or_default();
     let end = rest.rfind(" token_shown=").unwrap_or(rest.len());
     rest.get(..end).unwrap_or_default().to_owned()
 }
 
-/// What to send in place of a statement that is refused: the server raises the refusal itself,
-/// so that its transaction state, and the number of its answers, are what the client expects.
+/// Builds the replacement for a refused statement. The server raises the refusal itself, so that
+/// its transaction state and the number of its answers match the client's expectations.
 pub(super) fn raising(code: &str, text: &str, detail: Option<&str>, hint: &str) -> String {
     do_block(&raise(code, text, detail, hint))
 }
@@ -205,7 +204,7 @@ fn raise_refusal(refusal: &Refusal) -> String {
     )
 }
 
-/// A string constant that means the same whatever the session's settings are.
+/// Quotes a string constant so that no session setting changes its meaning.
 fn literal(text: &str) -> String {
     let mut quoted = String::with_capacity(text.len() + 8);
     quoted.push_str("E'");
@@ -227,7 +226,7 @@ pub(super) fn query(text: &str) -> Vec<u8> {
     message(b'Q', &body)
 }
 
-/// Parse of a statement without parameters.
+/// Builds a Parse for a statement without parameters.
 pub(super) fn parse(name: &[u8], text: &str) -> Vec<u8> {
     let mut body = Vec::with_capacity(name.len() + text.len() + 4);
     body.extend_from_slice(name);
@@ -237,27 +236,27 @@ pub(super) fn parse(name: &[u8], text: &str) -> Vec<u8> {
     message(b'P', &body)
 }
 
-/// Bind of a portal to a statement without parameters.
+/// Builds a Bind for a statement without parameters.
 pub(super) fn bind(portal: &[u8], statement: &[u8]) -> Vec<u8> {
     message(b'B', &[portal, b"\0", statement, b"\0", &[0; 6]].concat())
 }
 
-/// Execute of a portal, to its end.
+/// Builds an Execute without a row limit.
 pub(super) fn execute(portal: &[u8]) -> Vec<u8> {
     message(b'E', &[portal, &[0; 5]].concat())
 }
 
-/// Close of a prepared statement, which need not be there.
+/// Builds a Close for a prepared statement, which need not exist.
 pub(super) fn close_statement(name: &[u8]) -> Vec<u8> {
     message(b'C', &[b"S", name, b"\0"].concat())
 }
 
-/// Close of a portal, which need not be there.
+/// Builds a Close for a portal, which need not exist.
 pub(super) fn close_portal(name: &[u8]) -> Vec<u8> {
     message(b'C', &[b"P", name, b"\0"].concat())
 }
 
-/// The values in a Bind, as far as they are there. A null is an empty one.
+/// Returns the complete values in the body of a Bind. A null is returned as an empty value.
 pub(super) fn bound_values(body: &[u8]) -> impl Iterator<Item = &[u8]> {
     bound_ranges(body).filter_map(|range| body.get(range))
 }
@@ -274,7 +273,7 @@ pub(super) fn bound_ranges(body: &[u8]) -> impl Iterator<Item = Range<usize>> {
     let mut rest = values.get(2..).unwrap_or_default();
     let next = move |_| {
         let (length, after) = rest.split_first_chunk::<4>()?;
-        // A null has the length -1, and nothing behind it.
+        // A null has the length -1 and no data.
         let length = usize::try_from(i32::from_be_bytes(*length)).unwrap_or(0);
         let start = body.len() - after.len();
         rest = after.get(length..)?;
@@ -294,7 +293,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_header_is_read_when_it_is_there_and_refused_when_it_is_impossible() {
+    fn a_header_must_be_complete_with_a_valid_length() {
         assert_eq!(header(b"Q\0\0\0"), Ok(None));
         assert_eq!(
             header(b"Q\0\0\0\x04rest"),
@@ -309,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn the_values_of_a_bind_are_read_as_far_as_they_are_there() {
+    fn a_truncated_bind_yields_its_complete_values() {
         let whole = b"portal\0name\0\0\x01\0\0\0\x03\0\0\0\x02ab\xff\xff\xff\xff\0\0\0\x01c\0\0";
         let values: Vec<_> = bound_values(whole).collect();
         assert_eq!(values, [&b"ab"[..], b"", b"c"]);
@@ -323,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_among_the_servers_errors_is_told_from_the_others() {
+    fn refusals_are_distinguished_from_other_errors() {
         let stale = Refusal::Stale {
             lock: lockd_protocol::types::LockName::new("a token_shown=b").unwrap(),
             shown: lockd_protocol::types::Token(5),
@@ -349,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_in_a_refusal_can_end_the_statement_that_raises_it() {
+    fn refusal_text_cannot_escape_its_quotes() {
         let text = raising("FN001", "lock \"$gateway$'\\\"", None, "it's");
         assert!(text.starts_with("DO $xgateway$BEGIN RAISE"));
         assert!(text.ends_with("$xgateway$") && text.contains("E'lock \"$gateway$''\\\\\"'"));

@@ -1,42 +1,42 @@
 //! `unguarded = "read-only"`: sessions without a current ticket may only read. This also covers
 //! objects that no trigger guards: other tables, sequences, definitions. Bookkeeping only; no I/O.
 //!
-//! Their transactions begin read-only, by a setting of the session. Any client can change the
-//! setting, so this is not a fence. It stops accidental writes, such as those of a holder that was
-//! paused, and nothing else depends on it. Two rules close most ways by which a session gets out of
-//! it:
+//! Their transactions begin read-only through a session setting. Any client can change the setting,
+//! so this is not a fence. It stops accidental writes, such as those of a paused holder, and
+//! nothing else depends on it. Two rules close most ways around the setting:
 //!
-//! - One unit is under way at a time, and before each the gateway corrects the setting if needed.
-//! - A query is refused if it makes its transaction writable, or ends it and goes on. The server
+//! - One unit is in flight at a time, and before each the gateway corrects the setting if needed.
+//! - A query is refused if it makes its transaction writable, or ends it and continues. The server
 //!   reports neither.
 //!
-//! A session whose tickets have gone stale is refused with the fence's own code, not with the
-//! setting's. If a client's very first query asks whether the server takes writes, it gets the
-//! server's own answer: it has had no chance to show a ticket, and would otherwise disconnect.
+//! A session whose tickets have gone stale is refused with the fence's error code, not with the
+//! setting's. If a client's very first query asks whether the server accepts writes, it gets the
+//! server's own answer: the client has had no chance to present a ticket, and would otherwise
+//! disconnect.
 
 use super::statement;
 use crate::fence::refusal::Refusal;
 
-/// The setting by which transactions begin read-only.
+/// The setting that makes transactions begin read-only.
 pub(super) const SETTING: &str = "default_transaction_read_only";
 
-/// What one session may do beyond guarded tables.
+/// Tracks whether one session may write to unguarded objects.
 #[derive(Debug, Default)]
 pub(super) struct ReadOnly {
-    /// Whether anything is done about it at all.
+    /// Whether `unguarded = "read-only"` applies to this session.
     on: bool,
     may_write: bool,
-    /// The gateway has made it read-only, and the server has not said otherwise since.
+    /// The gateway has made the session read-only, and the server has reported no change since.
     closed: bool,
-    /// The setting is right for the unit that begins.
+    /// The setting is correct for the next unit.
     settled: bool,
-    /// The unit under way has ended a transaction: what follows would be in another one.
+    /// The current unit has ended a transaction, so further statements would run in another one.
     ended: bool,
-    /// The session has done something already, so there may be statements whose text is not known.
+    /// The session has begun a unit before, so there may be statements whose text is unknown.
     begun: bool,
-    /// The unit under way is the client's first question.
+    /// The current unit is the client's first, and asks whether the server accepts writes.
     asks: bool,
-    /// Why its tickets count no more.
+    /// The refusal that showed the session's tickets to be stale.
     stale: Option<Refusal>,
 }
 
@@ -48,7 +48,7 @@ impl ReadOnly {
         }
     }
 
-    /// Whether anything is done about it at all.
+    /// Whether `unguarded = "read-only"` applies to this session.
     pub(super) fn is_on(&self) -> bool {
         self.on
     }
@@ -58,28 +58,28 @@ impl ReadOnly {
         self.closed
     }
 
-    /// Whether the setting has to be seen to before a unit begins.
+    /// Whether the setting must be checked before the next unit.
     pub(super) fn is_due(&self) -> bool {
         self.on && !self.settled
     }
 
-    /// Whether a unit that begins with this text asks whether the server takes writes, and is the
-    /// first. The answer is the server's own, as it was before anything was set.
+    /// Whether this text begins the session's first unit and asks whether the server accepts
+    /// writes. Such a query runs before the gateway changes the setting.
     pub(super) fn asks(&mut self, text: Option<&[u8]>) -> bool {
         self.asks = !self.begun && text.is_some_and(statement::asks_for_read_only);
         self.begun = true;
         self.asks
     }
 
-    /// A unit begins. What is known of the one before counts no more.
+    /// Resets the per-unit state.
     pub(super) fn begin_unit(&mut self) {
         (self.settled, self.ended) = (false, false);
     }
 
-    /// Whether a statement with this text is refused, or a function call, which has none.
+    /// Whether to refuse a statement with this text. `None` stands for a function call.
     pub(super) fn refuses(&mut self, text: Option<&[u8]>) -> bool {
         if self.asks {
-            // The setting is not seen to, so nothing else may follow in the unit.
+            // The setting has not been corrected, so nothing else may follow in this unit.
             return !text.is_some_and(statement::asks_for_read_only);
         }
         let escapes = |text| self.ended || statement::escapes(text);
@@ -90,36 +90,36 @@ impl ReadOnly {
         false
     }
 
-    /// Whether the session may write is decided for each transaction.
+    /// Records whether the session's next transaction may write.
     pub(super) fn decide(&mut self, may_write: bool) {
         self.may_write = may_write;
     }
 
-    /// Its tickets count no more.
+    /// Records why the session's tickets are no longer valid, if the reason is staleness.
     pub(super) fn lost(&mut self, refusal: Refusal) {
         self.stale = Some(refusal).filter(|refusal| matches!(refusal, Refusal::Stale { .. }));
     }
 
-    /// Why its tickets count no more, if they are stale.
+    /// Returns the refusal if the session's tickets are stale.
     pub(super) fn stale(&self) -> Option<&Refusal> {
         self.stale.as_ref()
     }
 
-    /// What the client gets in place of an error with these fields, if that is about the setting
-    /// and the session's tickets are stale.
+    /// Returns the refusal that replaces an error with these fields, if the error is caused by the
+    /// read-only setting and the session's tickets are stale.
     pub(super) fn in_place_of(&self, fields: &[u8]) -> Option<&Refusal> {
         const CODE: &[u8] = b"\0C25006\0";
         let is_setting = self.closed && fields.windows(CODE.len()).any(|part| part == CODE);
         self.stale.as_ref().filter(|_| is_setting)
     }
 
-    /// The client has shown tickets, whatever became of them.
+    /// Records that the client has presented tickets, whether or not they were admitted.
     pub(super) fn shown(&mut self) {
         self.stale = None;
     }
 
-    /// What the server has to be told for that, if anything. The session is idle. `failed`: so is
-    /// its transaction, in which nothing can be set, and nothing be written.
+    /// Returns the statement that corrects the setting, if one is needed. The session must be idle.
+    /// If its transaction has `failed`, nothing can be set or written in it.
     pub(super) fn settle(&mut self, failed: bool) -> Option<String> {
         self.settled = true;
         if failed || self.closed != self.may_write {
@@ -127,14 +127,14 @@ impl ReadOnly {
         }
         self.closed = !self.may_write;
         Some(if self.may_write {
-            // What the client, its role or its database has wished for.
+            // Restore the default of the client, its role or its database.
             format!("reset {SETTING}")
         } else {
             format!("set session {SETTING} = on")
         })
     }
 
-    /// The server reports a setting.
+    /// Records a ParameterStatus from the server.
     pub(super) fn reported(&mut self, body: &[u8]) {
         if body == [SETTING.as_bytes(), b"\0off\0"].concat() {
             self.closed = false;
@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_setting_is_put_back_when_the_client_has_changed_it_and_lifted_with_a_ticket() {
+    fn read_only_is_restored_until_a_ticket_lifts_it() {
         let mut read_only = ReadOnly::new(true);
         assert!(read_only.is_due());
         let on = "set session default_transaction_read_only = on";
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_question_is_answered_by_the_server_and_nothing_follows_it() {
+    fn the_first_writability_query_passes_alone() {
         let question = Some(&b"show transaction_read_only"[..]);
         let mut read_only = ReadOnly::new(true);
         assert!(read_only.asks(question));
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stale_session_is_told_that_and_not_which_setting_keeps_it_out() {
+    fn a_stale_refusal_replaces_the_read_only_error() {
         let stale = Refusal::Stale {
             lock: lockd_protocol::types::LockName::new("a").unwrap(),
             shown: lockd_protocol::types::Token(5),
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn behind_the_end_of_a_transaction_nothing_follows_in_its_unit() {
+    fn statements_after_commit_in_a_unit_are_refused() {
         let mut read_only = ReadOnly::new(true);
         read_only.settle(false);
         read_only.begin_unit();

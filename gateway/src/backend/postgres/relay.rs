@@ -1,9 +1,9 @@
-//! The relay of one session: both directions at once, through fixed buffers, until either side
-//! ends. Where the client shows a ticket it stops, waits until the session is idle, has it
-//! admitted, and only then goes on reading. In transaction mode it also stops where a transaction
-//! may begin, until it is known whether one does, and puts the session's tickets in front of it.
-//! `own_messages` has the messages that it sends on the client's behalf, and `presenting` the steps
-//! for tickets that last one transaction.
+//! Relays one session in both directions, through fixed buffers, until either side ends. When the
+//! client presents a ticket, the relay stops reading, waits until the session is idle, and has the
+//! ticket admitted before it continues. In transaction mode it also stops where a transaction may
+//! begin, until it knows whether one does, and injects the session's tickets there. `own_messages`
+//! contains the messages sent on the client's behalf, and `presenting` the steps for tickets that
+//! last one transaction.
 
 use std::future::poll_fn;
 use std::io;
@@ -28,7 +28,7 @@ use crate::net::stream::Stream;
 mod own_messages;
 mod presenting;
 
-/// Both legs and what is between them.
+/// The client and server connections of a session, and the protocol state between them.
 pub(super) struct Relay {
     legs: Legs,
     from_client: FromClient,
@@ -37,7 +37,7 @@ pub(super) struct Relay {
     injection: TicketInjection,
     read_only: ReadOnly,
     session: Session,
-    /// The server has been asked to say what it keeps back until a Sync.
+    /// A Flush has been sent for the answers that the server buffers until a Sync.
     flushed: bool,
     /// The client is idle in a transaction that was overtaken, and blocks no other session.
     is_harmless: bool,
@@ -66,7 +66,7 @@ impl Relay {
         }
     }
 
-    /// Relays until the end, tells the client if it is owed a word, and cleans up.
+    /// Relays until the session ends, sends the client any final message, and cleans up.
     pub(super) async fn run(mut self) -> End {
         let end = self.relay().await;
         let over = self.legs.client_ended() || self.idle.is_over();
@@ -134,8 +134,8 @@ impl Relay {
         scanned.map_err(io::Error::other)
     }
 
-    /// Moves bytes until there is more to do than that. Where the database cannot know the session
-    /// by its backend, it cannot end one that keeps a newer holder waiting: the gateway does.
+    /// Moves bytes until the relay has other work. If the database does not know the session by its
+    /// backend, it cannot terminate a session that blocks a newer holder, so the gateway does.
     async fn move_bytes(&mut self) -> Result<(), End> {
         let waits = self.waits_in_transaction();
         self.is_harmless &= waits;
@@ -165,7 +165,7 @@ impl Relay {
         let may_hold_rows = match self.idle.transaction() {
             Transaction::None => false,
             Transaction::Open => true,
-            // Without a savepoint to go back to, the server has let go of them.
+            // Without a savepoint, a failed transaction has released its row locks.
             Transaction::Failed => self.injection.progress.has_savepoint,
         };
         let has_passes = self.injection.is_on() || !self.injection.progress.tickets.is_empty();
@@ -189,7 +189,7 @@ impl Relay {
         let owed = self.session.injects() && self.idle.is_unit_boundary() && !self.idle.is_idle();
         let allowed = Allowed {
             hear_client: self.idle.has_room(),
-            // What a client has sent before it ended its side is still to be done.
+            // Messages that the client sent before closing its side must still be handled.
             end_server: !self.from_client.will_stop() && self.idle.has_room() && !owed,
             at_rest: self.idle.is_idle() && self.idle.transaction() == Transaction::None,
         };
@@ -198,7 +198,7 @@ impl Relay {
         self.legs.poll_move(cx, up, down, allowed, silent)
     }
 
-    /// `true`: handled, scan on. `false`: not yet, the server has to answer first.
+    /// Returns `true` if the stop was handled, and `false` if the server has to answer first.
     async fn handle_stop(&mut self) -> Result<bool, End> {
         match self.from_client.stopped() {
             None => Ok(false),
@@ -228,11 +228,11 @@ impl Relay {
         }
     }
 
-    /// Tickets are shown: they are taken when nothing else is under way.
+    /// Admits the presented session tickets once nothing else is in flight.
     async fn show(&mut self, form: &Form, tickets: &str) -> Result<bool, End> {
         if self.idle.is_unit_unused() {
-            // Drivers close what they need no more in front of their next statement, and some have
-            // prepared one and sent no Sync.
+            // Drivers close unused statements just before their next one, and some prepare a
+            // statement without sending a Sync.
             return self.end_unit().await;
         }
         if !self.idle.is_unit_boundary() {
@@ -248,7 +248,7 @@ impl Relay {
         {
             return self.refuse_shown(TOO_MANY_STATEMENTS).await;
         }
-        // What the server has said must be with the client before our own answer is.
+        // The server's output must reach the client before our own answer does.
         if !self.idle.is_idle() || !self.from_server.is_silent() {
             return Ok(false);
         }
@@ -265,8 +265,8 @@ impl Relay {
         }
     }
 
-    /// A unit begins, or continues after a `COMMIT` or `ROLLBACK`: puts the session's tickets in
-    /// front of the message if its transaction does not have them yet, in one write with it.
+    /// Injects the session's tickets, in one write with the message, if its transaction does not
+    /// have them yet. Called when a unit begins, or continues after a `COMMIT` or `ROLLBACK`.
     async fn inject(&mut self, kind: u8, total: usize) -> Result<bool, End> {
         let front = if self.idle.is_unit_boundary() {
             if !self.idle.is_idle() {
@@ -286,7 +286,7 @@ impl Relay {
         self.from_client.let_through(total, kind, &mut self.idle);
         self.scan_client();
         if let Some(mut bytes) = front {
-            // More at once, and a server that answers before it has read all could wait for us.
+            // A larger write could deadlock with a server that answers before it has read it all.
             let cleared = self.from_client.buffer.cleared();
             let along = cleared.len().min(SENT_ALONG_BYTES);
             bytes.extend_from_slice(cleared.get(..along).unwrap_or_default());
@@ -296,8 +296,8 @@ impl Relay {
         Ok(true)
     }
 
-    /// A unit begins: sees to it that the session may write what is not under guard if it carries
-    /// tickets that are current, and may read only if not.
+    /// Before a unit begins, makes the session writable if its tickets are current, and read-only
+    /// otherwise.
     async fn settle(&mut self) -> Result<bool, End> {
         if !self.idle.is_idle() || !self.from_server.is_silent() {
             return Ok(false);
@@ -321,7 +321,7 @@ impl Relay {
         Ok(true)
     }
 
-    /// The session carries what it has shown: answer, or let the server see it too.
+    /// Completes the message whose tickets were admitted: answers it, or forwards it to the server.
     async fn admitted(&mut self) -> Result<bool, End> {
         let Some(Stop::Show(Shown {
             tickets,
@@ -339,7 +339,7 @@ impl Relay {
             }
             Form::Parse(name) => {
                 if self.session.injects() {
-                    // A pooler's server is not the session's own, and is not to keep the ticket.
+                    // A pooled backend is shared with other sessions, and must not keep the ticket.
                     self.replace(total, &Form::Parse(name.clone()), NOTHING_SHOWN)
                         .await?;
                 } else {
@@ -358,7 +358,7 @@ impl Relay {
         };
         let (form, total) = (form.clone(), *total);
         if self.session.observes() {
-            // To the server it is a setting like any other.
+            // The server treats `fence.ticket` like any other setting.
             self.session.client.refused(&refusal, "");
             return Ok(self.pass_on(total, &form));
         }
@@ -378,12 +378,12 @@ impl Relay {
             self.legs.tell_client(&answer).await?;
             return Ok(true);
         }
-        // Counted when the server's error passes.
+        // The refusal is counted when the server's error passes.
         self.raise(total, &form, &messages::raising_refusal(&refusal))
             .await
     }
 
-    /// Lets the message at the front through as it is. Returns `true`: the stop is handled.
+    /// Forwards the message at the front unchanged. Returns `true`: the stop is handled.
     fn pass_on(&mut self, total: usize, form: &Form) -> bool {
         let kind = match form {
             Form::Query => b'Q',
@@ -394,7 +394,7 @@ impl Relay {
         true
     }
 
-    /// The server has ended as it was told to: what it has still said goes to the client.
+    /// Forwards the server's remaining output after an expected close.
     async fn last_answers(&mut self) -> io::Result<()> {
         self.scan_server()?;
         self.legs
@@ -404,7 +404,7 @@ impl Relay {
         self.legs.client.flush().await
     }
 
-    /// Says, as a server does that is shut down, that the session is over.
+    /// Ends the session with the error that a server sends at shutdown.
     async fn dismiss(&mut self) -> io::Result<()> {
         let text = "the gateway stops";
         let error = messages::error(Severity::Fatal, "57P01", text, None, Some("Connect again."));
@@ -414,7 +414,7 @@ impl Relay {
 
     async fn last_words(&mut self) -> io::Result<()> {
         loop {
-            // A length that cannot be ends what can be understood, not what can be passed on.
+            // An invalid length stops the scan, but the messages before it can still be forwarded.
             if self.scan_server().is_err() {
                 return Ok(());
             }
@@ -431,9 +431,10 @@ impl Relay {
         }
     }
 
-    /// Passes on what the server said last; if that was no error, says that it is gone.
+    /// Forwards the server's last messages, and reports the disconnect unless they end in an error.
     async fn farewell(&mut self) -> io::Result<()> {
-        // A server that ends a session says why and closes; our own write may have noticed first.
+        // A server sends its reason before it closes, but our write may have failed before we read
+        // it.
         let rest = tokio::time::timeout(LAST_WORDS_WAIT, self.last_words()).await;
         rest.unwrap_or(Ok(()))?;
         self.scan_server()?;
@@ -454,11 +455,11 @@ impl Relay {
 const TOO_MANY_STATEMENTS: Refusal =
     Refusal::Misplaced("too many prepared statements of this session hold tickets");
 
-/// How much of a unit goes to the server in one write with the tickets in front of it.
+/// Most bytes of a unit that are sent in the same write as the injected tickets.
 const SENT_ALONG_BYTES: usize = 8 * 1024;
 
-/// What a server gets to see, in place of the ticket, of a prepared statement that shows one.
+/// The text that the server receives in place of a prepared statement that presents a ticket.
 const NOTHING_SHOWN: &str = "set fence.ticket to default";
 
-/// How long the last words of a server are waited for, once its connection is broken.
+/// Timeout for reading the server's last messages after its connection has broken.
 const LAST_WORDS_WAIT: Duration = Duration::from_secs(2);

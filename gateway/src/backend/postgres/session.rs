@@ -19,21 +19,21 @@ pub(super) type Session = session::Session<Writer>;
 /// How the database identifies the writer.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum WriterIdentity {
-    /// By the backend that serves the session. `None` if the server has not told which one does:
-    /// no ticket can be taken then.
+    /// By the backend that serves the session. `None` if the backend is unknown, in which case no
+    /// ticket can be admitted.
     Backend(Option<Backend>),
     /// By the tickets that the gateway puts in front of each transaction.
     Injected,
 }
 
-/// The writer, and what is registered for it.
+/// A session's identity and registration in the fence.
 pub(super) struct Writer {
     identity: WriterIdentity,
     /// The server that the session's connection reached at its login.
     server: Option<Incarnation>,
-    /// What goes in front of each transaction, in the words of `fence.admit`. Empty: nothing.
+    /// The passes to inject before each transaction, in the format of `fence.admit`; may be empty.
     told: String,
-    /// Number of the last registration that was asked for.
+    /// Number of the last requested registration.
     registration: i64,
 }
 
@@ -47,8 +47,8 @@ impl Writer {
         }
     }
 
-    /// The backend, if something may be registered for it. An epoch stays: other sessions may have
-    /// the same ticket.
+    /// Returns the backend if it may have a registration to remove. An epoch is never removed here,
+    /// because other sessions may have the same ticket.
     fn registered(&self) -> Option<Backend> {
         match self.identity {
             WriterIdentity::Backend(backend) => backend.filter(|_| self.registration > 0),
@@ -97,18 +97,18 @@ impl session::Writer for Writer {
 }
 
 impl Session {
-    /// Whether refusals are only noted.
+    /// Whether refusals are only recorded, not enforced.
     pub(super) fn observes(&self) -> bool {
         self.gateway.server.observes
     }
 
-    /// What goes in front of each of its transactions. Empty: nothing.
+    /// Returns the passes to inject before each transaction; may be empty.
     pub(super) fn told(&self) -> &str {
         &self.writer.told
     }
 
-    /// Whether its tickets go in front of its transactions: then the connection to the server may
-    /// be a pooler's, and shared.
+    /// Whether the session's tickets are injected before its transactions. If so, the server
+    /// connection may be shared through a pooler.
     pub(super) fn injects(&self) -> bool {
         matches!(self.writer.identity, WriterIdentity::Injected)
     }
@@ -127,12 +127,12 @@ impl Session {
         Ok((writer.told, set))
     }
 
-    /// Whether it may only read as long as it carries no tickets.
+    /// Whether the session is read-only while it carries no tickets.
     pub(super) fn is_read_only_without_tickets(&self) -> bool {
         self.gateway.server.unguarded == Unguarded::ReadOnly && !self.observes()
     }
 
-    /// Whether it carries tickets and all of them are current, as far as the fence can be asked.
+    /// Whether the session carries tickets and all are current. Assumes so if the query fails.
     pub(super) async fn is_current(&self) -> bool {
         let backend = self.writer.registered();
         let Some(backend) = backend.filter(|_| !self.set.is_empty()) else {
@@ -147,8 +147,8 @@ impl Session {
         }
     }
 
-    /// Shows again what is carried, because it does not count any more. `false`: nothing is
-    /// carried. The refusal says why, and changes nothing for the client.
+    /// Registers the session's tickets again after their registration was lost. Returns `false` if
+    /// there are none. A refusal changes nothing for the client.
     pub(super) async fn renew(&mut self) -> Result<bool, Refusal> {
         if self.set.is_empty() {
             return Ok(false);

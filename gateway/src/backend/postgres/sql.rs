@@ -114,7 +114,7 @@ pub(super) fn identifier(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-/// A string constant; with backslashes in the form that means the same under any setting.
+/// Quotes a string constant. Backslashes use the `E'..'` form, which no setting affects.
 pub(super) fn literal(text: &str) -> String {
     let quoted = text.replace('\'', "''");
     if quoted.contains('\\') {

@@ -1,5 +1,5 @@
-//! The messages that a client sends before it logs in: TLS or not, a cancel request, or the
-//! start-up packet, from which tickets are taken out. Nothing here talks to the server.
+//! The messages that a client sends before it logs in: TLS negotiation, a cancel request, or the
+//! start-up packet, from which tickets are removed. Nothing here talks to the server.
 
 use std::io;
 
@@ -23,16 +23,15 @@ pub(super) const ALPN: &[u8] = b"postgresql";
 /// First byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 0x16;
 
-/// How a client begins.
+/// A client's first request.
 pub(super) enum Opening {
-    /// It wants another session's statement cancelled: forward these bytes, and only then close the
-    /// connection, or its next statement may be hit.
+    /// A cancel request. Forward these bytes before closing the connection, or the request may
+    /// cancel the client's next statement.
     Cancel(Stream, Vec<u8>),
-    /// It wants to log in.
     Login(Stream, Startup),
 }
 
-/// A client that cannot be served, with what it was told, if it could be told anything.
+/// The reason why a connection failed before its login.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum OpeningError {
     #[error("the client's connection broke: {0}")]
@@ -46,11 +45,11 @@ pub(super) struct Startup {
     version: [u8; 4],
     /// Names and values, without the tickets.
     parameters: Vec<(Vec<u8>, Vec<u8>)>,
-    /// Tickets shown in it.
+    /// The tickets presented in the packet.
     pub(super) tickets: Option<String>,
 }
 
-/// Negotiates until the client's start-up packet is there.
+/// Negotiates encryption until the client sends its start-up packet or a cancel request.
 pub(super) async fn open(stream: Wire, tls: Option<&TlsAcceptor>) -> Result<Opening, OpeningError> {
     // Over a Unix socket there is no TLS, as with the server itself.
     let Some(tcp) = stream.tcp() else {
@@ -146,7 +145,7 @@ async fn refuse<T>(
 }
 
 impl Startup {
-    /// Takes a packet apart. An error is a code and a text for the client.
+    /// Parses a packet. An error contains the SQLSTATE and the message for the client.
     pub(super) fn parse(
         version: [u8; 4],
         mut rest: &[u8],
@@ -180,7 +179,7 @@ impl Startup {
             for shown in tickets {
                 self.show(&shown);
             }
-            // A pooler takes no options at all, and there is nothing left to say.
+            // A pooler rejects any `options` parameter, so omit an empty one.
             if options.is_empty() {
                 return Ok(());
             }
@@ -203,7 +202,7 @@ impl Startup {
         shown.push_str(tickets);
     }
 
-    /// The database that the client wants: by default the one named like its user.
+    /// Returns the requested database, which defaults to the user's name.
     pub(super) fn database(&self) -> &[u8] {
         self.parameter(b"database")
             .or_else(|| self.parameter(b"user"))
@@ -214,12 +213,11 @@ impl Startup {
         self.parameter(b"user").unwrap_or_default()
     }
 
-    /// What the client calls itself.
     pub(super) fn application(&self) -> &[u8] {
         self.parameter(b"application_name").unwrap_or_default()
     }
 
-    /// Whether this is `pg_isready`, which only wants to know whether the database is served.
+    /// Whether the client is `pg_isready`, which only checks that the database is served.
     pub(super) fn asks_for_readiness(&self) -> bool {
         self.application() == b"pg_isready"
     }
@@ -242,7 +240,7 @@ impl Startup {
             .filter(|value| !value.is_empty())
     }
 
-    /// The packet for the server.
+    /// Encodes the packet for the server.
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut packet = vec![0; 4];
         packet.extend_from_slice(&self.version);
@@ -259,14 +257,14 @@ impl Startup {
     }
 }
 
-/// Takes `-c fence.ticket=..` out of command-line options. Backslashes quote, as for the server.
-/// Several tickets have spaces between them, which a shell that puts them here does not quote; no
-/// option of the server's looks like one.
+/// Removes `-c fence.ticket=..` from command-line options. Backslashes quote, as for the server.
+/// Further tickets may follow as separate words, because shell scripts do not quote the spaces
+/// between them; no server option looks like a ticket.
 fn without_tickets(options: &str) -> (String, Vec<String>) {
     let mut words: Vec<(String, String)> = Vec::new();
     let mut characters = options.chars().peekable();
     while characters.peek().is_some() {
-        // The word as written, and what it means.
+        // The word as written, and unescaped.
         let (mut written, mut meant) = (String::new(), String::new());
         while let Some(character) = characters.next() {
             if character.is_ascii_whitespace() {
@@ -299,7 +297,7 @@ fn without_tickets(options: &str) -> (String, Vec<String>) {
             continue;
         }
         behind_ticket = false;
-        // It takes the next word, whatever that is.
+        // `-c` takes the next word as its argument, even if that looks like an option.
         if meant == "-c"
             && let Some((argument, setting)) = words.next()
         {
@@ -344,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn tickets_are_taken_out_of_options_and_the_rest_stays_as_written() {
+    fn only_tickets_are_removed_from_options() {
         for (options, left, tickets) in [
             ("-c fence.ticket=lk1.a", "", Some(" lk1.a")),
             ("-cfence.ticket=lk1.a -c x=1", "-c x=1", Some(" lk1.a")),
@@ -385,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn a_packet_without_tickets_goes_on_as_it_came() {
+    fn a_packet_without_tickets_is_unchanged() {
         let bytes = packet(&[("user", "u"), ("database", "d"), ("_pq_.x", "1")]);
         let startup = Startup::parse([0, 3, 0, 2], &bytes).unwrap();
         let encoded = startup.encode();

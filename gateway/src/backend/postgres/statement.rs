@@ -1,6 +1,6 @@
-//! Classifies a statement's text: it shows a ticket, is refused, or (nearly always) passes through.
-//! Looks only at the beginning of each statement; the database keeps writers out, whatever their
-//! SQL says.
+//! Classifies a statement's text: it presents a ticket, is refused, or (nearly always) passes
+//! through. Inspects only the beginning of each statement; the database keeps stale writers out
+//! regardless of their SQL.
 
 pub(super) mod control;
 pub(super) mod local;
@@ -10,7 +10,7 @@ pub(super) mod local;
 pub(super) enum Verdict<'a> {
     /// Nothing to do with the fence.
     Pass,
-    /// `SET fence.ticket = '...'`, alone: the session's tickets. Empty text gives them back.
+    /// `SET fence.ticket = '...'`, alone: the session's tickets. An empty text clears them.
     Ticket(&'a str),
     /// A statement may present tickets for one transaction: see [`local`].
     Local,
@@ -20,9 +20,9 @@ pub(super) enum Verdict<'a> {
     Prepared,
 }
 
-/// Whether a text could write although its session is read-only by a setting: it makes its
-/// transaction writable, ends it and goes on, or runs code that may do so. Large objects are
-/// written in read-only transactions too, by servers before 16.
+/// Whether a text could write despite the session's read-only setting: it makes its transaction
+/// writable, ends it and continues, or runs code that may do so. Servers before 16 also write large
+/// objects in read-only transactions.
 pub(super) fn escapes(text: &[u8]) -> bool {
     let contains = |text: &[u8], word: &[u8]| {
         text.windows(word.len())
@@ -69,8 +69,8 @@ pub(super) fn ends_transaction(text: &[u8]) -> bool {
     [&b"commit"[..], b"end", b"rollback", b"abort"].contains(&first.as_slice())
 }
 
-/// Whether a text asks nothing but whether transactions are read-only. Drivers that look for a
-/// primary server do (`targetServerType`, `target_session_attrs`).
+/// Whether a text is only `SHOW transaction_read_only`, which drivers send to find a primary server
+/// (`targetServerType`, `target_session_attrs`).
 pub(super) fn asks_for_read_only(text: &[u8]) -> bool {
     let mut rest = Scanner(text);
     rest.word().eq_ignore_ascii_case(b"show")
@@ -81,7 +81,7 @@ pub(super) fn asks_for_read_only(text: &[u8]) -> bool {
 /// The setting that carries tickets.
 pub(super) const SETTING: &str = "fence.ticket";
 
-/// Judges the text of a Query or Parse message, or as much of it as is looked at.
+/// Classifies the inspected part of the text of a Query or Parse message.
 pub(super) fn judge(text: &[u8]) -> Verdict<'_> {
     let mut found = Verdict::Pass;
     for (number, statement) in statements(text).enumerate() {
@@ -109,7 +109,7 @@ fn statements(text: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// A text without the semicolons and the white space behind it.
+/// Trims trailing semicolons and white space.
 fn without_ends(text: &[u8]) -> &[u8] {
     let mut text = text.trim_ascii_end();
     while let [rest @ .., b';'] = text {
@@ -118,7 +118,7 @@ fn without_ends(text: &[u8]) -> &[u8] {
     text
 }
 
-/// Sees every statement that passes, so it allocates only for `set_config` and tickets.
+/// Classifies one statement. This is a hot path: it allocates only for `set_config` and tickets.
 fn judge_one(text: &[u8]) -> Verdict<'_> {
     let mut rest = Scanner(text);
     let first = rest.word();
@@ -179,7 +179,7 @@ fn judge_set<'a>(reset: bool, mut rest: Scanner<'a>, statement: &[u8]) -> Verdic
     }
 }
 
-/// Reads words of SQL. Where the text is cut off or not understood, it says that there is none.
+/// A scanner for SQL words. Finds no word where the text is truncated or not understood.
 #[derive(Clone, Copy)]
 struct Scanner<'a>(&'a [u8]);
 
@@ -188,7 +188,7 @@ impl<'a> Scanner<'a> {
         self.0 = self.0.get(count..).unwrap_or_default();
     }
 
-    /// White space and comments.
+    /// Skips white space and comments.
     fn skip_blanks(&mut self) {
         loop {
             self.0 = self.0.trim_ascii_start();
@@ -203,7 +203,7 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// `/* .. */`, which nests.
+    /// Skips a `/* .. */` comment, which may nest.
     fn skip_comment(&mut self) {
         let mut depth = 0_usize;
         loop {
@@ -225,7 +225,7 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// The next word, dots included; empty if something else is next.
+    /// Reads the next word, dots included. Returns an empty slice if no word follows.
     fn word(&mut self) -> &'a [u8] {
         self.skip_blanks();
         let part = |b: &u8| b.is_ascii_alphanumeric() || *b == b'_' || *b == b'.' || *b >= 0x80;
@@ -235,12 +235,12 @@ impl<'a> Scanner<'a> {
         word
     }
 
-    /// The next word, or the text between the next double quotes.
+    /// Reads the next word, or the text between the next double quotes.
     fn identifier(&mut self) -> &'a [u8] {
         self.quoted(b'"').unwrap_or_else(|| self.word())
     }
 
-    /// The text of the next string literal.
+    /// Reads the text of the next string literal.
     fn string(&mut self) -> Option<&'a [u8]> {
         self.quoted(b'\'')
     }
@@ -255,7 +255,7 @@ impl<'a> Scanner<'a> {
         Some(text)
     }
 
-    /// `= '...'`, `TO '...'`, or DEFAULT in place of the text.
+    /// Reads `= '...'` or `TO '...'`. DEFAULT yields an empty text.
     fn assigned_text(&mut self) -> Option<&'a str> {
         self.skip_blanks();
         if self.0.first() == Some(&b'=') {
@@ -279,7 +279,7 @@ impl<'a> Scanner<'a> {
         self.0.is_empty()
     }
 
-    /// Up to behind the next `;` that is not quoted. `false` if there is none.
+    /// Skips past the next unquoted `;`. Returns `false` if there is none.
     fn skip_statement(&mut self) -> bool {
         loop {
             self.skip_blanks();
@@ -297,7 +297,7 @@ impl<'a> Scanner<'a> {
                 }
                 [b'$', ..] => self.skip_dollar_quoted(),
                 _ => {
-                    // A word whole, so that the E of an identifier does not begin a string.
+                    // Skip a whole word, so that an identifier's final E does not begin a string.
                     if self.word().is_empty() {
                         self.skip(1);
                     }
@@ -316,7 +316,7 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// `$tag$ .. $tag$`; anything else that begins with a dollar is one character.
+    /// Skips `$tag$ .. $tag$`, or only the dollar sign if it begins no such string.
     fn skip_dollar_quoted(&mut self) {
         let tag_part = |b: &u8| b.is_ascii_alphanumeric() || *b == b'_' || *b >= 0x80;
         let inner = self
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ticket_in_any_other_form_is_misplaced_and_not_overlooked() {
+    fn a_ticket_in_an_unsupported_form_is_misplaced() {
         for text in [
             "set fence.ticket = 'a'; update t set a = 1",
             "update t set a = 1; set fence.ticket = 'a'",
@@ -400,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_write_in_a_read_only_session_is_known_by_its_text() {
+    fn escapes_from_read_only_are_recognised() {
         for text in [
             "begin read write",
             "/*x*/ BeGiN --\n READ/**/WRITE",
@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn the_question_for_a_primary_server_is_known_if_it_is_alone() {
+    fn a_writability_query_is_recognised_only_alone() {
         assert!(asks_for_read_only(b"SHOW transaction_read_only;"));
         for text in [
             "show transaction_read_only; update t set v = 1",
@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_else_passes() {
+    fn statements_unrelated_to_the_fence_pass() {
         for text in [
             "",
             ";",

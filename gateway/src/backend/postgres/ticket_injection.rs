@@ -29,16 +29,16 @@ const STATEMENT: &[u8] = b"lockd_tickets";
 const TEXT: &str =
     "/* its portals say which tickets a transaction has; never run */ show server_version";
 
-/// What the name of a portal begins with that holds a pass; its number and the pass follow.
+/// Name prefix of a portal that holds a pass. The portal's number and the pass follow.
 const PASS: &str = "fence.pass";
 
-/// The same for a piece of what refusals tell of the tickets.
+/// Name prefix of a portal that holds a piece of the tickets' tokens and locks, for error messages.
 const WORDS: &str = "fence.word";
 
-/// Longest name of a portal, bytes: the server cuts off the rest.
+/// Longest name of a portal, bytes. The server truncates longer ones.
 const PORTAL_NAME_BYTES_MAX: usize = 63;
 
-/// How much of the words finds room in one name, bytes.
+/// Bytes of the tokens and locks that fit in one portal name.
 const PIECE_BYTES: usize = PORTAL_NAME_BYTES_MAX - WORDS.len() - " 000 ".len();
 
 // The pieces are numbered with three digits, and sorted by them.
@@ -47,31 +47,31 @@ const _: () = assert!(
         < 1000
 );
 
-/// What one session's server knows of its tickets.
+/// Tracks whether a session's current transaction has been given its tickets.
 #[derive(Debug, Default)]
 pub(super) struct TicketInjection {
-    /// The messages in front of a transaction. Empty: the session carries nothing.
+    /// The messages injected before a transaction. Empty if the session has no tickets.
     front: Vec<u8>,
-    /// How many messages that are, each of which has one answer.
+    /// Number of messages in `front`. Each has one answer.
     answers: usize,
-    /// The open transaction has them.
+    /// The open transaction has the tickets.
     injected: bool,
     /// The portals were bound after a savepoint, so a rollback to it closes them.
     in_savepoint: bool,
     pub(super) progress: Progress,
     /// Answers to the gateway's own messages that are still to come.
     answers_due: usize,
-    /// Command tags that follow those answers, for statements that the gateway put into a Query.
+    /// Command tags still to come for statements that the gateway put into a Query.
     tags_due: usize,
-    /// The message behind them is answered by `ReadyForQuery` without a Sync.
+    /// The client's message after the injection is answered by `ReadyForQuery` without a Sync.
     lone: bool,
-    /// They have failed, and the server waits for a Sync that the client will not send.
+    /// The injection has failed, and the server waits for a Sync that the client will not send.
     sync_due: bool,
 }
 
 impl TicketInjection {
-    /// The session carries this from now on, in the words of `fence.admit`: `{pass,..}`, and for
-    /// each ticket ` token:lock`. It is idle, and no transaction is open.
+    /// Sets the session's tickets, in the format of `fence.admit`: `{pass,..}`, then ` token:lock`
+    /// for each ticket. The session must be idle and outside a transaction.
     pub(super) fn carry(&mut self, told: &str) {
         (self.front, self.answers) = match told {
             "" => (Vec::new(), 0),
@@ -79,14 +79,13 @@ impl TicketInjection {
         };
     }
 
-    /// Whether the next unit has to stop: its transaction has no tickets yet, or it is not known
-    /// whether it has.
+    /// Whether the relay must stop at the next unit, because its transaction may lack the tickets.
     pub(super) fn is_due(&self, idle: &Idle) -> bool {
         let is_known = self.injected && idle.is_idle();
         self.is_on() && !is_known
     }
 
-    /// Whether there is anything to put in front.
+    /// Whether the session has tickets to inject.
     pub(super) fn is_on(&self) -> bool {
         !self.front.is_empty()
     }
@@ -96,7 +95,7 @@ impl TicketInjection {
     pub(super) fn put_in_front(&mut self, transaction: Transaction, kind: u8) -> Option<Vec<u8>> {
         self.progress.answered();
         self.lone = matches!(kind, b'Q' | b'F');
-        // Of a transaction that has failed only the end is possible any more.
+        // A failed transaction accepts only a rollback.
         if self.injected || !self.is_on() || transaction == Transaction::Failed {
             return None;
         }
@@ -105,23 +104,23 @@ impl TicketInjection {
         Some(self.front.clone())
     }
 
-    /// The server is sent so many messages of the gateway's own in the middle of a unit, the last
-    /// of which raises an error.
+    /// Records that the gateway sends this many of its own messages within a unit, the last of
+    /// which raises an error.
     pub(super) fn raises(&mut self, messages: usize) {
         (self.answers_due, self.lone) = (messages - 1, false);
     }
 
-    /// Keeps the answers to so many more of the gateway's own messages from the client.
+    /// Hides the answers to this many more of the gateway's own messages from the client.
     pub(super) fn hide_answers(&mut self, messages: usize) {
         self.answers_due += messages;
     }
 
-    /// Keeps the command tags of the next Query's first statements from the client.
+    /// Hides the command tags of the next Query's first statements from the client.
     pub(super) fn hide_tags_of_query(&mut self, statements: usize) {
         self.tags_due = statements;
     }
 
-    /// Whether a message of this type is an answer to the gateway's own.
+    /// Whether a message of this type answers one of the gateway's own.
     pub(super) fn is_answer(&self, kind: u8) -> bool {
         match kind {
             b'1' | b'2' | b'3' => self.answers_due > 0,
@@ -142,7 +141,7 @@ impl TicketInjection {
     pub(super) fn failed(&mut self) {
         self.tags_due = 0;
         if self.answers_due > 0 {
-            // Cancelled, most likely. Everything up to a Sync is thrown away.
+            // The injection was probably cancelled. The server discards messages up to a Sync.
             (self.answers_due, self.injected) = (0, false);
             self.sync_due = self.lone;
         }
@@ -172,18 +171,19 @@ impl TicketInjection {
         self.sync_due
     }
 
-    /// It has been sent.
+    /// Records that the due Sync has been sent.
     pub(super) fn synced(&mut self) {
         self.sync_due = false;
     }
 }
 
-/// Whether a message of this type can be the first of a unit that does something.
+/// Whether a message of this type can begin a unit that does work.
 pub(super) fn begins_unit(kind: u8) -> bool {
     matches!(kind, b'Q' | b'F' | b'P' | b'B' | b'D' | b'E' | b'C')
 }
 
-/// The messages that bind a portal for each pass and for each piece of the words, and how many.
+/// Builds the messages that bind a portal for each pass and for each piece of the tokens and locks.
+/// Also returns their number.
 fn front(told: &str) -> (Vec<u8>, usize) {
     let (passes, words) = told.split_once(' ').unwrap_or((told, ""));
     let passes = passes.trim_matches(['{', '}']).split(',');
@@ -194,16 +194,16 @@ fn front(told: &str) -> (Vec<u8>, usize) {
     let words =
         words.map(|(number, piece)| format!("{WORDS} {number:03} {}", piece.escape_ascii()));
     let mut front = vec![
-        // Left over from one that was cancelled, perhaps, and perhaps another session's.
+        // A cancelled injection, perhaps of another session, may have left the statement behind.
         close_statement(STATEMENT),
         messages::parse(STATEMENT, TEXT),
     ];
     for name in passes.chain(words) {
-        // It is there already if the transaction went back to a savepoint.
+        // The portal already exists after a rollback to a savepoint.
         front.push(close_portal(name.as_bytes()));
         front.push(messages::bind(name.as_bytes(), STATEMENT));
     }
-    // Portals outlive the statement that they were made of.
+    // Portals outlive the statement that they were bound from.
     front.push(close_statement(STATEMENT));
     (front.concat(), front.len())
 }
@@ -218,7 +218,7 @@ mod tests {
         injection
     }
 
-    /// The types of messages.
+    /// Returns the type byte of each message.
     fn kinds(mut bytes: &[u8]) -> String {
         let mut kinds = String::new();
         while let Ok(Some(header)) = messages::header(bytes) {
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_gets_the_tickets_once_and_the_next_one_again() {
+    fn each_transaction_gets_the_tickets_once() {
         let (mut injection, idle) = (carrying(), Idle::default());
         assert!(injection.is_due(&idle));
         let front = injection.put_in_front(Transaction::None, b'Q').unwrap();
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn what_closes_portals_has_them_made_again() {
+    fn closed_portals_are_bound_again() {
         for tag in [&b"ROLLBACK\0"[..], b"COMMIT\0", b"CLOSE CURSOR ALL"] {
             let (mut injection, idle) = (carrying(), Idle::default());
             injection.put_in_front(Transaction::Open, b'Q');
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_set_of_tickets_finds_room_in_names_that_the_server_does_not_cut() {
+    fn the_longest_ticket_set_fits_in_portal_names() {
         let lock = "f".repeat(2 * lockd_protocol::limits::LOCK_NAME_BYTES_MAX);
         let pass = "01234567-89ab-4cde-8f01-23456789abcd";
         let passes = vec![pass; TICKETS_PER_SESSION_MAX].join(",");
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_fails_wants_the_sync_that_a_query_has_not() {
+    fn a_failed_injection_before_a_query_needs_a_sync() {
         for (kind, due) in [(b'Q', true), (b'F', true), (b'P', false)] {
             let mut injection = carrying();
             injection.put_in_front(Transaction::None, kind);
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_without_tickets_puts_nothing_in_front_and_waits_for_nothing() {
+    fn a_session_without_tickets_needs_no_injection() {
         let mut idle = Idle::default();
         idle.sent(b'Q');
         assert!(!TicketInjection::default().is_due(&idle) && carrying().is_due(&idle));

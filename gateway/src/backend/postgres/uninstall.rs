@@ -1,4 +1,4 @@
-//! `gateway uninstall`: takes the fence out of a database again.
+//! `gateway uninstall`: removes the fence from a database.
 
 use super::admin::{get, server_error};
 use super::install;
@@ -9,7 +9,7 @@ use crate::telemetry::findings::Finding;
 
 const UNINSTALL: &str = include_str!("sql/uninstall.sql");
 
-/// Roles of the fence that are still there, and the databases that use them.
+/// Lists the fence's remaining roles, and the databases that use them.
 const LEFT: &str = "
     select r.rolname::text,
            string_agg(distinct coalesce(d.datname, s.datname)::text, ', ')
@@ -20,7 +20,7 @@ const LEFT: &str = "
      where r.rolname in ('fence_owner', $1) and not r.rolsuper
      group by r.rolname order by r.rolname";
 
-/// Everything that has to be run in the database, in one transaction.
+/// Returns the script that removes the fence, as one transaction.
 #[must_use]
 pub fn sql(config: &PostgresConfig) -> String {
     let gateway = literal(&config.user);
@@ -35,7 +35,7 @@ fn body() -> String {
     sql::for_administrator(&[sql::JOIN_OWNER, UNINSTALL])
 }
 
-/// Runs it, as [`install::install`] does. Tells which roles are left, and why.
+/// Removes the fence, connecting as [`install::install`] does. Reports which roles remain, and why.
 ///
 /// # Errors
 /// [`InstallError`]; nothing was changed then.

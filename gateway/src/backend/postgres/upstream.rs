@@ -24,7 +24,7 @@ fn anonymous(config: &PostgresConfig) -> Result<Target, TlsError> {
     Ok(target.at(config.address))
 }
 
-/// Where clients' sessions go: a pooler, if there is one in between.
+/// Returns the target of client sessions: the pooler if there is one, or else the server.
 pub(super) fn for_clients(config: &PostgresConfig) -> Result<Target, TlsError> {
     let Some(pooler) = &config.pooler else {
         return anonymous(config);
@@ -42,7 +42,7 @@ pub(super) async fn dial(target: &Target) -> Result<Stream, DialError> {
             let mut request = [0, 0, 0, 8, 0, 0, 0, 0];
             request[4..].copy_from_slice(&SSL_REQUEST.to_be_bytes());
             stream.write_all(&request).await.map_err(failed)?;
-            // One byte exactly: what came unencrypted behind it must not be taken for TLS.
+            // Read exactly one byte: plaintext after it must not be treated as TLS data.
             if stream.read_u8().await.map_err(failed)? != b'S' {
                 return Err(DialError::NoTls(target.address()));
             }

@@ -57,7 +57,7 @@ fn with_sources(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// A column of an answer.
+/// Reads one column of a row.
 pub(in crate::backend::postgres) fn get<'a, T: tokio_postgres::types::FromSql<'a>>(
     row: &'a Row,
     column: usize,
@@ -66,7 +66,7 @@ pub(in crate::backend::postgres) fn get<'a, T: tokio_postgres::types::FromSql<'a
         .map_err(|error| CallError::Server(with_sources(&error)))
 }
 
-/// A set as two columns.
+/// Splits a ticket set into an array of locks and an array of tokens.
 pub(in crate::backend::postgres) fn columns(set: &TicketSet) -> (Vec<&str>, Vec<i64>) {
     set.tickets()
         .iter()

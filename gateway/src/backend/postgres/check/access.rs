@@ -7,7 +7,7 @@ use crate::backend::postgres::upstream;
 use crate::config::{PostgresConfig, UpstreamTls};
 use crate::net::upstream::CallError;
 
-/// Methods that ask the client for no proof.
+/// Authentication methods that ask the client for no credentials.
 const WITHOUT_PROOF: [&str; 3] = ["trust", "peer", "ident"];
 
 /// A line of `pg_hba.conf` that matches the gateway's address and database.
@@ -112,7 +112,7 @@ fn effective(lines: &[Line], encrypted: bool) -> Vec<&Line> {
     effective
 }
 
-/// Whether a user that may log in with TLS may not without.
+/// Whether some user can log in with TLS but not without.
 fn demands_tls(lines: &[Line]) -> bool {
     let admits = |user: &str, encrypted: bool| {
         let mut lines = effective(lines, encrypted).into_iter();

@@ -16,8 +16,8 @@ const NAMED: &str = "
        and n.nspname not in ('fence', 'information_schema') and not starts_with(n.nspname, 'pg_')
      order by 2, 3";
 
-/// Lists these tables with their partitions and heirs: the position of the root, the name, the
-/// state of the triggers, a parent without the same guard, and an unusable key column.
+/// Lists these tables with their partitions and child tables: the position of the root, the name,
+/// the state of the triggers, a parent without the same guard, and an unusable key column.
 const TREES: &str = "
     with recursive root as (
       select * from unnest($1::oid[], $2::text[], $3::text[], $4::text[])
@@ -40,7 +40,8 @@ const TREES: &str = "
 /// The state of a table's triggers; see `fence.guard_state`.
 const STATE: &str = "fence.guard_state(c.oid, t.kind, t.pattern, t.migration)";
 
-/// The same in a fence before revision 2, which has no trigger for the rows that `MERGE` hides.
+/// The state of a table's triggers in a fence before revision 2, which has no trigger for the rows
+/// that `MERGE` hides.
 const EARLIER_STATE: &str = "
     case when not exists (
         select from pg_trigger g where g.tgrelid = c.oid and g.tgname = 'fence_guard') then 'new'
@@ -54,7 +55,7 @@ const EARLIER_STATE: &str = "
 const INSTALLED: &str =
     "select r ->> 'schema', r ->> 'table' from jsonb_array_elements(fence.rules()) r";
 
-/// Lists guarded tables that are not among these, and the statements that drop their triggers.
+/// Lists guarded tables other than those in `$1`, and the statements that drop their triggers.
 const FORGOTTEN: &str = "
     select n.nspname::text, c.relname::text,
            string_agg(format('drop trigger %I on %s;', t.tgname, t.tgrelid::regclass), E'\\n')
@@ -86,7 +87,7 @@ const REPLICA_BY_SETTING: &str = "
        where lower(setting) = 'session_replication_role=replica' and r.rolsuper is not true
          and coalesce(d.datname = current_database(), true))";
 
-/// Whether any role but a superuser was granted that setting (since PostgreSQL 15).
+/// Whether any role but a superuser may set `session_replication_role` (since PostgreSQL 15).
 const REPLICA_BY_GRANT: &str = "
     select exists (select from pg_roles r
       where not r.rolsuper and has_parameter_privilege(r.oid, 'session_replication_role', 'set'))";

@@ -1,10 +1,10 @@
-//! What a PostgreSQL client's messages are taken for, piece by piece.
+//! Tests of how a PostgreSQL client's messages are classified, in chunks of any size.
 
 use super::super::messages::{message, parse, query};
 use super::*;
 use crate::limits::TICKET_STATEMENTS_MAX;
 
-/// Feeds bytes a few at a time; says what went through before the first stop.
+/// Feeds bytes `step` at a time, and returns the bytes forwarded before the first stop.
 fn feed(from_client: &mut FromClient, idle: &mut Idle, bytes: &[u8], step: usize) -> Vec<u8> {
     let mut out = Vec::new();
     for mut chunk in bytes.chunks(step) {
@@ -28,7 +28,7 @@ fn feed(from_client: &mut FromClient, idle: &mut Idle, bytes: &[u8], step: usize
 }
 
 #[test]
-fn everything_that_is_not_the_gateways_business_goes_through_unchanged() {
+fn ordinary_messages_pass_unchanged() {
     let mut bytes = query("select 1");
     bytes.extend(parse(b"s", "update t set a = $1"));
     bytes.extend(message(b'B', b"\0s\0\0\0\0\0\0\0"));
@@ -43,7 +43,7 @@ fn everything_that_is_not_the_gateways_business_goes_through_unchanged() {
 }
 
 #[test]
-fn the_scan_stops_at_a_ticket_and_what_is_behind_it_stays() {
+fn a_ticket_holds_back_later_messages() {
     let (mut from_client, mut idle) = (FromClient::new(b""), Idle::default());
     let mut bytes = query("select 1");
     let before = bytes.clone();
@@ -72,7 +72,7 @@ fn the_scan_stops_at_a_ticket_and_what_is_behind_it_stays() {
 }
 
 #[test]
-fn a_statement_behind_a_name_without_end_is_not_let_through_unseen() {
+fn an_overlong_statement_name_is_a_violation() {
     let name = [b'n'; STATEMENT_LOOK_BYTES + 1];
     let (mut from_client, mut idle) = (FromClient::new(b""), Idle::default());
     let out = feed(
@@ -94,7 +94,7 @@ fn execute_s1(from_client: &mut FromClient, idle: &mut Idle) {
 }
 
 #[test]
-fn a_prepared_ticket_that_is_executed_again_is_shown_again() {
+fn executing_a_prepared_ticket_presents_it() {
     let (mut from_client, mut idle) = (FromClient::new(b""), Idle::default());
     from_client.remember(b"s1", "lk1.a");
     execute_s1(&mut from_client, &mut idle);
@@ -113,7 +113,7 @@ fn a_prepared_ticket_that_is_executed_again_is_shown_again() {
 }
 
 #[test]
-fn a_prepared_ticket_is_shown_with_each_unit_that_executes_it_but_once_at_first() {
+fn each_later_bind_presents_a_prepared_ticket_again() {
     let (mut from_client, mut idle) = (FromClient::new(b""), Idle::default());
     from_client.remember(b"s1", "lk1.a");
     let bind = message(b'B', b"\0s1\0\0\0\0\0\0\0");
@@ -134,7 +134,7 @@ fn a_prepared_ticket_is_shown_with_each_unit_that_executes_it_but_once_at_first(
 }
 
 #[test]
-fn statements_that_hold_tickets_are_forgotten_when_they_are_closed_and_counted_before() {
+fn closing_a_ticket_statement_frees_its_slot() {
     let (mut from_client, mut idle) = (FromClient::new(b""), Idle::default());
     for number in 0..TICKET_STATEMENTS_MAX {
         assert!(from_client.can_remember(b"new"));
@@ -165,7 +165,7 @@ fn an_impossible_length_is_a_violation() {
 }
 
 #[test]
-fn a_message_as_long_as_a_length_can_say_takes_no_memory() {
+fn a_message_of_maximum_length_is_streamed() {
     let (mut from_client, mut idle) = (FromClient::new(b""), Idle::default());
     let mut bytes = b"d\x7f\xff\xff\xff".to_vec();
     bytes.resize(300_000, 1);
@@ -197,7 +197,7 @@ fn each_unit_stops_where_its_transaction_may_need_tickets() {
 }
 
 #[test]
-fn a_ticket_that_is_bound_to_set_config_is_refused_and_other_values_pass() {
+fn a_ticket_bound_to_an_unknown_statement_is_refused() {
     let bind = |values: &[&str]| {
         let mut body = b"\0s1\0\0\0".to_vec();
         body.extend(u16::try_from(values.len()).unwrap().to_be_bytes());

@@ -1,7 +1,7 @@
 //! Messages that the gateway sends to the server on the client's behalf, on the session's own
-//! connection: refusals that the server raises, so that its transaction state and the number of its
-//! answers are what the client expects; settings; and the end of a unit that the client has left
-//! open.
+//! connection: refusals, settings, and the Sync for a unit that the client has left open. The
+//! server raises the refusals, so that its transaction state and the number of its answers match
+//! the client's expectations.
 
 use std::io;
 
@@ -28,7 +28,7 @@ pub(super) enum Turn {
 }
 
 impl Relay {
-    /// Refuses the message at the front because of its text. `false`: not yet.
+    /// Refuses the message at the front because of its text. Returns `false` to wait.
     pub(super) async fn refuse(
         &mut self,
         why: Why,
@@ -49,7 +49,7 @@ impl Relay {
         };
         let open = self.idle.transaction() != Transaction::None;
         if why == Why::Prepared && *form == Form::Query && open {
-            // A server that cannot prepare a transaction ends it, and clients know that.
+            // Clients expect a failed PREPARE TRANSACTION to roll the transaction back.
             text.insert_str(0, "ROLLBACK; ");
         }
         let raised = self.raise(total, form, &text).await?;
@@ -59,9 +59,10 @@ impl Relay {
         Ok(raised)
     }
 
-    /// Has the server raise an error in place of the message at the front. That of a Parse or Bind
-    /// comes at once: its client may bind parameters, and what raises errors has none. `false`: not
-    /// yet, because answers under way could not be told from those to our own.
+    /// Makes the server raise an error in place of the message at the front. For a Parse or Bind
+    /// the error is raised at once, because the client may bind parameters and the raising
+    /// statement has none. Returns `false` to wait, if answers in flight could be mistaken for
+    /// answers to our messages.
     pub(super) async fn raise(
         &mut self,
         total: usize,
@@ -84,8 +85,8 @@ impl Relay {
         }
         self.from_client.take_out(total);
         self.idle.sent(b'P');
-        // The unnamed statement, which no client keeps. A named one would stay: the server does not
-        // get to close it behind an error.
+        // Use the unnamed statement, which no client keeps. A named one would leak, because the
+        // server skips the Close that follows an error.
         let own = [
             messages::parse(b"", text),
             messages::bind(b"", b""),
@@ -130,8 +131,8 @@ impl Relay {
         }
     }
 
-    /// Whether the server has answered all that it got, and the client has heard it. Asks it once
-    /// to say what it keeps back until a Sync.
+    /// Returns whether the server has answered every message and the answers have reached the
+    /// client. Sends one Flush for the answers that the server buffers until a Sync.
     async fn hear_answers(&mut self) -> Result<bool, End> {
         let is_answered = self.idle.is_answered();
         if !is_answered && !self.flushed {
@@ -143,8 +144,8 @@ impl Relay {
         Ok(is_heard)
     }
 
-    /// Ends a unit in which nothing was run, so that what follows is in a transaction of its own
-    /// and sees what was committed before a ticket was admitted. `false`: not yet.
+    /// Ends a unit in which nothing was run, so that later statements start a new transaction and
+    /// see all commits before the ticket's admission. Returns `false` to wait.
     pub(super) async fn end_unit(&mut self) -> Result<bool, End> {
         if !self.hear_answers().await? {
             return Ok(false);
@@ -157,9 +158,10 @@ impl Relay {
         Ok(true)
     }
 
-    /// A newer holder has been admitted while the client waits in a transaction. If that has locked
-    /// rows of a guarded table, the session ends, or the newer holder's writes would wait for it.
-    /// One that has failed cannot be asked, and ends in any case.
+    /// Handles the admission of a newer holder while the client is idle in a transaction. If the
+    /// transaction has locked rows of a guarded table, ends the session, because the newer holder's
+    /// writes would wait for it. A failed transaction cannot be queried, so its session always
+    /// ends.
     pub(super) async fn give_way(&mut self) -> Result<(), End> {
         if !self.waits_in_transaction() || !self.from_server.is_silent() {
             return Ok(());
@@ -177,8 +179,8 @@ impl Relay {
         Err(End::Told(text.to_owned()))
     }
 
-    /// Has the server run a statement of the gateway's own, whose answers go no further. The
-    /// session is idle. Returns whether the statement's one row says `true`.
+    /// Runs a statement of the gateway's on the idle session, and hides the answers from the
+    /// client. Returns whether the statement's only row is `true`.
     pub(super) async fn run_aside(&mut self, statement: &str) -> Result<bool, End> {
         let mut own = own_statement(statement).concat();
         own.extend(messages::message(b'S', b""));
@@ -195,9 +197,9 @@ impl Relay {
         Ok(says_true)
     }
 
-    /// Passes on what the server says up to the next `ReadyForQuery`, but for that and for what is
-    /// the gateway's own: notices, notifications and errors are the client's, and a server that
-    /// ends says why. Returns the transaction's state.
+    /// Reads up to the next `ReadyForQuery`, and returns its transaction state. Forwards the
+    /// messages that `is_own` rejects: notices, notifications and errors, including a server's
+    /// reason for closing, belong to the client.
     async fn hear_until_ready(
         &mut self,
         mut is_own: impl FnMut(u8, &[u8]) -> bool,
@@ -239,7 +241,7 @@ impl Relay {
 /// rows.
 pub(super) fn own_statement(statement: &str) -> [Vec<u8>; 6] {
     [
-        // Left over from one that was cancelled, perhaps.
+        // A cancelled run may have left the statement behind.
         messages::close_statement(STATEMENT),
         messages::parse(STATEMENT, statement),
         messages::bind(STATEMENT, STATEMENT),
@@ -249,8 +251,8 @@ pub(super) fn own_statement(statement: &str) -> [Vec<u8>; 6] {
     ]
 }
 
-/// Prepared statement and portal of what is run aside. Named, because the client may still need its
-/// unnamed ones.
+/// Name of the prepared statement and portal for the gateway's own statements. The client may still
+/// need its unnamed ones.
 const STATEMENT: &[u8] = b"lockd_setting";
 
 /// Whether a session has written to a guarded table in its transaction, or locked rows there.
@@ -260,13 +262,13 @@ const HOLDS_ROWS: &str = "
      where l.pid = pg_catalog.pg_backend_pid() and l.locktype = 'relation'
        and l.mode not in ('AccessShareLock', 'SIReadLock'))";
 
-/// A ticket in a form in which it cannot be taken.
+/// The refusal for a ticket in an unsupported form.
 const MISPLACED: Refusal = Refusal::Misplaced(
     "the accepted forms are SET LOCAL fence.ticket = '...', SELECT set_config('fence.ticket', $1, \
      true), and SET fence.ticket = '...' in a message of its own",
 );
 
-/// Told by the server, with a code that is not the fence's own.
+/// The refusal of prepared transactions. The server raises it, with a standard SQLSTATE.
 const PREPARED: Refused = Refused {
     code: "0A000",
     resource: "",

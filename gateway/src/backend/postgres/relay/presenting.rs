@@ -168,8 +168,8 @@ impl Relay {
         statements
     }
 
-    /// Sends the rewritten message, behind the session's own tickets and the preliminaries. The
-    /// client does not see the answers to those.
+    /// Sends the rewritten message after the session's own tickets and the preliminaries, whose
+    /// answers are hidden from the client.
     fn forward(
         &mut self,
         message: &Presentation,
