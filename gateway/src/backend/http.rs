@@ -1,18 +1,17 @@
-//! An HTTP server behind the gateway that cannot compare tokens: the gateway itself keeps the
-//! order of writes.
+//! Fencing for an HTTP server that cannot compare tokens: the gateway itself orders the writes.
 //!
 //! That is weaker than a fence in the server. A gateway that is paused between checking its own
 //! lock and sending a write can send it late, and the outcome of a write whose answer is lost is
-//! unknown. The only protection in both cases is the settle time, for which the operator vouches.
-//! So a lock of the cell lets only one gateway serve writes; a new one first waits for the settle
-//! time; and a lost answer keeps newer holders of the write's lock out for the same time.
+//! unknown. The only protection in both cases is the settle time, which the operator guarantees. So
+//! a lock of the cell lets only one gateway serve writes; a newly active gateway first waits for
+//! the settle time; and a lost answer keeps newer holders of the write's lock out for the same
+//! time.
 //!
-//! From the outside in: [`Gateway`] takes connections; `proxy` decides about each request, with
-//! `head` and `path` for ambiguous input, `addresses` for the names that clients and server have
-//! for each other, and [`rules`] for which lock is wanted; `lanes` keep the order
-//! ([`crate::fence::order`]) for as long as `active` has the gateway's own lock; `exchange` carries
-//! one request to the server and its answer back, over `upstream`. `control` is for the operator,
-//! [`check`] for what can be known beforehand.
+//! From the outside in: [`Gateway`] accepts connections. `proxy` decides on each request, using
+//! `head` and `path` to reject ambiguous input, `addresses` to translate URLs, and [`rules`] to
+//! find the required lock. `lanes` order the requests ([`crate::fence::order`]) while `active`
+//! holds the gateway's own lock. `exchange` forwards one request and relays its answer, over
+//! `upstream`. `control` serves the operator's commands, and [`check`] tests the server in advance.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,33 +55,33 @@ pub struct Gateway {
     proxy: Arc<Proxy>,
     cell: Arc<dyn Cell>,
     tickets: Tickets,
-    /// Only the first gateway of a process has these. It keeps the lanes for its successors too.
+    /// Set only in the first gateway of a process, which also runs the lanes for its successors.
     duties: Option<Duties>,
     tls: Option<TlsAcceptor>,
     connections: usize,
     handshake_timeout: Duration,
 }
 
-/// What goes on when the configuration is read again.
+/// Background tasks that continue across configuration reloads.
 struct Duties {
-    /// Makes its holder the active gateway.
+    /// The lock whose holder is the active gateway.
     lock: LockName,
     control: Option<control::Control>,
 }
 
-/// A gateway that cannot be made.
+/// An error while creating a gateway.
 #[derive(Debug, thiserror::Error)]
 pub enum MakeError {
     /// Certificates or keys cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The control socket cannot be made.
+    /// The control socket cannot be created.
     #[error(transparent)]
     Control(#[from] control::ControlError),
 }
 
 impl Gateway {
-    /// A gateway that is not yet serving. Needs the runtime it will serve on.
+    /// Creates a gateway that is not yet serving. Must be called on the runtime that will serve it.
     ///
     /// # Errors
     /// [`MakeError`] if a certificate or key, or the control socket, cannot be used.
@@ -103,7 +102,7 @@ impl Gateway {
         Ok(Gateway { duties, ..gateway })
     }
 
-    /// The gateway that takes this one's clients, with another configuration and the same order.
+    /// Builds this gateway's successor, with a new configuration and the same lanes.
     pub(crate) fn succeeded(
         &self,
         config: &Config,
@@ -197,7 +196,7 @@ impl Epochs for Gateway {
         Ok(self.proxy.lanes().is_behind(shown))
     }
 
-    /// As a read with this ticket would.
+    /// Admits the tickets as for a read, which shuts out lower tokens.
     async fn close(&self, set: &TicketSet) -> Result<(), Refusal> {
         let admitted = self.proxy.lanes().admit(self.cell.as_ref(), set, false);
         admitted.await.map(drop)

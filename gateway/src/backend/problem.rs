@@ -4,7 +4,6 @@ use lockd_origin::problem::{Kind, Problem};
 
 use crate::fence::refusal::Refusal;
 
-/// The problem document of a refusal.
 pub(crate) fn of(refusal: &Refusal) -> Problem {
     let detail = refusal.to_string();
     match refusal {

@@ -9,7 +9,7 @@ use super::lanes::Lanes;
 use crate::limits::ACTIVE_PAUSE;
 use crate::lock_service::{Cell, Hold};
 
-/// Lanes that are active until this is dropped, also because the gateway takes no more clients.
+/// Deactivates the lanes when dropped, including when the gateway stops serving.
 struct Active<'a>(&'a Lanes);
 
 impl Drop for Active<'_> {
@@ -18,7 +18,7 @@ impl Drop for Active<'_> {
     }
 }
 
-/// Stands by for the lock, is active while it is held, and begins anew. Never returns.
+/// Waits for the lock, keeps the lanes active while it is held, and repeats. Never returns.
 pub(super) async fn stay(lanes: &Lanes, cell: &dyn Cell, lock: &LockName) {
     loop {
         match cell.hold(lock).await {
@@ -28,7 +28,7 @@ pub(super) async fn stay(lanes: &Lanes, cell: &dyn Cell, lock: &LockName) {
                 lanes.begin(Arc::clone(&hold));
                 let active = Active(lanes);
                 let why = hold.lost().await;
-                // First nothing is sent any more, then the lock goes.
+                // Stop sending before the lock is released.
                 drop(active);
                 tracing::warn!(%lock, why, "this gateway is not the active one any more");
             }

@@ -1,13 +1,13 @@
 //! Rewrites headers that contain absolute URLs. A server writes its own name there, which would
 //! lead its clients past the gateway; a client writes the gateway's, which some servers take for
-//! another server. Bodies are not looked at. Pure.
+//! another server. Bodies are not inspected. No I/O.
 
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 
-/// Conditions of WebDAV, which name resources: `If: <http://gateway/a> (<opaquelocktoken:..>)`.
+/// WebDAV's `If` header, which names resources: `If: <http://gateway/a> (<opaquelocktoken:..>)`.
 const IF: HeaderName = HeaderName::from_static("if");
 
-/// What a server calls itself.
+/// The scheme and authority by which a server knows itself.
 #[derive(Clone, Debug)]
 pub(super) struct OwnName {
     scheme: &'static str,
@@ -15,23 +15,23 @@ pub(super) struct OwnName {
 }
 
 impl OwnName {
-    /// A name for the header `Host`, and how the server is spoken to: `http` or `https`.
+    /// Takes the server's scheme, `http` or `https`, and the value of its `Host` header.
     pub(super) fn new(scheme: &'static str, authority: HeaderValue) -> OwnName {
         OwnName { scheme, authority }
     }
 
-    /// For the header `Host`.
+    /// Returns the value for the `Host` header.
     pub(super) fn authority(&self) -> &HeaderValue {
         &self.authority
     }
 
-    /// An address's part before its path, for a server that hears this `Host`.
+    /// Returns the origin (`scheme://host`) for a request with this `Host` header.
     pub(super) fn origin(&self, host: &HeaderValue) -> Vec<u8> {
         [self.scheme.as_bytes(), b"://", host.as_bytes()].concat()
     }
 
-    /// What follows the name in an address of this server. None if the address is another
-    /// server's, or has no name in it.
+    /// Returns the part of a URL after this server's authority. Returns `None` if the URL is
+    /// relative or names another server.
     fn rest<'a>(&self, address: &'a str) -> Option<&'a str> {
         let own = Place::new(self.scheme, self.authority.to_str().ok()?);
         let (place, rest) = split(address, self.scheme)?;
@@ -39,7 +39,7 @@ impl OwnName {
     }
 }
 
-/// A host and a port, however they were written.
+/// A normalised host and port.
 #[derive(Debug, PartialEq, Eq)]
 struct Place {
     host: String,
@@ -49,7 +49,7 @@ struct Place {
 impl Place {
     fn new(scheme: &str, authority: &str) -> Place {
         let named = authority.rsplit_once('@').map_or(authority, |(_, at)| at);
-        // In `[::1]` the last colon is none of a port.
+        // In `[::1]` the last colon does not introduce a port.
         let is_port = |(_, port): &(&str, &str)| port.bytes().all(|byte| byte.is_ascii_digit());
         let default = if scheme == "https" { "443" } else { "80" };
         let (host, port) = match named.rsplit_once(':').filter(is_port) {
@@ -64,8 +64,8 @@ impl Place {
     }
 }
 
-/// Takes an address with a server's name in it apart: `http://server/a`, or `//server/a` after an
-/// address of this scheme.
+/// Splits `http://server/a` or `//server/a` into its authority and the rest. `scheme` applies to
+/// the second form.
 fn split<'a>(address: &'a str, scheme: &str) -> Option<(Place, &'a str)> {
     let (scheme, behind) = match address.split_once("//")? {
         ("", behind) => (scheme, behind),
@@ -78,8 +78,8 @@ fn split<'a>(address: &'a str, scheme: &str) -> Option<(Place, &'a str)> {
     Some((Place::new(scheme, authority), rest))
 }
 
-/// An answer's addresses of its server lead back to the gateway, by the name and the scheme under
-/// which the client has asked: they become paths.
+/// Rewrites the server's own URLs in a response to paths, so that they resolve to the gateway under
+/// the name and scheme that the client used.
 pub(super) fn to_client(headers: &mut HeaderMap, server: &OwnName) {
     let back = |address: &str| server.rest(address).map(as_reference);
     rewrite(headers, &header::LOCATION, back);
@@ -87,7 +87,7 @@ pub(super) fn to_client(headers: &mut HeaderMap, server: &OwnName) {
     rewrite(headers, &header::LINK, |links| in_brackets(links, back));
 }
 
-/// A path by itself is a reference; one that begins with two slashes would name a server.
+/// Converts a path to a relative reference. Two leading slashes would name a server.
 fn as_reference(rest: &str) -> String {
     match rest.as_bytes() {
         [b'/', b'/' | b'\\', ..] => format!("/.{rest}"),
@@ -96,7 +96,7 @@ fn as_reference(rest: &str) -> String {
     }
 }
 
-/// What a request says of the gateway's resources, it says of the server's.
+/// Rewrites the gateway's URLs in a request's `If` header to the server's origin.
 pub(super) fn to_server(headers: &mut HeaderMap, client_host: &HeaderValue, origin: &[u8]) {
     let (Ok(host), Ok(origin)) = (client_host.to_str(), std::str::from_utf8(origin)) else {
         return;
@@ -109,18 +109,18 @@ pub(super) fn to_server(headers: &mut HeaderMap, client_host: &HeaderValue, orig
     rewrite(headers, &IF, |conditions| in_brackets(conditions, there));
 }
 
-/// Puts something else in the place of each value of a header for which there is something.
+/// Replaces each value of a header for which `with` returns a replacement.
 fn rewrite(headers: &mut HeaderMap, name: &HeaderName, with: impl Fn(&str) -> Option<String>) {
     for (_, value) in headers.iter_mut().filter(|(of, _)| *of == name) {
         let other = value.to_str().ok().and_then(&with);
-        // What comes of a header's text is a header's text.
+        // Text derived from a valid header value is valid too.
         if let Some(Ok(other)) = other.map(HeaderValue::try_from) {
             *value = other;
         }
     }
 }
 
-/// The same for each address between `<` and `>`.
+/// Replaces each URL between `<` and `>` for which `with` returns a replacement.
 fn in_brackets(text: &str, with: impl Fn(&str) -> Option<String>) -> Option<String> {
     let mut parts = text.split('<');
     let mut out = parts.next()?.to_owned();
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_of_the_server_leads_back_to_where_the_client_has_asked() {
+    fn server_urls_become_relative_references() {
         let location = |said| back("http", "files:9000", &header::LOCATION, said);
         for (said, told) in [
             ("http://files:9000/a/1?x=//y#z", "/a/1?x=//y#z"),
@@ -156,7 +156,7 @@ mod tests {
             ("//files:9000/a", "/a"),
             ("http://files:9000", "/"),
             ("http://files:9000?x", "/?x"),
-            // Never an address of another server.
+            // The result must never name another server.
             ("http://files:9000//elsewhere/a", "/.//elsewhere/a"),
             ("http://files:9000/\\elsewhere/a", "/./\\elsewhere/a"),
         ] {
@@ -177,18 +177,18 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_need_not_be_written_is_the_same_port() {
+    fn a_default_port_equals_an_omitted_one() {
         let location = |scheme, server, said| back(scheme, server, &header::LOCATION, said);
         assert_eq!(location("http", "files", "http://files:80/a"), "/a");
         assert_eq!(location("https", "files:443", "https://files/a"), "/a");
         assert_eq!(location("http", "[::1]", "http://[::1]:/a"), "/a");
-        // Another port is another server, which the gateway is not in front of.
+        // A different port is a different server, which is not behind the gateway.
         let other = "https://files/a";
         assert_eq!(location("http", "files", other), other);
     }
 
     #[test]
-    fn each_link_is_an_address_by_itself() {
+    fn each_link_is_rewritten_separately() {
         let links = "<http://files/a?page=2>; rel=\"next\", <http://other/b>; rel=x, <c>";
         assert_eq!(
             back("http", "files", &header::LINK, links),
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_on_the_gateways_resources_are_on_the_servers() {
+    fn gateway_urls_in_the_if_header_are_rewritten() {
         let client = HeaderValue::from_static("gateway:6543");
         let mut headers = HeaderMap::new();
         let said = "<http://gateway:6543/a> (<opaquelocktoken:1> [\"e\"]) <http://x/b> (<y>)";

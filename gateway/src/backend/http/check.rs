@@ -13,7 +13,7 @@ use crate::limits::PROBE_TIMEOUT;
 use crate::net::upstream::{CallError, DialError};
 use crate::telemetry::findings::Finding;
 
-/// Asks the server for its options, and lists what the guarantee rests on.
+/// Sends the server an `OPTIONS` request, and lists the conditions that the guarantee needs.
 ///
 /// # Errors
 /// [`CallError`] if the server cannot be reached.

@@ -16,7 +16,7 @@ use crate::limits::{CONTROL_LINE_BYTES_MAX, CONTROL_TIMEOUT, FENCES_LISTED_MAX};
 use crate::net::listen::Socket;
 use crate::telemetry::LockFence;
 
-/// A socket that cannot be used.
+/// An error on the control socket.
 #[derive(Debug, thiserror::Error)]
 #[error("the control socket {}: {reason}", .path.display())]
 pub struct ControlError {
@@ -24,37 +24,37 @@ pub struct ControlError {
     reason: String,
 }
 
-/// What can be asked of a gateway that runs.
+/// A request to a running gateway.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Question {
     Fences,
-    /// Nothing in doubt will take effect any more: of this lock, or at all.
+    /// Declares that no in-doubt write of this lock, or of any lock, can still take effect.
     Settle(Option<String>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Reply {
-    /// The lanes, in order of lock.
+    /// The lanes, ordered by lock.
     Fences(Vec<Lane>),
-    /// How many doubts have ended.
+    /// The number of doubts that were resolved.
     Settled(usize),
-    /// It is not the active gateway, and knows nothing.
+    /// This gateway is not the active one, and has no state to report.
     Standby,
-    /// It cannot do that.
+    /// The request is invalid.
     Wrong(String),
 }
 
-/// The order of one lock's requests.
+/// The ordering state of one lock's requests.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Lane {
     pub lock: String,
     /// The highest token admitted.
     pub token: String,
-    /// Writes that are not finally answered.
+    /// Writes without a final answer.
     pub unanswered: u32,
-    /// Tokens under which a write's outcome is unknown.
+    /// Number of tokens under which a write's outcome is unknown.
     pub doubts: usize,
 }
 
@@ -89,7 +89,7 @@ impl From<Lane> for LockFence {
     }
 }
 
-/// The socket, open to the gateway's own user only.
+/// The control socket, accessible only to the gateway's own user.
 pub struct Control(Socket);
 
 impl Control {
@@ -101,7 +101,7 @@ impl Control {
         })
     }
 
-    /// Answers, one after the other, until the future is dropped.
+    /// Serves requests one at a time, until the future is dropped.
     pub(super) async fn serve(&self, lanes: &Arc<Lanes>) {
         loop {
             let served = match self.0.accept().await {
@@ -164,10 +164,10 @@ fn reply(question: Question, lanes: &Lanes) -> Reply {
     }
 }
 
-/// Asks the gateway behind a socket.
+/// Sends a request to the gateway that listens on `path`.
 ///
 /// # Errors
-/// [`ControlError`] if there is none, or it does not answer.
+/// [`ControlError`] if no gateway listens there, or it does not answer.
 pub async fn ask(path: &Path, question: &Question) -> Result<Reply, ControlError> {
     let failed = |reason: String| ControlError {
         path: path.to_path_buf(),

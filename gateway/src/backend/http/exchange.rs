@@ -23,34 +23,34 @@ use super::upstream::Target;
 use crate::limits::{ANSWER_PIECES_AHEAD, HTTP_BODY_TIMEOUT};
 use crate::telemetry::Work;
 
-/// What clients get: a document of the gateway's, or what the server sends, directly or through the
-/// task that carries a write.
+/// A response to a client: the gateway's own document, or the server's response, either direct or
+/// piped through a write's task.
 pub(super) type Answer = Response<Either<Full<Bytes>, FromServer>>;
 type FromServer = Either<Direct, Channel<Bytes, std::io::Error>>;
 
-/// What clients are answered in, whatever the server speaks. An answer in HTTP/1.0 ends with its
-/// connection, and would look whole wherever it breaks off. For clients that speak only that, hyper
-/// lowers it again.
+/// The HTTP version of responses to clients, regardless of the server's. An HTTP/1.0 response ends
+/// with its connection, so a truncated one would look complete. hyper downgrades the version for
+/// HTTP/1.0 clients.
 const OUR_VERSION: Version = Version::HTTP_11;
 
 /// A request that may be sent.
 pub(super) struct Exchange {
     pub(super) target: Target,
     pub(super) request: Request<Upload>,
-    /// Of a write that was admitted.
+    /// The lease of an admitted write.
     pub(super) lease: Option<Lease>,
-    /// For the trace of its lock.
+    /// The request's span in the trace of its lock.
     pub(super) _span: Option<Work>,
-    /// How long such a write may take, from here to the end of its answer.
+    /// Timeout for an admitted write, up to the end of its response.
     pub(super) answer_timeout: Duration,
-    /// Statuses that the operator says are final although they need not be.
+    /// Additional statuses that the operator declares final.
     pub(super) final_statuses: Vec<u16>,
 }
 
 type Head = oneshot::Sender<Result<Answer, NotDone>>;
 
 impl Exchange {
-    /// Sends the request. Returns with the head of the answer.
+    /// Sends the request, and returns once the response's head has arrived.
     pub(super) async fn begin(mut self) -> Result<Answer, NotDone> {
         let Some(lease) = &self.lease else {
             let (response, connection) = self.send().await?;
@@ -78,8 +78,8 @@ impl Exchange {
         }
     }
 
-    /// Whatever is dropped here closes the connection, and leaves the write in doubt if it was
-    /// sent.
+    /// Runs an admitted write. A timeout or the loss of the gateway's lock closes the connection,
+    /// and leaves the write in doubt if it was sent.
     async fn run(self, ended: impl Future<Output = ()>, head: Head) {
         let timeout = self.answer_timeout;
         tokio::select! {
@@ -105,7 +105,7 @@ impl Exchange {
         }
     }
 
-    /// Sends the request on a connection of its own.
+    /// Sends the request on a new connection.
     async fn send(&mut self) -> Result<(Response<Incoming>, Connection), NotDone> {
         let not_sent = |error: &dyn std::fmt::Display| NotDone::not_sent(error.to_string());
         let stream = self.target.dial().await.map_err(|error| not_sent(&error))?;
@@ -131,7 +131,7 @@ impl Exchange {
                 if !was_kept {
                     return Err(NotDone::unknown(&format!("the connection broke: {error}")));
                 }
-                // Not one byte of it has left.
+                // No byte of the request was sent.
                 if let Some(lease) = self.lease.take() {
                     lease.finish();
                 }
@@ -140,7 +140,7 @@ impl Exchange {
         }
     }
 
-    /// Hands the answer on, and is there for its end, which alone is final.
+    /// Relays the response and reads it to its end, because only a complete response is final.
     async fn relay(mut self, response: Response<Incoming>, head: Head) -> hyper::Result<()> {
         let status = response.status();
         let (mut parts, mut body) = response.into_parts();
@@ -164,8 +164,8 @@ impl Exchange {
     }
 }
 
-/// The body of an answer on its way to a client, if that is still there. Dropped before its end,
-/// for whatever reason, it breaks off there too: a client must not take a part for the whole.
+/// Pipes a response body to the client while it is connected. If dropped before the end, it aborts
+/// the body, so that the client cannot mistake a partial response for a complete one.
 struct Piped(Option<Sender<Bytes, std::io::Error>>);
 
 impl Piped {
@@ -197,7 +197,7 @@ fn is_final(status: StatusCode, also: &[u16]) -> bool {
     !matches!(status, 202 | 502..=504 | 520..=530) || also.contains(&status)
 }
 
-/// The task that moves a connection's bytes; dropped, it closes the connection.
+/// The task that drives a connection. Dropping this closes the connection.
 struct Connection(tokio::task::JoinHandle<()>);
 
 impl Drop for Connection {
@@ -206,7 +206,7 @@ impl Drop for Connection {
     }
 }
 
-/// An answer's body on its way to the client that asked; dropped with it.
+/// A response body streamed directly to the client. Dropping it closes the server connection.
 pub(super) struct Direct {
     body: Incoming,
     _connection: Connection,
@@ -232,8 +232,7 @@ impl Body for Direct {
     }
 }
 
-/// A client's body on its way to the server: as it comes, without its trailers, and not slower than
-/// the time-out for each piece.
+/// A request body streamed to the server, without its trailers and with a timeout for each chunk.
 pub(super) struct Upload {
     body: Option<Incoming>,
     patience: Option<Pin<Box<Sleep>>>,
@@ -301,7 +300,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_that_leaves_it_open_is_not_final() {
+    fn accepted_and_proxy_errors_are_not_final() {
         let is_final =
             |status, also: &[u16]| super::is_final(StatusCode::from_u16(status).unwrap(), also);
         for status in [200, 201, 204, 207, 301, 400, 404, 409, 412, 500, 507] {

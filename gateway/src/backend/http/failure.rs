@@ -1,4 +1,4 @@
-//! Why a request was not done, and how its client is told.
+//! The reasons why a request fails, and their HTTP responses.
 
 use bytes::Bytes;
 use http_body_util::Full;
@@ -8,7 +8,7 @@ use lockd_origin::problem::Problem;
 use crate::backend::problem;
 use crate::fence::refusal::Refusal;
 
-/// Why a request was not done, or is not known to have been.
+/// The reason why a request failed or has an unknown outcome.
 #[derive(Debug)]
 pub(super) enum NotDone {
     /// The fence refuses. Nothing was sent.
@@ -16,12 +16,12 @@ pub(super) enum NotDone {
         refusal: Refusal,
         retry_after_seconds: Option<u64>,
     },
-    /// The request cannot be taken, or the server's answer is missing.
+    /// The request is invalid, or the server's response is missing.
     Other(StatusCode, String),
 }
 
 impl NotDone {
-    /// The request could be read in two ways, or lacks something.
+    /// The request is ambiguous or incomplete.
     pub(super) fn bad_request(detail: impl Into<String>) -> NotDone {
         NotDone::Other(StatusCode::BAD_REQUEST, detail.into())
     }
@@ -37,7 +37,7 @@ impl NotDone {
         NotDone::Other(StatusCode::GATEWAY_TIMEOUT, detail)
     }
 
-    /// The answer to the client.
+    /// Builds the response for the client.
     pub(super) fn answer(&self) -> Response<Full<Bytes>> {
         let problem = match self {
             NotDone::Other(status, detail) => Problem::plain(*status, detail.clone()),

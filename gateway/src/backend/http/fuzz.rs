@@ -9,8 +9,8 @@ use super::addresses::OwnName;
 use super::head::{self, Forwarding};
 use crate::rules::path::{self, Reading, Unclear};
 
-/// The path of a request: read in another order, or twice, it has the same names; or at least, if
-/// it has an encoded `/` or `%` in it, the same first ones.
+/// Fuzzes a request path. Decoding it before splitting, or twice, must give the same segments. If
+/// it contains an encoded `/` or `%`, the leading segments must still agree.
 pub(crate) fn path(input: &[u8]) {
     let Ok(text) = std::str::from_utf8(input) else {
         return;
@@ -42,8 +42,8 @@ fn begins_alike(input: &[u8], unclear: &Unclear) {
     }
 }
 
-/// As a careless server may read a path: decodes what can be decoded, takes `\` for `/`, cuts
-/// parameters off, and walks along `.` and `..`.
+/// Reads a path as a careless server might: decodes all valid escapes, treats `\` as `/`, strips
+/// parameters, and resolves `.` and `..`.
 fn read_otherwise(path: &[u8]) -> Vec<String> {
     let mut decoded = Vec::new();
     let mut rest = path;
@@ -73,8 +73,8 @@ fn read_otherwise(path: &[u8]) -> Vec<String> {
     names
 }
 
-/// The head of a write, in lines: what the server is sent names the paths that were looked at, and
-/// has nothing in it that was for the gateway.
+/// Fuzzes the head of a write, given as lines. The forwarded head must name the same paths that
+/// were checked, and contain no headers meant for the gateway.
 pub(crate) fn head(input: &[u8]) {
     let Some(mut parts) = request(input) else {
         return;
@@ -112,7 +112,7 @@ pub(crate) fn head(input: &[u8]) {
     assert!(hosts == ["server"] || hosts == ["passed"], "{hosts:?}");
 }
 
-/// A method and a target in the first line, headers in the others; what cannot be a header is none.
+/// Parses a method and a target from the first line, and headers from the rest. Skips invalid ones.
 fn request(input: &[u8]) -> Option<Parts> {
     let mut lines = input.split(|&byte| byte == b'\n');
     let (method, target) = split(lines.next()?, b' ')?;

@@ -14,7 +14,7 @@ use super::failure::NotDone;
 use crate::fence::refusal::Refusal;
 use crate::rules::path::{self, Reading, Unclear};
 
-/// Headers for one hop only. What they say is said anew on the next one.
+/// Hop-by-hop headers, which are regenerated for the next hop.
 const ONE_HOP: [&str; 11] = [
     "connection",
     "content-length",
@@ -29,7 +29,7 @@ const ONE_HOP: [&str; 11] = [
     "upgrade",
 ];
 
-/// What may stand in `Connection`.
+/// The values allowed in `Connection`.
 const CONNECTION_OPTIONS: [&str; 6] = [
     "close",
     "keep-alive",
@@ -39,10 +39,10 @@ const CONNECTION_OPTIONS: [&str; 6] = [
     "upgrade",
 ];
 
-/// By these, some servers do something else than method and path say. `New-uri` is to Apache what
-/// `Destination` is, if there is none; `Destination-Account` has Swift copy to another account.
-/// Object stores rename what a header names or all that begins like the path, unpack an archive
-/// beside itself, or make a file of pieces with names of their own.
+/// Headers that make some servers act differently from the method and path. Apache treats `New-uri`
+/// as a missing `Destination`, and `Destination-Account` makes Swift copy to another account.
+/// Object stores rename the object in a header or all objects under the path's prefix, unpack an
+/// archive next to itself, or assemble a file from separately named chunks.
 const REROUTING: [&str; 16] = [
     "destination-account",
     "new-uri",
@@ -62,19 +62,19 @@ const REROUTING: [&str; 16] = [
     "x-wasabi-prefix",
 ];
 
-/// What the paths of object stores with the interface of Swift begin with, or go on with behind a
+/// The version segment in the paths of Swift-compatible object stores. It comes first, or after a
 /// prefix.
 const SWIFT_VERSIONS: [&str; 2] = ["v1", "v1.0"];
 
-/// Where a request of WebDAV writes besides its own path.
+/// Names a second path that a WebDAV request writes.
 const DESTINATION: HeaderName = HeaderName::from_static("destination");
 
-/// What Azure Data Lake renames to the request's own path: `/files/a`, perhaps with a signature
-/// behind a `?`. The other headers for that are refused, because what they name depends on the
-/// host, too.
+/// Names the path that Azure Data Lake renames to the request's own: `/files/a`, perhaps with a
+/// signature after a `?`. Other rename headers are refused, because their meaning also depends on
+/// the host.
 const RENAME_SOURCE: HeaderName = HeaderName::from_static("x-ms-rename-source");
 
-/// Whose head is the same for every server.
+/// Headers that are refused when spelt with `_` for `-`, because only some servers equate the two.
 const NO_UNDERSCORE: [&str; 6] = [
     TICKET_HEADER,
     "content-length",
@@ -84,8 +84,7 @@ const NO_UNDERSCORE: [&str; 6] = [
     "x-ms-rename-source",
 ];
 
-/// Checks what holds for every request. `writes` or not, a server must not find another request in
-/// it than the gateway does.
+/// Refuses a request, read or write, that a server could interpret differently from the gateway.
 pub(super) fn check(head: &Parts, writes: bool) -> Result<(), NotDone> {
     if head.method == Method::CONNECT {
         return Err(NotDone::bad_request("CONNECT is not for this gateway"));
@@ -146,8 +145,8 @@ fn connection_options(headers: &HeaderMap) -> impl Iterator<Item = String> {
         .filter(|option| !option.is_empty())
 }
 
-/// What the request shows, if it shows anything. There can only be one header: of two, each reader
-/// may take another.
+/// Returns the request's ticket header, if any. Refuses duplicates, because different readers could
+/// pick different ones.
 pub(super) fn tickets(headers: &HeaderMap) -> Result<Option<&HeaderValue>, Refusal> {
     let mut shown = headers.get_all(TICKET_HEADER).iter();
     match (shown.next(), shown.next()) {
@@ -156,8 +155,8 @@ pub(super) fn tickets(headers: &HeaderMap) -> Result<Option<&HeaderValue>, Refus
     }
 }
 
-/// Every path that a write writes to: its own, the `Destination` of WebDAV, and what a rename takes
-/// away.
+/// Returns every path that a write changes: its own, WebDAV's `Destination`, and the source of a
+/// rename.
 pub(super) fn written(head: &Parts) -> Result<Vec<Reading>, NotDone> {
     let read = |what: &str, path: &str| {
         path::read(path).map_err(|error| {
@@ -183,9 +182,10 @@ pub(super) fn written(head: &Parts) -> Result<Vec<Reading>, NotDone> {
     Ok(written)
 }
 
-/// Object stores with the interface of Swift read the `Destination` of a `COPY` below the account:
-/// with `/v1/shop/a` copied to `/b/c`, they write `/v1/shop/b/c`; or `/v1/b/c`, if accounts are not
-/// part of their paths. One that begins as the request's own path does is taken for a whole path.
+/// Returns the paths that a Swift-compatible object store would write for a `COPY`. These stores
+/// resolve `Destination` below the account: copying `/v1/shop/a` to `/b/c` writes `/v1/shop/b/c`,
+/// or `/v1/b/c` if their paths have no account. A destination that begins like the request's own
+/// path is treated as a full path.
 fn in_account(own: &Reading, destination: &Reading) -> Vec<Reading> {
     let (own, beginning) = match own {
         Reading::Clear(names) => (names, None),
@@ -210,7 +210,7 @@ fn in_account(own: &Reading, destination: &Reading) -> Vec<Reading> {
                 beginning: beginning.clone(),
             }))
         }
-        // The account's own name is not clear.
+        // The account's name is ambiguous.
         (None, Some(beginning), _) => Some(Reading::Unclear(Unclear {
             names: own.clone(),
             beginning: beginning.clone(),
@@ -223,14 +223,14 @@ fn in_account(own: &Reading, destination: &Reading) -> Vec<Reading> {
         .collect()
 }
 
-/// Where a `COPY` or `MOVE` leads.
+/// The target of a `COPY` or `MOVE`.
 struct Destination {
     path: String,
-    /// Whether it was written with the server's name, as WebDAV wants it.
+    /// Whether the target was an absolute URL, as WebDAV requires.
     is_whole: bool,
 }
 
-/// The `Destination`, which has to be on this same server.
+/// Parses the `Destination` header, which must name this same server.
 fn destination(head: &Parts) -> Result<Option<Destination>, NotDone> {
     let mut values = head.headers.get_all(&DESTINATION).iter();
     let (Some(value), None) = (values.next(), values.next()) else {
@@ -264,26 +264,25 @@ fn destination(head: &Parts) -> Result<Option<Destination>, NotDone> {
     }
 }
 
-/// What the server is sent.
+/// The settings for rewriting a request for the server.
 pub(super) struct Forwarding<'a> {
     /// The server's own name, unless the client's is passed on.
     pub(super) server: &'a OwnName,
-    /// Names that are passed on as clients wrote them.
+    /// Host names that are forwarded unchanged.
     pub(super) hosts: &'a [String],
     /// Whether the server checks tickets itself.
     pub(super) tickets: bool,
 }
 
 impl Forwarding<'_> {
-    /// Makes a client's head into the gateway's.
+    /// Rewrites a client's request head for the server.
     pub(super) fn apply(&self, head: &mut Parts) -> Result<(), NotDone> {
         let client = head.headers.get(header::HOST).cloned();
         let is_passed = |host: &HeaderValue| self.hosts.iter().any(|name| host == name.as_str());
         let passed = client.clone().filter(is_passed);
         let host = passed.unwrap_or_else(|| self.server.authority().clone());
         let origin = self.server.origin(&host);
-        // In the form that the client has chosen: WebDAV wants a whole address, an object store a
-        // path.
+        // Keep the client's form: WebDAV requires an absolute URL, an object store a path.
         if let Some(to) = destination(head)?.filter(|to| to.is_whole) {
             let value = HeaderValue::from_bytes(&[origin.as_slice(), to.path.as_bytes()].concat());
             let value = value.map_err(|_| NotDone::bad_request("the Destination is no path"))?;
@@ -306,8 +305,8 @@ impl Forwarding<'_> {
     }
 }
 
-/// How the end of a body has to be said on the next hop where hyper, which otherwise does, would
-/// say nothing: that there is none (some servers want to hear that), and that a `GET` has one.
+/// Returns the framing header for the cases in which hyper would send none: an empty body (some
+/// servers require a length), and a `GET` with a body.
 fn framing(headers: &HeaderMap) -> Option<(HeaderName, HeaderValue)> {
     if headers.contains_key(header::TRANSFER_ENCODING) {
         let chunked = HeaderValue::from_static("chunked");
@@ -317,8 +316,8 @@ fn framing(headers: &HeaderMap) -> Option<(HeaderName, HeaderValue)> {
     (length == "0").then(|| (header::CONTENT_LENGTH, length.clone()))
 }
 
-/// Takes what is for one hop only out of an answer, and leads its addresses back here. Its length
-/// is none if it came in chunks (RFC 9112, section 6.3).
+/// Removes hop-by-hop headers from a response, and rewrites its URLs to point at the gateway. Drops
+/// `Content-Length` if the response was chunked (RFC 9112, section 6.3).
 pub(super) fn clean_answer(headers: &mut HeaderMap, server: &OwnName) {
     addresses::to_client(headers, server);
     if headers.contains_key(header::TRANSFER_ENCODING) {
@@ -398,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn two_headers_of_tickets_are_none() {
+    fn duplicate_ticket_headers_are_refused() {
         let one = head("PUT", "/a", &[("fencing-token", "a b")]);
         assert_eq!(tickets(&one.headers).unwrap().unwrap(), "a b");
         let two = head(
@@ -414,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn a_destination_is_written_as_well_and_is_on_this_server() {
+    fn a_destination_counts_as_a_written_path() {
         let to = |destination: &str| {
             let headers = [("host", "g:80"), ("destination", destination)];
             written(&head("MOVE", "/a", &headers))
@@ -452,7 +451,7 @@ mod tests {
         );
         assert_eq!(copied("/v1/a", "/v1/b"), ["v1/a", "v1/b"]);
         assert_eq!(copied("/dav/v1/a", "/dav/v1/b"), ["dav/v1/a", "dav/v1/b"]);
-        // A name like that of a version is one as any other.
+        // A segment `v1` in the destination has no special meaning.
         assert_eq!(
             copied("/v1/shop/a", "/b/v1"),
             ["v1/b/v1", "v1/shop/b/v1", "v1/shop/a", "b/v1"]
@@ -470,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_rename_takes_away_is_written_as_well() {
+    fn a_rename_source_counts_as_a_written_path() {
         let renamed = |sources: &[&str]| {
             let sources = sources.iter().map(|from| ("x-ms-rename-source", *from));
             let headers: Vec<_> = [("host", "g")].into_iter().chain(sources).collect();
@@ -489,13 +488,13 @@ mod tests {
         ] {
             assert!(renamed(&[wrong]).is_err(), "{wrong}");
         }
-        // No signature gets into an error, and so into a log.
+        // A signature must not leak into an error, and from there into a log.
         let error = renamed(&["files/a?sig=secret"]).unwrap_err();
         assert!(!error.contains("secret"), "{error}");
     }
 
     #[test]
-    fn what_is_for_one_hop_and_the_ticket_stay_here() {
+    fn hop_by_hop_headers_and_tickets_are_stripped() {
         let headers = [
             ("host", "g"),
             ("connection", "close, te"),
@@ -534,7 +533,7 @@ mod tests {
     }
 
     #[test]
-    fn that_there_is_no_body_is_passed_on() {
+    fn a_zero_content_length_is_forwarded() {
         let framing = |name, value| {
             let head = head("PUT", "/a", &[(name, value)]);
             super::framing(&head.headers).map(|(name, _)| name)
@@ -545,7 +544,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_loses_what_is_for_one_hop() {
+    fn hop_by_hop_response_headers_are_stripped() {
         let left = |encoding: &'static str| {
             let mut headers = HeaderMap::new();
             for (name, value) in [

@@ -39,7 +39,7 @@ struct State {
 struct Active {
     hold: Arc<dyn Hold>,
     order: Order,
-    /// Closed when this gateway is not the active one any more.
+    /// Closed when this gateway becomes inactive.
     ended: watch::Sender<()>,
 }
 
@@ -81,7 +81,7 @@ impl fmt::Display for Unready {
     }
 }
 
-/// What `gateway fences` shows of a lane.
+/// A lane as `gateway fences` lists it.
 pub(super) struct LaneState {
     pub(super) lock: String,
     pub(super) mark: Token,
@@ -119,7 +119,7 @@ impl Lanes {
             .send_modify(|count| *count = count.wrapping_add(1));
     }
 
-    /// This gateway is the active one now.
+    /// Marks this gateway active, in a new era.
     pub(super) fn begin(&self, hold: Arc<dyn Hold>) {
         let mut state = self.state();
         state.era += 1;
@@ -134,11 +134,11 @@ impl Lanes {
         self.changed();
     }
 
-    /// It is not any more. What is under way is given up.
+    /// Marks this gateway inactive and abandons its requests in flight.
     pub(super) fn end(&self) {
         let mut state = self.state();
         if let Some(active) = state.active.take() {
-            // Lanes that were forgotten have counted on.
+            // The order advances its era when it forgets lanes, so continue from its count.
             state.era = active.order.era().0;
         }
         self.telemetry.figures.active.set(0);
@@ -146,8 +146,8 @@ impl Lanes {
         self.changed();
     }
 
-    /// Admits a request under a set of tickets, or says why not. A write gets a lease, and nothing
-    /// of it may be sent before [`Lease::sent`].
+    /// Admits or refuses a request under a set of tickets. A write gets a lease, and no byte of the
+    /// write may be sent before [`Lease::sent`].
     pub(super) async fn admit(
         self: &Arc<Lanes>,
         cell: &dyn Cell,
@@ -185,8 +185,7 @@ impl Lanes {
             .is_some_and(|active| active.order.is_behind(shown))
     }
 
-    /// After how many seconds a client may try again that was refused although its tickets are
-    /// current.
+    /// Returns the `Retry-After` seconds for a client that was refused despite current tickets.
     pub(super) fn retry_after_seconds(&self, set: &TicketSet) -> Option<u64> {
         let now = self.now();
         let state = self.state();
@@ -199,7 +198,7 @@ impl Lanes {
         }
     }
 
-    /// The lanes in order of lock, at most so many. None while this gateway is not active.
+    /// Lists up to `most` lanes, ordered by lock. Returns `None` while this gateway is inactive.
     pub(super) fn list(&self, most: usize) -> Option<Vec<LaneState>> {
         let state = self.state();
         let lanes = state.active.as_ref()?.order.lanes(self.now());
@@ -224,12 +223,11 @@ impl Lanes {
         })
     }
 
-    /// What there is to see of this gateway.
     pub(super) fn telemetry(&self) -> &Arc<Telemetry> {
         &self.telemetry
     }
 
-    /// An operator vouches; see [`Order::settle`]. None while this gateway is not active.
+    /// Resolves doubts on the operator's word; see [`Order::settle`]. `None` while inactive.
     pub(super) fn settle(&self, lock: Option<&LockName>) -> Option<usize> {
         let now = self.now();
         let ended = self.state().active.as_mut()?.order.settle(lock, now);
@@ -238,25 +236,25 @@ impl Lanes {
     }
 }
 
-/// One request that is to be admitted.
+/// The admission of one request.
 struct Admitting<'a> {
     lanes: &'a Lanes,
     id: RequestId,
     writes: bool,
-    /// What had changed when the order was last asked.
+    /// The change count as of the last admission attempt.
     seen: tokio::sync::Mutex<watch::Receiver<u64>>,
-    /// Under which lock of the gateway it was admitted.
+    /// The gateway's lock at the time of the admission.
     held: Mutex<Option<Held>>,
 }
 
-/// The gateway's lock, and what is closed when it is not active any more.
+/// The gateway's lock, and a channel that closes when the gateway becomes inactive.
 type Held = (Arc<dyn Hold>, watch::Receiver<()>);
 
 impl Fence for Admitting<'_> {
     type Session = ();
     type Error = Unready;
 
-    /// A write that is cut off is a write in doubt.
+    /// Aborting a write would only leave it in doubt.
     const ENDS_WRITERS: bool = false;
 
     fn telemetry(&self) -> &Telemetry {
@@ -292,13 +290,13 @@ impl Fence for Admitting<'_> {
         }
     }
 
-    /// Waits until anything has changed.
+    /// Waits for any change of the lanes.
     async fn evict(&self, (): (), _: &TicketSet) -> Result<i32, Unready> {
         let changed = self.seen.lock().await.changed().await;
         changed.map(|()| 0).map_err(|_| Unready::Standby)
     }
 
-    /// An era begins when the gateway becomes the active one, and never here.
+    /// Returns the current era. Eras begin when the gateway becomes active, never here.
     async fn begin_era(&self, (): ()) -> Result<Era, Unready> {
         let state = self.lanes.state();
         let active = state.active.as_ref().ok_or(Unready::Standby)?;
@@ -329,7 +327,7 @@ pub(super) struct Lease {
 }
 
 impl Lease {
-    /// The write is about to be sent. The last look at the gateway's own lock.
+    /// Marks the write as sent, after a last check of the gateway's own lock. Call before sending.
     pub(super) fn sent(&mut self) -> Result<(), Refusal> {
         let lost = match &self.held {
             Some((_, ended)) if ended.has_changed().is_err() => Err(Unready::Standby.to_string()),
@@ -341,7 +339,7 @@ impl Lease {
         Ok(())
     }
 
-    /// Resolves when this gateway is not the active one any more.
+    /// Resolves when this gateway becomes inactive.
     pub(super) fn ended(&self) -> impl Future<Output = ()> + Send + use<> {
         let ended = self.held.as_ref().map(|(_, ended)| ended.clone());
         async move {
@@ -351,7 +349,7 @@ impl Lease {
         }
     }
 
-    /// The server has given its final answer, or the write was not sent after all.
+    /// Ends the lease with a known outcome: the answer was final, or the write was never sent.
     pub(super) fn finish(mut self) {
         self.is_sent = false;
     }
@@ -361,7 +359,7 @@ impl Drop for Lease {
     fn drop(&mut self) {
         let now = self.lanes.now();
         let mut state = self.lanes.state();
-        // A write of an earlier activity is in doubt by the rest that the new one began with.
+        // A write from an earlier active period is covered by the new period's settle time.
         let is_ours = |active: &&mut Active| {
             let held = self.held.as_ref();
             held.is_none_or(|(hold, _)| Arc::ptr_eq(hold, &active.hold))

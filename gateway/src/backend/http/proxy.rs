@@ -1,4 +1,4 @@
-//! Decides whether a request is passed on, admitted first, or refused.
+//! Decides whether a request is forwarded, admitted first, or refused.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +25,7 @@ use crate::rules::http::{PathRules, Standing};
 use crate::rules::path::Reading;
 use crate::telemetry::{Telemetry, Who, Work};
 
-/// What every request needs.
+/// State shared by all requests.
 pub(super) struct Proxy {
     target: Target,
     tickets: Tickets,
@@ -41,7 +41,7 @@ pub(super) struct Proxy {
     final_statuses: Vec<u16>,
 }
 
-/// What a request that was admitted carries with it until it is done.
+/// The resources that an admitted request holds until it completes.
 #[derive(Default)]
 struct Admitted {
     lease: Option<Lease>,
@@ -85,7 +85,7 @@ impl Proxy {
         self.lanes.telemetry()
     }
 
-    /// Whether the server takes connections.
+    /// Checks that the server accepts connections.
     pub(super) async fn look(&self) -> Result<(), String> {
         let dialled = self.target.dial().await;
         dialled.map(drop).map_err(|error| error.to_string())
@@ -129,10 +129,10 @@ impl Proxy {
         exchange.begin().await
     }
 
-    /// Admits the request if it shows tickets or writes what is under guard.
+    /// Admits the request if it presents tickets or writes to a guarded path.
     async fn admitted(&self, parts: &Parts, writes: bool) -> Result<Admitted, NotDone> {
         let set = match head::tickets(&parts.headers)? {
-            // What is not ASCII is no ticket either; let verification say so.
+            // A non-ASCII value is refused by verification as a malformed ticket.
             Some(value) => self.tickets.read(value.to_str().unwrap_or("?")).await?,
             None => TicketSet::default(),
         };
@@ -156,7 +156,7 @@ impl Proxy {
         Ok(Admitted { lease, span })
     }
 
-    /// Whether the tickets cover everything that is written. Says whether any of it is under guard.
+    /// Checks that the tickets cover every written path. Returns whether any path is guarded.
     fn check_cover(&self, parts: &Parts, set: &TicketSet) -> Result<bool, NotDone> {
         let mut is_guarded = false;
         for path in head::written(parts)? {
@@ -216,11 +216,11 @@ impl Proxy {
     }
 }
 
-/// Methods that the registry of HTTP methods calls safe, and that are taken for writes unless the
-/// configuration says otherwise.
+/// Methods that the HTTP method registry lists as safe, but that count as writes unless configured
+/// as reads.
 const REGISTERED_AS_SAFE: [&str; 5] = ["PROPFIND", "QUERY", "REPORT", "SEARCH", "TRACE"];
 
-/// What else may help against a refusal of such a method.
+/// Returns the hint to list a safe method under `reads`, or an empty string for other methods.
 fn if_it_reads(method: &str) -> String {
     match REGISTERED_AS_SAFE.contains(&method) {
         true => format!(" (or, as {method} only reads, have it listed under `reads` in [http])"),
@@ -228,7 +228,7 @@ fn if_it_reads(method: &str) -> String {
     }
 }
 
-/// The target as a server expects it: path and query.
+/// Reduces a request target to its path and query.
 fn origin_form(uri: &Uri) -> Result<Uri, NotDone> {
     let target = uri.path_and_query().map_or("/", |target| target.as_str());
     target

@@ -12,12 +12,12 @@ use crate::net::tls::TlsError;
 use crate::net::upstream::{self, DialError};
 use crate::net::wire::Place;
 
-/// Where the server is and how to talk to it.
+/// The server's address and connection settings.
 #[derive(Clone)]
 pub(super) struct Target {
     server: upstream::Target,
     name: OwnName,
-    /// How long the kernel may try to deliver what was sent.
+    /// How long the kernel may retransmit sent data (`TCP_USER_TIMEOUT`).
     deliver_within: Option<Duration>,
 }
 
@@ -36,7 +36,6 @@ impl Target {
         })
     }
 
-    /// What the server calls itself.
     pub(super) fn name(&self) -> &OwnName {
         &self.name
     }
@@ -49,7 +48,7 @@ impl Target {
     async fn connect(&self) -> io::Result<Stream> {
         let (wire, _) = self.server.connect().await?;
         if let Some(stream) = wire.tcp() {
-            // When a write is given up, or this process dies, what has not left must not leave.
+            // Discard unsent data when a write is abandoned or this process dies.
             stream.set_zero_linger()?;
             if let Some(time) = self.deliver_within {
                 let millis = u32::try_from(time.as_millis().max(1)).unwrap_or(u32::MAX);

@@ -12,12 +12,12 @@ use rustix::fs::{Advice, fadvise};
 #[derive(Debug)]
 pub(super) struct Reopenable {
     file: PathBuf,
-    /// None from a failure until it could be opened again.
+    /// `None` after a failure, until the database has been reopened.
     database: RwLock<Option<Database>>,
 }
 
 impl Reopenable {
-    /// Opens the database, which is made if there is none.
+    /// Opens the database, creating it if necessary.
     pub(super) fn create(file: PathBuf) -> Result<Reopenable, DatabaseError> {
         let database = RwLock::new(Some(Database::create(&file)?));
         Ok(Reopenable { file, database })
@@ -31,15 +31,15 @@ impl Reopenable {
         self.on_open(|database| Ok(database.begin_write()?))
     }
 
-    /// Closes it and opens it as it is on the disk: with all that was committed, and perhaps with
-    /// the transaction whose commit has failed.
+    /// Closes the database and reopens it from disk. It then contains all committed transactions,
+    /// and perhaps the one whose commit failed.
     pub(super) fn reopen(&self) -> Result<(), redb::Error> {
-        // The file is locked by the one that has it open.
+        // Close first, because the open database locks the file.
         drop(self.replace(None));
-        // What the disk did not take may still be in the kernel's cache, and would be read as if it
-        // were safe.
+        // Pages that failed to reach the disk may remain in the kernel's cache, and would be read
+        // as if they were durable.
         fadvise(File::open(&self.file)?, 0, None, Advice::DontNeed).map_err(io::Error::from)?;
-        // Never made anew here: an empty one has no marks.
+        // Never create the database here: an empty one would have no marks.
         self.replace(Some(Database::open(&self.file)?));
         Ok(())
     }

@@ -1,8 +1,8 @@
 //! Values and marks in one redb database, and the one thread that writes it. Knows locks and
 //! tokens; knows nothing of HTTP or of how tickets are printed.
 //!
-//! Writes queue up while a transaction is being synced, and all that have queued form the next
-//! one: a sync is shared by as many writers as there happen to be.
+//! Writes queue up while a transaction is being synced, and together form the next transaction, so
+//! concurrent writers share one sync.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use crate::limits::{
 const VALUES: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("values-1");
 const MARKS: TableDefinition<'_, &str, u64> = TableDefinition::new("marks-1");
 
-/// A store that cannot be opened.
+/// An error while opening the store.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot open the store in {}: {reason}", .dir.display())]
 pub struct OpenError {
@@ -32,24 +32,24 @@ pub struct OpenError {
     reason: String,
 }
 
-/// Why the store did not do something.
+/// An error of a store operation.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum StoreError {
-    /// The fence refuses. Definitely not done.
+    /// The fence refused the operation, which had no effect.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// The disk failed. Definitely not done.
+    /// The disk failed, and the operation had no effect.
     #[error("the store's disk failed, and nothing was done: {0}")]
     Disk(String),
-    /// The disk failed at the end of a write.
+    /// The disk failed during the commit, so the outcome is unknown.
     #[error("the store's disk failed: {0}; whether the write took effect is not known")]
     Unknown(String),
 }
 
-/// What is to be done under a set of tickets, all of it in one transaction with the fence.
+/// An operation that runs in the same transaction as the admission of its tickets.
 #[derive(Debug)]
 pub enum Action {
-    /// Nothing but admitting the tickets.
+    /// Only admits the tickets.
     Admit,
     Put(String, Bytes),
     Delete(String),
@@ -70,7 +70,7 @@ struct Request {
     done: oneshot::Sender<Result<bool, StoreError>>,
 }
 
-/// The store. Cheap to clone; the last clone ends the writer.
+/// A handle to the store. Cheap to clone; dropping the last clone stops the writer thread.
 #[derive(Clone, Debug)]
 pub struct Store {
     database: Arc<Reopenable>,
@@ -78,8 +78,8 @@ pub struct Store {
 }
 
 impl Store {
-    /// Opens the store in a directory, which is made if it does not exist, and starts its writer.
-    /// The handle ends when the last clone of the store is gone.
+    /// Opens the store in a directory, creating it if necessary, and starts the writer thread. The
+    /// thread ends when the last clone of the store is dropped.
     ///
     /// # Errors
     /// [`OpenError`] if the directory or its database cannot be used.
@@ -104,8 +104,8 @@ impl Store {
         Ok((Store { database, queue }, writer))
     }
 
-    /// Admits the tickets and does the action, durably and in one transaction. Says whether the
-    /// key had a value before.
+    /// Admits the tickets and performs the action, durably and in one transaction. Returns whether
+    /// the key had a value before.
     ///
     /// # Errors
     /// [`StoreError::Refused`] if a ticket is stale: nothing was done then.
@@ -122,8 +122,8 @@ impl Store {
         outcome.await.map_err(|_| StoreError::Unknown(closed()))?
     }
 
-    /// Reads a value. A reader with tickets is admitted first, so that nothing older can change
-    /// what it has read.
+    /// Reads a value. A reader with tickets is admitted first, so that no older holder can change
+    /// the value afterwards.
     ///
     /// # Errors
     /// [`StoreError::Refused`] if a ticket is stale.
@@ -134,7 +134,7 @@ impl Store {
         self.read(&tickets, key)
     }
 
-    /// The marks, in order of lock, at most [`FENCES_LISTED_MAX`].
+    /// Returns at most [`FENCES_LISTED_MAX`] marks, ordered by lock.
     ///
     /// # Errors
     /// [`StoreError::Disk`].
@@ -152,7 +152,7 @@ impl Store {
         read().map_err(disk)
     }
 
-    /// The highest token that was ever admitted.
+    /// Returns the highest token that was ever admitted.
     ///
     /// # Errors
     /// [`StoreError::Disk`].
@@ -216,7 +216,7 @@ fn create_tables(database: &Reopenable) -> Result<(), redb::Error> {
     Ok(())
 }
 
-/// The writer: one transaction per batch, answered after its sync.
+/// Runs the writer thread: one transaction per batch, answered after its sync.
 fn write_batches(database: &Reopenable, mut requests: mpsc::Receiver<Request>) {
     while let Some(first) = requests.blocking_recv() {
         let mut bytes = first.action.bytes();
@@ -232,7 +232,7 @@ fn write_batches(database: &Reopenable, mut requests: mpsc::Receiver<Request>) {
     }
 }
 
-/// Answers each request. Says whether the disk did what it should.
+/// Writes a batch and answers each request. Returns `false` if the disk failed.
 fn write_batch(database: &Reopenable, batch: Vec<Request>) -> bool {
     let apart = |request: Request| (request.done, (request.tickets, request.action));
     let (waiting, writes): (Vec<_>, Vec<_>) = batch.into_iter().map(apart).unzip();
@@ -254,7 +254,7 @@ fn write_batch(database: &Reopenable, batch: Vec<Request>) -> bool {
     }
 }
 
-/// All writes in one transaction.
+/// Applies all writes in one transaction.
 fn write(
     database: &Reopenable,
     writes: Vec<(TicketSet, Action)>,
@@ -269,8 +269,7 @@ fn write(
     Ok(outcomes)
 }
 
-/// Opens the database again, and tries until the disk lets it. Requests that wait meanwhile are
-/// answered.
+/// Retries reopening the database until it succeeds. Requests that queue meanwhile fail.
 fn recover(database: &Reopenable, requests: &mut mpsc::Receiver<Request>) {
     while !requests.is_closed() {
         let reopened = database.reopen();
@@ -415,7 +414,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_stale_ticket_of_several_stops_the_write_and_raises_no_mark() {
+    async fn a_set_with_one_stale_ticket_raises_no_mark() {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = Store::open(dir.path()).unwrap();
         store
@@ -457,7 +456,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn many_writers_at_once_are_each_answered_for_their_own_write() {
+    async fn concurrent_writers_each_get_their_own_result() {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = Store::open(dir.path()).unwrap();
         let writers: Vec<_> = (1..=200_u64)

@@ -32,20 +32,20 @@ use crate::telemetry::{LockFence, Telemetry, Who, Work};
 
 type Answer = Response<Full<Bytes>>;
 
-/// What every request needs.
+/// State shared by all requests.
 pub struct Service {
     /// The values and the marks.
     pub store: Store,
     pub tickets: Tickets,
     /// Which locks cover which keys.
     pub rules: KeyRules,
-    /// How it speaks TLS with clients, if it does.
+    /// The TLS configuration for clients, if any.
     pub tls: Option<Arc<ServerConfig>>,
     /// Most connections served at once.
     pub connections: usize,
     /// How long a TLS handshake may take.
     pub handshake_timeout: Duration,
-    /// What there is to see of it.
+    /// The gateway's metrics and recorded refusals.
     pub telemetry: Arc<Telemetry>,
 }
 
@@ -164,7 +164,7 @@ impl Service {
         let mut text = String::new();
         for value in headers.get_all(TICKET_HEADER) {
             text.push(' ');
-            // What is not ASCII is no ticket either; let verification say so.
+            // A non-ASCII value is refused by verification as a malformed ticket.
             text.push_str(value.to_str().unwrap_or("?"));
         }
         self.tickets.read(&text).await

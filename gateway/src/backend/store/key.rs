@@ -1,4 +1,4 @@
-//! From the path of a request to a key: percent-decoding (RFC 3986), UTF-8, length.
+//! Converts a request path to a key: percent-decoding (RFC 3986), then UTF-8 and length checks.
 
 use crate::limits::KEY_BYTES_MAX;
 
@@ -17,7 +17,7 @@ pub(super) enum InvalidKey {
     Control,
 }
 
-/// Decodes what follows `/kv/`.
+/// Decodes the part of a path after `/kv/`.
 pub(super) fn decode(encoded: &str) -> Result<String, InvalidKey> {
     if encoded.len() > 3 * KEY_BYTES_MAX {
         return Err(InvalidKey::TooLong);

@@ -9,7 +9,7 @@ use super::engine::StoreError;
 use crate::backend::problem;
 use crate::fence::refusal::Refusal;
 
-/// Why a request was not done.
+/// The reason why a request failed.
 #[derive(Debug)]
 pub(super) enum NotDone {
     /// The fence refuses, or the store fails.
@@ -31,7 +31,7 @@ impl From<Refusal> for NotDone {
 }
 
 impl NotDone {
-    /// The answer to the client.
+    /// Builds the response for the client.
     pub(super) fn response(&self) -> Response<Full<Bytes>> {
         let problem = match self {
             NotDone::Store(StoreError::Refused(reason)) => problem::of(reason),
