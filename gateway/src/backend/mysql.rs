@@ -1,18 +1,18 @@
 //! MariaDB behind the gateway, with the row fence.
 //!
-//! A session's bytes are relayed as they are, one upstream connection per client connection. The
-//! gateway looks for one thing, a ticket being shown, and asks the database to register the session
-//! under it, over connections of its own. A trigger on each guarded table keeps stale writers out.
-//! A gateway that is paused, killed or wrong can do no harm there, provided that it keeps two
-//! rules: input after a ticket is held until the ticket is registered, and tickets change only when
-//! the session is idle.
+//! A session's bytes are relayed unchanged, one upstream connection per client connection. The
+//! gateway watches only for a ticket being presented, and then registers the session under that
+//! ticket, over its own connections. A trigger on each guarded table keeps stale writers out. A
+//! paused, killed or faulty gateway can do no harm there, provided that it keeps two rules: input
+//! after a ticket is held until the ticket is registered, and tickets change only when the session
+//! is idle.
 //!
-//! From the outside in: [`Gateway`] takes connections, `login` brings them to the server using the
-//! parsers in `handshake`, and `relay` moves the bytes that `dialog` lets through. `dialog` walks
-//! over the packets of both sides and keeps count of answers with `response`; `session` shows
-//! tickets to the fence through [`admin`], which also ends older holders that a holder's statement
-//! waits for. `transaction` tells when a transaction's tickets expire. The files in `sql/` are
-//! the fence itself, which `script` and `guard` assemble for [`install`].
+//! From the outside in: [`Gateway`] accepts connections, `login` connects them to the server using
+//! the parsers in `handshake`, and `relay` moves the bytes that `dialog` lets through. `dialog`
+//! scans the packets of both sides and tracks answers with `response`. `session` presents tickets
+//! to the fence through [`admin`], which also kills older holders that block a holder's statement.
+//! `transaction` detects when a transaction's tickets expire. The files in `sql/` are the fence
+//! itself, which `script` and `guard` assemble for [`install`].
 
 use std::sync::Arc;
 
@@ -64,13 +64,13 @@ pub mod uninstall;
 /// A gateway in front of one server.
 pub type Gateway = gateway::Gateway<Mysql>;
 
-/// What a gateway keeps for MariaDB.
+/// The MariaDB-specific state of a gateway.
 pub struct Mysql {
     allow_superusers: bool,
     /// The name of the gateway's account, as which no client may log in.
     own_account: String,
     target: Target,
-    /// Where no certificate is configured: clients of MariaDB insist on TLS.
+    /// Used if no certificate is configured, because MariaDB's clients insist on TLS.
     own_certificate: Option<OwnCertificate>,
 }
 
@@ -121,7 +121,7 @@ impl Fenced for Mysql {
     }
 
     async fn close(gateway: &Gateway, set: &TicketSet) -> Result<(), Refusal> {
-        // Number 0 registers nothing: the connection is the gateway's own.
+        // Registration number 0 registers nothing: the connection is the gateway's own.
         let thread = gateway.admin.own_thread().await?;
         let own = Applicant {
             thread,
@@ -140,7 +140,7 @@ impl Fenced for Mysql {
 }
 
 impl Gateway {
-    /// From the first byte to a session that is ready to be relayed.
+    /// Handles a connection from its first byte until the session is ready to be relayed.
     async fn begin(self: Arc<Gateway>, mut client: Wire, peer: Peer) -> Result<Relay, NoSession> {
         match self.at_primary(&mut client).await {
             Ok(gateway) => gateway.log_in(client, peer).await,
@@ -168,7 +168,7 @@ impl Gateway {
             Err(reason) => return Err(no_server(client, reason)),
         };
         let own = self.server.own_certificate.as_ref();
-        // Some of MySQL's passwords need both legs protected, or neither.
+        // Some of MySQL's authentication methods need both connections protected, or neither.
         let protected = self.server.target.wants_tls() || port.is_none();
         let own = own.filter(|_| greeting.is_of_mariadb() || protected);
         let acceptor = match own {
@@ -208,7 +208,7 @@ impl Gateway {
         Ok(Relay::new(login, session))
     }
 
-    /// Lets a client of MariaDB trust the gateway's own certificate, as it trusts the server's own.
+    /// Adds the proof that makes a MariaDB client trust the gateway's self-signed certificate.
     async fn vouch(&self, login: &mut LoggedIn, certificate: &[u8]) {
         if !login.by_mariadb || !matches!(login.client, Stream::Client(_)) {
             return;

@@ -1,5 +1,5 @@
-//! The gateway's own connections to the server: every call of the fence's procedures goes over
-//! them. Knows SQL and reconnecting; decides nothing.
+//! The gateway's own connections to the server, which carry every call of the fence's procedures.
+//! Handles SQL and reconnection; makes no decisions.
 //!
 //! All calls for one session go over one connection, in order. When a connection breaks, its thread
 //! is ended before a new one is used, so no call in flight can take effect later. Each call is one
@@ -32,7 +32,7 @@ use crate::telemetry::Telemetry;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Thread {
     pub(crate) connection: u64,
-    /// The start of the server in which it has that number.
+    /// Identifies the server start within which the connection number is valid.
     pub(crate) boot: i64,
 }
 
@@ -40,7 +40,7 @@ pub(crate) struct Thread {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Applicant {
     pub(crate) thread: Thread,
-    /// Its open transaction has locked its registration, which the new tickets extend.
+    /// The connection's open transaction has locked its registration, which the new tickets extend.
     pub(crate) adds: bool,
 }
 
@@ -48,16 +48,16 @@ pub(crate) struct Applicant {
 #[derive(Clone, Debug)]
 pub(crate) struct Identity {
     pub(crate) thread: Thread,
-    /// Where it comes from, as the server sees it: `address:port`.
+    /// The connection's origin as the server sees it: `address:port`.
     pub(crate) host: String,
-    /// The rights with which its account could switch the fence off, if it has any.
+    /// Any privileges with which the connection's account could disable the fence.
     pub(crate) excess: Option<String>,
-    /// The name of its account, and the server's own name. Version 3 of the fence reports neither.
+    /// The account's name, and the server's own name. Version 3 of the fence reports neither.
     pub(crate) user: Option<String>,
     pub(crate) server: Option<Vec<u8>>,
 }
 
-/// Connections of the gateway's own.
+/// The pool of the gateway's own connections.
 pub struct Admin {
     links: Vec<Mutex<Link>>,
     drains: Vec<Mutex<Link>>,
@@ -67,11 +67,11 @@ pub struct Admin {
     telemetry: Arc<Telemetry>,
 }
 
-/// One place for a connection.
+/// A slot for one connection.
 #[derive(Default)]
 struct Link {
     live: Option<Live>,
-    /// The connection that was here last, if it may still be alive.
+    /// The slot's previous connection, if it may still be alive.
     previous: Option<Thread>,
 }
 
@@ -80,17 +80,17 @@ struct Live {
     thread: Thread,
 }
 
-/// The place from which connections are ended, one look at InnoDB's transactions after the other.
+/// The connection that kills blocking sessions. Its reads of InnoDB's transactions are serialised.
 #[derive(Default)]
 struct Evictor {
     link: Link,
     looked: Option<Instant>,
-    /// When InnoDB last had something new to tell.
+    /// When InnoDB last refreshed its list of transactions.
     renewed: Option<Instant>,
 }
 
 impl Admin {
-    /// Connections that are made when they are first needed.
+    /// Creates the pool. Connections are opened on demand.
     #[must_use]
     pub fn new(config: &MysqlConfig, telemetry: Arc<Telemetry>) -> Admin {
         let places = || (0..config.admin_connections).map(|_| Mutex::default());
@@ -123,8 +123,8 @@ impl Admin {
         }))
     }
 
-    /// What proves to a client of MariaDB that the server knows its password, for a certificate
-    /// that no authority has signed. `None`: it has no password that this can be shown with.
+    /// Returns the digest that proves to a MariaDB client that the server knows its password, so
+    /// that it accepts a self-signed certificate. `None` if the account has no suitable password.
     pub(super) async fn vouch(
         &self,
         connection: u64,
@@ -136,8 +136,8 @@ impl Admin {
         first(&self.call(connection, sql, parameters).await?)
     }
 
-    /// Takes a session's tickets away that were registered under this number or before. With
-    /// `skip`, only if it is doing nothing under them.
+    /// Removes a session's tickets that were registered under this number or an earlier one. With
+    /// `skip`, does nothing while the session is using them.
     pub(super) async fn give_back(
         &self,
         thread: Thread,
@@ -160,8 +160,8 @@ impl Admin {
         )
     }
 
-    /// Ends older holders that block a statement of this connection, or blocked it until it
-    /// `gave_up`. Returns how many.
+    /// Kills older holders that block a statement of this connection, or blocked it until it
+    /// `gave_up`. Returns their number.
     pub(super) async fn clear_way(&self, thread: Thread, gave_up: bool) -> Result<i32, CallError> {
         let parameters = (thread.connection, gave_up).into();
         self.end("call fence.clear_way(?, ?)", parameters).await
@@ -174,7 +174,7 @@ impl Admin {
         first(&self.call(0, sql, parameters).await?)
     }
 
-    /// One of the gateway's own connections, for what is done for no session.
+    /// Returns one of the gateway's own connections, for admissions that belong to no session.
     pub(super) async fn own_thread(&self) -> Result<Thread, CallError> {
         let mut link = place(&self.links, 0)?.lock().await;
         let live = self.take(&mut link).await?;
@@ -183,7 +183,7 @@ impl Admin {
         Ok(thread)
     }
 
-    /// The marks, in order of lock.
+    /// Returns the marks, ordered by lock.
     ///
     /// # Errors
     /// [`CallError`] if the server cannot be asked.
@@ -201,7 +201,7 @@ impl Admin {
         rows.iter().map(mark).collect()
     }
 
-    /// The highest token that was ever admitted.
+    /// Returns the highest token that was ever admitted.
     ///
     /// # Errors
     /// [`CallError`] if the server cannot be asked.
@@ -210,15 +210,16 @@ impl Admin {
         Ok(Token(u64::try_from(highest).unwrap_or(0)))
     }
 
-    /// Whether the server can be reached and the fence be used.
+    /// Checks that the server is reachable and the fence is usable.
     ///
     /// # Errors
-    /// [`CallError`] says why not.
+    /// [`CallError`] with the reason.
     pub async fn ping(&self) -> Result<(), CallError> {
         self.marks(0).await.map(drop)
     }
 
-    /// Whether XA has prepared transactions. MySQL does not say so to a prepared statement.
+    /// Whether any XA transaction is prepared. MySQL cannot run `XA RECOVER` as a prepared
+    /// statement.
     async fn has_prepared(&self, connection: u64) -> Result<bool, CallError> {
         let mut link = place(&self.links, connection)?.lock().await;
         let mut live = self.take(&mut link).await?;
@@ -250,7 +251,7 @@ impl Admin {
             .await
     }
 
-    /// Calls a procedure, again if the connection breaks or it loses a deadlock.
+    /// Calls a procedure, and retries if the connection breaks or the call loses a deadlock.
     async fn call_over(
         &self,
         link: &mut Link,
@@ -259,7 +260,7 @@ impl Admin {
     ) -> Result<Vec<Row>, CallError> {
         let mut broken = None;
         for _ in 0..ATTEMPTS_MAX {
-            // While it is used it is not in its place: if this is given up, it is closed.
+            // The connection leaves its slot while in use, so cancelling this future closes it.
             let mut live = self.take(link).await?;
             let answer = ask(&mut live.conn, sql, parameters.clone());
             match tokio::time::timeout(ADMIN_CALL_TIMEOUT, answer).await {
@@ -267,12 +268,12 @@ impl Admin {
                     link.live = Some(live);
                     return Ok(rows);
                 }
-                // The call was chosen to end a deadlock, and nothing of it was done.
+                // The call was the victim of a deadlock, and was rolled back.
                 Ok(Err(error @ Error::Server(ServerError { code: 1213, .. }))) => {
                     link.live = Some(live);
                     broken = Some(error);
                 }
-                // The procedure may have ended within its transaction, with locks that it took.
+                // The procedure may have failed inside its transaction, and still hold locks.
                 Ok(Err(error)) if !ends_connection(&error) => {
                     cut(live.conn).await;
                     return Err(server_error(&error));
@@ -297,7 +298,7 @@ impl Admin {
         }
     }
 
-    /// The connection of a place, made anew if there is none.
+    /// Takes the connection out of a slot, or connects if the slot is empty.
     async fn take(&self, link: &mut Link) -> Result<Live, CallError> {
         if let Some(live) = link.live.take() {
             return Ok(live);
@@ -337,8 +338,8 @@ impl Admin {
         })
     }
 
-    /// Waits for older writers over a connection of its own, and after a while ends those that
-    /// are in the way. Says how many were ended.
+    /// Waits for older writers on a separate connection, and after a delay kills the ones that
+    /// still block. Returns the number killed.
     async fn drain(&self, applicant: Applicant, set: &TicketSet) -> Result<i32, CallError> {
         let place = place(&self.drains, applicant.thread.connection)?;
         let mut link = place.lock().await;
@@ -355,8 +356,8 @@ impl Admin {
         Ok(ended)
     }
 
-    /// Waits for a call over the gateway's connection `waiter`, and after a while ends those that
-    /// are in its way. Says how many were ended.
+    /// Awaits a call on the gateway's connection `waiter`, and after a delay kills the sessions
+    /// that block it. Also returns the number killed.
     async fn evict_for<T>(
         &self,
         waiter: u64,
@@ -377,7 +378,7 @@ impl Admin {
             };
             ended += found;
             if found > 0 {
-                // The call waits for one writer at a time, and the next may be in its way now.
+                // The call waits for one writer at a time, and the next may block it now.
                 next = EVICT_PAUSE;
             }
             (pause, next) = (next, EVICT_PAUSE_MAX.min(next * 2));
@@ -390,12 +391,13 @@ impl Admin {
         self.end("call fence.evict(?, ?, ?, ?)", parameters).await
     }
 
-    /// Calls a procedure that ends connections that are in the way now. Says how many it has ended.
+    /// Calls a procedure that kills blocking connections, and returns their number.
     async fn end(&self, sql: &str, parameters: Params) -> Result<i32, CallError> {
         let asked = Instant::now();
         let mut evictor = self.evictor.lock().await;
-        // What InnoDB has told others since then it tells again, and that is new enough. If each
-        // had to leave it alone first, the last of many would wait for ages.
+        // InnoDB refreshes its list of transactions only after a pause between reads. A list
+        // refreshed since this request began is recent enough; if every caller paused, the last of
+        // many would wait too long.
         if evictor.renewed.is_none_or(|renewed| renewed < asked) {
             if let Some(looked) = evictor.looked {
                 tokio::time::sleep_until(looked + EVICT_PAUSE).await;
@@ -408,7 +410,7 @@ impl Admin {
     }
 }
 
-/// How often a call is tried.
+/// Most attempts for one call.
 const ATTEMPTS_MAX: u32 = 3;
 
 impl Applicant {
@@ -441,7 +443,7 @@ impl Fence for Admin {
         registration: i64,
     ) -> Result<Admitted, CallError> {
         let thread = applicant.thread;
-        // Without waiting: what has to be waited for is waited for in `evict`.
+        // Do not wait here: `evict` waits for older writers.
         let parameters = admit_parameters(thread, set, registration, 0);
         let rows = self
             .call(thread.connection, applicant.procedure(), parameters)
@@ -480,8 +482,7 @@ impl Fence for Admin {
     }
 
     async fn begin_era(&self, Applicant { thread, .. }: Applicant) -> Result<Era, CallError> {
-        // A prepared transaction survives restarts, the lock that it held on its registration
-        // does not.
+        // A prepared transaction survives a restart, but its lock on its registration does not.
         if self.has_prepared(thread.connection).await? {
             let reason = "prepared XA transactions are pending; finish them: see XA RECOVER";
             return Err(CallError::Server(reason.into()));
@@ -529,7 +530,7 @@ fn place(places: &[Mutex<Link>], connection: u64) -> Result<&Mutex<Link>, CallEr
         .ok_or_else(|| CallError::Server("no connection of the gateway is configured".into()))
 }
 
-/// The locks, each on a line, and their tokens, in the same order.
+/// Encodes a set as newline-separated locks, comma-separated tokens, and their count.
 fn lists(set: &TicketSet) -> (String, String, usize) {
     let tickets = set.tickets();
     let locks: Vec<_> = tickets.iter().map(|ticket| ticket.lock.as_str()).collect();

@@ -20,7 +20,7 @@ const IN_USE: [u16; 2] = [1205, 1213];
 /// has no such mode, and always waits for a second.
 const WITHOUT_WAITING: Duration = Duration::from_secs(10);
 
-/// A change is given up after this time.
+/// Timeout for one change, including its retries.
 const PATIENCE: Duration = Duration::from_secs(70);
 
 /// A change that takes longer than this is reported.

@@ -1,19 +1,19 @@
-//! The attributes that MySQL's clients may send in front of a query's text, as tracing does: read
-//! only to find the text behind them. No I/O.
+//! Skips the attributes that MySQL clients may send before a query's text, for example for tracing.
+//! No I/O.
 
 use super::packet::Fields;
 
-/// The text of a query, behind its attributes. `None` if they cannot be read, or not to their end.
+/// Returns a query's text, or `None` if its attributes are malformed or truncated.
 pub(super) fn text_behind(body: &[u8]) -> Option<&[u8]> {
     let mut rest = Fields(body);
     let count = usize::try_from(rest.number()?).ok()?;
-    // How many sets of them there are: always one.
+    // The number of parameter sets, always one.
     rest.number()?;
     if count == 0 {
         return Some(rest.0);
     }
     let nulls = rest.bytes(count.div_ceil(8))?;
-    // Whether types are told: always.
+    // The flag that types follow, always set.
     if rest.u8()? != 1 {
         return None;
     }
@@ -31,7 +31,7 @@ pub(super) fn text_behind(body: &[u8]) -> Option<&[u8]> {
     Some(values.0)
 }
 
-/// The type of an attribute; goes behind its flags and its name.
+/// Returns an attribute's type, and skips its flags and name.
 fn skip_type(rest: &mut Fields<'_>) -> Option<u8> {
     let kind = rest.u8()?;
     rest.u8()?;
@@ -39,7 +39,7 @@ fn skip_type(rest: &mut Fields<'_>) -> Option<u8> {
     Some(kind)
 }
 
-/// A value in the form of prepared statements.
+/// Skips a value in the binary format of prepared statements.
 fn skip_value(rest: &mut Fields<'_>, kind: u8) -> Option<()> {
     let size = match kind {
         // TINY, BOOL.
@@ -54,7 +54,7 @@ fn skip_value(rest: &mut Fields<'_>, kind: u8) -> Option<()> {
         0x06 => 0,
         // TIMESTAMP, DATE, TIME, DATETIME.
         0x07 | 0x0a | 0x0b | 0x0c => usize::from(rest.u8()?),
-        // Texts of every kind.
+        // All string types.
         _ => return rest.counted().map(drop),
     };
     rest.bytes(size).map(drop)
@@ -64,7 +64,7 @@ fn skip_value(rest: &mut Fields<'_>, kind: u8) -> Option<()> {
 mod tests {
     use super::*;
 
-    /// Attributes with these types and values, all named `a`.
+    /// Builds a query with attributes of these types and values, all named `a`.
     fn with(values: &[(u8, &[u8])], nulls: &[u8]) -> Vec<u8> {
         let mut body = vec![values.len() as u8, 1];
         body.extend_from_slice(nulls);
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cut_off_has_no_text() {
+    fn truncated_attributes_yield_no_text() {
         let body = with(&[(0xfe, b"\x03abc"), (0x08, b"12345678")], &[0]);
         for end in 0..body.len() - b"select 1".len() {
             assert_eq!(text_behind(&body[..end]), None, "{end}");

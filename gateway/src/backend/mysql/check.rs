@@ -36,7 +36,7 @@ const SIGNALLED: &str = "[1644]";
 
 const INSTALL: &str = "run `gateway install`";
 
-/// Rights with which a table's content changes, or its triggers go, without any trigger firing.
+/// Privileges that can change a table's content or drop its triggers without firing a trigger.
 const AROUND_TABLE: &str = "DROP,ALTER,TRIGGER,DELETE HISTORY";
 
 /// Rights over the fence that only its own accounts should have.
@@ -44,7 +44,7 @@ const OVER_FENCE: &str = "INSERT,UPDATE,DELETE,CREATE,DROP,ALTER,TRIGGER,EXECUTE
     ALTER ROUTINE,CREATE TEMPORARY TABLES,SUPER,SET USER,BINLOG REPLAY,SESSION_VARIABLES_ADMIN,\
     SYSTEM_VARIABLES_ADMIN";
 
-/// Looks for everything that is missing, problems first.
+/// Returns all findings, problems first.
 ///
 /// # Errors
 /// [`CallError`] if the server cannot be asked.
@@ -148,7 +148,7 @@ impl Checked {
                 return Ok(false);
             }
             VERSION_MIN => self.harmless(other, "run `gateway install` of this version"),
-            // Gateways are renewed one after the other, and this one cannot judge newer guards.
+            // During a rolling upgrade, this gateway cannot judge a newer version's guards.
             _ => {
                 self.harmless(other, "upgrade this gateway");
                 return Ok(false);
@@ -346,14 +346,15 @@ impl Checked {
         Ok(())
     }
 
-    /// Rows that a foreign key changes fire no trigger: the table that it points to has to be
-    /// under the same guard.
+    /// Checks that the parent of each cascading foreign key has the same guard, because cascaded
+    /// changes fire no trigger.
     async fn cascades(&mut self, rule: &TableRule, rules: &[TableRule]) -> Outcome<()> {
         let sql = "call fence.look_at_cascades(?, ?)";
         let rows = self.rows(sql, (&rule.schema, &rule.table)).await?;
         for row in &rows {
             let (key, schema): (String, String) = (field(row, 0)?, field(row, 1)?);
-            // Not told of a table on which the fence's owner has no right: one without guard.
+            // The name is hidden if the fence's owner has no privilege on the table: it is
+            // unguarded.
             let parent: Option<String> = field(row, 2)?;
             let parent = parent.unwrap_or_else(|| "(another table)".to_owned());
             let columns: Option<String> = field(row, 3)?;
@@ -395,7 +396,7 @@ impl Checked {
         Ok(())
     }
 
-    /// Tables whose rule was taken out: their triggers still refuse writes.
+    /// Reports tables whose rule was removed, because their triggers still refuse writes.
     async fn forgotten(&mut self, rules: &[TableRule]) -> Outcome<()> {
         for guarded in std::mem::take(&mut self.ever_guarded) {
             if rules.iter().any(|rule| names(rule, &guarded)) {
@@ -437,8 +438,8 @@ fn is_as_strict(parent: &TableLock, child: &TableLock) -> bool {
         && (migration.is_none() || migration == child.migration_lock())
 }
 
-/// The lock that a table needs so that the rows which refer to it change under their own.
-/// `columns`: those of the foreign key, each with the one that it refers to.
+/// Returns the lock that a parent table needs so that cascades change child rows only under their
+/// own lock. `columns` pairs each column of the foreign key with the column that it references.
 fn across(lock: &TableLock, columns: &str) -> Option<TableLock> {
     let TableLock::OfRow(lock) = lock else {
         return Some(lock.clone());

@@ -13,7 +13,7 @@ use crate::limits::{
 };
 use crate::net::upstream::CallError;
 
-/// What every connection of the gateway is pinned to, whatever the server gives new ones.
+/// Session settings of the gateway's own connections, which override the server's defaults.
 const SETTINGS: [&str; 2] = [
     "set session autocommit = 1, lock_wait_timeout = 5, \
      /*M! max_statement_time = 0, sql_if_exists = 0, */ wait_timeout = 31536000, \
@@ -27,7 +27,7 @@ const SETTINGS: [&str; 2] = [
 /// does by itself. The error does quote the expected name.
 const ANY_NAME: &str = "NotValidForName";
 
-/// How the gateway's own account logs in.
+/// Builds the login settings of the gateway's own account.
 pub(super) fn login(config: &MysqlConfig) -> OptsBuilder {
     let tls = match config.tls {
         UpstreamTls::Disable => None,
@@ -64,16 +64,15 @@ pub(super) fn login(config: &MysqlConfig) -> OptsBuilder {
         .pass(current_password(file, at_start))
         .ssl_opts(tls)
         .prefer_socket(false)
-        // A connection may have nothing to do for days, and firewalls forget such ones.
+        // A connection may be idle for days, and firewalls drop idle connections.
         .tcp_keepalive(Some(KEEPALIVE_IDLE))
         .secure_auth(true)
-        // Asked for otherwise, with a statement of its own.
+        // Without these two values, the driver would query the server for them.
         .max_allowed_packet(Some(16 * 1024 * 1024))
         .wait_timeout(Some(28_800))
         .setup(SETTINGS.map(str::to_owned).to_vec())
 }
 
-/// Connects and logs in.
 pub(super) async fn connect(opts: impl Into<Opts>) -> Result<Conn, CallError> {
     let opts = opts.into();
     let address = format!("{}:{}", opts.ip_or_hostname(), opts.tcp_port());
@@ -89,13 +88,13 @@ pub(super) async fn connect(opts: impl Into<Opts>) -> Result<Conn, CallError> {
     }
 }
 
-/// Closes a connection at once. One that is merely dropped is read to the end of its answer, and
-/// that may have none.
+/// Closes a connection at once. A dropped connection would be read to the end of its answer, which
+/// may never come.
 pub(super) async fn cut(conn: Conn) {
     let _ = tokio::time::timeout(Duration::ZERO, conn.disconnect()).await;
 }
 
-/// Closes a connection in order.
+/// Closes a connection gracefully.
 pub(super) async fn disconnect(conn: Conn) {
     if let Err(error) = conn.disconnect().await {
         tracing::debug!(%error, "a connection was not closed in order");
@@ -143,7 +142,7 @@ pub(super) fn ends_connection(error: &Error) -> bool {
 
 pub(super) fn server_error(error: &Error) -> CallError {
     match error {
-        // No such database, table, routine or definer, or no right to it.
+        // The database, table, routine or definer is missing, or access to it is denied.
         Error::Server(reason)
             if matches!(reason.code, 1044 | 1049 | 1142 | 1146 | 1305 | 1370 | 1449) =>
         {
@@ -157,7 +156,7 @@ pub(super) fn server_error(error: &Error) -> CallError {
     }
 }
 
-/// The rows of an answer, which has to have an end.
+/// Runs a statement and returns its rows. Fails if the answer exceeds the size limit.
 pub(super) async fn ask(conn: &mut Conn, sql: &str, parameters: Params) -> Result<Vec<Row>, Error> {
     let mut answer = conn.exec_iter(sql, parameters).await?;
     let (mut rows, mut bytes) = (Vec::new(), 0);
@@ -180,7 +179,7 @@ pub(super) async fn ask(conn: &mut Conn, sql: &str, parameters: Params) -> Resul
     Ok(rows)
 }
 
-/// A value of a row.
+/// Reads one column of a row.
 pub(super) fn field<T: FromValue>(row: &Row, at: usize) -> Result<T, CallError> {
     match row.get_opt::<T, usize>(at) {
         Some(Ok(value)) => Ok(value),
@@ -192,12 +191,12 @@ pub(super) fn field<T: FromValue>(row: &Row, at: usize) -> Result<T, CallError> 
     }
 }
 
-/// The only value of an answer.
+/// Reads the first column of the first row.
 pub(super) fn first<T: FromValue>(rows: &[Row]) -> Result<T, CallError> {
     field(rows.first().ok_or_else(no_row)?, 0)
 }
 
-/// A procedure whose answer is a row gave none.
+/// Builds the error for a procedure that returned no row.
 pub(super) fn no_row() -> CallError {
     CallError::Server("a procedure of the fence gave no row".into())
 }
@@ -210,7 +209,7 @@ mod tests {
     use crate::config::{Config, Upstream};
 
     #[test]
-    fn a_connection_that_has_nothing_to_do_is_kept_alive() {
+    fn an_idle_connection_is_kept_alive() {
         let text = "listen = \"127.0.0.1:0\"\n[mysql]\nurl = \"mysql://gw:secret@db/shop\"\n\
                     [[guard]]\ntable = \"orders\"\nlock = \"orders/%\"\n\
                     [cell]\nclient_config = \"client.toml\"\n";

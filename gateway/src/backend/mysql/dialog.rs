@@ -1,6 +1,6 @@
 //! Scans both sides' packets and tracks which side of a session sends next. A command goes to the
-//! server only when the answer to the one before is complete, so that a session that shows a ticket
-//! is idle by construction; what a client sends ahead waits in its buffer. No I/O.
+//! server only when the previous answer is complete, so a session that presents a ticket is idle by
+//! construction. Pipelined commands wait in the client's buffer. No I/O.
 
 use super::attributes::text_behind;
 use super::messages::{Fenced, Refused};
@@ -13,16 +13,16 @@ use crate::limits::{
 };
 use crate::net::buffer::Buffer;
 
-/// Whose turn it is.
+/// The party that acts next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Turn {
     /// The client may send a command.
     Client,
-    /// The server answers one.
+    /// The server is answering a command.
     Server(Response),
     /// The client sends a file; then the server answers.
     File,
-    /// The client goes on with a login.
+    /// The client continues a login.
     Login,
     /// The gateway has to act before the next command runs.
     Gateway(Duty),
@@ -33,7 +33,7 @@ enum Turn {
 pub(super) enum Duty {
     /// Asks whether the transaction has survived an error.
     AskStatus,
-    /// Takes the tickets of an ended transaction away.
+    /// Removes the tickets of a transaction that has ended.
     ExpireTickets,
 }
 
@@ -46,20 +46,20 @@ pub(super) enum Special {
     ChangeUser,
 }
 
-/// The answer to a [`Special`] command, whole at the front of the server's buffer.
+/// The complete answer to a [`Special`] command, at the front of the server's buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Held {
     pub(super) total: usize,
-    /// Its place in the exchange.
+    /// The packet's sequence number.
     pub(super) sequence: u8,
-    /// The session's status if it was done; `None` if the server refused.
+    /// The session's status after success; `None` if the server refused.
     pub(super) done: Option<u16>,
 }
 
 #[derive(Debug)]
 pub(super) struct Side {
     pub(super) buffer: Buffer,
-    /// The next packet belongs to the one before.
+    /// The next packet continues the previous one.
     continued: bool,
 }
 
@@ -92,23 +92,23 @@ pub(super) struct Dialog {
     /// The turn that follows the held answer.
     after_held: Turn,
     refused: Option<Refused>,
-    /// A refused command is taken out: how much of its packet is still to come.
+    /// Bytes of a refused command's packet that remain to be discarded.
     dropping: Option<usize>,
-    /// Place of the last packet that was taken out.
+    /// Sequence number of the last discarded packet.
     dropped_at: u8,
-    /// The last statement that was to be prepared was refused. To the server, the one before is the
-    /// last one.
+    /// The last prepare command was refused, so the server regards an earlier statement as the last
+    /// one prepared.
     last_is_refused: bool,
     /// Refusals of the fence among the server's errors that have not been recorded yet.
     fenced: Vec<Fenced>,
     /// A statement has given up waiting for a lock.
     gave_up: bool,
-    /// How many answers have ended.
+    /// Number of completed answers.
     answers: u64,
 }
 
 impl Dialog {
-    /// Begins with what both sides sent behind the login.
+    /// Starts with the bytes that both sides sent after the login.
     pub(super) fn new(dialect: Dialect, client_ahead: &[u8], server_ahead: &[u8]) -> Dialog {
         Dialog {
             from_client: Side::new(client_ahead),
@@ -130,9 +130,9 @@ impl Dialog {
         }
     }
 
-    /// Walks over what has come in from both sides.
+    /// Scans the buffered input of both sides.
     pub(super) fn scan(&mut self) -> Result<(), Violation> {
-        // An answer that ends lets the next command through, and so on.
+        // A completed answer lets the next command through, so repeat until the turn is stable.
         loop {
             self.scan_server()?;
             let turn = self.turn;
@@ -143,7 +143,7 @@ impl Dialog {
         }
     }
 
-    /// Whether there is anything for the gateway to do, now or behind what is yet to be sent.
+    /// Whether the gateway has work to do, now or once the cleared bytes are sent.
     pub(super) fn has_business(&self) -> bool {
         let answers = self.held.is_some() || self.refused.is_some();
         answers || !self.fenced.is_empty() || self.gave_up || matches!(self.turn, Turn::Gateway(_))
@@ -161,29 +161,28 @@ impl Dialog {
         }
     }
 
-    /// Whether a statement has given up waiting for a lock since this was last asked.
+    /// Whether a statement has given up waiting for a lock since the last call.
     pub(super) fn take_gave_up(&mut self) -> bool {
         std::mem::take(&mut self.gave_up)
     }
 
-    /// How many answers have ended: as long as it is the same, it is the same one that is waited
-    /// for.
+    /// Returns the number of completed answers, which identifies the answer in flight.
     pub(super) fn answers(&self) -> u64 {
         self.answers
     }
 
-    /// Refusals of the fence among the server's errors since this was last asked.
+    /// Returns the fence's refusals found among the server's errors since the last call.
     pub(super) fn take_fenced(&mut self) -> Vec<Fenced> {
         std::mem::take(&mut self.fenced)
     }
 
-    /// The answer that is held, once everything before it has been written.
+    /// Returns the held answer, once all earlier bytes have been written.
     pub(super) fn held(&self) -> Option<(Held, &Special)> {
         let held = self.held.filter(|_| self.from_server.buffer.all_sent())?;
         Some((held, self.special.as_ref()?))
     }
 
-    /// Lets the held answer go, or takes it out for another one to be written instead.
+    /// Releases the held answer, or discards it so that the caller can write another.
     pub(super) fn settle(&mut self, let_go: bool) {
         let Some(held) = self.held.take() else { return };
         self.special = None;
@@ -195,7 +194,7 @@ impl Dialog {
         }
     }
 
-    /// A command that was refused and is to be answered now, with the place of the answer.
+    /// Returns a refused command that is due an answer, with the answer's sequence number.
     pub(super) fn refused(&mut self) -> Option<(Refused, u8)> {
         if self.dropping.is_some() || !self.from_server.buffer.filled().is_empty() {
             return None;
@@ -209,12 +208,12 @@ impl Dialog {
         self.turn != Turn::Client
     }
 
-    /// Whether nothing is under way, and no transaction is open.
+    /// Whether nothing is in flight, and no transaction is open.
     pub(super) fn is_at_rest(&self) -> bool {
         self.turn == Turn::Client && !self.transaction.is_open() && !self.is_within_client_packet()
     }
 
-    /// Whether the client has begun something that it has not ended.
+    /// Whether the client is in the middle of a command, file or login.
     pub(super) fn is_within_client_packet(&self) -> bool {
         let unfinished = self.from_client.buffer.is_passing() || self.from_client.continued;
         let begun = !self.from_client.buffer.filled().is_empty() && self.turn == Turn::Client;
@@ -263,7 +262,7 @@ impl Dialog {
         }
     }
 
-    /// A command's first packet. `false`: not enough of it is there.
+    /// Handles a command's first packet. Returns `false` if more bytes are needed.
     fn command(&mut self, header: Header) -> bool {
         let rest = self.from_client.buffer.rest();
         let wanted = header.payload.min(STATEMENT_LOOK_BYTES);
@@ -323,17 +322,17 @@ impl Dialog {
         true
     }
 
-    /// Begins to take a command out.
+    /// Begins to discard a command.
     fn drop(&mut self, header: Header) {
         self.dropping = Some(header.total());
         self.dropped_at = header.sequence;
         self.from_client.continued = header.is_continued();
     }
 
-    /// Takes a refused command out. `true` once all of it, with its continuations, is.
+    /// Discards a refused command. Returns `true` once all of its packets are gone.
     fn drop_on(&mut self) -> bool {
         if !self.from_client.buffer.all_sent() {
-            // It stands behind a command without an answer, which has yet to be sent.
+            // An earlier command that has no answer must be sent first.
             return false;
         }
         while let Some(left) = self.dropping {
@@ -375,7 +374,7 @@ impl Dialog {
             let mut response = match self.turn {
                 Turn::Server(response) => response,
                 Turn::Login => Response::Login,
-                // Out of turn a server says only why it goes away.
+                // An unsolicited packet can only be the server's reason for closing.
                 Turn::Client | Turn::File | Turn::Gateway(_) => {
                     self.from_server.pass(header);
                     continue;
@@ -422,7 +421,7 @@ impl Dialog {
         Ok(())
     }
 
-    /// Notes the last packet of an answer, and returns whose turn follows.
+    /// Records the last packet of an answer, and returns the next turn.
     fn next_turn(&mut self, last: Taken) -> Turn {
         let duty = match last {
             Taken::Done(Some(status)) => self
@@ -471,11 +470,11 @@ const CHANGE_USER: u8 = 0x11;
 /// The command that prepares a statement.
 const PREPARE: u8 = 0x16;
 
-/// By this number MariaDB's clients name the last statement that was prepared: they send what is to
-/// be done with it before they have been told its own.
+/// The statement ID with which MariaDB clients refer to the last prepared statement, so that they
+/// can pipeline commands before they know its real ID.
 const LAST_PREPARED: [u8; 4] = [0xff; 4];
 
-/// Whether an error says that a lock was waited for in vain, or not waited for (NOWAIT in MySQL).
+/// Whether an error reports a lock wait timeout, or a failed NOWAIT in MySQL.
 fn is_lock_timeout(payload: &[u8]) -> bool {
     const ERRORS: [u16; 2] = [1205, 3572];
     let code = payload.get(1..).and_then(|rest| rest.first_chunk());
@@ -487,7 +486,7 @@ enum Look {
     Refuse(Refused),
 }
 
-/// What a command is, by its first bytes.
+/// Classifies a command by its first bytes.
 fn look(payload: &[u8], dialect: Dialect) -> Look {
     let Some((&code, body)) = payload.split_first() else {
         return Look::Pass(Some(Response::Result), None);
@@ -498,12 +497,12 @@ fn look(payload: &[u8], dialect: Dialect) -> Look {
         0x03 => {
             return match query_text(body, dialect) {
                 Some(text) => look_at_text(text, false),
-                // Longer than what is looked at, or nonsense, of which the server will say so.
+                // The attributes exceed the inspected prefix, or the server will reject them.
                 None => Look::Pass(Some(Response::Result), None),
             };
         }
         PREPARE => return look_at_text(body, true),
-        // Descriptions without their number; rows of a cursor.
+        // Field list and cursor fetch: packets without a count in front.
         0x04 | 0x1c => Response::Rows,
         // Statistics: a text.
         0x09 => Response::Count(1),

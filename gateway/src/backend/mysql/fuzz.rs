@@ -6,8 +6,8 @@ use super::response::Dialect;
 use super::statement::{TRANSACTION_VARIABLE, VARIABLE, Verdict, effects, judge};
 use crate::fuzz::pieces::{Flow, two_sides};
 
-/// A session: after a byte of options, records of one byte (its highest bit says which side, the
-/// others how much) and what that side says.
+/// Fuzzes a session. The input is an options byte, then records: one byte (the highest bit selects
+/// the side, the others give a length) and that side's data.
 pub(crate) fn dialog(input: &[u8]) {
     let Some((&options, records)) = input.split_first() else {
         return;
@@ -32,10 +32,10 @@ pub(crate) fn dialog(input: &[u8]) {
     }
 }
 
-/// Runs until it needs more input from either side. `None`: a side broke the protocol.
+/// Runs until more input is needed. Returns `None` if a side broke the protocol.
 fn settle(dialog: &mut Dialog, up: &mut Flow<'_>, down: &mut Flow<'_>, let_go: bool) -> Option<()> {
     loop {
-        // A command that is refused is taken out while its place is looked for.
+        // The scan discards refused commands, so count the bytes that it removes.
         let before = dialog.from_client.buffer.filled().len();
         dialog.scan().ok()?;
         up.gone += before - dialog.from_client.buffer.filled().len();
@@ -54,7 +54,7 @@ fn settle(dialog: &mut Dialog, up: &mut Flow<'_>, down: &mut Flow<'_>, let_go: b
     }
 }
 
-/// A greeting can be read again as it is written for the client.
+/// Fuzzes a greeting. The greeting encoded for the client must parse again.
 pub(crate) fn greeting(input: &[u8]) {
     let Ok(greeting) = Greeting::parse(input) else {
         return;
@@ -66,7 +66,7 @@ pub(crate) fn greeting(input: &[u8]) {
     }
 }
 
-/// An answer to a greeting, of which the first byte says how long it is.
+/// Fuzzes a handshake response. The input is the greeting's length, the greeting, and the response.
 pub(crate) fn answer(input: &[u8]) {
     let Some((&length, rest)) = input.split_first() else {
         return;
@@ -87,7 +87,7 @@ pub(crate) fn answer(input: &[u8]) {
     }
 }
 
-/// The text of a statement: no ticket is seen where there is none.
+/// Fuzzes a statement's text. A ticket may be found only in a text that names a ticket variable.
 pub(crate) fn statement(input: &[u8]) {
     if !matches!(judge(input), Verdict::Pass | Verdict::Xa) {
         let is_named = |variable: &str| {

@@ -108,7 +108,7 @@ pub(super) fn grants(rule: &TableRule) -> Vec<String> {
         .collect()
 }
 
-/// Returns the statements that put a trigger in place on either server, whatever is there. MySQL
+/// Returns the statements that install a trigger on either server, replacing any old one. MySQL
 /// cannot replace a trigger, so a copy guards the table in the meantime.
 pub(super) fn replace(rule: &TableRule, event: &str) -> Vec<String> {
     let mut statements = renewal(rule, event, &[], false);

@@ -17,19 +17,19 @@ const DEPRECATE_EOF: u32 = 1 << 24;
 const OPTIONAL_METADATA: u32 = 1 << 25;
 const ZSTD: u32 = 1 << 26;
 const QUERY_ATTRIBUTES: u32 = 1 << 27;
-/// Cleared by MariaDB, which then uses further capabilities.
+/// Cleared by MariaDB, which then uses extended capabilities.
 const MYSQL: u32 = 1;
-/// MariaDB's further capabilities that are known here; another one could change the framing.
+/// The extended capabilities that the gateway knows. An unknown one could change the framing.
 const EXTENDED_KNOWN: u32 = 0x3f;
 const EXTENDED_CACHE_METADATA: u32 = 1 << 4;
 
-/// What the gateway takes away because it does not relay it: clients go on without.
+/// Capabilities that the gateway cannot relay, and so does not offer to clients.
 const NOT_RELAYED: u32 = COMPRESS | ZSTD | OPTIONAL_METADATA;
 
-/// Bytes of the client's answer that are also its request for TLS.
+/// Length of a request for TLS, which is a prefix of the client's handshake response.
 pub(super) const SSL_REQUEST_BYTES: usize = 32;
 
-/// A login that is not this protocol's, or one that is not relayed.
+/// A handshake that is malformed or unsupported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Malformed {
     #[error("the server's greeting cannot be understood")]
@@ -45,18 +45,18 @@ pub(super) enum Malformed {
 #[derive(Debug)]
 pub(super) struct Greeting {
     payload: Vec<u8>,
-    /// Where the capability bits are, low and high half; where MariaDB's further ones are.
+    /// Offsets of the capability bits: the low half, the high half, and MariaDB's extended ones.
     low: usize,
     high: usize,
     extended: Option<usize>,
     /// The server's number for this connection.
     pub(super) connection: u32,
-    /// What a password is to be mixed with.
+    /// The nonce for password authentication.
     pub(super) scramble: Vec<u8>,
     capabilities: u32,
 }
 
-/// Bytes of the greeting's scramble: eight, and the rest further on.
+/// Length of the greeting's scramble, which is sent as eight bytes and a later remainder.
 const SCRAMBLE_BYTES: usize = 20;
 
 impl Greeting {
@@ -77,7 +77,7 @@ impl Greeting {
             rest.bytes(3)?;
             let high = at(&rest);
             capabilities |= u32::from(rest.u16()?) << 16;
-            // Length of the nonce, and a reserve.
+            // Length of the nonce, and reserved bytes.
             rest.bytes(7)?;
             let extended = at(&rest);
             rest.u32()?;
@@ -96,17 +96,16 @@ impl Greeting {
         read().ok_or(Malformed::Greeting)
     }
 
-    /// Whether it is MariaDB's, not MySQL's.
+    /// Whether the server is MariaDB rather than MySQL.
     pub(super) fn is_of_mariadb(&self) -> bool {
         self.extended.is_some()
     }
 
-    /// Whether the server takes TLS.
     pub(super) fn offers_tls(&self) -> bool {
         self.capabilities & SSL != 0
     }
 
-    /// The greeting as the client gets it.
+    /// Encodes the greeting for the client.
     pub(super) fn for_client(&self, offer_tls: bool) -> Vec<u8> {
         let mut capabilities = self.capabilities & !NOT_RELAYED & !SSL;
         if offer_tls {
@@ -129,17 +128,17 @@ impl Greeting {
 pub(super) struct Answer {
     payload: Vec<u8>,
     pub(super) user: Vec<u8>,
-    /// What the client calls itself.
+    /// The client's `program_name` attribute.
     pub(super) application: Vec<u8>,
-    /// The tickets of its connection attribute, as they were written.
+    /// The unparsed tickets in the client's connection attribute.
     pub(super) tickets: Option<String>,
-    /// Whether the client is made with MariaDB's library, not with MySQL's.
+    /// Whether the client uses MariaDB's library rather than MySQL's.
     pub(super) by_mariadb: bool,
     /// How the server's answers will be framed.
     pub(super) dialect: Dialect,
 }
 
-/// Whether this is no answer yet, but the request to go on encrypted.
+/// Whether this packet is a request for TLS rather than the full handshake response.
 pub(super) fn is_ssl_request(payload: &[u8]) -> bool {
     let capabilities = Fields(payload).u32().unwrap_or(0);
     payload.len() == SSL_REQUEST_BYTES && capabilities & SSL != 0
@@ -156,7 +155,7 @@ impl Answer {
             return Err(Malformed::Compressed);
         }
         let mut read = || {
-            // Longest packet, collation and a reserve.
+            // Maximum packet size, collation and reserved bytes.
             rest.bytes(4 + 1 + 19)?;
             let extended = rest.u32()?;
             let user = rest.text()?;
@@ -191,7 +190,7 @@ impl Answer {
         })
     }
 
-    /// The answer as the server gets it; its beginning is also the request for TLS.
+    /// Encodes the response for the server. Its prefix also serves as the request for TLS.
     pub(super) fn for_server(&self, over_tls: bool) -> Vec<u8> {
         let mut payload = self.payload.clone();
         let mut capabilities = Fields(&payload).u32().unwrap_or(0) & !SSL;
@@ -203,8 +202,8 @@ impl Answer {
     }
 }
 
-/// One of the connection attributes, which come last. What cannot be read has none; the server
-/// will say what is wrong with it.
+/// Returns a connection attribute from the end of a handshake response. Returns `None` for a
+/// malformed response, which the server will report.
 fn attribute(mut rest: Fields<'_>, capabilities: u32, wanted: &str) -> Option<Vec<u8>> {
     if capabilities & CONNECT_WITH_DB != 0 {
         rest.text()?;
@@ -259,7 +258,7 @@ mod tests {
     const ALL: u32 = !MYSQL;
 
     #[test]
-    fn the_client_is_not_offered_what_is_not_relayed() {
+    fn unsupported_capabilities_are_not_offered() {
         let payload = greeting(ALL, 0xffff_ffff);
         let read = Greeting::parse(&payload).unwrap();
         assert_eq!(read.connection, 77);
@@ -293,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_that_are_none_are_refused() {
+    fn invalid_handshake_responses_are_refused() {
         let with = Greeting::parse(&greeting(ALL, 0)).unwrap();
         let refused = |payload: &[u8]| Answer::parse(payload, &with).unwrap_err();
         assert_eq!(

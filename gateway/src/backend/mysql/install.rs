@@ -21,8 +21,8 @@ const INSTALLED: &str = "select routine_comment from information_schema.routines
 
 const FENCE: &str = "the schema fence";
 
-/// Returns everything that has to be run in the server, for its command-line client. It may be run
-/// again, and has to be when guard rules are added.
+/// Returns the installation script for the server's command-line client. It is idempotent, and must
+/// be run again when guard rules are added.
 #[must_use]
 pub fn sql(config: &MysqlConfig) -> String {
     let mut sql = script::fence(config);
@@ -143,7 +143,7 @@ async fn guard_all(
     Ok(notes)
 }
 
-/// Brings the triggers of one table up to date. If it had none, adds to `new` how to drop them.
+/// Updates the triggers of one table. If it had none, adds the statements that drop them to `new`.
 async fn guard_one(
     admin: &mut Administrator,
     rule: &TableRule,

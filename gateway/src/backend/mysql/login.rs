@@ -21,7 +21,7 @@ use crate::net::tls::TlsError;
 use crate::net::upstream::{DialError, Target};
 use crate::net::wire::{Place, Wire};
 
-/// A login that the server has accepted; the client does not know it yet.
+/// A login that the server has accepted. The final OK has not been sent to the client yet.
 pub(super) struct LoggedIn {
     pub(super) client: Stream,
     pub(super) server: Stream,
@@ -33,21 +33,21 @@ pub(super) struct LoggedIn {
     /// The tickets that came with the login.
     pub(super) tickets: Option<String>,
     pub(super) dialect: Dialect,
-    /// Whether the client is made with MariaDB's library.
+    /// Whether the client uses MariaDB's library.
     pub(super) by_mariadb: bool,
-    /// What its password was mixed with.
+    /// The nonce that the client's authentication used.
     pub(super) scramble: Vec<u8>,
-    /// The packet that tells the client, and its place in the exchange.
+    /// The final OK packet, and its sequence number.
     pub(super) done: Vec<u8>,
     pub(super) sequence: u8,
-    /// What both sides have already sent behind the login.
+    /// Bytes that each side has already sent after the login.
     pub(super) client_ahead: Vec<u8>,
     pub(super) server_ahead: Vec<u8>,
 }
 
 impl LoggedIn {
-    /// Puts the proof that the server knows the client's password where MariaDB's clients look for
-    /// it: into the text of the packet that ends the login.
+    /// Puts the proof that the server knows the client's password into the text of the final OK
+    /// packet, where MariaDB's clients expect it.
     pub(super) fn prove(&mut self, digest: &str) {
         let text = format!("\x01{digest}");
         if let Some(done) = with_text(&self.done, text.as_bytes()) {
@@ -56,13 +56,13 @@ impl LoggedIn {
     }
 }
 
-/// The same OK packet with another text.
+/// Returns a copy of an OK packet with another text.
 fn with_text(ok: &[u8], text: &[u8]) -> Option<Vec<u8>> {
     let sequence = packet::header(ok)?.sequence;
     let payload = ok.get(HEADER_BYTES..)?;
     let mut rest = Fields(payload);
     rest.u8()?;
-    // Rows, last number given, status, warnings.
+    // Affected rows, last insert ID, status, warnings.
     rest.number()?;
     rest.number()?;
     rest.u32()?;
@@ -77,20 +77,19 @@ fn with_text(ok: &[u8], text: &[u8]) -> Option<Vec<u8>> {
     Some(packet::packet(sequence, &changed))
 }
 
-/// A login that came to nothing.
 pub(super) enum LoginError {
-    /// The server refused, and the client has its answer; or the connection has failed.
+    /// Nothing to send: the client already has the server's refusal, or the connection has failed.
     Quiet(String),
-    /// What to tell the client, and at which place in the exchange.
+    /// An error message for the client, with its sequence number.
     Tell(Stream, u8, String),
-    /// The same for a login that the gateway does not relay.
+    /// A login that the gateway refuses to relay, with the sequence number for the error.
     Unwelcome(Stream, u8, Unwelcome),
 }
 
-/// What the server has greeted with.
+/// The server's first packet.
 pub(super) enum Greeted {
     Hello(Greeting),
-    /// It does not: its own words.
+    /// The server refuses the connection with this error packet.
     No(Vec<u8>),
 }
 
@@ -98,7 +97,6 @@ fn quiet(error: impl std::fmt::Display) -> LoginError {
     LoginError::Quiet(error.to_string())
 }
 
-/// Reads the server's greeting.
 pub(super) async fn greeting(server: &mut Wire) -> Result<Greeted, String> {
     let broken = |error: io::Error| format!("the MariaDB server broke off the login: {error}");
     let (header, payload) = read_packet(server).await.map_err(broken)?;
@@ -109,11 +107,11 @@ pub(super) async fn greeting(server: &mut Wire) -> Result<Greeted, String> {
     Ok(Greeted::Hello(greeting))
 }
 
-/// The server wants another way to log in.
+/// First byte of the server's request to switch the authentication method.
 const SWITCH: u8 = 0xfe;
 
-/// `caching_sha2_password` wants the password itself: in clear text where the connection is
-/// protected, and encrypted for the server where it is not. Each side judges by its own leg.
+/// The request of `caching_sha2_password` for the full password: in clear text on a protected
+/// connection, and otherwise encrypted for the server. Each side judges by its own connection.
 const WHOLE_PASSWORD: [u8; 2] = [1, 4];
 const CLIENT_UNSAFE: &str = "the server takes this account's password over a protected connection \
     only (caching_sha2_password): connect to the gateway with TLS";
@@ -171,13 +169,13 @@ pub(super) async fn log_in(
             return Err(tell(client, header, reason));
         }
     };
-    // How much further the client's leg has counted.
+    // How far the client's sequence numbers are ahead of the server's.
     let offset = header.sequence.wrapping_sub(if over_tls { 2 } else { 1 });
     let (mut from_client, mut from_server) = (Vec::new(), Vec::new());
     let mut scramble = greeting.scramble.clone();
     let client_is_safe = client_by_socket || matches!(client, Stream::Client(_));
     let server_is_safe = server_by_socket || over_tls;
-    // What a client sends without being asked are its first commands.
+    // Packets that a client sends unasked are its first commands, and must wait.
     let mut is_asked = false;
     loop {
         while let Some((header, payload)) = whole(&mut from_server).map_err(quiet)? {
@@ -213,7 +211,7 @@ pub(super) async fn log_in(
                 scramble = another;
             }
             if payload.first() == Some(&ERR) {
-                // Errors change nothing any more.
+                // The login has failed anyway, so ignore shutdown errors.
                 let _ = client.shutdown().await;
                 return Err(quiet("the server refused the login"));
             }
@@ -234,7 +232,7 @@ pub(super) async fn log_in(
     }
 }
 
-/// The scramble of a server that wants the password in another way.
+/// Returns the new scramble in a request to switch the authentication method.
 fn other_scramble(payload: &[u8]) -> Option<Vec<u8>> {
     let mut rest = Fields(payload);
     if rest.u8()? != SWITCH {
@@ -248,14 +246,14 @@ fn tell(client: Stream, header: Header, reason: impl ToString) -> LoginError {
     LoginError::Tell(client, header.sequence.wrapping_add(1), reason.to_string())
 }
 
-/// Where the server of a configuration is.
+/// Builds the dial target for a configuration's server.
 pub(super) fn target(config: &MysqlConfig) -> Result<Target, TlsError> {
     let place = Place::new(&config.host, config.port, |path: &Path, _| path.into());
     let ca = config.ca.as_deref();
     Ok(Target::new("MariaDB", place, &config.host, config.tls, ca)?.at(config.address))
 }
 
-/// Connects: plain, for the server greets first. Also says from which of our ports, as
+/// Connects without TLS, because the server greets first. Also returns our local port, as
 /// [`Target::connect`] does.
 pub(super) async fn dial(target: &Target) -> Result<(Wire, Option<u16>), DialError> {
     let connected = tokio::time::timeout(UPSTREAM_CONNECT_TIMEOUT, target.connect()).await;
@@ -263,7 +261,7 @@ pub(super) async fn dial(target: &Target) -> Result<(Wire, Option<u16>), DialErr
     connected.map_err(|source| target.failed(source))
 }
 
-/// Sends the client's answer, behind a request for TLS where that is configured.
+/// Sends the client's handshake response, after negotiating TLS if it is configured.
 async fn hand_over(mut server: Wire, target: &Target, answer: &[u8]) -> io::Result<Stream> {
     let mut sequence = 1;
     if target.wants_tls() {
@@ -281,7 +279,7 @@ async fn send(to: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Result<()
     to.flush().await
 }
 
-/// Takes the packet that these bytes begin with, if it is whole.
+/// Removes and returns the first packet of `bytes`, if it is complete.
 fn whole(bytes: &mut Vec<u8>) -> io::Result<Option<(Header, Vec<u8>)>> {
     let Some(header) = packet::header(bytes) else {
         return Ok(None);
@@ -294,7 +292,7 @@ fn whole(bytes: &mut Vec<u8>) -> io::Result<Option<(Header, Vec<u8>)>> {
     Ok(Some((header, payload)))
 }
 
-/// Reads one packet and not a byte more: what follows may be encrypted.
+/// Reads exactly one packet, because the following bytes may be encrypted.
 pub(super) async fn read_packet(
     from: &mut (impl AsyncRead + Unpin),
 ) -> io::Result<(Header, Vec<u8>)> {
@@ -319,7 +317,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_proof_takes_the_place_of_the_text_and_leaves_the_rest() {
+    fn the_proof_replaces_only_the_ok_packets_text() {
         let head = [0, 0, 0, 2, 0, 0, 0];
         for (text, behind) in [(&b""[..], &b""[..]), (b"\0", b""), (b"\x03old", b"\x02ab")] {
             let ok = packet::packet(4, &[&head, text, behind].concat());
@@ -333,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn another_way_to_log_in_brings_another_scramble() {
+    fn an_auth_switch_carries_a_new_scramble() {
         let payload = b"\xfeclient_ed25519\x0012345\0";
         assert_eq!(other_scramble(payload), Some(b"12345".to_vec()));
         assert_eq!(other_scramble(b"\x00\x00"), None);

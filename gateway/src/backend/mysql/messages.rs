@@ -1,10 +1,10 @@
-//! What the gateway itself says to clients: refusals in the form of the server's errors.
+//! The gateway's own messages to clients: refusals in the form of server errors.
 
 use super::packet;
 use crate::fence::refusal::Refusal;
 use crate::telemetry;
 
-/// ER_SIGNAL_EXCEPTION, as the fence's triggers raise it too; the SQLSTATE says which refusal.
+/// ER_SIGNAL_EXCEPTION, which the fence's triggers raise too. The SQLSTATE identifies the refusal.
 const FENCE: u16 = 1644;
 const NOT_SUPPORTED: u16 = 1235;
 const UNKNOWN_STATEMENT: u16 = 1243;
@@ -15,14 +15,14 @@ const INSECURE: u16 = 3159;
 /// Why a command does not go to the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Refused {
-    /// A ticket in a form in which it cannot be taken.
+    /// A ticket in an unsupported form.
     Misplaced,
-    /// A command with a statement behind the end of the transaction that has tickets.
+    /// A command with a statement after the end of the transaction that has tickets.
     PastTransaction,
     Xa,
     /// Replication, or a copy of the server.
     Replication,
-    /// Something is to be done with the last statement that was prepared, and that was refused.
+    /// A command refers to the last prepared statement, whose preparation was refused.
     NotPrepared,
     /// A change of user to the gateway's own account.
     OwnAccount,
@@ -30,15 +30,15 @@ pub(super) enum Refused {
 
 /// Why a session is not served.
 pub(super) enum Unwelcome {
-    /// Its account could switch the fence off, with these rights.
+    /// The session's account could disable the fence with these privileges.
     Superuser(String),
     OwnAccount,
-    /// It came without TLS, which the configuration demands.
+    /// The client connected without TLS, which the configuration requires.
     Unencrypted,
     Refusal(Refusal),
 }
 
-/// A ticket in a form in which it cannot be taken.
+/// The refusal for a ticket in an unsupported form.
 pub(super) const MISPLACED: Refusal = Refusal::Misplaced("not in this form");
 
 const PAST_TRANSACTION: Refusal = Refusal::Misplaced(
@@ -56,7 +56,7 @@ pub(super) const AFTER_WRITE: Refusal = Refusal::Misplaced(
      earlier ones too",
 );
 
-/// A refusal of the fence.
+/// Encodes a refusal of the fence as an error packet.
 pub(super) fn refusal(sequence: u8, refusal: &Refusal) -> Vec<u8> {
     let hint = match refusal {
         Refusal::Misplaced(_) => {
@@ -69,7 +69,7 @@ pub(super) fn refusal(sequence: u8, refusal: &Refusal) -> Vec<u8> {
     packet::error(sequence, FENCE, refusal.code(), &text)
 }
 
-/// A command that does not go to the server.
+/// Builds the error packet for a refused command.
 pub(super) fn refused(sequence: u8, why: Refused) -> Vec<u8> {
     match why {
         Refused::Misplaced => refusal(sequence, &MISPLACED),
@@ -97,7 +97,7 @@ pub(super) fn refused(sequence: u8, why: Refused) -> Vec<u8> {
     }
 }
 
-/// A refusal of the fence that the server has told a client.
+/// A refusal of the fence that the server has sent to a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Fenced {
     code: String,
@@ -142,7 +142,7 @@ impl Fenced {
     }
 }
 
-/// A session that is not served, also in words for the log.
+/// Builds the error packet and the log message for a refused session.
 pub(super) fn unwelcome(sequence: u8, why: &Unwelcome) -> (Vec<u8>, String) {
     match why {
         Unwelcome::Superuser(rights) => {
@@ -169,7 +169,7 @@ pub(super) fn unwelcome(sequence: u8, why: &Unwelcome) -> (Vec<u8>, String) {
     }
 }
 
-/// A login that could not be brought to the server.
+/// Builds the error packet for a login that could not be relayed to the server.
 pub(super) fn no_login(sequence: u8, text: &str) -> Vec<u8> {
     packet::error(sequence, HANDSHAKE, "08S01", text)
 }
@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_of_the_triggers_is_told_from_the_others() {
+    fn trigger_refusals_are_distinguished_from_other_errors() {
         let read = |state: &str, text: &str| {
             let error = packet::error(1, FENCE, state, text);
             Fenced::read(&error[packet::HEADER_BYTES..])

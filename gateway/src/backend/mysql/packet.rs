@@ -7,18 +7,18 @@ pub(super) const HEADER_BYTES: usize = 4;
 /// A packet with a payload of this length is continued by the next one.
 pub(super) const PAYLOAD_MAX: usize = 0xff_ff_ff;
 
-/// First byte of an answer: it was done.
+/// First byte of an OK packet.
 pub(super) const OK: u8 = 0x00;
-/// First byte of an answer: it was not.
+/// First byte of an error packet.
 pub(super) const ERR: u8 = 0xff;
-/// First byte of the end of columns or rows; in a login, of a change of method.
+/// First byte of the packet that ends columns or rows, or switches the authentication method.
 pub(super) const EOF: u8 = 0xfe;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Header {
     /// Length of the payload.
     pub(super) payload: usize,
-    /// Place in the exchange, modulo 256.
+    /// Sequence number within the exchange, modulo 256.
     pub(super) sequence: u8,
 }
 
@@ -28,20 +28,20 @@ impl Header {
         HEADER_BYTES + self.payload
     }
 
-    /// Whether the next packet belongs to this one.
+    /// Whether the next packet continues this one.
     pub(super) fn is_continued(self) -> bool {
         self.payload == PAYLOAD_MAX
     }
 }
 
-/// Reads the header that these bytes begin with, if it is whole.
+/// Reads the header at the beginning of `bytes`, if it is complete.
 pub(super) fn header(bytes: &[u8]) -> Option<Header> {
     let [a, b, c, sequence] = *bytes.first_chunk::<HEADER_BYTES>()?;
     let payload = usize::from(a) | usize::from(b) << 8 | usize::from(c) << 16;
     Some(Header { payload, sequence })
 }
 
-/// A packet. The payload has to be shorter than [`PAYLOAD_MAX`]; the gateway's own are.
+/// Builds a packet. The payload must be shorter than [`PAYLOAD_MAX`], as the gateway's own are.
 pub(super) fn packet(sequence: u8, payload: &[u8]) -> Vec<u8> {
     let [a, b, c, ..] = payload.len().to_le_bytes();
     let mut bytes = vec![a, b, c, sequence];
@@ -49,7 +49,7 @@ pub(super) fn packet(sequence: u8, payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// An error as the server would say it.
+/// Builds an error packet in the server's format.
 pub(super) fn error(sequence: u8, code: u16, state: &str, text: &str) -> Vec<u8> {
     let mut payload = vec![ERR];
     payload.extend_from_slice(&code.to_le_bytes());
@@ -92,7 +92,7 @@ impl<'a> Fields<'a> {
         Some(u32::from_le_bytes(*self.bytes(4)?.first_chunk()?))
     }
 
-    /// A number of variable length.
+    /// Reads a length-encoded integer.
     pub(super) fn number(&mut self) -> Option<u64> {
         let wide = |bytes: &[u8]| {
             let folded = bytes.iter().rev().fold(0, |n, b| n << 8 | u64::from(*b));
@@ -107,13 +107,13 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// Bytes with their length in front.
+    /// Reads a length-encoded string.
     pub(super) fn counted(&mut self) -> Option<&'a [u8]> {
         let count = self.number()?;
         self.bytes(usize::try_from(count).ok()?)
     }
 
-    /// Bytes up to a NUL, which is skipped.
+    /// Reads a NUL-terminated string.
     pub(super) fn text(&mut self) -> Option<&'a [u8]> {
         let end = self.0.iter().position(|&b| b == 0)?;
         let text = self.bytes(end)?;

@@ -13,7 +13,7 @@ use crate::net::upstream::{CallError, InstallError};
 use crate::rules::{TableRule, rule_for};
 use crate::telemetry::findings::Finding;
 
-/// A login with a wrong password.
+/// The error code for a wrong password.
 const DENIED: u16 = 1045;
 
 /// Counts the threads that apply another server's changes, and the members of a replication group.

@@ -1,5 +1,5 @@
-//! The gateway's own questions on a client's connection to the server, asked while that connection
-//! is idle. The client sees neither the question nor the answer.
+//! The gateway's own queries on a client's connection to the server, sent while that connection is
+//! idle. The client sees neither the query nor the answer.
 
 use std::io;
 

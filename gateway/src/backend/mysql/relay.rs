@@ -1,6 +1,6 @@
-//! The relay of one session: both directions at once, through fixed buffers, until either side
-//! ends. Where the client shows a ticket, resets its session or changes its account, the server's
-//! answer is held until the gateway has done its part.
+//! Relays one session in both directions, through fixed buffers, until either side ends. When the
+//! client presents a ticket, resets its session or changes its account, the server's answer is held
+//! until the gateway has done its part.
 
 use std::future::poll_fn;
 use std::io;
@@ -22,7 +22,7 @@ use crate::fence::refusal::Refusal;
 use crate::limits::{CLEAR_PAUSE_MAX, DRAIN_LOCK_TIMEOUT};
 use crate::net::legs::{Allowed, End, Legs, Silent};
 
-/// Both legs and what is between them.
+/// The client and server connections of a session, and the protocol state between them.
 pub(super) struct Relay {
     legs: Legs,
     dialog: Dialog,
@@ -32,18 +32,17 @@ pub(super) struct Relay {
     suspended: Option<String>,
 }
 
-/// For how long the answer to a holder's statement has been waited for.
+/// A backoff timer that runs while a holder's statement awaits its answer.
 #[derive(Default)]
 struct Patience {
     timer: Option<Pin<Box<Sleep>>>,
     pause: Duration,
-    /// Which answer it is.
+    /// The number of the awaited answer.
     answer: u64,
 }
 
 impl Patience {
-    /// Ready when this answer has been waited for, at first for a moment, then for longer and
-    /// longer.
+    /// Becomes ready at exponentially growing intervals while the same answer is awaited.
     fn poll(&mut self, cx: &mut Context<'_>, answer: u64) -> Poll<()> {
         if let Some(timer) = &mut self.timer {
             ready!(timer.as_mut().poll(cx));
@@ -57,7 +56,7 @@ impl Patience {
             (self.answer, self.pause) = (answer, DRAIN_LOCK_TIMEOUT);
         }
         let timer = self.timer.insert(Box::pin(tokio::time::sleep(self.pause)));
-        // Makes it wake this task.
+        // Poll the new timer to register this task's waker.
         timer.as_mut().poll(cx)
     }
 }
@@ -76,7 +75,7 @@ impl Relay {
         }
     }
 
-    /// Relays until the end, tells the client if it is owed a word, and cleans up.
+    /// Relays until the session ends, forwards the server's last packets, and cleans up.
     pub(super) async fn run(mut self) -> End {
         let end = self.relay().await;
         if matches!(end, End::Server | End::ServerBroke(_))
@@ -130,7 +129,7 @@ impl Relay {
         }
     }
 
-    /// Moves bytes until there is more to do than that.
+    /// Moves bytes until the relay has other work.
     fn poll_relay(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), End>> {
         let mut silent = Silent::default();
         loop {
@@ -151,7 +150,7 @@ impl Relay {
     }
 
     fn poll_move(&mut self, cx: &mut Context<'_>, silent: &mut Silent) -> Poll<Result<(), End>> {
-        // A server answers what it was asked and then sees the end; nothing more is coming.
+        // The server sees the client's close only after it has finished its answer.
         let allowed = Allowed {
             hear_client: true,
             end_server: !self.dialog.is_answering(),
@@ -172,7 +171,7 @@ impl Relay {
         went
     }
 
-    /// Does the gateway's part of a command that the server has done, and lets its answer go.
+    /// Does the gateway's part of a command that the server has executed, and answers the client.
     async fn settle(&mut self, held: Held, special: Special) -> Result<(), End> {
         let Some(status) = held.done else {
             self.dialog.settle(true);
@@ -249,7 +248,7 @@ impl Relay {
         self.legs.tell_client(&answer).await
     }
 
-    /// Takes a transaction's tickets away if it has ended, and presents the session's own again.
+    /// Removes a transaction's tickets if it has ended, and presents the session's own again.
     async fn perform(&mut self, duty: Duty) -> Result<(), End> {
         // Flushes the answer, which need not wait for this.
         self.legs.tell_client(&[]).await?;
@@ -277,7 +276,8 @@ impl Relay {
         self.dialog.transaction.set_has_tickets(false);
     }
 
-    /// Another account goes on without tickets, and has to be one that may.
+    /// Drops the session's tickets after a change of user, and checks that the new account is
+    /// allowed.
     async fn changed_user(&mut self, held: Held) -> Result<(), End> {
         self.forget_transaction_tickets();
         let given = self.session.give_back().await;
@@ -301,9 +301,9 @@ impl Relay {
         Err(End::Told(reason))
     }
 
-    /// Passes on what the server said last, as far as it can be understood.
+    /// Forwards the server's last packets, as far as they can be parsed.
     async fn last_words(&mut self) -> io::Result<()> {
-        // A packet that cannot be understood ends what is passed on.
+        // Forwarding stops at the first malformed packet.
         let _ = self.dialog.scan();
         self.legs
             .client

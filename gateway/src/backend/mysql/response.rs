@@ -3,7 +3,7 @@
 
 use super::packet::{EOF, ERR, Fields, Header, OK};
 
-/// How much of a packet's payload is looked at, bytes.
+/// Inspected length of a packet's payload, bytes.
 pub(super) const LOOK_BYTES: usize = 32;
 
 /// A transaction is open.
@@ -12,51 +12,51 @@ pub(super) const AUTOCOMMIT: u16 = 0x0002;
 const MORE_RESULTS: u16 = 0x0008;
 const CURSOR_EXISTS: u16 = 0x0040;
 
-/// Code of a "packet of error" that only tells of progress.
+/// The error code of a progress report, which is sent as an error packet.
 const PROGRESS: u16 = 0xffff;
 
-/// In a login: the server knows this password (`caching_sha2_password`). Its last word follows at
-/// once, so the client has nothing to say.
+/// Fast authentication success of `caching_sha2_password`. The server's final packet follows at
+/// once, without a reply from the client.
 pub(super) const KNOWN_PASSWORD: [u8; 2] = [1, 3];
 
-/// What of the session's capabilities decides how answers are framed.
+/// The session's capabilities that affect the framing of packets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Dialect {
-    /// Columns and rows end with an OK packet, and columns alone with nothing.
+    /// Rows end with an OK packet, and column descriptions have no terminator.
     pub(super) no_eof: bool,
-    /// The number of columns is followed by whether they are described.
+    /// The number of columns is followed by a flag for whether their descriptions are sent.
     pub(super) may_omit_columns: bool,
-    /// The text of a query comes behind its attributes.
+    /// The text of a query follows its attributes.
     pub(super) query_attributes: bool,
 }
 
-/// An answer under way.
+/// The next part expected of an answer in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Response {
     /// OK, an error, a result set, or the request for a file.
     Result,
-    /// So many column descriptions.
+    /// This many more column descriptions.
     Columns(u64),
-    /// The EOF behind the columns.
+    /// The EOF after the columns.
     ColumnsEnd,
-    /// Rows, or column descriptions without a number, and their end.
+    /// Rows, or uncounted column descriptions, up to their terminator.
     Rows,
     /// The answer to a prepare.
     Prepared,
-    /// So many packets, of any kind.
+    /// This many more packets, of any kind.
     Count(u64),
-    /// Of a change of user: a login.
+    /// The login exchange of a change of user.
     Login,
 }
 
-/// What a packet was to the answer.
+/// The effect of one packet on an answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Taken {
-    /// The answer goes on.
+    /// The answer continues.
     More,
-    /// It is over, and well. The session's status, if the packet tells it.
+    /// The answer ended successfully, with the session's status if the packet contains it.
     Done(Option<u16>),
-    /// It is over with an error.
+    /// The answer ended with an error.
     Failed,
     /// The client has to send a file.
     File,
@@ -64,13 +64,13 @@ pub(super) enum Taken {
     Ask,
 }
 
-/// A packet that cannot be where it is.
+/// A packet that violates the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the server's answer cannot be understood ({0})")]
 pub(super) struct Violation(pub(super) &'static str);
 
 impl Response {
-    /// Takes the next packet: its header, and its payload or at least [`LOOK_BYTES`] of it.
+    /// Consumes the next packet, given its header and its payload or at least [`LOOK_BYTES`] of it.
     pub(super) fn take(
         &mut self,
         header: Header,
@@ -158,7 +158,7 @@ impl Response {
         payload: &[u8],
         dialect: Dialect,
     ) -> Result<Taken, Violation> {
-        // A row may begin with the same byte if its first value has 16 MiB or more.
+        // A row also begins with the EOF byte if its first value has 16 MiB or more.
         let longest_end = if dialect.no_eof {
             super::packet::PAYLOAD_MAX
         } else {
@@ -200,7 +200,7 @@ impl Response {
         }
     }
 
-    /// A result is over: the answer with it, unless another one follows.
+    /// Ends a result, and also the answer unless another result follows.
     fn over(&mut self, status: u16) -> Taken {
         if status & MORE_RESULTS != 0 {
             *self = Response::Result;
@@ -214,7 +214,7 @@ fn is_progress(payload: &[u8]) -> bool {
     payload.get(1..3) == Some(&PROGRESS.to_le_bytes())
 }
 
-/// Of an OK packet: behind the numbers of rows and of the last id.
+/// Reads the status of an OK packet, which follows the affected rows and the last insert ID.
 fn ok_status(payload: &[u8]) -> Option<u16> {
     let mut fields = Fields(payload.get(1..)?);
     fields.number()?;
@@ -227,8 +227,8 @@ fn eof_status(payload: &[u8]) -> Result<u16, Violation> {
     fields.u16().ok_or(Violation("a short EOF"))
 }
 
-/// Five bytes are too few for an OK packet, which servers send nevertheless where columns end
-/// with a cursor.
+/// Reads the status of a packet that ends rows. Where columns end with a cursor, servers send five
+/// bytes, too few for an OK packet, even if the dialect calls for one.
 fn eof_or_short_ok_status(payload: &[u8], dialect: Dialect) -> Result<u16, Violation> {
     match (dialect.no_eof, ok_status(payload)) {
         (true, Some(status)) => Ok(status),
@@ -280,7 +280,7 @@ mod tests {
     const ROW: &[u8] = b"\x01x";
 
     #[test]
-    fn the_status_stands_behind_two_numbers_of_variable_length() {
+    fn the_status_follows_two_variable_length_numbers() {
         assert_eq!(
             last(Response::Result, OLD, &[OK_AUTOCOMMIT]),
             Taken::Done(Some(2))
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn with_a_cursor_the_columns_are_all() {
+    fn a_cursor_answer_ends_after_its_columns() {
         let cursor: &[u8] = &[0xfe, 0, 0, 0x42, 0];
         let packets: &[&[u8]] = &[&[1], COLUMN, cursor];
         assert_eq!(
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_that_begins_with_a_value_of_16_mib_is_no_end() {
+    fn a_row_starting_with_16_mib_is_not_an_eof() {
         let mut response = Response::Rows;
         let mut start = vec![0xfe];
         start.extend_from_slice(&(1_u64 << 24).to_le_bytes());
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_reports_end_nothing_and_files_and_logins_ask_the_client() {
+    fn progress_file_and_login_packets_are_classified() {
         let packets: &[&[u8]] = &[b"\xff\xff\xff\x01\x01\x02\0\0\0", OK_AUTOCOMMIT];
         assert_eq!(last(Response::Result, OLD, packets), Taken::Done(Some(2)));
         assert_eq!(last(Response::Result, OLD, &[b"\xfbfile.csv"]), Taken::File);
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn no_packet_makes_it_fail_but_by_an_error() {
+    fn no_packet_causes_a_panic() {
         let states = [
             Response::Result,
             Response::Columns(1),
@@ -397,7 +397,7 @@ mod tests {
                             payload: length,
                             sequence: 0,
                         };
-                        // Whatever it says, it says it.
+                        // Any result is acceptable; only a panic fails the test.
                         let _ = state.clone().take(header, &payload, dialect);
                     }
                 }

@@ -18,19 +18,19 @@ use crate::net::upstream::CallError;
 /// The fence's side of a session.
 pub(super) type Session = session::Session<Writer>;
 
-/// The connection to the server.
+/// A session's connection to the server, and its registration in the fence.
 pub(super) struct Writer {
-    /// The server's number for it.
+    /// The server's connection ID.
     connection: u32,
-    /// The port from which the gateway has dialled it; none by a Unix socket.
+    /// The gateway's local port for the connection; `None` for a Unix socket.
     port: Option<u16>,
     /// `None` until the connection is identified.
     thread: Option<Thread>,
-    /// Number of the last registration that was asked for.
+    /// Number of the last requested registration.
     registration: i64,
-    /// Something may be registered.
+    /// The session may have a registration in the fence.
     carries: bool,
-    /// Looks for older holders that hold this one up.
+    /// The task that kills older holders that block this session.
     clearing: Option<JoinHandle<()>>,
 }
 
@@ -46,13 +46,13 @@ impl Writer {
         }
     }
 
-    /// The thread, if something may be registered for it.
+    /// Returns the session's thread if it may have a registration.
     fn registered(&self) -> Option<Thread> {
         self.thread.filter(|_| self.carries)
     }
 
-    /// Whether the identified connection is this one. The connection was made before the server
-    /// identified it and is asked afterwards, so an equal name also means the same start.
+    /// Whether `identity` describes this session's connection. The connection was opened before the
+    /// server identified it and is queried afterwards, so an equal name also means the same start.
     async fn is(&self, identity: &Identity, server: &mut Stream, dialect: Dialect) -> bool {
         if let Some(name) = &identity.server {
             match probe::is_at(server, dialect, name, identity.thread.connection).await {
@@ -121,7 +121,7 @@ impl session::Writer for Writer {
 }
 
 impl Session {
-    /// Whether something may be registered for this session.
+    /// Whether this session may have a registration in the fence.
     pub(super) fn carries(&self) -> bool {
         self.writer.carries
     }
@@ -148,8 +148,8 @@ impl Session {
         Ok(())
     }
 
-    /// Ends older holders that hold up a statement of this session, or have until it `gave_up`. In
-    /// the background: the answer comes when it comes.
+    /// Kills older holders that block a statement of this session, or blocked it until it
+    /// `gave_up`. Runs in the background, so that the statement's answer is not delayed.
     pub(super) fn clear_way(&mut self, gave_up: bool) {
         let Some(thread) = self.writer.registered() else {
             return;

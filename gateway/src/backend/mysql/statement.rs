@@ -1,6 +1,6 @@
-//! Classifies a statement's text: it shows a ticket, is refused, or (nearly always) passes through.
-//! Looks only at the beginning of each statement; the database keeps writers out, whatever their
-//! SQL says.
+//! Classifies a statement's text: it presents a ticket, is refused, or (nearly always) passes
+//! through. Inspects only the beginning of each statement; the database keeps stale writers out
+//! regardless of their SQL.
 
 use super::transaction::{Effect, Isolation};
 
@@ -9,12 +9,11 @@ use super::transaction::{Effect, Isolation};
 pub(super) enum Verdict<'a> {
     /// Nothing to do with the fence.
     Pass,
-    /// `SET @fence_ticket = '...'`, in a statement that stands alone: the tickets. Empty: they are
-    /// given back.
+    /// `SET @fence_ticket = '...'`, alone: the session's tickets. An empty text clears them.
     Ticket(&'a str),
-    /// The same for `SET @fence_transaction_ticket = '...'`.
+    /// `SET @fence_transaction_ticket = '...'`, alone: the tickets for one transaction.
     TransactionTicket(&'a str),
-    /// A ticket, but not in the one form that is taken.
+    /// A ticket in an unsupported form.
     Misplaced,
     Xa,
 }
@@ -25,7 +24,7 @@ pub(super) const VARIABLE: &str = "fence_ticket";
 /// The user variable that carries a transaction's tickets.
 pub(super) const TRANSACTION_VARIABLE: &str = "fence_transaction_ticket";
 
-/// Judges the text of a statement, or as much of it as is looked at.
+/// Classifies the inspected part of a statement's text.
 pub(super) fn judge(text: &[u8]) -> Verdict<'_> {
     let mut rest = Scanner(text);
     let mut alone = true;
@@ -55,7 +54,7 @@ fn judge_one(text: &[u8]) -> Verdict<'_> {
     if !first.eq_ignore_ascii_case(b"set") {
         return Verdict::Pass;
     }
-    // SET takes a list: the carrier may come anywhere in it, once.
+    // SET takes a list, in which a ticket variable may appear anywhere, but only once.
     let mut shown = None;
     loop {
         if let Some(variable) = rest.carrier() {
@@ -190,7 +189,7 @@ fn contains(text: &[u8], part: &str) -> bool {
     windows.any(|window| window.eq_ignore_ascii_case(part.as_bytes()))
 }
 
-/// Reads words of SQL. Where the text is cut off or not understood, it says that there is none.
+/// A scanner for SQL words. Finds no word where the text is truncated or not understood.
 #[derive(Clone, Copy)]
 struct Scanner<'a>(&'a [u8]);
 
@@ -199,7 +198,7 @@ impl<'a> Scanner<'a> {
         self.0 = self.0.get(count..).unwrap_or_default();
     }
 
-    /// White space and comments.
+    /// Skips white space and comments.
     fn skip_blanks(&mut self) {
         loop {
             self.0 = self.0.trim_ascii_start();
@@ -217,7 +216,7 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// The next word; empty if something else is next.
+    /// Reads the next word. Returns an empty slice if no word follows.
     fn word(&mut self) -> &'a [u8] {
         self.skip_blanks();
         let part = |b: &u8| b.is_ascii_alphanumeric() || matches!(*b, b'_' | b'$' | 0x80..);
@@ -250,7 +249,7 @@ impl<'a> Scanner<'a> {
         Some(found)
     }
 
-    /// `= '...'`, `:= "..."`, or NULL in place of the text.
+    /// Reads `= '...'` or `:= "..."`. NULL yields an empty text.
     fn assigned_text(&mut self) -> Option<&'a str> {
         self.skip_blanks();
         self.skip(usize::from(self.0.first() == Some(&b':')));
@@ -267,7 +266,7 @@ impl<'a> Scanner<'a> {
         let end = self.0.iter().position(|&b| b == quote)?;
         let text = std::str::from_utf8(self.0.get(..end)?).ok()?;
         self.skip(end + 1);
-        // A doubled or escaped quote is one within the text, and no ticket has one.
+        // A doubled or escaped quote is part of the text, and no ticket contains one.
         (self.0.first() != Some(&quote) && !text.contains('\\')).then_some(text)
     }
 
@@ -285,7 +284,7 @@ impl<'a> Scanner<'a> {
         self.0.is_empty()
     }
 
-    /// Up to behind the next `;` that is not quoted. `false` if there is none.
+    /// Skips past the next unquoted `;`. Returns `false` if there is none.
     fn skip_statement(&mut self) -> bool {
         while !self.0.is_empty() {
             if self.skip_one() == Some(b';') {
@@ -295,7 +294,7 @@ impl<'a> Scanner<'a> {
         false
     }
 
-    /// Up to behind the next comma of this statement that is in no parentheses. `false` if there is
+    /// Skips past this statement's next comma outside parentheses. Returns `false` if there is
     /// none.
     fn skip_to_comma(&mut self) -> bool {
         let mut depth = 0_usize;
@@ -311,7 +310,7 @@ impl<'a> Scanner<'a> {
         false
     }
 
-    /// Goes behind one thing: a comment, a word, something quoted, or the character told.
+    /// Skips comments and one token. Returns the token if it is a single punctuation character.
     fn skip_one(&mut self) -> Option<u8> {
         self.skip_blanks();
         let first = *self.0.first()?;
@@ -364,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ticket_in_any_other_form_is_misplaced() {
+    fn a_ticket_in_an_unsupported_form_is_misplaced() {
         for text in [
             "set @fence_ticket = concat('lk1', '.a')",
             "set @fence_ticket = ?",
@@ -385,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn what_only_speaks_of_tickets_passes() {
+    fn statements_that_only_mention_tickets_pass() {
         for text in [
             "select @fence_ticket",
             "set @a = @fence_ticket",

@@ -9,7 +9,7 @@ use super::response::{AUTOCOMMIT, IN_TRANSACTION};
 /// The effect of one statement on the session's transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
-    /// Reads no table and is no transaction of its own: a plain `SET`, a savepoint, a ping.
+    /// Reads no table and is not a transaction by itself: a plain `SET`, a savepoint, a ping.
     Neutral,
     Isolation(Isolation),
     /// Commits the open transaction, if there is one, and begins another.
@@ -52,11 +52,11 @@ struct State {
 #[derive(Clone, Copy, Debug, Default)]
 struct Command {
     after: State,
-    /// It contains a statement that is not neutral.
+    /// The command contains a statement that is not neutral.
     runs: bool,
-    /// It ends a transaction.
+    /// The command ends a transaction.
     ends: bool,
-    /// It ends a transaction even if the answer says that one is open.
+    /// The command ends a transaction even if the answer reports an open one.
     chains: bool,
 }
 

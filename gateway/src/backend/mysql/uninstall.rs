@@ -23,7 +23,7 @@ const OTHER_RIGHTS: &str = "select count(*) from (
       select grantee, privilege_type, table_schema from information_schema.table_privileges
     ) given where table_schema <> 'fence' and grantee = ";
 
-/// Returns the statements that remove the fence, for its command-line client.
+/// Returns the statements that remove the fence, for the server's command-line client.
 #[must_use]
 pub fn sql(config: &MysqlConfig) -> String {
     let mut sql = String::new();
@@ -53,7 +53,7 @@ fn drop_gateway(config: &MysqlConfig) -> String {
 /// Removes the fence, as the administrator of `admin_url`. Returns notes on the accounts that stay.
 ///
 /// # Errors
-/// [`InstallError`]; it may be repeated.
+/// [`InstallError`]; the call may be repeated.
 pub async fn uninstall(
     config: &MysqlConfig,
     admin_url: Option<&str>,

@@ -1,4 +1,4 @@
-//! A dialog with a MariaDB or MySQL server, fed with bytes of both sides.
+//! Tests of the MariaDB and MySQL dialog, fed with the bytes of both sides.
 
 use super::super::packet::packet;
 use super::*;
@@ -15,7 +15,7 @@ fn ok(sequence: u8) -> Vec<u8> {
     packet(sequence, &[0, 0, 0, 2, 0, 0, 0])
 }
 
-/// Feeds one side a few bytes at a time; what comes out on the other.
+/// Feeds one side `step` bytes at a time, and returns the bytes forwarded to the other.
 fn feed(dialog: &mut Dialog, client: bool, bytes: &[u8], step: usize) -> Vec<u8> {
     let mut out = Vec::new();
     for mut chunk in bytes.chunks(step) {
@@ -56,7 +56,7 @@ fn a_command_waits_until_the_one_before_is_answered() {
 }
 
 #[test]
-fn commands_without_an_answer_go_on_at_once() {
+fn commands_without_an_answer_do_not_block() {
     let mut dialog = dialog();
     let bytes = [
         packet(0, b"\x19\x01\0\0\0"),
@@ -82,7 +82,7 @@ fn a_ticket_goes_to_the_server_and_its_answer_is_held() {
 }
 
 #[test]
-fn a_refused_command_is_taken_out_whole_and_answered_behind_it() {
+fn a_refused_command_is_discarded_and_answered() {
     for text in ["xa start 'x'", "select 1; set @fence_ticket = 'lk1.a'"] {
         let mut dialog = dialog();
         let ping = packet(0, b"\x0e");
@@ -101,7 +101,7 @@ fn a_refused_command_is_taken_out_whole_and_answered_behind_it() {
 }
 
 #[test]
-fn a_refused_command_behind_one_without_an_answer_takes_nothing_of_it_along() {
+fn a_refusal_keeps_an_earlier_unsent_command() {
     let mut dialog = dialog();
     let (close, ping) = (packet(0, b"\x19\x01\0\0\0"), packet(0, b"\x0e"));
     let bytes = [close.clone(), query("xa start 'x'"), ping.clone()].concat();
@@ -113,7 +113,7 @@ fn a_refused_command_behind_one_without_an_answer_takes_nothing_of_it_along() {
 }
 
 #[test]
-fn what_follows_a_refused_preparation_is_not_done_with_the_statement_before() {
+fn execute_after_a_refused_prepare_is_refused() {
     let mut dialog = dialog();
     let prepare = |text: &str| packet(0, &[b"\x16", text.as_bytes()].concat());
     let last = |code: u8| packet(0, &[code, 0xff, 0xff, 0xff, 0xff, 0, 1, 0, 0, 0]);
@@ -132,7 +132,7 @@ fn what_follows_a_refused_preparation_is_not_done_with_the_statement_before() {
 }
 
 #[test]
-fn a_refused_command_of_several_packets_is_answered_behind_the_last() {
+fn a_refusal_follows_the_commands_last_packet() {
     let mut dialog = dialog();
     let mut text = b"\x03xa start '".to_vec();
     text.resize(PAYLOAD_MAX, b'x');
@@ -144,20 +144,20 @@ fn a_refused_command_of_several_packets_is_answered_behind_the_last() {
 }
 
 #[test]
-fn a_statement_of_several_packets_goes_on_whole() {
+fn a_multi_packet_statement_is_forwarded_whole() {
     let mut dialog = dialog();
     let mut text = b"\x03insert into t values ('".to_vec();
     text.resize(PAYLOAD_MAX, b'x');
     let mut bytes = vec![0xff, 0xff, 0xff, 0];
     bytes.extend_from_slice(&text);
-    // A continuation looks like a command of its own.
+    // This continuation looks like a new command.
     bytes.extend(packet(1, b"\x03set @fence_ticket = 'lk1.a'"));
     assert_eq!(feed(&mut dialog, true, &bytes, 20_000), bytes);
     assert!(dialog.held().is_none() && dialog.is_answering());
 }
 
 #[test]
-fn a_file_is_sent_on_until_its_empty_packet() {
+fn a_file_is_forwarded_until_its_empty_packet() {
     let mut dialog = dialog();
     feed(
         &mut dialog,
@@ -167,7 +167,7 @@ fn a_file_is_sent_on_until_its_empty_packet() {
     );
     let ask = packet(1, b"\xfbf");
     assert_eq!(feed(&mut dialog, false, &ask, 1), ask);
-    // Its content may look like anything, a command with sequence 0 too.
+    // File content may look like anything, even a command with sequence number 0.
     let file = [
         packet(2, b"\x03set @fence_ticket = 'x'"),
         packet(0, b"\x01"),
@@ -207,7 +207,7 @@ fn a_change_of_user_is_a_login_whose_end_is_held() {
     let ask = packet(1, b"\xfemysql_native_password\0nonce\0");
     assert_eq!(feed(&mut dialog, false, &ask, 4), ask);
     let proof = packet(2, b"\x03proof");
-    // A command behind it waits like any other.
+    // A pipelined command waits for the end of the login.
     let ahead = [proof.clone(), query("update t set v = 1")].concat();
     assert_eq!(feed(&mut dialog, true, &ahead, 4), proof);
     assert_eq!(feed(&mut dialog, false, &ok(3), 4), b"");
@@ -215,7 +215,7 @@ fn a_change_of_user_is_a_login_whose_end_is_held() {
 }
 
 #[test]
-fn what_a_server_says_out_of_turn_passes() {
+fn unsolicited_server_packets_are_forwarded() {
     let mut dialog = dialog();
     let bye = packet::error(0, 1927, "70100", "Connection was killed");
     assert_eq!(feed(&mut dialog, false, &bye, 2), bye);
@@ -239,7 +239,7 @@ fn a_ticket_is_found_behind_the_attributes_of_its_statement() {
 }
 
 #[test]
-fn a_lock_that_was_waited_for_in_vain_is_noticed_once() {
+fn a_lock_wait_timeout_is_reported_once() {
     let mut dialog = dialog();
     for (code, noticed) in [(1205, true), (3572, true), (1213, false)] {
         feed(&mut dialog, true, &query("update t set v = 1"), 100);
