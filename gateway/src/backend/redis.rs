@@ -1,11 +1,11 @@
 //! Redis behind the gateway, with the fence in its access list.
 //!
-//! A connection's bytes are relayed as they are, one upstream connection per client connection.
-//! Applications log in as users that may read everything and write what is free. For a connection
-//! that shows tickets the gateway makes a user of its own, a *registration*, which may write the
-//! keys that the tickets cover, and logs the connection in as that user. To keep an older holder
-//! out, the gateway revokes the rights of its registrations in the transaction that raises the
-//! mark: the server looks at rights before each command, each queued command, each call of a
+//! A connection's bytes are relayed unchanged, one upstream connection per client connection.
+//! Applications log in as users that may read all keys and write the free ones. For a connection
+//! that presents tickets, the gateway creates a dedicated user, a *registration*, which may write
+//! the keys that the tickets cover, and logs the connection in as that user. To keep an older
+//! holder out, the gateway revokes the rights of its registrations in the transaction that raises
+//! the mark. The server checks rights before each command, each queued command and each call of a
 //! script.
 //!
 //! | modules | job |

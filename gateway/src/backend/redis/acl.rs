@@ -1,11 +1,11 @@
-//! The fence as rules of a server's access list: what an application's user may do, and what a
-//! connection may do in addition while it is registered. Pure.
+//! Expresses the fence as rules of a server's access list: the rights of an application's user, and
+//! the additional rights of a registered connection. Pure.
 //!
-//! A user of an application may run its commands, may read every key, and may write the free keys.
-//! A *registration* is a user of the same rights that may write the keys covered by the tickets it
-//! was made for, too. Revoking it resets it to the application's rights. The server checks rights
-//! before each command, each queued command of a transaction and each call of a script, so nothing
-//! that was sent before takes effect afterwards.
+//! An application's user may run its commands, read every key, and write the free keys. A
+//! *registration* is a user with the same rights that may also write the keys covered by its
+//! tickets. Revoking a registration resets it to the application's rights. The server checks rights
+//! before each command, each queued command of a transaction and each call of a script, so no write
+//! sent before a revocation takes effect after it.
 
 use lockd_protocol::types::LockName;
 
@@ -15,7 +15,7 @@ use super::resp::Value;
 use crate::config::{RedisConfig, RedisUser};
 use crate::rules::redis::without_words;
 
-/// Names of registrations begin with this, so that they can be found without the fence's key.
+/// Name prefix of registrations, so that they can be found without the fence's hash.
 pub(super) const REGISTRATION: &str = "fence:";
 
 /// Starts the last part of a registration's name if its gateway releases it under the installed
@@ -52,7 +52,7 @@ const CLOSED: &[&str] = &[
 /// Commands that the gateway itself sends on a client's connection.
 const NEEDED: &[&str] = &["+echo", "+client|id", "+acl|whoami"];
 
-/// A command that needs a word of its own, and the categories that it is in.
+/// The name and categories of a command that needs its own access rule.
 type Special = (&'static str, &'static [&'static str]);
 
 /// Commands that read some of their keys and write others, or write only with some options.
@@ -74,16 +74,17 @@ const READ_AND_WRITE: &[Special] = &[
     ("zunionstore", &["write", "sortedset", "slow"]),
 ];
 
-/// Names of options that the server takes for keys of SORT and XREADGROUP: in `SORT l STORE get
-/// STORE k` it looks at `get` and writes `k`. Whenever it misses a key, it looks at one of these.
+/// Option names that the server mistakes for keys of SORT and XREADGROUP: in `SORT l STORE get
+/// STORE k` it checks `get` and writes `k`. Whenever it misses a key, it checks one of these names
+/// instead.
 const OPTIONS: &[&str] = &[
     "block", "by", "claim", "count", "get", "group", "limit", "noack", "streams",
 ];
 
 const XREADGROUP: Special = ("xreadgroup", &["write", "stream", "slow", "blocking"]);
 
-/// Commands that only read here: the server looks at the first key behind STORE, and writes the
-/// last. GEOSEARCHSTORE has no such choice.
+/// Commands that may only read, because the server checks the first key after STORE but writes the
+/// last. GEOSEARCHSTORE has no such ambiguity.
 const READ_ONLY: &[Special] = &[
     ("georadius", &["write", "geo", "slow"]),
     ("georadiusbymember", &["write", "geo", "slow"]),
@@ -253,7 +254,7 @@ fn own(word: &str) -> Vec<String> {
     }
 }
 
-/// Whether these words allow a command: the last one about it counts.
+/// Whether these rules allow a command. The last matching rule decides.
 fn allows(words: &[String], name: &str, categories: &[impl AsRef<str>]) -> bool {
     let about = |word: &str| match word.strip_prefix('@') {
         Some("all") => true,
@@ -278,7 +279,7 @@ pub(super) fn is_closed(command: &str) -> bool {
     words.any(|word| word == command || word == container)
 }
 
-/// Whether the server's refusal is of a key: those are the fence's.
+/// Whether the server's error denies access to a key, which makes it a refusal of the fence.
 #[must_use]
 pub(super) fn refuses_key(line: &[u8]) -> bool {
     let has = |part: &str| line.windows(part.len()).any(|w| w == part.as_bytes());
@@ -293,7 +294,7 @@ mod tests {
     use super::super::commands::Known;
     use super::*;
 
-    /// The rules of a user with these commands, from the selector of what it may write on.
+    /// Returns the root rules and the selectors of a user with these commands.
     fn selectors(commands: &[&str], unusual: &Unusual) -> (String, Vec<String>) {
         let user = RedisUser {
             name: "app".into(),
@@ -308,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_user_may_not_run_comes_back_by_no_other_rule() {
+    fn no_selector_restores_a_forbidden_command() {
         let (_, all) = selectors(&["+@all"], &Unusual::default());
         assert_eq!(all.len(), 3);
         assert!(
@@ -322,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_of_modules_are_judged_by_what_they_do() {
+    fn module_commands_get_rights_by_their_effect() {
         let known = |name: &str, category: &str| Known {
             name: name.to_owned(),
             categories: vec![category.to_owned()],
@@ -337,14 +338,14 @@ mod tests {
         assert!(alone.contains("+@fast +@slow -@json") && !alone.contains("json.set"));
         assert!(!all[0].contains("%R~*"), "{all:?}");
         assert_eq!(all[2], "(-@all +eval +evalsha +fcall +pfcount +vsim ~*)");
-        // Nor where it was named.
+        // The same holds if a module's command is allowed by name.
         let (alone, some) = selectors(&["+@json", "+vadd"], &unusual);
         assert!(alone.contains("-@write -json.set -vadd +echo"), "{alone}");
         assert_eq!(some[1], "(-@all +json.get ~*)");
     }
 
     #[test]
-    fn refusals_of_keys_are_told_from_refusals_of_commands() {
+    fn key_refusals_differ_from_command_refusals() {
         for line in [
             "-NOPERM this user has no permissions to access one of the keys used as arguments",
             "-NOPERM No permissions to access a key",

@@ -123,7 +123,7 @@ impl Admin {
         Ok(expiry)
     }
 
-    /// Takes a registration's tickets away. Its connection keeps the application's rights.
+    /// Removes a registration's tickets. Its connection keeps the application's rights.
     pub(super) async fn release(&self, registration: &Registration) -> Result<(), CallError> {
         self.call(Request::Release(registration)).await.map(drop)
     }
@@ -161,7 +161,7 @@ impl Admin {
         Ok(mark.is_some_and(|mark| mark.token < shown.token || has_lower(&mark)))
     }
 
-    /// The marks, in order of lock.
+    /// Returns the marks, ordered by lock.
     ///
     /// # Errors
     /// [`CallError`] if the server cannot be asked.
@@ -174,7 +174,7 @@ impl Admin {
         Ok(marks)
     }
 
-    /// The highest token that was ever admitted.
+    /// Returns the highest token that was ever admitted.
     ///
     /// # Errors
     /// [`CallError`] if the server cannot be asked.
@@ -185,10 +185,10 @@ impl Admin {
         }
     }
 
-    /// Whether the server can be reached and the fence be used.
+    /// Checks that the server is reachable and the fence is usable.
     ///
     /// # Errors
-    /// [`CallError`] says why not.
+    /// [`CallError`] with the reason.
     pub async fn ping(&self) -> Result<(), CallError> {
         self.call(Request::Look(&[])).await.map(drop)
     }
@@ -330,7 +330,7 @@ impl Fence for Registering<'_> {
     }
 }
 
-/// Each request has one kind of answer.
+/// Builds the error for an answer of the wrong kind. Each request has exactly one kind.
 fn mismatched() -> CallError {
     CallError::Server("an answer to something else".into())
 }

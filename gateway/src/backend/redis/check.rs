@@ -1,8 +1,8 @@
-//! `gateway check`: finds what keeps a server's guard rules from holding, and names the remedy. It
-//! logs in as the gateway's own user and changes nothing.
+//! `gateway check`: finds problems that keep a server's guard rules from holding, with remedies.
+//! Logs in as the gateway's own user and changes nothing.
 //!
-//! The server rewrites access rules, so their text is not compared. Instead `ACL DRYRUN` tells what
-//! each user may do, for every command that this server has.
+//! The server rewrites access rules, so their text is not compared. Instead `ACL DRYRUN` tests each
+//! user's rights, for every command that this server has.
 
 use super::acl::REGISTRATION;
 use super::commands::{self, Command};
@@ -187,7 +187,7 @@ impl Checked<'_> {
         Ok(missing.is_empty())
     }
 
-    /// Whether the rules of the gateway are installed.
+    /// Checks that the installed rules are this gateway's.
     async fn rules(&mut self) -> Outcome<()> {
         let user = self.link.ask(&["ACL", "GETUSER", SEAL_USER]).await?;
         if installed_rules(&user).is_some_and(|rules| rules != self.config.rules) {
@@ -235,7 +235,7 @@ impl Checked<'_> {
         Ok(())
     }
 
-    /// Commands by which a user of an application writes what is under guard.
+    /// Returns the commands with which an application's user could write guarded keys.
     async fn ways_around(&mut self, name: &str, writes: &[&Command]) -> Outcome<Vec<String>> {
         let mut ways = words_of(CLOSED_FORMS);
         let free = self.config.free.first().map(KeyPattern::example);
@@ -345,7 +345,7 @@ impl Checked<'_> {
         Ok(())
     }
 
-    /// A key of each guard rule.
+    /// Returns an example key for each pattern of the guard rules.
     fn guarded(&self) -> Vec<String> {
         let patterns = self.config.guards.iter().flat_map(|guard| guard.keys());
         patterns.map(KeyPattern::example).collect()

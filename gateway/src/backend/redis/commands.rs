@@ -1,5 +1,5 @@
-//! The commands of a server as it describes them itself (COMMAND): which of them write, where they
-//! name keys, and which of its modules' commands ask for other rights than they need. Pure.
+//! Parses a server's description of its commands (COMMAND): which ones write, where their keys are,
+//! and which module commands demand other rights than they need. Pure.
 
 use super::resp::Value;
 
@@ -7,7 +7,7 @@ use super::resp::Value;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Command {
     pub(super) name: String,
-    /// The least words that it takes, its name included.
+    /// The minimum number of words, including the command's name.
     least: usize,
     /// The command has the flag `write`.
     writes: bool,
@@ -20,17 +20,17 @@ pub(super) struct Command {
 /// One key specification of a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Keys {
-    /// None: behind a word, or in a place that is not described.
+    /// The keys' position. `None` if they follow a keyword or the position is not described.
     at: Option<Place>,
-    /// The server's access list asks for the right to write them.
+    /// The server's access list requires write access to these keys.
     wants_writing: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Place {
-    /// The word with this number.
+    /// The index of the key.
     Word(usize),
-    /// This word is how many there are, and that one the first of them.
+    /// The index of the number of keys, and the index of the first key.
     Counted(usize, usize),
 }
 
@@ -125,7 +125,7 @@ impl Keys {
 }
 
 impl Command {
-    /// Whether it may change a key that it names.
+    /// Whether the command may change a key that it names.
     pub(super) fn may_write(&self) -> bool {
         let is_judged_by_call = JUDGED_BY_CALL.contains(&self.name.as_str());
         let only_watches = self.name == "watch";
@@ -133,12 +133,12 @@ impl Command {
         (self.writes || names_keys && !self.reads) && !is_judged_by_call && !only_watches
     }
 
-    /// The command on a key, with as many words as it needs for the server to find the key. None
-    /// if it names none.
+    /// Builds an invocation on `key`, with enough words for the server to find the key. Returns
+    /// `None` if the command names no key.
     pub(super) fn on(&self, key: &str) -> Option<Vec<String>> {
         let mut words: Vec<&str> = self.name.split('|').collect();
         match self.name.as_str() {
-            // These find their keys behind words, or write them only with a word.
+            // These commands find their keys after a keyword, or write only with an option.
             "xreadgroup" => words.extend(["GROUP", "g", "c", "STREAMS", key, ">"]),
             "migrate" => words.extend(["h", "1", key, "0", "1"]),
             "bitfield" => words.extend([key, "SET", "u8", "0", "1"]),
@@ -150,8 +150,8 @@ impl Command {
                 let ends = places.iter().map(|place| match place {
                     Place::Word(at) | Place::Counted(_, at) => at + 1,
                 });
-                // The shortest form: in some of those the server finds no key. Modules need not
-                // say which it is.
+                // Use the shortest form, in which the server may miss a key. Modules need not
+                // declare their arity.
                 let least = match self.least {
                     0 | 1 => ends.max()?,
                     least => ends.min()?.max(least),
@@ -182,7 +182,7 @@ impl Command {
     }
 }
 
-/// Commands that write `key`, and in which the server may look at another one instead, such as
+/// Returns commands that write `key`, but in which the server may check another key, such as
 /// `free`.
 pub(super) fn misread(key: &str, free: &str) -> [Vec<String>; 4] {
     let lines = [
@@ -195,7 +195,7 @@ pub(super) fn misread(key: &str, free: &str) -> [Vec<String>; 4] {
     lines.map(|line| line.split(' ').map(str::to_owned).collect())
 }
 
-/// Most words of a command that is only asked about.
+/// Most words of a command that is built for `ACL DRYRUN`.
 const WORDS_MAX: usize = 64;
 
 impl Unusual {
@@ -221,8 +221,8 @@ mod tests {
     use super::super::resp;
     use super::*;
 
-    /// An entry of COMMAND: name, arity, flags, categories, and specifications of keys as `index
-    /// flags..`, or as `index count first flags..` where they are counted.
+    /// Builds an entry of COMMAND: name, arity, flags, categories, and key specifications as `index
+    /// flags..`, or as `index count first flags..` for counted keys.
     fn entry(name: &str, arity: i64, flags: &str, categories: &str, keys: &[&str]) -> Value {
         let text = |text: &str| Value::Text(text.as_bytes().to_vec());
         let list = |words: &str| Value::Array(words.split_whitespace().map(text).collect());
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_is_asked_about_with_the_words_that_it_needs() {
+    fn a_dry_run_has_the_words_its_command_needs() {
         let words = |entry| one(entry).on("k").map(|words| words.join(" "));
         let write = "@write @slow";
         for (entry, asked) in [
@@ -278,7 +278,7 @@ mod tests {
                 entry("SET", -3, "write", write, &["1 RW update"]),
                 Some("set k k"),
             ),
-            // As modules describe theirs: no arity, and no category.
+            // Modules typically declare neither an arity nor a category.
             (
                 entry("VADD", -1, "write", "", &["1 RW update"]),
                 Some("vadd k"),
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_module_says_of_its_commands_counts_and_not_their_categories() {
+    fn module_commands_are_classified_by_their_flags() {
         let commands = parse(&Value::Array(vec![
             entry("get", 2, "readonly fast", "@read @fast", &["1 RO access"]),
             entry("set", -3, "write", "@write @slow", &["1 RW update"]),
@@ -330,7 +330,7 @@ mod tests {
             entry("spublish", 3, "pubsub", "@pubsub", &["1 not_key"]),
             entry("VSIM", -1, "readonly", "", &["1 RW access update"]),
             entry("VADD", -1, "write", "", &["1 RW access update"]),
-            // Its specification asks for no right at all.
+            // This key specification demands no access at all.
             entry("json.set", -4, "write", "@json", &["1"]),
             entry("my.put", -2, "", "", &["1 RW"]),
         ]));
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_description_is_left_out() {
+    fn malformed_command_entries_are_skipped() {
         for answer in [
             &b"+OK\r\n"[..],
             b"*2\r\n*0\r\n*2\r\n+x\r\n+y\r\n",

@@ -38,7 +38,7 @@ pub(super) struct FromClient {
     line: bool,
     /// The framing is lost, so all further bytes are forwarded unread.
     blind: bool,
-    /// Nothing more will come.
+    /// The client has closed its sending side.
     ended: bool,
     stop: Option<Stop>,
     modes: Modes,
@@ -49,7 +49,7 @@ pub(super) struct FromClient {
 #[derive(Debug, Default)]
 struct Modes {
     filter: Filter,
-    /// MULTI has been sent and no end of it.
+    /// MULTI has been sent, and no EXEC, DISCARD or RESET since.
     in_multi: bool,
     /// Replies have been switched off.
     muted: bool,
@@ -65,7 +65,7 @@ struct Names {
 }
 
 impl Names {
-    /// Looks at the words of a command that may say a name.
+    /// Records the user or application name in a command, if it has one.
     fn hear(&mut self, words: &[&[u8]]) {
         let is = |word: &[u8], name: &str| word.eq_ignore_ascii_case(name.as_bytes());
         match words {
@@ -98,11 +98,11 @@ impl Names {
 
 /// The classification of the next bytes.
 enum Look {
-    /// Not enough to tell.
+    /// More bytes are needed.
     More,
-    /// This many bytes go through, and this many arguments behind them.
+    /// Forward this many bytes, then this many arguments, or bytes of an argument.
     Pass(usize, u64),
-    /// A line of which no end is in sight.
+    /// An overlong inline command whose end has not arrived.
     Line,
     Stop(Stop),
     Blind,
@@ -125,12 +125,12 @@ impl FromClient {
         }
     }
 
-    /// How many commands have gone through.
+    /// Returns the number of forwarded commands.
     pub(super) fn commands(&self) -> u64 {
         self.commands
     }
 
-    /// Where the scan has stopped, if everything before it has been sent.
+    /// Returns the current stop, once all bytes before it have been sent.
     pub(super) fn stopped(&self) -> Option<&Stop> {
         self.stop.as_ref().filter(|_| self.buffer.all_sent())
     }
@@ -140,7 +140,7 @@ impl FromClient {
         self.stop.is_some()
     }
 
-    /// Goes on after a stop; the command itself is taken out.
+    /// Continues after a stop, and discards the command.
     pub(super) fn take_out(&mut self) {
         if let Some(Stop { total, .. }) = self.stop.take() {
             self.buffer.consume(total);
@@ -154,12 +154,12 @@ impl FromClient {
         self.commands += 1;
     }
 
-    /// Whether all that has come is with the server.
+    /// Whether all received bytes have been sent to the server.
     pub(super) fn is_empty(&self) -> bool {
         self.buffer.filled().is_empty()
     }
 
-    /// Nothing more will come: a command that is not all there goes to the server as it is.
+    /// Records the end of the client's input. An incomplete command is then forwarded unchanged.
     pub(super) fn end(&mut self) {
         self.ended = true;
     }
@@ -238,7 +238,7 @@ impl Modes {
             Peek::Blind => return malformed(behind),
             Peek::Argument(name) => name,
         };
-        // Allocates nothing for the rest: it sees every command that passes.
+        // This is a hot path, so other commands pass without allocation.
         if !self.filter.reads(name, self.names.user.is_empty()) {
             if arguments == 1 {
                 self.note(name);
@@ -273,7 +273,7 @@ impl Modes {
         }
     }
 
-    /// A command as people type it: words in a line.
+    /// Classifies an inline command: words on one line.
     fn inline(&mut self, rest: &[u8]) -> Look {
         let Some(end) = rest.iter().position(|&byte| byte == b'\n') else {
             return if rest.len() < COMMAND_LOOK_BYTES {
@@ -305,7 +305,7 @@ impl Modes {
         }
     }
 
-    /// A command without arguments that changes how the next ones are answered.
+    /// Tracks the commands without arguments that change how later ones are answered.
     fn note(&mut self, name: &[u8]) {
         match name.to_ascii_uppercase().as_slice() {
             b"MULTI" => self.in_multi = true,
@@ -338,7 +338,7 @@ enum Peek<'a> {
     Blind,
 }
 
-/// The argument at the front, if it is short.
+/// Returns the argument at the front, if it is short.
 fn peek(rest: &[u8]) -> Peek<'_> {
     let Some(line) = first_line(rest, HEADER_BYTES_MAX) else {
         return match more_or_blind(rest) {
@@ -359,8 +359,8 @@ fn peek(rest: &[u8]) -> Peek<'_> {
     }
 }
 
-/// The argument at the front and its length with everything, if all of it is there. `Err` if it
-/// never will be within what is looked at.
+/// Returns the argument at the front and its encoded length, once it is complete. `Err` if it is
+/// malformed or too long to inspect.
 fn whole(rest: &[u8]) -> Option<Result<(&[u8], usize), ()>> {
     let Some(line) = first_line(rest, HEADER_BYTES_MAX) else {
         return (rest.len() >= HEADER_BYTES_MAX).then_some(Err(()));
@@ -378,7 +378,7 @@ fn whole(rest: &[u8]) -> Option<Result<(&[u8], usize), ()>> {
     Some(Ok((text, from + length + 2)))
 }
 
-/// One argument of a command that goes through: length of its header, and of the rest.
+/// Measures one argument of a forwarded command: its header, and the rest.
 fn argument(rest: &[u8]) -> Look {
     let Some(line) = first_line(rest, HEADER_BYTES_MAX) else {
         return more_or_blind(rest);

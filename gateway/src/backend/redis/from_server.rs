@@ -1,8 +1,8 @@
-//! The server's side of a relay: walks over replies and finds the few that are the gateway's.
-//! Everything else goes to the client as it came. No I/O.
+//! The server's side of a relay: scans replies and finds the few that are meant for the gateway.
+//! All others reach the client unchanged. No I/O.
 //!
-//! How replies nest does not matter, only when one is over: a count of the elements that are
-//! still to come is enough, however deep they are.
+//! Only the end of a reply matters, not its nesting, so one count of the remaining elements is
+//! enough at any depth.
 
 use super::acl;
 use super::resp::{HEADER_BYTES_MAX, Value, first_line, number, parse, pass_line};
@@ -14,9 +14,9 @@ use crate::net::buffer::Buffer;
 pub(super) enum Awaited {
     #[default]
     Nothing,
-    /// A reply that can be told from all others: the text itself, or an error that has it in it.
+    /// A reply identified by this text: the text itself, or an error that contains it.
     Echo(String),
-    /// The next reply, whatever it is.
+    /// The next reply of any kind.
     Next,
 }
 
@@ -24,15 +24,15 @@ pub(super) enum Awaited {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Stop {
     Echoed,
-    /// An error with the awaited text in it.
+    /// An error that contains the awaited text.
     Refused,
     /// The reply that was awaited.
     Reply(Value),
-    /// A refusal of the server that the fence has the better words for.
+    /// The server denied access to a key. The gateway rewrites this as a refusal of the fence.
     Denied,
-    /// The server does not know the command FENCE: it was one that is not taken.
+    /// The server rejected a `FENCE` command that the gateway did not accept.
     NotTaken,
-    /// The server does not let this user run a command, or use a channel: this line, which stands.
+    /// The server forbids this user a command or a channel. The client gets this error line.
     Forbidden(Vec<u8>),
 }
 
@@ -53,7 +53,7 @@ pub(super) struct FromServer {
     elements: u64,
     /// The current message is a RESP3 push, which answers no command.
     push: bool,
-    /// The bytes are not the protocol's.
+    /// The framing is lost, so all further bytes are forwarded unread.
     blind: bool,
     awaited: Awaited,
     stop: Option<(Stop, usize)>,
@@ -67,7 +67,7 @@ pub(super) struct FromServer {
 
 enum Look {
     More,
-    /// A header of this length, so many bytes behind it, and so many elements.
+    /// The header's length, the number of bytes after it, and the number of nested elements.
     Pass(usize, u64, u64),
     Line,
     Stop(Stop, usize),
@@ -90,13 +90,13 @@ impl FromServer {
         }
     }
 
-    /// Whether the client has the replies to this many commands. One to several channels has
+    /// Whether the client has the replies to this many commands. A command for several channels has
     /// several replies.
     pub(super) fn has_answered(&self, commands: u64) -> bool {
         self.replies >= commands && self.elements == 0 && self.buffer.filled().is_empty()
     }
 
-    /// Where the scan has stopped, if everything before it has been sent.
+    /// Returns the current stop, once all bytes before it have been sent.
     pub(super) fn stopped(&self) -> Option<&Stop> {
         self.stop
             .as_ref()
@@ -123,7 +123,7 @@ impl FromServer {
         }
     }
 
-    /// Looks out for something from here on.
+    /// Sets the reply that the scan waits for.
     pub(super) fn wait_for(&mut self, awaited: Awaited) {
         self.awaited = awaited;
     }
@@ -137,7 +137,7 @@ impl FromServer {
         self.demands_login
     }
 
-    /// Whether replies can still be told apart.
+    /// Whether the framing is lost, so that replies can no longer be told apart.
     pub(super) fn is_blind(&self) -> bool {
         self.blind
     }
@@ -188,7 +188,7 @@ impl FromServer {
         }
     }
 
-    /// One element has begun, and brings so many others. An attribute is none by itself.
+    /// Counts an element and its nested elements. An attribute does not count as an element.
     fn count(&mut self, attribute: bool, begins: bool, brings: u64) {
         let due = if begins { 1 } else { self.elements };
         self.elements = due
@@ -211,7 +211,7 @@ impl FromServer {
         }
     }
 
-    /// An element that begins with a number.
+    /// Classifies an element that begins with a length or a count.
     fn counted(&self, rest: &[u8], kind: u8, reply: bool) -> Look {
         let Some(line) = first_line(rest, HEADER_BYTES_MAX) else {
             return if rest.len() < HEADER_BYTES_MAX {
@@ -275,7 +275,7 @@ impl FromServer {
 /// The server's error for a `FENCE` command that the gateway has forwarded.
 const UNKNOWN_FENCE: &[u8] = b"-ERR unknown command 'fence'";
 
-/// A short reply, whole.
+/// Parses the next reply, which must be short.
 fn next_reply(rest: &[u8]) -> Look {
     match parse(
         rest.get(..rest.len().min(REPLY_LOOK_BYTES))
@@ -308,7 +308,7 @@ mod tests {
         out
     }
 
-    /// One of each kind that a server sends.
+    /// Returns one reply of each kind that a server sends.
     fn all_kinds() -> Vec<u8> {
         let mut bytes = b"+OK\r\n-ERR no such key\r\n:1\r\n$-1\r\n*-1\r\n$0\r\n\r\n".to_vec();
         bytes.extend(b"*2\r\n*1\r\n$3\r\na\r\n\r\n%1\r\n+k\r\n~2\r\n#t\r\n_\r\n,1.5\r\n(123\r\n");
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn replies_of_every_kind_go_through_unchanged_in_any_pieces() {
+    fn replies_pass_unchanged_in_any_chunk_size() {
         let bytes = all_kinds();
         for step in [1, 3, 7, 4096, bytes.len()] {
             let mut from_server = FromServer::new();
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn the_awaited_reply_is_found_behind_all_others_and_only_as_a_reply() {
+    fn an_echo_matches_only_a_top_level_reply() {
         let mut bytes = all_kinds();
         bytes.extend(b"*1\r\n$4\r\nnope\r\n");
         let before = bytes.len();
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_server_says_by_itself_is_no_reply() {
+    fn a_push_is_not_the_awaited_reply() {
         let mut from_server = FromServer::new();
         from_server.wait_for(Awaited::Next);
         from_server
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_has_its_replies_when_there_are_as_many_as_commands() {
+    fn only_replies_to_the_client_are_counted() {
         let mut from_server = FromServer::new();
         assert!(from_server.has_answered(0) && !from_server.has_answered(1));
         feed(
@@ -408,7 +408,7 @@ mod tests {
             5,
         );
         assert!(from_server.has_answered(2) && !from_server.has_answered(3));
-        // The gateway's own question.
+        // The reply to the gateway's own command is not counted.
         from_server.wait_for(Awaited::Next);
         feed(&mut from_server, b":7\r\n", 5);
         assert_eq!(from_server.take_out(), Some(Stop::Reply(Value::Number(7))));
@@ -416,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_that_is_none_of_the_fences_stands_in_the_servers_words() {
+    fn a_forbidden_command_keeps_the_servers_error() {
         let forbidden = b"-NOPERM this user has no permissions to run the 'flushall' command\r\n";
         let mut from_server = FromServer::new();
         from_server.wait_for(Awaited::Echo("abc".into()));
@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn a_million_nested_arrays_and_lengths_without_end_take_no_memory() {
+    fn deep_nesting_and_huge_lengths_take_no_memory() {
         let mut from_server = FromServer::new();
         let nested = b"*1\r\n".repeat(1_000_000);
         assert_eq!(feed(&mut from_server, &nested, 4096).len(), nested.len());

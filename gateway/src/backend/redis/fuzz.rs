@@ -84,7 +84,7 @@ fn found(input: &[u8], step: usize, awaited: &Awaited) -> (Vec<(usize, Stop)>, b
     }
 }
 
-/// A reply to the gateway itself: it is known to be whole as soon as it is, and not before.
+/// Parses a reply to the gateway. No proper prefix of a complete reply may parse as complete.
 pub(crate) fn reply(input: &[u8]) {
     let Ok(Some((value, used))) = resp::parse(input) else {
         return;

@@ -34,7 +34,7 @@ use crate::telemetry::LockFence;
 pub struct LockMark {
     pub lock: String,
     pub token: Token,
-    /// Connections that carry a ticket with it.
+    /// Number of connections registered under this mark.
     pub sessions: usize,
 }
 
@@ -54,7 +54,7 @@ impl From<LockMark> for LockFence {
 pub(super) struct Registration {
     pub(super) name: String,
     pub(super) password: String,
-    /// The application's user whose rights it has.
+    /// The application user whose rights the registration has.
     pub(super) app: String,
     pub(super) set: TicketSet,
     /// The server process that the connection has reached. The user must be created there.
@@ -64,7 +64,7 @@ pub(super) struct Registration {
 /// A connection that reads and changes the fence's state.
 pub(super) struct Connected {
     pub(super) link: Link,
-    /// Admissions since leftovers were last looked for.
+    /// Admissions since the last sweep for leftover registrations.
     unswept: u32,
 }
 
@@ -122,7 +122,7 @@ impl Connected {
             if state.seals.hash == state.seals.user {
                 break;
             }
-            // Another gateway may have put new seals in between the two questions.
+            // Another gateway may have written new seals between our two reads.
             let before = state.seals.clone();
             state = self.look_once(locks).await?;
             if state.seals == before {
@@ -295,7 +295,7 @@ impl Connected {
             }
             let before = state.marks.pop().flatten();
             let seeded = match before {
-                // A holder has been admitted in this era: nothing is forgotten.
+                // A holder has been admitted in this era, so the mark is already reliable.
                 Some(mark) if mark.era == era => return Ok(()),
                 before => Mark {
                     token: before.map_or(shown.token, |mark| mark.token.max(shown.token)),
@@ -346,7 +346,7 @@ impl Connected {
         self.link.send(&batch).await?.iter().try_for_each(refused)
     }
 
-    /// All registrations that the server knows.
+    /// Lists all registrations in the server's access list.
     pub(super) async fn registrations(&mut self) -> Result<Vec<String>, CallError> {
         let Value::Array(users) = self.link.ask(&["ACL", "USERS"]).await? else {
             return Err(CallError::Server(
@@ -459,7 +459,7 @@ fn sealed(user: &Value) -> Option<String> {
     Some(keys.strip_prefix('~')?.to_owned())
 }
 
-/// The command that notes which rules are installed.
+/// Builds the command that records which rules are installed.
 pub(super) fn note_rules(rules: &str) -> Vec<String> {
     let channel = format!("{RULES}{rules}");
     ["ACL", "SETUSER", SEAL_USER, "resetchannels", &channel]

@@ -37,7 +37,7 @@ pub(super) fn on(refusal: &[u8], user: Option<&RedisUser>) -> Vec<u8> {
     format!("{OPENING}{advice})").into_bytes()
 }
 
-/// The command in a refusal such as `User app has no permissions to run the 'x|y' command`.
+/// Extracts the command from a refusal like `User app has no permissions to run the 'x|y' command`.
 fn command(refusal: &str) -> Option<&str> {
     let (_, behind) = refusal.split_once("run the '")?;
     Some(behind.split_once('\'')?.0)

@@ -298,13 +298,13 @@ fn login(url: &str) -> Option<(String, Option<String>)> {
     Some((decoded(user), Some(password.to_owned())))
 }
 
-/// Text without its percent-encoding, if that gives text.
+/// Percent-decodes a text. Returns it unchanged if the result is not UTF-8.
 fn decoded(text: &str) -> String {
     let decoded = percent_encoding::percent_decode_str(text).decode_utf8();
     decoded.map_or_else(|_| text.to_owned(), |decoded| decoded.into_owned())
 }
 
-/// A word as `redis-cli` takes it.
+/// Quotes a word for `redis-cli`.
 fn quoted(word: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-+@|_.:%~&*/=,".contains(c);
     if !word.is_empty() && word.chars().all(plain) {
@@ -327,7 +327,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_administrator_is_a_user_and_a_password_or_nobody_in_particular() {
+    fn an_admin_url_has_an_optional_login() {
         let some = |user: &str, password: &str| Some((user.into(), Some(password.into())));
         assert_eq!(
             login("redis://root:a@b@127.0.0.1:6379"),

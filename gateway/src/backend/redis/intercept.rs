@@ -24,8 +24,8 @@ pub(super) struct Filter {
     own_user: String,
     /// `SENTINEL` is answered by the gateway.
     is_sentinel: bool,
-    /// So are [`OF_SENTINEL_CLIENTS`] before a login. Sentinel clients often have no password for
-    /// their Sentinels, and the server would only answer `NOAUTH`.
+    /// The gateway also answers [`OF_SENTINEL_CLIENTS`] before a login. Sentinel clients often have
+    /// no password for their Sentinels, and the server would only answer `NOAUTH`.
     answers_anonymous: bool,
 }
 

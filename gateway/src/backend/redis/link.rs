@@ -1,4 +1,4 @@
-//! One connection of the gateway's own: logs in, sends commands together, reads their replies in
+//! One of the gateway's own connections: logs in, pipelines commands, and reads their replies in
 //! order. Knows nothing of the fence.
 //!
 //! A connection on which anything went wrong is dropped, never used again: its next reply could
@@ -45,7 +45,7 @@ pub(super) struct Link {
     received: Vec<u8>,
     /// Identifies the server process; a restart changes it.
     pub(super) run_id: String,
-    /// The server's version, as it writes it.
+    /// The version that the server reports.
     pub(super) version: String,
     /// `standalone`, `cluster` or `sentinel`.
     pub(super) mode: String,

@@ -14,7 +14,7 @@ use crate::limits::REGISTRATIONS_PER_LOCK_MAX;
 pub(super) struct Mark {
     /// The highest token admitted.
     pub(super) token: Token,
-    /// The era in which it was.
+    /// The era in which the token was admitted or last confirmed.
     pub(super) era: Era,
     /// Registrations of this era: under this token, and under lower ones until they are drained.
     pub(super) registered: Vec<Registered>,
@@ -64,9 +64,10 @@ impl Mark {
         })
     }
 
-    /// The mark after this registration has been admitted in this era, and those whose writes have
-    /// to be taken away for it. `earlier` is the same connection's last one. Without a name no
-    /// registration is admitted, and the lower ones are closed all the same.
+    /// Returns the mark after admitting the registration `name` in this era, and the registrations
+    /// whose write access must be revoked. `earlier` is the same connection's previous
+    /// registration. Without a `name`, nothing is registered, but the lower registrations are still
+    /// closed.
     pub(super) fn admit(
         before: Option<Mark>,
         token: Token,
@@ -74,7 +75,7 @@ impl Mark {
         name: Option<&str>,
         earlier: Option<&str>,
     ) -> Result<(Mark, Vec<Registered>), Full> {
-        // Registrations of another era are gone: the gateway that began this one has ended them.
+        // The gateway that began this era deleted the registrations of earlier ones.
         let known = before.filter(|mark| mark.era == era);
         let all = known.map_or_else(Vec::new, |mark| mark.registered);
         let (mut kept, below): (Vec<_>, Vec<_>) = all
@@ -123,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_is_read_as_it_was_written_up_to_the_highest_token() {
+    fn marks_round_trip_up_to_the_highest_token() {
         for text in [
             "9007199254740993 7",
             "9223372036854775807 -3 5=fence:app:1:00 9223372036854775807=fence:app:2:ff",
@@ -133,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_is_not_a_mark_is_damaged() {
+    fn a_malformed_mark_is_reported_as_damaged() {
         for text in [
             "", "7", "x 1", "7 x", "-1 1", "7 1 x", "7 1 x=y", "7 1 ", "9e3 1",
         ] {
@@ -142,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn an_admission_names_the_registrations_below_and_keeps_those_beside() {
+    fn an_admission_closes_only_lower_registrations() {
         let before = mark("7 1 6=a 7=b 7=mine");
         let (after, below) =
             Mark::admit(Some(before), Token(7), Era(1), Some("new"), Some("mine")).unwrap();
@@ -165,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lock_has_no_more_registrations_than_may_be() {
+    fn registrations_per_lock_are_limited() {
         let mut before = mark("7 1");
         for n in 0..REGISTRATIONS_PER_LOCK_MAX {
             let admitted = Mark::admit(Some(before), Token(7), Era(1), Some(&n.to_string()), None);

@@ -36,7 +36,7 @@ pub(super) async fn end(link: &mut Link, registrations: &[&str]) -> Result<(), C
     link.send(&batch).await?.iter().try_for_each(refused)
 }
 
-/// Users of the connections in this list that are blocked.
+/// Returns the users of the blocked connections in a `CLIENT LIST` reply.
 fn blocked(clients: &str) -> BTreeSet<&str> {
     let lines = clients.lines();
     let blocked = lines.filter(|line| fact(line, "flags").is_some_and(|of| of.contains('b')));

@@ -131,7 +131,7 @@ impl Registering<'_> {
         })
     }
 
-    /// Closes, drains and registers.
+    /// Builds the transaction that closes and drains the older epochs and creates the registration.
     fn transaction(
         &self,
         profile: &Profile,
@@ -203,7 +203,7 @@ fn unfit(set: &TicketSet, state: &State, era: Era, horizon: Token) -> Option<Adm
         })
 }
 
-/// Takes a registration's tickets away. Its connection keeps the application's rights.
+/// Removes a registration's tickets. Its connection keeps the application's rights.
 pub(super) async fn release(
     c: &mut Connected,
     admin: &Admin,

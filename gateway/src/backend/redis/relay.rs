@@ -1,6 +1,6 @@
-//! The relay of one connection: both directions at once, through fixed buffers, until either side
-//! ends. Where the client shows a ticket it stops, waits until the server has answered all that
-//! came before, has the ticket admitted, and only then goes on.
+//! Relays one connection in both directions, through fixed buffers, until either side ends. When
+//! the client presents a ticket, the relay stops, waits until the server has answered all earlier
+//! commands, and has the ticket admitted before it continues.
 
 use std::future::poll_fn;
 use std::io;
@@ -185,7 +185,7 @@ impl Relay {
         if unfit || self.from_server.is_blind() {
             self.give_back().await?;
             self.from_client.take_out();
-            // The server refuses it in its place among the replies, and so undoes a transaction.
+            // The server refuses the bare command in reply order, which also aborts a transaction.
             return self.legs.tell_server(&resp::command(&["FENCE"])).await;
         }
         if !self.becomes_idle().await? {
@@ -226,8 +226,9 @@ impl Relay {
         }
     }
 
-    /// Waits until the server has answered everything sent so far. `false`: it did, but refused
-    /// to say so, and that refusal has gone to the client: it is not logged in, or subscribes.
+    /// Waits until the server has answered everything sent so far. Returns `false` if the server
+    /// refused our `ECHO` because the client is not logged in or is subscribed; the client has then
+    /// received that refusal.
     async fn becomes_idle(&mut self) -> Result<bool, End> {
         let text = format!("{:032x}", rand::random::<u128>());
         self.from_server.wait_for(Awaited::Echo(text.clone()));
@@ -317,7 +318,8 @@ impl Relay {
             ),
         };
         self.refused(&refusal);
-        // Taken out first: this may be given up while the client does not read.
+        // Replace the reply in the buffer: a write could be cancelled while the client does not
+        // read.
         self.from_server.replace(&refused(&refusal));
         Ok(())
     }
@@ -326,7 +328,7 @@ impl Relay {
         self.client().refused(refusal, "");
     }
 
-    /// The server's access list has refused something that is not about keys.
+    /// Records a refusal by the server's access list that is not about keys.
     fn forbidden(&mut self, line: &[u8]) {
         let text = String::from_utf8_lossy(line.get(1..).unwrap_or_default());
         self.client().refused_by_server(Refused {
@@ -337,7 +339,7 @@ impl Relay {
         });
     }
 
-    /// The client, under the names that it has said by now.
+    /// Returns the client's telemetry, updated with the names that it has given so far.
     fn client(&mut self) -> &Client {
         let (user, application) = self.from_client.names();
         let client = &mut self.session.client;
@@ -384,8 +386,8 @@ impl Relay {
     }
 }
 
-/// A refusal as an error of the protocol. Its first word is the same for all, so that clients can
-/// tell them from the server's own; its second is the code.
+/// Encodes a refusal as an error reply. The first word is always `FENCED`, so that clients can tell
+/// refusals from the server's own errors; the second is the code.
 fn refused(refusal: &Refusal) -> Vec<u8> {
     resp::line('-', &format!("FENCED {} {refusal}", refusal.code()))
 }

@@ -1,5 +1,5 @@
-//! The Redis protocol, as far as the gateway speaks it itself: commands written, replies read
-//! whole. The relay reads nothing whole; it has its own scanners. Pure.
+//! The Redis protocol for the gateway's own commands: encodes commands and parses complete replies.
+//! The relay streams instead, with its own scanners. Pure.
 
 use crate::limits::{ADMIN_REPLY_BYTES_MAX, ADMIN_REPLY_DEPTH_MAX};
 use crate::net::buffer::Buffer;
@@ -7,12 +7,12 @@ use crate::net::buffer::Buffer;
 /// Longest first line of an element: a type, a number, a line end.
 pub(super) const HEADER_BYTES_MAX: usize = 32;
 
-/// Longest line of a reply of ours: an error with all its words.
+/// Longest line in a reply to the gateway, such as a long error message.
 const LINE_BYTES_MAX: usize = 64 * 1024;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Value {
-    /// Text of a line or of a bulk.
+    /// A simple string or a bulk string.
     Text(Vec<u8>),
     Number(i64),
     Nil,
@@ -35,20 +35,20 @@ pub(super) fn encode<A: AsRef<[u8]>>(out: &mut Vec<u8>, arguments: &[A]) {
     }
 }
 
-/// A command by itself.
+/// Encodes one command.
 pub(super) fn command(arguments: &[&str]) -> Vec<u8> {
     let mut out = Vec::new();
     encode(&mut out, arguments);
     out
 }
 
-/// An error, or another answer of one line.
+/// Encodes an error or another one-line reply.
 pub(super) fn line(kind: char, text: &str) -> Vec<u8> {
     let text = text.replace(['\r', '\n'], " ");
     format!("{kind}{text}\r\n").into_bytes()
 }
 
-/// The line that begins here, without its end, if it is there.
+/// Returns the first line without its terminator, if it ends within `most` bytes.
 pub(super) fn first_line(bytes: &[u8], most: usize) -> Option<&[u8]> {
     let window = bytes.get(..bytes.len().min(most)).unwrap_or_default();
     let end = window.windows(2).position(|pair| pair == b"\r\n")?;
@@ -64,10 +64,10 @@ pub(super) fn pass_line(buffer: &mut Buffer) -> bool {
     end.is_some()
 }
 
-/// The number of a line such as `*3` or `$-1`, after its type.
+/// Parses the number in a line such as `*3` or `$-1`.
 pub(super) fn number(line: &[u8]) -> Option<i64> {
     let digits = std::str::from_utf8(line.get(1..)?).ok()?;
-    // The server takes no sign but a minus, and neither may we.
+    // The server rejects a plus sign, so we must too.
     (!digits.starts_with('+')).then(|| digits.parse().ok())?
 }
 
@@ -76,13 +76,13 @@ pub(super) fn number(line: &[u8]) -> Option<i64> {
 pub(super) struct End {
     /// Number of bytes scanned.
     at: usize,
-    /// How many elements are still to come, of each list that has begun.
+    /// The number of remaining elements of each open list.
     lists: Vec<u64>,
 }
 
 impl End {
-    /// The length of the reply at the beginning of these bytes, which are those of the last call
-    /// and more.
+    /// Returns the length of the first reply once it is complete. `bytes` must extend the bytes of
+    /// the previous call.
     pub(super) fn find(&mut self, bytes: &[u8]) -> Result<Option<usize>, Malformed> {
         loop {
             let rest = bytes.get(self.at..).unwrap_or_default();
@@ -126,7 +126,7 @@ impl End {
     }
 }
 
-/// Reads one reply. None: not all of it is there. Otherwise with its length.
+/// Parses one reply and returns it with its length, or `None` if it is incomplete.
 pub(super) fn parse(bytes: &[u8]) -> Result<Option<(Value, usize)>, Malformed> {
     if bytes.len() > ADMIN_REPLY_BYTES_MAX {
         return Err(Malformed);
@@ -183,7 +183,7 @@ fn parse_at(bytes: &[u8], at: usize, depth: u32) -> Result<Option<(Value, usize)
 }
 
 impl Value {
-    /// Text, if it is UTF-8 text.
+    /// Returns the value's text, if it is valid UTF-8.
     pub(super) fn text(&self) -> Option<&str> {
         match self {
             Value::Text(text) => std::str::from_utf8(text).ok(),
@@ -191,7 +191,7 @@ impl Value {
         }
     }
 
-    /// The elements of a list; nothing else has any.
+    /// Returns the elements of a list, or an empty slice for other values.
     pub(super) fn items(&self) -> &[Value] {
         match self {
             Value::Array(items) => items,
@@ -199,7 +199,7 @@ impl Value {
         }
     }
 
-    /// A member of a map, which is a list of names and values in this version of the protocol.
+    /// Looks up a member of a map, which RESP2 encodes as a list of names and values.
     pub(super) fn member(&self, name: &str) -> Option<&Value> {
         let mut pairs = self.items().chunks_exact(2);
         pairs.find_map(|pair| match pair {

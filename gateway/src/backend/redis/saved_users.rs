@@ -69,7 +69,7 @@ pub(super) async fn keep(
     Ok(())
 }
 
-/// The access list, as ACL LIST has it.
+/// The access list, parsed from the reply to ACL LIST.
 pub(super) struct Users<'a>(Vec<(&'a str, Vec<&'a str>)>);
 
 impl<'a> Users<'a> {

@@ -58,7 +58,7 @@ impl Writer {
 impl session::Writer for Writer {
     type Server = Redis;
 
-    /// Makes a registration. It counts once the connection is logged in as it: see
+    /// Creates a registration, which takes effect once the connection logs in as it: see
     /// [`Session::login`].
     async fn register(&mut self, gateway: &Arc<Gateway>, set: &TicketSet) -> Result<(), Refusal> {
         let user = &self.user;
@@ -86,7 +86,7 @@ impl session::Writer for Writer {
         let admitted = gateway.admit(&fence, (), set, 0).await;
         match &admitted {
             Ok(()) => self.next = Some(new),
-            // It may have been made all the same, if the server's answer was lost.
+            // The registration may exist anyway, if the server's answer was lost.
             Err(_) => forget(gateway, new),
         }
         admitted
@@ -114,7 +114,7 @@ fn forget(gateway: &Arc<Gateway>, registration: Registration) {
     let gateway = Arc::clone(gateway);
     tokio::spawn(async move {
         if let Err(error) = gateway.admin.forget(&registration).await {
-            // Nothing depends on it: leftovers are swept up later.
+            // Harmless: a later sweep deletes leftover registrations.
             tracing::debug!(%error, "an ended registration stays for now");
         }
     });

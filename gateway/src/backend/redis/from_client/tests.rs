@@ -3,7 +3,7 @@
 use super::super::resp::command;
 use super::*;
 
-/// Feeds bytes a few at a time; says what went through before the first stop.
+/// Feeds bytes `step` at a time, and returns the bytes forwarded before the first stop.
 fn feed(from_client: &mut FromClient, bytes: &[u8], step: usize) -> Vec<u8> {
     let mut out = Vec::new();
     for mut chunk in bytes.chunks(step) {
@@ -23,7 +23,7 @@ fn feed(from_client: &mut FromClient, bytes: &[u8], step: usize) -> Vec<u8> {
 }
 
 #[test]
-fn commands_of_every_form_go_through_unchanged_in_any_pieces() {
+fn commands_pass_unchanged_in_any_chunk_size() {
     let mut bytes = command(&["SET", "k", "v"]);
     bytes.extend(b"PING\r\nget \"a b\"\r\n\r\n*0\r\n*-1\r\n");
     bytes.extend(command(&["SET", "k", &"x".repeat(100_000)]));
@@ -44,7 +44,7 @@ fn commands_of_every_form_go_through_unchanged_in_any_pieces() {
 }
 
 #[test]
-fn a_ticket_is_seen_behind_a_command_with_a_million_arguments() {
+fn a_ticket_is_seen_after_a_million_arguments() {
     const COUNT: usize = 1_100_000;
     let mut bytes = format!("*{COUNT}\r\n").into_bytes();
     bytes.extend(b"$1\r\nx\r\n".repeat(COUNT));
@@ -59,7 +59,7 @@ fn a_ticket_is_seen_behind_a_command_with_a_million_arguments() {
 }
 
 #[test]
-fn the_scan_stops_at_a_ticket_and_what_is_behind_it_stays() {
+fn a_ticket_holds_back_later_commands() {
     for show in [
         command(&["FENCE", "TICKET", "lk1.a"]),
         command(&["fence", "Ticket", "lk1.a"]),
@@ -81,7 +81,7 @@ fn the_scan_stops_at_a_ticket_and_what_is_behind_it_stays() {
 }
 
 #[test]
-fn several_tickets_are_one_set_and_none_gives_them_back() {
+fn ticket_arguments_are_joined_into_one_set() {
     for (words, tickets) in [
         (&["FENCE", "TICKET", "lk1.a", "lk1.b"][..], "lk1.a lk1.b"),
         (&["FENCE", "TICKET", "lk1.a lk1.b"], "lk1.a lk1.b"),
@@ -118,7 +118,7 @@ fn transactions_and_muted_replies_are_noted() {
 }
 
 #[test]
-fn what_is_not_the_protocol_goes_through_unread_and_takes_no_memory() {
+fn malformed_or_huge_input_is_streamed_unread() {
     for hostile in [
         &b"*1\r\n:5\r\n"[..],
         b"*99999999999\r\n",
