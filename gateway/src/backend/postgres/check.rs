@@ -1,6 +1,6 @@
 //! `gateway check`: finds problems that keep a database's guard rules from holding, with remedies.
 //!
-//! It reads catalogs as the gateway's own role, and takes no lock on a guarded table. A running
+//! Reads catalogs as the gateway's own role, and takes no lock on a guarded table. A running
 //! gateway repeats it, so the number of queries does not grow with the number of rules.
 
 mod access;

@@ -338,7 +338,7 @@ mod tests {
         assert!(alone.contains("+@fast +@slow -@json") && !alone.contains("json.set"));
         assert!(!all[0].contains("%R~*"), "{all:?}");
         assert_eq!(all[2], "(-@all +eval +evalsha +fcall +pfcount +vsim ~*)");
-        // The same holds if a module's command is allowed by name.
+        // A module's write command that is allowed by name must not write every key either.
         let (alone, some) = selectors(&["+@json", "+vadd"], &unusual);
         assert!(alone.contains("-@write -json.set -vadd +echo"), "{alone}");
         assert_eq!(some[1], "(-@all +json.get ~*)");
