@@ -24,14 +24,14 @@ use crate::config::{Config, ConfigError, LockService};
 use crate::net::upstream::{CallError, InstallError};
 use crate::process::{self, ServeError};
 
-/// Something that can be mended is missing in the database.
+/// Exit code: the database lacks something that the operator can fix.
 const CHECK_FAILED: u8 = 1;
 /// Wrong flags, or a configuration that cannot be used.
 const CONFIG: u8 = 2;
-/// The server behind the gateway, or the lock service, cannot be reached or refused.
+/// The server behind the gateway, or the lock service, is unreachable or refused a request.
 const UNREACHABLE: u8 = 3;
 
-/// What is logged unless `RUST_LOG` says otherwise.
+/// The log filter, unless `RUST_LOG` is set.
 const LOGGED: &str = "info,tokio_postgres=warn";
 
 const EXIT_CODES: &str = "\
@@ -148,13 +148,13 @@ enum Command {
     },
 }
 
-/// An exit code and a line for a person.
+/// An exit code and an error message.
 struct Failure {
     code: u8,
     message: String,
 }
 
-/// Runs the command with the arguments of a process, its name first. Returns when it has ended.
+/// Runs the command to completion. `args` starts with the program's name.
 pub fn run(args: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> ExitCode {
     let cli = match Cli::try_parse_from(args) {
         Ok(cli) => cli,
@@ -277,11 +277,12 @@ fn call_code(error: &CallError) -> u8 {
     }
 }
 
-/// Where `dev` listens unless it is told.
+/// The default listen address of `dev`.
 const DEV_LISTEN: SocketAddr =
     SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 6543);
 
-/// Traces are those of a cell's grants. A file that cannot be read is reported when it is needed.
+/// Returns the tracing settings if a lockd cell grants the locks. An unreadable client
+/// configuration is reported later, when it is needed.
 fn traced(config: &Config) -> Option<Traced> {
     let LockService::Lockd(client) = &config.locks else {
         return None;
@@ -306,7 +307,7 @@ mod tests {
         include_str!("../../docs/gateway/zookeeper.md"),
     ];
 
-    /// The blocks of this language in a guide.
+    /// Returns a guide's code blocks in this language.
     fn blocks<'a>(guide: &'a str, language: &str) -> impl Iterator<Item = &'a str> {
         let opening = format!("```{language}\n");
         let parts = guide.split("```").collect::<Vec<_>>();
@@ -317,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn every_command_of_the_guides_is_one() {
+    fn every_command_in_the_guides_parses() {
         let lines = GUIDES.iter().flat_map(|guide| blocks(guide, "sh"));
         let lines = lines.flat_map(str::lines);
         let commands: Vec<_> = lines.filter(|line| line.starts_with("gateway ")).collect();
@@ -339,7 +340,7 @@ mod tests {
         );
         for text in whole {
             Config::parse(Path::new("gateway.toml"), text).unwrap();
-            // Locks in etcd or ZooKeeper have a section that stands in place of the last one.
+            // The section for etcd or ZooKeeper replaces `[cell]`, which comes last.
             let (others, _) = text.split_once("[cell]").unwrap();
             for guide in &GUIDES[5..] {
                 let locks = blocks(guide, "toml").next().unwrap();

@@ -1,5 +1,5 @@
-//! The gateway's configuration file: reading, checking, and saying what is wrong with it.
-//! Nothing here connects to anything. Paths are relative to the file that names them.
+//! Reads and validates the gateway's configuration file. Nothing here opens a connection. Paths are
+//! relative to the file that names them.
 //!
 //! This module has the settings common to all gateways. Each kind of upstream has a file for its
 //! own section and guard rules, and `server` has the settings that those sections share.
@@ -46,18 +46,17 @@ use crate::rules::{LockPattern, TableLock};
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Config {
-    /// Where it came from, if it can be read again there.
+    /// The file to reload the configuration from, if there is one.
     pub file: Option<PathBuf>,
     pub listen: Address,
     /// Connections from these addresses begin with a header of the PROXY protocol.
     pub proxy_protocol_from: Vec<Network>,
     /// Permissions of the files of Unix sockets.
     pub socket_mode: u32,
-    /// Where figures can be read, if anywhere.
+    /// Address of the monitoring endpoint, if any.
     pub metrics: Option<Address>,
-    /// How the lines of the log are written.
     pub log_format: LogFormat,
-    /// What happens to writes without a ticket.
+    /// The treatment of writes without a ticket.
     pub policy: Policy,
     /// Threads that serve connections.
     pub threads: usize,
@@ -73,20 +72,20 @@ pub struct Config {
     pub tls: Option<TlsFiles>,
     /// Clients that connect over TCP without TLS are refused.
     pub requires_tls: bool,
-    /// What is behind the gateway.
+    /// The server or store behind the gateway.
     pub upstream: Upstream,
     /// The service that grants the locks.
     pub locks: LockService,
 }
 
-/// What happens to writes without a ticket.
+/// The treatment of writes without a ticket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Policy {
     #[default]
     Require,
-    /// They are passed on and noted, to see beforehand which clients would be refused. Only with
-    /// [`Upstream::Postgres`] and [`Upstream::Http`].
+    /// Writes are forwarded and recorded, to find out in advance which clients would be refused.
+    /// Only with [`Upstream::Postgres`] and [`Upstream::Http`].
     Observe,
 }
 
@@ -98,7 +97,7 @@ pub struct TlsFiles {
     pub key: PathBuf,
 }
 
-/// What is behind the gateway.
+/// The server or store behind the gateway.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Upstream {
     Postgres(PostgresConfig),
@@ -111,8 +110,8 @@ pub enum Upstream {
 }
 
 impl Upstream {
-    /// Where the fence is: host and port of the server, and the database if each has a fence of its
-    /// own. Nothing for the embedded store.
+    /// Returns the fence's location: host, port, and the database if fences are per database.
+    /// Returns `None` for the embedded store.
     pub(crate) fn place(&self) -> Option<(&str, u16, &str)> {
         Some(match self {
             Upstream::Postgres(postgres) => (&postgres.host, postgres.port, &postgres.database),
@@ -123,7 +122,7 @@ impl Upstream {
         })
     }
 
-    /// Whether older tokens are shut out as soon as their lock is granted anew.
+    /// Whether older tokens are shut out as soon as their lock is granted again.
     pub(crate) fn is_eager(&self) -> bool {
         match self {
             Upstream::Postgres(postgres) => postgres.eager,
@@ -152,7 +151,7 @@ pub enum ConfigError {
     Field {
         file: PathBuf,
         field: String,
-        /// What is wrong and what would be right.
+        /// The problem, and how to correct it.
         reason: String,
     },
 }
@@ -172,7 +171,7 @@ impl Config {
         Ok(config)
     }
 
-    /// Settings that are used when a gateway starts, and differ in this other configuration.
+    /// Returns the settings that differ in `other` and take effect only at a restart.
     pub(crate) fn lasting_changes(&self, other: &Config) -> Vec<&'static str> {
         let changes = [
             ("listen", self.listen != other.listen),
@@ -186,14 +185,14 @@ impl Config {
         changed.map(|(setting, _)| setting).collect()
     }
 
-    /// A setting that differs and needs a restart, and that the other settings depend on. So none
-    /// of `other` is used while the gateway runs.
+    /// Returns a setting that differs in `other`, needs a restart, and that other settings depend
+    /// on. If there is one, a running gateway applies none of `other`.
     pub(crate) fn blocking_change(&self, other: &Config) -> Option<&'static str> {
-        // Sessions that observe must not go on beside others that refuse.
+        // Observing sessions must not run alongside enforcing ones.
         let mut changes = vec![("`policy`", self.policy != other.policy)];
         match (&self.upstream, &other.upstream) {
-            // The order of writes rests on these. A slow write that the old rules let through could
-            // land on that of a holder under the new ones.
+            // The order of writes depends on these settings. A slow write that the old rules let
+            // through could overwrite a holder's write under the new rules.
             (Upstream::Http(old), Upstream::Http(new)) => changes.extend([
                 ("`[[guard]]` or `http.free`", old.rules != new.rules),
                 ("`http.reads`", old.reads != new.reads),
@@ -215,7 +214,7 @@ impl Config {
         changed.map(|(setting, _)| setting)
     }
 
-    /// Checks the text of a configuration; `file` is where it comes from.
+    /// Parses and validates a configuration that was read from `file`.
     ///
     /// # Errors
     /// [`ConfigError`] names file and field.

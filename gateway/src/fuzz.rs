@@ -21,7 +21,7 @@ use crate::backend::postgres;
 use crate::backend::redis;
 use crate::lock_service::zookeeper_fuzz;
 
-/// Takes any bytes.
+/// A fuzz target, which accepts arbitrary bytes.
 pub type Target = fn(&[u8]);
 
 /// Every parser, by the name of its fuzz target.
@@ -42,15 +42,15 @@ pub const TARGETS: [(&str, Target); 14] = [
     ("zookeeper_answer", zookeeper_fuzz::answer),
 ];
 
-/// The target of this name.
+/// Returns the target with this name.
 #[must_use]
 pub fn target(name: &str) -> Option<Target> {
     let (_, target) = TARGETS.iter().find(|(known, _)| *known == name)?;
     Some(*target)
 }
 
-/// What the lock service says to a client, or a client to it: the first byte says which. A message
-/// that can be read is the same when it is written and read again.
+/// Checks that a decodable lockd frame survives a round trip. The first byte selects a client's
+/// frame or a node's.
 fn lock_service(input: &[u8]) {
     match input.split_first() {
         Some((0, frame)) => same_again::<ClientFrame>(frame),
@@ -77,7 +77,7 @@ mod tests {
 
     use super::*;
 
-    /// Mutants of each input of a corpus: 3000, unless `FUZZ_MUTANTS` says otherwise.
+    /// Returns the number of mutants per corpus input: `FUZZ_MUTANTS`, or 3000.
     fn mutants() -> u64 {
         let wanted = std::env::var("FUZZ_MUTANTS").ok();
         wanted.map_or(3000, |number| {
@@ -107,7 +107,7 @@ mod tests {
         (z ^ (z >> 31)) as usize
     }
 
-    /// Another input: some bytes changed, dropped, repeated, or taken from elsewhere.
+    /// Mutates an input: changes, drops or repeats bytes, or splices in bytes of another input.
     fn mutant(dice: &mut u64, corpus: &[Vec<u8>], of: &[u8]) -> Vec<u8> {
         let mut bytes = of.to_vec();
         for _ in 0..1 + roll(dice) % 4 {
@@ -136,7 +136,7 @@ mod tests {
 
     #[test]
     fn every_parser_survives_its_corpus_and_mutants_of_it() {
-        // One of them alone, if `FUZZ_TARGET` names it.
+        // `FUZZ_TARGET` selects a single target.
         let wanted = std::env::var("FUZZ_TARGET").ok();
         let is_wanted = |name: &str| wanted.as_deref().is_none_or(|wanted| wanted == name);
         for (name, target) in TARGETS.into_iter().filter(|(name, _)| is_wanted(name)) {

@@ -2,9 +2,9 @@
 //! holders.
 //!
 //! A lock alone protects nothing: its holder can be paused past its lease and write late. So each
-//! grant of lockd has a *token*, higher than all before it, and a *ticket* that proves it. A
-//! client shows its ticket to the gateway, on the session that it writes on; the database keeps
-//! the highest token it has admitted for each lock, the *fence*, and refuses everything below.
+//! grant of lockd has a *token*, higher than all before it, and a *ticket* that proves it. A client
+//! presents its ticket to the gateway, on the session that it writes on. The database's *fence*
+//! keeps the highest token admitted for each lock, and refuses all lower ones.
 //!
 //! # The guarantee
 //!

@@ -16,23 +16,22 @@ pub const HANDSHAKE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 /// How long a gateway that stops waits for open transactions, unless configured.
 pub const DRAIN_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 
-/// How long nothing may be under way in a session until a gateway that stops ends it.
+/// How long a session must be idle before a stopping gateway ends it.
 pub const REST: Duration = Duration::from_millis(50);
 
-/// A session that is never at rest for so long ends after this time between two of its statements.
+/// After this time, a stopping gateway ends a busy session between two of its statements.
 pub const RESTLESS_MAX: Duration = Duration::from_secs(1);
 
 /// How long an upstream may take to accept a connection.
 pub const UPSTREAM_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a TCP connection may be silent before the other side is asked whether it is still
-/// there.
+/// How long a TCP connection may be idle before the first keepalive probe.
 pub const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 
-/// Between two such questions.
+/// Pause between two keepalive probes.
 pub const KEEPALIVE_PAUSE: Duration = Duration::from_secs(15);
 
-/// How many of them stay unanswered until the connection is given up.
+/// Unanswered keepalive probes after which a connection is dropped.
 pub const KEEPALIVE_PROBES: u32 = 4;
 
 /// How long data sent to a server may stay unacknowledged. Keepalive does not apply meanwhile.
@@ -71,7 +70,7 @@ pub const PROXY_HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Bytes buffered per direction of a relayed connection.
 pub const RELAY_BUFFER_BYTES: usize = 32 * 1024;
 
-/// How much of a statement's text is looked at, bytes. A longer one cannot show a ticket.
+/// How much of a statement's text is inspected, bytes. A longer statement cannot present a ticket.
 pub const STATEMENT_LOOK_BYTES: usize = 16 * 1024;
 
 /// Longest start-up packet of a PostgreSQL client, bytes (the server's own limit).
@@ -87,18 +86,18 @@ pub const CANCEL_REQUEST_BYTES_MAX: usize = 12 + 256;
 /// further ahead is not read from until the server has caught up.
 pub const UNANSWERED_MESSAGES_MAX: usize = 64 * 1024;
 
-/// Most prepared statements of one session that may hold a ticket. All of them are remembered,
-/// because each execution shows its ticket again.
+/// Most prepared statements of one session that may contain a ticket. All of them are remembered,
+/// because each execution presents its ticket again.
 pub const TICKET_STATEMENTS_MAX: usize = 256;
 
 /// How long one admission waits for writers in flight before it ends them.
 pub const DRAIN_LOCK_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// How often a session that waits in a transaction is looked at, where the database cannot know it
-/// by its backend: it may have locked rows that a newer holder wants to write.
+/// Pause between two checks of a session that waits in a transaction, if the database cannot
+/// identify the session by its backend. It may have locked rows that a newer holder needs.
 pub const OVERTAKEN_PAUSE: Duration = Duration::from_millis(100);
 
-/// How long one round of ending writers waits until the server says that they are gone.
+/// How long one round of eviction waits for the server to report that the writers have ended.
 pub const EVICT_WAIT: Duration = Duration::from_millis(1000);
 
 /// How long one round of waiting for writers in flight lasts in MariaDB, seconds.
@@ -115,18 +114,18 @@ pub const EVICT_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Longest time between two polls for the connections that block one statement of a holder.
 pub const CLEAR_PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// The oldest MariaDB whose behaviour the fence was tried on.
+/// The oldest MariaDB that the fence was tested on.
 pub const MARIADB_VERSION_MIN: (u32, u32) = (10, 11);
-/// The oldest MySQL whose manual says all that the fence needs.
+/// The oldest MySQL whose manual documents all behaviour that the fence needs.
 pub const MYSQL_VERSION_MIN: (u32, u32) = (8, 0);
 
 /// Longest packet of a MariaDB login, bytes.
 pub const MYSQL_LOGIN_PACKET_BYTES_MAX: usize = 64 * 1024;
 
-/// Longest answer to a statement that shows tickets or resets a session, bytes.
+/// Longest response to a statement that presents tickets or resets a session, bytes.
 pub const MYSQL_SHORT_ANSWER_BYTES_MAX: usize = 16 * 1024;
 
-/// How long an admission may take in all before it is given up as not available, unless configured.
+/// Default timeout of a whole admission, after which the ticket is refused as unavailable.
 pub const ADMISSION_TIMEOUT_DEFAULT: Duration = Duration::from_secs(15);
 
 /// How long one call on an admin connection may take.
@@ -135,96 +134,95 @@ pub const ADMIN_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Most servers of etcd or ZooKeeper in a configuration.
 pub const LOCK_MEMBERS_MAX: usize = 7;
 
-/// How long one server of etcd or ZooKeeper may take to answer a question, connection included.
+/// Timeout of one request to an etcd or ZooKeeper server, including the connection.
 pub const LOCK_MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Sets of tickets that are remembered as verified.
 pub const VERIFIED_SETS_MAX: usize = 4096;
 
-/// Longest text of such a set, bytes. A longer one is verified each time.
+/// Longest ticket set that is remembered as verified, bytes. A longer one is verified each time.
 pub const VERIFIED_TEXT_BYTES_MAX: usize = 1024;
 
-/// How long etcd or ZooKeeper may take to say whether the tickets of one set are genuine.
+/// How long etcd or ZooKeeper may take to confirm the tickets of one set.
 pub const TICKETS_CONFIRMED_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Between two looks whether a lock in etcd or ZooKeeper that the gateway waits for is free.
+/// Pause between two polls while the gateway waits for a lock in etcd or ZooKeeper.
 pub const HOLD_WAIT_PAUSE: Duration = Duration::from_secs(1);
 
-/// How often the gateway renews its hold of such a lock within [`ACTIVE_TTL`].
+/// How often the gateway renews its own lock in etcd or ZooKeeper within [`ACTIVE_TTL`].
 pub const HOLD_RENEWALS_PER_TTL: u32 = 4;
 
-/// About how many locks etcd is asked for clients at once; further ones wait. Each question has a
-/// connection of its own, and with too many of them none is answered in time.
+/// Approximate limit on concurrent etcd lock queries for clients; further ones wait. Each query has
+/// its own connection, and with too many of them all time out.
 pub const ETCD_LOCKS_ASKED_MAX: usize = 64;
 
-/// Longest answer of etcd, bytes. It is asked for one key at a time, without its value.
+/// Longest response of etcd, bytes. The gateway requests one key at a time, without its value.
 pub const ETCD_ANSWER_BYTES_MAX: usize = 64 * 1024;
 
 /// Timeout of the session by which the gateway reads ZooKeeper. A server may make it longer.
 pub const ZOOKEEPER_SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Longest answer of ZooKeeper, bytes: what its own clients take (`jute.maxbuffer`). It is long if
-/// thousands of clients wait for one lock.
+/// Longest response of ZooKeeper, bytes: the limit of its own clients (`jute.maxbuffer`). Responses
+/// are long if thousands of clients wait for one lock.
 pub const ZOOKEEPER_ANSWER_BYTES_MAX: usize = 1024 * 1024;
 
-/// Most questions to ZooKeeper that have been sent and not yet answered; further ones wait.
+/// Most requests in flight to ZooKeeper; further ones wait.
 pub const ZOOKEEPER_QUESTIONS_MAX: usize = 64;
 
 /// Most rounds of SCRAM that a server may ask of the gateway's own login. PostgreSQL's default is
 /// 4096; this many take some tens of milliseconds, in which a thread does nothing else.
 pub const SCRAM_ITERATIONS_MAX: u64 = 100_000;
 
-/// Longest answer that the gateway takes for itself from a server, bytes.
+/// Longest reply on an admin connection, bytes.
 pub const ADMIN_REPLY_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// How deep such a reply may nest.
+/// Deepest nesting of a reply on an admin connection.
 pub const ADMIN_REPLY_DEPTH_MAX: u32 = 8;
 
 /// Most connections that may carry tickets of one lock at once, in a Redis server.
 pub const REGISTRATIONS_PER_LOCK_MAX: usize = 4096;
 
-/// How long after the fence was found to hold in a server it is looked at again.
+/// Pause after a successful check of a server's fence, until the next check.
 pub const FENCE_LOOK_PAUSE: Duration = Duration::from_secs(60);
 
-/// How long that may take, while clients wait for it.
+/// Timeout of a fence check that clients are waiting for.
 pub const FENCE_LOOK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a server in which it does not hold is not looked at again.
+/// Pause after a failed check of a server's fence, until the next check.
 pub const FENCE_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Most patterns that say which keys are free, in a Redis server: it tries them one by one for each
-/// key that is written.
+/// Most patterns of free keys in a Redis server, which tries them one by one for each written key.
 pub const FREE_GLOBS_MAX: usize = 2000;
 
-/// Admissions after which registrations left behind by other gateways are looked for again.
+/// Admissions between two sweeps for registrations that other gateways left behind.
 pub const SWEEP_AFTER_ADMISSIONS: u32 = 1000;
 
-/// How much of a server's error is looked at, bytes. Refusals of the fence are shorter.
+/// How much of a server's error is inspected, bytes. Refusals of the fence are shorter.
 pub const ERROR_LOOK_BYTES: usize = 4 * 1024;
 
-/// How much of one line from a Redis server is looked at, bytes. Refusals are shorter.
+/// How much of one line from a Redis server is inspected, bytes. Refusals are shorter.
 pub const REPLY_LOOK_BYTES: usize = 1024;
 
-/// How much of one command to a Redis server is looked at, bytes: room for a set of tickets.
+/// How much of one command to a Redis server is inspected, bytes: room for a set of tickets.
 pub const COMMAND_LOOK_BYTES: usize = 16 * 1024;
 
-/// How long the echo that tells an idle connection is waited for before a second one is sent,
-/// which every connection answers, whatever state it is in.
+/// How long to wait for the echo that proves a connection idle. Then a second one is sent, which a
+/// connection answers in any state.
 pub const ECHO_PATIENCE: Duration = Duration::from_millis(500);
 
 /// Admin connections per gateway, unless configured.
 pub const ADMIN_CONNECTIONS_DEFAULT: usize = 4;
 
-/// Most epochs that are closed at once because their locks were granted anew.
+/// Most epochs that eager fencing closes concurrently.
 pub const EAGER_CLOSES_MAX: usize = 8;
 
-/// How long after the lock service could not be followed it is tried again.
+/// Pause before eager fencing retries a failed watch of the lock service.
 pub const EAGER_RETRY: Duration = Duration::from_secs(1);
 
 /// Permissions of a Unix socket's file, unless configured: its user and its group may connect.
 pub const SOCKET_MODE_DEFAULT: u32 = 0o660;
 
-/// Most guard rules that refusals are counted by; those of further ones are counted together.
+/// Most guard rules with their own refusal counters; further rules share one.
 pub const RULES_COUNTED_MAX: usize = 100;
 
 /// Most causes of refusals that are remembered, each with user, application, resource and lock.
@@ -233,29 +231,29 @@ pub const REFUSALS_KEPT_MAX: usize = 1000;
 /// Most refusals of one code and guard rule that have a line in the log within one window.
 pub const REFUSALS_LOGGED_PER_WINDOW: u32 = 5;
 
-/// How long a window of the log lasts.
+/// Length of the window that rate-limits logged refusals.
 pub const REFUSALS_LOG_WINDOW: Duration = Duration::from_secs(10);
 
-/// How much of a client's name for itself is kept, bytes.
+/// How much of the name that a client reports is kept, bytes.
 pub const CLIENT_NAME_BYTES_MAX: usize = 64;
 
-/// Between two looks whether server and lock service are there.
+/// Pause between two health probes of the server and the lock service.
 pub const PROBE_PAUSE: Duration = Duration::from_secs(10);
 
-/// How long such a look may take.
+/// Timeout of one health probe.
 pub const PROBE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// From the order to drain until new clients are refused: load balancers look at `/readyz` every
+/// Delay from a drain request until new clients are refused. Load balancers poll `/readyz` every
 /// few seconds.
 pub const DRAIN_NOTICE: Duration = Duration::from_secs(5);
 
-/// Between two looks whether the fence still holds while the gateway serves.
+/// Pause between two checks that the fence still holds while the gateway serves.
 pub const RECHECK_PAUSE: Duration = Duration::from_secs(15);
 
-/// How long such a look may take.
+/// Timeout of one periodic check of the fence.
 pub const RECHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often what a database has only observed is counted there.
+/// Pause between two aggregations of the refusals that a database has only observed.
 pub const OBSERVED_FOLD_PAUSE: Duration = Duration::from_secs(10);
 
 /// Longest key of the embedded store, bytes of UTF-8.
@@ -285,30 +283,31 @@ pub const STORE_BATCH_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Most writes that wait for the store's writer; further ones wait in their connections.
 pub const STORE_QUEUE_MAX: usize = 1024;
 
-/// After the store's disk has failed: how long no write is tried once the database was opened
-/// again, and between two attempts to do so. To open it, all of it is read.
+/// Pause between two attempts to reopen the store after a disk failure, and before the first write
+/// afterwards. Opening the database reads all of it.
 pub const STORE_REOPEN_PAUSE: Duration = Duration::from_secs(1);
 
 /// Longest path of a request to an HTTP upstream that rules are matched with, bytes as sent.
 pub const PATH_BYTES_MAX: usize = 8 * 1024;
 
-/// How often some server may decode a path. One with more layers of encoding is refused.
+/// Most rounds of percent-decoding that a server is assumed to apply. A path with more layers of
+/// encoding is refused.
 pub const PATH_DECODINGS_MAX: usize = 5;
 
 /// How long a protected write may take from being sent to the end of its answer, unless configured.
 pub const ANSWER_TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
 
-/// Pieces of an answer that wait for a client which does not read.
+/// Most chunks of a response that are buffered for a client that does not read.
 pub const ANSWER_PIECES_AHEAD: usize = 16;
 
-/// TTL of the session under which a gateway is the active one. After it was killed, another one
-/// follows this much later at most, and then waits for the settle time.
+/// TTL of the active gateway's session. If that gateway is killed, another one takes over within
+/// this time, and then waits for the settle time.
 pub const ACTIVE_TTL: Duration = Duration::from_secs(5);
 
-/// How long to wait before the lock of the active gateway is asked for again after an error.
+/// Pause before retrying to acquire the active gateway's lock after an error.
 pub const ACTIVE_PAUSE: Duration = Duration::from_secs(1);
 
-/// When a client may try again that came while another gateway is active, seconds.
+/// Retry delay that a standby gateway gives to clients, seconds.
 pub const STANDBY_RETRY_SECONDS: u64 = 2;
 
 /// Longest line on a control socket, bytes.

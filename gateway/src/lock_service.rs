@@ -27,7 +27,7 @@ pub(crate) use self::zookeeper::fuzz as zookeeper_fuzz;
 use crate::fence::refusal::Refusal;
 use crate::fence::set::Shown;
 
-/// An answer under way.
+/// A pending response of the lock service.
 pub type Answer<'a, T, E = CellError> = Pin<Box<dyn Future<Output = Result<T, E>> + Send + 'a>>;
 
 /// The lock service does not answer.
@@ -35,49 +35,49 @@ pub type Answer<'a, T, E = CellError> = Pin<Box<dyn Future<Output = Result<T, E>
 #[error("the lock service cannot be asked: {0}")]
 pub struct CellError(pub String);
 
-/// The lock service, as far as a gateway needs it. Both answers have to be linearizable: true at
-/// some moment between the question and the answer.
+/// The operations that a gateway needs from a lock service. `grants` and `draw` must be
+/// linearizable: true at some moment between the request and the response.
 pub trait Cell: Send + Sync {
     /// Whether the lock is granted under exactly this token now.
     fn grants<'a>(&'a self, lock: &'a LockName, token: Token) -> Answer<'a, bool>;
 
-    /// A token that is higher than every one granted before the question.
+    /// Returns a token that is higher than every token granted before this call.
     fn draw(&self) -> Answer<'_, Token>;
 
     /// Waits for a lock for as long as it takes, and holds it for the gateway itself.
     fn hold<'a>(&'a self, lock: &'a LockName) -> Answer<'a, Box<dyn Hold>>;
 }
 
-/// A lock service that signs no tickets, so that it is asked about each one that is shown.
+/// A lock service that signs no tickets, and so must confirm each presented ticket.
 pub trait Witness: Send + Sync {
-    /// Its name in messages.
+    /// Returns the service's name, for messages.
     fn name(&self) -> &'static str;
 
-    /// What this ticket stands for, if it is of a lock's holder at some moment between this
-    /// question and its answer.
+    /// Returns the ticket's lock and token, if the ticket belongs to the lock's holder at some
+    /// moment during this call.
     fn confirm<'a>(&'a self, ticket: &'a str) -> Answer<'a, Shown, Refusal>;
 }
 
-/// A lock that the gateway itself holds; given back when this is dropped.
+/// A lock that the gateway itself holds. Released on drop.
 pub trait Hold: Send + Sync {
-    /// A token that is no lower than any granted before this lock was: usually the grant's own.
+    /// Returns a token no lower than any granted before this lock: usually the grant's own.
     fn token(&self) -> Token;
 
     /// Whether the lock is held at this moment.
     ///
     /// # Errors
-    /// Why it must not be relied on any more. Final.
+    /// The reason why the lock can no longer be relied on. The error is permanent.
     fn check(&self) -> Result<(), String>;
 
-    /// Resolves when the lock must not be relied on any more, and says why.
+    /// Resolves with the reason once the lock can no longer be relied on.
     fn lost(&self) -> Pin<Box<dyn Future<Output = String> + Send + '_>>;
 }
 
-/// A lock service that never changes its mind, for tests.
+/// A lock service with fixed responses, for tests.
 #[derive(Debug, Clone, Default)]
 pub struct StaticCell {
     pub granted: HashSet<(LockName, Token)>,
-    /// The token that is drawn.
+    /// The token that `draw` returns.
     pub newest: Token,
 }
 

@@ -36,21 +36,21 @@ use crate::telemetry::certificates;
 use crate::telemetry::endpoint;
 use crate::telemetry::findings::{Finding, Severity};
 
-/// How long sessions that end after `drain_timeout` may take to say so.
+/// Extra time after `drain_timeout` for sessions to finish closing.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// Before the next attempt to take a connection, if there are too many files open.
+/// Pause before retrying a failed accept, as when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Serves as a configuration says, until SIGTERM or SIGINT.
+/// Serves with this configuration until SIGTERM or SIGINT.
 ///
 /// Prints `listening on ADDR` to stdout when clients can connect.
 ///
 /// # Errors
-/// [`ServeError`] if it cannot begin.
+/// [`ServeError`] if the gateway cannot start.
 pub fn serve(config: &Config) -> Result<(), ServeError> {
-    // Threads sleep when there is nothing to do. To look for more in a loop gains throughput only
-    // for a single client of a server with a fast disk, at several times the CPU time.
+    // Idle threads sleep. Busy polling gains throughput only for a single client of a server with a
+    // fast disk, at several times the CPU time.
     let mut runtime = if config.threads > 1 {
         tokio::runtime::Builder::new_multi_thread()
     } else {
@@ -80,22 +80,22 @@ async fn run(config: &Config) -> Result<(), ServeError> {
     Ok(())
 }
 
-/// Prepares everything and listens; the address is the one really bound.
+/// Starts listening, and returns the bound address and the future that serves.
 ///
 /// # Errors
-/// [`ServeError`] if it cannot begin.
+/// [`ServeError`] if the gateway cannot start.
 pub async fn bind(config: &Config) -> Result<(Address, Serving), ServeError> {
     let (address, mut server) = Server::bind(config).await?;
     Ok((address, Box::pin(async move { server.serve().await })))
 }
 
-/// What `gateway check` finds in the server of a gateway, problems first.
+/// Runs the checks of `gateway check` on a server, and returns the findings, problems first.
 ///
 /// # Errors
-/// [`ServeError`] if the server cannot be asked.
+/// [`ServeError`] if the server cannot be queried.
 pub async fn check(upstream: &Upstream) -> Result<Vec<Finding>, ServeError> {
     let upstream = match upstream {
-        // Its check covers the replicas as well.
+        // The Redis check covers the replicas as well.
         Upstream::Redis(_) => upstream.clone(),
         _ => topology::locate(upstream).await?,
     };
@@ -108,7 +108,7 @@ pub async fn check(upstream: &Upstream) -> Result<Vec<Finding>, ServeError> {
     })
 }
 
-/// A gateway that listens, and those before it that still have sessions.
+/// The listening gateway, and its predecessors that still have sessions.
 struct Server {
     config: Config,
     locks: Locks,
@@ -123,11 +123,11 @@ struct Server {
     gateway: Arc<dyn Served>,
     /// None for a kind of server that does not fail over.
     following: Option<Following>,
-    /// Of each gateway that has sessions, the newest last.
+    /// The phase of each gateway that has sessions, the newest last.
     phases: Vec<watch::Sender<Phase>>,
-    /// One task for each of them.
+    /// One task for each gateway that has sessions.
     serving: JoinSet<()>,
-    /// What is done beside, for the newest only.
+    /// Background tasks of the newest gateway.
     beside: JoinSet<()>,
 }
 
@@ -189,7 +189,7 @@ impl Server {
         Ok((address, server))
     }
 
-    /// Has the newest gateway take the clients.
+    /// Starts the newest gateway and its background tasks.
     fn begin(&mut self) {
         let (phase, phases) = watch::channel(Phase::Serving);
         if let Some(listener) = self.listener.clone() {
@@ -262,12 +262,12 @@ impl Server {
         }
     }
 
-    /// Refuses new clients. Open sessions go on.
+    /// Refuses new clients. Open sessions continue.
     fn close(&mut self) {
         let listener = self.listener.take();
         self.refusing = listener.filter(|_| self.is_inherited);
         let phase = match self.config.upstream {
-            // A connection is no session there, and some clients never close one.
+            // HTTP connections are not sessions, and some clients never close one.
             Upstream::Http(_) | Upstream::Store(_) => self.stopping(),
             _ => Phase::Replaced,
         };
@@ -284,8 +284,7 @@ impl Server {
         }
     }
 
-    /// The newest gateway takes no more clients from now on. If its sessions are to end, so are
-    /// those of the gateways before it.
+    /// Moves the newest gateway to this phase. `Stopping` also applies to all its predecessors.
     fn tell(&self, phase: Phase) {
         let ends = matches!(phase, Phase::Stopping(_));
         let told = if ends { self.phases.len() } else { 1 };
@@ -294,14 +293,14 @@ impl Server {
         }
     }
 
-    /// Has another generation take the clients, and moves the previous one to this phase.
+    /// Hands new clients to the next generation, and moves the previous one to this phase.
     fn replace(&mut self, next: Arc<dyn Served>, previous: Phase) {
         self.tell(previous);
         self.gateway = next;
         self.begin();
     }
 
-    /// Checks whether the fence still holds, where it is something that others can open.
+    /// Checks that the fence still holds, for backends whose fence can be changed from outside.
     async fn look_again(&mut self) {
         let has_no_primary = self
             .gateway
@@ -312,7 +311,7 @@ impl Server {
         }
         let upstream = pinned(&self.config, self.following.as_ref()).upstream;
         let found = tokio::time::timeout(RECHECK_TIMEOUT, check(&upstream)).await;
-        // The last findings stand: a server that cannot be asked takes no writes either.
+        // Keep the last findings: an unreachable server takes no writes either.
         let Ok(Ok(found)) = found else {
             return tracing::debug!("the fence cannot be looked at for now");
         };
@@ -378,9 +377,9 @@ impl Server {
             }
         };
         let previous = match &config.upstream {
-            // A session's rights there are made from the rules that it began with.
+            // A Redis session's permissions derive from the rules that it began with.
             Upstream::Redis(_) => self.stopping(),
-            // A connection is no session there: its next request is for the new gateway.
+            // HTTP connections are not sessions: the next request belongs to the new gateway.
             Upstream::Http(_) | Upstream::Store(_) => self.stopping(),
             // The fence of the previous server is not checked any more.
             server if !self.has_fence_of(server, following.as_ref()) => self.stopping(),
@@ -423,7 +422,7 @@ impl Server {
             beside,
             ..
         } = self;
-        // Another gateway may listen there now.
+        // Free the addresses for another gateway.
         drop((listener, metrics, beside));
         for phase in &phases {
             phase.send_replace(stopping);
@@ -433,7 +432,7 @@ impl Server {
                 phase.closed().await;
             }
         };
-        // What does not end by itself then is broken off with the program.
+        // Sessions still open at the limit are cut off when the process exits.
         let limit = config.drain_timeout + GRACE;
         if tokio::time::timeout(limit, all).await.is_err() {
             let sessions = gateway.telemetry().figures.connections.get();

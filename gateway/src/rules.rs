@@ -1,7 +1,7 @@
-//! Guard rules: which lock must cover a write to which resource. Parsing and matching only; what
-//! happens to a write without cover is the fence's business.
+//! Guard rules: which lock must cover a write to which resource. Parsing and matching only; the
+//! fence decides the fate of an uncovered write.
 //!
-//! A rule names one lock, or all whose names begin alike ([`lockd_protocol::pattern`]).
+//! A rule names one lock, or all locks with a common prefix ([`lockd_protocol::pattern`]).
 //!
 //! For a table, `{column}` in a lock's name makes each row need a lock of its own, named by that
 //! column's value: see [`RowLock`].
@@ -61,7 +61,7 @@ impl RowLock {
         }
     }
 
-    /// As it was written.
+    /// Returns the lock's template as written in the configuration.
     pub(crate) fn as_str(&self) -> &str {
         &self.text
     }
@@ -72,7 +72,7 @@ impl RowLock {
         self.migration_lock.as_ref()
     }
 
-    /// The same lock named by other columns. None if one of them has no counterpart.
+    /// Returns this lock with its columns renamed, or `None` if a column has no counterpart.
     pub(crate) fn named_by<'a>(
         &self,
         counterpart: impl Fn(&str) -> Option<&'a str>,
@@ -113,9 +113,9 @@ impl fmt::Display for RowLock {
 /// Which locks cover writes to a table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TableLock {
-    /// Each of these covers all of it.
+    /// Any matching lock covers the whole table.
     Any(LockPattern),
-    /// Each row has its own.
+    /// Each row has its own lock.
     OfRow(RowLock),
 }
 
@@ -192,7 +192,7 @@ pub struct TableRule {
     pub schema: String,
     /// Name of the table, as the catalog spells it.
     pub table: String,
-    /// Which locks cover writes to it.
+    /// The locks that cover writes to the table.
     pub lock: TableLock,
 }
 
@@ -273,9 +273,9 @@ impl fmt::Display for TableRule {
 pub struct Guard {
     /// The guarded resource, in words.
     pub(crate) resource: String,
-    /// The locks that cover it, as they were written.
+    /// The locks that cover the resource, as written in the configuration.
     pub(crate) locks: String,
-    /// A pattern that all of them match.
+    /// A pattern that matches all of the rule's locks.
     pub(crate) pattern: LockPattern,
 }
 
@@ -325,7 +325,7 @@ impl KeyRules {
         }
     }
 
-    /// Locks among which are all that cover anything here.
+    /// Returns patterns that match every lock that covers a key, and possibly other locks.
     #[must_use]
     pub fn locks(&self) -> Vec<LockPattern> {
         match self {
@@ -334,7 +334,7 @@ impl KeyRules {
         }
     }
 
-    /// What each rule guards, and its pattern of locks.
+    /// Returns each rule's key prefix and lock pattern, as text.
     pub(crate) fn in_words(&self) -> Vec<(String, String)> {
         match self {
             KeyRules::Path => Vec::new(),
@@ -347,7 +347,7 @@ impl KeyRules {
         }
     }
 
-    /// What a ticket has to be for, in words for a person.
+    /// Describes the lock that a write to this key needs, for error messages.
     #[must_use]
     pub fn wanted(&self, key: &str) -> String {
         match (self, self.pattern(key)) {
@@ -452,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn by_path_a_key_is_covered_by_its_own_name_and_by_the_names_above_it() {
+    fn path_rules_cover_a_key_by_itself_or_an_ancestor() {
         let rules = KeyRules::Path;
         assert!(rules.covers("orders/42", &lock("orders/42")));
         assert!(rules.covers("orders/42", &lock("orders")));

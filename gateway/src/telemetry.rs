@@ -1,9 +1,11 @@
-//! Telemetry of a running gateway: figures for a monitoring system, a log line for each cause of
-//! refusals, and refusal counts by client and resource. No decision depends on it, and it is not
+//! Telemetry of a running gateway: metrics for a monitoring system, a log line for each cause of
+//! refusals, and refusal counts by client and resource. No admission depends on it, and it is not
 //! consulted when a message is relayed.
 //!
-//! `figures` are counters and histograms, `refusals` remembers refused clients, `carriers` lists
-//! clients with tickets, `client` describes one client, and `spans` traces its work.
+//! `metrics` has the counters and histograms, `refusals` remembers refused clients, `carriers`
+//! lists clients with tickets, `client` describes one client, and `spans` traces its work.
+//! `endpoint` serves the monitoring pages. `findings`, `health` and `certificates` report problems
+//! with the fence and with expiring certificates.
 
 mod carriers;
 pub(crate) mod certificates;
@@ -36,7 +38,7 @@ use self::refusals::Refusals;
 use crate::config::Policy;
 use crate::limits::{FENCES_LISTED_MAX, REFUSALS_LOG_WINDOW, RULES_COUNTED_MAX};
 
-/// What one gateway shows of itself.
+/// The metrics, refusals and ticket holders of one gateway.
 pub struct Telemetry {
     pub(crate) figures: Figures,
     refusals: Mutex<Refusals>,
@@ -46,16 +48,16 @@ pub struct Telemetry {
     begun: Instant,
 }
 
-/// What a guard rule guards, and its pattern of locks, as written.
+/// A guard rule's resource and lock pattern, as written in the configuration.
 struct Rule {
     resource: String,
     locks: String,
 }
 
-/// Stands for the patterns of all rules that are not counted by themselves.
+/// The label shared by all rules that have no counter of their own.
 const OTHER: &str = "other";
 
-/// What one gateway knows of its clients.
+/// A snapshot of one gateway's clients and refusals.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     /// The clients that carry tickets now.
@@ -66,7 +68,7 @@ pub struct Report {
     pub forgotten: u64,
 }
 
-/// One connection of a client.
+/// Counts one client connection until it is dropped.
 pub(crate) struct Connected(Gauge);
 
 impl Drop for Connected {
@@ -89,8 +91,8 @@ pub(crate) struct Refused<'a> {
 }
 
 impl Telemetry {
-    /// Nothing seen yet, in front of this kind of server and with these rules: what each guards,
-    /// and its pattern of locks.
+    /// Builds empty telemetry for this kind of server. Each rule is a resource and its lock
+    /// pattern.
     pub fn new(
         kind: &'static str,
         policy: Policy,
@@ -120,7 +122,7 @@ impl Telemetry {
         *self.rules.write().unwrap_or_else(PoisonError::into_inner) = rules;
     }
 
-    /// A client has connected; it has gone when what this returns is dropped.
+    /// Counts a client connection until the returned guard is dropped.
     pub(crate) fn connected(&self) -> Connected {
         self.figures.accepted.inc();
         self.figures.connections.inc();
@@ -160,7 +162,7 @@ impl Telemetry {
         );
     }
 
-    /// The clients that carry tickets now, and the refusals since this gateway started.
+    /// Returns the clients that carry tickets now, and the refusals since this gateway started.
     pub fn report(&self) -> Report {
         let carriers = self.carriers.list(FENCES_LISTED_MAX);
         let (refusals, forgotten) = self.refusals().list();
@@ -171,7 +173,7 @@ impl Telemetry {
         }
     }
 
-    /// Says in the log what was left out there, from time to time. Never returns.
+    /// Periodically logs how many refusals the rate limit suppressed. Never returns.
     pub(crate) async fn keep_logging(&self) {
         loop {
             tokio::time::sleep(REFUSALS_LOG_WINDOW).await;
@@ -197,8 +199,8 @@ impl Telemetry {
     }
 }
 
-/// The pattern of locks that a refusal belongs to: one of the configuration's, or a word for all
-/// others, so that there are never more than the configuration has.
+/// Returns a refusal's `locks` label: a configured lock pattern, or `OTHER`. This bounds the
+/// label's cardinality.
 fn pattern<'a>(rules: &'a [Rule], refused: Refused<'_>) -> &'a str {
     let by_resource = |rule: &&Rule| rule.resource == refused.resource;
     let by_lock = |rule: &&Rule| !refused.lock.is_empty() && covers(&rule.locks, refused.lock);
@@ -207,7 +209,7 @@ fn pattern<'a>(rules: &'a [Rule], refused: Refused<'_>) -> &'a str {
     rule.map_or(OTHER, |rule| &rule.locks)
 }
 
-/// What happens to what the fence does not take.
+/// Returns the log's wording for a refusal under this policy.
 fn in_words(policy: Policy) -> &'static str {
     match policy {
         Policy::Require => "refused",
@@ -215,7 +217,7 @@ fn in_words(policy: Policy) -> &'static str {
     }
 }
 
-/// Whether a lock may be one of a pattern's, which is literal up to its first placeholder.
+/// Whether a lock may match a pattern, judged by the text before the first placeholder.
 fn covers(pattern: &str, lock: &str) -> bool {
     match pattern.find(['%', '{']) {
         Some(end) => lock.starts_with(pattern.get(..end).unwrap_or_default()),
@@ -238,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_belongs_to_a_rule_of_the_configuration_or_to_all_others() {
+    fn refusals_are_labelled_by_rule_or_as_other() {
         let rules = [("public.orders", "orders/%"), ("public.stock", "one")];
         let rules = rules.map(|(resource, lock)| (resource.to_owned(), lock.to_owned()));
         let telemetry = Telemetry::new("postgres", Policy::Require, rules);

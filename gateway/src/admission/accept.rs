@@ -130,7 +130,7 @@ async fn opened(fence: Option<&mut Changes>) {
 #[derive(Default)]
 struct Sessions {
     tasks: Vec<AbortHandle>,
-    /// At this length those that have ended are removed.
+    /// Length of `tasks` at which finished tasks are removed.
     full: usize,
 }
 

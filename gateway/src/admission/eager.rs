@@ -1,5 +1,5 @@
 //! Eager fencing: the gateway follows the lock service, and closes an epoch as soon as its lock is
-//! granted anew, not only when the new holder shows its ticket.
+//! granted again, without waiting for the new holder to present its ticket.
 //!
 //! The guarantee does not depend on it. The new holder's admission closes the epoch anyway; this
 //! only does so earlier, over the gateway's own connections. If the lock service cannot be followed
@@ -24,18 +24,18 @@ use crate::telemetry::endpoint::Watched;
 
 /// An upstream whose epochs can be closed before the new holder comes.
 pub(crate) trait Epochs: Watched + 'static {
-    /// Which locks cover anything here. May name more than do.
+    /// Returns the patterns of the locks that guard this upstream. They may match other locks too.
     fn locks(&self) -> Vec<LockPattern>;
 
-    /// Whether a lower token of this lock has been admitted, and may still be written under. A
-    /// lock that was never shown here has nothing to close.
+    /// Whether a lower token of this lock has been admitted and can still write. A lock whose
+    /// tickets were never presented here has nothing to close.
     fn is_behind(&self, shown: &Shown) -> impl Future<Output = Result<bool, Refusal>> + Send;
 
     /// Closes and drains lower tokens, as an admission would, but admits no session.
     fn close(&self, set: &TicketSet) -> impl Future<Output = Result<(), Refusal>> + Send;
 }
 
-/// What one watch is of.
+/// The lock or prefix that one watch covers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Scope {
     Lock(LockName),
@@ -58,7 +58,7 @@ pub(crate) async fn follow<E: Epochs>(epochs: Arc<E>, cell: Arc<LockdCell>) {
     while watches.join_next().await.is_some() {}
 }
 
-/// One scope for each pattern. The fences of a semaphore's permits are behind its own name.
+/// Returns one scope for each pattern. A permit's fence is watched by its semaphore's name.
 fn scopes(guards: &[LockPattern]) -> Vec<Scope> {
     let mut scopes: Vec<Scope> = Vec::new();
     for guard in guards {
@@ -127,7 +127,7 @@ impl<E: Epochs> Follower<E> {
         }
     }
 
-    /// Takes what a watch tells of the cell's own locks.
+    /// Handles a watch's updates for the locks that belong to the watched cell.
     async fn take(
         &self,
         mut watch: Watch,
@@ -153,8 +153,8 @@ impl<E: Epochs> Follower<E> {
         }
     }
 
-    /// Closes what is below this grant, in a task of its own. Waits while too many are under way:
-    /// the watch then tells what is held when there is room again.
+    /// Spawns a task that closes the tokens below this grant. Waits while too many such tasks are
+    /// in flight; the watch then reports the current holders.
     async fn granted(&self, holder: Holder) {
         let granted = Instant::now();
         let fence = match holder.mode {
@@ -190,7 +190,7 @@ impl<E: Epochs> Follower<E> {
     }
 }
 
-/// Whether there was anything to close.
+/// Closes lower tokens, and returns whether there were any.
 async fn close<E: Epochs>(epochs: &E, shown: Shown) -> Result<bool, Refusal> {
     if !epochs.is_behind(&shown).await? {
         return Ok(false);
@@ -204,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_pattern_is_watched_once_and_permits_by_their_semaphore() {
+    fn patterns_map_to_distinct_watch_scopes() {
         let guards = ["orders/%", "orders/%", "one", "workers#3", "workers#%", "%"]
             .map(|text| LockPattern::parse(text).unwrap());
         let prefix = |text: &str| Scope::Prefix(text.to_owned());

@@ -29,32 +29,32 @@ use crate::telemetry::endpoint::{Listing, Looking, Watched};
 use crate::telemetry::health::Standing;
 use crate::telemetry::{LockFence, Telemetry};
 
-/// A kind of server that has a fence, and what a gateway keeps for this kind only.
+/// A kind of server that has a fence, with the gateway's state for that kind.
 pub trait Fenced: Sized + Send + Sync + 'static {
-    /// Its section of the configuration.
+    /// The server's section of the configuration.
     type Section;
-    /// The gateway's own connections to it.
+    /// The gateway's own connections to the server.
     type Admin: Send + Sync;
 
-    /// Its name in metrics.
+    /// The backend's name in metrics.
     const KIND: &'static str;
     /// Protocols that clients may ask for in a TLS handshake.
     const ALPN: &'static [&'static [u8]] = &[];
 
-    /// Its section, if the configuration is for this kind of server.
+    /// Returns the section, if the configuration is for this kind of server.
     fn section(upstream: &Upstream) -> Option<&Self::Section>;
 
     fn guards(section: &Self::Section) -> Vec<Guard>;
 
     fn new(config: &Config, section: &Self::Section) -> Result<Self, TlsError>;
 
-    /// Connections that are made when they are first needed.
+    /// Builds the gateway's own connections, which are opened on first use.
     fn admin(section: &Self::Section, telemetry: Arc<Telemetry>) -> Result<Self::Admin, TlsError>;
 
-    /// Whether the server can be reached and the fence be used.
+    /// Checks that the server is reachable and its fence is usable.
     fn ping(admin: &Self::Admin) -> impl Future<Output = Result<(), CallError>> + Send;
 
-    /// The highest token admitted for each lock, in order of lock.
+    /// Returns the highest token admitted for each lock, sorted by lock.
     fn fences(
         admin: &Self::Admin,
     ) -> impl Future<Output = Result<Vec<LockFence>, CallError>> + Send;
@@ -76,7 +76,7 @@ pub trait Fenced: Sized + Send + Sync + 'static {
         peer: Peer,
     ) -> impl Future<Output = ()> + Send;
 
-    /// What is done from time to time while the gateway serves.
+    /// Runs periodic maintenance while the gateway serves.
     fn look_after(_gateway: &Gateway<Self>) -> impl Future<Output = ()> + Send {
         std::future::ready(())
     }
@@ -88,7 +88,7 @@ pub struct Gateway<S: Fenced> {
     pub(crate) admin: S::Admin,
     pub(crate) tickets: Tickets,
     cell: Arc<dyn Cell>,
-    /// Which locks cover anything here.
+    /// The lock patterns of all guard rules.
     locks: Vec<LockPattern>,
     pub(crate) tls: Option<TlsAcceptor>,
     pub(crate) requires_tls: bool,
@@ -109,14 +109,14 @@ struct Newest<S: Fenced> {
 
 /// Why a client got no session.
 pub(crate) enum NoSession {
-    /// It has been told, or cannot be.
+    /// The reason, for the log. The client has been notified already, or cannot be.
     Quiet(String),
     /// A message for the client, and the reason for the log.
     Tell(Stream, Vec<u8>, String),
 }
 
 impl<S: Fenced> Gateway<S> {
-    /// A gateway that is not yet serving.
+    /// Builds a gateway that is not yet serving.
     ///
     /// # Errors
     /// [`TlsError`] if a certificate or key cannot be used.
@@ -130,7 +130,7 @@ impl<S: Fenced> Gateway<S> {
         Gateway::with(config, section, tickets.into(), cell, seen)
     }
 
-    /// The gateway that takes this one's place, with another configuration.
+    /// Builds this gateway's successor for a new configuration.
     pub(crate) fn succeeded(
         &self,
         config: &Config,
@@ -229,7 +229,8 @@ impl<S: Fenced> Gateway<S> {
         self.requires_tls && matches!(client, Stream::Plain(wire) if wire.tcp().is_some())
     }
 
-    /// Waits for a session to begin. A client that gets none is told why.
+    /// Waits for a session to begin, up to the handshake timeout. Sends a refused client the
+    /// reason.
     pub(crate) async fn begun<T>(
         &self,
         peer: Peer,
@@ -253,7 +254,7 @@ impl<S: Fenced> Gateway<S> {
             client.write_all(message).await?;
             client.shutdown().await
         };
-        // Whether it listens changes nothing.
+        // The connection ends whether or not the client reads the message.
         let _ = tokio::time::timeout(self.handshake_timeout, told).await;
     }
 
@@ -277,12 +278,12 @@ impl<S: Fenced> Gateway<S> {
     }
 }
 
-/// What is to be seen of a gateway in front of this server.
+/// Builds the telemetry of a gateway in front of this server.
 pub(crate) fn telemetry<S: Fenced>(policy: Policy, section: &S::Section) -> Arc<Telemetry> {
     Telemetry::new(S::KIND, policy, in_words::<S>(section))
 }
 
-/// What is under guard, and by which locks.
+/// Returns each guarded resource and its locks, as text.
 fn in_words<S: Fenced>(section: &S::Section) -> impl Iterator<Item = (String, String)> {
     let guards = S::guards(section).into_iter();
     guards.map(|guard| (guard.resource, guard.locks))

@@ -1,4 +1,4 @@
-//! The tickets that one client's session carries, in front of any server with a fence. Shows
+//! The tickets that one client's session carries, in front of any server with a fence. Presents
 //! tickets to the fence; relays nothing.
 
 use std::sync::Arc;
@@ -9,24 +9,24 @@ use crate::fence::set::TicketSet;
 use crate::net::upstream::CallError;
 use crate::telemetry::Client;
 
-/// A session's writer, as one kind of server identifies it, and what is registered for it.
+/// A session's writer, as one kind of server identifies it, with its registrations.
 pub(crate) trait Writer: Sized + Send + 'static {
     type Server: Fenced;
 
-    /// Registers it under these tickets, of which there is at least one.
+    /// Registers the writer under a non-empty set of tickets.
     fn register(
         &mut self,
         gateway: &Arc<Gateway<Self::Server>>,
         set: &TicketSet,
     ) -> impl Future<Output = Result<(), Refusal>> + Send;
 
-    /// Takes away what is registered, if anything is.
+    /// Removes the writer's registrations, if any.
     fn release(
         &mut self,
         gateway: &Gateway<Self::Server>,
     ) -> impl Future<Output = Result<(), CallError>> + Send;
 
-    /// The same after the client's connection has ended.
+    /// Removes the writer's registrations after the client's connection has ended.
     fn forget(
         self,
         gateway: &Gateway<Self::Server>,
@@ -37,13 +37,13 @@ pub(crate) trait Writer: Sized + Send + 'static {
 pub(crate) struct Session<W: Writer> {
     pub(crate) gateway: Arc<Gateway<W::Server>>,
     pub(crate) writer: W,
-    /// The same client, for the log and the metrics.
+    /// The client, as the log and the metrics identify it.
     pub(crate) client: Client,
-    /// The tickets carried, as they were shown. Empty: none.
+    /// The carried tickets as the client presented them, or empty.
     pub(crate) carried: String,
-    /// The same, verified.
+    /// The carried tickets, verified.
     pub(crate) set: TicketSet,
-    /// Tickets could not be taken away: it is not known what this session may still write under.
+    /// Releasing tickets failed, so the session may still be able to write under them.
     unsettled: bool,
 }
 
@@ -59,14 +59,14 @@ impl<W: Writer> Session<W> {
         }
     }
 
-    /// Whether the session has to end, because its tickets could not be taken away.
+    /// Whether the session has to end, because its tickets could not be released.
     pub(crate) fn is_unsettled(&self) -> bool {
         self.unsettled
     }
 
-    /// Takes tickets in place of those carried so far. The session has to be idle, and nothing
-    /// of it may be forwarded before this has returned. If the tickets are refused, the session
-    /// carries none: what it would write now, it would not write under those it had before.
+    /// Replaces the session's tickets. The session must be idle, and none of its input may be
+    /// forwarded until this returns. After a refusal the session carries no tickets, because its
+    /// next writes are not meant for the previous ones.
     pub(crate) async fn show(&mut self, text: &str) -> Result<(), Refusal> {
         let refusal = match self.gateway.tickets.read(text).await {
             Ok(set) if set.is_empty() => return self.give_back().await,
@@ -85,7 +85,7 @@ impl<W: Writer> Session<W> {
         Err(refusal)
     }
 
-    /// Takes away what the session carries. It has to be idle.
+    /// Releases the session's tickets. The session must be idle.
     pub(crate) async fn give_back(&mut self) -> Result<(), Refusal> {
         self.carries_nothing();
         let released = self.writer.release(&self.gateway).await;
@@ -93,18 +93,18 @@ impl<W: Writer> Session<W> {
         Ok(released?)
     }
 
-    /// What was shown last does not count.
+    /// Forgets the presented tickets, without removing their registrations.
     pub(crate) fn carries_nothing(&mut self) {
         self.client.carries_nothing();
         self.carried.clear();
         self.set = TicketSet::default();
     }
 
-    /// The client's connection has ended: what is registered for it may go.
+    /// Removes the registrations in the background, after the client's connection has ended.
     pub(crate) fn end(self) {
         tokio::spawn(async move {
             if let Err(error) = self.writer.forget(&self.gateway).await {
-                // Nothing depends on it: the next advance of the lock removes them as well.
+                // Harmless: the next advance of the lock also removes the registrations.
                 tracing::debug!(%error, "the registrations of an ended session stay for now");
             }
         });

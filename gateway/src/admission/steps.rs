@@ -1,5 +1,5 @@
-//! Carries out the steps of one admission: asks the database and the cell, in the order that the
-//! fence's core says. [`Fence`] implements the steps for each kind of database.
+//! Runs one admission: queries the database and the cell in the order that `lockd-fence` decides.
+//! [`Fence`] implements the steps for each kind of database.
 
 use std::fmt::Display;
 use std::sync::atomic::{AtomicI32, Ordering};
@@ -19,16 +19,17 @@ use crate::telemetry::{Outcome, Telemetry, Work};
 pub(crate) trait Fence {
     /// The client connection to admit, as the database knows it.
     type Session: Copy + Send;
-    /// A call that was not done, or is not known to have been done.
+    /// A call that failed, or whose outcome is unknown.
     type Error: Display;
 
-    /// Whether it can end writers, or only wait for them.
+    /// Whether the fence can terminate writers, rather than only wait for them.
     const ENDS_WRITERS: bool = true;
 
-    /// Where admissions are counted.
+    /// Returns the telemetry that counts admissions.
     fn telemetry(&self) -> &Telemetry;
 
-    /// Closes, drains what can be drained, and registers the session under this number.
+    /// Closes lower tokens, drains their writers if possible, and registers the session under the
+    /// number `registration`.
     fn admit(
         &self,
         session: Self::Session,
@@ -36,20 +37,20 @@ pub(crate) trait Fence {
         registration: i64,
     ) -> impl Future<Output = Result<Admitted, Self::Error>> + Send;
 
-    /// Ends writers that are in the way of these tickets. Says how many are left.
+    /// Terminates the writers that block these tickets, and returns how many remain.
     fn evict(
         &self,
         session: Self::Session,
         set: &TicketSet,
     ) -> impl Future<Output = Result<i32, Self::Error>> + Send;
 
-    /// Begins an era, or tells the one that has begun.
+    /// Begins an era, or returns the one that has already begun.
     fn begin_era(
         &self,
         session: Self::Session,
     ) -> impl Future<Output = Result<Era, Self::Error>> + Send;
 
-    /// Tokens above this one need no question in this era.
+    /// Sets the era's horizon. Tokens above it are admitted without a query to the lock service.
     fn set_horizon(
         &self,
         session: Self::Session,
@@ -57,7 +58,7 @@ pub(crate) trait Fence {
         horizon: Token,
     ) -> impl Future<Output = Result<(), Self::Error>> + Send;
 
-    /// The lock service grants this ticket in this era.
+    /// Records that the lock service has confirmed this ticket in this era.
     fn seed(
         &self,
         session: Self::Session,
@@ -66,8 +67,8 @@ pub(crate) trait Fence {
     ) -> impl Future<Output = Result<(), Self::Error>> + Send;
 }
 
-/// Admits a session under a set of tickets, or says why not. The session has to be idle, and
-/// nothing of it may be forwarded before this has returned.
+/// Admits a session under a set of tickets, or returns the refusal. The session must be idle, and
+/// none of its input may be forwarded until this returns.
 pub(crate) async fn admit<F: Fence + Sync>(
     fence: &F,
     cell: &dyn Cell,
@@ -118,7 +119,7 @@ pub(crate) async fn admit<F: Fence + Sync>(
     admitted.map(drop)
 }
 
-/// Why it took too long.
+/// Builds the message for an admission that timed out.
 fn in_the_way(timeout: Duration, still_there: i32) -> String {
     let within = format!("it was not done within {} s", timeout.as_secs());
     match still_there {

@@ -150,7 +150,7 @@ fn is_same_host(one: &str, other: &str) -> bool {
     }
 }
 
-/// Only an address of this machine can be bound. Nothing is sent.
+/// Whether the host is local, tested by binding its addresses. Sends nothing.
 fn is_this_machine(host: &str) -> bool {
     let can_bind = |address: IpAddr| UdpSocket::bind((address, 0)).is_ok();
     addresses(host).into_iter().any(can_bind)

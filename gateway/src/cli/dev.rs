@@ -63,7 +63,7 @@ impl DevArgs {
         Ok(process::serve(&config)?)
     }
 
-    /// The configuration that these flags stand for.
+    /// Builds the configuration that is equivalent to these flags.
     fn config_text(
         &self,
         client_config: &std::path::Path,

@@ -11,7 +11,7 @@ use super::{CHECK_FAILED, CONFIG, Failure, runtime};
 use crate::config::Config;
 use crate::net::draining::Progress;
 
-/// Between two questions how many clients are left.
+/// Pause between two polls for the number of remaining clients.
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// Returns when no client is connected any more.

@@ -77,7 +77,7 @@ pub(super) fn at_primary(config: Config) -> Result<Config, Failure> {
     Ok(Config { upstream, ..config })
 }
 
-/// Connections to the server of a gateway that need not run.
+/// Builds admin connections to the server, without a running gateway.
 pub(super) fn own_connections<S: Fenced>(
     config: &Config,
     section: &S::Section,
@@ -86,7 +86,7 @@ pub(super) fn own_connections<S: Fenced>(
     Ok(S::admin(section, telemetry).map_err(ServeError::Tls)?)
 }
 
-/// Waits for what a server answers.
+/// Blocks until a call to the server completes.
 pub(super) fn ask<T>(answer: impl Future<Output = Result<T, CallError>>) -> Result<T, Failure> {
     Ok(runtime()?.block_on(answer).map_err(ServeError::Upstream)?)
 }
@@ -106,14 +106,14 @@ fn of_store(config: &Config, store: &StoreConfig) -> Result<Vec<LockFence>, Fail
     Ok(marks.into_iter().map(fence).collect())
 }
 
-/// What the embedded store answers.
+/// The embedded store's response to `/fences`.
 #[derive(Deserialize)]
 struct Marks {
     fences: Vec<Carried>,
     highest: String,
 }
 
-/// A gateway that runs has the store to itself, so it is asked first.
+/// Reads the store's marks. Tries the running gateway first, because it has the store locked.
 fn marks_of_store(config: &Config, store: &StoreConfig) -> Result<Marks, Failure> {
     let asked = runtime()?.block_on(lockd_runtime::monitoring::get(&config.listen, "/fences"));
     if let Ok(marks) = asked {
@@ -139,8 +139,8 @@ fn of_http(file: &Path, server: &HttpConfig) -> Result<Vec<LockFence>, Failure> 
     Ok(lanes.into_iter().map(LockFence::from).collect())
 }
 
-/// What the gateway that runs knows of its clients. None if the configuration does not say where it
-/// could be asked, or it does not run.
+/// Fetches the running gateway's report on its clients. Returns `None` if `metrics` is not
+/// configured or the gateway is not running.
 pub(super) fn clients(config: &Config) -> Result<Option<Report>, Failure> {
     let Some(address) = &config.metrics else {
         return Ok(None);
@@ -174,7 +174,7 @@ fn holders<'a>(report: &'a Report, lock: &'a str) -> impl Iterator<Item = Holder
     })
 }
 
-/// How often a ticket of this lock was refused as stale.
+/// Returns how often a ticket of this lock was refused as stale.
 fn refused(report: &Report, lock: &str) -> u64 {
     let of_lock = report.refusals.iter().filter(|one| one.cause.lock == lock);
     of_lock.map(|one| one.count).sum()

@@ -11,7 +11,7 @@ use crate::config::{Config, Policy, PostgresConfig, Upstream};
 use crate::rules::TableRule;
 use crate::telemetry::findings::Finding;
 
-/// Puts the fence into the server of a configuration, or prints how.
+/// Installs the fence in the configured server, or prints the commands that would.
 pub(super) fn run(file: &Path, print: bool, admin: Option<&str>) -> Result<(), Failure> {
     let upstream = Config::load(file)?.upstream;
     admin_url::require_configured(admin, &upstream)?;

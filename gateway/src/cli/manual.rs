@@ -28,7 +28,7 @@ pub(super) fn completions(shell: Shell) -> Result<(), Failure> {
 
 fn print(text: &str) -> Result<(), Failure> {
     match io::stdout().write_all(text.as_bytes()) {
-        // The reader may have seen enough.
+        // A reader such as `head` may close the pipe early.
         Err(error) if error.kind() != ErrorKind::BrokenPipe => {
             Err(failed("cannot write to stdout", &error))
         }

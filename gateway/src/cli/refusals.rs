@@ -29,7 +29,7 @@ pub(super) fn run(file: &Path, as_json: bool) -> Result<(), Failure> {
         let most = i32::try_from(FENCES_LISTED_MAX).unwrap_or(i32::MAX);
         refusals.extend(ask(admin.refusals(most))?);
     }
-    // What the gateway itself has refused, or would have: tickets above all.
+    // Add the gateway's own refusals (real or observed), which are mostly of tickets.
     let report = match clients(&config)? {
         Some(report) => report,
         None if noted_elsewhere => Report::default(),
@@ -47,7 +47,7 @@ pub(super) fn run(file: &Path, as_json: bool) -> Result<(), Failure> {
     written.map_err(unreachable)
 }
 
-/// An empty list would imply that no client was refused.
+/// Builds the error for an unavailable list. An empty list would imply that there were no refusals.
 fn not_known(file: &Path, config: &Config) -> Failure {
     let remedy = match config.metrics {
         Some(_) => "the gateway that runs has the list, and does not answer",

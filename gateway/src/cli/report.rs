@@ -12,7 +12,7 @@ use crate::process::{self, ServeError};
 use crate::telemetry::certificates;
 use crate::telemetry::findings::{Finding, Severity};
 
-/// Prints what is missing and what mends it.
+/// Checks the server, and prints each finding with its remedy.
 pub(super) fn check(file: &Path) -> Result<(), Failure> {
     let config = Config::load(file)?;
     let expiring = certificates::findings(&config);
@@ -54,7 +54,7 @@ pub(super) fn check(file: &Path) -> Result<(), Failure> {
     }
 }
 
-/// A gateway's own check of PostgreSQL also guards new tables, and this command changes nothing.
+/// Runs a read-only check. A serving gateway's check of PostgreSQL would also guard new tables.
 async fn findings(upstream: &Upstream) -> Result<Vec<Finding>, ServeError> {
     if matches!(upstream, Upstream::Postgres(_))
         && let Upstream::Postgres(primary) = topology::locate(upstream).await?
@@ -64,7 +64,7 @@ async fn findings(upstream: &Upstream) -> Result<Vec<Finding>, ServeError> {
     process::check(upstream).await
 }
 
-/// One line for each finding, and below it what mends it.
+/// Prints one line for each finding, with its remedy below.
 pub(super) fn print_findings(findings: &[Finding]) {
     for finding in findings {
         let word = match finding.severity {
@@ -78,7 +78,7 @@ pub(super) fn print_findings(findings: &[Finding]) {
     }
 }
 
-/// Tells a gateway that nothing in doubt will take effect any more.
+/// Tells a gateway that no in-doubt write can still take effect.
 pub(super) fn settle(file: &Path, lock: Option<String>) -> Result<(), Failure> {
     let Upstream::Http(server) = Config::load(file)?.upstream else {
         return Err(Failure {

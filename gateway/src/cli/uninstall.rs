@@ -10,7 +10,7 @@ use crate::backend::redis;
 use crate::config::{Config, Upstream};
 use crate::telemetry::findings::Finding;
 
-/// Takes the fence out of the server of a configuration, or prints how.
+/// Removes the fence from the configured server, or prints the commands that would.
 pub(super) fn run(file: &Path, print: bool, admin: Option<&str>) -> Result<(), Failure> {
     let upstream = Config::load(file)?.upstream;
     admin_url::require_configured(admin, &upstream)?;
@@ -42,7 +42,7 @@ pub(super) fn run(file: &Path, print: bool, admin: Option<&str>) -> Result<(), F
     Ok(())
 }
 
-/// What could not be removed, with what removes it, and what holds from now on.
+/// Prints the objects that could not be removed, with remedies, and the final status.
 fn report(left: &[Finding]) {
     print_findings(left);
     println!("uninstalled; writes need no ticket any more");

@@ -16,7 +16,7 @@ use crate::rules::http::{Free, PathGuard, PathRules};
 /// Methods that write nothing, unless the configuration says otherwise.
 const READS_DEFAULT: [&str; 3] = ["GET", "HEAD", "OPTIONS"];
 
-/// An HTTP server, and what is under guard there.
+/// An HTTP server and its guard rules.
 #[derive(Clone, Debug, PartialEq)]
 pub struct HttpConfig {
     /// Host name or address.
@@ -30,22 +30,22 @@ pub struct HttpConfig {
     pub ca: Option<PathBuf>,
     /// The lock that the active gateway holds; the same in every gateway of this server.
     pub lock: LockName,
-    /// How long after its sender has given up on it a write may still take effect. None: only an
-    /// operator can tell.
+    /// How long a write may still take effect after its sender has abandoned it. `None` means that
+    /// only an operator can tell.
     pub settle: Option<Duration>,
-    /// How long a write under guard may take, answer included.
+    /// Timeout of a guarded write, including its response.
     pub answer_timeout: Duration,
     /// Methods that write nothing.
     pub reads: Vec<String>,
     /// Values of `Host` that are passed on to the server.
     pub hosts: Vec<String>,
-    /// Whether the server gets to see the tickets.
+    /// Whether tickets are forwarded to the server.
     pub forward_tickets: bool,
-    /// Whether older tokens are shut out as soon as their lock is granted anew.
+    /// Whether older tokens are shut out as soon as their lock is granted again.
     pub eager: bool,
     /// Whether a write under guard has to carry `If-Match` or `If-None-Match`.
     pub needs_precondition: bool,
-    /// Statuses that are final although they need not be.
+    /// Additional statuses that count as a write's definite outcome.
     pub final_statuses: Vec<u16>,
     pub control: Option<PathBuf>,
     /// Which locks cover which paths.
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_of_what_needs_a_ticket_waits_for_a_restart() {
+    fn changing_the_rules_needs_a_restart() {
         let change = |from, to| {
             let next = parse(&HTTP.replace(from, to)).unwrap();
             parse(HTTP).unwrap().blocking_change(&next)
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_has_a_lock_of_its_gateways_a_settle_time_and_rules() {
+    fn the_http_section_is_parsed() {
         let config = http(HTTP);
         assert_eq!((config.host.as_str(), config.port), ("files.example", 9000));
         assert_eq!(config.authority, "files.example:9000");
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named_with_its_field() {
+    fn errors_name_the_invalid_field() {
         for (from, to, named) in [
             ("http://files", "ftp://files", "http.url"),
             ("http://files", "http://user@files", "http.url"),

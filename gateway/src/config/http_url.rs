@@ -1,4 +1,4 @@
-//! The address of a server that speaks HTTP, as a URL without anything behind the host.
+//! The address of an HTTP server, as a URL without a path or query.
 
 use hyper::Uri;
 use hyper::header::HeaderValue;
@@ -9,9 +9,9 @@ pub struct HttpUrl {
     /// Host name or address, without brackets.
     pub host: String,
     pub port: u16,
-    /// Both as the header `Host` has them.
+    /// Host and port, as in the `Host` header.
     pub authority: HeaderValue,
-    /// Whether it is `https`.
+    /// Whether the scheme is `https`.
     pub encrypted: bool,
 }
 

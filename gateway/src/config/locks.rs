@@ -33,9 +33,9 @@ pub struct LockServers {
 /// An ensemble of ZooKeeper.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ZookeeperConfig {
-    /// Its servers. Those that speak TLS have URLs of `https`.
+    /// The ensemble's servers. TLS servers have `https` URLs.
     pub servers: LockServers,
-    /// The node that the paths of the clients begin at, without a slash at the end.
+    /// The znode that clients' paths are relative to, without a trailing slash.
     pub root: String,
 }
 
@@ -43,14 +43,14 @@ pub struct ZookeeperConfig {
 #[derive(Clone, Debug, PartialEq)]
 pub struct LockLogin {
     pub user: String,
-    /// Its password, as it was at the start.
+    /// The password as read at startup.
     pub password: String,
     /// The file that the password was read from.
     pub password_file: Option<PathBuf>,
 }
 
 impl LockLogin {
-    /// The password that the user has now.
+    /// Returns the current password, reading its file again if there is one.
     pub(crate) fn current_password(&self) -> String {
         let now = current_password(self.password_file.as_deref(), Some(&self.password));
         now.unwrap_or_default()
@@ -80,7 +80,7 @@ enum Service {
 
 const SECTION: Section = Section("locks");
 
-/// The lock service of a configuration, which has exactly one. Only lockd can be eager.
+/// Returns the one configured lock service. Only lockd supports eager fencing.
 pub(super) fn check(
     dir: &Path,
     cell: Option<RawCell>,
@@ -175,7 +175,7 @@ impl Raw {
     }
 }
 
-/// A server as ZooKeeper's own clients name it, which says nothing of encryption.
+/// Parses ZooKeeper's `host:port` notation, which has no scheme to select TLS.
 fn zookeeper_server(endpoint: &str, encrypted: bool) -> Result<HttpUrl, &'static str> {
     const REASON: &str = "write host:port; a path is set with `root`, encryption with `ca`";
     let port = endpoint.rsplit_once(':').map(|(_, port)| port);
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn etcd_stands_in_place_of_a_cell() {
+    fn etcd_can_replace_the_cell_section() {
         let plain = etcd(LOCKS);
         assert_eq!((plain.endpoints.len(), plain.endpoints[0].port), (1, 2379));
         assert!(plain.ca.is_none() && plain.login.is_none());
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn zookeeper_stands_there_too_and_is_asked_over_tls_with_authorities() {
+    fn zookeeper_uses_tls_if_a_ca_is_given() {
         let plain = zookeeper(ZOOKEEPER);
         let [first, second] = &plain.servers.endpoints[..] else {
             panic!("{plain:?}")
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named_with_its_field() {
+    fn errors_name_the_invalid_field() {
         for (locks, named) in [
             (String::new(), "[locks]"),
             (format!("{CELL}\n{LOCKS}"), "[locks]"),

@@ -24,11 +24,11 @@ pub struct MysqlConfig {
     pub address: Option<IpAddr>,
     /// Further servers that may be the primary.
     pub other_hosts: Vec<Endpoint>,
-    /// The database that guard rules without a schema mean.
+    /// The default database for guard rules that name none.
     pub database: Option<String>,
     /// Account of the gateway's own connections.
     pub user: String,
-    /// Its password, if it needs one.
+    /// The account's password, if it needs one.
     pub password: Option<String>,
     /// The file that the password was read from.
     pub password_file: Option<PathBuf>,
@@ -42,7 +42,7 @@ pub struct MysqlConfig {
     pub clients_need_tls: bool,
     /// Whether accounts that can switch the fence off may log in through the gateway.
     pub allow_superusers: bool,
-    /// Whether an epoch is closed as soon as its lock is granted anew.
+    /// Whether an epoch is closed as soon as its lock is granted again.
     pub eager: bool,
     /// How many connections of its own the gateway keeps for each of its tasks.
     pub admin_connections: usize,
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_url_and_its_parts_are_two_ways_to_say_the_same() {
+    fn a_url_is_equivalent_to_separate_fields() {
         let parts = "host = \"db.example\"\nport = 3307\ndatabase = \"shop\"\nuser = \"gw\"\n\
                      password = \"secret\"";
         let url = "url = \"mysql://gw:secret@db.example:3307/shop\"";
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_url_may_ask_for_encryption_and_the_section_has_the_last_word() {
+    fn the_tls_field_overrides_the_url() {
         let url = "3307/shop?require_ssl=true&verify_ca=false";
         for (more, expected) in [
             ("", UpstreamTls::Require),
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named_with_its_field() {
+    fn errors_name_the_invalid_field() {
         let long = format!("table = \"{}\"", "t".repeat(65));
         for (from, to, named) in [
             ("url = \"mysql:", "url = \"http:", "mysql.url"),

@@ -6,19 +6,19 @@ use mysql_async::Opts;
 
 use super::server::{self, UpstreamTls};
 
-/// How a URL is written.
+/// The hint in errors about a malformed URL.
 const FORM: &str = "write mysql://user:password@host:port/database";
 
-/// What a URL says about a server.
+/// A parsed server URL.
 #[derive(Debug)]
 pub(crate) struct MysqlUrl {
-    /// All but the encryption.
+    /// All connection options except TLS.
     pub(crate) login: Opts,
     /// The hosts with commas between them, if there are several. `login` has the first.
     pub(crate) hosts: Option<String>,
-    /// What `require_ssl=true` asks for.
+    /// The TLS mode that `require_ssl=true` selects.
     pub(crate) tls: UpstreamTls,
-    /// The system's authorities, where the server has to prove its name.
+    /// The system's certificate authorities, if the server is verified.
     pub(crate) ca: Option<PathBuf>,
 }
 
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn encryption_is_what_the_driver_makes_of_it() {
+    fn tls_parameters_match_the_driver() {
         let parse = |query: &str| MysqlUrl::parse(&format!("mariadb://u:p@h/d{query}"));
         let tls = |query: &str| parse(query).unwrap().tls;
         assert_eq!(tls(""), UpstreamTls::Disable);

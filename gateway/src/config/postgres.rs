@@ -17,21 +17,22 @@ const PORT_DEFAULT: u16 = 5432;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FenceMode {
-    /// By the backend: each session has one of its own, which is registered.
+    /// By the backend process: each session has its own, which is registered.
     #[default]
     Row,
-    /// By the transaction: each is told what its session carries.
+    /// By the transaction: the gateway passes the session's tickets to each one.
     Transaction,
 }
 
-/// What sessions without a current ticket may do to what no trigger guards.
+/// The access that sessions without a current ticket have to objects that no trigger guards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Unguarded {
-    /// What their role may do.
+    /// Full access, within the role's privileges.
     #[default]
     Free,
-    /// Read. As well as a gateway can see to it, which is less than the fence does.
+    /// Read-only access. The gateway enforces this as far as it can, which is weaker than the
+    /// fence.
     ReadOnly,
 }
 
@@ -41,13 +42,13 @@ pub struct PoolerConfig {
     /// Host name or address.
     pub host: String,
     pub port: u16,
-    /// Whether connections to it are encrypted.
+    /// Whether connections to the pooler are encrypted.
     pub tls: UpstreamTls,
-    /// Its certificate authorities, a PEM file; for [`UpstreamTls::VerifyFull`].
+    /// The pooler's certificate authorities, a PEM file; for [`UpstreamTls::VerifyFull`].
     pub ca: Option<PathBuf>,
 }
 
-/// A PostgreSQL server, and what is under guard there.
+/// A PostgreSQL server and its guard rules.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PostgresConfig {
     /// Host name or address, or the directory of its Unix socket.
@@ -62,9 +63,9 @@ pub struct PostgresConfig {
     pub database: String,
     /// Role of the gateway's own connections.
     pub user: String,
-    /// Its password, if it needs one.
+    /// The role's password, if it needs one.
     pub password: Option<String>,
-    /// Where that came from, if from a file: it may be changed there.
+    /// The file that the password was read from. It may change while the gateway runs.
     pub password_file: Option<PathBuf>,
     /// Whether connections to the server are encrypted, clients' and the gateway's own.
     pub tls: UpstreamTls,
@@ -84,11 +85,11 @@ pub struct PostgresConfig {
     pub policy: Policy,
     /// How the database identifies a writer.
     pub mode: FenceMode,
-    /// Whether an epoch is closed as soon as its lock is granted anew.
+    /// Whether an epoch is closed as soon as its lock is granted again.
     pub eager: bool,
-    /// What sessions without a current ticket may do to what no trigger guards.
+    /// The access that sessions without a current ticket have to objects that no trigger guards.
     pub unguarded: Unguarded,
-    /// Where clients' sessions go, if not straight to the server.
+    /// The pooler that clients' sessions pass through, if any.
     pub pooler: Option<PoolerConfig>,
     pub guards: Vec<TableRule>,
 }
@@ -225,7 +226,7 @@ impl Raw {
     }
 }
 
-/// What a URL says about a server.
+/// The settings taken from `postgres.url`.
 #[derive(Default)]
 struct UrlParts {
     hosts: Vec<String>,
@@ -287,7 +288,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_url_and_its_parts_are_two_ways_to_say_the_same() {
+    fn a_url_is_split_into_its_fields() {
         let config = parse(POSTGRES).unwrap();
         let Upstream::Postgres(postgres) = config.upstream else {
             panic!("not PostgreSQL")

@@ -11,15 +11,15 @@ use tokio_postgres::Config;
 use super::TlsFiles;
 use super::server::{self, UpstreamTls};
 
-/// How a URL is written.
+/// The hint in errors about a malformed URL.
 const FORM: &str = "write postgres://user:password@host:port/database";
 
-/// What a URL says about a server.
+/// A parsed server URL.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PostgresUrl {
-    /// All but the encryption.
+    /// All connection options except TLS.
     pub(crate) login: Config,
-    /// `sslmode`, if it promises anything: `prefer` and what is weaker does not.
+    /// `sslmode`, if it guarantees encryption; `prefer` and weaker modes do not.
     pub(crate) tls: Option<UpstreamTls>,
     /// `sslrootcert`.
     pub(crate) ca: Option<PathBuf>,
@@ -81,7 +81,7 @@ impl PostgresUrl {
         Ok(parsed)
     }
 
-    /// A URL without what is about encryption, or libpq's `host=.. user=..`.
+    /// Parses a URL whose TLS parameters were removed, or libpq's `host=.. user=..`.
     fn from_login(text: &str) -> Result<PostgresUrl, String> {
         let login: Config = text.parse().map_err(|error| reason(text, &error))?;
         Ok(PostgresUrl {
@@ -96,8 +96,8 @@ impl PostgresUrl {
     }
 }
 
-/// Which parameter is wrong. Where the form is not a URL, the library may take a part of a password
-/// for the name of one.
+/// Builds an error that names the invalid parameter, where that is safe: outside a URL, the driver
+/// may mistake part of a password for a parameter's name.
 fn reason(text: &str, error: &tokio_postgres::Error) -> String {
     let cause = error.source().map(ToString::to_string).unwrap_or_default();
     let is_name = |name: &&str| name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
@@ -108,7 +108,7 @@ fn reason(text: &str, error: &tokio_postgres::Error) -> String {
     }
 }
 
-/// The part before the parameters, and the parameters. There may be question marks in a password.
+/// Splits a URL into its address and its query. A password may contain question marks.
 fn split_query(url: &str) -> Option<(&str, &str)> {
     let host = url.rfind('@').unwrap_or(0);
     let at = host + url.get(host..)?.find('?')?;
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn encryption_is_what_libpq_makes_of_it() {
+    fn tls_parameters_match_libpq() {
         for (query, tls, ca) in [
             ("", None, None),
             ("?sslmode=disable", None, None),
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_done_is_refused_by_name() {
+    fn unsupported_parameters_are_refused_by_name() {
         for (url, named) in [
             ("postgres://u@h/d?sslmode=verify", "sslmode"),
             (
@@ -195,7 +195,7 @@ mod tests {
         }
         let reason = PostgresUrl::parse("host=h password=my secret=x").unwrap_err();
         assert!(!reason.contains("secret"), "{reason}");
-        // With one @ it is clear what is what.
+        // A URL with a single @ is unambiguous.
         let url = PostgresUrl::parse("postgres://gw:se/c#r?e%t@127.0.0.1/shop").unwrap();
         assert_eq!(url.login.get_password(), Some(&b"se/c#r?e%t"[..]));
     }

@@ -34,7 +34,7 @@ pub struct RedisConfig {
     pub sentinel: Option<Box<SentinelConfig>>,
     /// User of the gateway's own connection.
     pub user: String,
-    /// Its password, as it was at the start.
+    /// The password as read at startup.
     pub password: String,
     /// The file that the password was read from.
     pub password_file: Option<PathBuf>,
@@ -44,7 +44,7 @@ pub struct RedisConfig {
     pub ca: Option<PathBuf>,
     /// Client certificate, for a server with `tls-auth-clients yes`.
     pub identity: Option<TlsFiles>,
-    /// Whether an epoch is closed as soon as its lock is granted anew.
+    /// Whether an epoch is closed as soon as its lock is granted again.
     pub eager: bool,
     /// Users that applications log in as.
     pub users: Vec<RedisUser>,
@@ -52,14 +52,14 @@ pub struct RedisConfig {
     pub free: Vec<KeyPattern>,
     /// `free` as patterns of the access list, with the guarded keys excluded.
     pub free_globs: Vec<String>,
-    /// Keys under guard. Keys that are neither here nor there can only be read.
+    /// Guarded keys. Keys that are neither guarded nor free are read-only.
     pub guards: Vec<KeyGuard>,
     /// A digest of `free` and `guards`, which have to be the same in all gateways of a server.
     pub rules: String,
 }
 
 impl RedisConfig {
-    /// The password that the gateway's own user has now.
+    /// Returns the current password of the gateway's own user.
     pub(crate) fn own_password(&self) -> String {
         let now = current_password(self.password_file.as_deref(), Some(&self.password));
         now.unwrap_or_default()
@@ -111,7 +111,7 @@ impl RedisConfig {
 pub struct SentinelConfig {
     /// Empty in the configuration of a single node.
     pub endpoints: Vec<Endpoint>,
-    /// The name under which they monitor the primary.
+    /// The name under which the Sentinels monitor the primary.
     pub master: String,
     /// The gateway's login at the Sentinels. Without a password it does not log in.
     pub user: String,
@@ -132,11 +132,11 @@ impl SentinelConfig {
 pub struct RedisUser {
     /// The name. `default` is the user of clients that do not log in.
     pub name: String,
-    /// A password for `gateway install` to give it; otherwise it keeps those it has.
+    /// The password that `gateway install` sets. Without one, the user keeps its passwords.
     pub password: Option<String>,
-    /// Its commands, as ACL rules. Commands that would get around the fence are removed.
+    /// The user's commands, as ACL rules. Commands that would bypass the fence are removed.
     pub commands: Vec<String>,
-    /// Patterns of the channels that it may use.
+    /// Patterns of the channels that the user may use.
     pub channels: Vec<String>,
 }
 
@@ -320,7 +320,7 @@ impl RawUser {
     }
 }
 
-/// Names of the fence's own users are made of these.
+/// Validates a user name, which becomes part of the names of the fence's own users.
 fn user_name(field: &str, name: String) -> Result<String, Wrong> {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_.@".contains(c);
     if !(1..=64).contains(&name.len()) || !name.chars().all(plain) {
@@ -358,7 +358,7 @@ fn key_guards(guards: &[RawGuard]) -> Result<Vec<KeyGuard>, Wrong> {
     guards.iter().map(guard).collect()
 }
 
-/// The key that the fence keeps for itself.
+/// Returns the pattern of the fence's own key.
 fn own_key() -> Result<KeyPattern, Wrong> {
     KeyPattern::parse(FENCE_KEY).map_err(|reason| Wrong {
         field: "redis".into(),
@@ -400,7 +400,8 @@ fn rules(free: &[KeyPattern], guards: &[KeyGuard]) -> String {
     BASE64_URL_SAFE_NO_PAD.encode(digest(&SHA256, rules.join("\n").as_bytes()))
 }
 
-/// A key with two rules has no single holder, and a free key none at all.
+/// Refuses overlapping patterns: a key with two rules has no single holder, and a free key has
+/// none.
 fn keep_apart(free: &[KeyPattern], guards: &[KeyGuard]) -> Result<(), Wrong> {
     let own = own_key()?;
     let groups = std::iter::once(("the fence's own key", std::slice::from_ref(&own)))
@@ -512,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named_with_its_field() {
+    fn errors_name_the_invalid_field() {
         for (from, to, named) in [
             ("password = \"secret\"", "", "redis.password"),
             ("name = \"app\"", "name = \"a b\"", "redis.app.name"),

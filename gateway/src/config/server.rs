@@ -32,15 +32,15 @@ const SYSTEM_AUTHORITIES: [&str; 3] = [
     "/etc/ssl/cert.pem",
 ];
 
-/// The file with the authorities that the system trusts.
+/// Returns the path of the system's trusted certificate authorities.
 pub(super) fn system_authorities() -> Result<PathBuf, String> {
     let mut known = SYSTEM_AUTHORITIES.iter().map(PathBuf::from);
     let reason = "this system's authorities are not where they usually are: name a PEM file";
     known.find(|file| file.is_file()).ok_or(reason.to_owned())
 }
 
-/// Refuses a URL whose user or password has one of these signs in it: a parser would take what
-/// stands behind it for the host, which is looked up and printed.
+/// Refuses a URL whose user or password contains one of these characters. A parser would take the
+/// rest of the password for the host, which is resolved and printed.
 pub(crate) fn refuse_unencoded(url: &str, signs: &[char]) -> Result<(), String> {
     let address = url.split_once("://").map_or("", |(_, address)| address);
     let login = address.rsplit_once('@').map_or("", |(login, _)| login);
@@ -54,14 +54,14 @@ pub(crate) fn refuse_unencoded(url: &str, signs: &[char]) -> Result<(), String> 
     )
 }
 
-/// What is in a file for a password. Its last line end does not count.
+/// Reads a password file, without its trailing newline.
 fn read_password(file: &Path) -> std::io::Result<String> {
     let text = files::read(file)?;
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())
 }
 
-/// The password of the gateway's own login. A file is read again each time, so that a gateway that
-/// serves goes on when the password is changed.
+/// Returns the password of the gateway's own login. Reads the file each time, so that a running
+/// gateway survives a password change.
 pub(crate) fn current_password(file: Option<&Path>, at_start: Option<&str>) -> Option<String> {
     let from_file = file.and_then(|file| read_password(file).ok());
     from_file.or(at_start.map(str::to_owned))
@@ -72,7 +72,7 @@ pub(crate) fn current_password(file: Option<&Path>, at_start: Option<&str>) -> O
 pub(super) struct Section(pub(super) &'static str);
 
 impl Section {
-    /// A field of this section is wrong.
+    /// Returns an error about a field of this section.
     pub(super) fn wrong<T>(self, field: &str, reason: impl Into<String>) -> Result<T, Wrong> {
         wrong(format!("{}.{field}", self.0), reason)
     }
@@ -102,7 +102,7 @@ impl Section {
         }
     }
 
-    /// A password, written here or in a file.
+    /// Returns the password, given inline or in a file.
     pub(super) fn password(
         self,
         dir: &Path,
@@ -121,7 +121,7 @@ impl Section {
         }
     }
 
-    /// The authorities that have to vouch for the server, where it has to prove its name.
+    /// Returns the path of the certificate authorities, which the verifying TLS modes require.
     pub(super) fn authorities(
         self,
         dir: &Path,
@@ -156,7 +156,7 @@ impl Section {
         }
     }
 
-    /// How many connections of its own the gateway keeps.
+    /// Returns the validated number of admin connections.
     pub(super) fn admin_connections(self, wanted: Option<usize>) -> Result<usize, Wrong> {
         match wanted.unwrap_or(ADMIN_CONNECTIONS_DEFAULT) {
             count if (1..=64).contains(&count) => Ok(count),
@@ -164,8 +164,7 @@ impl Section {
         }
     }
 
-    /// The guard rules, as `read` understands a table and its rule. There has to be one, and no
-    /// table may have two.
+    /// Parses each guard rule with `read`. Requires at least one rule, and at most one per table.
     pub(super) fn table_rules(
         self,
         guards: &[RawGuard],

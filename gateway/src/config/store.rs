@@ -11,7 +11,7 @@ use crate::rules::KeyRules;
 pub struct StoreConfig {
     /// Directory of its data.
     pub data: PathBuf,
-    /// Whether older tokens are shut out as soon as their lock is granted anew.
+    /// Whether older tokens are shut out as soon as their lock is granted again.
     pub eager: bool,
     /// Which locks cover which keys.
     pub rules: KeyRules,

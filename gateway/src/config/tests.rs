@@ -18,7 +18,7 @@ pub(super) fn parse(text: &str) -> Result<Config, ConfigError> {
 }
 
 #[test]
-fn what_is_wrong_is_named_with_its_field() {
+fn errors_name_the_invalid_field() {
     for (from, to, named) in [
         ("listen =", "lisen =", "lisen"),
         ("lock = \"orders/%\"", "lock = \"a%b\"", "guard.lock"),
@@ -70,7 +70,7 @@ fn what_is_wrong_is_named_with_its_field() {
 }
 
 #[test]
-fn no_secret_is_printed_with_what_is_wrong_about_it() {
+fn errors_never_quote_a_secret() {
     let url = "url = \"postgres://gw:secret@db.example:5433/shop\"";
     for (line, named) in [
         ("password = \"s3cr\"et\"", "line 4, `password`"),
@@ -106,7 +106,7 @@ fn rules_are_limited_in_number_and_one_to_a_table() {
             .contains("more than 1000")
     );
 }
-/// What a parser says that it knows, when it meets a key that it does not know.
+/// Extracts the expected keys from the parser's error about an unknown key.
 fn known_keys(problem: &str) -> Vec<&str> {
     let (_, known) = problem.split_once("expected").expect(problem);
     known.split('`').skip(1).step_by(2).collect()

@@ -2,17 +2,16 @@
 
 use crate::net::buffer::Buffer;
 
-/// Longest input of which is asked what it is in other pieces. Parsers give up on what is longer
-/// than they look at, and then it matters how much of it they have.
+/// Longest input whose result must not depend on how it is split. Parsers give up on input beyond
+/// their look-ahead, so for longer input the split matters.
 pub(crate) const PIECES_BYTES_MAX: usize = 900;
 
-/// Puts as much of a piece into a buffer as it takes, and lets everything that is cleared go on:
-/// it has to be what came in.
+/// Feeds input through a buffer, and asserts that the forwarded bytes equal the input.
 pub(crate) struct Flow<'a> {
     input: &'a [u8],
     /// How much has been read into the buffer.
     read: usize,
-    /// How much has gone on, or was taken out.
+    /// The number of bytes forwarded or removed.
     pub(crate) gone: usize,
 }
 
@@ -25,7 +24,7 @@ impl<'a> Flow<'a> {
         }
     }
 
-    /// Reads up to so many bytes. How many there were.
+    /// Reads up to `most` bytes into the buffer, and returns their number.
     pub(crate) fn read(&mut self, buffer: &mut Buffer, most: usize) -> usize {
         let end = self.input.len().min(self.read.saturating_add(most));
         let read = buffer.push(self.input.get(self.read..end).unwrap_or_default());
@@ -33,7 +32,7 @@ impl<'a> Flow<'a> {
         read
     }
 
-    /// Lets go on what may. Whether anything did.
+    /// Forwards the cleared bytes, and returns whether there were any.
     pub(crate) fn write(&mut self, buffer: &mut Buffer) -> bool {
         let cleared = buffer.cleared();
         let count = cleared.len();
@@ -50,8 +49,8 @@ impl<'a> Flow<'a> {
     }
 }
 
-/// What two sides say in turns, each in one piece, and the pieces in order as side and length: read
-/// from records of one byte (its highest bit says which side, the others how much) and the bytes.
+/// Splits fuzzer input into a dialogue. Returns each side's bytes, and the pieces in order as side
+/// and length. A record is a header byte (highest bit: side; other bits: length) and its data.
 pub(crate) fn two_sides(mut records: &[u8]) -> ([Vec<u8>; 2], Vec<(usize, usize)>) {
     let (mut said, mut pieces) = ([Vec::new(), Vec::new()], Vec::new());
     while let Some((&record, after)) = records.split_first() {

@@ -2,8 +2,8 @@
 //! key under the lock's name, and the key that was created first holds the lock. The revision at
 //! which it was created is the token: it rises from holder to holder.
 //!
-//! Nothing is signed here, so etcd is asked about each ticket that is shown. Beyond that, the fence
-//! makes the same queries as to a lockd cell. All reads are linearizable, which is etcd's default.
+//! Nothing is signed here, so etcd must confirm each presented ticket. Beyond that, the fence makes
+//! the same queries as to a lockd cell. All reads are linearizable, which is etcd's default.
 
 mod hold;
 mod link;
@@ -29,7 +29,7 @@ use crate::fence::set::Shown;
 use crate::limits::ETCD_LOCKS_ASKED_MAX;
 use crate::net::tls::TlsError;
 
-/// A lock that no client takes: to ask for it is to ask for etcd's revision.
+/// A lock that no client takes. The gateway queries it to learn etcd's revision.
 const NO_LOCK: &str = "lockd/gateway";
 
 /// An etcd cluster. Clones share its login and its highest known revision.
@@ -38,13 +38,13 @@ pub struct EtcdCell(Arc<Shared>);
 
 struct Shared {
     link: Link,
-    /// The highest revision that it was ever seen at.
+    /// The highest revision that the cluster has reported.
     newest: AtomicU64,
-    /// For questions of clients. The gateway's own lock waits behind none of them.
+    /// Limits concurrent queries for clients. Requests for the gateway's own lock bypass the limit.
     places: Semaphore,
 }
 
-/// Some keys, at one revision of the store.
+/// The result of a range query, at one revision of the store.
 #[derive(Deserialize)]
 struct Found {
     header: Header,
@@ -76,7 +76,7 @@ fn encoded(key: &str) -> String {
 }
 
 impl EtcdCell {
-    /// A cluster that is not yet connected to. Needs the runtime it will be asked on.
+    /// Builds a client without connecting. Must be called in the runtime that will use it.
     ///
     /// # Errors
     /// [`TlsError`] names the file that cannot be used.
@@ -88,8 +88,8 @@ impl EtcdCell {
         })))
     }
 
-    /// The key that holds this lock, if there is one. As for `concurrency.Mutex`, everything that
-    /// begins with the lock's name and a slash counts.
+    /// Finds the key that holds this lock, if any. As in `concurrency.Mutex`, every key that begins
+    /// with the lock's name and a slash counts.
     async fn first(&self, lock: &LockName) -> Result<Found, CellError> {
         self.find(&json!({
             "key": encoded(&format!("{lock}/")),
@@ -157,7 +157,7 @@ impl Cell for EtcdCell {
         })
     }
 
-    /// The next revision: the key of every lock that was ever granted has a lower one.
+    /// Returns etcd's next revision, which is above the token of every lock granted so far.
     fn draw(&self) -> Answer<'_, Token> {
         Box::pin(async move {
             let lock = LockName::new(NO_LOCK).map_err(|error| CellError(error.to_string()))?;
@@ -182,7 +182,7 @@ mod tests {
     use crate::config::HttpUrl;
 
     #[tokio::test]
-    async fn etcd_is_asked_about_so_many_tickets_at_once_and_then_about_the_next() {
+    async fn concurrent_ticket_queries_are_limited() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let member = HttpUrl {
             host: "127.0.0.1".into(),
@@ -208,7 +208,7 @@ mod tests {
         }
         let further = tokio::time::timeout(Duration::from_millis(100), listener.accept());
         assert!(further.await.is_err(), "all are asked about at once");
-        // This one gets no answer, and makes room.
+        // Closing one connection fails its query and frees a slot.
         asked.pop();
         listener.accept().await.unwrap();
     }

@@ -18,18 +18,18 @@ use crate::limits::ACTIVE_TTL;
 /// TTL of the session that draws a token. It holds its lock for a moment only.
 const DRAW_TTL: Duration = Duration::from_secs(5);
 
-/// No token is higher.
+/// The highest possible token.
 const TOKEN_MAX: Token = Token(TOKEN_END - 1);
 
 /// A cell, by its client configuration.
 pub struct LockdCell {
     config: PathBuf,
-    /// With the task that reads its configuration again.
+    /// The client, and the task that reloads its configuration.
     client: OnceCell<(Client, JoinSet<()>)>,
 }
 
 impl LockdCell {
-    /// A cell that is not yet connected to.
+    /// Builds a client for a cell without connecting.
     #[must_use]
     pub fn new(client_config: PathBuf) -> LockdCell {
         LockdCell {
@@ -38,7 +38,7 @@ impl LockdCell {
         }
     }
 
-    /// The client, connected if it can be.
+    /// Returns the client, connecting on first use.
     pub(crate) async fn client(&self) -> Result<&Client, CellError> {
         let connected = self
             .client
@@ -80,7 +80,7 @@ impl Cell for LockdCell {
             if holds(client, lock, token).await? {
                 return Ok(true);
             }
-            // The fence of a permit has the semaphore's name, and the permit's number behind it.
+            // A permit's fence is named `<semaphore>#<permit number>`.
             let semaphore = lock
                 .as_str()
                 .rsplit_once('#')
@@ -108,7 +108,7 @@ impl Cell for LockdCell {
             let guard = guard.map_err(failed)?;
             let above = match client.cell_map().prefixes().next() {
                 None => guard.token(),
-                // This one says nothing of the tokens of other cells.
+                // This grant's token is not ordered with the tokens of other cells.
                 Some(_) => newest(client).await?,
             };
             let hold: Box<dyn Hold> = Box::new(Held {
@@ -142,7 +142,7 @@ impl Hold for Held {
     }
 }
 
-/// A token that is above every one granted before, in whichever cell.
+/// Returns a token above every token granted so far, in any cell.
 async fn newest(client: &Client) -> Result<Token, CellError> {
     let cells = client.cell_map().cells_under("");
     let mut drawing = JoinSet::new();
@@ -153,7 +153,8 @@ async fn newest(client: &Client) -> Result<Token, CellError> {
     let mut newest = Token(0);
     while let Some(drawn) = drawing.join_next().await {
         newest = newest.max(match drawn.map_err(failed)? {
-            // The other cells go on: each lock is asked about when its first ticket is shown.
+            // Keep serving the other cells. With the highest horizon, each lock is confirmed when
+            // its first ticket is presented.
             Err(error) if !is_only => {
                 tracing::warn!(%error, "a cell cannot be asked for its newest token");
                 TOKEN_MAX
@@ -164,7 +165,7 @@ async fn newest(client: &Client) -> Result<Token, CellError> {
     Ok(newest)
 }
 
-/// Takes a lock of its own in this cell: its token is above every one that the cell has granted.
+/// Acquires a throwaway lock and returns its token, which is above all that the cell has granted.
 async fn draw(cell: Client) -> Result<Token, CellError> {
     let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     let nanos = since_epoch.map_or(0, |time| time.as_nanos());
@@ -182,7 +183,7 @@ fn failed(error: impl std::fmt::Display) -> CellError {
     CellError(error.to_string())
 }
 
-/// Whether the cell vouches for a holder with this token.
+/// Whether the cell reports a live holder with this token.
 async fn holds(client: &Client, lock: &LockName, token: Token) -> Result<bool, CellError> {
     let detail = client.who(lock).await.map_err(failed)?;
     let mut holders = detail.iter().flat_map(|detail| &detail.holders);

@@ -16,7 +16,7 @@ pub(super) struct Member {
     tls: Option<(TlsConnector, ServerName<'static>)>,
 }
 
-/// The servers of a configuration. None is connected to yet.
+/// Builds the configured servers without connecting.
 pub(super) fn all(config: &LockServers) -> Result<Vec<Member>, TlsError> {
     let connector = match config.endpoints.iter().any(|url| url.encrypted) {
         true => {

@@ -16,15 +16,15 @@ use crate::limits::{ACTIVE_TTL, HOLD_RENEWALS_PER_TTL, HOLD_WAIT_PAUSE};
 
 /// A place in a lock's queue, kept for as long as it is renewed. Dropping it gives it up.
 pub(super) trait Place: Send + Sync + 'static {
-    /// Why a lock is lost of which nothing was heard.
+    /// The reason reported if the place was not renewed in time.
     const LATE: &'static str;
-    /// Reason of a lost lock whose place in the queue was removed.
+    /// The reason reported if the place was removed from the queue.
     const GONE: &'static str;
 
-    /// If the lock is held: a token above those of all locks that were ever granted before.
+    /// If this place holds the lock, returns a token above all tokens granted so far.
     fn is_first(&self) -> impl Future<Output = Result<Option<Token>, CellError>> + Send;
 
-    /// Until when the place is surely kept from now on.
+    /// Renews the place, and returns its earliest possible expiry.
     fn renew(&self) -> impl Future<Output = Result<Time, CellError>> + Send;
 }
 
@@ -43,10 +43,11 @@ struct Held {
     late: &'static str,
 }
 
-/// Waits for the lock for as long as it takes. The place is surely kept until then.
+/// Waits for the lock without a timeout. `until` is the place's earliest possible expiry.
 pub(super) async fn hold<P: Place>(place: P, mut until: Time) -> Result<Box<dyn Hold>, CellError> {
     loop {
-        // Not the number of the place: while it waited, others have taken tickets of later ones.
+        // Use a fresh token, not the place's own number: other gateways have admitted higher tokens
+        // during the wait.
         if let Some(token) = place.is_first().await? {
             let (state, receiver) = watch::channel(State::Until(until));
             return Ok(Box::new(Held {
@@ -76,7 +77,7 @@ async fn keep<P: Place>(place: P, mut until: Time, state: watch::Sender<State>) 
                 until = later;
                 state.send_replace(State::Until(until));
             }
-            // Not confirmed: it is relied on for as long as before.
+            // The renewal is unconfirmed, so the previous expiry stands.
             (Err(error), _) | (_, Err(error)) => {
                 tracing::debug!(%error, "the lock that the gateway holds was not renewed");
             }
@@ -123,16 +124,16 @@ impl Hold for Held {
 
 impl Drop for Held {
     fn drop(&mut self) {
-        // With the task goes the place.
+        // Aborting the task drops the place.
         self.renewing.abort();
     }
 }
 
-/// Clocks of two machines differ by at most one part of so many, twice.
+/// The margin for clock drift between two machines is a duration divided by this.
 const CLOCK_PART: u32 = 50;
 
-/// When something ends at the earliest that lasts so long by another machine's clock, and began
-/// after this moment.
+/// Returns the earliest end of a period that began after `begun`, and that another machine's clock
+/// measures as `lasts`.
 pub(super) fn end(begun: Time, lasts: Duration) -> Time {
     begun.after(lasts - lasts / CLOCK_PART)
 }

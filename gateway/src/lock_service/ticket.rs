@@ -1,5 +1,5 @@
-//! `<service>:<place>:<number>`: what the holder of a lock shows where the lock service signs
-//! nothing. It proves nothing until the service confirms that place in the lock's queue.
+//! `<service>:<place>:<number>`: the ticket format for lock services that sign nothing. Such a
+//! ticket proves nothing until the service confirms that place in the lock's queue.
 
 use lockd_protocol::limits::TICKET_TEXT_BYTES_MAX;
 use lockd_protocol::types::{LockName, Token};
@@ -16,7 +16,7 @@ pub(super) fn parse<'a>(
     let text = Some(text).filter(|text| text.len() <= TICKET_TEXT_BYTES_MAX)?;
     let (place, number) = text.strip_prefix(prefix)?.rsplit_once(':')?;
     let (parent, _) = place.rsplit_once('/')?;
-    // Both services have signed numbers, of which no holder has one below 1.
+    // etcd and ZooKeeper use signed integers, and a holder's is always positive.
     let number: i64 = number.parse().ok().filter(|&number| number > 0)?;
     let shown = Shown {
         lock: LockName::new(lock(parent)?).ok()?,

@@ -1,7 +1,7 @@
-//! From printed tickets to a verified set. Verification happens here and nowhere else;
-//! whether a genuine ticket is still current is the fence's business.
+//! Turns the text of tickets into a verified set. Verification happens here and nowhere else; the
+//! fence decides whether a genuine ticket is still current.
 //!
-//! lockd signs its tickets. etcd and ZooKeeper sign nothing, and are asked.
+//! lockd signs its tickets. etcd and ZooKeeper sign nothing, so the gateway queries them.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,9 +26,9 @@ use crate::lock_service::Witness;
 /// How a gateway knows that a ticket is genuine.
 #[derive(Clone)]
 pub enum Tickets {
-    /// By its signature, with the keys that are known now.
+    /// By its signature, checked against the current keys.
     Signed(watch::Receiver<Keys>),
-    /// By what the lock service says of it.
+    /// By a query to the lock service.
     Confirmed(Arc<dyn Witness>),
 }
 
@@ -39,11 +39,11 @@ impl From<Verifier> for Tickets {
 }
 
 impl Tickets {
-    /// Those that are signed with the keys in a client configuration, which is read again when it
+    /// Builds a verifier for the ticket keys in a client configuration, which is reloaded when it
     /// changes and at each SIGHUP. Needs a runtime.
     ///
     /// # Errors
-    /// Those of [`verifiers`].
+    /// The errors of [`verifiers`].
     pub(crate) fn signed(client_config: &Path) -> Result<Tickets, ConfigError> {
         let reloads = Reloads::of_client(client_config.to_owned());
         let (keys, known) = watch::channel(Keys::new(verifiers(client_config)?));
@@ -54,8 +54,8 @@ impl Tickets {
     /// Verifies tickets separated by spaces. No ticket at all is the empty set.
     ///
     /// # Errors
-    /// Those of [`tickets::read`]. Where a lock service is asked, [`Refusal::Stale`] also for a
-    /// lock that is not held any more, and [`Refusal::Unavailable`] if there is no answer.
+    /// The errors of [`tickets::read`]. With etcd or ZooKeeper, also [`Refusal::Stale`] for a lock
+    /// that is no longer held, and [`Refusal::Unavailable`] if the service does not respond.
     pub async fn read(&self, text: &str) -> Result<TicketSet, Refusal> {
         match self {
             Tickets::Signed(keys) => keys.borrow().read(text),
@@ -66,8 +66,8 @@ impl Tickets {
     }
 }
 
-/// Ticket keys, and what was verified with them. A client over HTTP shows its ticket with each
-/// request, and a pool on each connection.
+/// Ticket keys, and a cache of the sets verified with them. An HTTP client presents its ticket with
+/// each request, and a pool on each connection.
 pub struct Keys {
     verifiers: Verifiers,
     verified: DashMap<Box<str>, TicketSet>,
@@ -121,7 +121,7 @@ async fn reload(client_config: PathBuf, mut reloads: Reloads, keys: watch::Sende
             () = keys.closed() => return,
         }
         match verifiers(&client_config) {
-            // The clients of this process would go on to ask the cells that they know.
+            // This process's lock clients would keep querying the old cells.
             Ok(read) if read.map() != keys.borrow().verifiers.map() => tracing::error!(
                 "the locks belong to other cells than before, which takes effect when the gateway \
                  is started again; the ticket keys stay as they were"
@@ -135,8 +135,8 @@ async fn reload(client_config: PathBuf, mut reloads: Reloads, keys: watch::Sende
     }
 }
 
-/// What the gateway needs of a client configuration to verify tickets; the rest of the file is
-/// the client library's.
+/// The fields of a client configuration that verifying tickets needs; the rest of the file belongs
+/// to the client library.
 #[derive(Deserialize)]
 struct TicketKeys {
     cell: String,
@@ -152,7 +152,7 @@ struct PrefixTable {
     client_config: PathBuf,
 }
 
-/// What verifies the tickets of the cells that a client configuration (`client.toml`) names.
+/// Builds the ticket verifiers for the cells that a client configuration (`client.toml`) names.
 ///
 /// # Errors
 /// [`ConfigError`] if a file cannot be read, or if its `cell`, `ticket_keys` or `prefix` are not
@@ -180,7 +180,7 @@ pub fn verifiers(client_config: &Path) -> Result<Verifiers, ConfigError> {
     Ok(verifiers)
 }
 
-/// The verifier of the file's own cell, and which files have the others.
+/// Returns the verifier of the file's own cell, and the file's references to other cells.
 fn verifier(client_config: &Path) -> Result<(Verifier, Vec<PrefixTable>), ConfigError> {
     let invalid = |field: &'static str, reason: String| ConfigError::Field {
         file: client_config.to_path_buf(),
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn only_genuine_tickets_are_remembered_and_only_so_many() {
+    fn the_cache_keeps_a_bounded_number_of_valid_sets() {
         let keys = Keys::new(
             Verifier::new(CELL, vec![signer().public_key()])
                 .unwrap()
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_configuration_yields_its_verifier_or_names_the_field() {
+    fn verifier_errors_name_the_invalid_field() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("client.toml");
         let key: String = signer()

@@ -3,8 +3,8 @@
 //! that created the node (`czxid`) is the token: it rises from holder to holder, also where the
 //! lock's own node was deleted in between and the numbers begin again.
 //!
-//! Nothing is signed here, so ZooKeeper is asked about each ticket that is shown. Beyond that, the
-//! fence makes the same queries as to a lockd cell.
+//! Nothing is signed here, so ZooKeeper must confirm each presented ticket. Beyond that, the fence
+//! makes the same queries as to a lockd cell.
 
 mod connection;
 #[cfg(any(test, feature = "fuzz"))]
@@ -35,7 +35,7 @@ pub struct ZookeeperCell(Arc<Shared>);
 
 struct Shared {
     session: Session,
-    /// The node that the clients' paths begin at, or nothing.
+    /// The znode that clients' paths are relative to, or empty.
     root: String,
 }
 
@@ -46,7 +46,7 @@ impl From<Garbled> for CellError {
 }
 
 impl ZookeeperCell {
-    /// An ensemble that is not yet connected to. Needs the runtime it will be asked on.
+    /// Builds a client without connecting. Must be called in the runtime that will use it.
     ///
     /// # Errors
     /// [`TlsError`] names the file that cannot be used.
@@ -62,11 +62,11 @@ impl ZookeeperCell {
         format!("{}/{lock}", self.0.root)
     }
 
-    /// Verifies a ticket. `sync` has the server catch up with the leader, which does not
-    /// ask a quorum whether it still leads: for some seconds, a server that was cut off together
-    /// with a former leader can still name the holder from before. The fence refuses that one as
-    /// soon as the next holder was admitted, and where it may have forgotten that, it asks
-    /// [`Cell::grants`]. So a ticket costs ZooKeeper no write.
+    /// Verifies a ticket without a write to ZooKeeper. `sync` makes the server catch up with the
+    /// leader, but the leader does not confirm with a quorum that it still leads. So for some
+    /// seconds, a server that is partitioned together with a former leader can report the previous
+    /// holder. The fence refuses that holder once the next one is admitted, and calls
+    /// [`Cell::grants`] if it may have lost its marks.
     async fn judge(&self, ticket: Ticket<'_>) -> Result<Result<Shown, Refusal>, CellError> {
         let lock = self.path(&ticket.shown.lock);
         let node = format!("{}{}", self.0.root, ticket.path);
@@ -84,8 +84,8 @@ impl ZookeeperCell {
     }
 }
 
-/// The nodes that wait for the lock at this path, after another request, and the `zxid` of that
-/// one's reply.
+/// Sends `before`, then lists the lock's queue. Returns the queue and the `zxid` of the reply to
+/// `before`.
 async fn queue(
     session: &Session,
     before: Request,
@@ -128,7 +128,7 @@ impl Cell for ZookeeperCell {
         })
     }
 
-    /// The next `zxid`: the node of every lock that was ever granted has a lower one.
+    /// Returns the next `zxid`, which is above the token of every lock granted so far.
     fn draw(&self) -> Answer<'_, Token> {
         Box::pin(async move {
             let replies = self.0.session.ask(&[barrier()]).await?;

@@ -7,16 +7,16 @@ pub(crate) struct Buffer {
     bytes: Box<[u8]>,
     start: usize,
     end: usize,
-    /// How many of them may be written.
+    /// How many of the buffered bytes may be written.
     cleared: usize,
-    /// How many of those that are yet to come may be written as they come.
+    /// How many future bytes may be written as they arrive.
     passing: u64,
-    /// Written before all that has been read.
+    /// Injected bytes, written before all buffered ones.
     ahead: Vec<u8>,
 }
 
 impl Buffer {
-    /// An empty buffer for this many bytes.
+    /// Builds an empty buffer.
     pub(crate) fn new(capacity: usize) -> Buffer {
         Buffer {
             bytes: vec![0; capacity].into_boxed_slice(),
@@ -28,19 +28,19 @@ impl Buffer {
         }
     }
 
-    /// A buffer for this many bytes, or for as many as it begins with.
+    /// Builds a buffer that contains `bytes`, with a larger capacity if they need it.
     pub(crate) fn holding(bytes: &[u8], capacity: usize) -> Buffer {
         let mut buffer = Buffer::new(capacity.max(bytes.len()));
         buffer.push(bytes);
         buffer
     }
 
-    /// What has been read and not yet written.
+    /// Returns the bytes that were read and not yet written.
     pub(crate) fn filled(&self) -> &[u8] {
         self.bytes.get(self.start..self.end).unwrap_or_default()
     }
 
-    /// What may be written now.
+    /// Returns the bytes that may be written now.
     pub(crate) fn cleared(&self) -> &[u8] {
         if !self.ahead.is_empty() {
             return &self.ahead;
@@ -48,12 +48,12 @@ impl Buffer {
         self.filled().get(..self.cleared).unwrap_or_default()
     }
 
-    /// Whether all that may be written has been.
+    /// Whether all cleared bytes have been written.
     pub(crate) fn all_sent(&self) -> bool {
         self.cleared().is_empty()
     }
 
-    /// `count` bytes of what may be written have been.
+    /// Records that `count` cleared bytes were written.
     pub(crate) fn sent(&mut self, count: usize) {
         if !self.ahead.is_empty() {
             self.ahead.drain(..count.min(self.ahead.len()));
@@ -63,24 +63,24 @@ impl Buffer {
         self.consume(count);
     }
 
-    /// What has been read and may not be written yet.
+    /// Returns the buffered bytes that are not cleared for writing yet.
     pub(crate) fn rest(&self) -> &[u8] {
         self.filled().get(self.cleared..).unwrap_or_default()
     }
 
-    /// The next `count` bytes may be written: those that are here, and the others as they come.
+    /// Clears the next `count` bytes for writing, including bytes that have not arrived yet.
     pub(crate) fn pass(&mut self, count: u64) {
         let here = count.min(self.rest().len() as u64);
         self.cleared += here as usize;
         self.passing = self.passing.saturating_add(count - here);
     }
 
-    /// Whether more is to come of what may be written.
+    /// Whether some cleared bytes have not arrived yet.
     pub(crate) fn is_passing(&self) -> bool {
         self.passing > 0
     }
 
-    /// Writes something else before all that has been read.
+    /// Queues bytes to be written before all buffered ones.
     pub(crate) fn put_ahead(&mut self, bytes: &[u8]) {
         self.ahead.extend_from_slice(bytes);
     }
@@ -90,7 +90,7 @@ impl Buffer {
         self.end - self.start < self.bytes.len()
     }
 
-    /// Where to read into; empty only if the buffer is full.
+    /// Returns the space to read into, which is empty only if the buffer is full.
     pub(crate) fn room(&mut self) -> &mut [u8] {
         if self.start == self.end {
             self.start = 0;
@@ -112,13 +112,13 @@ impl Buffer {
         }
     }
 
-    /// The first `count` bytes are not wanted. None of them may have been cleared.
+    /// Discards the first `count` bytes, none of which may be cleared.
     pub(crate) fn consume(&mut self, count: usize) {
         self.start = (self.start + count).min(self.end);
     }
 
-    /// Puts other bytes in place of the first `count`, unless there is no room for them. None may
-    /// have been cleared.
+    /// Replaces the first `count` bytes, none of which may be cleared. Returns `false` if the
+    /// replacement does not fit.
     pub(crate) fn exchange(&mut self, count: usize, bytes: &[u8]) -> bool {
         let Some(left) = (self.end - self.start).checked_sub(count) else {
             return false;
@@ -136,7 +136,7 @@ impl Buffer {
         true
     }
 
-    /// Puts bytes behind those that are there. Returns how many found room.
+    /// Appends bytes, and returns how many fit.
     pub(crate) fn push(&mut self, bytes: &[u8]) -> usize {
         let room = self.room();
         let count = bytes.len().min(room.len());
@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_come_out_as_they_went_in_however_the_buffer_is_full() {
+    fn bytes_keep_their_order_at_any_fill_level() {
         let mut buffer = Buffer::new(8);
         let mut out = Vec::new();
         let input: Vec<u8> = (0..100).collect();
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_exchanged_may_be_longer_or_shorter_as_long_as_there_is_room() {
+    fn exchange_accepts_any_length_that_fits() {
         let mut buffer = Buffer::new(8);
         buffer.push(b"xabcdef");
         buffer.consume(1);
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_passed_may_be_written_as_it_comes_and_what_is_put_ahead_goes_first() {
+    fn injected_bytes_precede_passed_bytes() {
         let mut buffer = Buffer::new(8);
         buffer.push(b"abc");
         buffer.pass(2);

@@ -1,5 +1,5 @@
-//! Taking a gateway out of service, as `gateway drain` asks: first its health check fails, so that
-//! load balancers send no more clients, then it refuses new ones. Open sessions go on to their end.
+//! Takes a gateway out of service for `gateway drain`: first its health check fails, so that load
+//! balancers send no more clients, then it refuses new ones. Open sessions run to their end.
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -7,24 +7,24 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::limits::DRAIN_NOTICE;
 
-/// How far that is.
+/// The progress of a drain.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Stage {
     #[default]
     Serving,
-    /// Since then. New clients are still taken.
+    /// A drain was requested at this time. New clients are still accepted.
     Announced(Instant),
     Closed,
 }
 
-/// Shared by the server, which takes clients, and the address that is asked.
+/// The drain state, shared by the process and its monitoring endpoint.
 #[derive(Debug, Default)]
 pub(crate) struct Draining(watch::Sender<Stage>);
 
-/// What is answered to the command.
+/// The response of `/drain`.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Progress {
-    /// It was asked to drain.
+    /// A drain was requested.
     pub(crate) draining: bool,
     /// New clients are refused.
     pub(crate) closed: bool,
@@ -55,7 +55,7 @@ impl Draining {
         *self.0.borrow() == Stage::Closed
     }
 
-    /// New clients are refused from now on.
+    /// Records that new clients are refused.
     pub(crate) fn close(&self) {
         self.0.send_replace(Stage::Closed);
     }
@@ -67,7 +67,7 @@ impl Draining {
             if let Stage::Announced(since) = *stages.borrow_and_update() {
                 break since;
             }
-            // The sender is here, so this ends only with another stage.
+            // `self` owns the sender, so the wait cannot fail.
             let _ = stages.changed().await;
         };
         sleep_until(since + DRAIN_NOTICE).await;

@@ -15,9 +15,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use super::phase::{Phase, Phases, stopping};
 use crate::limits::{HTTP_BUFFER_BYTES, HTTP_HEADER_TIMEOUT, HTTP_HEADERS_MAX, REST};
 
-/// Answers the requests of one connection, one after the other, until it ends, or the gateway stops
-/// and has answered the last one. That answer says `Connection: close`, unless the connection has
-/// been idle for a moment.
+/// Serves one connection's requests in order, until it closes or the gateway stops. The last
+/// response of a stopping gateway has `Connection: close`; an idle connection is closed after a
+/// short delay.
 pub(crate) async fn serve<B, F, Answering>(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     phases: Option<Phases>,

@@ -28,20 +28,20 @@ pub(crate) enum End {
     Stopping,
 }
 
-/// What a protocol allows just now, beside what the buffers say.
+/// The protocol's current constraints on the relay, in addition to the buffers' own.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Allowed {
-    /// More may be read of the client.
+    /// The relay may read more from the client.
     pub(crate) hear_client: bool,
-    /// Once the client has ended and all that it said is sent, the server may be told.
+    /// The client's EOF may be forwarded to the server once all its bytes are sent.
     pub(crate) end_server: bool,
-    /// Nothing is under way: to end the session now breaks nothing off.
+    /// Nothing is in flight, so ending the session now interrupts nothing.
     pub(crate) at_rest: bool,
 }
 
-/// Which legs have nothing to say. They were asked, so they wake the task when that changes, and
-/// need not be asked again before. Good for one poll of the task, and no longer; and only until
-/// something is sent to them: while one side sends without end, the other's objection has to pass.
+/// The legs whose last read was pending. They will wake the task, so they need not be polled again.
+/// Valid for one poll of the task only. A write to a leg resets its flag, so that its error reply
+/// gets through while the other side sends without a pause.
 #[derive(Debug, Default)]
 pub(crate) struct Silent {
     client: bool,
@@ -51,10 +51,10 @@ pub(crate) struct Silent {
 pub(crate) struct Legs {
     pub(crate) client: Stream,
     pub(crate) server: Stream,
-    /// The client says no more; what it has said still goes to the server, and the server's
-    /// answers to the client.
+    /// The client has sent EOF. Its earlier bytes still go to the server, and the responses to the
+    /// client.
     client_ended: bool,
-    /// The server has been told so.
+    /// The client's EOF has been forwarded to the server.
     server_told: bool,
     /// Bytes have been written that a TLS stream may still hold.
     flush_client: bool,
@@ -75,7 +75,7 @@ impl Legs {
         }
     }
 
-    /// Whether the client says no more.
+    /// Whether the client has sent EOF.
     pub(crate) fn client_ended(&self) -> bool {
         self.client_ended
     }
@@ -148,7 +148,7 @@ impl Legs {
         leave.poll(cx, allowed.at_rest).map(|()| Err(End::Stopping))
     }
 
-    /// Says something of the gateway's own to the client.
+    /// Sends the gateway's own bytes to the client.
     pub(crate) async fn tell_client(&mut self, bytes: &[u8]) -> Result<(), End> {
         let told = async {
             self.client.write_all(bytes).await?;
@@ -157,7 +157,7 @@ impl Legs {
         told.await.map_err(End::ClientBroke)
     }
 
-    /// Says something of the gateway's own to the server.
+    /// Sends the gateway's own bytes to the server.
     pub(crate) async fn tell_server(&mut self, bytes: &[u8]) -> Result<(), End> {
         let told = async {
             self.server.write_all(bytes).await?;
@@ -167,13 +167,13 @@ impl Legs {
     }
 
     pub(crate) async fn close(&mut self) {
-        // Errors change nothing any more.
+        // The session is over, so errors do not matter.
         let _ = self.client.shutdown().await;
         let _ = self.server.shutdown().await;
     }
 }
 
-/// Writes what is cleared, as far as it is taken now. Whether anything was.
+/// Writes cleared bytes until the stream would block. Returns whether any were written.
 fn write(stream: &mut Stream, cx: &mut Context<'_>, buffer: &mut Buffer) -> io::Result<bool> {
     let mut any = false;
     while !buffer.all_sent() {
@@ -218,12 +218,12 @@ mod tests {
             end_server: true,
             at_rest: false,
         };
-        // Enough for all that follows, which is to the relay one poll of its task.
+        // Reusing one `Silent` makes the whole loop a single poll of the relay's task.
         let mut silent = Silent::default();
         sender.write_all(&[0; 4096]).unwrap();
         for objection in [&b""[..], b"no", b""] {
             objector.write_all(objection).unwrap();
-            // Has the runtime notice what has come.
+            // Let the runtime notice the new input.
             tokio::time::sleep(Duration::from_millis(1)).await;
             let one = poll_fn(|cx| {
                 Poll::Ready(legs.poll_move(cx, &mut up, &mut down, allowed, &mut silent))

@@ -15,11 +15,11 @@ use crate::config::Network;
 use crate::net::phase::{Phase, Phases};
 use crate::net::wire::{self, Wire};
 
-/// A gateway that serves. In a box, so that what a session does is compiled in this crate alone,
+/// The future of a serving gateway. Boxed, so that the session code is compiled only in this crate,
 /// and not again in every program that starts a gateway.
 pub type Serving = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Where the clients of a gateway come in, for as long as it takes any.
+/// A gateway's listener, and the phase that controls how long it accepts clients.
 pub struct Entrance {
     pub(crate) listener: Listener,
     pub(crate) phases: Phases,
@@ -30,7 +30,7 @@ pub struct Entrance {
 }
 
 impl From<Listener> for Entrance {
-    /// Open as long as the gateway runs.
+    /// Builds an entrance that stays open as long as the gateway runs.
     fn from(listener: Listener) -> Entrance {
         let (phase, phases) = watch::channel(Phase::Serving);
         Entrance {
@@ -55,7 +55,7 @@ pub enum Peer {
     /// A process of this machine, as the kernel knows it.
     Process {
         uid: u32,
-        /// Its number, if it is visible from here.
+        /// The process ID, if it is visible to the gateway.
         pid: Option<i32>,
     },
 }
@@ -73,12 +73,12 @@ impl fmt::Display for Peer {
     }
 }
 
-/// The next connection and its peer.
+/// Accepts the next connection, and returns it with its peer.
 pub(crate) async fn accept(listener: &Listener) -> io::Result<(Wire, Peer)> {
     match listener.accept().await? {
         Accepted::Tcp(stream, address) => {
             if let Err(error) = wire::prepare(&stream) {
-                // It has ended already, most likely, and its first read says so.
+                // The connection has probably closed already, which its first read will report.
                 tracing::debug!(%error, "cannot set a connection's options");
             }
             Ok((stream.into(), Peer::Tcp(address)))

@@ -1,5 +1,5 @@
-//! How a gateway stops, or gives way to one with another configuration, without breaking anything
-//! off: it takes no more clients, and a session ends at a moment when nothing is under way.
+//! Graceful shutdown and replacement of a gateway: it stops accepting clients, and each session
+//! ends at a moment when nothing is in flight.
 
 use std::future::pending;
 use std::pin::Pin;
@@ -10,17 +10,17 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::limits::{REST, RESTLESS_MAX};
 
-/// How far a gateway is.
+/// A gateway's stage in its life cycle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
     Serving,
-    /// Another one takes them. Its sessions go on.
+    /// A successor accepts new clients. This gateway's sessions continue.
     Replaced,
-    /// Its sessions end as soon as they are at rest, and at this time at the latest.
+    /// Sessions end as soon as they are idle, and at this deadline at the latest.
     Stopping(Instant),
 }
 
-/// What others know of a gateway's phase.
+/// A subscription to a gateway's phase.
 pub(crate) type Phases = watch::Receiver<Phase>;
 
 /// Waits until a gateway takes no more clients.
@@ -32,7 +32,7 @@ pub(crate) async fn closed(phases: &mut Phases) {
     }
 }
 
-/// Waits until sessions are to end. Says when they have to.
+/// Waits until the gateway is stopping, and returns the deadline for its sessions.
 pub(crate) async fn stopping(mut phases: Phases) -> Instant {
     let stops = phases.wait_for(|phase| matches!(phase, Phase::Stopping(_)));
     let phase = stops.await.map(|phase| *phase);
@@ -50,7 +50,7 @@ pub(crate) struct Leave {
     told: Instant,
     /// The latest time for its end.
     last: Option<Pin<Box<Sleep>>>,
-    /// Runs while nothing is under way.
+    /// The idle timer, which runs while nothing is in flight.
     rest: Option<Pin<Box<Sleep>>>,
 }
 
@@ -74,16 +74,16 @@ impl Leave {
         }
     }
 
-    /// Something has moved, so the session is not at rest.
+    /// Resets the idle timer, because bytes have moved.
     pub(crate) fn moved(&mut self) {
         self.rest = None;
     }
 
-    /// To be polled whenever nothing moves. Ready if the gateway stops and the session has been at
-    /// rest for a moment, or has to end.
+    /// Ready if the gateway is stopping and the session has been idle for a moment, or has reached
+    /// its deadline. Poll this whenever no bytes move.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>, at_rest: bool) -> Poll<()> {
         if let Some(waits) = &mut self.waits {
-            // This is on the way of every message, and to register again costs more than to look.
+            // Hot path: checking for a change is cheaper than registering the waker again.
             let is_news = self.phases.has_changed().unwrap_or(false);
             if waits.waker.will_wake(cx.waker()) && !is_news {
                 return Poll::Pending;
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_session_ends_when_the_gateway_stops_and_it_has_been_at_rest() {
+    async fn stopping_ends_a_session_once_it_is_idle() {
         let (gateway, phases) = watch::channel(Phase::Serving);
         let mut leave = Leave::new(phases);
         assert!(!ends(&mut leave, true).await);
@@ -138,7 +138,7 @@ mod tests {
         gateway.send_replace(Phase::Stopping(Instant::now() + LONG));
         assert!(!ends(&mut leave, false).await);
         tokio::time::sleep(REST * 2).await;
-        // It has begun to rest only now.
+        // The idle timer starts only now.
         assert!(!ends(&mut leave, true).await);
         poll_fn(|cx| leave.poll(cx, true)).await;
         drop(leave);
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_idle_session_is_woken_when_the_gateway_stops_and_a_busy_one_at_the_latest_time() {
+    async fn stopping_wakes_idle_and_busy_sessions() {
         for (at_rest, within) in [(true, LONG), (false, REST)] {
             let (gateway, phases) = watch::channel(Phase::Serving);
             let mut leave = Leave::new(phases);

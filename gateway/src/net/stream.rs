@@ -28,7 +28,7 @@ impl Stream {
         }
     }
 
-    /// The phases of the gateway, if this is a client's leg.
+    /// Takes the gateway's phases, if this is a client's leg.
     pub(crate) fn take_phases(&mut self) -> Option<Phases> {
         match self {
             Stream::Plain(wire) => wire.take_phases(),
@@ -82,7 +82,7 @@ impl AsyncWrite for Stream {
     }
 }
 
-/// Reads into a buffer's room; says how much.
+/// Reads into a buffer's free space, and returns the number of bytes.
 pub(crate) fn poll_read(
     stream: &mut Stream,
     cx: &mut Context<'_>,
@@ -100,7 +100,7 @@ pub(crate) fn poll_read(
     }
 }
 
-/// A stream that takes nothing will never take anything.
+/// Turns a write of zero bytes into an error, because that stream will never accept more.
 pub(crate) fn written(count: io::Result<usize>) -> io::Result<usize> {
     match count {
         Ok(0) => Err(io::ErrorKind::WriteZero.into()),

@@ -43,8 +43,8 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// How the gateway presents itself to clients. `protocols` are offered by ALPN. The files are read
-/// again when they change and at each SIGHUP, for the connections that come afterwards.
+/// Builds the TLS configuration for clients, offering `protocols` by ALPN. The files are reloaded
+/// when they change and at each SIGHUP, for later connections.
 ///
 /// # Errors
 /// [`TlsError`] names the file that cannot be read or does not fit.
@@ -59,15 +59,14 @@ pub fn acceptor(files: &TlsFiles, protocols: &[&[u8]]) -> Result<Arc<ServerConfi
     Ok(Arc::new(config))
 }
 
-/// A certificate that the gateway makes for itself, for clients that want to encrypt where none is
-/// configured. No authority vouches for it.
+/// A self-signed certificate, for clients that want to encrypt when none is configured.
 pub(crate) struct OwnCertificate {
     pub(crate) config: Arc<ServerConfig>,
     pub(crate) der: Vec<u8>,
 }
 
 impl OwnCertificate {
-    /// Another one each time.
+    /// Generates a new key and certificate.
     pub(crate) fn new() -> Result<OwnCertificate, TlsError> {
         let failed = |reason: String| unusable(Path::new("the gateway's own certificate"), reason);
         let name = vec!["lockd-gateway".to_owned()];
@@ -99,8 +98,8 @@ fn certified_key(files: &TlsFiles) -> Result<Arc<CertifiedKey>, TlsError> {
     ))
 }
 
-/// The certificate that the gateway shows to clients, or to a server that asks for one.
-/// Certificates are renewed every few weeks, and sessions last longer than that.
+/// The certificate that the gateway presents to clients, or to a server that asks for one.
+/// Reloadable, because certificates are renewed every few weeks and sessions last longer.
 #[derive(Debug)]
 struct Identity {
     key: Arc<RwLock<Arc<CertifiedKey>>>,
@@ -125,7 +124,7 @@ impl Identity {
     }
 
     fn current(&self) -> Arc<CertifiedKey> {
-        // Nothing can panic while it is replaced.
+        // Nothing can panic while the key is being replaced.
         let key = self.key.read().unwrap_or_else(PoisonError::into_inner);
         Arc::clone(&key)
     }
@@ -160,8 +159,8 @@ async fn reload(files: TlsFiles, mut reloads: Reloads, key: Arc<RwLock<Arc<Certi
     }
 }
 
-/// How the gateway connects to a server: one of the given authorities has to vouch for it, or,
-/// without authorities, any server is accepted (encryption only, like `sslmode=require`).
+/// Builds the TLS configuration for a server, verified against `ca`. Without `ca`, any server is
+/// accepted (encryption only, like `sslmode=require`).
 ///
 /// # Errors
 /// [`TlsError`] names the file that cannot be used.
@@ -204,8 +203,8 @@ pub(crate) fn with_identity(
     Ok(TlsConnector::from(Arc::new(config)))
 }
 
-/// How the gateway connects to a service that may want a certificate of the gateway's own. These
-/// authorities have to vouch for it; without any, no server is trusted.
+/// Builds a connector that verifies the server against `ca`, and presents the client certificate
+/// `own` if given. Fails without `ca`.
 pub(crate) fn connector_as(
     ca: Option<&Path>,
     own: Option<&TlsFiles>,
@@ -218,7 +217,7 @@ pub(crate) fn connector_as(
     }
 }
 
-/// How connections to one server are encrypted, if they are.
+/// Returns the connector and server name for one server, or `None` if TLS is disabled.
 ///
 /// # Errors
 /// [`TlsError`] names the file or the host that cannot be used.
@@ -237,7 +236,7 @@ pub(crate) fn outgoing(
     Ok(Some((TlsConnector::from(Arc::new(config)), name)))
 }
 
-/// The name that a server's certificate has to have.
+/// Returns the name that a server's certificate must match.
 pub(crate) fn server_name(host: &str) -> Result<ServerName<'static>, TlsError> {
     ServerName::try_from(host.to_owned()).map_err(|_| {
         let reason = "not a host name that TLS can be spoken with";

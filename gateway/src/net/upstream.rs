@@ -15,10 +15,10 @@ use crate::net::stream::Stream;
 use crate::net::tls::{self, TlsError};
 use crate::net::wire::{Place, Wire};
 
-/// Where a server is and how to talk to it.
+/// A server's address and TLS settings.
 #[derive(Clone)]
 pub(crate) struct Target {
-    /// Its name in messages.
+    /// The kind of server, for messages.
     server: &'static str,
     place: Place,
     tls: Option<(TlsConnector, ServerName<'static>)>,
@@ -33,18 +33,18 @@ pub enum DialError {
         address: String,
         source: io::Error,
     },
-    /// It does not answer.
+    /// The connection attempt timed out.
     #[error("the {server} server at {address} did not answer in time")]
     Timeout {
         server: &'static str,
         address: String,
     },
-    /// It has no TLS, but the configuration wants it.
+    /// The configuration requires TLS, and the server does not offer it.
     #[error("the PostgreSQL server at {0} does not offer TLS; set postgres.tls = \"disable\"")]
     NoTls(String),
 }
 
-/// Why a call of the gateway's own was not done, or is not known to have been done.
+/// The error of an admin call that failed, or whose outcome is unknown.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
     /// The certificates of the configuration cannot be used.
@@ -56,21 +56,21 @@ pub enum CallError {
     /// The fence is not there, or the gateway's user may not use it.
     #[error("{what} ({reason}); run `gateway install`")]
     NotInstalled {
-        /// Which of these, in the words of the server's kind.
+        /// The problem, in the terms of this kind of server.
         what: &'static str,
-        /// What the server says.
+        /// The server's error message.
         reason: String,
     },
-    /// Not a server that the fence is made for, or not the fence of this gateway.
+    /// The server is unsupported, or its fence does not match this gateway.
     #[error("{0}")]
     Unsupported(String),
     /// The server refused the login or the call.
     #[error("the server says: {0}")]
     Server(String),
-    /// The connection broke, or what came was no answer.
+    /// The connection broke, or the response was malformed.
     #[error("the connection to the server broke: {0}")]
     Broken(String),
-    /// A driver that dials by itself has no connection, or it broke.
+    /// A driver that opens its own connections could not connect, or lost the connection.
     #[error("cannot talk to the server at {address}: {reason}")]
     Unreachable { address: String, reason: String },
     /// No answer in time.
@@ -78,13 +78,13 @@ pub enum CallError {
     Timeout,
 }
 
-/// A fence that was not installed or removed. It may be tried again.
+/// A failure to install or remove a fence. The operation may be retried.
 #[derive(Debug, thiserror::Error)]
 pub enum InstallError {
     /// The server cannot be reached, or refused.
     #[error(transparent)]
     Call(#[from] CallError),
-    /// Something is missing there: a table, or a right or another administrator.
+    /// A table or privilege is missing, or a different administrator is needed.
     #[error("{0}")]
     Missing(String),
     /// The administrator's URL cannot be used.
@@ -105,7 +105,7 @@ impl CallError {
     }
 }
 
-/// A fence that cannot be asked admits nothing.
+/// An unreachable fence admits nothing.
 impl From<CallError> for Refusal {
     fn from(error: CallError) -> Refusal {
         Refusal::Unavailable(error.to_string())
@@ -119,7 +119,7 @@ impl From<TlsError> for InstallError {
 }
 
 impl Target {
-    /// A server of this kind. `ca` is for [`UpstreamTls::VerifyFull`].
+    /// Builds the target for a server of this kind. `ca` is for the TLS modes that verify.
     pub(crate) fn new(
         server: &'static str,
         place: Place,
@@ -151,7 +151,7 @@ impl Target {
         Ok(self)
     }
 
-    /// Where it is, for messages.
+    /// Returns the server's address, for messages.
     pub(crate) fn address(&self) -> String {
         self.place.to_string()
     }
@@ -161,22 +161,22 @@ impl Target {
         self.tls.is_some()
     }
 
-    /// Connects, and goes on encrypted if configured.
+    /// Connects, and starts TLS if configured.
     pub(crate) async fn dial(&self) -> Result<Stream, DialError> {
         self.in_time(async { self.encrypt(self.place.connect().await?).await })
             .await?
             .map_err(|source| self.failed(source))
     }
 
-    /// Connects, without TLS. Also says from which of our ports: the server's name for this
-    /// connection, which it has not by a Unix socket.
+    /// Connects without TLS. Also returns the local port, by which the server identifies the
+    /// connection; a Unix socket has none.
     pub(crate) async fn connect(&self) -> io::Result<(Wire, Option<u16>)> {
         let wire = self.place.connect().await?;
         let port = wire.own_port()?;
         Ok((wire, port))
     }
 
-    /// Goes on encrypted, if configured.
+    /// Starts TLS, if configured.
     pub(crate) async fn encrypt(&self, wire: Wire) -> io::Result<Stream> {
         match &self.tls {
             None => Ok(Stream::Plain(wire)),
@@ -187,7 +187,7 @@ impl Target {
         }
     }
 
-    /// Gives up on a server that does not answer.
+    /// Applies the connect timeout to a future.
     pub(crate) async fn in_time<T>(
         &self,
         dialled: impl Future<Output = T>,

@@ -22,7 +22,8 @@ pub(crate) enum Place {
 }
 
 impl Place {
-    /// A host that begins with `/` is a Unix socket; `file` says which, from host and port.
+    /// Builds an address. A host that begins with `/` means a Unix socket, whose path `file`
+    /// derives from host and port.
     pub(crate) fn new(host: &str, port: u16, file: impl Fn(&Path, u16) -> PathBuf) -> Place {
         match host.starts_with('/') {
             true => Place::Unix(file(Path::new(host), port)),
@@ -54,9 +55,9 @@ impl fmt::Display for Place {
     }
 }
 
-/// Sets what each TCP connection needs, to clients and to servers: answers leave at once, and a
-/// peer that has vanished without a word (its machine lost power, a firewall forgot the connection)
-/// is noticed, so that what it holds in a database ends.
+/// Sets `TCP_NODELAY` and keepalive on a connection to a client or server. Keepalive detects a
+/// vanished peer (power loss, a firewall that dropped its state), so that its locks in the database
+/// are released.
 pub(crate) fn prepare(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
@@ -66,7 +67,7 @@ pub(crate) fn prepare(stream: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// What goes over clients' connections, in bytes.
+/// Byte counters for clients' connections.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Traffic {
     pub(crate) received: Counter,
@@ -117,7 +118,7 @@ impl From<UnixStream> for Wire {
 }
 
 impl Wire {
-    /// A client's connection to a gateway, which counts what goes over it.
+    /// Marks this as a client's connection, which counts its traffic and follows these phases.
     pub(crate) fn of_client(mut self, traffic: &Traffic, phases: Phases) -> Wire {
         (self.traffic, self.phases) = (Some(traffic.clone()), Some(phases));
         self
@@ -128,12 +129,12 @@ impl Wire {
         self.phases = Some(phases);
     }
 
-    /// The phases of the gateway that it is a client's connection to.
+    /// Takes the gateway's phases, if this is a client's connection.
     pub(crate) fn take_phases(&mut self) -> Option<Phases> {
         self.phases.take()
     }
 
-    /// The connection, if it is by TCP.
+    /// Returns the TCP stream, or `None` for a Unix socket.
     pub(crate) fn tcp(&self) -> Option<&TcpStream> {
         match &self.stream {
             Bare::Tcp(stream) => Some(stream),
@@ -141,7 +142,8 @@ impl Wire {
         }
     }
 
-    /// From which of our ports: the server's name for this connection. A Unix socket has none.
+    /// Returns the local port, by which the server identifies this connection. A Unix socket has
+    /// none.
     pub(crate) fn own_port(&self) -> io::Result<Option<u16>> {
         let address = self.tcp().map(TcpStream::local_addr).transpose()?;
         Ok(address.map(|address| address.port()))

@@ -1,4 +1,4 @@
-//! Why a gateway does not serve.
+//! Errors that keep a gateway from serving.
 
 use crate::backend::http;
 use crate::backend::store::engine::OpenError;
@@ -7,7 +7,7 @@ use crate::net::listen::Address;
 use crate::net::tls::TlsError;
 use crate::net::upstream::CallError;
 
-/// Why a gateway does not serve.
+/// An error that keeps a gateway from serving.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     /// The configuration cannot be used.
@@ -25,7 +25,7 @@ pub enum ServeError {
         address: Address,
         source: std::io::Error,
     },
-    /// No threads, no signals.
+    /// An operating system error, such as a failure to start threads or handle signals.
     #[error("cannot start: {0}")]
     Machine(#[from] std::io::Error),
     /// The server cannot be reached or used.
@@ -34,7 +34,7 @@ pub enum ServeError {
     /// The control socket cannot be used.
     #[error(transparent)]
     Control(#[from] http::control::ControlError),
-    /// The fence does not hold there.
+    /// The server's fence does not hold.
     #[error("{0}; `gateway check` tells everything that is missing")]
     Unguarded(String),
 }

@@ -10,9 +10,9 @@ use crate::process::error::ServeError;
 /// A lock service that is not yet connected to.
 pub(crate) struct Locks {
     pub(crate) tickets: Tickets,
-    /// Is asked what is granted.
+    /// Reports which tokens are granted.
     pub(crate) cell: Arc<dyn Cell>,
-    /// Tells of new grants, where the lock service does.
+    /// The source of grants for eager fencing, if the lock service is lockd.
     pub(crate) followed: Option<Arc<LockdCell>>,
 }
 
@@ -33,7 +33,7 @@ impl Locks {
         })
     }
 
-    /// A lock service that confirms its tickets itself.
+    /// Builds the parts for a lock service that confirms its tickets itself.
     fn confirmed(service: impl Cell + Witness + Clone + 'static) -> Locks {
         Locks {
             tickets: Tickets::Confirmed(Arc::new(service.clone())),

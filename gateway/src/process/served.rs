@@ -23,14 +23,14 @@ use crate::telemetry::endpoint::Watched;
 
 /// A gateway in front of one server.
 pub(crate) trait Served: Watched + 'static {
-    /// Serves the clients that come in there, until the future is dropped.
+    /// Serves the entrance's clients until the future is dropped.
     fn serve(self: Arc<Self>, entrance: Entrance) -> Serving;
 
     /// Closes epochs early, until the future is dropped.
     fn follow(self: Arc<Self>, cell: Arc<LockdCell>) -> Serving;
 
-    /// A gateway with another configuration that takes the clients from now on, while this one
-    /// keeps its sessions. `None` if the configuration is for another kind of server.
+    /// Builds a gateway with another configuration to take new clients, while this one keeps its
+    /// sessions. Returns `None` if the configuration is for another kind of server.
     fn successor(&self, config: &Config) -> Option<Result<Arc<dyn Served>, TlsError>>;
 
     /// Fails if the gateway's own connections cannot use the fence.

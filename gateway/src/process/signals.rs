@@ -19,7 +19,7 @@ pub(crate) struct Ends {
 }
 
 impl Ends {
-    /// Receives them from now on.
+    /// Installs the signal handlers.
     ///
     /// # Errors
     /// If signals cannot be received.
@@ -33,7 +33,7 @@ impl Ends {
         })
     }
 
-    /// Waits for the next one.
+    /// Waits for SIGTERM or SIGINT.
     pub(crate) async fn next(&mut self) {
         tokio::select! {
             _ = self.terminate.recv() => {}

@@ -15,7 +15,7 @@ const ID: &str = "{id}";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PathGuard {
-    /// As it was written.
+    /// The path as written in the configuration.
     text: String,
     segments: Vec<Segment>,
     lock: Lock,
@@ -24,7 +24,7 @@ pub struct PathGuard {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Segment {
     Is(String),
-    /// Something between these two, which is the id.
+    /// A segment with the id between a prefix and a suffix.
     Id {
         before: String,
         after: String,
@@ -34,7 +34,7 @@ enum Segment {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Lock {
     Any(LockPattern),
-    /// The id between these two.
+    /// A lock name with the id between a prefix and a suffix.
     Of {
         before: String,
         after: String,
@@ -55,19 +55,19 @@ pub struct PathRules {
     free: Vec<Free>,
 }
 
-/// What the rules say of a path that is to be written.
+/// The result of matching a write's path against the rules.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Standing<'a> {
-    /// Under guard, with what stands for `{id}`.
+    /// A guarded path, with the value of `{id}`.
     Guarded(&'a PathGuard, String),
-    /// Not under guard itself, but what is below it: what happens to it may happen to them.
+    /// An ancestor of a guarded path; a write here can affect that path.
     Above(&'a PathGuard),
-    /// No rule names it.
+    /// A path that may be written without a ticket.
     Free,
 }
 
 impl PathGuard {
-    /// Locks among which are all that cover anything by this rule.
+    /// Returns a pattern that matches all of this rule's locks, and possibly others.
     fn locks(&self) -> LockPattern {
         match &self.lock {
             Lock::Any(pattern) => pattern.clone(),
@@ -91,7 +91,7 @@ impl PathGuard {
                  placeholder",
             );
         }
-        // What could not come in a request could not be matched either.
+        // Refuse a path that no request could contain, because it would never match.
         let encoded: String = plain
             .chars()
             .map(|c| if c.is_ascii() { c } else { 'x' })
@@ -132,14 +132,14 @@ impl PathGuard {
         })
     }
 
-    /// Whether a path may be covered by both.
+    /// Whether some path may be covered by both rules.
     #[must_use]
     pub fn meets(&self, other: &PathGuard) -> bool {
         let mut both = self.segments.iter().zip(&other.segments);
         both.all(|(a, b)| a.meets(b))
     }
 
-    /// Whether the lock covers what `{id}` stands for.
+    /// Whether the lock covers this value of `{id}`.
     pub(crate) fn is_covered_by(&self, lock: &LockName, id: &str) -> bool {
         match &self.lock {
             Lock::Any(pattern) => pattern.covers(lock),
@@ -150,7 +150,7 @@ impl PathGuard {
         }
     }
 
-    /// The lock that is wanted, in words for a person.
+    /// Describes the required lock, for error messages.
     pub(crate) fn wanted(&self, id: &str) -> String {
         match &self.lock {
             Lock::Any(pattern) => format!("a lock that matches {:?}", pattern.to_string()),
@@ -158,7 +158,8 @@ impl PathGuard {
         }
     }
 
-    /// What stands for `{id}`, empty where the rule has none; none if the rule does not cover it.
+    /// Returns the value of `{id}` in a path (empty if the rule has no `{id}`), or `None` if the
+    /// rule does not cover the path.
     fn id(&self, names: &[String]) -> Option<String> {
         if names.len() < self.segments.len() {
             return None;
@@ -210,7 +211,7 @@ fn segment(text: &str) -> Result<Segment, String> {
 }
 
 impl Segment {
-    /// Whether it is this name; if so, what stands for `{id}` in it.
+    /// Matches a name. The inner option is the value of `{id}`, if the segment has one.
     fn matches<'a>(&self, name: &'a str) -> Option<Option<&'a str>> {
         match self {
             Segment::Is(text) => (text == name).then_some(None),
@@ -223,7 +224,7 @@ impl Segment {
         }
     }
 
-    /// Whether it may be a name that begins so.
+    /// Whether the segment may match a name with this prefix.
     fn may_begin_with(&self, beginning: &str) -> bool {
         match self {
             Segment::Is(text) => text.starts_with(beginning),
@@ -233,8 +234,8 @@ impl Segment {
         }
     }
 
-    /// Whether one name may be both. Two with an id are said to meet if their beginnings or their
-    /// ends allow it.
+    /// Whether one name may match both segments. Two segments with an id overlap if their prefixes
+    /// and their suffixes are compatible.
     fn meets(&self, other: &Segment) -> bool {
         match (self, other) {
             (Segment::Is(a), Segment::Is(b)) => a == b,
@@ -277,7 +278,7 @@ impl Free {
 }
 
 impl PathRules {
-    /// Rules that do not get in each other's way.
+    /// Builds a set of rules that do not overlap.
     ///
     /// # Errors
     /// A sentence for the configuration's error: two rules name one path.
@@ -299,12 +300,12 @@ impl PathRules {
         Ok(rules)
     }
 
-    /// Locks among which are all that cover anything here.
+    /// Returns patterns that match every lock that covers a path, and possibly other locks.
     pub(crate) fn locks(&self) -> Vec<LockPattern> {
         self.guards.iter().map(PathGuard::locks).collect()
     }
 
-    /// What each rule guards, and its pattern of locks, as they were written.
+    /// Returns each rule's path and lock pattern, as written in the configuration.
     pub(crate) fn in_words(&self) -> impl Iterator<Item = (String, String)> {
         let in_words = |guard: &PathGuard| {
             let rule = guard.to_string();
@@ -320,12 +321,12 @@ impl PathRules {
         self.guards.len()
     }
 
-    /// A rule that some server may find a write to this path to be about.
+    /// Returns a rule that applies under some server's reading of this ambiguous path.
     pub(crate) fn possibly_meant(&self, path: &Unclear) -> Option<&PathGuard> {
         self.guards.iter().find(|guard| guard.may_be_meant(path))
     }
 
-    /// What the rules say of a write by this method to this path.
+    /// Matches a write's method and path against the rules.
     pub(crate) fn standing(&self, method: &str, names: &[String]) -> Standing<'_> {
         for guard in &self.guards {
             if let Some(id) = guard.id(names) {
@@ -359,7 +360,7 @@ mod tests {
         PathRules::new(guards, free)
     }
 
-    /// The id under which a path is guarded.
+    /// Returns the id under which a path is guarded.
     fn id(rules: &PathRules, path: &str) -> Option<String> {
         match rules.standing("PUT", &path::segments(path).unwrap()) {
             Standing::Guarded(_, id) => Some(id),
@@ -397,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_above_a_rule_is_not_free_unless_the_configuration_says_so() {
+    fn ancestors_of_a_rule_are_not_free_by_default() {
         let rules = rules(
             &[("/files/orders/{id}", "orders/{id}")],
             &["POST /files/orders"],
@@ -415,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_with_an_encoded_slash_is_nobodys_only_if_no_reading_meets_a_rule() {
+    fn encoded_slash_is_free_only_if_no_reading_matches() {
         let rules = rules(
             &[("/orders/o{id}", "o/{id}"), ("/shop/stock", "stock")],
             &[],
@@ -448,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_that_are_none_or_could_meet_are_refused() {
+    fn invalid_or_overlapping_rules_are_refused() {
         for (path, lock) in [
             ("orders", "a"),
             ("/", "a"),

@@ -30,10 +30,10 @@ pub(crate) enum Ambiguous {
     NotUtf8,
 }
 
-/// What a path names.
+/// The interpretation of a path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Reading {
-    /// These names, to every server.
+    /// Segments that every server reads alike.
     Clear(Vec<String>),
     /// Names on which servers do not agree.
     Unclear(Unclear),
@@ -47,7 +47,7 @@ pub(crate) struct Unclear {
     pub(crate) beginning: String,
 }
 
-/// Reads the path of a write.
+/// Parses the path of a write.
 ///
 /// # Errors
 /// [`Ambiguous`] if not even the beginning is the same for all servers: with `..` in one of the
@@ -61,7 +61,7 @@ pub(crate) fn read(path: &str) -> Result<Reading, Ambiguous> {
 }
 
 fn unclear(path: &str) -> Result<Unclear, Ambiguous> {
-    // Everything else about the path has to be in order.
+    // Apart from the encoded `/` and `%`, the path must be valid.
     let others = ["%2f", "%2F", "%25"].iter();
     segments(&others.fold(path.to_owned(), |path, encoded| path.replace(encoded, "x")))?;
     let inner = path.strip_prefix('/').ok_or(Ambiguous::NotAbsolute)?;
@@ -81,8 +81,8 @@ fn unclear(path: &str) -> Result<Unclear, Ambiguous> {
     Err(Ambiguous::Encoded)
 }
 
-/// Whether each reading of a path is a plain one: decoded once, twice, or as often as anything is
-/// left to decode, it has no segment that is empty or leads up.
+/// Checks that the path has no empty, dot or otherwise ambiguous segment after any number of rounds
+/// of decoding.
 fn stays_below(inner: &str) -> Result<(), Ambiguous> {
     let mut text = inner.as_bytes().to_vec();
     for _ in 0..PATH_DECODINGS_MAX {
@@ -106,7 +106,7 @@ fn stays_below(inner: &str) -> Result<(), Ambiguous> {
     Err(Ambiguous::Encoded)
 }
 
-/// Each `%` with two hexadecimal digits is a byte; any other stays as it is.
+/// Percent-decodes once. A `%` without two hexadecimal digits stays unchanged.
 fn decoded_once(text: &[u8]) -> Vec<u8> {
     let mut decoded = Vec::with_capacity(text.len());
     let mut rest = text;
@@ -126,7 +126,7 @@ fn decoded_once(text: &[u8]) -> Vec<u8> {
     decoded
 }
 
-/// The decoded text before the first encoded `/` or `%`.
+/// Returns the decoded text before the first encoded `/` or `%`.
 fn before_encoded(encoded: &str) -> String {
     let is_encoded = |at: &usize| {
         let escape = encoded.get(*at..*at + 3).unwrap_or_default();
@@ -134,14 +134,14 @@ fn before_encoded(encoded: &str) -> String {
     };
     let end = (0..encoded.len()).find(is_encoded).unwrap_or(0);
     let beginning = encoded.get(..end).unwrap_or_default();
-    // Cut off within a character, nothing is known of it.
+    // If the cut splits a character, treat the prefix as unknown.
     String::from_utf8(decoded_once(beginning.as_bytes())).unwrap_or_default()
 }
 
-/// The names of a path, decoded. One `/` at the end does not count; the root has none.
+/// Returns a path's decoded segments. One trailing `/` is ignored; the root has no segments.
 ///
 /// # Errors
-/// [`Ambiguous`] says what could be read in another way.
+/// [`Ambiguous`] names the part that servers could read differently.
 pub(crate) fn segments(path: &str) -> Result<Vec<String>, Ambiguous> {
     if path.len() > PATH_BYTES_MAX {
         return Err(Ambiguous::TooLong);
@@ -184,13 +184,13 @@ fn segment(encoded: &str) -> Result<String, Ambiguous> {
     }
 }
 
-/// The byte that two hexadecimal digits stand for.
+/// Decodes two hexadecimal digits.
 fn byte_of(digits: [u8; 2]) -> Option<u8> {
     let [high, low] = digits.map(|digit| char::from(digit).to_digit(16));
     u8::try_from(high? * 16 + low?).ok()
 }
 
-/// What may stand in a path as it is.
+/// Checks that a byte may appear in a path without encoding.
 fn plain(byte: u8) -> Result<(), Ambiguous> {
     match byte {
         b'\\' => Err(Ambiguous::Backslash),
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_server_could_read_in_another_way_is_refused() {
+    fn ambiguous_paths_are_refused() {
         for (path, why) in [
             ("orders", Ambiguous::NotAbsolute),
             ("//orders", Ambiguous::EmptySegment),
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn of_an_encoded_slash_or_percent_sign_the_text_before_it_is_known() {
+    fn the_prefix_before_an_encoded_slash_is_known() {
         let unclear = |path: &str| match read(path).unwrap() {
             Reading::Unclear(Unclear { names, beginning }) => names.join("/") + "|" + &beginning,
             Reading::Clear(names) => panic!("{names:?}"),

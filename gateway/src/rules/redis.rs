@@ -1,5 +1,5 @@
-//! Guard rules for keys: which lock covers which keys, and how that is said in a server's access
-//! list. Pure.
+//! Guard rules for Redis keys: which lock covers which keys, and the ACL patterns that express
+//! this. No I/O.
 //!
 //! A key pattern is literal text, with at most one `{id}` in it and at most one `*` at its end.
 //! Nothing else is special, so that whether two rules can meet is decided by their beginnings
@@ -16,23 +16,23 @@ use crate::rules::{Guard, LockPattern};
 /// Where the fence keeps marks and registrations: one key, so that losing one means losing all.
 pub(crate) const FENCE_KEY: &str = "lockd:fence";
 
-/// Where the lock's own part stands in a rule.
+/// The placeholder for the part that a rule's keys and lock have in common.
 const ID: &str = "{id}";
 
-/// Keys by their names.
+/// A pattern of key names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyPattern {
     prefix: String,
     /// The text after the id, if the pattern has an id.
     after_id: Option<String>,
-    /// Whether anything may follow.
+    /// Whether the pattern ends with `*`.
     open: bool,
 }
 
-/// Which locks a rule takes.
+/// The locks that a rule accepts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Locks {
-    /// Each of them covers all keys of the rule.
+    /// Any matching lock covers all keys of the rule.
     Any(LockPattern),
     /// Each lock covers its own keys. The id is the text between prefix and suffix.
     Each { prefix: String, suffix: String },
@@ -78,7 +78,7 @@ impl KeyPattern {
         })
     }
 
-    /// Whether some key may be named by both.
+    /// Whether some key may match both patterns.
     #[must_use]
     pub fn meets(&self, other: &KeyPattern) -> bool {
         match (self.is_one_key(), other.is_one_key()) {
@@ -91,7 +91,7 @@ impl KeyPattern {
         }
     }
 
-    /// Whether all keys of the pattern are among those of this wider one, which has others as well.
+    /// Whether this pattern's keys are a strict subset of `wider`'s.
     #[must_use]
     pub fn is_part_of(&self, wider: &KeyPattern) -> bool {
         let is_longer = self.prefix.len() > wider.prefix.len() || self.is_one_key();
@@ -101,8 +101,8 @@ impl KeyPattern {
             && is_longer
     }
 
-    /// The pattern without these parts of it, as the server's access list has it: its patterns know
-    /// no exceptions, so there is one for each place where a key can leave the way to a part.
+    /// Returns ACL globs for this pattern minus `parts`. Globs cannot express exceptions, so there
+    /// is one for each position where a key can diverge from a part's prefix.
     ///
     /// # Errors
     /// A message, if a part's prefix has a character that a glob cannot exclude.
@@ -110,7 +110,7 @@ impl KeyPattern {
         if parts.is_empty() {
             return Ok(vec![self.glob("")]);
         }
-        // Each beginning of a part, and the characters that lead on from there.
+        // Maps each prefix of a part to the characters that can follow it.
         let mut ways: BTreeMap<&str, BTreeSet<char>> = BTreeMap::new();
         for part in parts {
             let own = part.prefix.char_indices();
@@ -154,7 +154,7 @@ impl KeyPattern {
     /// with the same prefix.
     fn end_of(&self, prefix: &str) -> Option<&str> {
         let end = self.after_id.as_deref().filter(|end| !end.is_empty())?;
-        // Only then is no pattern of such keys that of a word: see `without_words`.
+        // A prefix of letters only could yield a glob that matches a word: see `without_words`.
         let is_word = prefix.chars().all(|c| c.is_ascii_alphabetic());
         (self.prefix == prefix && !self.open && end.is_ascii() && !is_word).then_some(end)
     }
@@ -165,7 +165,7 @@ impl KeyPattern {
         self.after_id.is_some()
     }
 
-    /// The pattern as the server's access list has it.
+    /// Returns the pattern as an ACL glob, with this id.
     #[must_use]
     pub(crate) fn glob(&self, id: &str) -> String {
         let mut glob = escaped(&self.prefix);
@@ -179,7 +179,7 @@ impl KeyPattern {
         glob
     }
 
-    /// A key that the pattern names.
+    /// Returns a key that matches the pattern.
     #[must_use]
     pub(crate) fn example(&self) -> String {
         let mut key = self.prefix.clone();
@@ -241,7 +241,7 @@ impl KeyGuard {
                 "{lock:?}: {{id}} may stand only once, and without '%'"
             ));
         }
-        // Two beginnings, one of which continues the other, could give one key two ids.
+        // If one prefix extends another, a key could have two ids.
         for (at, one) in keys.iter().enumerate() {
             for other in keys.iter().skip(at + 1) {
                 if one.prefix != other.prefix && one.meets(other) {
@@ -264,8 +264,7 @@ impl KeyGuard {
         &self.keys
     }
 
-    /// The keys that a lock covers by this rule, as the server's access list has them. None if it
-    /// covers none.
+    /// Returns the ACL globs of the keys that a lock covers under this rule, which may be none.
     #[must_use]
     pub(crate) fn covered(&self, lock: &LockName) -> Vec<String> {
         let id = match &self.locks {
@@ -320,7 +319,7 @@ fn is_usable(c: char) -> bool {
     !c.is_whitespace() && !c.is_control() && !matches!(c, '"' | '\'' | '\\')
 }
 
-/// A character between the brackets of one of the server's patterns.
+/// Escapes a character for a glob's character class.
 fn in_class(c: char) -> String {
     if c.is_ascii_alphanumeric() {
         c.to_string()
@@ -329,7 +328,7 @@ fn in_class(c: char) -> String {
     }
 }
 
-/// The server's patterns have more that is special than ours.
+/// Escapes the characters that are special in Redis globs.
 fn escaped(literal: &str) -> String {
     let mut text = String::with_capacity(literal.len());
     for c in literal.chars() {
@@ -341,8 +340,8 @@ fn escaped(literal: &str) -> String {
     text
 }
 
-/// Keys that begin so and end with none of these, as the server's patterns have them: there is one
-/// for each place where a key can leave the way back from the end.
+/// Returns globs for the keys with this prefix and none of these suffixes: one for each position
+/// where a key, read backwards, can diverge from a suffix.
 fn globs_with_other_ends(prefix: &str, ends: &BTreeSet<&str>) -> Vec<String> {
     let mut ways: BTreeMap<&str, BTreeSet<char>> = BTreeMap::new();
     for end in ends {
@@ -363,8 +362,8 @@ fn globs_with_other_ends(prefix: &str, ends: &BTreeSet<&str>) -> Vec<String> {
     globs
 }
 
-/// A pattern of the server's without these words, which are of small letters, in any case. It may
-/// take several patterns to say so.
+/// Returns globs that match the same keys as `glob`, except `words` in any letter case. `words`
+/// must be lowercase.
 pub(crate) fn without_words(glob: &str, words: &[&str]) -> Vec<String> {
     let end = glob.find(|c: char| !c.is_ascii_alphabetic());
     let (head, tail) = glob.split_at(end.unwrap_or(glob.len()));

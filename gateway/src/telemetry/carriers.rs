@@ -12,11 +12,11 @@ use crate::fence::set::TicketSet;
 /// A client that carries tickets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Carrier {
-    /// Its address, or its process.
+    /// The client's address or process.
     pub client: String,
     /// The user, as the client named it.
     pub user: String,
-    /// The application, as it calls itself.
+    /// The application name that the client reports.
     pub application: String,
     pub tickets: Vec<Carried>,
 }
@@ -28,8 +28,8 @@ pub struct Carried {
     pub token: String,
 }
 
-/// One entry for each connection that carries tickets, of which there are as many as connections.
-/// The worker threads share them.
+/// The connections that carry tickets, shared by the worker threads. Bounded by the number of
+/// connections.
 #[derive(Default)]
 pub(super) struct Carriers {
     entries: DashMap<u64, (Who, TicketSet)>,
@@ -47,7 +47,7 @@ impl Carriers {
         self.entries.remove(&number);
     }
 
-    /// Those that came first, at most so many.
+    /// Returns up to `most` carriers, oldest first.
     pub(super) fn list(&self, most: usize) -> Vec<Carrier> {
         let mut numbers: Vec<u64> = self.entries.iter().map(|entry| *entry.key()).collect();
         numbers.sort_unstable();

@@ -1,4 +1,4 @@
-//! What is known of one client, for the log and the figures.
+//! The state of one client, for the log and the metrics.
 
 use std::sync::Arc;
 
@@ -31,13 +31,13 @@ fn shortened(name: &[u8]) -> String {
     String::from_utf8_lossy(part).into_owned()
 }
 
-/// A client's connection, as it is seen.
+/// The telemetry of one client's connection.
 pub(crate) struct Client {
     telemetry: Arc<Telemetry>,
     who: Who,
-    /// Under which number its tickets are listed, if it carries any.
+    /// The client's key in the list of carriers, if it carries tickets.
     listed: Option<u64>,
-    /// These tickets, and the transaction that is under way.
+    /// The carried tickets, for the spans of transactions.
     carried: TicketSet,
     transaction: Option<Work>,
 }
@@ -58,7 +58,7 @@ impl Client {
         self.who = Who::new(self.who.peer, user, application);
     }
 
-    /// It carries these tickets from now on.
+    /// Records that the client now carries these tickets.
     pub(crate) fn carries(&mut self, set: &TicketSet) {
         self.carries_nothing();
         self.listed = Some(self.telemetry.carriers.enter(&self.who, set));
@@ -66,7 +66,7 @@ impl Client {
         self.carried = set.clone();
     }
 
-    /// It carries no ticket any more.
+    /// Records that the client no longer carries tickets.
     pub(crate) fn carries_nothing(&mut self) {
         if let Some(number) = self.listed.take() {
             self.telemetry.carriers.leave(number);
@@ -75,7 +75,7 @@ impl Client {
         }
     }
 
-    /// Whether a transaction or a command is under way. Asked for each message.
+    /// Begins or ends the span of a transaction or command. Called for each message.
     pub(crate) fn note_rest(&mut self, at_rest: bool) {
         if at_rest {
             self.transaction = None;
@@ -84,7 +84,7 @@ impl Client {
         }
     }
 
-    /// The gateway has refused it something: tickets, or a write to this resource.
+    /// Records that the gateway refused the client's tickets, or its write to this resource.
     pub(crate) fn refused(&self, refusal: &Refusal, resource: &str) {
         self.telemetry
             .refused_by_fence(&self.who, refusal, resource);

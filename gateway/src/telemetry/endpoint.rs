@@ -21,51 +21,51 @@ const PATHS: &[&str] = &[
     "/metrics", "/healthz", "/readyz", "/clients", "/fences", "/drain", DRAIN,
 ];
 
-/// The order. Without `PUT` the path shows how far it is.
+/// The request that starts a drain. A `GET` of the same path reports its progress.
 const DRAIN: &str = "PUT /drain";
 
-/// A gateway of any kind, as far as it is shown.
+/// The monitoring interface of a gateway of any kind.
 pub(crate) trait Watched: Send + Sync {
-    /// What there is to see of it.
+    /// Returns the gateway's telemetry.
     fn telemetry(&self) -> &Arc<Telemetry>;
 
-    /// Whether its server can be reached and used; otherwise why not.
+    /// Checks that the gateway's server is reachable and usable.
     fn look(&self) -> Looking<'_>;
 
-    /// The highest token admitted for each lock, in order of lock.
+    /// Returns the highest token admitted for each lock, sorted by lock.
     fn fences(&self) -> Listing<'_>;
 
-    /// Whether the fence still holds, where it is something that others can open.
+    /// Returns the fence's health, for backends whose fence can be changed from outside.
     fn standing(&self) -> Option<&Arc<Standing>> {
         None
     }
 
-    /// Whether there is a primary, for servers that can fail over.
+    /// Returns the state of the primary, for servers that can fail over.
     fn primary(&self) -> Option<&Arc<Primary>> {
         None
     }
 }
 
-/// A look at a server.
+/// A pending health probe of a server.
 pub(crate) type Looking<'a> = Pin<Box<dyn Future<Output = Result<(), String>> + Send + 'a>>;
 
-/// The fences of a server, or why they are not known.
+/// A pending listing of a server's fences.
 pub(crate) type Listing<'a> =
     Pin<Box<dyn Future<Output = Result<Vec<LockFence>, String>> + Send + 'a>>;
 
-/// What was found of the two that a gateway needs: an error in words, if there was one.
+/// The errors, if any, of the last probes of the server and the lock service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct State {
     /// The server behind the gateway.
     server: Option<String>,
-    /// The lock service. A gateway goes on without it; it is asked when a server has forgotten.
+    /// The lock service. A gateway keeps serving without it, unless a server has lost its marks.
     cell: Option<String>,
 }
 
-/// None before the first look.
+/// The last probe results, or `None` before the first probe.
 type Seen = Mutex<Option<State>>;
 
-/// Answers until the future is dropped.
+/// Serves the monitoring pages until the future is dropped.
 pub(crate) async fn serve(
     listener: Listener,
     watched: Arc<dyn Watched>,
@@ -123,7 +123,8 @@ fn absence(watched: &dyn Watched) -> Option<String> {
     watched.primary()?.absence()
 }
 
-/// A question that changes nothing, about a name that the gateway must have a right to anyway.
+/// Probes the lock service with a read-only query, on a name that the gateway needs access to
+/// anyway.
 async fn look_at(cell: &dyn Cell) -> Result<(), String> {
     let lock = LockName::new("lockd/gateway/era").map_err(|error| error.to_string())?;
     let asked = cell.grants(&lock, Token(0)).await;
@@ -170,8 +171,8 @@ fn page(path: &str, watched: &dyn Watched, seen: &Seen) -> Page {
     }
 }
 
-/// A gateway is ready if it reaches its server and the fence holds there. Without the lock service
-/// it still serves what is admitted.
+/// Builds `/readyz`. A gateway is ready if it reaches its server and the fence holds there. Without
+/// the lock service it still serves admitted tickets.
 fn ready(seen: &Option<State>, objection: Option<String>) -> Page {
     let in_words = |what: &str, error: &Option<String>| match error {
         None => format!("{what}: ok\n"),

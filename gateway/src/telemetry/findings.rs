@@ -1,4 +1,4 @@
-//! What `gateway check` finds in a server, whatever its kind.
+//! The findings of `gateway check`, for any kind of server.
 
 /// How bad a finding is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -11,10 +11,9 @@ pub enum Severity {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// How bad it is.
     pub severity: Severity,
     pub what: String,
-    /// Statements or commands that mend it.
+    /// Statements or commands that fix the finding.
     pub remedy: Option<String>,
     /// Stale writes may take effect while this finding holds, so the gateway refuses clients.
     pub opens: bool,
@@ -33,7 +32,7 @@ impl Finding {
         }
     }
 
-    /// A way around the fence, and what could be done about it.
+    /// Builds a note about a way around the fence, with an optional remedy.
     #[must_use]
     pub fn note(what: impl Into<String>, remedy: Option<String>) -> Finding {
         Finding {

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use crate::telemetry::Telemetry;
 use crate::telemetry::findings::{Finding, Severity};
 
-/// What the last look found.
+/// The findings of the last check of the fence.
 #[derive(Debug)]
 pub(crate) struct Standing {
     findings: watch::Sender<Vec<Finding>>,
@@ -24,22 +24,22 @@ impl Default for Standing {
 }
 
 impl Standing {
-    /// Why no client can be served: writes would pass without the fence.
+    /// Returns the reason to refuse all clients, if writes would bypass the fence.
     pub(crate) fn objection(&self) -> Option<String> {
         objection(&self.findings.borrow())
     }
 
-    /// Each change from now on.
+    /// Subscribes to changes of the findings.
     pub(crate) fn changes(&self) -> Changes {
         Changes(self.findings.subscribe())
     }
 
-    /// What was found before the gateway began, and is in the log already.
+    /// Sets the findings of the startup check, which are logged already.
     pub(crate) fn begin(&self, known: Vec<Finding>) {
         self.findings.send_replace(known);
     }
 
-    /// Takes what a look has found, and logs what is new in it.
+    /// Records the findings of a check, and logs the new ones.
     pub(crate) fn update(&self, found: Vec<Finding>, telemetry: &Telemetry) {
         let problems = found.iter().filter(|f| f.severity == Severity::Problem);
         let problems = i64::try_from(problems.count()).unwrap_or(i64::MAX);
@@ -62,11 +62,11 @@ impl Standing {
     }
 }
 
-/// Tells when the fence was opened.
+/// A subscription to changes of the fence's health.
 pub(crate) struct Changes(watch::Receiver<Vec<Finding>>);
 
 impl Changes {
-    /// Waits until a look finds that writes would pass without the fence.
+    /// Waits until a check finds that writes would bypass the fence.
     pub(crate) async fn opened(&mut self) {
         while self.0.changed().await.is_ok() {
             if objection(&self.0.borrow_and_update()).is_some() {

@@ -1,6 +1,6 @@
-//! The figures of a gateway, in the form that Prometheus reads. Each is an atomic number, or is
-//! touched only when tickets are shown or something is refused. Labels have few values, all of them
-//! from the configuration or from this program.
+//! The Prometheus metrics of a gateway. Each is an atomic number, or is touched only when tickets
+//! are presented or something is refused. Labels have few values, all of them from the
+//! configuration or from this program.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -32,13 +32,13 @@ struct CertificateLabel {
     certificate: &'static str,
 }
 
-/// What became of tickets that were shown.
+/// The outcome of presenting tickets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Admitted,
-    /// They are, and an older epoch was closed for them.
+    /// Admitted after closing an older epoch.
     Advanced,
-    /// They are not, with this code.
+    /// Refused with this code.
     Refused(&'static str),
 }
 
@@ -58,7 +58,7 @@ pub(crate) struct Figures {
     pub(crate) connections: Gauge,
     pub(crate) accepted: Counter,
     pub(crate) traffic: Traffic,
-    /// Those that carry tickets.
+    /// Connections that carry tickets.
     pub(crate) sessions: Gauge,
     admissions: Family<OutcomeLabel, Histogram>,
     /// Rounds of ending writers that were in the way.
@@ -71,17 +71,16 @@ pub(crate) struct Figures {
     pub(crate) cell_up: Gauge,
     /// Switches to another primary, or to a restarted one.
     pub(crate) primary_changes: Counter,
-    /// What `gateway check` would object to, and whether writes pass without the fence.
+    /// The number of problems that `gateway check` would report.
     pub(crate) problems: Gauge,
     pub(crate) fence_open: Gauge,
-    /// Of an HTTP upstream: whether this is the active gateway, writes with an unknown outcome, and
-    /// locks whose newer tokens have to wait for those writes.
+    /// For an HTTP upstream: whether this is the active gateway.
     pub(crate) active: Gauge,
     pub(crate) doubts: Counter,
     pub(crate) quarantined: Gauge,
 }
 
-/// From 0.1 ms to 26 s, each twice the one before.
+/// Builds a latency histogram with doubling buckets from 0.1 ms to 26 s.
 fn times() -> Histogram {
     Histogram::new(exponential_buckets(0.0001, 2.0, 19))
 }
@@ -191,13 +190,13 @@ impl Figures {
         }
     }
 
-    /// Tickets were shown, and answered after this time.
+    /// Records an admission's outcome and duration.
     pub(crate) fn admission(&self, outcome: Outcome, took: Duration) {
         let times = self.admissions.get_or_create(&outcome.label());
         times.observe(took.as_secs_f64());
     }
 
-    /// An older epoch was closed ahead of the new holder, this long after the grant.
+    /// Records the time from a grant until eager fencing closed the older epoch.
     pub(crate) fn closed_early(&self, took: Duration) {
         self.eager.observe(took.as_secs_f64());
     }
@@ -206,8 +205,8 @@ impl Figures {
         self.refusals.get_or_create(&labels(code, locks)).inc();
     }
 
-    /// Shows that no stale write to these locks was refused so far. Of a figure that appears with
-    /// the first one, Prometheus would not see that it rose.
+    /// Creates the counter of stale writes for these locks at zero. Prometheus would miss the first
+    /// increase of a series that starts at one.
     pub(super) fn expect_stale(&self, locks: &str) {
         drop(self.refusals.get_or_create(&labels("FN001", locks)));
     }
@@ -233,8 +232,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_figures_are_those_of_the_documentation() {
-        // Only this kind has all of them.
+    fn the_metrics_match_the_documentation() {
+        // Only the HTTP backend registers every metric.
         let figures = Figures::new("http", Policy::Require);
         figures.admission(Outcome::Admitted, Duration::ZERO);
         figures.refused("FN001", "other");

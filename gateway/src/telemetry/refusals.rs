@@ -8,18 +8,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::limits::{REFUSALS_KEPT_MAX, REFUSALS_LOG_WINDOW, REFUSALS_LOGGED_PER_WINDOW};
 
-/// What refusals have in common that are counted as one.
+/// The key by which refusals are grouped and counted.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Cause {
     /// `FN001` and so on.
     pub code: String,
     /// The table, key or path; empty if a ticket was refused.
     pub resource: String,
-    /// The lock at fault, or the pattern of those that were wanted.
+    /// The lock at fault, or the pattern of the required locks.
     pub lock: String,
     /// The user, as the client named it.
     pub user: String,
-    /// The application, as it calls itself.
+    /// The application name that the client reports.
     pub application: String,
 }
 
@@ -29,7 +29,7 @@ pub struct Listed {
     #[serde(flatten)]
     pub cause: Cause,
     pub count: u64,
-    /// When last, seconds since 1970.
+    /// Time of the last refusal, seconds since 1970.
     pub last: u64,
 }
 
@@ -37,7 +37,7 @@ pub struct Listed {
 pub(super) struct Refusals {
     causes: HashMap<Cause, Seen>,
     forgotten: u64,
-    /// By code and pattern of locks, of which there are few.
+    /// The log's rate limits, by code and lock pattern. There are few such pairs.
     lines: HashMap<(String, String), Lines>,
 }
 
@@ -56,7 +56,7 @@ struct Lines {
 }
 
 impl Refusals {
-    /// One more refusal. If it deserves a line in the log: how many before it had none.
+    /// Counts a refusal. If it should be logged, returns how many were suppressed before it.
     pub(super) fn note(
         &mut self,
         cause: Cause,
@@ -93,7 +93,7 @@ impl Refusals {
         Some(std::mem::take(&mut lines.left_out))
     }
 
-    /// Forgets what was seen longest ago, if there is no room for one more.
+    /// Evicts the least recently seen cause if the table is full.
     fn make_room(&mut self) {
         if self.causes.len() < REFUSALS_KEPT_MAX {
             return;
@@ -105,8 +105,8 @@ impl Refusals {
         }
     }
 
-    /// What had no line in the log and will get none, because its window is over: code, pattern of
-    /// locks, and how many.
+    /// Removes the expired windows, and returns code, lock pattern and count of the refusals that
+    /// they suppressed.
     pub(super) fn take_left_out(&mut self, now: Duration) -> Vec<(String, String, u64)> {
         let mut left_out = Vec::new();
         self.lines.retain(|(code, pattern), lines| {
@@ -119,7 +119,7 @@ impl Refusals {
         left_out
     }
 
-    /// The most frequent first, and how many refusals are forgotten.
+    /// Returns the causes, most frequent first, and the number of forgotten refusals.
     pub(super) fn list(&self) -> (Vec<Listed>, u64) {
         let listed = |(cause, seen): (&Cause, &Seen)| Listed {
             cause: cause.clone(),
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_has_a_few_lines_in_the_log_and_the_next_says_how_many_had_none() {
+    fn logging_of_a_flood_is_rate_limited() {
         let mut refusals = Refusals::default();
         for _ in 0..REFUSALS_LOGGED_PER_WINDOW {
             assert_eq!(note(&mut refusals, "app", 1), Some(0));
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_left_out_is_told_once_its_window_is_over() {
+    fn suppressed_count_is_reported_after_the_window() {
         let mut refusals = Refusals::default();
         for _ in 0..REFUSALS_LOGGED_PER_WINDOW + 3 {
             note(&mut refusals, "app", 0);
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn the_memory_is_bounded_and_what_is_forgotten_is_counted() {
+    fn evicted_causes_are_counted_as_forgotten() {
         let mut refusals = Refusals::default();
         for user in 0..REFUSALS_KEPT_MAX + 5 {
             note(&mut refusals, &user.to_string(), user as u64);

@@ -30,7 +30,7 @@ struct Granted {
     seconds: u64,
 }
 
-/// An answer of a stream, of which one is asked for at a time.
+/// One message of the keep-alive stream. The gateway requests one at a time.
 #[derive(Deserialize)]
 struct Renewed {
     result: Renewal,
@@ -38,7 +38,7 @@ struct Renewed {
 
 #[derive(Deserialize)]
 struct Renewal {
-    /// Nothing if the lease has ended.
+    /// Zero if the lease has expired.
     #[serde(rename = "TTL", default, deserialize_with = "number")]
     seconds: u64,
 }
@@ -55,7 +55,7 @@ pub(super) async fn hold(etcd: EtcdCell, lock: &LockName) -> Result<Box<dyn Hold
         lease,
         key: encoded(&format!("{lock}/{lease:x}")),
     };
-    // The lease is new, so the key is too, however often a member is asked to put it there.
+    // The key is unique to the new lease, so a retried put is harmless.
     let question = json!({ "key": place.key, "lease": lease.to_string() });
     let _: serde::de::IgnoredAny = place.etcd.ask("kv/put", &question).await?;
     place::hold(place, end(asked, granted.seconds)).await
@@ -65,7 +65,8 @@ impl Place for OwnKey {
     const LATE: &'static str = "its lease in etcd was not renewed in time";
     const GONE: &'static str = "its key in etcd is not there any more";
 
-    /// The next revision: the key of every lock that was ever granted has a lower one.
+    /// If this key is first, returns etcd's next revision, which is above every token granted so
+    /// far.
     async fn is_first(&self) -> Result<Option<Token>, CellError> {
         let found = self.etcd.first(&self.lock).await?;
         let is_first = found.kvs.first().is_some_and(|first| first.key == self.key);
@@ -86,7 +87,7 @@ impl Place for OwnKey {
 impl Drop for OwnKey {
     fn drop(&mut self) {
         let (etcd, question) = (self.etcd.clone(), json!({ "ID": self.lease.to_string() }));
-        // Where there is no runtime any more, it ends by itself.
+        // Without a runtime, the lease is left to expire.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move {
                 let revoked: Result<serde::de::IgnoredAny, _> =
@@ -99,7 +100,7 @@ impl Drop for OwnKey {
     }
 }
 
-/// When a lease of so many seconds ends at the earliest that was asked for then.
+/// Returns the earliest expiry of a lease that was requested at `asked`.
 fn end(asked: Time, seconds: u64) -> Time {
     place::end(asked, Duration::from_secs(seconds))
 }

@@ -21,7 +21,7 @@ use crate::lock_service::CellError;
 use crate::lock_service::member::{self, Member};
 use crate::net::tls::TlsError;
 
-/// How much of an answer that is not etcd's is repeated, characters.
+/// How much of a response that is not etcd's is quoted in an error, characters.
 const REASON_CHARS_MAX: usize = 200;
 
 /// A learner's error for any linearizable request. Its HTTP status depends on etcd's version.
@@ -75,7 +75,7 @@ struct Authenticated {
 }
 
 impl Link {
-    /// A cluster that is not yet connected to.
+    /// Builds a link without connecting.
     pub(super) fn new(config: &LockServers) -> Result<Link, TlsError> {
         Ok(Link {
             members: member::all(config)?,
@@ -85,8 +85,8 @@ impl Link {
         })
     }
 
-    /// The answer to a request, which may have been carried out more than once: a member that did
-    /// not answer may have heard it.
+    /// Sends a request and returns the response. The request may be executed more than once,
+    /// because a member that did not respond may have received it.
     pub(super) async fn ask<A: DeserializeOwned>(
         &self,
         path: &str,

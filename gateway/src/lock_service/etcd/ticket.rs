@@ -1,5 +1,5 @@
-//! `etcd:<key>:<revision>`: what the holder of a lock in etcd shows in place of a signed ticket. It
-//! proves nothing until etcd confirms the key.
+//! `etcd:<key>:<revision>`: the unsigned ticket of a lock in etcd. It proves nothing until etcd
+//! confirms the key.
 
 use lockd_protocol::types::Token;
 
@@ -10,12 +10,12 @@ use crate::lock_service::ticket;
 /// Starts a ticket of etcd.
 const PREFIX: &str = "etcd:";
 
-/// A ticket as it was shown.
+/// A parsed ticket, not yet confirmed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Ticket {
     /// A key under the lock's name.
     pub(super) key: String,
-    /// The lock, and the revision at which the key is said to have been created.
+    /// The lock, and the key's claimed creation revision.
     pub(super) shown: Shown,
 }
 
@@ -26,8 +26,8 @@ impl Ticket {
         Ok(Ticket { key, shown })
     }
 
-    /// Why it is refused, if its key is not the first of its lock: by the revision at which the key
-    /// was created, if it is there at all.
+    /// Builds the refusal for a ticket whose key is not the first of its lock. `created` is the
+    /// key's creation revision, if the key exists.
     pub(super) fn refusal(self, created: Option<u64>) -> Refusal {
         let Shown { lock, token } = self.shown;
         match created {
@@ -36,8 +36,8 @@ impl Ticket {
                 shown: token,
                 created: Token(created),
             }),
-            // Its lease has ended, or its session has given the lock back; perhaps it has taken it
-            // again since.
+            // The key's lease has expired, or its session released the lock and may have acquired
+            // it again.
             _ => Refusal::Stale {
                 lock,
                 shown: token,
@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_ticket_is_a_key_under_the_name_of_a_lock_and_its_revision() {
+    fn a_ticket_parses_into_key_lock_and_revision() {
         for (text, lock, token) in [
             ("etcd:orders/42/694d8f3a1c2b0e05:17", "orders/42", 17),
             (
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_says_whether_the_lock_is_lost_or_not_yet_held_or_the_number_is_another() {
+    fn the_refusal_depends_on_the_creation_revision() {
         let ticket = || Ticket::parse("etcd:orders/42/1f:17").unwrap();
         for (created, code, words) in [
             (None, "FN001", "does not grant any more"),

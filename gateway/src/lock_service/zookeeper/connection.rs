@@ -22,19 +22,19 @@ const LENGTH_BYTES: usize = 4;
 /// Size of one read in bytes. Most replies are shorter.
 const READ_BYTES: usize = 4 * 1024;
 
-/// A connection with a session. It ends with its last clone, and the session stays.
+/// A connection with a session. It closes when the last clone is dropped; the session survives.
 #[derive(Clone)]
 pub(super) struct Connection(mpsc::Sender<Question>);
 
-/// Requests that are sent one right after the other.
+/// A batch of requests that are sent back to back.
 struct Question {
     requests: Vec<Request>,
     answer: oneshot::Sender<Vec<Reply>>,
 }
 
-/// A question that was sent.
+/// A batch of requests in flight.
 struct Pending {
-    /// Of the requests that are not yet answered.
+    /// The `xid`s of the unanswered requests.
     xids: VecDeque<i32>,
     replies: Vec<Reply>,
     answer: oneshot::Sender<Vec<Reply>>,
@@ -78,7 +78,7 @@ impl Connection {
         Ok((Connection(questions), opened))
     }
 
-    /// One reply to each request.
+    /// Sends the requests, and returns one reply for each.
     pub(super) async fn ask(&self, requests: Vec<Request>) -> Result<Vec<Reply>, Fault> {
         let (answer, answered) = oneshot::channel();
         let question = Question { requests, answer };
@@ -91,8 +91,8 @@ impl Connection {
     }
 }
 
-/// Sends questions and takes their answers until the last [`Connection`] is dropped, or the server
-/// is silent.
+/// Sends requests and dispatches replies until the last [`Connection`] is dropped, or the server
+/// times out.
 async fn serve(
     stream: Stream,
     mut frames: Frames,
@@ -103,7 +103,7 @@ async fn serve(
     let mut pending: VecDeque<Pending> = VecDeque::new();
     let mut xid = 0;
     let mut heard = Instant::now();
-    // The server ends a session of which it hears nothing for its timeout.
+    // The server expires a session that is silent for its timeout.
     let mut pings = tokio::time::interval((timeout / 3).max(Duration::from_millis(1)));
     loop {
         tokio::select! {
@@ -150,7 +150,7 @@ async fn write(writer: &mut WriteHalf<Stream>, bytes: &[u8]) -> Result<(), Fault
     Ok(written.map_err(|_| Fault::Silent(LOCK_MEMBER_TIMEOUT))??)
 }
 
-/// Adds a reply to the oldest question, and answers that if it is the last one.
+/// Adds a reply to the oldest batch, and completes the batch if this was its last reply.
 fn take(pending: &mut VecDeque<Pending>, reply: Reply) -> Result<(), Fault> {
     let question = pending.front_mut().ok_or(Fault::OutOfOrder)?;
     if question.xids.pop_front() != Some(reply.xid) {
@@ -173,7 +173,7 @@ fn take(pending: &mut VecDeque<Pending>, reply: Reply) -> Result<(), Fault> {
 struct Frames(BytesMut);
 
 impl Frames {
-    /// The next frame without its length. Nothing is lost if this is dropped before it is there.
+    /// Reads the next frame, without its length prefix. Cancel-safe.
     async fn next(&mut self, stream: &mut (impl AsyncRead + Unpin)) -> Result<BytesMut, Fault> {
         loop {
             if let Some(&length) = self.0.first_chunk::<LENGTH_BYTES>() {

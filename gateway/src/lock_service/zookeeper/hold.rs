@@ -12,8 +12,8 @@ use crate::limits::ACTIVE_TTL;
 use crate::lock_service::place::{self, Place};
 use crate::lock_service::{CellError, Hold};
 
-/// How much of its timeout a session is relied on, in thirds. The server that a client talks to
-/// reports its live sessions to the leader only twice a tick, and a timeout has two ticks or more.
+/// The share of a session's timeout that the gateway relies on, in thirds. A server reports its
+/// live sessions to the leader only twice a tick, and a timeout is at least two ticks.
 const RELIED_THIRDS: u32 = 2;
 
 /// A node under the lock's, in a session of its own.
@@ -36,7 +36,7 @@ pub(super) async fn hold(
         name: format!("_c_{:032x}-lock-", rand::random::<u128>()),
         lock,
     };
-    // If this is asked a second time there are two such nodes. Both end with the session.
+    // A retry may create a second node. Both are deleted with the session.
     let node = format!("{}/{}", place.lock, place.name);
     let node = [Request::create(&node, Kind::EphemeralSequential, has_login)];
     if is_missing_parent(&place.session.ask(&node).await?) {
@@ -62,7 +62,7 @@ impl Place for Node {
     const LATE: &'static str = "its session in ZooKeeper was not renewed in time";
     const GONE: &'static str = "its node in ZooKeeper is not there any more";
 
-    /// The next `zxid`: the node of every lock that was ever granted has a lower one.
+    /// If this node is first, returns the next `zxid`, which is above every token granted so far.
     async fn is_first(&self) -> Result<Option<Token>, CellError> {
         let (queue, zxid) = super::queue(&self.session, barrier(), &self.lock).await?;
         let is_first = queue
@@ -82,7 +82,7 @@ impl Place for Node {
 impl Drop for Node {
     fn drop(&mut self) {
         let session = Arc::clone(&self.session);
-        // Where there is no runtime any more, it ends by itself.
+        // Without a runtime, the session is left to expire.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move {
                 if let Err(error) = session.ask(&[Request::close()]).await {

@@ -13,7 +13,7 @@ const LOGIN_XID: i32 = -4;
 /// `xid`, `zxid` and error, which each reply begins with.
 const REPLY_HEADER_BYTES: usize = 16;
 
-/// How long the password of a session is that does not exist yet, bytes.
+/// Length of the placeholder password that requests a new session, bytes.
 const SESSION_PASSWORD_BYTES: usize = 16;
 
 /// All permissions for a node.
@@ -32,12 +32,12 @@ enum Operation {
     Close = -11,
 }
 
-/// How a node ends, by ZooKeeper's number.
+/// A node's lifetime, with ZooKeeper's code for it.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Kind {
-    /// When it is deleted.
+    /// Exists until it is deleted.
     Persistent = 0,
-    /// With its session. The server adds a number to the name.
+    /// Deleted with its session. The server appends a sequence number to the name.
     EphemeralSequential = 3,
 }
 
@@ -57,7 +57,7 @@ pub(super) struct Reply {
     body: Vec<u8>,
 }
 
-/// Why ZooKeeper does not do as it is asked.
+/// An error code in a reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Refused {
     #[error("there is no such node")]
@@ -75,7 +75,7 @@ pub(super) enum Refused {
     Other(i32),
 }
 
-/// An answer that does not read as one of ZooKeeper's.
+/// A response that cannot be parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("its answer cannot be understood")]
 pub(super) struct Garbled;
@@ -85,7 +85,7 @@ pub(super) struct Garbled;
 pub(super) struct Opened {
     /// None if the session has expired.
     pub(super) session: Option<SessionKey>,
-    /// How long the session lasts without a word.
+    /// The negotiated session timeout.
     pub(super) timeout: Duration,
 }
 
@@ -100,7 +100,7 @@ pub(super) struct SessionKey {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Children {
     pub(super) names: Vec<String>,
-    /// The transaction that last added or removed one (`pzxid`).
+    /// The transaction that last added or removed a child (`pzxid`).
     pub(super) changed: Token,
 }
 
@@ -109,23 +109,23 @@ impl Request {
         Request { operation, body }
     }
 
-    /// Has the server catch up with the leader.
+    /// Builds a request that makes the server catch up with the leader.
     pub(super) fn sync(path: &str) -> Request {
         Request::new(Operation::Sync, Writer::default().text(path))
     }
 
-    /// The node's `czxid`, for [`Reply::created`].
+    /// Builds a request for a node's `czxid`; see [`Reply::created`].
     pub(super) fn exists(path: &str) -> Request {
         Request::new(Operation::Exists, Writer::default().text(path).flag(false))
     }
 
-    /// For [`Reply::children`].
+    /// Builds a request for a node's children; see [`Reply::children`].
     pub(super) fn children(path: &str) -> Request {
         let body = Writer::default().text(path).flag(false);
         Request::new(Operation::Children, body)
     }
 
-    /// An empty node, which only the user may touch if one is logged in.
+    /// Builds a request that creates an empty node. With a login, only that user may access it.
     pub(super) fn create(path: &str, kind: Kind, has_login: bool) -> Request {
         let (scheme, id) = if has_login {
             ("auth", "")
@@ -158,7 +158,8 @@ impl Request {
         Request::new(Operation::Close, Writer::default())
     }
 
-    /// As it is sent. `xid` comes back in the reply, except where it has to be another one.
+    /// Encodes the request, and returns the `xid` of its reply with the frame. Pings and logins use
+    /// fixed `xid`s.
     pub(super) fn frame(&self, xid: i32) -> (i32, Vec<u8>) {
         let xid = match self.operation {
             Operation::Ping => PING_XID,
@@ -171,7 +172,7 @@ impl Request {
     }
 }
 
-/// The first thing that is sent: asks for a new session, or for this one again.
+/// Encodes a connection's first frame, which opens a new session or resumes the given one.
 pub(super) fn open(session: Option<&SessionKey>, timeout: Duration) -> Vec<u8> {
     let none = SessionKey {
         id: 0,
@@ -202,7 +203,7 @@ impl Reply {
     pub(super) fn read(frame: &[u8]) -> Result<Reply, Garbled> {
         let mut reader = Reader(frame);
         let xid = reader.int()?;
-        // A ping may be answered with a number that is none.
+        // The reply to a ping may have a negative `zxid`.
         let zxid = Token(u64::try_from(reader.long()?).unwrap_or_default());
         let error = match reader.int()? {
             0 => None,
@@ -222,7 +223,7 @@ impl Reply {
         })
     }
 
-    /// The node's `czxid`, if there is one.
+    /// Returns the node's `czxid`, if the node exists.
     pub(super) fn created(&self) -> Result<Option<Token>, Garbled> {
         match self.error {
             None => Ok(Some(Reader(&self.body).stat()?.0)),
@@ -230,7 +231,7 @@ impl Reply {
         }
     }
 
-    /// None if there is no such node.
+    /// Returns the node's children, or an empty list if the node does not exist.
     pub(super) fn children(&self) -> Result<Children, Garbled> {
         if self.error.is_some() {
             return Ok(Children::default());
@@ -263,7 +264,7 @@ impl Writer {
     }
 
     fn buffer(self, bytes: &[u8]) -> Writer {
-        // Everything that is sent is far below this.
+        // No request comes near `i32::MAX` bytes.
         let mut writer = self.int(i32::try_from(bytes.len()).unwrap_or(i32::MAX));
         writer.0.extend(bytes);
         writer
@@ -321,7 +322,7 @@ impl<'a> Reader<'a> {
 mod tests {
     use super::*;
 
-    /// A reply to the request 7 with this error and body, at transaction 9.
+    /// Builds a reply with `xid` 7, `zxid` 9, and this error and body.
     fn reply(error: i32, body: &Writer) -> Reply {
         let mut frame = Writer::default().int(7).long(9).int(error);
         frame.0.extend(&body.0);
@@ -335,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_has_its_length_xid_and_operation_before_it() {
+    fn a_request_starts_with_length_xid_and_operation() {
         let (xid, frame) = Request::exists("/a").frame(5);
         assert_eq!(xid, 5);
         let expected = b"\0\0\0\x0f\0\0\0\x05\0\0\0\x03\0\0\0\x02/a\0";
@@ -344,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn replies_tell_when_nodes_were_created_and_children_changed() {
+    fn replies_report_czxid_and_pzxid() {
         let node = reply(0, &stat(17, 18));
         assert_eq!((node.xid, node.zxid), (7, Token(9)));
         assert_eq!(node.created(), Ok(Some(Token(17))));

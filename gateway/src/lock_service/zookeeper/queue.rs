@@ -60,9 +60,9 @@ impl Children {
         numbered.min().map(|(_, name)| name.as_str())
     }
 
-    /// Whether the node of this name was the first when these were listed, if there is one later
-    /// that was created by `created`. The parent may have been deleted and made again since, and
-    /// the numbers with it: then what is there now is newer than what was listed.
+    /// Whether the node with this name and the `czxid` `created`, read after this listing, was
+    /// first in it. If the parent was deleted and recreated in between, sequence numbers repeat,
+    /// but the node is then newer than the listing.
     pub(super) fn are_led_by(&self, name: &str, created: Token) -> bool {
         self.first() == Some(name) && created <= self.changed
     }
@@ -94,7 +94,7 @@ mod tests {
                 &["f__lock__0000000002", "a__lock__0000000012"],
                 Some("f__lock__0000000002"),
             ),
-            // A reader holds it.
+            // A reader holds the lock.
             (
                 &["_c_a-__WRIT__0000000001", "_c_b-__READ__0000000000"],
                 Some("_c_b-__READ__0000000000"),
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_of_a_later_life_of_its_parent_did_not_lead_what_was_listed() {
+    fn a_node_newer_than_the_listing_is_not_first() {
         let name = "_c_a-lock-0000000000";
         let listed = children(&[name, "_c_b-lock-0000000001"]);
         assert!(listed.are_led_by(name, Token(20)));

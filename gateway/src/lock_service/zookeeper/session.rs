@@ -17,28 +17,28 @@ use crate::lock_service::CellError;
 use crate::lock_service::member::{self, Member};
 use crate::net::tls::TlsError;
 
-/// A node that is never there. To delete it changes nothing, and yet ZooKeeper has a quorum agree
-/// on that failure as on any other transaction. Its parent is missing too, so no ACL matters.
+/// A node that never exists. Deleting it changes nothing, yet ZooKeeper commits the failure through
+/// a quorum like any transaction. Its parent is missing too, so no ACL applies.
 const NO_NODE: &str = "/lockd/gateway/none/none";
 
 /// The upper half of a `zxid` counts the leaders.
 const EPOCH_SHIFT: u32 = 32;
 
-/// The servers, and what is known of them.
+/// The servers, and the state that all sessions share.
 pub(super) struct Ensemble {
     members: Vec<Member>,
-    /// Which server the next connection is tried with first.
+    /// Index of the server that the next connection tries first.
     next: AtomicUsize,
     login: Option<LockLogin>,
     /// The highest `zxid` that was ever seen.
     newest: AtomicU64,
 }
 
-/// A session, which is begun with the first question.
+/// A session, opened by its first request.
 pub(super) struct Session {
     ensemble: Arc<Ensemble>,
     timeout: Duration,
-    /// Whether another one may take its place when it has expired.
+    /// Whether a new session may replace this one after it expires.
     is_replaceable: bool,
     state: Mutex<State>,
 }
@@ -47,9 +47,9 @@ pub(super) struct Session {
 struct State {
     connection: Option<Connection>,
     key: Option<SessionKey>,
-    /// How long the servers keep the session without a word.
+    /// The negotiated session timeout.
     lasts: Duration,
-    /// The one that the connection has logged in with.
+    /// The password that the connection logged in with.
     password: Option<String>,
     /// When the last attempt to connect failed, and why.
     failed: Option<(Instant, CellError)>,
@@ -58,7 +58,7 @@ struct State {
 /// A server does not serve the session.
 enum NoSession {
     Here(Fault),
-    /// No other one will.
+    /// A failure that no other server would avoid.
     Nowhere(CellError),
 }
 
@@ -69,7 +69,7 @@ impl<F: Into<Fault>> From<F> for NoSession {
 }
 
 impl Ensemble {
-    /// None of its servers is connected to yet.
+    /// Builds the ensemble without connecting.
     pub(super) fn new(config: &LockServers) -> Result<Ensemble, TlsError> {
         Ok(Ensemble {
             members: member::all(config)?,
@@ -97,8 +97,8 @@ impl Ensemble {
     }
 }
 
-/// A request whose reply has a `zxid` that is at least as high as that of every transaction which
-/// was committed before the question. Reads pipelined after it are at least as recent.
+/// Builds a request whose reply has a `zxid` at least as high as every transaction committed before
+/// it was sent. Reads pipelined after it are at least as recent.
 pub(super) fn barrier() -> Request {
     Request::delete(NO_NODE)
 }
@@ -117,8 +117,8 @@ impl Session {
         &self.ensemble
     }
 
-    /// One reply to each request. They may have been carried out more than once: a server that did
-    /// not answer may have heard them.
+    /// Sends the requests, and returns one reply for each. They may be executed more than once,
+    /// because a server that did not respond may have received them.
     pub(super) async fn ask(&self, requests: &[Request]) -> Result<Vec<Reply>, CellError> {
         let mut is_second = false;
         loop {
@@ -146,13 +146,13 @@ impl Session {
         }
     }
 
-    /// How long the servers keep the session after they have heard of it.
+    /// Returns the negotiated session timeout.
     pub(super) async fn lasts(&self) -> Duration {
         self.state.lock().await.lasts
     }
 
-    /// ZooKeeper takes any password, and then permits nothing. So a refusal may mean that it was
-    /// changed since the login.
+    /// Whether a refusal may be due to a password change since the login. ZooKeeper accepts a login
+    /// with any password, and then permits nothing.
     async fn has_old_password(&self, replies: &[Reply]) -> bool {
         let is_refused = |reply: &Reply| reply.error == Some(Refused::NoPermission);
         let Some(login) = &self.ensemble.login else {
@@ -162,7 +162,7 @@ impl Session {
             && self.state.lock().await.password != Some(login.current_password())
     }
 
-    /// The connection that there is, or a new one to the first server that serves the session.
+    /// Returns the current connection, or connects to the first server that accepts the session.
     async fn connection(&self) -> Result<Connection, CellError> {
         let asked = Instant::now();
         let mut state = self.state.lock().await;
@@ -193,7 +193,7 @@ impl Session {
             let opened = tokio::time::timeout(LOCK_MEMBER_TIMEOUT, self.open(member, state)).await;
             match opened.unwrap_or(Err(Fault::Silent(LOCK_MEMBER_TIMEOUT).into())) {
                 Ok(connection) => {
-                    // When it is lost, another server is more likely to be there.
+                    // If this connection is lost, another server is more likely to be up.
                     let next = (index + 1) % members.len();
                     self.ensemble.next.store(next, Ordering::Relaxed);
                     return Ok(connection);
@@ -244,7 +244,7 @@ impl Session {
     }
 }
 
-/// Whether each request was answered. That a node is missing, or there already, is an answer.
+/// Fails if a reply is an error, other than a missing or already existing node.
 fn accepted(replies: &[Reply]) -> Result<(), CellError> {
     for reply in replies {
         match reply.error {

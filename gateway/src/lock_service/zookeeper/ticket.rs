@@ -1,5 +1,5 @@
-//! `zookeeper:<path>:<czxid>`: what the holder of a lock in ZooKeeper shows in place of a signed
-//! ticket. It proves nothing until ZooKeeper confirms the node.
+//! `zookeeper:<path>:<czxid>`: the unsigned ticket of a lock in ZooKeeper. It proves nothing until
+//! ZooKeeper confirms the node.
 
 use lockd_protocol::types::Token;
 
@@ -12,14 +12,14 @@ use crate::lock_service::ticket;
 /// Starts a ticket of ZooKeeper.
 const PREFIX: &str = "zookeeper:";
 
-/// A ticket as it was shown.
+/// A parsed ticket, not yet confirmed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Ticket<'a> {
     /// The path of a node under the lock's, as its client sees it.
     pub(super) path: &'a str,
     /// The node's own name.
     name: &'a str,
-    /// The lock, and the transaction that is said to have created the node.
+    /// The lock, and the node's claimed `czxid`.
     pub(super) shown: Shown,
 }
 
@@ -38,7 +38,7 @@ impl Ticket<'_> {
     pub(super) fn judge(self, queue: &Children, created: Option<Token>) -> Result<Shown, Refusal> {
         let Shown { lock, token } = self.shown;
         match created {
-            // Its session has ended, or its client has given the lock back.
+            // The node's session has ended, or its client has released the lock.
             None => Err(Refusal::Stale {
                 lock,
                 shown: token,
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_ticket_is_the_path_of_a_node_under_that_of_a_lock_and_its_czxid() {
+    fn a_ticket_parses_into_path_lock_and_czxid() {
         for (text, lock, token) in [
             (
                 "zookeeper:/orders/42/_c_6a-lock-0000000012:17",
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_first_node_with_the_czxid_that_is_shown_holds_the_lock() {
+    fn only_the_first_node_with_its_czxid_is_accepted() {
         let queue = Children {
             names: vec!["a-lock-0000000001".into(), "b-lock-0000000002".into()],
             changed: Token(18),

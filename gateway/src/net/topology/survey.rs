@@ -32,7 +32,7 @@ struct Candidate {
     link: Option<Link>,
     report: Report,
     is_in_flight: bool,
-    /// Its probes run into timeouts, so rounds do not wait for it.
+    /// The candidate's probes time out, so rounds do not wait for it.
     is_silent: bool,
 }
 

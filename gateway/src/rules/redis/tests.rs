@@ -1,4 +1,4 @@
-//! Which keys a pattern stands for, and which it does not.
+//! Tests of the keys that Redis patterns match and exclude.
 
 use super::*;
 
@@ -30,10 +30,10 @@ fn with_an_id_a_lock_covers_its_own_keys_only() {
 }
 
 #[test]
-fn what_is_special_to_the_server_is_taken_literally() {
+fn redis_glob_characters_are_escaped() {
     let each = guard(&["o[{id}]"], "o/{id}").unwrap();
     assert_eq!(covered(&each, "o/a*?^["), ["o\\[a\\*\\?\\^\\[\\]"]);
-    // Where the id ends must be known.
+    // An id must not contain the character that terminates it.
     assert!(covered(&each, "o/a]b").is_empty());
 }
 
@@ -49,7 +49,7 @@ fn rules_that_could_give_a_key_two_locks_meet() {
     assert!(!meet("orders", "orders:*") && !meet("a", "b") && !meet("a:*", "b:*"));
 }
 
-/// Matches as the server does, for the patterns that are made here.
+/// Matches like Redis, for the globs that this module generates.
 fn matches(glob: &[char], key: &[char]) -> bool {
     match (glob, key) {
         (['*', rest @ ..], _) => (0..=key.len()).any(|at| matches(rest, &key[at..])),
@@ -105,7 +105,7 @@ fn a_wide_pattern_leaves_out_exactly_its_parts() {
 }
 
 #[test]
-fn keys_that_end_otherwise_than_those_with_an_id_are_free() {
+fn keys_without_a_guarded_suffix_are_free() {
     let is_free = |parts: &[&str], key: &str| {
         let parts: Vec<_> = parts.iter().map(|part| KeyPattern::parse(part)).collect();
         let parts: Vec<_> = parts.iter().map(|part| part.as_ref().unwrap()).collect();
@@ -140,7 +140,7 @@ fn keys_that_end_otherwise_than_those_with_an_id_are_free() {
     ] {
         assert!(!is_free(&some, key), "{key}");
     }
-    // Where it cannot be told by the end, nothing is free that begins so.
+    // If the suffix cannot tell keys apart, no key with the prefix is free.
     for (parts, key) in [
         (&["user:{id}:cart", "user:{id}"][..], "user:7:name"),
         (&["user:{id}:cart", "user:{id}:cart:*"], "user:7:name"),
@@ -179,7 +179,7 @@ fn a_pattern_can_leave_out_words_in_any_case() {
 }
 
 #[test]
-fn rules_that_are_none_are_refused() {
+fn invalid_rules_are_refused() {
     for (keys, lock) in [
         (&["a*b"][..], "x"),
         (&[""], "x"),
