@@ -73,10 +73,13 @@ pub(crate) struct Figures {
     pub(crate) primary_changes: Counter,
     /// The number of problems that `gateway check` would report.
     pub(crate) problems: Gauge,
+    /// Whether writes would bypass the fence.
     pub(crate) fence_open: Gauge,
     /// For an HTTP upstream: whether this is the active gateway.
     pub(crate) active: Gauge,
+    /// For an HTTP upstream: writes with an unknown outcome.
     pub(crate) doubts: Counter,
+    /// For an HTTP upstream: locks whose newer tokens wait for an in-doubt write.
     pub(crate) quarantined: Gauge,
 }
 

@@ -1,4 +1,4 @@
-//! What clients do under their tickets, for traces: see [`lockd_protocol::spans`].
+//! Trace spans for clients' work under their tickets: see [`lockd_protocol::spans`].
 
 use std::time::Instant;
 
@@ -8,7 +8,7 @@ use tracing::{Level, enabled, trace};
 
 use crate::fence::set::TicketSet;
 
-/// Something that is done under tickets. It ends when this is dropped.
+/// A span of work under tickets, which ends on drop.
 #[derive(Debug)]
 pub(crate) struct Work {
     what: &'static str,
@@ -17,7 +17,7 @@ pub(crate) struct Work {
 }
 
 impl Work {
-    /// `None` if there are no tickets, or no traces.
+    /// Begins a span, or returns `None` if there are no tickets or tracing is off.
     pub(crate) fn begin(what: &'static str, set: &TicketSet) -> Option<Work> {
         let is_traced = !set.is_empty() && enabled!(target: SPANS, Level::TRACE);
         is_traced.then(|| Work {
@@ -38,7 +38,7 @@ impl Drop for Work {
     }
 }
 
-/// A ticket was refused, or a write under it.
+/// Traces the refusal of a ticket, or of a write under it.
 pub(super) fn refused(token: Token, lock: &str, resource: &str, code: &str) {
     let (token, micros) = (token.0, 0_u64);
     trace!(target: SPANS, token, lock, resource, code, micros, "refused");

@@ -1,5 +1,5 @@
-//! What the gateway's tests share: tickets signed by a key of their own, a private PostgreSQL
-//! server, databases under guard, and gateways in front of them.
+//! Shared test fixtures: tickets signed with a test key, a private PostgreSQL server, guarded
+//! databases, and gateways in front of them.
 #![allow(unreachable_pub)]
 
 pub mod etcd;
@@ -44,7 +44,7 @@ fn signer() -> Signer {
     Signer::from_seed(CELL, &[9; 32]).unwrap()
 }
 
-/// A genuine ticket.
+/// Signs a valid ticket.
 pub fn ticket(lock: &str, token: u64) -> String {
     let lock = LockName::new(lock).unwrap();
     signer()
@@ -52,7 +52,7 @@ pub fn ticket(lock: &str, token: u64) -> String {
         .to_string()
 }
 
-/// The statement that shows tickets.
+/// Builds the statement that presents tickets.
 pub fn show(tickets: &[(&str, u64)]) -> String {
     let tickets: Vec<_> = tickets
         .iter()
@@ -66,7 +66,7 @@ pub fn verifier() -> Verifier {
     Verifier::new(CELL, [signer().public_key()]).unwrap()
 }
 
-/// A client configuration with the key that verifies the tickets made here, and no node.
+/// Writes a client configuration with the test key and no nodes.
 pub fn write_client_config(file: &Path) {
     let key: String = signer()
         .public_key()
@@ -77,8 +77,7 @@ pub fn write_client_config(file: &Path) {
     std::fs::write(file, text).unwrap();
 }
 
-/// The server that the tests of one program share. It lives as long as any of them uses it, so
-/// that it is ended with the last.
+/// The server that all tests share. It stops when its last user drops it.
 static SHARED: Mutex<Weak<Server>> = Mutex::new(Weak::new());
 
 /// Roles belong to the whole server, and two sessions cannot change one at once.
@@ -94,12 +93,12 @@ fn access() -> Vec<String> {
     ]
 }
 
-/// Starts a server of one's own.
+/// Starts a private server.
 pub fn start_server() -> Server {
     start_server_with(|_| {})
 }
 
-/// The same with something changed.
+/// Starts a private server with changed options.
 pub fn start_server_with(change: impl FnOnce(&mut Options)) -> Server {
     let mut options = Options {
         settings: vec![
@@ -148,7 +147,7 @@ impl GatewayProcess {
         rustix::process::kill_process(self.pid(), signal).unwrap();
     }
 
-    /// The exit code.
+    /// Waits for the process and returns its exit code.
     pub fn wait(&mut self) -> Option<i32> {
         self.child.wait().unwrap().code()
     }
@@ -156,7 +155,7 @@ impl GatewayProcess {
 
 impl Drop for GatewayProcess {
     fn drop(&mut self) {
-        // It may have ended already; a second wait gives the same answer.
+        // The process may have exited already; a second wait is harmless.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -224,19 +223,19 @@ impl Bed {
             .unwrap();
     }
 
-    /// Puts one more table under guard, or changes what covers it.
+    /// Guards one more table, or changes a table's lock.
     pub async fn guard(&self, table: &str, lock: &str) {
         let rule = TableRule::parse(table, TableLock::parse(lock).unwrap()).unwrap();
         let sql = sql::guard_sql(&rule);
         self.admin().await.batch_execute(&sql).await.unwrap();
     }
 
-    /// The superuser, straight to the server.
+    /// Connects directly to the server as the superuser.
     pub async fn admin(&self) -> Client {
         connect(&self.server.url("postgres", &self.database)).await
     }
 
-    /// The application, past the gateway.
+    /// Connects as the application, bypassing the gateway.
     pub async fn bypass(&self) -> Client {
         connect(&self.server.url("app", &self.database)).await
     }
@@ -303,7 +302,7 @@ impl Bed {
         start_gateway(&file)
     }
 
-    /// What is in the first row of a table.
+    /// Returns the value in the first row of a table.
     pub async fn value(&self, table: &str) -> String {
         let sql = format!("select v from {table} where id = 1");
         self.admin()
@@ -314,24 +313,24 @@ impl Bed {
             .get(0)
     }
 
-    /// A URL by way of a gateway.
+    /// Returns a URL that leads through a gateway.
     pub fn url(&self, role: &str, address: impl Display) -> String {
         format!("postgres://{role}@{address}/{}", self.database)
     }
 
-    /// The application, by way of a gateway.
+    /// Connects as the application through a gateway.
     pub async fn app(&self, gateway: &Running) -> Client {
         connect(&self.url("app", gateway.address)).await
     }
 
-    /// The application as a client that sends what it is told to.
+    /// Connects as the application with a raw protocol client.
     pub async fn raw(&self, address: impl Display) -> raw::Raw {
         let address = address.to_string().parse().unwrap();
         raw::Raw::connect(address, &[("user", "app"), ("database", &self.database)]).await
     }
 }
 
-/// A gateway in a process of its own, as soon as it listens.
+/// Starts a gateway process, and waits until it listens.
 pub fn start_gateway(file: &Path) -> GatewayProcess {
     let mut command = Command::new(env!("CARGO_BIN_EXE_gateway"));
     command.args(["serve", "--config"]).arg(file);
@@ -339,7 +338,7 @@ pub fn start_gateway(file: &Path) -> GatewayProcess {
     start_with(command)
 }
 
-/// The same with a command of one's own.
+/// Starts a gateway process from a custom command, and waits until it listens.
 pub fn start_with(mut command: Command) -> GatewayProcess {
     let mut child = command
         .env("RUST_LOG", "warn")
@@ -359,7 +358,7 @@ pub fn start_with(mut command: Command) -> GatewayProcess {
     GatewayProcess { address, child }
 }
 
-/// The program's exit code and everything it prints.
+/// Runs `gateway`, and returns its exit code and all its output.
 pub fn run_gateway(arguments: &[&str], config: &Path) -> (Option<i32>, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_gateway"));
     command.args(arguments).arg("--config").arg(config);
@@ -369,7 +368,7 @@ pub fn run_gateway(arguments: &[&str], config: &Path) -> (Option<i32>, String) {
     (output.status.code(), text)
 }
 
-/// Asks until it is so, for a minute at most.
+/// Polls until the condition holds, for at most a minute.
 pub async fn until(mut is_so: impl AsyncFnMut() -> bool) {
     let asking = async {
         while !is_so().await {
@@ -402,7 +401,7 @@ pub fn refused<T>(result: Result<T, tokio_postgres::Error>) -> (String, String) 
     (error.code().code().to_owned(), error.message().to_owned())
 }
 
-/// What the cell of a bed grants.
+/// Builds a cell with these grants and this newest token.
 pub fn granted(grants: &[(&str, u64)], newest: u64) -> StaticCell {
     let granted: HashSet<_> = grants
         .iter()
@@ -414,8 +413,7 @@ pub fn granted(grants: &[(&str, u64)], newest: u64) -> StaticCell {
     }
 }
 
-/// A certificate for the gateway or the server, made by the program that PostgreSQL users make
-/// theirs with.
+/// Creates a certificate for the gateway or the server with `openssl`, as PostgreSQL users do.
 pub fn certificate(dir: &Path) -> TlsFiles {
     let (certificate, key) = (dir.join("cert.pem"), dir.join("key.pem"));
     let made = Command::new("openssl")

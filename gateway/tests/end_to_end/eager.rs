@@ -1,5 +1,5 @@
 //! Eager fencing with a real lock service: an epoch is closed by the grant itself, before the new
-//! holder has shown anything.
+//! holder has presented a ticket.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -55,7 +55,7 @@ fn eager(mut config: Config, cell: &DevCell) -> Config {
     config
 }
 
-/// A gateway with its follower, for as long as this lives.
+/// Starts a gateway with its eager follower. It serves until the result is dropped.
 async fn serve(config: &Config) -> Running {
     let (address, serving) = process::bind(config).await.unwrap();
     let address = address.to_string().parse().unwrap();
@@ -65,7 +65,7 @@ async fn serve(config: &Config) -> Running {
 
 /// How a holder writes to a kind of server, and how one sees that an epoch is closed.
 trait Server {
-    /// Shows the ticket and writes.
+    /// Presents the ticket and writes.
     async fn hold(&mut self, guard: &LockGuard);
     /// Whether no holder of a lower token can write any more.
     async fn is_closed(&mut self, token: u64) -> bool;
@@ -73,7 +73,7 @@ trait Server {
     async fn refusal(&mut self) -> String;
 }
 
-/// Waits until an epoch is closed. Says nothing of how long that takes.
+/// Waits until an epoch is closed, without asserting how fast.
 async fn closed(server: &mut impl Server, token: u64) {
     let work = async { while !server.is_closed(token).await {} };
     let patience = Duration::from_secs(60);
@@ -81,8 +81,8 @@ async fn closed(server: &mut impl Server, token: u64) {
     done.expect("the epoch stays open");
 }
 
-/// The lock changes hands again and again, and no client shows the new ticket before the old one is
-/// refused. Prints how long that took.
+/// Hands the lock over repeatedly, and presents each new ticket only after the old one is refused.
+/// Prints the latency from grant to close.
 async fn change_hands(what: &str, server: &mut impl Server, client: &Client, lock: &str) {
     let mut took = Vec::new();
     let mut held = acquire(client, lock).await;
@@ -95,7 +95,7 @@ async fn change_hands(what: &str, server: &mut impl Server, client: &Client, loc
         took.push(granted.elapsed());
         assert_eq!(server.refusal().await, "FN001", "{what}");
     }
-    // The holder itself is let in as ever.
+    // The current holder is still admitted.
     server.hold(&held).await;
     held.release().await.unwrap();
     took.sort_unstable();
@@ -129,7 +129,7 @@ impl Server for Postgres {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_grant_closes_the_epoch_in_postgresql_before_its_holder_has_shown_a_ticket() {
+async fn a_grant_closes_the_epoch_in_postgresql() {
     let cell = DevCell::start(None).unwrap();
     let client = client(&cell.client_config()).await;
     for mode in [FenceMode::Row, FenceMode::Transaction] {
@@ -158,7 +158,7 @@ async fn a_grant_closes_the_epoch_in_postgresql_before_its_holder_has_shown_a_ti
 
         let what = format!("PostgreSQL, by {mode:?}");
         change_hands(&what, &mut server, &client, "orders/1").await;
-        // A lock that was never shown here leaves nothing.
+        // A lock that was never presented here leaves no mark.
         for lock in ["orders/2", "orders/2", "orders/1/never"] {
             acquire(&client, lock).await.release().await.unwrap();
         }
@@ -192,7 +192,7 @@ impl Server for Mariadb {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_grant_closes_the_epoch_in_mariadb_too() {
+async fn a_grant_closes_the_epoch_in_mariadb() {
     let cell = DevCell::start(None).unwrap();
     let client = client(&cell.client_config()).await;
     let bed = MysqlBed::new().await;
@@ -242,7 +242,7 @@ impl Server for Redis {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_grant_closes_the_epoch_in_redis_too() {
+async fn a_grant_closes_the_epoch_in_redis() {
     let cell = DevCell::start(None).unwrap();
     let client = client(&cell.client_config()).await;
     let bed = RedisBed::new().await;
@@ -282,7 +282,7 @@ impl Server for Http {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_grant_shuts_older_tokens_out_of_an_http_server_and_of_the_store() {
+async fn a_grant_closes_the_epoch_in_http_and_the_store() {
     let cell = DevCell::start(None).unwrap();
     let client = client(&cell.client_config()).await;
     let origin = Origin::start(|_| Act::Answer(200)).await;
@@ -305,7 +305,7 @@ async fn a_grant_shuts_older_tokens_out_of_an_http_server_and_of_the_store() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_granted_while_nobody_followed_is_closed_when_the_gateway_comes_back() {
+async fn a_starting_gateway_catches_up_on_missed_grants() {
     let cell = DevCell::start(None).unwrap();
     let client = client(&cell.client_config()).await;
     let bed = Bed::new().await;

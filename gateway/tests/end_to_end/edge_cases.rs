@@ -1,6 +1,5 @@
-//! What is the same for every kind of server, and easily forgotten for one: several gateways that
-//! come and go, tokens as high as they get, locks named almost as the rule wants, sessions that
-//! are merely connected, and writers that cannot be ended.
+//! Edge cases that apply to every kind of server: several gateways that restart, the highest
+//! tokens, lock names that almost match a rule, idle sessions, and writers that cannot be ended.
 
 use std::time::Duration;
 
@@ -19,10 +18,10 @@ trait Server {
     async fn app(&self, gateway: &Running) -> Self::App;
 }
 
-/// An application's session. What is refused is told by its code.
+/// An application's session. Refusals are returned as their codes.
 trait App {
     async fn show(&mut self, lock: &str, token: u64) -> Result<(), String>;
-    /// Writes to what is guarded by `orders/%`.
+    /// Writes to a resource that `orders/%` guards.
     async fn write(&mut self) -> Result<(), String>;
     /// Writes to an unguarded resource, and returns the server's ID for this connection.
     async fn number(&mut self) -> String;
@@ -135,8 +134,7 @@ fn stale() -> Result<(), String> {
     Err("FN001".into())
 }
 
-/// Three gateways, of which one after the other is ended and begins anew, while the lock goes from
-/// one to the next.
+/// Moves a lock between clients of three gateways, which restart in turn.
 async fn several_gateways_are_one_fence(server: &impl Server) {
     let mut gateways = Vec::new();
     for _ in 0..3 {
@@ -169,7 +167,7 @@ async fn several_gateways_are_one_fence(server: &impl Server) {
     assert_eq!(older.write().await, stale());
 }
 
-/// Databases and their drivers like to take numbers for floating ones, or for signed ones.
+/// Checks that no database or driver treats tokens as floating-point or overflows their sign.
 async fn tokens_keep_their_last_digit(server: &impl Server) {
     let gateway = server.gateway().await;
     let (mut old, mut new) = (server.app(&gateway).await, server.app(&gateway).await);
@@ -207,17 +205,17 @@ async fn everything(server: &impl Server) {
 }
 
 #[tokio::test]
-async fn postgresql_has_no_edge_over_which_a_stale_holder_gets() {
+async fn postgresql_refuses_stale_holders_in_edge_cases() {
     everything(&Bed::new().await).await;
 }
 
 #[tokio::test]
-async fn mariadb_has_no_edge_over_which_a_stale_holder_gets() {
+async fn mariadb_refuses_stale_holders_in_edge_cases() {
     everything(&MysqlBed::new().await).await;
 }
 
 #[tokio::test]
-async fn redis_has_no_edge_over_which_a_stale_holder_gets() {
+async fn redis_refuses_stale_holders_in_edge_cases() {
     everything(&RedisBed::new().await).await;
 }
 
@@ -264,7 +262,7 @@ fn signal(backend: &str, signal: Signal) {
 }
 
 #[tokio::test]
-async fn a_postgresql_writer_that_cannot_be_ended_keeps_newer_holders_out_and_is_reported() {
+async fn a_stuck_postgresql_writer_blocks_admission() {
     let bed = Bed::new().await;
     let gateway = bed
         .gateway_with(|config| config.admission_timeout = Duration::from_secs(2))
@@ -274,7 +272,7 @@ async fn a_postgresql_writer_that_cannot_be_ended_keeps_newer_holders_out_and_is
     let backend = old.number().await;
     old.batch_execute("begin").await.unwrap();
     old.write().await.unwrap();
-    // As it is in a system call that does not come back.
+    // Simulate a backend that is stuck in a system call.
     signal(&backend, Signal::STOP);
     for _ in 0..2 {
         let refusal = new.batch_execute(&show(&[("orders/1", 6)])).await;
@@ -302,7 +300,7 @@ async fn a_postgresql_writer_that_cannot_be_ended_keeps_newer_holders_out_and_is
 }
 
 #[tokio::test]
-async fn a_mariadb_transaction_that_cannot_be_ended_keeps_newer_holders_out_and_is_reported() {
+async fn a_stuck_mariadb_transaction_blocks_admission() {
     let bed = MysqlBed::new().await;
     let gateway = bed
         .gateway_with(|config| config.admission_timeout = Duration::from_secs(1))
@@ -325,7 +323,7 @@ async fn a_mariadb_transaction_that_cannot_be_ended_keeps_newer_holders_out_and_
     );
     let mut late = bed.app(&gateway).await;
     let mut code = "FN004".to_owned();
-    // MySQL notices after a while only that the newer one no longer waits.
+    // MySQL takes a while to notice that the newer holder has stopped waiting.
     for _ in 0..20 {
         if code == "FN004" {
             let shown = run(&mut late, &bed.show(&[("orders/1", 5)])).await;

@@ -1,5 +1,5 @@
-//! Servers or proxies whose answers violate the protocol: the client is told so, the gateway keeps
-//! no more than its limits say, and others go on.
+//! Servers or proxies whose responses violate the protocol: the client gets an error, the gateway
+//! stays within its memory limits, and other clients continue.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,15 +18,14 @@ use crate::common::redis::RedisBed;
 use crate::common::tamper::{Answer, Tamper, once, without_end};
 use crate::common::{Bed, refused, show};
 
-/// More than the gateway takes for itself on each of the connections that it tries, and the sockets
-/// in between hold.
+/// More bytes than the gateway's limits and the socket buffers allow, over all its attempts.
 const ENOUGH: u64 = 128 << 20;
 
 /// Error without a code.
 const NO_STATE: &[u8] = b"SERROR\0MNo\0\0";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_postgresql_server_cannot_harm_the_gateway_through_its_own_connections() {
+async fn bad_postgresql_admin_replies_do_no_harm() {
     let bed = Bed::new().await;
     let server = ([127, 0, 0, 1], bed.server.port()).into();
     let notice = msg(b'N', &[b'M'; 60_000]);
@@ -69,7 +68,7 @@ async fn a_postgresql_server_cannot_harm_the_gateway_through_its_own_connections
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_postgresql_server_ends_only_the_session_in_which_it_says_nonsense() {
+async fn a_bad_postgresql_reply_ends_only_its_session() {
     let bed = Bed::new().await;
     let server = ([127, 0, 0, 1], bed.server.port()).into();
     for nonsense in [
@@ -141,14 +140,14 @@ async fn a_server_that_asks_for_endless_rounds_of_scram_is_refused() {
     assert!(error.to_string().contains("rounds of SCRAM"), "{error}");
 }
 
-/// One column of text, which the client expects without an end of its own.
+/// Builds the start of a result set with one text column and no EOF packet.
 fn one_column() -> Vec<u8> {
     let names = b"\x03def\0\0\0\x01a\0\x0c\x21\0\xff\xff\0\0\xfd\0\0\0\0\0";
     [packet(1, &[1]), packet(2, names)].concat()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_mariadb_server_cannot_harm_the_gateway_through_its_own_connections() {
+async fn bad_mariadb_admin_replies_do_no_harm() {
     let bed = MysqlBed::new().await;
     let server = ([127, 0, 0, 1], bed.server.port()).into();
     // A number of marks whose bytes can be found on the wire.
@@ -183,7 +182,7 @@ async fn a_mariadb_server_cannot_harm_the_gateway_through_its_own_connections() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_redis_server_cannot_harm_the_gateway_through_its_own_connections() {
+async fn bad_redis_admin_replies_do_no_harm() {
     let bed = RedisBed::new().await;
     for (answer, said) in [
         (
@@ -199,7 +198,7 @@ async fn a_redis_server_cannot_harm_the_gateway_through_its_own_connections() {
         let port = |port: u16| format!("port = {port}\n");
         let (from, to) = (port(bed.server.port()), port(tamper.address.port()));
         let text = bed.config_text().replace(&from, &to);
-        // To read so much takes a busy machine long.
+        // A busy machine takes long to read this much.
         let patient = |config: &mut Config| config.admission_timeout = Duration::from_secs(120);
         let gateway = bed.gateway_of(&text, patient).await;
         let mut other = bed.holder(gateway.address, &[("orders/1", 5)]).await;

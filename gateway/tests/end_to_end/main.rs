@@ -1,5 +1,5 @@
-//! The gateway as its users meet it: real servers, real processes, and drivers that people use. One
-//! program, because each would have to be linked with all of them.
+//! End-to-end tests of the gateway, with real servers, processes and drivers. They are one program,
+//! because separate ones would each have to link all dependencies.
 // Helpers are outside of test functions; a failed one fails its test.
 #![allow(clippy::unwrap_used)]
 

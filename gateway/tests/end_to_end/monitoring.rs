@@ -1,5 +1,5 @@
-//! What people see of a gateway: figures, refusals, the clients that carry tickets; and gateways
-//! that listen on Unix sockets, in front of servers that do.
+//! Monitoring of a gateway: metrics, refusals, and the clients that carry tickets. Also covers Unix
+//! sockets on both legs.
 
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
@@ -20,7 +20,7 @@ use crate::common::mysql::MysqlBed;
 use crate::common::redis::RedisBed;
 use crate::common::{Bed, refused, show};
 
-/// A configuration whose gateway listens on sockets in its own directory, and serves.
+/// Writes a configuration into a directory, and starts its gateway.
 async fn serve(dir: &Path, text: &str) -> JoinHandle<()> {
     let file = dir.join("gateway.toml");
     std::fs::write(&file, text).unwrap();
@@ -29,7 +29,7 @@ async fn serve(dir: &Path, text: &str) -> JoinHandle<()> {
     tokio::spawn(serving)
 }
 
-/// The same settings with a socket to listen on, and one for figures.
+/// Rewrites a configuration to use Unix sockets for clients and for metrics.
 fn on_sockets(text: &str, listen: &str) -> String {
     let sockets = format!("listen = \"unix:{listen}\"\nmetrics = \"unix:metrics\"");
     text.replace("listen = \"127.0.0.1:0\"", &sockets)
@@ -44,7 +44,7 @@ async fn get(dir: &Path, path: &str) -> String {
     answer
 }
 
-/// The value of a figure whose line begins so.
+/// Returns the value of the metric with this name and these labels.
 fn figure(figures: &str, name: &str, labels: &str) -> f64 {
     let mut lines = figures.lines();
     let line = lines.find(|line| line.starts_with(name) && line.contains(labels));
@@ -81,7 +81,7 @@ fn command(dir: &Path, arguments: &[&str]) -> String {
 const WRITE: &str = "update orders set v = 'x' where id = 1";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_is_refused_is_counted_and_named_also_on_unix_sockets() {
+async fn refusals_are_counted_and_attributed_to_clients() {
     let bed = Bed::new().await;
     let dir = bed.dir.path().to_owned();
     let tcp = format!("127.0.0.1:{}", bed.server.port());
@@ -124,7 +124,7 @@ async fn whoever_is_refused_is_counted_and_named_also_on_unix_sockets() {
     assert_eq!(value("admission_seconds_count", "outcome=\"FN001\""), 1.0);
     assert!(value("received_bytes_total", "") > 500.0);
 
-    // The cell of this configuration has no nodes; a gateway goes on without.
+    // The cell of this configuration has no nodes; the gateway serves without it.
     let ready = get(&dir, "/readyz").await;
     assert!(
         ready.starts_with("HTTP/1.1 200") && ready.contains("server: ok"),
@@ -152,7 +152,7 @@ async fn whoever_is_refused_is_counted_and_named_also_on_unix_sockets() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn mariadb_and_redis_are_served_by_unix_sockets_too() {
+async fn mariadb_and_redis_work_over_unix_sockets() {
     let bed = MysqlBed::new().await;
     let dir = bed.dir.path().to_owned();
     let socket = bed.server.directory().join("socket");
@@ -219,7 +219,7 @@ async fn mariadb_and_redis_are_served_by_unix_sockets_too() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn refusals_over_http_are_counted_and_named_as_well() {
+async fn http_refusals_are_counted_and_attributed() {
     let cell = "[cell]\nclient_config = \"client.toml\"\n";
     let store =
         format!("[store]\ndata = \"store\"\n[[guard]]\nkey = \"o\"\nlock = \"o/%\"\n{cell}");
@@ -227,7 +227,7 @@ async fn refusals_over_http_are_counted_and_named_as_well() {
     let address = server.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = server.accept().await {
-            // A look at the server ends without a request.
+            // A health probe closes the connection without a request.
             if stream.read(&mut [0; 1000]).await.is_ok_and(|read| read > 0) {
                 let _ = stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await;
             }
@@ -266,13 +266,13 @@ async fn refusals_over_http_are_counted_and_named_as_well() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_socket_goes_with_its_gateway_and_the_log_names_who_was_refused() {
+async fn a_process_logs_refusals_and_removes_its_socket() {
     let bed = Bed::new().await;
     let dir = bed.dir.path().to_owned();
     let text = on_sockets(&bed.config_text(), ".s.PGSQL.6543");
     std::fs::write(dir.join("gateway.toml"), text).unwrap();
     let socket: PathBuf = dir.join(".s.PGSQL.6543");
-    // What a killed gateway leaves.
+    // A killed gateway leaves its socket file behind.
     drop(std::os::unix::net::UnixListener::bind(&socket).unwrap());
     let mut child = Command::new(env!("CARGO_BIN_EXE_gateway"))
         .args(["serve", "--config"])
@@ -310,7 +310,7 @@ async fn a_socket_goes_with_its_gateway_and_the_log_names_who_was_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_fence_that_observes_refuses_nobody_and_says_whom_it_would_have() {
+async fn an_observing_fence_records_but_never_refuses() {
     let bed = Bed::new().await;
     let dir = bed.dir.path().to_owned();
     let by_rows = "[[guard]]\ntable = \"free\"\nlock = \"free/{id}\"\n";
@@ -322,7 +322,7 @@ async fn a_fence_that_observes_refuses_nobody_and_says_whom_it_would_have() {
         let Upstream::Postgres(postgres) = &config.upstream else {
             panic!("not PostgreSQL")
         };
-        // Neither may be taken for the other.
+        // A gateway must not start on a fence that was installed with the other policy.
         assert!(process::bind(&config).await.is_err());
         let url = bed.server.url("postgres", &bed.database);
         install::install(postgres, Some(&url)).await.unwrap();
@@ -364,7 +364,7 @@ async fn a_fence_that_observes_refuses_nobody_and_says_whom_it_would_have() {
     assert_eq!(count("FN002", "public.free"), 2, "{refusals}");
     assert!(command(&dir, &["refusals"]).contains("would have refused"));
 
-    // From one moment to the next it refuses; a client that has shown a ticket by then goes on.
+    // The new policy applies at once; a client that has already presented a ticket continues.
     install(&require).await;
     new.batch_execute(WRITE).await.unwrap();
     for write in [WRITE, rows] {

@@ -46,7 +46,7 @@ impl Etcd {
         }
     }
 
-    /// Starts it after it was stopped, on the same port and data.
+    /// Restarts the stopped server on the same port and data.
     pub fn run(&mut self) {
         self.server.run().unwrap();
     }
@@ -66,7 +66,7 @@ impl Etcd {
         format!("{}://{}", self.scheme, self.server.address())
     }
 
-    /// A gateway's configuration for a cell, made into one for this etcd.
+    /// Rewrites a gateway's configuration to use this etcd instead of a cell.
     pub fn in_place_of_cell(&self, config: &str) -> String {
         let section = format!(
             "[locks]\nservice = \"etcd\"\nendpoints = [\"{}\"]\n",
@@ -92,7 +92,7 @@ impl Etcd {
         command
     }
 
-    /// What `etcdctl` prints.
+    /// Runs `etcdctl` and returns its output.
     pub fn ask<S: AsRef<OsStr>>(&self, arguments: &[S]) -> String {
         let output = self.client().args(arguments).output();
         let output = output.expect(NO_CLIENT);
@@ -129,7 +129,7 @@ impl Etcd {
         holder
     }
 
-    /// Wants a lock that others have or want, and stands in their queue when this returns.
+    /// Requests a contended lock, and returns once the request is queued.
     pub fn queue(&self, lock: &str) -> Holder {
         let before = self.revisions(lock).len();
         let child = self.want(lock);
@@ -151,7 +151,7 @@ impl Etcd {
         }
     }
 
-    /// Ends the lease of a holder, as etcd does when it hears nothing more of it.
+    /// Revokes a holder's lease, as if it had timed out.
     pub fn expire(&self, holder: &Holder) {
         let (_, lease) = holder.key.rsplit_once('/').unwrap();
         self.ask(&["lease", "revoke", lease]);
@@ -159,12 +159,12 @@ impl Etcd {
 }
 
 impl Holder {
-    /// What it shows to a gateway.
+    /// Returns the ticket that this holder presents to a gateway.
     pub fn ticket(&self) -> String {
         format!("etcd:{}:{}", self.key, self.revision)
     }
 
-    /// Waits until it says that it has the lock: it prints its key.
+    /// Waits until `etcdctl` prints its key, which means that it holds the lock.
     pub fn is_granted(&mut self) {
         let said = self.child.stdout.take().expect("it was granted before");
         let mut key = String::new();
@@ -176,7 +176,7 @@ impl Holder {
 
 impl Drop for Holder {
     fn drop(&mut self) {
-        // It may have ended already.
+        // The process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

@@ -1,5 +1,5 @@
-//! Writers of an old token that pipeline in every way there is while a newer one is admitted, and a
-//! count of what of theirs takes effect after that.
+//! Floods the fence with pipelined writes under an old token while a newer one is admitted, and
+//! counts the stale writes that take effect afterwards.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,14 +9,14 @@ use std::time::Duration;
 use super::raw::{Raw, msg, pbe, query, sync};
 use super::{Bed, show};
 
-/// Rounds of the flood against the whole fence.
+/// Rounds of the flood against the intact fence.
 const ROUNDS: u64 = 10;
-/// Rounds within which a broken fence has to be found out.
+/// Rounds within which a broken fence must be detected.
 pub const BROKEN_ROUNDS: u64 = 5000;
 /// The lock that moves, and covers the table of the row.
 const LOCK: &str = "orders/1";
-/// A lock that does not move, carried by the old writers as well; it covers the ledger. What they
-/// write there under a current ticket must end with their other one.
+/// A second ticket of the old writers, whose lock never moves and covers the ledger. Their writes
+/// under it must stop when their other ticket becomes stale.
 const OTHER: (&str, u64) = ("stock/1", 50);
 
 const SETUP: &str = "
@@ -31,18 +31,18 @@ const SETUP: &str = "
     end $$;
     grant all on ledger, journal to public;";
 
-/// As much of a flood as an ordinary run has, or as many times that as `FLOODS` says.
+/// Scales a flood's ordinary length by the variable `FLOODS`.
 pub fn length(ordinary: u64) -> u64 {
     let times = std::env::var("FLOODS").map(|times| times.parse().expect("FLOODS is a number"));
     ordinary * times.unwrap_or(1)
 }
 
-/// Rounds of the flood against the whole fence.
+/// Returns the rounds of the flood against the intact fence.
 pub fn rounds() -> u64 {
     length(ROUNDS)
 }
 
-/// A write that says its token: the row itself counts those that come below a higher one.
+/// Builds a write that records its token. The row counts writes that follow a higher token.
 fn write(token: u64) -> String {
     format!(
         "update orders set n = n + 1, bad = bad + ({token} < hi)::int, hi = greatest(hi, {token}) \
@@ -50,13 +50,13 @@ fn write(token: u64) -> String {
     )
 }
 
-/// Into the ledger, or into the journal, which the lock of the row covers.
+/// Builds an insert into the ledger, or into the journal, which the row's lock covers.
 fn insert(table: &str, token: u64) -> String {
     format!("insert into {table} values ({token})")
 }
 
-/// What each of the writers sends again and again, with the number of answers, and how many of the
-/// tickets they show: a session that carries a single one is looked up in another way.
+/// Returns each writer's repeated input, its number of responses, and its number of tickets. The
+/// fence looks up a session with a single ticket differently.
 fn floods(token: u64) -> Vec<(Vec<u8>, usize, usize)> {
     let (write, note) = (write(token), insert("journal", token));
     let insert = insert("ledger", token);
@@ -99,13 +99,13 @@ fn floods(token: u64) -> Vec<(Vec<u8>, usize, usize)> {
 pub enum Writers {
     /// Writers with several tickets, and with a single one.
     All,
-    /// Those with a single one.
+    /// Writers with a single ticket.
     WithOne,
-    /// Where that makes no difference: writers with several.
+    /// Writers with several tickets, for tests in which the number does not matter.
     WithSeveral,
 }
 
-/// What came of a flood.
+/// The results of a flood.
 #[derive(Debug, Default)]
 pub struct Tally {
     pub stale: u64,
@@ -125,8 +125,8 @@ async fn admitted(bed: &Bed, gateway: SocketAddr, tickets: &[(&str, u64)]) -> Ra
     raw
 }
 
-/// Runs rounds until one has found a stale write, at most so many. Old writers are behind the first
-/// gateway, the new holder is behind one and the other in turns.
+/// Runs up to `rounds` rounds; with `until_found`, stops at the first stale write. Old writers use
+/// the first gateway, and the new holder alternates between both.
 pub async fn flood(
     bed: &Bed,
     gateways: [SocketAddr; 2],
@@ -174,7 +174,7 @@ pub async fn flood(
         let begun = std::time::Instant::now();
         let mut holder = admitted(bed, of_new, &[(LOCK, old + 1)]).await;
         tally.slowest = tally.slowest.max(begun.elapsed());
-        // What the new holder can see when it may first look is all that there may ever be.
+        // No old write may appear after the new holder's admission.
         let sql = format!(
             "select (select count(*) from ledger where token = {old})
                   + (select count(*) from journal where token = {old})"
@@ -218,9 +218,9 @@ pub async fn flood(
     tally
 }
 
-/// A bed with what the floods write to. Its fence waits for a moment between its last look at older
-/// writers and the admission of a newer one. That is when a mistake shows; without that moment it
-/// does so once in a hundred rounds.
+/// Builds a bed with the flood's tables. Its fence pauses between its last check for older writers
+/// and the admission of a newer one. This widens the race: without the pause, a bug shows once in a
+/// hundred rounds.
 pub async fn flooded_bed() -> Bed {
     let bed = Bed::new().await;
     let admin = bed.admin().await;
@@ -238,7 +238,7 @@ pub async fn flooded_bed() -> Bed {
     bed
 }
 
-/// Takes something out of a function of the fence, in this test's own database.
+/// Replaces text in a function of the fence, in this test's own database.
 pub async fn mutate(bed: &Bed, function: &str, from: &str, to: &str) {
     let admin = bed.admin().await;
     let sql = format!("select pg_get_functiondef('fence.{function}'::regproc)");

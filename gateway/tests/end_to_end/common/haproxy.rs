@@ -18,7 +18,7 @@ pub struct Haproxy {
 impl Haproxy {
     /// Starts a balancer with these lines in its `listen` section, such as `server a 127.0.0.1:1`.
     pub fn start(servers: &str) -> Haproxy {
-        // It inherits a socket that listens already, so clients can connect at once.
+        // HAProxy inherits a listening socket, so clients can connect at once.
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let mut config = NamedTempFile::new().unwrap();
@@ -41,7 +41,7 @@ impl Haproxy {
 
 impl Drop for Haproxy {
     fn drop(&mut self) {
-        // It may have ended already.
+        // The process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

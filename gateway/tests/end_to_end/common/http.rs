@@ -1,5 +1,5 @@
-//! Gateways in front of an HTTP server, clients that send exactly the bytes they are told to, and a
-//! server that records exactly what reaches it and does what its test wants.
+//! Gateways in front of an HTTP server, a raw client, and a scriptable server that records its
+//! requests byte for byte.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -32,7 +32,7 @@ pub struct HttpBed {
     pub cell: StaticCell,
     /// Further lines of `[http]`.
     pub settings: String,
-    /// Lines before it.
+    /// Top-level lines, before `[http]`.
     pub policy: String,
 }
 
@@ -95,7 +95,7 @@ pub struct Raw {
     buffer: Vec<u8>,
 }
 
-/// An answer, taken apart.
+/// A parsed response.
 #[derive(Debug, Clone)]
 pub struct Reply {
     pub status: u16,
@@ -118,7 +118,7 @@ impl Raw {
         self.stream.write_all(bytes.as_ref()).await.is_ok()
     }
 
-    /// The next answer; none if the connection ends first.
+    /// Reads the next response, or returns `None` if the connection ends first.
     pub async fn reply(&mut self) -> Option<Reply> {
         let read = tokio::time::timeout(PATIENCE, self.read_reply());
         read.await.expect("no answer came")
@@ -128,7 +128,7 @@ impl Raw {
         loop {
             if let Some((reply, length)) = parse(&self.buffer) {
                 self.buffer.drain(..length);
-                // An invitation to go on is none.
+                // Skip `100 Continue`.
                 if reply.status != 100 {
                     return Some(reply);
                 }
@@ -148,7 +148,7 @@ impl Raw {
     }
 }
 
-/// An answer with a length, or without a body, and how many bytes it takes.
+/// Parses a response that has a length or no body, and returns it with its size.
 fn parse(bytes: &[u8]) -> Option<(Reply, usize)> {
     let end = bytes.windows(4).position(|four| four == b"\r\n\r\n")? + 4;
     let head = String::from_utf8_lossy(&bytes[..end]).into_owned();
@@ -191,7 +191,8 @@ pub async fn call(
     reply.expect("the gateway closed the connection")
 }
 
-/// `None` if the gateway closes the connection, as it may while it reads its configuration again.
+/// Sends one request. Returns `None` if the gateway closes the connection, as it may during a
+/// reload.
 pub async fn try_call(
     address: SocketAddr,
     method: &str,
@@ -208,7 +209,7 @@ pub async fn try_call(
     raw.reply().await
 }
 
-/// The same, again and again while the fence cannot decide.
+/// Sends a request, and retries while the gateway responds with 503.
 pub async fn call_until_ready(
     address: SocketAddr,
     method: &str,
@@ -225,25 +226,25 @@ pub async fn call_until_ready(
     }
 }
 
-/// What the recording server does with a request.
+/// The recording server's reaction to a request.
 #[derive(Clone)]
 pub enum Act {
     /// Takes effect, and answers with this status.
     Answer(u16),
-    /// Takes effect, and names the place of the next step, by the name that it hears itself called.
+    /// Takes effect, and responds with absolute links built from the request's `Host`.
     Lead,
     /// Answers with these bytes, and closes the connection.
     Say(&'static str),
-    /// Answers with these bytes, and goes on for ever without another one.
+    /// Responds with these bytes, then keeps the connection open and silent.
     Begin(&'static str),
-    /// Takes effect and answers 204 once it is told to go on.
+    /// Takes effect and responds with 204 once it is notified.
     AnswerLate(Arc<Notify>),
-    /// Closes the connection, and takes effect once it is told to.
+    /// Closes the connection, and takes effect once it is notified.
     CutAndActLate(Arc<Notify>),
 }
 
-/// A server that records exactly what reaches it. A write takes effect when its body stands behind
-/// those of others.
+/// A server that records its requests byte for byte. A write takes effect by appending its body to
+/// a list.
 pub struct Origin {
     pub address: SocketAddr,
     record: Arc<Record>,
@@ -264,7 +265,7 @@ impl Drop for Origin {
 }
 
 impl Origin {
-    /// Does with each request what is said of its first line.
+    /// Starts a server on which `act` chooses the reaction from each request's first line.
     pub async fn start(act: impl Fn(&str) -> Act + Send + Sync + 'static) -> Origin {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -283,7 +284,7 @@ impl Origin {
         }
     }
 
-    /// Everything that has come, connection by connection.
+    /// Returns all input so far, by connection.
     pub fn requests(&self) -> Vec<String> {
         self.record.requests.lock().unwrap().clone()
     }
@@ -293,7 +294,7 @@ impl Origin {
         self.record.effects.lock().unwrap().clone()
     }
 
-    /// Bytes of bodies, of whatever length.
+    /// Returns the number of bytes received, including those of long bodies.
     pub fn bytes(&self) -> u64 {
         self.record.bytes.load(std::sync::atomic::Ordering::Relaxed)
     }
@@ -339,7 +340,7 @@ async fn converse<F: Fn(&str) -> Act>(mut stream: TcpStream, record: Arc<Record>
             return take_effect();
         }
     };
-    // A gateway that has given up is not there any more.
+    // The gateway may have timed out and closed the connection.
     let _ = stream.write_all(say.as_bytes()).await;
     if closes {
         return;
@@ -354,7 +355,7 @@ async fn converse<F: Fn(&str) -> Act>(mut stream: TcpStream, record: Arc<Record>
     }
 }
 
-/// One request, byte for byte, and its body; of a long body only the length.
+/// Reads one request, and returns its text and its body. Beyond 64 KiB, bytes are only counted.
 async fn read_request(stream: &mut TcpStream, record: &Record) -> Option<(String, String)> {
     let mut bytes = Vec::new();
     let mut piece = vec![0; 64 * 1024];
@@ -393,7 +394,7 @@ async fn read_request(stream: &mut TcpStream, record: &Record) -> Option<(String
     }
 }
 
-/// A gateway that is ready, in front of a server that does everything it is told.
+/// Starts a ready gateway in front of a server that accepts every request.
 pub async fn plain() -> (Origin, HttpBed, Running) {
     plain_with("settle = \"1ms\"", "").await
 }
@@ -407,7 +408,7 @@ pub async fn plain_with(settings: &str, policy: &str) -> (Origin, HttpBed, Runni
     (origin, bed, gateway)
 }
 
-/// Waits until the gateway is active and at rest.
+/// Waits until the gateway is active and its settle time has passed.
 pub async fn ready(gateway: &Running) {
     let ticket = super::ticket("ready", 1000);
     call_until_ready(gateway.address, "GET", "/ready", &ticket, "").await;

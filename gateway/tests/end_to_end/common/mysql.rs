@@ -1,4 +1,4 @@
-//! The same for MariaDB: a private server, databases under guard, gateways in front of them.
+//! MariaDB fixtures: a private server, guarded databases, and gateways in front of them.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -15,8 +15,7 @@ use tokio::net::TcpListener;
 
 use super::{GatewayProcess, Running, start_gateway, ticket, verifier, write_client_config};
 
-/// The server that the tests of one program share. It lives as long as any of them uses it, so
-/// that it is ended with the last.
+/// The server that all tests share. It stops when its last user drops it.
 static SHARED: Mutex<Weak<Server>> = Mutex::new(Weak::new());
 
 /// Accounts and procedures belong to the whole server, and two sessions cannot change one at once.
@@ -34,7 +33,7 @@ pub fn start_server(flags: &[&str]) -> Server {
 }
 
 pub fn start_server_with(flags: &[&str], files: &[(&str, Vec<u8>)]) -> Server {
-    // A binary log makes each commit one of two phases.
+    // With a binary log, each commit is two-phase.
     let flags = [&["--log-bin={dir}/binlog"], flags].concat();
     mariadb::start(&flags, files).unwrap_or_else(|error| panic!("{error}"))
 }
@@ -112,7 +111,7 @@ impl MysqlBed {
             for sql in TABLES {
                 root.query_drop(sql).await.unwrap();
             }
-            // XA where no gateway sees it.
+            // Procedures hide XA statements from the gateway.
             for what in ["start", "end", "prepare", "commit", "rollback"] {
                 let create = format!("create procedure xa_{what}() xa {what} '{database}'");
                 root.query_drop(create).await.unwrap();
@@ -123,7 +122,7 @@ impl MysqlBed {
         bed
     }
 
-    /// As if a first admission had asked the cell; tokens begin above 0.
+    /// Begins an era as a first admission would, with a horizon of 0.
     pub async fn begin_era(&self) {
         let mut admin = self.admin().await;
         run(&mut admin, "call fence.identify(connection_id())")
@@ -134,7 +133,7 @@ impl MysqlBed {
         run(&mut admin, &horizon).await.unwrap();
     }
 
-    /// The statement that shows tickets of this bed's locks.
+    /// Builds the statement that presents tickets of this bed's locks.
     pub fn show(&self, tickets: &[(&str, u64)]) -> String {
         format!("set @fence_ticket = '{}'", self.tickets(tickets))
     }
@@ -149,7 +148,7 @@ impl MysqlBed {
         self.try_install(&self.mysql()).await.unwrap();
     }
 
-    /// The same as another configuration has it.
+    /// Installs the fence with another configuration.
     pub async fn try_install(
         &self,
         config: &MysqlConfig,
@@ -159,12 +158,12 @@ impl MysqlBed {
         install::install(config, Some(&url)).await.map(drop)
     }
 
-    /// The administrator, straight to the server.
+    /// Connects directly to the server as the administrator.
     pub async fn admin(&self) -> Conn {
         connect(&self.server.url("root", &self.database)).await
     }
 
-    /// The application, past the gateway.
+    /// Connects as the application, bypassing the gateway.
     pub async fn bypass(&self) -> Conn {
         connect(&self.server.url("app", &self.database)).await
     }
@@ -221,18 +220,18 @@ impl MysqlBed {
         start_gateway(&file)
     }
 
-    /// What is in the first row of a table.
+    /// Returns the value in the first row of a table.
     pub async fn value(&self, table: &str) -> String {
         let sql = format!("select v from {table} where id = 1");
         self.admin().await.query_first(sql).await.unwrap().unwrap()
     }
 
-    /// A URL by way of a gateway.
+    /// Returns a URL that leads through a gateway.
     pub fn url(&self, account: &str, address: SocketAddr) -> String {
         format!("mysql://{account}@{address}/{}", self.database)
     }
 
-    /// The application, by way of a gateway.
+    /// Connects as the application through a gateway.
     pub async fn app(&self, gateway: &Running) -> Conn {
         connect(&self.url("app", gateway.address)).await
     }
@@ -249,7 +248,7 @@ pub async fn try_connect(url: &str) -> Result<Conn, Error> {
     Conn::new(opts).await
 }
 
-/// Runs a statement and drops what it gives.
+/// Runs a statement and discards its result.
 pub async fn run(conn: &mut Conn, sql: &str) -> Result<(), Error> {
     conn.query_drop(sql).await
 }

@@ -1,4 +1,4 @@
-//! A MariaDB client that sends what it is told to and gives back the bytes of the answers.
+//! A raw MariaDB client, which sends given bytes and returns the bytes of the responses.
 
 use std::net::SocketAddr;
 
@@ -17,7 +17,7 @@ const PS_MULTI_RESULTS: u32 = 1 << 18;
 const PLUGIN_AUTH: u32 = 1 << 19;
 pub const DEPRECATE_EOF: u32 = 1 << 24;
 
-/// What this client always can.
+/// The capabilities that this client always announces.
 const CAPABILITIES: u32 = LONG_PASSWORD
     | CONNECT_WITH_DB
     | LOCAL_FILES
@@ -57,7 +57,7 @@ pub fn query(sql: &str) -> Vec<u8> {
 
 pub struct RawMysql {
     pub stream: TcpStream,
-    /// What the server greeted with.
+    /// The server's greeting packet.
     pub greeting: Vec<u8>,
     marks: u32,
 }
@@ -68,7 +68,7 @@ impl RawMysql {
         RawMysql::connect_ahead(address, database, further, b"").await
     }
 
-    /// The same, and sends its first commands without waiting for the end of the login.
+    /// Logs in as the application, and sends `commands` without waiting for the end of the login.
     pub async fn connect_ahead(
         address: SocketAddr,
         database: &str,
@@ -88,7 +88,7 @@ impl RawMysql {
         stream.write_all(&answer).await.unwrap();
         let mut done = read_packet(&mut stream).await;
         if done.first() == Some(&0xfe) {
-            // MySQL knows other ways to have no password.
+            // MySQL may switch to another authentication plugin, even without a password.
             stream.write_all(&packet(3, b"")).await.unwrap();
             done = read_packet(&mut stream).await;
         }
@@ -100,7 +100,8 @@ impl RawMysql {
         }
     }
 
-    /// Sends bytes and a command whose answer is known, and gives what comes before that answer.
+    /// Sends bytes followed by a marker command, and returns all output before the marker's
+    /// response.
     pub async fn ask(&mut self, bytes: &[u8]) -> Vec<u8> {
         self.marks += 1;
         let mark = format!("end of answer {}", self.marks);

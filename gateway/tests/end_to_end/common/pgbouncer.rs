@@ -3,15 +3,15 @@
 use gateway::config::{PoolerConfig, UpstreamTls};
 use lockd_servers::{Server, pgbouncer};
 
-/// A running pooler. It lets every user in that the tests know.
+/// A running pooler, which trusts all users of the tests.
 pub struct PrivatePooler {
     server: Server,
-    /// How a gateway connects to it. It takes either.
+    /// The TLS mode that a gateway uses. The pooler accepts both plain and TLS connections.
     pub tls: UpstreamTls,
 }
 
 impl PrivatePooler {
-    /// In front of the server at this port, with so many connections to it per database.
+    /// Starts a pooler for the server at this port, with this pool size per database.
     pub fn start(server_port: u16, connections: u32) -> PrivatePooler {
         let dir = tempfile::tempdir().unwrap();
         let tls = super::certificate(dir.path());
@@ -32,7 +32,7 @@ impl PrivatePooler {
         }
     }
 
-    /// How a gateway finds it.
+    /// Returns the gateway's configuration for this pooler.
     pub fn config(&self) -> PoolerConfig {
         PoolerConfig {
             host: "127.0.0.1".into(),

@@ -52,7 +52,7 @@ impl Raw {
             .unwrap_or_else(|error| panic!("{error}"))
     }
 
-    /// The error is what the server said.
+    /// Connects, or returns the server's error message.
     pub async fn try_connect(
         address: SocketAddr,
         parameters: &[(&str, &str)],
@@ -91,7 +91,7 @@ impl Raw {
         self.stream.write_all(bytes).await.unwrap();
     }
 
-    /// Sends as long as the other side takes it.
+    /// Sends bytes, and returns whether the other side accepted them.
     pub async fn try_send(&mut self, bytes: &[u8]) -> bool {
         self.stream.write_all(bytes).await.is_ok()
     }
@@ -121,7 +121,7 @@ impl Raw {
             .expect("no message in 30 s")
     }
 
-    /// What is said until so many ReadyForQuery, in words.
+    /// Reads up to the `ready`-th ReadyForQuery, and returns the messages as text.
     pub async fn until(&mut self, ready: usize) -> Vec<String> {
         let mut said = Vec::new();
         let mut count = 0;
@@ -141,7 +141,7 @@ impl Raw {
         self.until(1).await
     }
 
-    /// What is said to this, errors and command tags only.
+    /// Sends bytes, and returns only the errors and command tags of the response.
     pub async fn outcome(&mut self, bytes: &[u8], ready: usize) -> Vec<String> {
         self.send(bytes).await;
         let mut said = self.until(ready).await;

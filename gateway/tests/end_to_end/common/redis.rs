@@ -64,7 +64,7 @@ impl RedisBed {
         bed
     }
 
-    /// After a restart of a server that does not keep its users.
+    /// Creates all users, as is needed after a restart of a server that does not persist them.
     pub async fn make_users(&self) {
         self.make_root().await;
         self.make_users_as_root().await;
@@ -79,7 +79,7 @@ impl RedisBed {
         assert_eq!(made, "+OK");
     }
 
-    /// Once there is an administrator.
+    /// Installs the fence and its users. The administrator must exist.
     pub async fn make_users_as_root(&self) {
         install::install(&self.redis(), ROOT).await.unwrap();
     }
@@ -172,17 +172,17 @@ impl RedisBed {
         file
     }
 
-    /// The administrator, straight to the server.
+    /// Connects directly to the server as the administrator.
     pub async fn root(&self) -> Client {
         Client::log_in(self.direct(), "root", "root").await
     }
 
-    /// The application, by way of a gateway.
+    /// Connects as the application through a gateway.
     pub async fn app(&self, address: SocketAddr) -> Client {
         Client::log_in(address, "app", "app").await
     }
 
-    /// The application with these tickets.
+    /// Connects as the application and presents these tickets.
     pub async fn holder(&self, address: SocketAddr, tickets: &[(&str, u64)]) -> Client {
         let mut client = self.app(address).await;
         assert_eq!(client.show(tickets).await, "+OK", "{tickets:?}");
@@ -190,7 +190,7 @@ impl RedisBed {
     }
 }
 
-/// The same configuration with one more guard rule: `invoice:*` by `invoices/%`.
+/// Adds a guard rule to a configuration: `invoice:*` by `invoices/%`.
 pub fn with_invoices(text: &str) -> String {
     let rule = "[[guard]]\nkeys = \"invoice:*\"\nlock = \"invoices/%\"\n";
     text.replacen("[[guard]]", &format!("{rule}[[guard]]"), 1)
@@ -211,7 +211,7 @@ pub async fn run(gateway: Arc<Gateway>) -> Running {
     }
 }
 
-/// A command in the protocol's own form.
+/// Encodes a command in RESP.
 pub fn command(words: &[&str]) -> Vec<u8> {
     let mut bytes = format!("*{}\r\n", words.len()).into_bytes();
     for word in words {
@@ -220,7 +220,7 @@ pub fn command(words: &[&str]) -> Vec<u8> {
     bytes
 }
 
-/// The command that shows tickets.
+/// Builds the command that presents tickets.
 pub fn show(tickets: &[(&str, u64)]) -> Vec<u8> {
     let texts: Vec<_> = tickets
         .iter()
@@ -250,7 +250,7 @@ impl Client {
         client
     }
 
-    /// For a server that may refuse it for now.
+    /// Connects and tries to log in, ignoring a refusal.
     pub async fn log_in_or_not(address: SocketAddr, user: &str, password: &str) -> Client {
         let mut client = Client::connect(address).await;
         client.ask(&["AUTH", user, password]).await;
@@ -258,11 +258,11 @@ impl Client {
     }
 
     pub async fn send(&mut self, bytes: &[u8]) {
-        // The other side may have gone; that is seen in what it has said.
+        // If the other side has closed, the next read shows it.
         let _ = self.stream.write_all(bytes).await;
     }
 
-    /// One reply in the words of a person: `+OK`, `:1`, `$text`, `nil`, `[+OK :1]`, `closed`.
+    /// Reads one reply as short text: `+OK`, `:1`, `$text`, `nil`, `[+OK :1]`, `closed`.
     pub async fn reply(&mut self) -> String {
         loop {
             if let Some((text, used)) = read(&self.received) {
@@ -275,7 +275,7 @@ impl Client {
         }
     }
 
-    /// `false`: the connection has ended.
+    /// Reads more bytes. Returns `false` if the connection has ended.
     pub async fn receive(&mut self) -> bool {
         let read = self.stream.read_buf(&mut self.received);
         let read = tokio::time::timeout(PATIENCE, read)
@@ -294,7 +294,7 @@ impl Client {
         self.reply().await
     }
 
-    /// Everything until the server has echoed a marker, as it came.
+    /// Returns the raw bytes up to the server's echo of a marker.
     pub async fn until(&mut self, marker: &str) -> Vec<u8> {
         let end = format!("${}\r\n{marker}\r\n", marker.len()).into_bytes();
         while !self.received.ends_with(&end) {

@@ -1,5 +1,5 @@
-//! Programs that others have written, run against a server: drivers that show a ticket, and test
-//! suites whose failures are compared.
+//! Runs third-party programs against a server: drivers that present a ticket, and test suites whose
+//! failures are compared.
 //!
 //! Neither is run by default. The drivers of `docs/gateway/drivers.md`:
 //!
@@ -7,18 +7,18 @@
 //! cargo test -p gateway --test end_to_end -- --ignored --nocapture drivers_show
 //! ```
 //!
-//! Each line printed is a driver, its version, and how it shows the refusal. With `python_`,
-//! `node_`, `java_`, `go_`, `rust_` or `redis_` in front of `drivers_show` it is one group alone.
-//! Packages of Python and node are installed below `target/tmp`; `--ignored` names those of Debian
-//! that have to be there. The suites are in `transparency`, `mysql_transparency` and
-//! `redis_transparency`.
+//! Each printed line has a driver, its version, and how it reports the refusal. With `python_`,
+//! `node_`, `java_`, `go_`, `rust_` or `redis_` in front of `drivers_show`, only that group runs.
+//! Packages of Python and node are installed below `target/tmp`; `--ignored` names the required
+//! Debian packages. The suites are in `postgres::transparency`, `mysql::transparency` and
+//! `redis::transparency`.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-/// A directory of `tests/drivers`: how what it needs is provided, and how a program is run.
+/// A directory of `tests/drivers`, with the commands that prepare it and run its programs.
 pub struct Drivers {
     pub directory: &'static str,
     pub prepare: &'static str,
@@ -27,9 +27,9 @@ pub struct Drivers {
 }
 
 impl Drivers {
-    /// Each program gets the ticket of a holder, and that of the next one, and says how it is
-    /// refused once the second one has been shown. The locks are named `prefix/program`; `server`
-    /// are variables that say where the gateway is.
+    /// Runs each program with a holder's ticket and its successor's. The program prints the refusal
+    /// that it gets after presenting the second. The locks are named `prefix/program`; `server` has
+    /// the environment variables that locate the gateway.
     pub fn try_all(&self, prefix: &str, server: &[(&str, &str)]) {
         let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/drivers");
         let dir = outputs("drivers").join(self.directory);
@@ -66,7 +66,7 @@ fn succeeded(command: &mut Command) -> Output {
     output
 }
 
-/// Runs a suite by a shell command, which finds the server by variables, and tells what has failed.
+/// Runs a suite's shell command with the variables in `server`, and returns the failed tests.
 pub fn failures_of(command: &str, side: &str, server: &[(&str, &str)]) -> BTreeSet<String> {
     let output = Command::new("sh")
         .args(["-c", &format!("({command}) 2>&1")])
@@ -90,13 +90,13 @@ pub fn same_failures(direct: &BTreeSet<String>, gateway: &BTreeSet<String>) {
     );
 }
 
-/// What a runner of tests in Python or Go calls failed, without the numbers in its messages.
+/// Extracts the names of failed tests from the output of a Python or Go runner.
 fn failed_tests(output: &str) -> BTreeSet<String> {
     let words = ["FAILED ", "ERROR ", "FAIL: ", "ERROR: ", "--- FAIL: "];
     let failed = output
         .lines()
         .filter(|line| words.iter().any(|word| line.starts_with(word)));
-    // Go says how long it took: `TestX (1.03s)`.
+    // Go appends the duration: `TestX (1.03s)`.
     let name = |line: &str| {
         let name = line.split(" - ").next()?;
         let timed = name
@@ -108,7 +108,7 @@ fn failed_tests(output: &str) -> BTreeSet<String> {
     failed.filter_map(name).collect()
 }
 
-/// A place for what a suite says, which is kept.
+/// Returns a persistent directory for a suite's output.
 pub fn outputs(suite: &str) -> PathBuf {
     let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(suite);
     fs::create_dir_all(&dir).unwrap();

@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
-/// The pieces of an answer, by number. After the last one he is silent.
+/// Generates the pieces of a forged response, by number. After the last one the proxy is silent.
 pub type Answer = Arc<dyn Fn(u64) -> Option<Vec<u8>> + Send + Sync>;
 
 pub struct Tamper {
@@ -24,13 +24,13 @@ impl Drop for Tamper {
     }
 }
 
-/// An answer that has an end.
+/// Builds a finite response.
 pub fn once(bytes: impl Into<Vec<u8>>) -> Answer {
     let bytes = bytes.into();
     Arc::new(move |number| (number == 0).then(|| bytes.clone()))
 }
 
-/// One that has none.
+/// Builds an endless response: `begin`, then `go_on` repeated.
 pub fn without_end(begin: impl Into<Vec<u8>>, go_on: impl Into<Vec<u8>>) -> Answer {
     let (begin, go_on) = (begin.into(), go_on.into());
     Arc::new(move |number| Some(if number == 0 { &begin } else { &go_on }.clone()))
@@ -46,7 +46,7 @@ impl Tamper {
             while let Ok((client, _)) = listener.accept().await {
                 let (answer, said) = (Arc::clone(&answer), Arc::clone(&counted));
                 tokio::spawn(async move {
-                    // A connection that breaks is what he is here for.
+                    // Broken connections are expected here.
                     let _ = converse(client, server, word, &answer, &said).await;
                 });
             }
@@ -58,7 +58,7 @@ impl Tamper {
         }
     }
 
-    /// How many bytes of his own he could say, on all connections.
+    /// Returns how many forged bytes the proxy has sent, on all connections.
     pub fn said(&self) -> u64 {
         self.said.load(Ordering::Relaxed)
     }
@@ -77,7 +77,8 @@ impl Drop for Misspelling {
 }
 
 impl Misspelling {
-    /// Also returns whether the word is spelled as it was sent, to begin with.
+    /// Starts the proxy. The word passes unchanged while the returned flag is set, as it is at
+    /// first.
     pub async fn start(server: SocketAddr, word: &'static str) -> (Misspelling, Arc<AtomicBool>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -87,7 +88,7 @@ impl Misspelling {
             while let Ok((client, _)) = listener.accept().await {
                 let spell = Arc::clone(&spells);
                 tokio::spawn(async move {
-                    // The session's end.
+                    // An error only ends this session.
                     let _ = misspell(client, server, word, &spell).await;
                 });
             }

@@ -1,5 +1,4 @@
-//! A private ZooKeeper of one server, and holders of its locks: clients of Curator, as people have
-//! them, in one virtual machine.
+//! A private ZooKeeper of one server, and holders of its locks: real Curator clients in one JVM.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::PathBuf;
@@ -7,14 +6,13 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 use lockd_servers::{Server, free_ports, zookeeper};
 
-/// Curator and what it logs with, as Debian has them. Their manifests name the other jars that they
-/// need.
+/// Debian's jars of Curator and its logger. Their manifests name the other jars that they need.
 const CLASS_PATH: &str = "/usr/share/java/curator-recipes.jar:/usr/share/java/slf4j-simple.jar";
 
-/// Virtual machines that start fast.
+/// JVM flags for a fast start.
 const JAVA: [&str; 3] = ["-Xmx256m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"];
 
-/// An ensemble of one, which counts its leaders as larger ones do.
+/// Settings for an ensemble of one, which counts leader epochs as larger ones do.
 const SETTINGS: &str = "standaloneEnabled=false\ntickTime=500\ninitLimit=20\n\
                         maxSessionTimeout=60000\n";
 
@@ -44,7 +42,8 @@ impl Zookeeper {
         Zookeeper::start_with("", None)
     }
 
-    /// With further settings, and a user (`name:password`) that may only read the locks.
+    /// Starts a server with further settings, and a user (`name:password`) that may only read the
+    /// locks.
     pub fn start_with(settings: &str, reader: Option<&str>) -> Zookeeper {
         let secure_port = free_ports(1).unwrap()[0];
         let settings = settings.replace("SECURE_PORT", &secure_port.to_string());
@@ -58,7 +57,7 @@ impl Zookeeper {
         }
     }
 
-    /// Starts it after it was stopped, on the same ports and data.
+    /// Restarts the stopped server on the same ports and data.
     pub fn run(&mut self) {
         self.server.run().unwrap();
     }
@@ -67,7 +66,7 @@ impl Zookeeper {
         self.server.crash();
     }
 
-    /// Where it has its data.
+    /// Returns the server's data directory.
     pub fn data(&self) -> PathBuf {
         self.server.directory().join("data")
     }
@@ -83,12 +82,12 @@ impl Zookeeper {
         self.server.address()
     }
 
-    /// Where it speaks TLS, if its settings say so.
+    /// Returns the TLS port, if the settings enable it.
     pub fn secure_port(&self) -> u16 {
         self.secure_port
     }
 
-    /// A gateway's configuration for a cell, made into one for this ZooKeeper.
+    /// Rewrites a gateway's configuration to use this ZooKeeper instead of a cell.
     pub fn in_place_of_cell(&self, config: &str) -> String {
         let section = format!(
             "[locks]\nservice = \"zookeeper\"\nendpoints = [\"{}\"]\n",
@@ -123,7 +122,7 @@ impl Zookeeper {
         self.granted(client)
     }
 
-    /// The tickets that the holder of a lock and its waiters would show, in queue order.
+    /// Returns the tickets of a lock's holder and waiters, in queue order.
     pub fn queue(&mut self, lock: &str) -> Vec<String> {
         self.clients.tell(&format!("queue /{lock}"));
         let answer = self.clients.hear();
@@ -136,7 +135,7 @@ impl Zookeeper {
         assert_eq!(self.clients.hear(), "deleted");
     }
 
-    /// Ends the session of a holder, as ZooKeeper does when it hears nothing more of it.
+    /// Ends a holder's session, as if it had timed out.
     pub fn expire(&mut self, holder: &Holder) {
         self.clients.tell(&format!("end {}", holder.name));
     }
@@ -144,14 +143,14 @@ impl Zookeeper {
 
 impl Drop for Clients {
     fn drop(&mut self) {
-        // They may have ended already.
+        // The process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
 impl Holder {
-    /// The token in its ticket.
+    /// Returns the holder's token.
     pub fn czxid(&self) -> u64 {
         self.ticket.rsplit_once(':').unwrap().1.parse().unwrap()
     }

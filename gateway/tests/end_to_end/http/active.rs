@@ -1,5 +1,5 @@
-//! HTTP gateways as processes, with a real lock service and a real nginx: one of them is active,
-//! another one takes over when it dies, and knows no less.
+//! HTTP gateways as processes, with a real lock service and a real nginx. One gateway is active;
+//! when it dies, another one takes over and still refuses stale tokens.
 
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
@@ -60,7 +60,7 @@ fn is_done(reply: &Reply) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_gateway_is_active_and_the_next_one_knows_no_less() {
+async fn a_standby_takes_over_and_refuses_stale_tokens() {
     let cell = DevCell::start(None).unwrap();
     let server = nginx();
     let dir = tempfile::tempdir().unwrap();
@@ -69,7 +69,7 @@ async fn one_gateway_is_active_and_the_next_one_knows_no_less() {
     let before = shown(&holder);
     let file = config(dir.path(), "first", &server, &cell.gateway_config());
     let first = start_gateway(&file);
-    // Granted before the gateway was active: the cell is asked, and says that it still is.
+    // The lock was granted before the gateway became active, so the cell must confirm it.
     let reply = put(&first, &before, "before").await;
     assert!(is_done(&reply), "{reply:?}");
     holder.release().await.unwrap();
@@ -155,7 +155,7 @@ async fn a_drained_gateway_leaves_the_writes_to_the_next_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_gateway_that_reads_new_settings_stays_active_and_keeps_its_order() {
+async fn a_reload_keeps_the_active_role_and_the_order() {
     let cell = DevCell::start(None).unwrap();
     let server = nginx();
     let dir = tempfile::tempdir().unwrap();
@@ -179,7 +179,8 @@ async fn a_gateway_that_reads_new_settings_stays_active_and_keeps_its_order() {
         until(async || {
             let reply = try_call(gateway.address, "PUT", "/orders/1", Some(&current), "x").await;
             reply.is_some_and(|reply| {
-                // A gateway that had become active anew would answer so until `settle` has passed.
+                // A gateway that had become active again would respond with 503 until `settle` has
+                // passed.
                 assert_ne!(reply.status, 503);
                 is_done(&reply) == is_taken
             })
@@ -191,7 +192,7 @@ async fn a_gateway_that_reads_new_settings_stays_active_and_keeps_its_order() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_paused_gateway_is_not_the_active_one_when_it_goes_on() {
+async fn a_paused_gateway_resumes_as_a_standby() {
     let cell = DevCell::start(None).unwrap();
     let server = nginx();
     let dir = tempfile::tempdir().unwrap();
@@ -211,7 +212,7 @@ async fn a_paused_gateway_is_not_the_active_one_when_it_goes_on() {
         &cell.gateway_config(),
     ));
     first.signal(Signal::STOP);
-    // It reaches the first gateway only when that goes on.
+    // This request reaches the first gateway only when it resumes.
     let (address, ticket) = (first.address, shown(&old));
     let late =
         tokio::spawn(async move { call(address, "PUT", "/orders/1", Some(&ticket), "late").await });
@@ -229,7 +230,7 @@ async fn a_paused_gateway_is_not_the_active_one_when_it_goes_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_commands_say_what_the_guarantee_rests_on() {
+async fn commands_report_assumptions_and_errors() {
     let server = nginx();
     let dir = tempfile::tempdir().unwrap();
     crate::common::write_client_config(&dir.path().join("client.toml"));
@@ -266,7 +267,7 @@ async fn the_commands_say_what_the_guarantee_rests_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn dev_stands_in_front_of_a_server_that_is_there() {
+async fn dev_guards_an_existing_http_server() {
     let server = nginx();
     let mut dev = Command::new(env!("CARGO_BIN_EXE_gateway"))
         .args(["dev", "--listen", "127.0.0.1:0", "--guard", "/notes=notes"])

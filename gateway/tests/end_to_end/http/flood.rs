@@ -21,7 +21,7 @@ const ATTEMPTS: u64 = 2_000;
 const ROUNDS_MIN: u64 = 6;
 /// In one round of so many, slow writers break off in the middle.
 const BREAKING_OFF: u64 = 6;
-/// Rounds within which a broken order has to be found out.
+/// Rounds within which a broken order must be detected.
 const BROKEN_ROUNDS: u64 = 5000;
 const PATH: &str = "/orders/1";
 const LOCK: &str = "orders/1";
@@ -37,7 +37,7 @@ struct Tally {
     slowest: Duration,
 }
 
-/// What the writers of one round share.
+/// The state that the writers of one round share.
 struct Flood {
     gateway: SocketAddr,
     token: u64,
@@ -114,7 +114,7 @@ fn content(file: &PathBuf) -> String {
     std::fs::read_to_string(file).unwrap_or_default()
 }
 
-/// One handover: old writers, a new holder, and a look at what is there from then on.
+/// Runs one handover: starts old writers, admits a new holder, and watches the file afterwards.
 /// With `bypass`, the new holder writes to that server as soon as the gateway refuses the old
 /// token.
 async fn round(gateway: &Running, bypass: Option<SocketAddr>, file: &PathBuf, tally: &mut Tally) {
@@ -130,7 +130,7 @@ async fn round(gateway: &Running, bypass: Option<SocketAddr>, file: &PathBuf, ta
         refused: AtomicU64::new(0),
         broken_off: AtomicU64::new(0),
     });
-    // What was broken off in the round before has settled then.
+    // Wait until the previous round's aborted writes have settled.
     call_until_ready(gateway.address, "PUT", PATH, &ticket(LOCK, token), "first").await;
     let mut writers = Vec::new();
     for pause in [3, 10, 30, 100].map(Duration::from_millis) {
@@ -142,7 +142,7 @@ async fn round(gateway: &Running, bypass: Option<SocketAddr>, file: &PathBuf, ta
     }
     tokio::time::sleep(Duration::from_millis(tally.rounds % 10)).await;
     if flood.breaks_off {
-        // Some of them are in the middle of a body.
+        // Some writers are in the middle of a body.
         flood.stop.store(true, Ordering::Relaxed);
     }
     let begun = Instant::now();
@@ -186,7 +186,7 @@ async fn round(gateway: &Running, bypass: Option<SocketAddr>, file: &PathBuf, ta
     tally.broken_off += flood.broken_off.load(Ordering::Relaxed);
 }
 
-/// Runs rounds until so many writes have been tried, or one that is stale has taken effect.
+/// Runs rounds until `attempts` writes have been tried, or a stale one has taken effect.
 async fn flood(skips_drain: bool, attempts: u64, rounds: u64) -> Tally {
     let server = nginx::start().unwrap_or_else(|error| panic!("{error}"));
     let address = SocketAddr::from(([127, 0, 0, 1], server.port()));

@@ -1,5 +1,5 @@
-//! The order that an HTTP gateway keeps, with a server that answers late, never, or not to the end:
-//! which requests wait, which are kept out, and what ends a doubt.
+//! The order that an HTTP gateway keeps when the server responds late, never, or only in part:
+//! which requests wait, which are refused, and how in-doubt writes are settled.
 
 use std::sync::Arc;
 
@@ -32,14 +32,14 @@ async fn a_newer_holder_waits_for_the_final_answer_to_an_older_one() {
     }
     let second =
         tokio::spawn(async move { call(at, "PUT", "/orders/1/x", Some(&new), "new").await });
-    // Its token is known: older ones are refused from now on, though it waits itself.
+    // Older tokens are refused as soon as the new one is known, although its request still waits.
     let old = ticket("orders/1", 100);
     while call(at, "PUT", "/orders/1/y", Some(&old), "older")
         .await
         .status
         != 412
     {}
-    // What came before it was refused is done already.
+    // Only writes from this loop, sent before the refusal, may have taken effect.
     let before: Vec<_> = origin
         .effects()
         .into_iter()
@@ -58,7 +58,7 @@ async fn a_newer_holder_waits_for_the_final_answer_to_an_older_one() {
     assert_eq!(effects, ["old", "new"]);
 }
 
-/// Whether a newer holder of `orders/1` is admitted, and what it is told if not.
+/// Writes to `orders/1` as a newer holder, and returns the response.
 async fn newer(gateway: &Running, token: u64) -> Reply {
     let ticket = ticket("orders/1", token);
     call(
@@ -72,7 +72,7 @@ async fn newer(gateway: &Running, token: u64) -> Reply {
 }
 
 #[tokio::test]
-async fn an_answer_that_does_not_come_keeps_newer_holders_out_until_an_operator_vouches() {
+async fn an_in_doubt_write_blocks_holders_until_settled() {
     let late = Arc::new(Notify::new());
     let of_server = Arc::clone(&late);
     let origin = Origin::start(move |first| match first {
@@ -100,7 +100,7 @@ async fn an_answer_that_does_not_come_keeps_newer_holders_out_until_an_operator_
             )
         }
     };
-    // What an earlier gateway may have sent.
+    // An earlier gateway's writes may still be in flight.
     let reply = newer(&gateway, 99).await;
     is_problem(&reply, 503, "an earlier gateway");
     while settle(None).await != "Settled(1)" {}
@@ -126,7 +126,7 @@ async fn an_answer_that_does_not_come_keeps_newer_holders_out_until_an_operator_
         let reply = newer(&gateway, token + 1).await;
         is_problem(&reply, 503, &format!("under token {token} is not known"));
         assert!(reply.body.contains("gateway settle"), "{reply:?}");
-        // Other locks are not touched by it.
+        // The in-doubt write does not affect other locks.
         let other = ticket("orders/2", token);
         let free = call(gateway.address, "PUT", "/orders/2", Some(&other), "other").await;
         assert_eq!(free.status, 200, "{free:?}");
@@ -138,7 +138,7 @@ async fn an_answer_that_does_not_come_keeps_newer_holders_out_until_an_operator_
 }
 
 #[tokio::test]
-async fn an_answer_that_is_given_up_breaks_off_at_the_client_as_well() {
+async fn a_timed_out_response_is_cut_off_for_the_client() {
     for begun in [
         "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n",
         "HTTP/1.0 200 OK\r\n\r\nabc",
@@ -154,7 +154,7 @@ async fn an_answer_that_is_given_up_breaks_off_at_the_client_as_well() {
             let mut raw = Raw::connect(gateway.address).await;
             raw.send(&write).await;
             let mut answer = Vec::new();
-            // However it ends.
+            // The connection may end with or without an error.
             let _ = raw.stream.read_to_end(&mut answer).await;
             let answer = String::from_utf8(answer).unwrap();
             if !answer.starts_with("HTTP/1.1 503") {
@@ -170,7 +170,7 @@ async fn an_answer_that_is_given_up_breaks_off_at_the_client_as_well() {
 }
 
 #[tokio::test]
-async fn without_the_quarantine_a_late_write_lands_behind_a_newer_one() {
+async fn a_short_settle_time_lets_a_late_write_land() {
     let outcome = |settle: &'static str, waits: bool| async move {
         let late = Arc::new(Notify::new());
         let of_server = Arc::clone(&late);
@@ -204,7 +204,7 @@ async fn without_the_quarantine_a_late_write_lands_behind_a_newer_one() {
 }
 
 #[tokio::test]
-async fn a_client_that_goes_away_leaves_a_doubt_only_in_the_middle_of_its_request() {
+async fn only_a_disconnect_mid_request_leaves_a_doubt() {
     let go_on = Arc::new(Notify::new());
     let held = Arc::clone(&go_on);
     let origin = Origin::start(move |first| match first {
@@ -235,7 +235,7 @@ async fn a_client_that_goes_away_leaves_a_doubt_only_in_the_middle_of_its_reques
     came("whole").await;
     drop(raw);
     go_on.notify_one();
-    // The gateway was there for the answer.
+    // The gateway still received the response, so nothing is in doubt.
     assert_eq!(newer(&gateway, 101).await.status, 200);
 
     let mut raw = Raw::connect(gateway.address).await;
@@ -251,7 +251,7 @@ async fn a_client_that_goes_away_leaves_a_doubt_only_in_the_middle_of_its_reques
     }
     drop(raw);
     let refused = loop {
-        // It waits for as long as the gateway does not know that the client has gone.
+        // The newer holder waits until the gateway notices that the client has gone.
         let reply = newer(&gateway, 102).await;
         if reply.status == 503 {
             break reply;

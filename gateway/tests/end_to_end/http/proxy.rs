@@ -1,5 +1,5 @@
-//! The HTTP gateway as clients and servers see it, byte by byte: what passes, what is refused and
-//! how, and that nothing which could be read in two ways reaches the server.
+//! The HTTP gateway at the byte level: which requests pass, how others are refused, and that no
+//! ambiguous request reaches the server.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use crate::common::http::{
 use crate::common::ticket;
 
 #[tokio::test]
-async fn reads_and_free_writes_pass_and_the_ticket_stays_here() {
+async fn requests_are_forwarded_without_their_ticket() {
     let (origin, _bed, gateway) = plain().await;
     let at = gateway.address;
     assert_eq!(call(at, "GET", "/orders/1", None, "").await.body, "ok");
@@ -73,7 +73,7 @@ async fn a_stale_holder_is_refused_and_told_why() {
         403,
         "FN003",
     );
-    // Granted before this gateway became the active one, and not any more.
+    // A token granted before this gateway became active, and since released.
     let before = ticket("orders/3", 7);
     is_problem(
         &call(at, "PUT", "/orders/3", Some(&before), "x").await,
@@ -84,7 +84,7 @@ async fn a_stale_holder_is_refused_and_told_why() {
 }
 
 #[tokio::test]
-async fn framing_that_two_readers_could_read_differently_smuggles_nothing() {
+async fn ambiguous_framing_smuggles_no_request() {
     let (origin, _bed, gateway) = plain().await;
     let ticket = ticket("orders/1", 100);
     let fence = format!("Host: g\r\nFencing-Token: {ticket}\r\n");
@@ -110,12 +110,12 @@ async fn framing_that_two_readers_could_read_differently_smuggles_nothing() {
         let body = format!("0\r\n\r\n{inner}");
         raw.send(format!("PUT /orders/1 HTTP/1.1\r\n{fence}{head}\r\n{body}"))
             .await;
-        // At most the first is answered, and nothing that comes behind it on this connection.
+        // At most the first request on this connection gets a response.
         if raw.reply().await.is_some_and(|reply| reply.status < 400) {
             assert!(raw.is_closed().await, "{head:?}");
         }
     }
-    // What is not HTTP/1.1 has no chunks.
+    // HTTP/1.0 has no chunked encoding.
     let mut raw = Raw::connect(gateway.address).await;
     raw.send(format!(
         "PUT /orders/1 HTTP/1.0\r\n{fence}{chunked}\r\n0\r\n\r\n{inner}"
@@ -134,7 +134,7 @@ async fn framing_that_two_readers_could_read_differently_smuggles_nothing() {
 }
 
 #[tokio::test]
-async fn requests_behind_one_another_are_each_looked_at() {
+async fn pipelined_requests_are_each_checked() {
     let (origin, _bed, gateway) = plain().await;
     let good = ticket("orders/1", 100);
     let mut raw = Raw::connect(gateway.address).await;
@@ -180,7 +180,7 @@ async fn tickets_come_in_one_header_and_nowhere_else() {
         raw.send(&text).await;
         assert_eq!(raw.reply().await.unwrap().status, status, "{text}");
     }
-    // In a trailer it admits nothing, and does not get through.
+    // A ticket in a trailer admits nothing, and is not forwarded.
     let mut raw = Raw::connect(gateway.address).await;
     let trailer = |ticket: &str| {
         format!(
@@ -245,7 +245,7 @@ async fn no_spelling_of_a_protected_path_gets_around_its_rule() {
         raw.send(put(target)).await;
         assert_eq!(raw.reply().await.unwrap().status, 428, "{target}");
     }
-    // Nor does another method, or another address, in a header.
+    // Headers that override the method or the path do not bypass the rule.
     for (name, value) in [
         ("X-HTTP-Method-Override", "PUT"),
         ("X-Original-URL", "/orders/1"),
@@ -296,7 +296,7 @@ async fn no_spelling_of_a_protected_path_gets_around_its_rule() {
 }
 
 #[tokio::test]
-async fn clients_are_told_where_an_answer_ends_even_if_the_server_only_hangs_up() {
+async fn close_delimited_responses_are_reframed() {
     let origin = Origin::start(|_| Act::Say("HTTP/1.0 200 OK\r\n\r\nabc")).await;
     let gateway = HttpBed::before(origin.address).gateway().await;
     let answered = async |version: &str| {
@@ -346,7 +346,7 @@ async fn the_servers_own_addresses_lead_back_through_the_gateway() {
 }
 
 #[tokio::test]
-async fn a_destination_is_said_as_the_client_says_it_and_names_the_server() {
+async fn destination_is_rewritten_to_name_the_server() {
     let (origin, _bed, gateway) = plain().await;
     let server = format!("http://{}/files/b%20c", origin.address);
     for (said, heard) in [
@@ -368,7 +368,7 @@ async fn a_destination_is_said_as_the_client_says_it_and_names_the_server() {
 }
 
 #[tokio::test]
-async fn a_method_that_only_reads_is_refused_with_the_setting_that_lets_it_pass() {
+async fn refusing_a_read_method_names_the_setting() {
     let (_origin, _bed, gateway) = plain().await;
     for path in ["/orders/1", "/orders"] {
         let reply = call(gateway.address, "PROPFIND", path, None, "").await;
@@ -383,7 +383,7 @@ async fn a_method_that_only_reads_is_refused_with_the_setting_that_lets_it_pass(
 }
 
 #[tokio::test]
-async fn names_with_an_encoded_slash_or_percent_sign_pass_where_no_rule_is_meant() {
+async fn encoded_slashes_pass_outside_guarded_paths() {
     let (origin, _bed, gateway) = plain().await;
     let good = ticket("orders/1", 100);
     for path in ["/@acme%2fwidget", "/files/50%25%20off.pdf"] {
@@ -408,7 +408,7 @@ async fn names_with_an_encoded_slash_or_percent_sign_pass_where_no_rule_is_meant
 }
 
 #[tokio::test]
-async fn heads_without_end_are_refused_and_the_gateway_goes_on() {
+async fn oversized_request_heads_are_refused() {
     let (_origin, _bed, gateway) = plain().await;
     let long = "x".repeat(100_000);
     let many: String = (0..500).map(|at| format!("h{at}: x\r\n")).collect();
@@ -440,8 +440,8 @@ async fn heads_without_end_are_refused_and_the_gateway_goes_on() {
     );
 }
 
-/// The most memory that this process has used, KiB. The kernel may say a little less later, because
-/// it adds up what each processor has counted.
+/// Returns this process's peak memory, KiB. A later reading may be slightly lower, because the
+/// kernel sums per-CPU counters.
 fn peak() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status
@@ -452,7 +452,7 @@ fn peak() -> u64 {
 }
 
 #[tokio::test]
-async fn bodies_without_end_are_passed_on_as_they_come() {
+async fn long_bodies_are_streamed_in_bounded_memory() {
     const PIECE: usize = 1024 * 1024;
     const PIECES: usize = 200;
     let (origin, _bed, gateway) = plain().await;
@@ -476,7 +476,7 @@ async fn bodies_without_end_are_passed_on_as_they_come() {
 }
 
 #[tokio::test]
-async fn observing_refuses_nobody_and_requiring_preconditions_refuses_writes_without() {
+async fn observe_and_precondition_settings_take_effect() {
     let (origin, _bed, gateway) = plain_with("settle = \"1ms\"", "policy = \"observe\"").await;
     let at = gateway.address;
     assert_eq!(call(at, "PUT", "/orders/1", None, "a").await.status, 200);
@@ -513,7 +513,7 @@ async fn observing_refuses_nobody_and_requiring_preconditions_refuses_writes_wit
 }
 
 #[tokio::test]
-async fn in_front_of_a_store_that_compares_tokens_both_keep_stale_holders_out() {
+async fn a_gateway_composes_with_a_fenced_store() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = gateway::backend::store::engine::Store::open(dir.path()).unwrap();
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -22,10 +22,10 @@ use crate::common::{
     Bed, GatewayProcess, certificate, connect, mysql, redis, refused, start_gateway, start_server,
 };
 
-/// What comes of something: a code and a sentence, if it is refused.
+/// The result of a statement. A refusal has a code and a message.
 pub(crate) type Outcome = Result<(), String>;
 
-/// An application's connection by way of a gateway.
+/// An application's connection through a gateway.
 pub(crate) trait Writer {
     async fn show(&mut self, ticket: &str) -> Outcome;
     async fn write(&mut self) -> Outcome;
@@ -100,7 +100,7 @@ async fn change_hands<W: Writer>(
     (first.ticket(), next)
 }
 
-/// A gateway that has just been started, with a server that has.
+/// Checks that a restarted gateway and server refuse the stale ticket and admit the current one.
 pub(crate) async fn knows_no_less<W: Writer>(
     stale: &str,
     current: &str,
@@ -276,7 +276,7 @@ async fn only_the_holder_of_a_lock_in_etcd_writes_to_redis() {
     knows_no_less(&stale, &holder.ticket(), client).await;
 }
 
-/// A client that shows its ticket with each request.
+/// A client that presents its ticket with each request.
 struct Http<'a> {
     gateway: &'a GatewayProcess,
     ticket: String,
@@ -297,7 +297,7 @@ impl Writer for Http<'_> {
     async fn show(&mut self, ticket: &str) -> Outcome {
         let before = std::mem::replace(&mut self.ticket, ticket.to_owned());
         let shown = self.run("GET").await;
-        // A ticket that is refused is not shown again.
+        // A refused ticket is not presented again.
         if shown.is_err() {
             self.ticket = before;
         }
@@ -358,7 +358,7 @@ async fn only_the_holder_of_a_lock_in_etcd_writes_to_an_http_server() {
     current.show(&successor.ticket()).await.unwrap();
     current.write().await.unwrap();
     first.signal(Signal::KILL);
-    // It becomes the active one when the lease of the first has ended.
+    // The next gateway becomes active when the first one's lease has expired.
     let ticket = successor.ticket();
     let taken = call_until_ready(next.address, "PUT", "/orders/1", &ticket, "v").await;
     assert!((200..300).contains(&taken.status), "{taken:?}");
@@ -382,7 +382,7 @@ async fn only_the_holder_of_a_lock_in_etcd_writes_to_an_http_server() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_gateway_that_has_waited_for_its_own_lock_knows_what_was_granted_meanwhile() {
+async fn a_holds_token_is_above_grants_during_the_wait() {
     let etcd = Etcd::start();
     let text = "listen = \"127.0.0.1:0\"\n[store]\ndata = \"store\"\n\
                 [cell]\nclient_config = \"client.toml\"\n";
@@ -405,18 +405,18 @@ async fn a_gateway_that_has_waited_for_its_own_lock_knows_what_was_granted_meanw
     assert!(hold.token() > Token(meanwhile.revision));
     hold.check().unwrap();
 
-    // An operator takes it away.
+    // An operator deletes the gateway's key.
     etcd.ask(&["del", "gateways/test/", "--prefix"]);
     let why = hold.lost().await;
     assert!(why.contains("not there any more"), "{why}");
     assert_eq!(hold.check(), Err(why));
-    // One that is dropped is free at once, not when its lease ends.
+    // A dropped hold frees the lock at once, not when its lease expires.
     drop(cell.hold(&lock).await.unwrap());
     until(async || etcd.revisions(lock.as_str()).is_empty()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_etcd_that_was_set_back_is_not_believed() {
+async fn a_rolled_back_etcd_is_not_trusted() {
     let mut etcd = Etcd::start();
     let bed = Bed::new().await;
     let gateway = serve(&etcd, bed.dir.path(), &bed.config_text());
@@ -433,14 +433,14 @@ async fn an_etcd_that_was_set_back_is_not_believed() {
     assert!(again.revision < holder.revision);
     let shown = app.show(&again.ticket()).await;
     assert_refused(shown, "FN004", "restore it with --bump-revision");
-    // Another gateway has not seen that, but the database has.
+    // Another gateway has not seen the rollback, but the database still has the mark.
     let other = serve(&etcd, bed.dir.path(), &bed.config_text());
     let shown = client(&other).await.show(&again.ticket()).await;
     assert_refused(shown, "FN001", &format!("needs {}", holder.revision));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn etcd_is_asked_over_tls_as_a_user_and_past_a_member_that_is_down() {
+async fn etcd_works_with_tls_a_login_and_a_dead_member() {
     let bed = Bed::new().await;
     let dir = bed.dir.path();
     let files = certificate(dir);
@@ -518,7 +518,7 @@ async fn etcd_is_asked_over_tls_as_a_user_and_past_a_member_that_is_down() {
         "orders/",
     ]);
     app.show(&holder.ticket()).await.unwrap();
-    // One that has a common name is refused in etcd's own words.
+    // A certificate with a common name is refused with etcd's own message.
     let named = config.replace("own-cert", "cert").replace("own-key", "key");
     for (config, words) in [
         (config.replace("secret", "wrong"), "authentication failed"),

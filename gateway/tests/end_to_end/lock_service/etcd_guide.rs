@@ -1,5 +1,5 @@
-//! `docs/gateway/etcd.md`: each block for a shell is run as it stands there, and its Go is what a
-//! program here has that really takes a lock.
+//! Tests of `docs/gateway/etcd.md`: runs each shell block as written, and a real program that
+//! contains the guide's Go code.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -48,7 +48,7 @@ impl Shell {
         start_gateway(&file)
     }
 
-    /// What a block does, typed where the guide's servers are.
+    /// Runs a block of the guide in a shell, against this test's servers.
     fn run(&self, block: &str) -> Result<(), String> {
         let gateway = std::path::Path::new(env!("CARGO_BIN_EXE_gateway"));
         let (programs, server) = (gateway.parent().unwrap(), &self.bed.server);
@@ -84,13 +84,13 @@ impl Shell {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_guides_shell_writes_under_a_lock_in_etcd_and_not_after_it() {
+async fn the_guides_shell_writes_only_under_its_lock() {
     let shell = Shell::new().await;
     let blocks = documented("### In a shell", "sh");
     let [work] = &blocks[..] else {
         panic!("{blocks:?}")
     };
-    // The second time it has to wait for the lock, so that other numbers are near.
+    // Make the block wait for the lock, so that other revisions are close to its own.
     let waits = shell.etcd.lock("orders/42");
     std::thread::scope(|scope| {
         let working = scope.spawn(|| shell.run(work));
@@ -108,7 +108,7 @@ async fn the_guides_shell_writes_under_a_lock_in_etcd_and_not_after_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_guides_user_of_etcd_may_read_what_the_gateway_asks_for() {
+async fn the_guides_etcd_role_covers_the_gateways_keys() {
     let shell = Shell::new().await;
     let blocks = documented("## Set up", "sh");
     let [user] = &blocks[..] else {

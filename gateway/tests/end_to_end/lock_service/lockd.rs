@@ -1,5 +1,5 @@
-//! The gateway with a real lock service: tickets of real grants, and the questions that a server
-//! which has forgotten makes necessary.
+//! The gateway with a real lockd cell: tickets of real grants, and the queries that are needed
+//! after a server has lost its marks.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -33,7 +33,7 @@ fn show(guard: &LockGuard) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tickets_of_real_grants_are_taken_and_the_cell_is_asked_when_marks_may_be_lost() {
+async fn the_cell_confirms_tickets_after_marks_are_lost() {
     let cell = DevCell::start(None).unwrap();
     let bed = Bed::new().await;
     let mut config: Config = bed.config();
@@ -55,7 +55,7 @@ async fn tickets_of_real_grants_are_taken_and_the_cell_is_asked_when_marks_may_b
     app.batch_execute(&show(&second)).await.unwrap();
     assert_eq!(refused(app.batch_execute(&old).await).0, "FN001");
 
-    // Everything that a crash could take, and more: even the marks.
+    // Delete all state that a crash could lose, and the marks as well.
     let forget = "truncate fence.boot, fence.session; delete from fence.hw";
     bed.admin().await.batch_execute(forget).await.unwrap();
     assert_eq!(
@@ -82,7 +82,7 @@ async fn tickets_of_real_grants_are_taken_and_the_cell_is_asked_when_marks_may_b
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn dev_needs_nothing_but_itself() {
+async fn dev_serves_without_external_services() {
     let mut dev = Command::new(env!("CARGO_BIN_EXE_gateway"))
         .args(["dev", "--listen", "127.0.0.1:0"])
         .env("RUST_LOG", "warn")

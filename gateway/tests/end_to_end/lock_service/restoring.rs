@@ -1,4 +1,4 @@
-//! The way back after a cell is lost for good, with a gateway and a client that go on as they are.
+//! Restoring a lost cell from a backup, while a gateway and a client keep running.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ async fn acquire(client: &Client, lock: &str) -> LockGuard {
     loop {
         match client.lock(lock).wait(Wait::Forever).acquire().await {
             Ok(guard) => return guard,
-            // The cell was not there, or is another one now.
+            // The cell was down, or has been replaced.
             Err(AcquireError::Unavailable { .. } | AcquireError::SessionLost(_)) => {}
             Err(error) => panic!("{error}"),
         }
@@ -45,7 +45,7 @@ async fn a_restored_cell_fences_off_the_holders_of_the_lost_one() {
 
     let node = NodeConfig::load(&place("cell/node-2/node.toml")).unwrap();
     Backup::take(&node, Some(&place("cell")), &place("backup")).unwrap();
-    // The backup does not know of this one.
+    // The backup does not contain this grant.
     let late = acquire(&client, "orders/1").await;
     let app = connect(&bed.url("app", &address)).await;
     app.batch_execute(&show(&late)).await.unwrap();

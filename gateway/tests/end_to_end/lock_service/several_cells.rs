@@ -39,7 +39,7 @@ async fn put(address: &str, key: &str, holder: &LockGuard) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_ticket_counts_only_if_it_is_of_the_cell_that_the_lock_belongs_to() {
+async fn a_ticket_must_come_from_its_locks_cell() {
     let (home, billing) = (DevCell::start(None).unwrap(), DevCell::start(None).unwrap());
     give(&home.gateway_config(), &billing.gateway_config());
     let dir = tempfile::tempdir().unwrap();
@@ -85,7 +85,7 @@ async fn a_drawn_token_is_above_those_of_all_cells() {
     let held = acquire(&billing.client_config(), "billing/1").await;
     assert!(cells.grants(held.name(), held.token()).await.unwrap());
 
-    // The first cell's locks go on without the second. Its tokens may be as high as any.
+    // The first cell's locks work without the second cell, whose tokens may be arbitrarily high.
     drop(billing);
     assert!(cells.draw().await.unwrap() > newest);
     let order = acquire(&home.client_config(), "orders/2").await;

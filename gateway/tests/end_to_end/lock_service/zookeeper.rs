@@ -1,5 +1,5 @@
-//! Gateways whose locks are in ZooKeeper: real holders by Curator, in front of PostgreSQL. What the
-//! other servers do with tickets that a lock service confirms is tried with etcd.
+//! Gateways whose locks are in ZooKeeper, with real Curator holders, in front of PostgreSQL. The
+//! `etcd` tests cover confirmed tickets on the other kinds of server.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -65,7 +65,7 @@ async fn only_the_holder_of_a_lock_in_zookeeper_writes() {
     assert_refused(paused.write().await, "FN001", "");
     assert_refused(paused.show(&first.ticket).await, "FN001", "does not grant");
 
-    // Without ZooKeeper, a client that was admitted goes on, and no other one is admitted.
+    // Without ZooKeeper, an admitted client continues, and no other one is admitted.
     zookeeper.stop();
     successor.write().await.unwrap();
     let mut late = client().await;
@@ -90,7 +90,7 @@ async fn only_the_holder_of_a_lock_in_zookeeper_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_gateway_holds_a_lock_in_zookeeper_for_as_long_as_its_session_lasts() {
+async fn a_hold_lasts_as_long_as_its_zookeeper_session() {
     let mut zookeeper = Zookeeper::start();
     let text = "listen = \"127.0.0.1:0\"\n[store]\ndata = \"store\"\n\
                 [cell]\nclient_config = \"client.toml\"\n";
@@ -113,15 +113,15 @@ async fn a_gateway_holds_a_lock_in_zookeeper_for_as_long_as_its_session_lasts() 
     zookeeper.expire(&before);
     let hold = waiting.await.unwrap();
     assert!(hold.token() > Token(meanwhile.czxid()));
-    // Each question is a transaction of its own, although it changes nothing.
+    // Each draw is a transaction of its own, although it changes nothing.
     let drawn = cell.draw().await.unwrap();
     assert!(drawn >= hold.token() && cell.draw().await.unwrap() > drawn);
     hold.check().unwrap();
-    // One that is dropped is free at once, not when its session ends.
+    // A dropped hold frees the lock at once, not when its session expires.
     drop(hold);
     until(async || zookeeper.queue(lock.as_str()).is_empty()).await;
 
-    // The lock's node is made anew, and the numbers begin again. The tokens do not.
+    // Recreating the lock's node resets the sequence numbers, but tokens keep rising.
     zookeeper.forget(lock.as_str());
     let again = zookeeper.lock("again", lock.as_str());
     let number = |ticket: &str| ticket.split("-lock-").nth(1).unwrap()[..10].to_owned();
@@ -141,7 +141,7 @@ async fn a_gateway_holds_a_lock_in_zookeeper_for_as_long_as_its_session_lasts() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn zookeeper_is_asked_over_tls_as_a_user_and_past_a_server_that_is_down() {
+async fn zookeeper_works_with_tls_login_and_a_dead_server() {
     let bed = Bed::new().await;
     let dir = bed.dir.path();
     let TlsFiles { certificate, key } = certificate(dir);
@@ -176,7 +176,7 @@ async fn zookeeper_is_asked_over_tls_as_a_user_and_past_a_server_that_is_down() 
         refused.contains("check user and password")
     })
     .await;
-    // It logs in again when the password has changed.
+    // The gateway logs in again when the password has changed.
     std::fs::write(&password, "secret").unwrap();
     until(async || app.show(&holder.ticket).await.is_ok()).await;
     app.write().await.unwrap();

@@ -1,5 +1,5 @@
-//! `docs/gateway/zookeeper.md`: its Java is what the holders in these tests show their tickets
-//! with, its Python is run as it stands there, and so is its remedy after a restore.
+//! Tests of `docs/gateway/zookeeper.md`: the holders in these tests use its Java code, and its
+//! Python code and its remedy after a restore are run as written.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
@@ -41,7 +41,7 @@ async fn the_guides_python_gives_the_ticket_that_the_gateway_takes() {
         documented("### In Python", "python"),
         zookeeper.address()
     );
-    // Debian's, which has Debian's packages.
+    // Debian's Python, which sees Debian's packages.
     let mut holder = Command::new("/usr/bin/python3")
         .args(["-c", &program])
         .stdout(Stdio::piped())
@@ -59,9 +59,9 @@ async fn the_guides_python_gives_the_ticket_that_the_gateway_takes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_zookeeper_that_was_set_back_is_believed_after_the_guides_remedy() {
+async fn the_guides_remedy_repairs_a_rolled_back_ensemble() {
     let (mut zookeeper, bed) = (Zookeeper::start(), Bed::new().await);
-    // As if it had had other leaders since the backup.
+    // A restart raises the epoch, as if there had been other leaders since the backup.
     zookeeper.stop();
     zookeeper.run();
     let gateway = serve(&zookeeper, &bed);
@@ -73,7 +73,7 @@ async fn a_zookeeper_that_was_set_back_is_believed_after_the_guides_remedy() {
     assert!(again.czxid() < before.czxid());
     let shown = app.show(&again.ticket).await;
     assert_refused(shown, "FN004", "raise its epoch above 2");
-    // Another gateway has not seen that, but the database has.
+    // Another gateway has not seen the rollback, but the database still has the mark.
     let other = serve(&zookeeper, &bed);
     let mut other = Postgres(connect(&bed.url("app", other.address)).await);
     let shown = other.show(&again.ticket).await;

@@ -1,5 +1,5 @@
-//! What the manual says about living with a fence in MariaDB: a copy for staging, a backup and its
-//! restoration, a second gateway. `mysql_upgrade` has rebuilt tables and the end of a fence.
+//! The manual's procedures for a fence in MariaDB: a copy for staging, backup and restore, and a
+//! second gateway. `upgrade` covers rebuilt tables and uninstalling.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -28,7 +28,7 @@ fn client(bed: &MysqlBed, program: &str) -> Command {
     command
 }
 
-/// Dumps with these arguments, and loads that with those.
+/// Runs `mariadb-dump` with the arguments `dump`, and feeds its output to `mariadb` with `load`.
 fn dump_and_load(bed: &MysqlBed, dump: &[&str], load: &[&str]) {
     let file = bed.dir.path().join("dump.sql");
     let open = |file: &Path| Stdio::from(std::fs::File::open(file).unwrap());
@@ -59,7 +59,7 @@ async fn a_copy_without_triggers_can_be_written_without_tickets() {
 }
 
 #[tokio::test]
-async fn a_restored_backup_is_under_guard_again_and_no_token_is_forgotten() {
+async fn a_restored_backup_keeps_its_guard_and_marks() {
     let bed = MysqlBed::on(Arc::new(start_server(&[]))).await;
     let gateway = bed.gateway().await;
     let mut app = bed.app(&gateway).await;

@@ -1,5 +1,5 @@
-//! `gateway install`, `check`, `serve` and `fences` against MariaDB, as processes, and what the
-//! check finds.
+//! `gateway install`, `check`, `serve` and `fences` as processes against MariaDB, and the check's
+//! findings.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
@@ -19,7 +19,7 @@ fn write_config(bed: &MysqlBed, text: &str) {
     std::fs::write(bed.dir.path().join("gateway.toml"), text).unwrap();
 }
 
-/// The problem that says this.
+/// Returns the problem whose text contains `says`.
 fn problem<'a>(findings: &'a [Finding], says: &str) -> &'a Finding {
     findings
         .iter()
@@ -28,7 +28,7 @@ fn problem<'a>(findings: &'a [Finding], says: &str) -> &'a Finding {
 }
 
 #[tokio::test]
-async fn the_check_finds_what_a_write_could_go_around() {
+async fn the_check_finds_ways_to_bypass_the_fence() {
     let mut bed = MysqlBed::on(Arc::new(start_server(&[]))).await;
     let mut admin = bed.admin().await;
     for sql in [
@@ -87,7 +87,7 @@ async fn the_check_finds_what_a_write_could_go_around() {
 }
 
 #[tokio::test]
-async fn the_check_says_how_to_free_a_table_whose_rule_was_taken_out() {
+async fn the_check_says_how_to_free_an_unlisted_table() {
     let mut bed = MysqlBed::on(Arc::new(start_server(&[]))).await;
     let rule = "[[guard]]\ntable = \"free\"\nlock = \"free/%\"\n";
     bed.rules = rule.to_owned();
@@ -112,7 +112,7 @@ async fn the_check_says_how_to_free_a_table_whose_rule_was_taken_out() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_commands_install_check_serve_and_list_and_say_what_is_wrong() {
+async fn the_commands_report_a_missing_or_broken_fence() {
     let bed = MysqlBed::on(Arc::new(start_server(&[]))).await;
     write_config(&bed, &bed.config_text());
     let (code, text) = gateway(&bed, &["check"]);
@@ -128,7 +128,7 @@ async fn the_commands_install_check_serve_and_list_and_say_what_is_wrong() {
     assert!(code == Some(1) && text.contains("fence_d_orders"), "{text}");
     let (code, text) = gateway(&bed, &["serve"]);
     assert!(code == Some(1) && text.contains("gateway check"), "{text}");
-    // What is printed is for the command-line client, and installs the same.
+    // The printed script, run by the command-line client, installs the same fence.
     let (code, printed) = gateway(&bed, &["install", "--print"]);
     assert_eq!(code, Some(0));
     let mut client = Command::new("mariadb")

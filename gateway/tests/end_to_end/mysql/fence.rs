@@ -1,5 +1,5 @@
-//! What the fence in MariaDB holds against: every way to write to a guarded table that we know of,
-//! in every isolation level, through the gateway and past it.
+//! The fence in MariaDB against every known way to write to a guarded table, in every isolation
+//! level, through the gateway and around it.
 
 use std::time::Duration;
 
@@ -12,14 +12,14 @@ use crate::common::mysql::{MysqlBed, refused, run};
 
 const LEVELS: [&str; 3] = ["read committed", "repeatable read", "serializable"];
 
-/// What the first row of a table holds, as this connection sees it.
+/// Returns the value in a table's first row, as this connection sees it.
 async fn value(conn: &mut Conn, table: &str) -> String {
     let sql = format!("select v from {table} where id = 1");
     conn.query_first(sql).await.unwrap().unwrap()
 }
 
 #[tokio::test]
-async fn a_holder_writes_and_a_stale_one_is_refused_in_every_isolation_level() {
+async fn stale_writes_fail_in_every_isolation_level() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
     let (mut old, mut new) = (bed.app(&gateway).await, bed.app(&gateway).await);
@@ -58,12 +58,12 @@ async fn a_holder_writes_and_a_stale_one_is_refused_in_every_isolation_level() {
             "FN001"
         );
         assert_eq!(bed.value("orders").await, "new");
-        // The next round begins with the sessions changed.
+        // The sessions swap roles for the next round.
         std::mem::swap(&mut old, &mut new);
     }
 }
 
-/// Forms of writing, each a few statements of one session, and the table they are after.
+/// Returns the forms of writing, each as a name and the statements of one session.
 fn forms() -> Vec<(&'static str, Vec<String>)> {
     let all: Vec<(&'static str, Vec<&str>)> = vec![
         ("update", vec!["update orders set v = 'W'"]),
@@ -249,7 +249,7 @@ async fn contents(admin: &mut Conn) -> Vec<(i32, String)> {
 }
 
 #[tokio::test]
-async fn no_form_of_writing_gets_past_the_fence_stale_or_without_a_ticket_or_beside_the_gateway() {
+async fn no_form_of_writing_bypasses_the_fence() {
     let bed = MysqlBed::on(std::sync::Arc::new(crate::common::mysql::start_server(&[]))).await;
     let gateway = bed.gateway().await;
     let mut admin = bed.admin().await;
@@ -284,7 +284,7 @@ async fn no_form_of_writing_gets_past_the_fence_stale_or_without_a_ticket_or_bes
                 .unwrap();
             }
             for sql in &form {
-                // What matters is the table, whatever is said.
+                // Only the table's contents matter, not the response.
                 if run(&mut conn, sql).await.is_err() && conn.is_disconnected() {
                     break;
                 }
@@ -300,7 +300,7 @@ async fn no_form_of_writing_gets_past_the_fence_stale_or_without_a_ticket_or_bes
 }
 
 #[tokio::test]
-async fn what_no_trigger_sees_is_open_and_the_check_names_it() {
+async fn the_check_names_rights_that_bypass_triggers() {
     let bed = MysqlBed::new().await;
     let mut stray = bed.bypass().await;
     // With the rights that GRANT ALL brings, these take effect: documented, and to be revoked.
@@ -339,7 +339,7 @@ async fn what_no_trigger_sees_is_open_and_the_check_names_it() {
 }
 
 #[tokio::test]
-async fn a_newer_holder_waits_for_a_short_writer_and_ends_a_long_one() {
+async fn admission_awaits_short_writers_and_ends_long_ones() {
     let bed = MysqlBed::new().await;
     let gateways = [bed.gateway().await, bed.gateway().await];
     for level in LEVELS {
@@ -364,10 +364,10 @@ async fn a_newer_holder_waits_for_a_short_writer_and_ends_a_long_one() {
             run(&mut new, &shown).await.unwrap();
             value(&mut new, "orders").await
         });
-        // It is waited for, and its commit comes before the new holder sees anything.
+        // The admission waits for the writer, whose commit precedes the new holder's first read.
         run(&mut old, "commit").await.unwrap();
         assert_eq!(admitting.await.unwrap(), "in flight", "{level}");
-        // One that does not end is ended.
+        // A writer that does not finish is terminated.
         let mut new = bed.app(&gateways[1]).await;
         let mut slow = bed.app(&gateways[0]).await;
         run(&mut slow, &bed.show(&[("orders/1", token + 1)]))
@@ -382,14 +382,14 @@ async fn a_newer_holder_waits_for_a_short_writer_and_ends_a_long_one() {
             .unwrap();
         assert_eq!(value(&mut new, "orders").await, "in flight");
         assert!(run(&mut slow, "commit").await.is_err());
-        // The one that was merely connected is still there.
+        // The idle session is still connected.
         assert_eq!(value(&mut old, "orders").await, "in flight");
         assert_eq!(bed.value("orders").await, "in flight");
     }
 }
 
 #[tokio::test]
-async fn a_prepared_transaction_keeps_newer_holders_out_until_it_is_finished() {
+async fn a_prepared_transaction_blocks_the_drain() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway_with(|_| {}).await;
     let mut admin = bed.admin().await;
@@ -438,7 +438,7 @@ async fn with_several_tickets_one_that_is_stale_ends_them_all() {
     run(&mut new, &bed.show(&[("orders/1", 7)])).await.unwrap();
     let (code, message) = refused(run(&mut old, "update stock set v = 'b'").await);
     assert!(code == "FN001" && message.contains("orders/1"), "{message}");
-    // It goes on with what is left to it.
+    // The session continues with its remaining ticket.
     run(&mut old, &bed.show(&[("stock/1", 6)])).await.unwrap();
     run(&mut old, "update stock set v = 'c'").await.unwrap();
     assert_eq!(
@@ -456,7 +456,7 @@ async fn with_several_tickets_one_that_is_stale_ends_them_all() {
 }
 
 #[tokio::test]
-async fn a_restarted_server_asks_the_cell_and_no_connection_number_inherits_anything() {
+async fn a_server_restart_voids_old_registrations() {
     let mut bed = MysqlBed::on(std::sync::Arc::new(crate::common::mysql::start_server(&[]))).await;
     let old_number = {
         let gateway = bed.gateway().await;
@@ -471,7 +471,7 @@ async fn a_restarted_server_asks_the_cell_and_no_connection_number_inherits_anyt
         app.id()
     };
     let mut admin = bed.admin().await;
-    // The registration is as it was, the server has crashed: InnoDB keeps it.
+    // InnoDB keeps a registration across a crash of the server.
     let rows = format!(
         "insert ignore into fence.session select {old_number}, nonce, 0, '\\n{}/orders/1\\n', 1, \
          null, null, null from fence.boot where one = fence.latest()",
@@ -488,7 +488,7 @@ async fn a_restarted_server_asks_the_cell_and_no_connection_number_inherits_anyt
     let server = std::sync::Arc::get_mut(&mut bed.server).unwrap();
     server.crash();
     server.run().unwrap();
-    // Some connection gets that number again, beside the gateway.
+    // A connection that bypasses the gateway reuses the old connection ID.
     let mut reused = loop {
         let mut conn = bed.bypass().await;
         if conn.id() >= old_number {
@@ -520,7 +520,7 @@ async fn a_restarted_server_asks_the_cell_and_no_connection_number_inherits_anyt
 }
 
 #[tokio::test]
-async fn a_gateway_that_begins_after_another_does_not_hold_up_writers_who_wait_for_each_other() {
+async fn beginning_an_era_again_does_not_block_writers() {
     const WRITE: &str = "update orders set n = n + 1 where id = 1";
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
@@ -540,7 +540,7 @@ async fn a_gateway_that_begins_after_another_does_not_hold_up_writers_who_wait_f
     while admin.query_first::<i64, _>(&waits).await.unwrap() != Some(1) {
         tokio::time::sleep(EVICT_PAUSE).await;
     }
-    // As the other gateway does, which has been told of the same restart.
+    // Act as a second gateway that has noticed the same restart.
     let era: Option<i64> = admin.query_first("call fence.begin_era()").await.unwrap();
     let horizon = format!("call fence.set_horizon({}, 0)", era.unwrap());
     let told = tokio::time::timeout(Duration::from_secs(10), run(&mut admin, &horizon)).await;
@@ -552,7 +552,7 @@ async fn a_gateway_that_begins_after_another_does_not_hold_up_writers_who_wait_f
 }
 
 #[tokio::test]
-async fn a_session_that_blocks_admissions_without_a_registration_is_ended() {
+async fn an_unregistered_blocker_of_admissions_is_ended() {
     let bed = MysqlBed::on(std::sync::Arc::new(crate::common::mysql::start_server(&[]))).await;
     let gateway = bed.gateway().await;
     let blocks = [

@@ -18,15 +18,15 @@ use crate::common::mysql::{MysqlBed, is_mysql, refused, run, start_server};
 const ATTEMPTS: u64 = 2000;
 /// Stale writes that a round waits for before it ends.
 const ATTEMPTS_PER_ROUND: u64 = 500;
-/// Rounds within which a broken fence has to be found out.
+/// Rounds within which a broken fence must be detected.
 const BROKEN_ROUNDS: u64 = 5000;
 /// The lock that moves, and covers the row.
 const LOCK: &str = "orders/1";
-/// A lock that does not move, carried by the old writers as well; it covers the ledger. What they
-/// write there under a current ticket must end with their other one.
+/// A second ticket of the old writers, whose lock never moves and covers the ledger. Their writes
+/// under it must stop when their other ticket becomes stale.
 const OTHER: (&str, u64) = ("stock/1", 50);
 
-/// A write that says its token: the row itself counts those that come below a higher one.
+/// Builds a write that records its token. The row counts writes that follow a higher token.
 fn write(token: u64) -> String {
     format!(
         "update orders set n = n + 1, bad = bad + ({token} < hi), hi = greatest(hi, {token}) \
@@ -34,7 +34,7 @@ fn write(token: u64) -> String {
     )
 }
 
-/// What each of the writers sends again and again.
+/// Returns the statements that each writer repeats.
 fn floods(token: u64) -> Vec<Vec<String>> {
     let (write, insert) = (write(token), format!("insert into ledger values ({token})"));
     let transaction = |isolation: &str| {
@@ -73,7 +73,7 @@ struct Counts {
     stop: AtomicBool,
 }
 
-/// `true` if the session is still there at the end.
+/// Repeats the statements until told to stop, and returns whether the session survived.
 async fn hammer(mut conn: Conn, flood: Vec<String>, counts: Arc<Counts>) -> bool {
     while !counts.stop.load(Ordering::Relaxed) {
         for sql in &flood {
@@ -82,7 +82,7 @@ async fn hammer(mut conn: Conn, flood: Vec<String>, counts: Arc<Counts>) -> bool
                 Err(Error::Server(error)) if error.state.starts_with("FN") => {
                     counts.refused.fetch_add(1, Ordering::Relaxed)
                 }
-                // A deadlock, or a snapshot that is too old: it goes on.
+                // Continue after a deadlock, or a snapshot that is too old.
                 Err(Error::Server(error)) if error.code < 1900 && error.code != 1317 => 0,
                 Err(_) => return false,
             };
@@ -113,7 +113,7 @@ async fn wait_until(counts: &Counts, enough: impl Fn(&Counts) -> bool) {
     }
 }
 
-/// Runs rounds until so many stale writes were tried, or until one has taken effect.
+/// Runs rounds until `attempts` stale writes were tried, or until one has taken effect.
 async fn flood(bed: &MysqlBed, attempts: u64, broken: bool) -> Tally {
     let gateways = [bed.gateway().await, bed.gateway().await];
     let mut admin = bed.admin().await;
@@ -136,7 +136,7 @@ async fn flood(bed: &MysqlBed, attempts: u64, broken: bool) -> Tally {
         let mut quiet = admitted(bed, &gateways[0], &[(LOCK, old), OTHER]).await;
         wait_until(&counts, |c| c.done.load(Ordering::Relaxed) >= 40).await;
         let mut holder = admitted(bed, newer, &[(LOCK, old + 1)]).await;
-        // What the new holder can see when it may first look is all that there may ever be.
+        // No old write may appear after the new holder's admission.
         let sql = format!("select count(*) from ledger where token = {old}");
         let before: i64 = admin.query_first(&sql).await.unwrap().unwrap();
         // A valid holder is never refused.
@@ -196,7 +196,7 @@ async fn flooded_bed(own_server: bool) -> MysqlBed {
     bed
 }
 
-/// Runs the fence's SQL again with something taken out. The server has to be one's own.
+/// Reinstalls the fence with a part of its SQL replaced. Needs a private server.
 async fn mutate(bed: &MysqlBed, from: &str, to: &str) {
     let sql = install::sql(&bed.mysql());
     assert!(sql.contains(from), "{from}");
@@ -217,7 +217,7 @@ async fn nothing_below_a_token_takes_effect_once_it_is_admitted() {
 }
 
 #[tokio::test]
-async fn with_a_share_lock_in_the_trigger_a_prepared_transaction_lands_behind_the_newer_holder() {
+async fn a_share_lock_lets_a_stale_xa_commit_land() {
     let bed = flooded_bed(true).await;
     mutate(&bed, "       for update;", "       lock in share mode;").await;
     let gateway = bed.gateway().await;
@@ -233,11 +233,11 @@ async fn with_a_share_lock_in_the_trigger_a_prepared_transaction_lands_behind_th
     let mut new = bed.app(&gateway).await;
     let shown = run(&mut new, &bed.show(&[(LOCK, 6)])).await;
     if is_mysql() {
-        // It keeps share locks of prepared transactions.
+        // MySQL keeps the share locks of prepared transactions.
         assert_eq!(refused(shown).0, "FN004");
         return;
     }
-    // It should have had to wait, and did not.
+    // The admission should have had to wait, and did not.
     shown.unwrap();
     let row = "select n from orders where id = 1";
     let seen: Option<u64> = new.query_first(row).await.unwrap();

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use crate::common::mysql::{MysqlBed, is_mysql, refused, run, start_server};
 
-/// What swallows errors, and what calls it. `notes` has a lock for each row, `orders` one for all.
+/// Routines that swallow errors, and their callers. `notes` has a lock for each row, `orders` one
+/// for all.
 const ROUTINES: [&str; 10] = [
     "create table notes (id int auto_increment primary key, v varchar(99)) engine = InnoDB",
     "insert into notes values (1, 'start')",
@@ -36,7 +37,7 @@ const ROUTINES: [&str; 10] = [
        update notes set v = 'late' where id = 1; update orders set v = 'late' where id = 1; end",
 ];
 
-/// Each of them writes to `notes` before `orders`.
+/// Calls of the routines. Each writes to `notes` before `orders`.
 const CALLS: [&str; 6] = [
     "select update_both(1)",
     "set @done = insert_both(7)",
@@ -73,7 +74,7 @@ async fn no_handler_lets_a_refused_write_stay() {
     let mut app = bed.app(&gateway).await;
     for code in ["FN002", "FN001"] {
         if code == "FN001" {
-            // Stale by one of its tickets, as a whole.
+            // One stale ticket makes the whole session stale.
             let tickets = [("notes/1", 5), ("orders/1", 5)];
             run(&mut app, &bed.show(&tickets)).await.unwrap();
             let mut newer = bed.app(&gateway).await;
@@ -84,7 +85,7 @@ async fn no_handler_lets_a_refused_write_stay() {
             assert_eq!(state, code, "{call}: {message}");
             assert_eq!(contents(&bed).await, before, "{call}");
         }
-        // A transaction goes on without the statement.
+        // The transaction continues without the refused statement.
         run(&mut app, "begin").await.unwrap();
         run(&mut app, "update free set v = 'kept'").await.unwrap();
         assert_eq!(refused(run(&mut app, CALLS[0]).await).0, code);
@@ -94,7 +95,7 @@ async fn no_handler_lets_a_refused_write_stay() {
         let _ = run(&mut app, "do delete_both(1)").await;
         assert!(run(&mut app, "select by_do(1)").await.is_err());
         assert_eq!(contents(&bed).await, before);
-        // The statements of a procedure stand for themselves. In MySQL the refusal ends the call.
+        // A procedure's statements fail one by one. In MySQL the refusal ends the call.
         let called = run(&mut app, "call call_it(1)").await;
         assert_eq!(called.is_err(), is_mysql());
         assert_eq!(contents(&bed).await, before);
@@ -102,7 +103,7 @@ async fn no_handler_lets_a_refused_write_stay() {
 }
 
 #[tokio::test]
-async fn neither_does_one_when_the_fence_has_gone() {
+async fn no_handler_lets_a_write_past_a_missing_fence() {
     let bed = bed().await;
     let before = contents(&bed).await;
     let mut admin = bed.admin().await;

@@ -10,7 +10,7 @@ use mysql_async::{Conn, Row};
 
 use crate::common::mysql::{MysqlBed, connect, is_mysql, refused, run, start_server};
 
-/// Ways to lock what the next holder wants to write, without a write.
+/// Ways to lock the next holder's rows without writing them.
 const HOLDS: [&[&str]; 7] = [
     &["begin", "select * from orders where id = 1 for update"],
     &[
@@ -69,7 +69,7 @@ async fn a_paused_reader_is_ended_when_the_next_holder_waits_for_it() {
 }
 
 #[tokio::test]
-async fn who_is_in_nobodys_way_or_holds_another_lock_stays() {
+async fn idle_sessions_and_other_holders_are_not_ended() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
     let (mut idle, mut other) = (bed.app(&gateway).await, bed.app(&gateway).await);
@@ -96,7 +96,7 @@ async fn who_is_in_nobodys_way_or_holds_another_lock_stays() {
 }
 
 #[tokio::test]
-async fn a_statement_that_does_not_wait_finds_the_way_clear_the_next_time() {
+async fn a_nowait_statement_succeeds_on_retry() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
     let mut old = bed.app(&gateway).await;
@@ -117,7 +117,7 @@ async fn a_statement_that_does_not_wait_finds_the_way_clear_the_next_time() {
 }
 
 #[tokio::test]
-async fn a_holder_goes_on_when_the_servers_time_zone_changes() {
+async fn a_holder_survives_a_time_zone_change() {
     let bed = MysqlBed::on(std::sync::Arc::new(start_server(&[]))).await;
     let first = bed.gateway().await;
     let mut holder = bed.app(&first).await;
@@ -128,7 +128,7 @@ async fn a_holder_goes_on_when_the_servers_time_zone_changes() {
     for zone in ["+05:00", "-03:30"] {
         let set = format!("set global time_zone = '{zone}'");
         run(&mut admin, &set).await.unwrap();
-        // Its own connections are in the new time zone.
+        // The second gateway's connections use the new time zone.
         let second = bed.gateway().await;
         let mut other = bed.app(&second).await;
         run(&mut other, &bed.show(&[("stock/1", 3)])).await.unwrap();
@@ -139,7 +139,7 @@ async fn a_holder_goes_on_when_the_servers_time_zone_changes() {
 #[tokio::test]
 async fn clients_are_admitted_when_the_servers_number_changes() {
     let bed = MysqlBed::on(std::sync::Arc::new(start_server(&[]))).await;
-    // Has one connection of its own, from before.
+    // This gateway keeps a single admin connection, opened before the change.
     let first = bed.gateway_with(|config| {
         let Upstream::Mysql(mysql) = &mut config.upstream else {
             panic!("not MariaDB")
@@ -168,7 +168,7 @@ async fn clients_are_admitted_when_the_servers_number_changes() {
     );
 }
 
-/// What the server gives new connections, and the fence's procedures would not work under.
+/// Server defaults for new connections that would break the fence's procedures.
 const SETTINGS: [&str; 5] = [
     "sql_safe_updates = 1",
     "completion_type = 1",
@@ -178,7 +178,7 @@ const SETTINGS: [&str; 5] = [
 ];
 
 #[tokio::test]
-async fn the_servers_settings_for_new_connections_are_not_the_gateways() {
+async fn global_defaults_do_not_break_admin_connections() {
     let bed = MysqlBed::on(std::sync::Arc::new(start_server(&[]))).await;
     let mut admin = bed.admin().await;
     for (token, setting) in (1..).zip(SETTINGS) {
@@ -200,7 +200,7 @@ async fn the_servers_settings_for_new_connections_are_not_the_gateways() {
 }
 
 #[tokio::test]
-async fn a_restarted_server_admits_holders_whatever_clients_have_locked() {
+async fn table_locks_do_not_block_admission_after_restart() {
     let mut bed = MysqlBed::on(std::sync::Arc::new(start_server(&[]))).await;
     let locks = [
         &["lock tables orders write"][..],
@@ -223,7 +223,7 @@ async fn a_restarted_server_admits_holders_whatever_clients_have_locked() {
     }
 }
 
-/// Until the replica has a table, unless an error has stopped it.
+/// Waits until the replica has a table, and fails on a replication error.
 async fn wait_for(replica: &mut Conn, table: &str) {
     let there =
         format!("select count(*) from information_schema.tables where table_name = '{table}'");
@@ -236,7 +236,7 @@ async fn wait_for(replica: &mut Conn, table: &str) {
 }
 
 #[tokio::test]
-async fn a_replica_that_was_restarted_goes_on_when_the_fence_remembers_anew() {
+async fn replication_survives_a_new_era_after_restarts() {
     if is_mysql() {
         eprintln!("not with MySQL: its statements for replication are others, its events the same");
         return;
@@ -273,7 +273,7 @@ async fn a_replica_that_was_restarted_goes_on_when_the_fence_remembers_anew() {
     let primary = std::sync::Arc::get_mut(&mut bed.server).unwrap();
     primary.stop();
     primary.run().unwrap();
-    // The fence notes the restart. What it notes next is about rows that the replica has lost.
+    // The fence records the restart. Its next updates refer to rows that the replica has lost.
     let mut admin = bed.admin().await;
     for sql in [
         "call fence.identify(connection_id())",
@@ -294,11 +294,11 @@ async fn a_replica_that_was_restarted_goes_on_when_the_fence_remembers_anew() {
 }
 
 #[tokio::test]
-async fn a_new_holder_does_not_wait_behind_all_statements_that_wait_for_locks() {
+async fn many_lock_waiters_do_not_delay_admission() {
     const WAITING: usize = 150;
     let server = start_server(&["--max-connections=300", "--innodb-lock-wait-timeout=600"]);
     let bed = MysqlBed::on(std::sync::Arc::new(server)).await;
-    // Less than the gateway needs to look at the locks of each of them.
+    // Too short for the gateway to inspect the locks of every waiting statement.
     let timeout = Duration::from_secs(8);
     let gateway = bed.gateway_with(|config| config.admission_timeout = timeout);
     let gateway = gateway.await;
@@ -317,7 +317,7 @@ async fn a_new_holder_does_not_wait_behind_all_statements_that_wait_for_locks() 
     let mut observer = bed.admin().await;
     let all = "select count(*) from information_schema.innodb_trx where trx_state = 'LOCK WAIT'";
     while observer.query_first::<usize, _>(all).await.unwrap() != Some(WAITING) {
-        // InnoDB says the same again unless it is left alone for a while.
+        // InnoDB repeats its cached answer unless it is left alone for a while.
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     let mut old = bed.app(&gateway).await;
@@ -334,7 +334,7 @@ async fn a_new_holder_does_not_wait_behind_all_statements_that_wait_for_locks() 
 }
 
 #[tokio::test]
-async fn a_newer_holder_is_admitted_past_a_whole_pool_of_paused_writers() {
+async fn admission_ends_a_whole_pool_of_paused_writers() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
     let mut pool = Vec::new();

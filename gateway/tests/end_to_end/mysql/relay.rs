@@ -1,5 +1,5 @@
-//! What passes through the gateway to MariaDB besides the fence: answers byte for byte, logins,
-//! TLS, files, drivers and the command-line client, and bytes that are none of the protocol's.
+//! The MariaDB relay apart from the fence: byte-exact responses, logins, TLS, files, drivers, the
+//! command-line client, and malformed input.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -17,7 +17,7 @@ use crate::common::mysql::{
 };
 use crate::common::mysql_raw::{DEPRECATE_EOF, RawMysql, command, packet, query, read_packet};
 
-/// Commands of every kind with an answer that does not depend on where it was asked.
+/// Returns commands of every kind whose responses do not depend on the connection.
 fn exchanges() -> Vec<Vec<u8>> {
     let prepare = |sql: &str| command(0x16, sql.as_bytes());
     let statement =
@@ -83,7 +83,7 @@ fn exchanges() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Where two answers differ first, and what is there.
+/// Returns the offset of the first difference between two responses, and the bytes around it.
 fn difference(said: &[u8], expected: &[u8]) -> Option<(usize, Vec<u8>, Vec<u8>)> {
     let at = said.iter().zip(expected).position(|(a, b)| a != b)?;
     let around = |bytes: &[u8]| bytes[at.saturating_sub(8)..bytes.len().min(at + 8)].to_vec();
@@ -91,8 +91,8 @@ fn difference(said: &[u8], expected: &[u8]) -> Option<(usize, Vec<u8>, Vec<u8>)>
 }
 
 #[tokio::test]
-async fn every_answer_is_byte_for_byte_what_it_is_without_the_gateway() {
-    // A thread that served another connection before goes on counting its statements.
+async fn responses_are_relayed_byte_for_byte() {
+    // A reused thread would continue the statement IDs of its previous connection.
     let flags = ["--max-allowed-packet=64M", "--thread-cache-size=0"];
     let bed = MysqlBed::on(Arc::new(start_server_with(&flags, &[]))).await;
     let gateway = bed.gateway().await;
@@ -100,7 +100,8 @@ async fn every_answer_is_byte_for_byte_what_it_is_without_the_gateway() {
     for further in [0, DEPRECATE_EOF] {
         let mut direct = RawMysql::connect(straight, &bed.database, further).await;
         let mut through = RawMysql::connect(gateway.address, &bed.database, further).await;
-        // The greeting differs in number and nonce, and in what is not offered.
+        // The greetings differ in connection ID, nonce, and the capabilities that the gateway
+        // hides.
         assert_eq!(direct.greeting.len(), through.greeting.len());
         for (at, bytes) in exchanges().into_iter().enumerate() {
             let (said, expected) = (through.ask(&bytes).await, direct.ask(&bytes).await);
@@ -117,7 +118,7 @@ async fn every_answer_is_byte_for_byte_what_it_is_without_the_gateway() {
 }
 
 #[tokio::test]
-async fn a_file_goes_through_and_so_does_its_refusal() {
+async fn load_data_local_is_relayed_and_fenced() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
     let straight: SocketAddr = ([127, 0, 0, 1], bed.server.port()).into();
@@ -140,7 +141,7 @@ async fn a_file_goes_through_and_so_does_its_refusal() {
     }
     assert_eq!(answers[0], answers[1]);
     assert!(answers[0][0].starts_with(b"\xfbanything"));
-    // Into a guarded table it is a write like any other.
+    // Loading a file into a guarded table is a write like any other.
     let mut raw = RawMysql::connect(gateway.address, &bed.database, 0).await;
     let load = query("load data local infile 'x' ignore into table orders");
     assert_eq!(raw.one(&load).await, b"\xfbx");
@@ -189,8 +190,8 @@ async fn a_ticket_is_taken_alone_and_between_transactions_only() {
     assert_eq!(refused(prepared).0, "FN005");
     let (code, message) = refused(run(&mut app, "set @fence_ticket = 'lk1.nonsense'").await);
     assert!(code == "FN003" && message.contains("lk1"), "{message}");
-    // The variable is the client's, and the server has it. It may come with others: frameworks have
-    // one statement for all that a session begins with.
+    // The server keeps the variable for the client. It may be set along with others, because
+    // frameworks set up a session in one statement.
     let among = show.replace("set ", "set sql_mode = 'ANSI_QUOTES', ") + ", @a = 1";
     run(&mut app, &among).await.unwrap();
     run(&mut app, "update orders set v = 'among'")
@@ -246,7 +247,7 @@ async fn a_reset_and_a_change_of_user_take_the_tickets_away() {
 }
 
 #[tokio::test]
-async fn logins_are_the_servers_business_and_may_bring_a_ticket() {
+async fn logins_are_relayed_and_may_carry_a_ticket() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
     connect(&bed.url("native:pencil", gateway.address)).await;
@@ -278,7 +279,7 @@ async fn logins_are_the_servers_business_and_may_bring_a_ticket() {
 }
 
 #[tokio::test]
-async fn accounts_with_rights_on_the_fence_are_refused_however_they_got_them() {
+async fn accounts_with_rights_on_the_fence_are_refused() {
     let bed = MysqlBed::on(Arc::new(start_server_with(&[], &[]))).await;
     let gateway = bed.gateway().await;
     let mut admin = bed.admin().await;
@@ -321,7 +322,7 @@ async fn a_ticket_that_is_sent_ahead_of_the_login_counts() {
 }
 
 #[tokio::test]
-async fn compression_is_not_offered_and_clients_go_on_without() {
+async fn clients_fall_back_to_no_compression() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
     let opts = Opts::from_url(&bed.url("app", gateway.address)).unwrap();
@@ -377,7 +378,7 @@ async fn either_leg_may_be_encrypted() {
 }
 
 #[tokio::test]
-async fn without_a_certificate_clients_of_mariadb_find_one_that_the_gateway_makes() {
+async fn mariadb_clients_get_a_self_signed_certificate() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
     let url = bed.url("native:pencil", gateway.address);
@@ -393,7 +394,7 @@ async fn without_a_certificate_clients_of_mariadb_find_one_that_the_gateway_make
 }
 
 #[tokio::test]
-async fn the_command_line_client_shows_its_ticket_first() {
+async fn the_command_line_client_can_present_a_ticket() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
     let port = gateway.address.port().to_string();
@@ -447,7 +448,7 @@ async fn hostile_bytes_end_their_own_session_and_no_other() {
         stream.write_all(&bytes).await.unwrap();
         stream.shutdown().await.unwrap();
         let mut rest = Vec::new();
-        // However it ends: it ends.
+        // The connection must end, with or without an error.
         let _ = stream.read_to_end(&mut rest).await;
     }
     for bytes in [
@@ -470,7 +471,7 @@ async fn hostile_bytes_end_their_own_session_and_no_other() {
 }
 
 #[tokio::test]
-async fn a_server_that_is_none_gets_its_client_an_error() {
+async fn a_malformed_greeting_gives_the_client_an_error() {
     let bed = MysqlBed::new().await;
     for greeting in [
         &b""[..],
@@ -511,7 +512,7 @@ async fn a_gateway_that_is_paused_or_killed_does_no_harm() {
     run(&mut old, "begin").await.unwrap();
     run(&mut old, "update orders set v = 'old'").await.unwrap();
     first.signal(Signal::STOP);
-    // Its session has a transaction open that the paused gateway cannot end: the database does.
+    // The paused gateway cannot end its session's open transaction, so the database does.
     let mut new = bed.app(&second).await;
     run(&mut new, &bed.show(&[("orders/1", 4)])).await.unwrap();
     run(&mut new, "update orders set v = 'new'").await.unwrap();
