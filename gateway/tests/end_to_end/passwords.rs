@@ -1,5 +1,5 @@
-//! The gateway's own password in MariaDB and Redis is changed while it serves. `administration` has
-//! the same for PostgreSQL.
+//! Changing the gateway's own password in MariaDB and Redis while it serves.
+//! `postgres::administration` covers PostgreSQL.
 
 use std::fs;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::common::mysql::{MysqlBed, run, start_server};
 use crate::common::redis::RedisBed;
 
 #[tokio::test]
-async fn a_running_gateway_of_mariadb_goes_on_when_its_password_is_changed() {
+async fn a_mariadb_gateway_survives_a_password_change() {
     let bed = MysqlBed::on(Arc::new(start_server(&[]))).await;
     let section = "[mysql]\npassword_file = \"password\"\n";
     let text = bed.config_text().replacen("[mysql]\n", section, 1);
@@ -43,7 +43,7 @@ async fn a_running_gateway_of_mariadb_goes_on_when_its_password_is_changed() {
 }
 
 #[tokio::test]
-async fn a_running_gateway_of_redis_goes_on_when_its_password_is_changed() {
+async fn a_redis_gateway_survives_a_password_change() {
     let bed = RedisBed::new().await;
     let file = "password_file = \"password\"";
     let text = bed

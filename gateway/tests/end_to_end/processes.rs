@@ -16,7 +16,7 @@ use crate::common::{Bed, connect, granted, refused, show, start_gateway, try_con
 const WRITE: &str = "update orders set v = 'old' where id = 1";
 
 #[tokio::test]
-async fn a_killed_gateway_takes_its_writers_down_and_blocks_nobody() {
+async fn a_killed_gateways_writers_block_no_successor() {
     let bed = Bed::new().await;
     let (first, second) = (bed.gateway_process(), bed.gateway_process());
     let mut old = bed.raw(first.address).await;
@@ -39,7 +39,7 @@ async fn a_killed_gateway_takes_its_writers_down_and_blocks_nobody() {
 }
 
 #[tokio::test]
-async fn a_paused_gateway_can_do_no_harm_when_it_goes_on() {
+async fn a_resumed_gateway_lets_no_stale_write_through() {
     let bed = Bed::new().await;
     let (first, second) = (bed.gateway_process(), bed.gateway_process());
     let (mut idle, mut busy) = (bed.raw(first.address).await, bed.raw(first.address).await);
@@ -49,7 +49,7 @@ async fn a_paused_gateway_can_do_no_harm_when_it_goes_on() {
     busy.outcome(&[query("begin"), query(WRITE)].concat(), 2)
         .await;
     first.signal(Signal::STOP);
-    // Both have something on its way to the server when the lock moves.
+    // Both sessions have a statement in flight when the lock moves.
     idle.send(&query("update orders set v = 'late' where id = 2"))
         .await;
     busy.send(&query("commit")).await;
@@ -75,9 +75,9 @@ async fn a_paused_gateway_can_do_no_harm_when_it_goes_on() {
     assert_eq!(row.get::<_, String>(0), "new");
 }
 
-/// A rebuilt table has no trigger: what the gateway relays to it would not be refused.
+/// A rebuilt table has no trigger, so relayed writes to it would not be refused.
 #[tokio::test]
-async fn a_gateway_serves_nobody_while_a_guarded_table_has_lost_its_trigger() {
+async fn a_missing_trigger_stops_the_service() {
     let bed = Bed::new().await;
     let gateway = bed.gateway_process();
     let mut session = bed.raw(gateway.address).await;
@@ -118,7 +118,7 @@ async fn a_gateway_serves_nobody_while_a_guarded_table_has_lost_its_trigger() {
 }
 
 #[tokio::test]
-async fn after_a_crash_of_the_server_only_what_the_cell_grants_is_admitted() {
+async fn after_a_crash_only_granted_tokens_are_admitted() {
     let mut bed = Bed::on(Arc::new(crate::common::start_server())).await;
     bed.cell = granted(&[("orders/1", 8)], 20);
     let gateway = bed.gateway().await;
@@ -146,7 +146,7 @@ async fn after_a_crash_of_the_server_only_what_the_cell_grants_is_admitted() {
             refused(app.batch_execute("update orders set v = 'x'").await).0,
             "FN002"
         );
-        // Never admitted before, as far as the server knows; over, as far as the cell knows.
+        // The server has no mark for this token, and the cell no longer grants it.
         assert_eq!(
             refused(app.batch_execute(&show(&[("orders/2", 9)])).await).0,
             "FN001"
@@ -165,7 +165,7 @@ async fn a_prepared_transaction_in_the_way_is_waited_for_and_named() {
     let gateway = bed.gateway().await;
     let app = bed.app(&gateway).await;
     app.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
-    // Text that no gateway can see through: the server prepares it all the same.
+    // A statement too long for the gateway to inspect, which the server prepares anyway.
     let long = format!(
         "begin; {WRITE}; select '{}'; prepare transaction 'p'",
         "x".repeat(40_000)
@@ -195,7 +195,7 @@ pub(crate) fn gateway(bed: &Bed, arguments: &[&str]) -> (Option<i32>, String) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_commands_say_what_is_missing_and_mend_it() {
-    // Its own server: a role that is spoiled here belongs to all databases.
+    // A private server, because this test damages a role that all databases share.
     let bed = Bed::on(Arc::new(crate::common::start_server())).await;
     let write = |text: &str| std::fs::write(bed.dir.path().join("gateway.toml"), text).unwrap();
     write(&bed.config_text());
@@ -308,7 +308,7 @@ async fn a_gateway_ends_cleanly_on_a_signal() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_drained_gateway_takes_no_more_clients_and_lets_those_it_has_go_on() {
+async fn a_drain_refuses_new_clients_and_keeps_sessions() {
     let bed = Bed::new().await;
     let file = bed.dir.path().join("gateway.toml");
     let text = format!("metrics = \"unix:metrics\"\n{}", bed.config_text());

@@ -18,7 +18,7 @@ use crate::common::{
 const WRITE: &str = "update orders set v = 'old' where id = 1";
 
 #[tokio::test]
-async fn a_new_configuration_counts_for_new_sessions_and_breaks_nothing_off() {
+async fn a_reload_applies_only_to_new_sessions() {
     let bed = Bed::new().await;
     let gateway = bed.gateway_process();
     let mut before = bed.raw(gateway.address).await;
@@ -34,7 +34,7 @@ async fn a_new_configuration_counts_for_new_sessions_and_breaks_nothing_off() {
     let changed = bed
         .config_text()
         .replace("[postgres]", "[postgres]\nallow_superusers = true");
-    // A rule that cannot be kept: all stays as it was.
+    // A rule for a missing table is refused, and the configuration stays unchanged.
     let wrong = changed.replace("public.orders", "public.nothing");
     std::fs::write(&file, wrong).unwrap();
     gateway.signal(Signal::HUP);
@@ -47,7 +47,7 @@ async fn a_new_configuration_counts_for_new_sessions_and_breaks_nothing_off() {
     let said = before.outcome(&query("commit"), 1).await;
     assert_eq!(said, ["done COMMIT"]);
     assert_eq!(bed.value("orders").await, "old");
-    // What it carries is still fenced.
+    // The older session's tickets are still fenced.
     let mut after = bed.raw(gateway.address).await;
     after.outcome(&query(&show(&[("orders/1", 6)])), 1).await;
     let said = before.outcome(&query(WRITE), 1).await;
@@ -55,12 +55,12 @@ async fn a_new_configuration_counts_for_new_sessions_and_breaks_nothing_off() {
 }
 
 #[tokio::test]
-async fn sessions_end_when_their_database_is_not_the_configured_one_any_more() {
+async fn sessions_end_when_a_reload_changes_the_database() {
     let (bed, other) = (Bed::new().await, Bed::new().await);
     let gateway = bed.gateway_process();
     let mut oldest = bed.raw(gateway.address).await;
     let file = bed.dir.path().join("gateway.toml");
-    // A change that lets it go on, and then one that does not.
+    // The session survives the first change, but not the second.
     let text = bed.config_text();
     let changed = text.replace("[postgres]", "[postgres]\nallow_superusers = true");
     std::fs::write(&file, &changed).unwrap();
@@ -78,7 +78,7 @@ async fn sessions_end_when_their_database_is_not_the_configured_one_any_more() {
 }
 
 #[tokio::test]
-async fn the_store_reads_limits_again_and_names_what_needs_a_restart() {
+async fn a_store_reload_names_settings_needing_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     write_client_config(&dir.path().join("client.toml"));
     let (file, log) = (dir.path().join("gateway.toml"), dir.path().join("log"));
@@ -118,7 +118,7 @@ async fn the_store_reads_limits_again_and_names_what_needs_a_restart() {
     is_logged("`store.data` has changed: restart").await;
     assert_eq!(put("old", 5).await, 204);
 
-    // A write under the old rule may still be under way.
+    // A write under the old rule may still be in flight.
     configure("connections = 1", "data", "new");
     gateway.signal(Signal::HUP);
     is_logged("`[[guard]]` has changed: restart").await;
@@ -128,11 +128,11 @@ async fn the_store_reads_limits_again_and_names_what_needs_a_restart() {
     gateway.signal(Signal::HUP);
     is_logged("threads has changed: restart").await;
     until(async || put("old", 7).await == 204).await;
-    // This connection would have been the only one.
+    // Under the old limit, this connection would have been the only one.
     let _idle = http::Raw::connect(gateway.address).await;
     assert_eq!(put("old", 6).await, 412);
 
-    // The gateway logs warnings only, and this all the same.
+    // The drain request is logged although the log level is `warn`.
     let mut drain = Command::new(env!("CARGO_BIN_EXE_gateway"));
     drain.args(["drain", "--timeout", "0s", "--config"]);
     drain.arg(&file).output().unwrap();
@@ -161,7 +161,7 @@ async fn other_ticket_keys_count_for_open_sessions_too() {
 }
 
 #[tokio::test]
-async fn a_restart_under_systemd_refuses_no_client_and_breaks_no_transaction_off() {
+async fn a_systemd_restart_loses_no_client_or_transaction() {
     let bed = Bed::new().await;
     let file = bed.dir.path().join("gateway.toml");
     let text = format!("metrics = \"unix:metrics\"\n{}", bed.config_text());
@@ -170,7 +170,7 @@ async fn a_restart_under_systemd_refuses_no_client_and_breaks_no_transaction_off
     let socket = TcpListener::bind("[::]:0").or_else(|_| TcpListener::bind("127.0.0.1:0"));
     let socket = socket.unwrap();
     let start = || {
-        // As systemd hands it over: descriptor 3, for this process only.
+        // Pass the socket as systemd does: descriptor 3, for this process only.
         let script = "exec 3<&0 </dev/null; LISTEN_FDS=1 LISTEN_PID=$$ exec \"$@\"";
         let mut command = Command::new("sh");
         command.args(["-c", script, "sh", env!("CARGO_BIN_EXE_gateway"), "serve"]);
@@ -188,7 +188,7 @@ async fn a_restart_under_systemd_refuses_no_client_and_breaks_no_transaction_off
     first.signal(Signal::TERM);
     let said = idle.until(1).await;
     assert!(said[0].starts_with("error 57P01"), "{said:?}");
-    // It waits at the socket until there is a gateway again.
+    // This client waits at the socket until a gateway serves again.
     let (database, address) = (bed.database.clone(), first.address);
     let waiting = tokio::spawn(async move {
         let parameters = [("user", "app"), ("database", database.as_str())];
@@ -203,7 +203,7 @@ async fn a_restart_under_systemd_refuses_no_client_and_breaks_no_transaction_off
     assert_eq!(said, ["done SELECT 1"]);
     assert_eq!(bed.value("orders").await, "old");
 
-    // Out of service, it tells clients so, although systemd keeps the socket.
+    // A drained gateway refuses clients, although systemd keeps the socket open.
     let mut drain = Command::new(env!("CARGO_BIN_EXE_gateway"));
     drain.args(["drain", "--timeout", "0s", "--config"]);
     assert_eq!(drain.arg(&file).status().unwrap().code(), Some(1));
@@ -222,7 +222,7 @@ async fn mysql_transactions_end_before_their_gateway_does() {
     busy.query_drop("begin").await.unwrap();
     busy.query_drop(WRITE).await.unwrap();
     gateway.signal(Signal::TERM);
-    // It is never at rest for long.
+    // This session is never idle for long.
     while idle.ping().await.is_ok() {}
     busy.query_drop("commit").await.unwrap();
     assert_eq!(gateway.wait(), Some(0));

@@ -41,7 +41,7 @@ async fn start(rules: KeyRules) -> Server {
     Server { addr, _dir: dir }
 }
 
-/// Status and everything that follows it.
+/// Sends a request, and returns the status and the whole response.
 async fn send(server: &Server, request: String) -> (u16, String) {
     let mut stream = TcpStream::connect(server.addr).await.unwrap();
     stream.write_all(request.as_bytes()).await.unwrap();
@@ -152,7 +152,7 @@ async fn writes_need_a_genuine_ticket_of_a_lock_that_covers_the_key() {
 }
 
 #[tokio::test]
-async fn hostile_requests_get_an_answer_and_the_store_goes_on() {
+async fn the_store_survives_malformed_requests() {
     let server = start(KeyRules::Path).await;
     let good = ticket("k", 1);
     let long = format!("/kv/{}", "x".repeat(600));
@@ -188,14 +188,15 @@ async fn hostile_requests_get_an_answer_and_the_store_goes_on() {
 }
 
 #[tokio::test]
-async fn after_an_error_of_its_disk_the_store_goes_on_by_itself() {
+async fn the_store_recovers_from_a_disk_error() {
     let dir = tempfile::tempdir().unwrap();
     write_client_config(&dir.path().join("client.toml"));
     let config = dir.path().join("gateway.toml");
     let text = "listen = \"127.0.0.1:0\"\n[store]\ndata = \"data\"\n\
                 [cell]\nclient_config = \"client.toml\"\n";
     std::fs::write(&config, text).unwrap();
-    // To write beyond a limit is an error then, as on a full disk, and not the end of the process.
+    // Ignoring SIGXFSZ makes a write beyond the limit fail, as on a full disk, instead of killing
+    // the process.
     let mut command = Command::new("sh");
     command.args(["-c", "trap '' XFSZ; exec \"$0\" serve --config \"$1\""]);
     command.arg(env!("CARGO_BIN_EXE_gateway")).arg(&config);
@@ -218,7 +219,7 @@ async fn after_an_error_of_its_disk_the_store_goes_on_by_itself() {
     let put = async |key: &str, value: &str| call(&server, "PUT", key, Some(&held), value).await;
     assert_eq!(put("/kv/k", "first").await.0, 204);
 
-    // The file cannot grow. What fits is still written.
+    // The file cannot grow. Writes that fit still succeed.
     files_end_at(Some(std::fs::metadata(file).unwrap().len()));
     let large = "x".repeat(1024 * 1024);
     let mut count = 0;

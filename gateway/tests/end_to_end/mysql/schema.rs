@@ -26,8 +26,8 @@ fn class(finding: &Finding) -> Class {
     }
 }
 
-/// A change, a part of the finding that it causes, the finding's class, and the change's undoing.
-/// `notes` has a lock for each row. `mysql_topology` has the findings about replicas and clusters.
+/// A change, a part of the finding that it causes, the finding's class, and the SQL that undoes it.
+/// `notes` has a lock for each row. `topology` has the findings about replicas and clusters.
 const FINDINGS: [(&str, &str, Class, &str); 19] = [
     (
         "drop trigger fence_u_orders",

@@ -1,8 +1,8 @@
-//! What MariaDB says through the gateway is what it says without: seen by its own test suite, by
-//! the suites of drivers, and from drivers that show a ticket.
+//! MariaDB responds through the gateway as it does directly. Checked with its own test suite, with
+//! the suites of drivers, and with drivers that present a ticket.
 //!
 //! Suites and drivers are not run by default (see `common::suite`); `docs/gateway/drivers.md` lists
-//! every difference. `mysql_relay` compares answers byte for byte. With Debian's `mariadb-test` and
+//! every difference. `relay` compares responses byte for byte. With Debian's `mariadb-test` and
 //! `mariadb-test-data`; without `MTR_TESTS` all of the suite is run:
 //!
 //! ```sh
@@ -15,7 +15,7 @@
 //!   echo "[{$one,\"database\":\"test1\",\"local_infile\":true},{$one,\"database\":\"test2\"}]" \
 //!     > pymysql/tests/databases.json && python -m pytest -q -rfE pymysql/tests' \
 //!   cargo test -p gateway --test end_to_end -- --ignored --nocapture --exact \
-//!   mysql_transparency::a_drivers_suite_fails_in_the_same_tests_through_the_gateway
+//!   mysql::transparency::a_drivers_suite_fails_in_the_same_tests_through_the_gateway
 //! ```
 //!
 //! Tests that need a server which the suite starts itself fail or are left out both ways.
@@ -39,7 +39,7 @@ use crate::common::{Running, verifier};
 /// Where Debian puts MariaDB's suite.
 const SUITE: &str = "/usr/share/mysql/mysql-test";
 
-/// What the suite starts its own servers with, as far as many of its tests depend on it.
+/// The flags of the suite's own servers that many of its tests depend on.
 const SUITE_FLAGS: [&str; 13] = [
     "--character-set-server=latin1",
     "--default-storage-engine=myisam",
@@ -86,7 +86,7 @@ impl Side {
         }
     }
 
-    /// Administrators are let in, because suites are run by one.
+    /// Starts a server behind gateways that admit administrators, because suites run as one.
     async fn guarded(flags: &[&str]) -> Side {
         let bed = MysqlBed::on(Arc::new(start_server(flags))).await;
         let tcp = Address::Tcp(std::net::SocketAddr::from(([127, 0, 0, 1], 0)).into());
@@ -148,7 +148,7 @@ async fn the_servers_own_suite_passes_the_same_tests_through_the_gateway() {
     for test in suite_tests() {
         match tokio::join!(outcome(&sides[0], &test), outcome(&sides[1], &test)) {
             (Some(0), Some(0)) => passed += 1,
-            // It needs a server that the suite starts itself.
+            // The test needs a server that the suite starts itself.
             (direct, gateway) if direct == gateway => unfit += 1,
             outcomes => {
                 println!("{test}: {outcomes:?}");
@@ -177,7 +177,7 @@ fn suite_tests() -> Vec<String> {
     tests
 }
 
-/// Runs one test in a fresh database: 0 if the server said what the suite expects.
+/// Runs one test in a fresh database, and returns its exit code: 0 if the output was as expected.
 async fn outcome(side: &Side, test: &str) -> Option<i32> {
     let mut admin = side.bed.admin().await;
     for sql in [

@@ -1,5 +1,4 @@
-//! What an earlier version has installed in MariaDB or MySQL is upgraded in place, and everything
-//! can be taken out again.
+//! Upgrading an earlier version's fence in MariaDB or MySQL in place, and uninstalling it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,7 +15,7 @@ const VERSION_3: &str = include_str!("../released/mysql_fence_a261fdc.sql");
 const IN_MEMORY: &str = "select count(*) from information_schema.tables
     where table_schema = 'fence' and engine <> 'InnoDB'";
 
-/// What is left of the fence: its schema, triggers and accounts.
+/// Counts the remains of the fence: its schema, triggers and accounts.
 const LEFT: &str = "select count(*) from (
     select schema_name from information_schema.schemata where schema_name = 'fence'
     union all select trigger_name from information_schema.triggers where trigger_name like 'fenc%'
@@ -108,7 +107,8 @@ async fn version_3_serves_until_it_is_upgraded() {
     run_all(&mut app, &[write, "update stock set v = 'y'"]).await;
 }
 
-/// The marks and the registrations stay, and no write is aborted.
+/// Upgrades a released fence under load, and checks that marks and registrations stay and that no
+/// write is aborted.
 async fn upgrade_under_load(script: &str) {
     let bed = MysqlBed::on(Arc::new(start_server(&["--default-time-zone=+03:00"]))).await;
     install_released(&bed, script).await;
@@ -149,7 +149,7 @@ async fn upgrade_under_load(script: &str) {
     run(&mut next, &bed.show(&[("orders/1", 8)])).await.unwrap();
     let late = run(&mut holder, "update orders set v = 'late'").await;
     assert_eq!(refused(late).0, "FN001");
-    // Once more changes nothing.
+    // A second install changes nothing.
     bed.install().await;
     run(&mut next, "update orders set v = 'next'")
         .await
@@ -179,13 +179,13 @@ async fn a_table_that_was_rebuilt_gets_its_guard_from_the_old_one() {
     run(&mut app, "update orders_old set v = 'x'")
         .await
         .unwrap();
-    // There is nothing to say any more.
+    // A second install has no notes.
     let notes = install::install(&bed.mysql(), Some(&root)).await.unwrap();
     assert_eq!(notes, []);
 }
 
 #[tokio::test]
-async fn nothing_is_left_of_the_fence_and_it_can_come_back() {
+async fn uninstall_is_complete_and_reversible() {
     let bed = MysqlBed::on(Arc::new(start_server(&[]))).await;
     let mut app = bed.bypass().await;
     let write = "update orders set v = 'x'";
@@ -195,7 +195,7 @@ async fn nothing_is_left_of_the_fence_and_it_can_come_back() {
     uninstall(&bed).await;
     bed.install().await;
     assert_eq!(refused(run(&mut app, write).await).0, "FN002");
-    // What is printed does the same.
+    // The printed script uninstalls the fence too.
     let mut admin = bed.admin().await;
     for statement in uninstall::sql(&bed.mysql()).lines() {
         run(&mut admin, statement).await.unwrap();
@@ -218,7 +218,7 @@ async fn nothing_is_left_of_the_fence_and_it_can_come_back() {
 }
 
 #[tokio::test]
-async fn a_server_that_insists_on_good_passwords_and_on_innodb_gets_its_fence() {
+async fn install_works_with_password_and_engine_policies() {
     if is_mysql() {
         eprintln!("not with MySQL: not every package of it can check passwords");
         return;

@@ -1,6 +1,5 @@
-//! Life with a fence in PostgreSQL: each command that the guide gives for it is run as it stands
-//! there. Upgrades of what earlier releases have installed, and replication into and out of guarded
-//! tables.
+//! Administration of a fence in PostgreSQL: runs each command of the guide as written. Also covers
+//! upgrades from earlier releases, and replication into and out of guarded tables.
 
 use std::fs;
 use std::process::Command;
@@ -21,7 +20,7 @@ use crate::common::{Bed, connect, refused, show, start_server, start_server_with
 
 const GUIDE: &str = include_str!("../../../../docs/gateway/postgresql.md");
 
-/// What the guide's blocks for a shell say under a heading, one text for each block.
+/// Returns the guide's shell blocks under a heading.
 fn documented(heading: &str) -> Vec<String> {
     let heading = format!("\n### {heading}\n");
     let (_, section) = GUIDE.split_once(&heading).expect(&heading);
@@ -32,7 +31,7 @@ fn documented(heading: &str) -> Vec<String> {
     blocks.collect()
 }
 
-/// A server of one's own with the guide's database, and a place to type the guide's commands in.
+/// A private server with the guide's database, and a directory to run the guide's commands in.
 struct Shell {
     bed: Bed,
 }
@@ -118,7 +117,7 @@ async fn a_copy_for_tests_has_no_fence_and_takes_none_away() {
     shell.run(without, "postgres");
     let copy = shell.database("staging").await;
     assert!(!is_fenced(&copy).await);
-    // Another way to copy it brings the fence along.
+    // A copy made from a template includes the fence.
     let server = shell.database("postgres").await;
     let again = format!("create database staging template {}", shell.bed.database);
     let drop_copy = "drop database staging with (force)";
@@ -174,7 +173,7 @@ async fn a_table_that_was_swapped_is_under_guard_as_the_guide_says() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_running_gateway_goes_on_when_its_password_is_changed() {
+async fn a_gateway_survives_a_password_change() {
     let access = "host all fence_gateway 127.0.0.1/32 scram-sha-256".to_owned();
     let server = start_server_with(|options| options.access.push(access));
     let bed = Bed::on(Arc::new(server)).await;
@@ -237,10 +236,11 @@ async fn uninstalling_removes_everything_that_was_installed() {
     assert!(is_fenced(&admin).await);
 }
 
-/// What release 8254c1e installs, for the bed's configuration with a lock for each row of `stock`.
+/// The install script of release 8254c1e, for the bed's configuration with a lock for each row of
+/// `stock`.
 pub(crate) const RELEASED: &str = include_str!("../released/fence_8254c1e.sql");
 
-/// What its gateway calls, as it prepares it.
+/// The statements that the gateway of release 8254c1e prepares.
 const RELEASED_CALLS: [&str; 14] = [
     "select started, superuser, port, here from fence.identify($1)",
     "select status, at_lock, at_shown, at_needed, era, told
@@ -280,7 +280,7 @@ impl Released {
         self.admit_to("orders/1", session, token).await
     }
 
-    /// Presents a ticket for a session, as that gateway does.
+    /// Presents a ticket for a session, as the released gateway does.
     pub(crate) async fn admit_to(&self, lock: &str, session: &Client, token: i64) -> String {
         let pid = "select pg_backend_pid()";
         let pid: i32 = session.query_one(pid, &[]).await.unwrap().get(0);
@@ -296,7 +296,7 @@ impl Released {
 }
 
 #[tokio::test]
-async fn what_a_release_has_installed_is_upgraded_under_its_running_gateways() {
+async fn a_released_gateway_survives_a_fence_upgrade() {
     let bed = Bed::on(Arc::new(start_server())).await;
     let url = bed.server.url("postgres", &bed.database);
     let mut config = bed.postgres();
@@ -323,7 +323,7 @@ async fn what_a_release_has_installed_is_upgraded_under_its_running_gateways() {
         found.iter().all(|one| one.severity == Severity::Note),
         "{found:?}"
     );
-    // Marks and sessions are what they were, and that gateway has noticed nothing.
+    // Marks and sessions are unchanged, and the released gateway keeps working.
     assert_eq!(refused(old.execute(WRITE, &[]).await).0, "FN001");
     assert!(!is_fenced(&new).await);
     assert_eq!(gateway.admit(&old, 5).await, "stale");
@@ -331,7 +331,7 @@ async fn what_a_release_has_installed_is_upgraded_under_its_running_gateways() {
     assert!(!is_fenced(&old).await);
     assert_eq!(refused(new.execute(WRITE, &[]).await).0, "FN001");
     Released::connect(&bed).await;
-    // The role that the release has made goes with the rest.
+    // Uninstalling also removes the role that the release created.
     assert_eq!(uninstall(&config, Some(&url)).await.unwrap(), []);
 }
 
@@ -352,7 +352,8 @@ impl Replication {
         }
     }
 
-    /// Within one server, a subscription cannot make its own slot.
+    /// Subscribes to a publication. Creates the slot first, because a subscription within one
+    /// server cannot create its own.
     async fn subscribe(&self, publication: &str) {
         let slot = "select pg_create_logical_replication_slot('s', 'pgoutput')";
         let publisher = self.publisher.admin().await;
@@ -383,7 +384,7 @@ impl Replication {
 }
 
 #[tokio::test]
-async fn a_subscription_into_guarded_tables_copies_truncates_and_goes_on() {
+async fn a_subscription_can_write_to_guarded_tables() {
     let both = Replication::new().await;
     let (publisher, subscriber) = (both.publisher.admin().await, both.subscriber.admin().await);
     let free = "drop trigger fence_guard on orders; create publication p for table orders";
@@ -406,7 +407,7 @@ async fn a_subscription_into_guarded_tables_copies_truncates_and_goes_on() {
 }
 
 #[tokio::test]
-async fn a_publication_for_all_tables_is_named_with_what_its_subscribers_need() {
+async fn the_remedy_for_an_all_tables_publication_works() {
     let both = Replication::new().await;
     let (publisher, subscriber) = (both.publisher.admin().await, both.subscriber.admin().await);
     publisher

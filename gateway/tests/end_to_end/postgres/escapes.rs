@@ -14,11 +14,11 @@ use crate::common::{Bed, Running, refused, show};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
-    /// Something is said to be an error, and nothing was written.
+    /// The server reported an error, and nothing was written.
     Refused,
-    /// Nothing is an error, and nothing was written.
+    /// There was no error, and nothing was written.
     Harmless,
-    /// It was written.
+    /// The write took effect.
     Open,
 }
 
@@ -43,9 +43,9 @@ impl Display for Outcome {
 
 /// One line of `escapes.txt`.
 struct Form {
-    /// What becomes of it on a guarded table.
+    /// The outcome on a guarded table.
     guarded: Outcome,
-    /// What becomes of it elsewhere, with `unguarded = "read-only"`.
+    /// The outcome on an unguarded table, with `unguarded = "read-only"`.
     elsewhere: Outcome,
     sent: &'static str,
 }
@@ -65,7 +65,7 @@ fn documented() -> Vec<Form> {
     forms.collect()
 }
 
-/// What the forms call. {w} and {t} as there.
+/// The functions that the forms call. {w} and {t} are as in `escapes.txt`.
 const FUNCTIONS: &str = "
     create or replace function f_off() returns text language sql as
       $$select set_config('default_transaction_' || 'read_only', 'off', false)$$;
@@ -103,7 +103,7 @@ const SETUP: &str = "
     create table owned ();
     reset role";
 
-/// What is left of a form that was not refused, and makes it undone.
+/// Detects the effects of a form that was not refused. `CLEAN` undoes them.
 const TRACES: &str = "select exists (select from {t} where v = 'W')
       or exists (select from pg_largeobject_metadata) or to_regclass('made') is not null
       or (select is_called from numbers)
@@ -124,7 +124,7 @@ const CLEAN: &str = "
 /// may only read makes no large object.
 const LARGE_OBJECT: &str = "select f_large_object()";
 
-/// One table, by way of one gateway.
+/// One table, reached through one gateway.
 struct Target<'a> {
     bed: &'a Bed,
     admin: &'a Client,
@@ -245,7 +245,7 @@ async fn each_way_to_write_without_a_ticket_ends_as_documented() {
         "escapes.txt says something else than became of these:\n{changed}"
     );
 
-    // What is open is open by a right, and the check says how to take it away.
+    // Each open form depends on a privilege, and the check says how to revoke it.
     let Upstream::Postgres(mut config) = bed.config().upstream else {
         panic!("not PostgreSQL")
     };
@@ -270,7 +270,7 @@ async fn each_way_to_write_without_a_ticket_ends_as_documented() {
 }
 
 #[tokio::test]
-async fn a_session_with_a_current_ticket_writes_everywhere_and_a_stale_one_nowhere() {
+async fn read_only_mode_lets_only_current_holders_write() {
     let bed = Bed::new().await;
     let gateway = read_only_gateway(&bed).await;
     let (old, new) = (bed.app(&gateway).await, bed.app(&gateway).await);
@@ -289,7 +289,7 @@ async fn a_session_with_a_current_ticket_writes_everywhere_and_a_stale_one_nowhe
             .await
             .unwrap();
     }
-    // What it has wished for itself stays.
+    // The session's own read-only setting is respected.
     old.batch_execute("set default_transaction_read_only = on")
         .await
         .unwrap();
@@ -317,7 +317,7 @@ async fn a_session_with_a_current_ticket_writes_everywhere_and_a_stale_one_nowhe
 }
 
 #[tokio::test]
-async fn a_client_that_looks_for_a_primary_server_finds_one_and_may_write_no_more_than_others() {
+async fn a_primary_probe_succeeds_but_allows_no_writes() {
     let bed = Bed::new().await;
     let gateway = read_only_gateway(&bed).await;
     let question = "show transaction_read_only";

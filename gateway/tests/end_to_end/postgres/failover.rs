@@ -13,8 +13,8 @@ use crate::common::pgbouncer::PrivatePooler;
 use crate::common::redis::RedisBed;
 use crate::common::{Bed, Running, granted, refused, show, start_server_with, until};
 
-/// What holds once a server may have forgotten: the cell grants `orders/1` to 8, and 9 was the last
-/// token before whatever happened. The server's own mark says 5.
+/// Checks that a server which may have lost marks admits only tokens that the cell grants. The cell
+/// grants `orders/1` to token 8, and the server's own mark may still be 5.
 async fn only_what_the_cell_grants(bed: &Bed, gateway: &Running) {
     let app = bed.app(gateway).await;
     for (lock, token) in [("orders/1", 5), ("orders/1", 7), ("orders/2", 6)] {
@@ -25,13 +25,13 @@ async fn only_what_the_cell_grants(bed: &Bed, gateway: &Running) {
     app.batch_execute(&show(&[("orders/1", 8)])).await.unwrap();
     let write = "update orders set v = 'after' where id = 1";
     app.batch_execute(write).await.unwrap();
-    // Granted after everything that may have been forgotten.
+    // This token is above the horizon, so no lost mark can be higher.
     app.batch_execute(&show(&[("orders/2", 21)])).await.unwrap();
     assert_eq!(bed.value("orders").await, "after");
 }
 
 #[tokio::test]
-async fn a_promoted_postgresql_replica_that_lags_admits_only_what_the_cell_grants() {
+async fn a_promoted_postgresql_replica_asks_the_cell() {
     let replication = "host replication all 127.0.0.1/32 trust".to_owned();
     let server = start_server_with(|options| options.access.push(replication));
     let mut bed = Bed::on(Arc::new(server)).await;
@@ -42,7 +42,7 @@ async fn a_promoted_postgresql_replica_that_lags_admits_only_what_the_cell_grant
     let there = crate::common::connect(&replica.url("postgres", &bed.database)).await;
     let mark = "select count(*) from fence.hw where token = 5";
     until(async || there.query_one(mark, &[]).await.unwrap().get::<_, i64>(0) == 1).await;
-    // It hears no more, and the primary goes on for a while.
+    // Cut off the replica while the primary continues.
     for cut in [
         "alter system set primary_conninfo = ''",
         "select pg_reload_conf()",
@@ -75,7 +75,7 @@ async fn a_promoted_postgresql_replica_that_lags_admits_only_what_the_cell_grant
 }
 
 #[tokio::test]
-async fn a_postgresql_database_brought_back_by_a_dump_remembers_no_registration_and_no_mark() {
+async fn a_restored_postgresql_dump_asks_the_cell() {
     let mut bed = Bed::on(Arc::new(crate::common::start_server())).await;
     bed.cell = granted(&[("orders/1", 8)], 20);
     let gateway = bed.gateway().await;
@@ -86,7 +86,7 @@ async fn a_postgresql_database_brought_back_by_a_dump_remembers_no_registration_
         bed.server.url("postgres", &bed.database),
         bed.dir.path().join("dump"),
     );
-    // The server goes on throughout, and so do its connections.
+    // The server and its connections stay up throughout.
     let dump = ["--clean", "--if-exists", "--file"];
     succeeds(
         Command::new(programs.join("pg_dump"))
@@ -126,7 +126,7 @@ async fn disconnect(server: &tokio_postgres::Client, database: &str) {
 }
 
 #[tokio::test]
-async fn a_postgresql_database_brought_back_from_a_template_copy_asks_the_cell() {
+async fn a_restored_postgresql_template_asks_the_cell() {
     let mut bed = Bed::on(Arc::new(crate::common::start_server())).await;
     bed.cell = granted(&[("orders/1", 8)], 20);
     // Behind a pooler, sessions outlive the connections to the database.
@@ -146,7 +146,7 @@ async fn a_postgresql_database_brought_back_from_a_template_copy_asks_the_cell()
     new.batch_execute(&show(&[("orders/1", 8)])).await.unwrap();
     let write = "update orders set v = 'late' where id = 1";
     assert_eq!(refused(old.batch_execute(write).await).0, "FN001");
-    // An error is told before the server is ready again.
+    // An error arrives before the server is ready again, so wait for another statement.
     old.batch_execute("select 1").await.unwrap();
     disconnect(&server, database).await;
     for swap in [
@@ -155,9 +155,9 @@ async fn a_postgresql_database_brought_back_from_a_template_copy_asks_the_cell()
     ] {
         server.batch_execute(&swap).await.unwrap();
     }
-    // By the time that it has let another client in, the pooler knows which connections ended.
+    // Once the pooler has accepted another client, it knows which connections have ended.
     bed.app(&gateway).await;
-    // The copy has what token 5 was registered with.
+    // The copy contains the registration of token 5.
     let (code, message) = refused(old.batch_execute(write).await);
     assert_eq!(code, "FN002", "{message}");
     only_what_the_cell_grants(&bed, &gateway).await;
@@ -191,7 +191,7 @@ async fn a_postgresql_fence_that_lost_its_marks_asks_the_cell() {
 }
 
 #[tokio::test]
-async fn a_paused_writer_does_not_keep_a_postgresql_fence_from_asking_the_cell() {
+async fn a_paused_writer_blocks_no_new_era_in_postgresql() {
     let bed = Bed::on(Arc::new(crate::common::start_server())).await;
     let gateway = bed.gateway().await;
     let old = bed.app(&gateway).await;
@@ -215,7 +215,8 @@ fn succeeds(command: &mut Command) {
     assert!(output.status.success(), "{command:?}: {said}");
 }
 
-/// The same for MariaDB, whose locks begin with the name of the database.
+/// Checks that MariaDB admits only tokens that the cell grants. Its locks begin with the name of
+/// the database.
 async fn only_what_the_cell_grants_in_mariadb(bed: &MysqlBed, gateway: &Running) {
     let mut app = bed.app(gateway).await;
     for (lock, token) in [("orders/1", 5), ("orders/1", 7), ("orders/2", 6)] {
@@ -231,7 +232,7 @@ async fn only_what_the_cell_grants_in_mariadb(bed: &MysqlBed, gateway: &Running)
 }
 
 #[tokio::test]
-async fn a_promoted_mariadb_replica_that_lags_admits_only_what_the_cell_grants() {
+async fn a_promoted_mariadb_replica_asks_the_cell() {
     let (primary, replica) = (
         mysql::start_server(&["--server-id=1"]),
         mysql::start_server(&["--server-id=2"]),
@@ -298,13 +299,13 @@ async fn a_mariadb_fence_brought_back_by_a_dump_asks_the_cell() {
     succeeds(dump.arg(&bed.database).stdout(create(&file)));
     let mut new = bed.app(&gateway).await;
     run(&mut new, &bed.show(&[("orders/1", 8)])).await.unwrap();
-    // The server tells when a table was made to the second.
+    // A table's creation time has a resolution of one second.
     let mut admin = bed.admin().await;
     let later = "select now() > fence.made()";
     until(async || admin.query_first(later).await.unwrap() == Some(true)).await;
     let dumped = std::fs::File::open(&file).unwrap();
     succeeds(Command::new("mariadb").args(to_server).stdin(dumped));
-    // A dump has no rights in it.
+    // A dump contains no privileges.
     let refusal = run(&mut new, &bed.show(&[("orders/1", 9)])).await;
     let (code, message) = mysql::refused(refusal);
     let told = code == "FN004" && message.contains("gateway install");
@@ -342,7 +343,7 @@ async fn a_mariadb_fence_that_lost_its_marks_asks_the_cell() {
 }
 
 #[tokio::test]
-async fn a_mariadb_fence_that_lost_its_list_of_holders_lets_none_go_on() {
+async fn losing_mariadbs_holder_list_voids_registrations() {
     let bed = MysqlBed::on(Arc::new(mysql::start_server(&[]))).await;
     let gateway = bed.gateway().await;
     let mut old = bed.app(&gateway).await;
@@ -357,7 +358,7 @@ async fn a_mariadb_fence_that_lost_its_list_of_holders_lets_none_go_on() {
 }
 
 #[tokio::test]
-async fn a_paused_writer_does_not_keep_a_mariadb_fence_from_asking_the_cell() {
+async fn a_paused_writer_blocks_no_new_era_in_mariadb() {
     let bed = MysqlBed::on(Arc::new(mysql::start_server(&[]))).await;
     let gateway = bed.gateway().await;
     let mut old = bed.app(&gateway).await;
@@ -395,7 +396,7 @@ async fn a_hard_link_to_mariadbs_marks_changes_nothing() {
     let before: Option<String> = admin.query_first(made).await.unwrap();
     let directory = bed.server.directory();
     let (table, link) = (directory.join("data/fence/hw.frm"), directory.join("link"));
-    // The server tells when a table was made to the second.
+    // A table's creation time has a resolution of one second.
     until(async || {
         std::fs::hard_link(&table, &link).unwrap();
         std::fs::remove_file(&link).unwrap();
@@ -420,7 +421,8 @@ fn create(file: &Path) -> Stdio {
     std::fs::File::create(file).unwrap().into()
 }
 
-/// The same for Redis: the cell grants `orders/1` to 8, and the server may remember 5.
+/// Checks that Redis admits only tokens that the cell grants. The cell grants `orders/1` to token
+/// 8, and the server may remember 5.
 async fn only_what_the_cell_grants_in_redis(bed: &RedisBed, gateway: &Running) {
     let mut app = bed.app(gateway.address).await;
     for (lock, token) in [("orders/1", 5), ("orders/1", 7), ("orders/2", 6)] {
@@ -434,7 +436,7 @@ async fn only_what_the_cell_grants_in_redis(bed: &RedisBed, gateway: &Running) {
 }
 
 #[tokio::test]
-async fn a_promoted_redis_replica_that_lags_admits_only_what_the_cell_grants() {
+async fn a_promoted_redis_replica_asks_the_cell() {
     let mut bed = RedisBed::new().await;
     let gateway = bed.gateway().await;
     let mut old = bed.holder(gateway.address, &[("orders/1", 5)]).await;
@@ -450,7 +452,7 @@ async fn a_promoted_redis_replica_that_lags_admits_only_what_the_cell_grants() {
         assert_eq!(there.ask(follow).await, "+OK", "{follow:?}");
     }
     until(async || there.ask(&["GET", "orders:1"]).await == "$old").await;
-    // Promoted behind the primary's back, which goes on for a while.
+    // Promote the replica while the old primary continues, unaware.
     assert_eq!(there.ask(&["REPLICAOF", "NO", "ONE"]).await, "+OK");
     bed.holder(gateway.address, &[("orders/1", 8)]).await;
     drop(gateway);
@@ -488,7 +490,7 @@ async fn a_redis_server_restored_from_an_older_file_asks_the_cell() {
 }
 
 #[tokio::test]
-async fn a_redis_server_that_evicts_the_fence_ends_its_holders_and_asks_the_cell() {
+async fn evicting_the_redis_fence_fails_closed() {
     let mut bed = RedisBed::new().await;
     bed.cell = granted(&[("orders/1", 8)], 20);
     let gateway = bed.gateway().await;

@@ -25,7 +25,7 @@ async fn nothing_below_a_token_takes_effect_once_it_is_admitted() {
     assert_eq!(stale, 0);
 }
 
-/// The flood has to find what a fence without one of its locks lets through.
+/// Asserts that the flood finds stale writes once a row lock is removed from the fence.
 async fn finds_without(function: &str, lock: &str, writers: Writers) {
     let bed = flooded_bed().await;
     let (one, two) = (bed.gateway().await, bed.gateway().await);
@@ -46,12 +46,12 @@ async fn finds_without(function: &str, lock: &str, writers: Writers) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_the_row_lock_in_the_trigger_the_flood_finds_stale_writes() {
+async fn the_flood_detects_a_missing_trigger_row_lock() {
     finds_without("guard", "for key share of m", Writers::WithOne).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_the_locks_on_several_tickets_the_flood_finds_stale_writes() {
+async fn the_flood_detects_missing_multi_ticket_locks() {
     finds_without("carried", "for key share of s", Writers::WithSeveral).await;
 }
 

@@ -1,5 +1,5 @@
-//! `gateway install` as administrators run it: with which rights and over which connection, what it
-//! says is missing, and which roles could take the guards away again.
+//! `gateway install` as administrators run it: the privileges and connection that it needs, its
+//! errors, and the roles that could remove the guards again.
 
 use std::fs;
 use std::path::Path;
@@ -24,13 +24,13 @@ fn problems(findings: &[Finding]) -> Vec<&str> {
     problems.map(|finding| finding.what.as_str()).collect()
 }
 
-/// The statements that are to mend what was found.
+/// Returns the remedies of the findings.
 fn remedies(findings: &[Finding]) -> String {
     let remedies = findings.iter().filter_map(|one| one.remedy.as_deref());
     remedies.collect::<Vec<_>>().join("\n")
 }
 
-/// A server of one's own whose bed has no fence any more, and none of its roles.
+/// Builds a bed on a private server, without the fence and its roles.
 async fn bare_bed() -> Bed {
     let bed = Bed::on(Arc::new(start_server())).await;
     let url = bed.server.url("postgres", &bed.database);
@@ -46,7 +46,7 @@ fn advice(message: &str) -> String {
 }
 
 #[tokio::test]
-async fn an_administrator_who_is_no_superuser_installs_or_is_told_the_right_that_is_missing() {
+async fn a_non_superuser_is_told_each_missing_privilege() {
     let bed = bare_bed().await;
     let superuser = bed.admin().await;
     let version = "select current_setting('server_version_num')::int / 10000";
@@ -83,7 +83,7 @@ async fn an_administrator_who_is_no_superuser_installs_or_is_told_the_right_that
         expected.insert(2, signal.into());
     }
     assert_eq!(advised, expected);
-    // It can take the fence away, and is told so.
+    // The installer could remove the fence, and a finding says so.
     let rights = remedies(&found) + &found.iter().map(|f| f.what.as_str()).collect::<String>();
     let over_the_fence = if version >= 16 {
         "boss has made fence_owner"
@@ -91,7 +91,7 @@ async fn an_administrator_who_is_no_superuser_installs_or_is_told_the_right_that
         "alter role boss nocreaterole;"
     };
     assert!(rights.contains(over_the_fence), "{rights}");
-    // And again, and with a member of the fence's owner no more than before.
+    // A second install works, and leaves the fence's owner without extra members.
     install(&config, Some(&url)).await.unwrap();
     let members = "select count(*) from pg_auth_members
         where roleid = 'fence_owner'::regrole and not admin_option";
@@ -112,7 +112,7 @@ async fn an_administrator_who_is_no_superuser_installs_or_is_told_the_right_that
     assert_eq!(roles, 0);
 }
 
-/// As where its OpenSSL runs in FIPS mode.
+/// MD5 is unavailable where the server's OpenSSL runs in FIPS mode.
 #[tokio::test]
 async fn a_server_that_computes_no_md5_takes_the_fence() {
     let bed = Bed::new().await;
@@ -134,7 +134,7 @@ async fn a_server_that_computes_no_md5_takes_the_fence() {
 }
 
 #[tokio::test]
-async fn the_right_to_replace_a_guard_is_named_with_the_statement_that_takes_it_away() {
+async fn the_trigger_privilege_is_reported_with_a_remedy() {
     let bed = Bed::new().await;
     let admin = bed.admin().await;
     let grant = "revoke trigger on orders, stock from public; grant all on orders to app";
@@ -166,7 +166,7 @@ async fn the_right_to_replace_a_guard_is_named_with_the_statement_that_takes_it_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_misspelt_is_named() {
+async fn install_errors_name_the_misspelt_object() {
     let bed = Bed::new().await;
     let file = bed.dir.path().join("gateway.toml");
     let right = bed.config_text();
@@ -200,12 +200,12 @@ async fn what_is_misspelt_is_named() {
         assert!(code != Some(0) && text.contains(named), "{named}: {text}");
         assert!(!text.contains("run `gateway install`"), "{text}");
     }
-    // Nothing is left of what was not done.
+    // The failed installs have left nothing behind.
     fs::write(&file, right).unwrap();
     assert_eq!(gateway(&bed, &["check"]).0, Some(0));
 }
 
-/// The same configuration with another role for the gateway.
+/// Returns the bed's configuration with another role for the gateway.
 fn with_role(bed: &Bed, role: &str) -> PostgresConfig {
     let text = bed
         .config_text()
@@ -282,7 +282,7 @@ async fn the_administrators_connection_is_encrypted_as_its_url_says() {
         let done = install(&config, Some(&format!("{url}{query}"))).await;
         assert_eq!(done.is_ok(), works, "{query}: {done:?}");
     }
-    // So is the gateway's own, by its URL.
+    // The gateway's own connection also follows the TLS settings of its URL.
     let text = bed.config_text().replace("fence_gateway@", "encrypted@");
     let address = format!("/{}\"", bed.database);
     let encrypted = format!("/{}{}\"", bed.database, verify(&files.certificate));
@@ -296,7 +296,7 @@ async fn the_administrators_connection_is_encrypted_as_its_url_says() {
 }
 
 #[tokio::test]
-async fn a_certificate_of_version_1_will_do_where_any_does() {
+async fn tls_require_accepts_a_version_1_certificate() {
     let certificate = include_bytes!("../certificates/version_1.pem").to_vec();
     let key = include_bytes!("../certificates/version_1.key").to_vec();
     let bed = bed_with_tls(certificate, key).await;

@@ -38,7 +38,7 @@ async fn installs_beside_writers_and_a_dump_abort_nothing() {
     let admin = bed.admin().await;
     let history = "create table history as select repeat('x', 100) from generate_series(1, 20000)";
     run(&admin, history).await;
-    // Its output is never read, so it keeps its locks on all tables, the fence's too.
+    // The dump's output is never read, so it keeps its locks on all tables, the fence's too.
     let programs = lockd_servers::postgres::programs().unwrap();
     let mut dump = Command::new(programs.join("pg_dump"));
     dump.arg(bed.server.url("postgres", &bed.database));
@@ -55,7 +55,7 @@ async fn installs_beside_writers_and_a_dump_abort_nothing() {
     let done = Cell::new(false);
     let installs = async {
         for round in 0..100 {
-            // Every tenth replaces the triggers of both tables.
+            // Every tenth install replaces the triggers of both tables.
             let slash = if round / 10 % 2 == 0 { "/" } else { "" };
             let rules = ["orders", "stock"].map(|table| rule(table, &format!("{table}{slash}%")));
             installed(&bed, &rules.concat()).await;
@@ -260,7 +260,7 @@ async fn upgrade_under_load(released: &str) {
     gateway.admit_to("stock/1", &two, 5).await;
     let done = Cell::new(false);
     let upgrade = async {
-        // The first changes only the fence, and the second a table too.
+        // The first install changes only the fence, and the second a table too.
         installed(&bed, &rule("orders", "orders/%")).await;
         installed(&bed, &rules.replace("orders/%", "orders%")).await;
         installed(&bed, &rules).await;

@@ -60,7 +60,7 @@ fn psql(bed: &Bed, address: SocketAddr, extra: &str, sql: &[&str]) -> (bool, Str
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn psql_logs_in_over_tls_with_a_password_and_shows_a_ticket() {
+async fn psql_presents_a_ticket_after_a_tls_login() {
     let bed = Bed::new().await;
     let files = certificate(bed.dir.path());
     let root = files.certificate.clone();
@@ -122,7 +122,7 @@ async fn a_renewed_certificate_is_used_without_a_signal() {
     session.batch_execute("select 1").await.unwrap();
 }
 
-/// Logs in by password through a gateway, and shows a ticket. `Err` is what psql said.
+/// Logs in by password through a gateway, and presents a ticket. `Err` has psql's output.
 fn log_in(bed: &Bed, address: SocketAddr, extra: &str) -> Result<(), String> {
     let extra = format!("user=scram_user password=pencil {extra}");
     let shown = show(&[("orders/1", 5)]);
@@ -130,9 +130,9 @@ fn log_in(bed: &Bed, address: SocketAddr, extra: &str) -> Result<(), String> {
     if fine { Ok(()) } else { Err(text) }
 }
 
-/// The table of the guide, row by row.
+/// Checks each row of the guide's table on channel binding.
 #[tokio::test(flavor = "multi_thread")]
-async fn channel_binding_works_where_client_and_server_see_the_same_certificate() {
+async fn channel_binding_needs_the_servers_certificate() {
     let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (same, own) = (certificate(dir.path()), certificate(other.path()));
     let server = crate::common::start_server_with(|options| {

@@ -1,5 +1,5 @@
-//! What passes through the gateway besides the fence: COPY, notifications, cancel requests,
-//! prepared statements, and bytes that are none of the protocol's.
+//! The PostgreSQL relay apart from the fence: COPY, notifications, cancel requests, prepared
+//! statements, and malformed input.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ fn copy_rows(rows: &[u32]) -> Vec<u8> {
 const COPY_IN: &str = "copy orders (id, v) from stdin";
 
 #[tokio::test]
-async fn a_session_is_idle_again_after_every_kind_of_exchange_and_survives_a_handover() {
+async fn a_session_is_idle_after_every_kind_of_exchange() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
     let early_sync = [pbe(COPY_IN), sync(), copy_rows(&[121]), sync()].concat();
@@ -161,7 +161,7 @@ async fn prepared_statements_keep_their_names_and_their_state() {
     let unnamed = [parse("", "select 7"), sync()].concat();
     raw.outcome(&unnamed, 1).await;
     raw.outcome(&query(&show(&[("orders/1", 5)])), 1).await;
-    // Showing a ticket has not touched the unnamed statement... but a simple query would have.
+    // Presenting a ticket keeps the unnamed statement, although a simple query would drop it.
     let said = raw
         .outcome(&[bind(""), execute(), sync()].concat(), 1)
         .await;
@@ -194,9 +194,9 @@ async fn a_cancel_request_reaches_its_statement_through_any_gateway() {
     assert_eq!(raw.outcome(&query("select 1"), 1).await, ["done SELECT 1"]);
 }
 
-/// A client that cancels goes on once the connection of its cancel request is closed.
+/// A client that cancels continues once the connection of its cancel request is closed.
 #[tokio::test]
-async fn a_cancel_request_that_is_over_does_not_hit_the_next_statement() {
+async fn a_finished_cancel_spares_the_next_statement() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
     let mut raw = bed.raw(gateway.address).await;
@@ -207,7 +207,7 @@ async fn a_cancel_request_that_is_over_does_not_hit_the_next_statement() {
     }
 }
 
-/// The request to cancel what a client has running.
+/// Builds the request that cancels a client's running statement.
 fn cancel(raw: &Raw) -> Vec<u8> {
     let mut request = (8 + raw.key.len() as u32).to_be_bytes().to_vec();
     request.extend_from_slice(&80_877_102_u32.to_be_bytes());
@@ -215,7 +215,7 @@ fn cancel(raw: &Raw) -> Vec<u8> {
     request
 }
 
-/// Everything that the other side says to these bytes, until it hangs up.
+/// Sends these bytes, and returns all output until the other side closes.
 async fn answer_to(address: SocketAddr, bytes: &[u8]) -> Vec<u8> {
     let mut stream = TcpStream::connect(address).await.unwrap();
     let _ = stream.write_all(bytes).await;
@@ -263,7 +263,7 @@ async fn hostile_bytes_end_their_own_session_only() {
             "{said:?}"
         );
     }
-    // As long as a length can say: relayed as it comes, never kept.
+    // A message of the maximum length is streamed, never buffered.
     let mut raw = bed.raw(gateway.address).await;
     raw.send(b"Q\x7f\xff\xff\xff").await;
     for _ in 0..200 {
@@ -279,7 +279,7 @@ async fn hostile_bytes_end_their_own_session_only() {
 }
 
 #[tokio::test]
-async fn a_client_that_pipelines_without_end_is_slowed_down_and_not_kept_in_memory() {
+async fn endless_pipelining_meets_backpressure() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
     let mut raw = bed.raw(gateway.address).await;
@@ -306,7 +306,7 @@ async fn a_client_that_ends_its_session_is_told_nothing_more() {
 }
 
 #[tokio::test]
-async fn a_client_that_says_its_last_and_listens_gets_all_its_answers() {
+async fn a_half_closed_client_gets_all_responses() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
     let raw = bed.raw(gateway.address).await;
@@ -339,7 +339,7 @@ async fn clients_beyond_the_limit_wait_for_a_place() {
 }
 
 #[tokio::test]
-async fn a_server_that_refuses_or_is_not_there_is_told_in_the_clients_own_protocol() {
+async fn connection_failures_become_postgresql_errors() {
     let bed = Bed::new().await;
     let nobody = TcpListener::bind("127.0.0.1:0")
         .await
@@ -365,8 +365,8 @@ async fn a_server_that_refuses_or_is_not_there_is_told_in_the_clients_own_protoc
     assert_eq!(readiness(gateway.address).await, "28000");
 }
 
-/// The code that `pg_isready` gets, which names no database of its own. 57P03 means to it that the
-/// server takes no connections, any other that it does.
+/// Returns the SQLSTATE for a login like `pg_isready`'s, which names no database. That program
+/// takes 57P03 for a server that rejects connections, and any other code for a ready one.
 async fn readiness(gateway: SocketAddr) -> String {
     let asks = [("user", "nosuch"), ("application_name", "pg_isready")];
     let refusal = Raw::try_connect(gateway, &asks).await.err().unwrap();
@@ -374,14 +374,14 @@ async fn readiness(gateway: SocketAddr) -> String {
 }
 
 #[tokio::test]
-async fn a_server_that_goes_in_mid_statement_leaves_a_clear_error_and_a_working_gateway() {
+async fn a_crash_mid_statement_gives_a_clear_error() {
     let server = Arc::new(crate::common::start_server());
     let bed = Bed::on(server).await;
     let gateway = bed.gateway().await;
     let mut raw = bed.raw(gateway.address).await;
     raw.outcome(&query(&show(&[("orders/1", 5)])), 1).await;
     let admin = bed.admin().await;
-    // One backend ended: the server's own words pass.
+    // One backend is terminated: the server's own error reaches the client.
     raw.send(&query("select pg_sleep(60)")).await;
     let end = format!("select pg_terminate_backend({})", raw.pid);
     admin.batch_execute(&end).await.unwrap();
@@ -390,7 +390,7 @@ async fn a_server_that_goes_in_mid_statement_leaves_a_clear_error_and_a_working_
         said.iter().any(|word| word.starts_with("error 57P01")),
         "{said:?}"
     );
-    // All of it gone at once, and back again.
+    // The whole server crashes, and restarts.
     let mut raw = bed.raw(gateway.address).await;
     raw.send(&query("select pg_sleep(60)")).await;
     let (mut server, bed) = take_server(bed);
@@ -408,7 +408,7 @@ async fn a_server_that_goes_in_mid_statement_leaves_a_clear_error_and_a_working_
     app.batch_execute("select 1").await.unwrap();
 }
 
-/// What is left of a bed when its server is handled on its own.
+/// The remainder of a bed after its server was taken out.
 struct Rest {
     database: String,
 }

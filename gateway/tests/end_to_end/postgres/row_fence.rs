@@ -4,7 +4,7 @@ use crate::common::raw::query;
 use crate::common::{Bed, connect, granted, refused, show, start_server_with, try_connect, until};
 
 #[tokio::test]
-async fn a_holder_writes_and_its_predecessor_is_refused_with_all_the_facts() {
+async fn a_stale_refusal_names_the_lock_and_both_tokens() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
     let (a, b) = (bed.app(&gateway).await, bed.app(&gateway).await);
@@ -39,7 +39,7 @@ async fn a_holder_writes_and_its_predecessor_is_refused_with_all_the_facts() {
         again.1
     );
     assert_eq!(bed.value("orders").await, "b");
-    // The refused session is alive, reads, and goes on with a new grant.
+    // The refused session stays open, and continues with a new grant.
     a.batch_execute(&show(&[("orders/42", 9)])).await.unwrap();
     a.execute("update orders set v = 'a again' where id = 1", &[])
         .await
@@ -139,10 +139,10 @@ const TRAPS: &str = "
     create domain traps.record as pg_catalog.text check (value is null);
     grant usage on schema traps to public";
 
-/// The guards run with the rights of the fence's owner, and under the writer's search path:
-/// whatever they named without its schema would be the writer's to define.
+/// The guards run with the rights of the fence's owner, and under the writer's search path. The
+/// writer could therefore redefine any name that they leave unqualified.
 #[tokio::test]
-async fn a_guard_calls_nothing_that_the_writer_has_put_in_its_way() {
+async fn guards_ignore_the_writers_search_path() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
     bed.admin().await.batch_execute(TRAPS).await.unwrap();
@@ -166,7 +166,7 @@ async fn a_guard_calls_nothing_that_the_writer_has_put_in_its_way() {
 }
 
 #[tokio::test]
-async fn old_snapshots_and_open_transactions_do_not_outlive_their_ticket() {
+async fn open_transactions_do_not_outlive_their_ticket() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
     let mut token = 10;
@@ -197,7 +197,7 @@ async fn old_snapshots_and_open_transactions_do_not_outlive_their_ticket() {
             refused(a.batch_execute("update orders set v = 'a'").await).0,
             "FN001"
         );
-        // A writer that stays in its transaction is ended, and what it wrote is undone.
+        // A writer that stays in its transaction is ended, and its writes are rolled back.
         a.batch_execute(&show(&[("orders/1", token + 1)]))
             .await
             .unwrap();
@@ -224,9 +224,9 @@ async fn old_snapshots_and_open_transactions_do_not_outlive_their_ticket() {
     assert_eq!(row.get::<_, String>(0), "b");
 }
 
-/// The server then does not tell which sessions have a transaction open.
+/// With `track_activities = off`, the server does not report which sessions are in a transaction.
 #[tokio::test]
-async fn a_role_that_does_not_track_its_activities_keeps_no_newer_holder_out() {
+async fn untracked_activity_does_not_block_admission() {
     let bed = Bed::new().await;
     let hide = format!(
         "alter role app in database {} set track_activities = off",
@@ -307,7 +307,7 @@ async fn two_gateways_in_front_of_one_server_are_one_fence() {
         );
     }
     assert_eq!(bed.value("orders").await, "b");
-    // Several sessions of one holder, through both.
+    // Several sessions of one holder, through both gateways.
     let (c, d) = (bed.app(&one).await, bed.app(&two).await);
     for app in [&c, &d] {
         app.batch_execute(&show(&[("orders/1", 50)])).await.unwrap();
@@ -318,7 +318,7 @@ async fn two_gateways_in_front_of_one_server_are_one_fence() {
 }
 
 #[tokio::test]
-async fn superusers_prepared_transactions_replication_and_other_databases_are_refused() {
+async fn unsupported_logins_and_statements_are_refused() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
     let error = try_connect(&bed.url("postgres", gateway.address)).await;
@@ -368,7 +368,7 @@ async fn a_backend_number_that_is_used_again_inherits_nothing() {
     let app = bed.app(&gateway).await;
     app.batch_execute(&show(&[("orders/1", 3)])).await.unwrap();
     let admin = bed.admin().await;
-    // The registration of an earlier backend that had the number which this one has now.
+    // Forge the registration of an earlier backend with the same process ID.
     let bypass = bed.bypass().await;
     let pid: i32 = bypass
         .query_one("select pg_backend_pid()", &[])
@@ -384,7 +384,8 @@ async fn a_backend_number_that_is_used_again_inherits_nothing() {
         refused(bypass.batch_execute("update orders set v = 'x'").await).0,
         "FN002"
     );
-    // Even one with the same client port is gone once a gateway has met the new backend.
+    // Even a registration with the same client port is removed once a gateway identifies the new
+    // backend.
     let mut raw = bed.raw(gateway.address).await;
     let forge = format!(
         "insert into fence.session select {pid}, lock, stale, token, started, addr, a.client_port,
@@ -445,7 +446,7 @@ async fn tokens_below_the_floor_are_stale_though_their_marks_are_gone() {
 }
 
 #[tokio::test]
-async fn an_unseeded_server_asks_the_cell_and_believes_only_what_it_grants_now() {
+async fn after_a_crash_only_granted_tokens_are_admitted() {
     let mut bed = Bed::new().await;
     let admin = bed.admin().await;
     {
@@ -455,7 +456,7 @@ async fn an_unseeded_server_asks_the_cell_and_believes_only_what_it_grants_now()
             .await
             .unwrap();
     }
-    // What a crash leaves: unlogged tables empty, and the last marks perhaps lost.
+    // Simulate a crash: unlogged tables are empty, and the last marks may be lost.
     admin
         .batch_execute(
             "truncate fence.boot, fence.session; delete from fence.hw where lock = 'orders/2'",
@@ -520,7 +521,7 @@ async fn admissions_do_not_plan_their_statements_again() {
 }
 
 #[tokio::test]
-async fn an_admission_sees_rows_that_an_older_holder_locked_while_it_waited() {
+async fn admission_sees_rows_locked_during_its_wait() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
     let (writer, locker) = (bed.app(&gateway).await, bed.app(&gateway).await);

@@ -32,8 +32,8 @@ const TABLES: &str = "
 const EU: &str = "parts/eu/00000000-0000-0000-0000-00000000000a";
 const US: &str = "parts/us/00000000-0000-0000-0000-00000000000a";
 
-/// What a session that carries `notes/1`, `notes/2`, `pets/1` and both of `parts` gets, in order:
-/// an empty text, or what the refusal names.
+/// Writes, in order, of a session that carries `notes/1`, `notes/2`, `pets/1` and both locks of
+/// `parts`. Each has a part of its expected refusal, or an empty text if it succeeds.
 const WRITES: [(&str, &str); 34] = [
     ("update notes set v = 'x' where id = 1", ""),
     ("update notes set v = 'x' where id in (1, 2)", ""),
@@ -54,9 +54,9 @@ const WRITES: [(&str, &str); 34] = [
         "insert into notes values (2, 'x') on conflict (id) do update set v = 'y'",
         "",
     ),
-    // The key changes: both locks.
+    // Changing the key needs the locks of the old and the new value.
     ("update notes set id = 5 where id = 2", "\"notes/5\""),
-    // What another trigger makes of a row is what counts.
+    // The guard checks the row as another trigger has changed it.
     ("insert into notes values (2, 'shift')", "\"notes/12\""),
     (
         "merge into notes n using (values (1), (6)) w (id) on n.id = w.id
@@ -74,7 +74,7 @@ const WRITES: [(&str, &str); 34] = [
     ),
     ("truncate lines", "DELETE in place of TRUNCATE"),
     ("truncate notes cascade", "DELETE in place of TRUNCATE"),
-    // By way of foreign keys, from tables with and without a guard.
+    // Writes through foreign keys, from tables with and without a guard.
     ("delete from notes where id = 2", ""),
     ("update notes set id = 2 where id = 3", "\"notes/3\""),
     ("delete from owners where id = 1", ""),
@@ -98,7 +98,7 @@ const WRITES: [(&str, &str); 34] = [
            update set region = 'eu', id = '00000000-0000-0000-0000-00000000000b'",
         "parts/eu/00000000-0000-0000-0000-00000000000b",
     ),
-    // One that inserts a row before it changes the key of another.
+    // A MERGE that inserts a row before it changes the key of another.
     ("set enable_hashjoin = off; set enable_mergejoin = off", ""),
     (
         "merge into parts p using (values ('eu'), ('us')) w (r) on p.region = w.r
@@ -158,7 +158,7 @@ async fn each_row_needs_its_own_lock(bed: &Bed, gateway: &Running) {
             );
         }
     }
-    // A newer holder of one of them, and the whole set is stale.
+    // A newer holder of one lock makes the whole set stale.
     let next = bed.app(gateway).await;
     next.batch_execute(&show(&[("notes/1", 6)])).await.unwrap();
     next.batch_execute("update notes set v = 'next' where id = 1")
@@ -194,14 +194,14 @@ async fn a_write_to_a_row_needs_the_lock_that_its_columns_name() {
 }
 
 #[tokio::test]
-async fn so_it_does_in_transaction_mode() {
+async fn row_lock_is_required_in_transaction_mode() {
     let bed = guarded_bed().await;
     each_row_needs_its_own_lock(&bed, &bed.transaction_gateway(None).await).await;
 }
 
-/// PostgreSQL does not show the triggers of a statement the rows that such a MERGE moves.
+/// PostgreSQL hides the rows that a MERGE moves between partitions from statement triggers.
 #[tokio::test]
-async fn a_merge_that_moves_rows_to_another_partition_needs_their_locks() {
+async fn a_merge_across_partitions_needs_both_locks() {
     let bed = guarded_bed().await;
     let gateway = bed.gateway().await;
     let (bare, old, new) = (
@@ -217,7 +217,7 @@ async fn a_merge_that_moves_rows_to_another_partition_needs_their_locks() {
     new.batch_execute(&show(&[(EU, 6)])).await.unwrap();
     let (code, message) = refused(old.batch_execute(MOVING_MERGE).await);
     assert!(code == "FN001" && message.contains(EU), "{message}");
-    // Both locks, also where the partition is a later one.
+    // A move needs both locks, also into a partition that was created later.
     let admin = bed.admin().await;
     let partition = "create table parts_asia partition of parts for values in ('asia')";
     admin.batch_execute(partition).await.unwrap();
@@ -246,7 +246,7 @@ async fn a_merge_that_moves_rows_to_another_partition_needs_their_locks() {
 }
 
 #[tokio::test]
-async fn columns_without_one_text_form_are_refused_at_install_and_found_later() {
+async fn columns_without_one_text_form_are_refused() {
     let bed = Bed::new().await;
     let admin = bed.admin().await;
     let table = "create domain amount as numeric(8, 2);
@@ -320,7 +320,7 @@ async fn columns_without_one_text_form_are_refused_at_install_and_found_later() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_below_a_token_takes_effect_on_its_row_once_it_is_admitted() {
+async fn no_stale_write_takes_effect_under_row_rules() {
     let bed = flooded_bed().await;
     bed.guard("orders", "orders/{id}").await;
     let (one, two) = (bed.gateway().await, bed.gateway().await);
@@ -336,7 +336,8 @@ async fn nothing_below_a_token_takes_effect_on_its_row_once_it_is_admitted() {
     assert_eq!(tally.stale, 0);
 }
 
-/// The same for MariaDB, with the locks `notes/1` and `notes/2` of the bed's own.
+/// Writes in MariaDB of a session that carries `notes/1` and `notes/2`. Each has a part of its
+/// expected refusal, or an empty text if it succeeds.
 const MARIADB_WRITES: [(&str, &str); 20] = [
     ("update notes set v = 'x' where id = 1", ""),
     ("update notes set v = 'x' where id = 3", "notes/3"),
@@ -358,7 +359,7 @@ const MARIADB_WRITES: [(&str, &str); 20] = [
     ),
     ("replace into notes values (3, 'x')", "notes/3"),
     ("replace into notes values (2, 'x')", ""),
-    // A number that the server gives.
+    // An auto-increment key.
     ("insert into notes (v) values ('x')", "notes/1"),
     ("update notes set id = 5 where id = 2", "notes/5"),
     ("delete from notes where id = 2", ""),
@@ -371,10 +372,10 @@ const MARIADB_WRITES: [(&str, &str); 20] = [
 ];
 
 #[tokio::test]
-async fn in_mariadb_a_write_to_a_row_needs_the_lock_that_its_columns_name() {
+async fn row_lock_is_required_in_mariadb() {
     let mut bed = MysqlBed::new().await;
     let mut admin = bed.admin().await;
-    // MySQL does not tell the text of a trigger as it was if there is such a name in it.
+    // MySQL does not return a trigger's text verbatim if it contains a name with a backtick.
     let odd = if is_mysql() { "b c" } else { "b`c" };
     let odd_table = format!(
         "create table `it's` (a decimal(8, 2), `{}` char(9), primary key (a)) engine = InnoDB",

@@ -1,5 +1,5 @@
-//! The tickets of a session: how they are shown, in which place, one or several, and how they are
-//! given back, on a real PostgreSQL.
+//! A session's tickets on a real PostgreSQL: how and where one or several are presented, and how
+//! they are released.
 
 use crate::common::raw::{bind, execute, msg, parse, pbe, query, sync};
 use crate::common::{Bed, refused, show, ticket};
@@ -37,7 +37,7 @@ async fn bad_and_misplaced_tickets_are_told_apart() {
     }
     app.batch_execute("begin").await.unwrap();
     assert_eq!(refused(app.batch_execute(&good).await).0, "FN005");
-    // The server itself raised it, so that the transaction has failed for the client as well.
+    // The server itself raised the error, so the transaction is aborted.
     assert_eq!(refused(app.batch_execute("select 1").await).0, "25P02");
     app.batch_execute("rollback").await.unwrap();
     app.batch_execute(&good).await.unwrap();
@@ -47,7 +47,7 @@ async fn bad_and_misplaced_tickets_are_told_apart() {
 }
 
 #[tokio::test]
-async fn a_refused_showing_leaves_the_session_without_its_earlier_tickets() {
+async fn a_refusal_drops_the_sessions_earlier_tickets() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
     let (app, other) = (bed.app(&gateway).await, bed.app(&gateway).await);
@@ -157,7 +157,7 @@ async fn a_ticket_may_come_with_the_login() {
     let two = format!("-c fence.ticket={good} {} -c jit=off", ticket("stock/1", 5));
     for (name, value) in [
         ("options", format!("-c fence.ticket={good}")),
-        // As a shell puts them there.
+        // Two tickets separated by a space, as a shell expands them.
         ("options", two),
         ("fence.ticket", good.clone()),
     ] {
@@ -215,7 +215,7 @@ async fn a_ticket_bound_to_set_config_is_refused_and_changes_nothing() {
 }
 
 #[tokio::test]
-async fn what_is_pipelined_behind_a_ticket_waits_for_it() {
+async fn pipelined_statements_wait_for_the_admission() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
     let (a, b) = (show(&[("orders/1", 5)]), show(&[("orders/1", 7)]));
@@ -229,14 +229,15 @@ async fn what_is_pipelined_behind_a_ticket_waits_for_it() {
         second.outcome(&unit, 1).await,
         ["done SET", "done UPDATE 1"]
     );
-    // Stale, at the head of a unit: the server raises it and skips what follows.
+    // A stale ticket at the head of a unit: the server raises the error and skips the rest.
     let unit = [pbe(&a), pbe(write), sync(), pbe("select 1"), sync()].concat();
     let said = first.outcome(&unit, 2).await;
     assert!(
         said[0].starts_with("FN001") && said[1] == "done SELECT 1",
         "{said:?}"
     );
-    // Behind a read in the same unit, and in a transaction: not taken, nothing written.
+    // A ticket after a read in the same unit, or in a transaction, is refused, and nothing is
+    // written.
     let unit = [
         pbe("select 1"),
         pbe(&show(&[("orders/1", 9)])),
@@ -257,7 +258,7 @@ async fn what_is_pipelined_behind_a_ticket_waits_for_it() {
         said[1].starts_with("FN005") && said[2].starts_with("error 25P02"),
         "{said:?}"
     );
-    // Units under way are finished under the old tickets before the new ones count.
+    // Units in flight finish under the old tickets before the new ones apply.
     let unit = [
         query(write),
         query(write),

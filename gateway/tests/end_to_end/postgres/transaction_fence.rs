@@ -1,6 +1,6 @@
-//! The transaction fence as applications see it, straight to the server and behind PgBouncer, which
-//! shares its connections among all clients. What it could leak, and does not, is in
-//! `transaction_leaks.rs`; what is special about poolers in `transaction_pooler.rs`.
+//! The transaction fence as applications see it, directly and behind PgBouncer, which shares its
+//! connections among all clients. `transaction_leaks.rs` covers possible leaks, and
+//! `transaction_pooler.rs` the details of poolers.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,7 +24,7 @@ pub(crate) struct Way {
     _pooler: Option<PrivatePooler>,
 }
 
-/// Straight, and by way of a pooler with few connections.
+/// Starts two gateways: one direct, and one through a pooler with few connections.
 pub(crate) async fn ways(bed: &Bed) -> [Way; 2] {
     let pooler = PrivatePooler::start(bed.server.port(), 3);
     [
@@ -49,7 +49,7 @@ pub(crate) async fn holder(bed: &Bed, way: &Way, token: u64) -> Raw {
 }
 
 #[tokio::test]
-async fn a_holder_writes_and_its_predecessor_is_refused_with_all_the_facts() {
+async fn a_stale_refusal_names_the_lock_and_both_tokens() {
     let bed = Bed::new().await;
     for (way, token) in ways(&bed).await.iter().zip([10, 20]) {
         let (a, b) = (bed.app(&way.gateway).await, bed.app(&way.gateway).await);
@@ -78,7 +78,7 @@ async fn a_holder_writes_and_its_predecessor_is_refused_with_all_the_facts() {
         let again = a.batch_execute(&show(&[("orders/42 ü", token)])).await;
         assert_eq!(refused(again).0, "FN001");
         assert_eq!(bed.value("orders").await, "b");
-        // The refused session is alive, reads, and goes on with a new grant.
+        // The refused session stays open, reads, and continues with a new grant.
         a.batch_execute("select 1").await.unwrap();
         a.batch_execute(&show(&[("orders/42 ü", token + 2)]))
             .await
@@ -88,7 +88,7 @@ async fn a_holder_writes_and_its_predecessor_is_refused_with_all_the_facts() {
 }
 
 #[tokio::test]
-async fn writes_without_a_ticket_are_refused_though_the_connection_is_shared_with_a_holder() {
+async fn sharing_a_holders_connection_allows_no_writes() {
     let bed = Bed::new().await;
     for pooler in [None, Some(PrivatePooler::start(bed.server.port(), 1))] {
         let gateway = bed.transaction_gateway(pooler.as_ref()).await;
@@ -117,7 +117,7 @@ async fn writes_without_a_ticket_are_refused_though_the_connection_is_shared_wit
 }
 
 #[tokio::test]
-async fn every_way_to_begin_a_transaction_is_told_and_the_session_is_idle_after_it() {
+async fn every_kind_of_transaction_gets_the_tickets() {
     let bed = Bed::new().await;
     let long = format!("{WRITE}; select '{}'", "x".repeat(300_000));
     let copy = [
@@ -316,7 +316,7 @@ async fn the_clients_own_unnamed_statement_and_portal_survive() {
     for _ in 0..3 {
         assert_eq!(raw.outcome(&run, 1).await, ["done UPDATE 1"]);
     }
-    // A portal that has stopped after one row goes on after the transaction was told once more.
+    // A portal suspended after one row resumes after the gateway has injected the tickets again.
     let first = [
         parse("", "select generate_series(1, 3)"),
         bind(""),
@@ -339,10 +339,10 @@ async fn the_clients_own_unnamed_statement_and_portal_survive() {
 }
 
 #[tokio::test]
-async fn when_tickets_cannot_be_put_in_front_the_client_is_told_and_nothing_hangs() {
+async fn a_failed_ticket_injection_returns_an_error() {
     let bed = Bed::new().await;
     let server = ([127, 0, 0, 1], bed.server.port()).into();
-    // The server throws away what comes behind an error, as it does behind a cancelled statement.
+    // The server discards messages after an error, as it does after a cancelled statement.
     let (misspelling, spell) = Misspelling::start(server, "show server_version").await;
     let gateway = bed
         .gateway_with(|config| {
@@ -380,12 +380,12 @@ async fn when_tickets_cannot_be_put_in_front_the_client_is_told_and_nothing_hang
 }
 
 #[tokio::test]
-async fn what_is_made_up_passed_on_or_repeated_admits_nobody() {
+async fn forged_or_stale_passes_are_refused() {
     let bed = Bed::new().await;
     let gateway = bed.transaction_gateway(None).await;
     let (a, b) = (bed.app(&gateway).await, bed.app(&gateway).await);
     a.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
-    // In the words of gateways before version 5 of the fence, which may still be running.
+    // Use the format of gateways before version 5 of the fence, which may still be running.
     let told = "select format('{%s} %s',
         (select string_agg(substr(name, 15), ',' order by name) from pg_cursors
           where starts_with(name, 'fence.pass')),
@@ -414,7 +414,7 @@ async fn what_is_made_up_passed_on_or_repeated_admits_nobody() {
 }
 
 #[tokio::test]
-async fn one_stale_ticket_of_several_ends_the_writes_under_all_of_them() {
+async fn one_stale_ticket_of_several_stops_all_writes() {
     let bed = Bed::new().await;
     for (way, token) in ways(&bed).await.iter().zip([10, 20]) {
         let a = bed.app(&way.gateway).await;
@@ -434,7 +434,7 @@ async fn one_stale_ticket_of_several_ends_the_writes_under_all_of_them() {
 }
 
 #[tokio::test]
-async fn tickets_come_with_the_login_too_and_stay_with_the_gateway() {
+async fn the_server_never_sees_a_sessions_tickets() {
     let bed = Bed::new().await;
     for (way, token) in ways(&bed).await.iter().zip([10, 20]) {
         let ticket = crate::common::ticket("orders/1", token);
@@ -486,7 +486,7 @@ async fn after_a_crash_of_the_server_tickets_are_shown_again() {
 }
 
 #[tokio::test]
-async fn what_is_below_the_floor_is_stale_though_nobody_newer_has_come() {
+async fn tokens_below_the_floor_are_stale() {
     let bed = Bed::new().await;
     let gateway = bed.transaction_gateway(None).await;
     let (app, open) = (bed.app(&gateway).await, bed.app(&gateway).await);
@@ -505,7 +505,7 @@ async fn what_is_below_the_floor_is_stale_though_nobody_newer_has_come() {
         code == "FN001" && message.contains("needs 8"),
         "{code} {message}"
     );
-    // What is in flight is not waited for, and ends as ever.
+    // Raising the floor does not wait for a transaction in flight, which commits normally.
     open.batch_execute(stock).await.unwrap();
     open.batch_execute("commit").await.unwrap();
     app.batch_execute(&show(&[("orders/1", 8)])).await.unwrap();
@@ -513,7 +513,7 @@ async fn what_is_below_the_floor_is_stale_though_nobody_newer_has_come() {
 }
 
 #[tokio::test]
-async fn the_fence_is_checked_and_installed_again_under_a_gateway_that_serves() {
+async fn check_and_install_work_while_a_gateway_serves() {
     let bed = Bed::new().await;
     let pooler = PrivatePooler::start(bed.server.port(), 3);
     let mut config = bed.postgres();
@@ -552,7 +552,7 @@ async fn the_fence_is_checked_and_installed_again_under_a_gateway_that_serves() 
         !findings.iter().any(|finding| finding.what.contains("nosy")),
         "{findings:#?}"
     );
-    // What an earlier version has installed is not taken for this one's.
+    // An earlier version's fence is not mistaken for the current one.
     let older = "comment on schema fence is 'lockd fence, version 1'";
     admin.batch_execute(older).await.unwrap();
     config.pooler = None;
@@ -563,7 +563,7 @@ async fn the_fence_is_checked_and_installed_again_under_a_gateway_that_serves() 
 }
 
 #[tokio::test]
-async fn a_client_that_says_its_last_in_a_pipeline_gets_all_its_answers() {
+async fn a_half_closed_pipeline_gets_all_responses() {
     let bed = Bed::new().await;
     for (way, token) in ways(&bed).await.iter().zip([10, 20]) {
         let mut stream = holder(&bed, way, token).await.into_stream();

@@ -8,7 +8,7 @@ use crate::common::Bed;
 use crate::common::flood::{BROKEN_ROUNDS, Writers, flood, flooded_bed, mutate, rounds};
 use crate::common::pgbouncer::PrivatePooler;
 
-/// Enough for every writer of a round to have a transaction open at once.
+/// A pool size that lets every writer of a round have a transaction open at once.
 const POOL: u32 = 20;
 
 async fn expect_none_stale(name: &str, bed: &Bed, gateways: [SocketAddr; 2]) {
@@ -30,7 +30,7 @@ async fn nothing_below_a_token_takes_effect_once_it_is_admitted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nor_behind_a_pooler_that_shares_its_connections() {
+async fn no_stale_write_takes_effect_behind_a_pooler() {
     let bed = flooded_bed().await;
     let pooler = PrivatePooler::start(bed.server.port(), POOL);
     let one = bed.transaction_gateway(Some(&pooler)).await;
@@ -39,7 +39,7 @@ async fn nor_behind_a_pooler_that_shares_its_connections() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nor_where_both_modes_are_in_front_of_one_server() {
+async fn no_stale_write_takes_effect_with_both_modes() {
     let bed = flooded_bed().await;
     let pooler = PrivatePooler::start(bed.server.port(), POOL);
     let told = bed.transaction_gateway(Some(&pooler)).await;
@@ -51,7 +51,7 @@ async fn nor_where_both_modes_are_in_front_of_one_server() {
     expect_none_stale("rows first", &bed, [rows.address, told.address]).await;
 }
 
-/// The flood has to find what a fence without one of its rules lets through.
+/// Asserts that the flood finds stale writes once a rule is removed from the fence.
 async fn expect_found(bed: &Bed, pooler: Option<&PrivatePooler>, rule: &str) {
     let one = bed.transaction_gateway(pooler).await;
     let two = bed.transaction_gateway(pooler).await;
@@ -78,7 +78,7 @@ async fn without_the_lock_on_the_epoch_the_flood_finds_stale_writes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_the_drain_of_the_epoch_it_does_so_behind_a_pooler() {
+async fn the_flood_detects_a_missing_drain_behind_a_pooler() {
     let bed = flooded_bed().await;
     let delete = "delete from fence.epoch e where";
     mutate(&bed, "admit", delete, &format!("{delete} false and")).await;

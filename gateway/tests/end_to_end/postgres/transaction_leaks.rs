@@ -14,7 +14,7 @@ fn write(value: &str) -> String {
     format!("update orders set v = '{value}' where id = 1")
 }
 
-/// Gateways in transaction mode: one straight to the server, one by way of a pooler.
+/// Gateways in transaction mode: one direct, and one through a pooler.
 struct Both {
     gateways: [Running; 2],
     _pooler: PrivatePooler,
@@ -45,7 +45,7 @@ async fn holder(bed: &Bed, gateway: SocketAddr, token: u64) -> Raw {
     raw
 }
 
-/// What is said to these statements, each in a message of its own.
+/// Sends each statement in its own message, and returns the errors and command tags.
 async fn say(raw: &mut Raw, statements: &[&str]) -> Vec<String> {
     let bytes: Vec<u8> = statements.iter().flat_map(|sql| query(sql)).collect();
     raw.outcome(&bytes, statements.len()).await
@@ -79,10 +79,10 @@ async fn a_snapshot_from_before_the_advance_lets_nothing_through() {
     }
 }
 
-/// The same while the advance is waiting: the write that is in flight comes before it, and a write
-/// that waits behind the advance sees what it did.
+/// Leak 1 during an advance: a write in flight precedes the advance, and a write that waits behind
+/// the advance sees its result.
 #[tokio::test]
-async fn a_write_that_waits_for_an_advance_sees_what_it_has_done() {
+async fn a_write_blocked_by_an_advance_is_stale() {
     let bed = Bed::new().await;
     let both = Both::of(&bed).await;
     // Within a transaction a session sees others as they were when it first looked.
@@ -120,10 +120,10 @@ async fn a_write_that_waits_for_an_advance_sees_what_it_has_done() {
     assert_eq!(bed.value("orders").await, "start");
 }
 
-/// Leak 2: going back to a savepoint gives up a lock that was taken behind it. Closed: each write
-/// takes the lock again, or is refused.
+/// Leak 2: a rollback to a savepoint releases the locks taken after it. Closed: each write takes
+/// the lock again, or is refused.
 #[tokio::test]
-async fn going_back_to_a_savepoint_leaves_no_write_without_its_lock() {
+async fn a_savepoint_rollback_leaves_no_unlocked_write() {
     let bed = Bed::new().await;
     let both = Both::of(&bed).await;
     let mut token = 10;
@@ -143,7 +143,7 @@ async fn going_back_to_a_savepoint_leaves_no_write_without_its_lock() {
             assert!(is_stale(&said[0]), "{said:?}");
             assert_eq!(said[1], "done ROLLBACK");
             assert_eq!(bed.value("orders").await, "b");
-            // What was written before the savepoint keeps its lock over it.
+            // A write before the savepoint keeps its lock across the rollback.
             let mut c = holder(&bed, gateway, token + 2).await;
             let kept = [
                 "begin",
@@ -165,7 +165,7 @@ async fn going_back_to_a_savepoint_leaves_no_write_without_its_lock() {
 /// Leak 3: a new holder that advances in its own writing transaction looks at an old snapshot.
 /// Closed: the advance is committed, by the gateway, before the holder's transaction can begin.
 #[tokio::test]
-async fn a_new_holder_sees_what_its_predecessor_has_committed_in_every_isolation_level() {
+async fn a_new_holder_sees_its_predecessors_commits() {
     let bed = Bed::new().await;
     let both = Both::of(&bed).await;
     let mut token = 10;
@@ -177,7 +177,8 @@ async fn a_new_holder_sees_what_its_predecessor_has_committed_in_every_isolation
             let value = format!("a{token}");
             say(&mut a, &[&begin, &write(&value)]).await;
             let mut b = bed.raw(gateway).await;
-            // All at once, so that what follows the ticket has to be held back.
+            // Send everything at once, so that the gateway must hold back the statements after the
+            // ticket.
             let parts = [
                 show(&[("orders/1", token + 1)]),
                 begin,
@@ -187,7 +188,7 @@ async fn a_new_holder_sees_what_its_predecessor_has_committed_in_every_isolation
             ];
             let bytes: Vec<u8> = parts.iter().flat_map(|sql| query(sql)).collect();
             b.send(&bytes).await;
-            // On a slow machine it may be ended before; then it has not written either.
+            // On a slow machine the old session may be ended first; then it has not written either.
             a.try_send(&query("commit")).await;
             let committed = a.until(1).await.contains(&"done COMMIT".to_owned());
             let said = b.until(parts.len()).await;
@@ -199,10 +200,10 @@ async fn a_new_holder_sees_what_its_predecessor_has_committed_in_every_isolation
     }
 }
 
-/// Leak 4: behind an inner COMMIT no check is left. Refused: what the transaction was told ends
-/// with it, and the gateway, which could tell the next one, does not get to speak.
+/// Leak 4: no check is left after an inner COMMIT. Refused: the injected tickets end with their
+/// transaction, and the gateway cannot inject them into the next one.
 #[tokio::test]
-async fn what_follows_an_inner_commit_is_refused() {
+async fn writes_after_an_inner_commit_are_refused() {
     let bed = Bed::new().await;
     let both = Both::of(&bed).await;
     let admin = bed.admin().await;
@@ -249,7 +250,7 @@ async fn what_follows_an_inner_commit_is_refused() {
 /// Leak 5, first half: a transaction that stays open keeps newer holders out. Closed: one that has
 /// written is ended; one that has not blocks no holder, and writes no more.
 #[tokio::test]
-async fn an_idle_transaction_blocks_nobody_and_comes_too_late() {
+async fn an_idle_transaction_does_not_block_admission() {
     let bed = Bed::new().await;
     let both = Both::of(&bed).await;
     let mut token = 10;
@@ -275,10 +276,10 @@ async fn an_idle_transaction_blocks_nobody_and_comes_too_late() {
     }
 }
 
-/// The same where rows are locked to be written later, which no trigger sees: their holder is
-/// ended, by the database or by its own gateway.
+/// Leak 5 with rows that are locked for a later write, which no trigger sees. Closed: the database
+/// or the session's own gateway ends the session.
 #[tokio::test]
-async fn a_transaction_that_has_only_locked_rows_keeps_no_newer_holder_waiting() {
+async fn row_locks_do_not_block_a_newer_holder() {
     let bed = Bed::new().await;
     let both = Both::of(&bed).await;
     let rows = bed.gateway().await;
@@ -302,10 +303,10 @@ async fn a_transaction_that_has_only_locked_rows_keeps_no_newer_holder_waiting()
     }
 }
 
-/// The same where a statement has failed since. The savepoint before it keeps the rows locked, and
-/// the transaction runs no query that could tell.
+/// Leak 5 with locked rows after a failed statement. The savepoint before it keeps the rows locked,
+/// and the failed transaction runs no query that could detect a newer holder.
 #[tokio::test]
-async fn a_failed_transaction_with_rows_locked_keeps_no_newer_holder_waiting() {
+async fn a_failed_transaction_blocks_no_newer_holder() {
     let bed = Bed::new().await;
     let both = Both::of(&bed).await;
     let lock = "select * from orders where id = 1 for update";
@@ -322,7 +323,7 @@ async fn a_failed_transaction_with_rows_locked_keeps_no_newer_holder_waiting() {
         let said = locked.until(1).await;
         assert!(said[0].starts_with("error 57P01"), "{said:?}");
         assert_eq!(said.last().unwrap(), "closed", "{said:?}");
-        // Without a savepoint nothing is locked any more, and the session goes on.
+        // Without a savepoint the failure releases the locks, and the session continues.
         assert_eq!(say(&mut over, &["rollback"]).await, ["done ROLLBACK"]);
     }
 }
@@ -331,7 +332,7 @@ async fn a_failed_transaction_with_rows_locked_keeps_no_newer_holder_waiting() {
 /// by its text; one that gets through keeps newer holders out until it is finished, and never
 /// overtakes.
 #[tokio::test]
-async fn a_prepared_transaction_is_refused_and_one_that_gets_through_is_waited_for() {
+async fn a_prepared_transaction_is_refused_or_awaited() {
     let bed = Bed::new().await;
     let both = Both::of(&bed).await;
     let admin = bed.admin().await;
@@ -342,7 +343,7 @@ async fn a_prepared_transaction_is_refused_and_one_that_gets_through_is_waited_f
         let said = say(&mut a, &["begin", &write("a"), "prepare transaction 'p'"]).await;
         assert!(said.last().unwrap().starts_with("error 0A000"), "{said:?}");
         say(&mut a, &["rollback"]).await;
-        // Text that no gateway can see through: the server prepares it all the same.
+        // A statement too long for the gateway to inspect, which the server prepares anyway.
         let long = format!(
             "begin; {}; select '{}'; prepare transaction 'p'",
             write("p"),
@@ -362,7 +363,7 @@ async fn a_prepared_transaction_is_refused_and_one_that_gets_through_is_waited_f
     }
 }
 
-/// An advance takes away the registrations of both modes, whichever gateway asks for it.
+/// An advance removes the registrations of both modes, whichever gateway requests it.
 #[tokio::test]
 async fn gateways_of_both_modes_are_one_fence() {
     let bed = Bed::new().await;

@@ -1,4 +1,4 @@
-//! The way between a gateway in transaction mode and PgBouncer.
+//! The connection between a gateway in transaction mode and PgBouncer.
 
 use gateway::config::UpstreamTls;
 

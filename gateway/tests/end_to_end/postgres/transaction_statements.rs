@@ -1,6 +1,6 @@
-//! In transaction mode a session with tickets runs every statement as the server itself does: what
-//! is acknowledged is committed, what cannot run in a transaction block runs, and nothing of the
-//! tickets stays behind. Straight to the server and behind PgBouncer.
+//! In transaction mode a session with tickets runs every statement as the server itself does:
+//! acknowledged writes are committed, statements that cannot run in a transaction block work, and
+//! no ticket stays on the connection. Tested directly and behind PgBouncer.
 
 use crate::common::pgbouncer::PrivatePooler;
 use crate::common::raw::{Raw, bind, execute, msg, parse, pbe, query, sync};
@@ -13,7 +13,7 @@ fn unit(sql: &str) -> Vec<u8> {
     [pbe(sql), sync()].concat()
 }
 
-/// Prepared by itself, and run in a unit of its own, as tokio-postgres and sqlx do it.
+/// Builds one unit that prepares a statement and one that runs it, as tokio-postgres and sqlx do.
 fn prepared(sql: &str) -> Vec<u8> {
     let described = msg(b'D', b"S\0");
     [
@@ -28,7 +28,7 @@ fn prepared(sql: &str) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn what_is_acknowledged_is_committed() {
+async fn acknowledged_writes_are_committed() {
     let bed = Bed::new().await;
     let admin = bed.admin().await;
     let mut token = 10;
@@ -98,7 +98,7 @@ async fn what_is_acknowledged_is_committed() {
 }
 
 #[tokio::test]
-async fn what_cannot_run_in_a_transaction_block_runs() {
+async fn non_transactional_statements_run() {
     let bed = Bed::new().await;
     let setup = "create table mine (id int); alter table mine owner to app;
         create procedure in_steps() language plpgsql as $$ begin
@@ -134,7 +134,7 @@ async fn what_cannot_run_in_a_transaction_block_runs() {
 }
 
 #[tokio::test]
-async fn a_transaction_is_of_the_kind_that_the_client_asks_for() {
+async fn the_requested_isolation_level_is_kept() {
     let bed = Bed::new().await;
     let set = "set transaction isolation level serializable";
     let begin = "begin isolation level serializable";
@@ -148,7 +148,7 @@ async fn a_transaction_is_of_the_kind_that_the_client_asks_for() {
             (unit(begin), 1),
             (prepared(begin), 2),
             ([query("begin"), query(set)].concat(), 2),
-            // As the driver of Java does it.
+            // As the JDBC driver sends it.
             ([pbe("begin"), pbe(set), sync()].concat(), 1),
             (query(&format!("begin; {set}")), 1),
         ] {
@@ -165,7 +165,7 @@ async fn a_transaction_is_of_the_kind_that_the_client_asks_for() {
 }
 
 #[tokio::test]
-async fn nothing_of_a_holder_stays_on_a_connection_that_others_get() {
+async fn no_ticket_stays_on_a_pooled_connection() {
     let bed = Bed::new().await;
     let pooler = PrivatePooler::start(bed.server.port(), 1);
     let gateway = bed.transaction_gateway(Some(&pooler)).await;
@@ -199,8 +199,7 @@ async fn nothing_of_a_holder_stays_on_a_connection_that_others_get() {
     }
 }
 
-/// A statement is prepared, and its client waits for the answer to a Flush and sends no Sync, as
-/// asyncpg does it.
+/// Prepares a statement with a Flush and no Sync, as asyncpg does.
 async fn prepare(raw: &mut Raw, name: &str) {
     let described = msg(b'D', format!("S{name}\0").as_bytes());
     let sent = [parse(name, "select 1"), described, msg(b'H', b"")].concat();
@@ -209,7 +208,7 @@ async fn prepare(raw: &mut Raw, name: &str) {
 }
 
 #[tokio::test]
-async fn a_session_that_prepares_without_a_sync_keeps_its_tickets_and_may_show_others() {
+async fn tickets_work_after_a_prepare_without_sync() {
     let bed = Bed::new().await;
     let rows = bed.gateway().await;
     let [direct, pooled] = ways(&bed).await;
@@ -228,7 +227,7 @@ async fn a_session_that_prepares_without_a_sync_keeps_its_tickets_and_may_show_o
         let shown = unit(&show(&[("orders/1", token + 1)]));
         assert_eq!(raw.outcome(&shown, 1).await, ["done SET"]);
         assert_eq!(raw.outcome(&query(WRITE), 1).await, ["done UPDATE 1"]);
-        // Both are closed in front of the next statement, as by the driver of Java.
+        // Close both statements ahead of the next one, as the JDBC driver does.
         let closes = [msg(b'C', b"Ss2\0"), msg(b'C', b"Ss3\0")].concat();
         let shown = [closes, unit(&show(&[("orders/1", token + 2)]))].concat();
         assert_eq!(raw.outcome(&shown, 1).await, ["done SET"]);

@@ -1,5 +1,5 @@
-//! What PostgreSQL says through the gateway is what it says without: compared byte for byte for
-//! each kind of exchange; by test suites that others have written; and seen from drivers.
+//! PostgreSQL responds through the gateway as it does directly. Checked byte for byte for each kind
+//! of exchange, with third-party test suites, and with drivers.
 //!
 //! Suites and drivers are not run by default (see `common::suite`); `docs/gateway/drivers.md` lists
 //! every difference. PostgreSQL's own suites need the sources of the installed version, built where
@@ -24,11 +24,11 @@
 //! sed -i "s/database='postgres'/database='regression'/" suite/tests/*.py
 //! SUITE="cd $PWD/suite && python -m pytest -q -rfE tests" \
 //!   cargo test -p gateway --test end_to_end -- --ignored --nocapture --exact \
-//!   transparency::a_drivers_suite_fails_in_the_same_tests_through_the_gateway
+//!   postgres::transparency::a_drivers_suite_fails_in_the_same_tests_through_the_gateway
 //! ```
 //!
-//! Those in Go, with Debian's `golang-github-lib-pq-dev` and `golang-github-jackc-pgx-v4-dev`, are
-//! run in the same way:
+//! The suites in Go, with Debian's `golang-github-lib-pq-dev` and `golang-github-jackc-pgx-v4-dev`,
+//! are run in the same way:
 //!
 //! ```sh
 //! export GO111MODULE=off GOPATH=/usr/share/gocode
@@ -61,7 +61,7 @@ use crate::common::{
     Bed, GatewayProcess, connect, start_gateway, start_server, write_client_config,
 };
 
-/// Tests of PostgreSQL's regression suite that say something else through the gateway, and why.
+/// Tests of PostgreSQL's regression suite whose output differs through the gateway, and why.
 const REGRESSION_DIFFERENCES: &[(&str, &str)] = &[
     (
         "opr_sanity",
@@ -71,7 +71,7 @@ const REGRESSION_DIFFERENCES: &[(&str, &str)] = &[
     ("temp", "the same"),
 ];
 
-/// The same for its tests of several sessions at once.
+/// Tests of PostgreSQL's isolation suite whose output differs through the gateway, and why.
 const ISOLATION_DIFFERENCES: &[(&str, &str)] = &[("stats", "prepared transactions are refused")];
 
 /// A function call: the function's number, and arguments in binary.
@@ -86,12 +86,13 @@ fn call(function: u32, arguments: &[&[u8]]) -> Vec<u8> {
     msg(b'F', &body)
 }
 
-/// Execute for so many rows at most.
+/// Builds an Execute message with a row limit.
 fn fetch(rows: u8) -> Vec<u8> {
     msg(b'E', &[0, 0, 0, 0, rows])
 }
 
-/// What a client may do, how many times the server is ready after it, and something that it says.
+/// Returns each exchange: the client's bytes, the number of ReadyForQuery, and a part of the
+/// response.
 fn exchanges() -> Vec<(Vec<u8>, usize, &'static str)> {
     let (open, read, write, seek) = (952, 954, 955, 956);
     let object = 4_242_u32.to_be_bytes();
@@ -190,7 +191,7 @@ async fn answers(raw: &mut Raw, bytes: &[u8], mut ready: usize) -> Vec<(char, St
 }
 
 #[tokio::test]
-async fn a_client_that_asks_for_more_than_there_is_is_told_what_there_is() {
+async fn protocol_negotiation_matches_the_servers() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
     let server = ([127, 0, 0, 1], bed.server.port()).into();
@@ -215,7 +216,7 @@ async fn a_client_that_asks_for_more_than_there_is_is_told_what_there_is() {
 }
 
 #[tokio::test]
-async fn encryption_that_is_not_there_is_declined_and_the_login_goes_on() {
+async fn a_login_continues_after_declined_encryption() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
     let mut stream = TcpStream::connect(gateway.address).await.unwrap();
@@ -231,7 +232,7 @@ async fn encryption_that_is_not_there_is_declined_and_the_login_goes_on() {
 }
 
 #[tokio::test]
-async fn a_cancel_request_goes_on_as_it_came_however_long_its_key_is() {
+async fn cancel_keys_of_any_length_are_forwarded() {
     let bed = Bed::new().await;
     let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = server.local_addr().unwrap().port();
@@ -258,7 +259,7 @@ async fn a_cancel_request_goes_on_as_it_came_however_long_its_key_is() {
 }
 
 #[tokio::test]
-async fn a_transaction_that_may_not_be_prepared_has_ended_as_the_server_would_end_it() {
+async fn a_refused_prepare_ends_the_transaction() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
     let mut raw = bed.raw(gateway.address).await;
@@ -283,7 +284,7 @@ async fn the_isolation_suite_says_the_same_through_the_gateway() {
     compare("isolation", "isolation_schedule", ISOLATION_DIFFERENCES).await;
 }
 
-/// Runs one of PostgreSQL's own suites both ways, and compares what each test has said.
+/// Runs one of PostgreSQL's own suites directly and through the gateway, and compares the outputs.
 async fn compare(suite: &str, schedule: &str, explained: &[(&str, &str)]) {
     let source = std::env::var("POSTGRES_SOURCE").expect("set POSTGRES_SOURCE");
     let suite_dir = PathBuf::from(source).join("src/test").join(suite);
@@ -364,7 +365,7 @@ async fn a_drivers_suite_fails_in_the_same_tests_through_the_gateway() {
 /// One of the two ways to a fresh server.
 struct Side {
     name: &'static str,
-    /// Runs as long as this.
+    /// Keeps the server running.
     _server: Server,
     port: u16,
     _gateway: Option<(GatewayProcess, TempDir)>,
@@ -383,7 +384,7 @@ impl Side {
         }
     }
 
-    /// With the fence in the server, and a gateway in front that lets superusers in.
+    /// Starts a server with the fence, behind a gateway that admits superusers.
     async fn guarded(database: &str) -> Side {
         let server = start_server();
         let admin = make_database(&server, database).await;
@@ -415,7 +416,7 @@ impl Side {
     }
 }
 
-/// Makes a database as PostgreSQL's own program does, which a gateway for one database cannot.
+/// Creates a database as `pg_regress` would, which it cannot do through a gateway for one database.
 async fn make_database(server: &Server, database: &str) -> tokio_postgres::Client {
     let postgres = connect(&server.url("postgres", "postgres")).await;
     let create = format!("create database {database} template template0");

@@ -1,5 +1,5 @@
-//! The first released gateway and today's in front of one database: installed by the one, upgraded
-//! under load, and taken back in the same way.
+//! The first released gateway and the current one in front of one database: install with the
+//! release, upgrade under load, and downgrade again.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -65,7 +65,7 @@ impl Stage {
 
 #[tokio::test]
 #[ignore = "needs the released program in LOCKD_RELEASED: `cargo xtask test --long` builds it"]
-async fn gateways_are_upgraded_one_by_one_and_taken_back_and_no_late_write_passes() {
+async fn upgrade_and_downgrade_let_no_stale_write_pass() {
     let released = std::env::var_os("LOCKD_RELEASED").expect("LOCKD_RELEASED is set");
     let released = PathBuf::from(released).join("gateway");
     let today = PathBuf::from(env!("CARGO_BIN_EXE_gateway"));

@@ -19,7 +19,7 @@ fn command_of(line: &str) -> Vec<&str> {
 const SCRIPT: &str = "return redis.call('set', KEYS[1], ARGV[1])";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_ticket_everything_is_read_and_only_what_is_free_is_written() {
+async fn without_a_ticket_only_free_keys_are_writable() {
     let bed = RedisBed::new().await;
     let gateway = bed.gateway().await;
     bed.root().await.ask(&["SET", "orders:1", "old"]).await;
@@ -64,7 +64,7 @@ async fn without_a_ticket_everything_is_read_and_only_what_is_free_is_written() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_ticket_covers_the_keys_of_its_rule_and_with_an_id_its_own_only() {
+async fn a_ticket_covers_only_the_keys_of_its_lock() {
     let bed = RedisBed::new().await;
     let gateway = bed.gateway().await;
     let mut app = bed
@@ -82,7 +82,7 @@ async fn a_ticket_covers_the_keys_of_its_rule_and_with_an_id_its_own_only() {
         assert_eq!(app.ask(words).await, "+OK", "{words:?}");
     }
     assert_eq!(app.ask(&["SUNIONSTORE", "orders:u", "stock:s"]).await, ":0");
-    // A command that says of itself that it only reads its key.
+    // XREADGROUP declares that it only reads its key, but writes it.
     let group = |key| ["XGROUP", "CREATE", key, "g", "$", "MKSTREAM"];
     assert_eq!(app.ask(&group("orders:x")).await, "+OK");
     assert_eq!(bed.root().await.ask(&group("stock:x")).await, "+OK");
@@ -109,7 +109,7 @@ async fn a_ticket_covers_the_keys_of_its_rule_and_with_an_id_its_own_only() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_newer_holder_takes_the_writes_of_an_older_one_and_leaves_its_connection() {
+async fn a_stale_holder_stays_connected_but_cannot_write() {
     let bed = RedisBed::new().await;
     let (one, two) = (bed.gateway().await, bed.gateway().await);
     let mut old = bed.holder(one.address, &[("orders/1", 5)]).await;
@@ -147,7 +147,7 @@ async fn a_newer_holder_takes_the_writes_of_an_older_one_and_leaves_its_connecti
     assert_code(&blocked.reply().await, "FN001");
     assert_eq!(root.ask(&["LLEN", "orders:jobs"]).await, ":1");
     assert_eq!(root.ask(&["GET", "orders:1"]).await, "$new");
-    // It may show its old ticket again, or a newer one.
+    // The old holder's ticket stays stale, but a newer one is admitted.
     assert_code(&old.show(&[("orders/1", 5)]).await, "FN001");
     assert_eq!(old.show(&[("orders/1", 7)]).await, "+OK");
     assert_eq!(old.ask(&["SET", "orders:1", "again"]).await, "+OK");
@@ -155,7 +155,7 @@ async fn a_newer_holder_takes_the_writes_of_an_older_one_and_leaves_its_connecti
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_that_is_refused_in_the_middle_of_an_admission_is_called_stale() {
+async fn a_refusal_during_an_admission_is_reported_stale() {
     let bed = RedisBed::new().await;
     let (one, two) = (bed.gateway().await, bed.gateway().await);
     let (mut old, mut new) = (bed.app(one.address).await, bed.app(two.address).await);
@@ -176,7 +176,7 @@ async fn a_write_that_is_refused_in_the_middle_of_an_admission_is_called_stale()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_older_holder_keeps_its_free_keys_when_another_application_takes_the_lock() {
+async fn a_revoked_holder_keeps_its_apps_free_keys() {
     let bed = RedisBed::new().await;
     let text = bed.config_text().replace("\"app\"", "\"web\"");
     let root = Some("redis://root:root@h");
@@ -211,7 +211,7 @@ async fn a_session_carries_all_of_its_tickets_or_none() {
     assert_eq!(both.show(&[("stock/1", 6)]).await, "+OK");
     assert_eq!(both.ask(&["SET", "stock:1", "b"]).await, "+OK");
     assert_code(&both.ask(&["SET", "orders:1", "b"]).await, "FN002");
-    // Newer holders of the lock that it has given up do not touch it.
+    // Newer holders of a lock that the session has dropped do not affect the session.
     bed.holder(gateway.address, &[("orders/1", 8)]).await;
     assert_eq!(both.ask(&["SET", "stock:1", "c"]).await, "+OK");
     assert_eq!(both.ask(&["FENCE", "TICKET"]).await, "+OK");
@@ -229,12 +229,12 @@ async fn a_session_carries_all_of_its_tickets_or_none() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_ticket_is_taken_where_it_can_be_and_refused_in_its_place_where_not() {
+async fn tickets_are_answered_in_order_in_every_state() {
     let bed = RedisBed::new().await;
     let gateway = bed.gateway().await;
     let text = ticket("orders/1", 5);
     let ours = ["FENCE", "TICKET", text.as_str()];
-    // Behind what is under way and in front of what depends on it, in one packet.
+    // A ticket between earlier commands and dependent ones, all in one packet.
     let mut app = bed.app(gateway.address).await;
     let set = command(&["SET", "orders:1", "v"]);
     let get = command(&["GET", "orders:1"]);
@@ -245,7 +245,7 @@ async fn a_ticket_is_taken_where_it_can_be_and_refused_in_its_place_where_not() 
     for wanted in ["+OK", "+OK", "$v"] {
         assert_eq!(app.reply().await, wanted);
     }
-    // In a transaction it spoils the transaction, as any command does that is refused there.
+    // A ticket inside MULTI aborts the transaction, like any refused command.
     app.ask(&["MULTI"]).await;
     assert_code(&app.ask(&ours).await, "FN005");
     assert!(app.ask(&["EXEC"]).await.starts_with("-EXECABORT"));
@@ -253,7 +253,7 @@ async fn a_ticket_is_taken_where_it_can_be_and_refused_in_its_place_where_not() 
     assert_eq!(app.ask(&ours).await, "+OK");
     assert_code(&app.ask(&["FENCE"]).await, "FN005");
     assert_code(&app.ask(&["FENCE", "OFF"]).await, "FN005");
-    // With replies off there is no answer; with one reply skipped, that one is.
+    // A ticket gets no reply after `CLIENT REPLY OFF` or `SKIP`.
     app.send(&command(&["CLIENT", "REPLY", "OFF"])).await;
     app.send(&command(&ours)).await;
     assert_eq!(app.ask(&["CLIENT", "REPLY", "ON"]).await, "+OK");
@@ -261,7 +261,7 @@ async fn a_ticket_is_taken_where_it_can_be_and_refused_in_its_place_where_not() 
     app.send(&command(&["CLIENT", "REPLY", "SKIP"])).await;
     app.send(&command(&ours)).await;
     assert_eq!(app.ask(&["PING"]).await, "+PONG");
-    // Waiting for whatever blocks.
+    // A ticket waits for a blocked command.
     app.send(
         &[
             command(&["BLPOP", "free:q", "0"]),
@@ -288,13 +288,13 @@ async fn a_ticket_is_taken_where_it_can_be_and_refused_in_its_place_where_not() 
     for wanted in ["[$free:q $x]", "+OK", "+OK"] {
         assert_eq!(app.reply().await, wanted);
     }
-    // RESP3, with things that the server says by itself in between.
+    // RESP3, with push messages in between.
     app.ask(&["HELLO", "3"]).await;
     app.ask(&["CLIENT", "TRACKING", "ON"]).await;
     app.ask(&["GET", "orders:1"]).await;
     assert_eq!(app.ask(&ours).await, "+OK");
     assert_eq!(app.ask(&["GET", "free:none"]).await, "nil");
-    // All at once, as `nc -N` sends a file: the client says no more, and waits for the answers.
+    // Send everything and half-close, as `nc -N` does, then wait for the replies.
     let mut file = bed.app(gateway.address).await;
     let (get, back) = (command(&["GET", "orders:1"]), command(&["FENCE", "TICKET"]));
     let all = [&command(&ours)[..], &set, &get, &back, &set];
@@ -346,7 +346,7 @@ async fn tokens_keep_their_last_digit() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_has_forgotten_is_told_by_the_lock_service() {
+async fn a_restarted_server_asks_the_lock_service() {
     for persistent in [false, true] {
         let settings: &[&str] = if persistent {
             &["--appendonly", "yes"]
@@ -369,15 +369,16 @@ async fn a_server_that_has_forgotten_is_told_by_the_lock_service() {
         assert_code(&app.show(&[("orders/1", 5)]).await, "FN001");
         assert_eq!(app.show(&[("orders/1", 6)]).await, "+OK");
         assert_eq!(app.ask(&["SET", "orders:1", "v"]).await, "+OK");
-        // Above the token that was drawn when the era began, there is nothing to ask.
+        // A token above the era's horizon needs no query to the cell.
         assert_eq!(app.show(&[("orders/1", 150)]).await, "+OK");
-        // What a server that keeps its data still knows is not asked for.
+        // A token at the horizon that the cell does not grant is stale, also on a persistent
+        // server.
         assert_code(&app.show(&[("stock/1", 100)]).await, "FN001");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_fence_that_was_deleted_closes_and_is_made_anew() {
+async fn a_deleted_fence_fails_closed_and_is_recreated() {
     let mut bed = RedisBed::new().await;
     bed.cell = granted(&[("orders/1", 6)], 100);
     let gateway = bed.gateway().await;
@@ -401,7 +402,7 @@ async fn a_fence_that_was_deleted_closes_and_is_made_anew() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gateway_that_was_killed_or_stopped_keeps_nobody_out_and_lets_nobody_in() {
+async fn a_killed_or_paused_gateway_does_no_harm() {
     let bed = RedisBed::new().await;
     let file = bed.config_file();
     let two = bed.gateway().await;
@@ -435,7 +436,7 @@ async fn a_gateway_that_was_killed_or_stopped_keeps_nobody_out_and_lets_nobody_i
     }
     assert_code(&said, "FN001");
     assert_eq!(root.ask(&["GET", "orders:n"]).await, before);
-    // What the killed one has left behind goes, once the server says that no client uses it.
+    // The killed gateway's leftover user is removed once the server reports that no client uses it.
     while root.ask(&["ACL", "USERS"]).await.contains(&left) {
         let sweeper = bed.gateway().await;
         bed.holder(sweeper.address, &[("stock/1", 9)]).await;
@@ -463,7 +464,7 @@ async fn a_registration_ends_with_its_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn those_who_do_not_log_in_can_be_an_application_too() {
+async fn the_default_user_can_be_an_application() {
     let mut bed = RedisBed::new().await;
     bed.server = lockd_servers::redis::start(&[]).unwrap();
     let text = bed

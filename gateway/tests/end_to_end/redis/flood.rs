@@ -19,13 +19,13 @@ const ATTEMPTS: u64 = 100_000;
 const ROUNDS_MIN: u64 = 6;
 /// Most pieces of a flood that are sent and not yet answered.
 const PIECES_AHEAD: u64 = 4;
-/// Rounds within which a broken fence has to be found out.
+/// Rounds within which a broken fence must be detected.
 const BROKEN_ROUNDS: u64 = 5000;
 const LOCK: &str = "orders/1";
 /// A lock that does not move, carried by the old writers as well.
 const OTHER: (&str, u64) = ("stock/1", 50);
-/// Counts its calls, and among them those that come below a higher token that has written.
-/// These tokens are small; real ones would not fit a number of Lua's.
+/// A script that counts its calls, and the calls that follow a write with a higher token. These
+/// tokens are small; real ones would not fit a Lua number.
 const COUNT: &str = "local k = tonumber(ARGV[1]) \
     local h = tonumber(redis.call('hget', KEYS[1], 'hi') or 0) \
     redis.call('hincrby', KEYS[1], 'n:' .. k, 1) \
@@ -42,7 +42,7 @@ struct Tally {
     slowest: Duration,
 }
 
-/// What each of the writers sends again and again, and how many writes that tries.
+/// Returns each writer's repeated input, and the number of writes in it.
 fn floods(token: u64) -> Vec<(Vec<u8>, u64)> {
     let token = token.to_string();
     let plain = command(&["HINCRBY", "orders:w", &format!("n:{token}"), "1"]);
@@ -60,8 +60,8 @@ fn floods(token: u64) -> Vec<(Vec<u8>, u64)> {
     ]
 }
 
-/// Sends a flood until it is told to stop or the connection ends. Says how much of it was refused,
-/// and whether the connection is still there.
+/// Sends a flood until told to stop or the connection ends. Returns the number of refusals, and
+/// whether the connection survived.
 async fn writer(
     client: Client,
     (bytes, tries): (Vec<u8>, u64),
@@ -113,8 +113,8 @@ async fn read(mut from_server: OwnedReadHalf, answered: Arc<AtomicU64>) -> (u64,
     }
 }
 
-/// Runs rounds until so many writes have been tried, or one that is stale has taken effect.
-/// `breaking` is the configuration of the gateway through which newer holders come.
+/// Runs rounds until `attempts` writes have been tried, or a stale one has taken effect. `breaking`
+/// is the configuration of the newer holders' gateway.
 async fn flood(bed: &RedisBed, attempts: u64, rounds: u64, breaking: Option<&str>) -> Tally {
     let one = bed.gateway().await;
     let other = match breaking {
@@ -156,7 +156,7 @@ async fn flood(bed: &RedisBed, attempts: u64, rounds: u64, breaking: Option<&str
         let begun = Instant::now();
         let mut holder = bed.holder(of_new, &[(LOCK, old + 1)]).await;
         tally.slowest = tally.slowest.max(begun.elapsed());
-        // What the new holder can see when it may first look is all that there may ever be.
+        // No old write may appear after the new holder's admission.
         let before = number(&holder.ask(&["HGET", "orders:w", &field]).await);
         let token = (old + 1).to_string();
         let said = holder.ask(&["EVAL", COUNT, "1", "orders:w", &token]).await;
@@ -206,8 +206,8 @@ async fn nothing_below_a_token_takes_effect_once_it_is_admitted() {
     assert_eq!(tally.lost, 0, "a connection was lost");
 }
 
-/// The gateway of the newer holders gives an older one back what an application may do without a
-/// ticket; here that includes the keys of the old holder. So its writes are not taken away.
+/// The newer holders' gateway resets an older holder to the rights of an application without a
+/// ticket. Here those include the old holder's keys, so it can still write.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_taking_rights_away_the_flood_finds_stale_writes() {
     let bed = RedisBed::new().await;

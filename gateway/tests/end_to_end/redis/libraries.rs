@@ -1,5 +1,5 @@
-//! Task queues and caches behind a gateway in front of Redis: with the line of the manual, the keys
-//! that each library was seen to use can be written without a ticket, and those under guard cannot.
+//! Task queues and caches behind a Redis gateway: with the manual's `free` setting, each library
+//! can write its observed keys without a ticket, and no guarded ones.
 
 use gateway::backend::redis::install;
 
@@ -7,7 +7,7 @@ use crate::common::redis::RedisBed;
 
 const MANUAL: &str = include_str!("../../../../docs/gateway/redis.md");
 
-/// What each library does to its keys, as Redis' MONITOR shows it.
+/// Each library's commands, as observed with Redis' MONITOR.
 const LIBRARIES: &[(&str, &[&str])] = &[
     (
         "Celery",
@@ -67,7 +67,7 @@ const LIBRARIES: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// What the manual says is to be free for a library.
+/// Returns the manual's `free` setting for a library.
 fn free(library: &str) -> &'static str {
     let mut rows = MANUAL.lines().filter(|line| line.starts_with("| "));
     let row = rows.find(|row| row.starts_with(&format!("| {library} |")));

@@ -1,6 +1,6 @@
-//! What has nothing to do with the fence passes a gateway in front of Redis byte for byte: the same
-//! commands, sent to the server and by way of the gateway, give the same bytes. And one client's
-//! malformed input harms no other client.
+//! Traffic unrelated to the fence passes a Redis gateway byte for byte: the same commands get the
+//! same replies directly and through the gateway. One client's malformed input harms no other
+//! client.
 
 use std::net::SocketAddr;
 
@@ -12,7 +12,7 @@ use crate::common::{certificate, ticket, until};
 
 const MARKER: &str = "the end of this part";
 
-/// What is sent in one go; its answers are compared.
+/// Returns batches of commands. Each is sent at once, and its replies are compared.
 fn parts(protocol: &str) -> Vec<Vec<u8>> {
     let all = |commands: &[&[&str]]| {
         commands
@@ -158,7 +158,7 @@ fn parts(protocol: &str) -> Vec<Vec<u8>> {
     ]
 }
 
-/// Where the server does not let a user run a command, the gateway adds what to do about it.
+/// Removes the advice that the gateway appends when the server denies a command.
 fn without_advice(bytes: &[u8]) -> Vec<u8> {
     let mut text = String::from_utf8(bytes.to_vec()).unwrap();
     while let Some(at) = text.find(" (lockd: ") {
@@ -168,7 +168,7 @@ fn without_advice(bytes: &[u8]) -> Vec<u8> {
     text.into_bytes()
 }
 
-/// A line with the number of the connection in it is another one each time.
+/// Removes the gateway's advice and the connection ID, which differs each time.
 fn without_numbers(bytes: &[u8]) -> Vec<u8> {
     let bytes = without_advice(bytes);
     let text = String::from_utf8_lossy(&bytes).into_owned();
@@ -244,7 +244,7 @@ async fn everything(address: SocketAddr, bytes: &[u8], logged_in: bool) -> Vec<u
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_not_the_protocol_is_refused_by_the_server_in_its_own_words() {
+async fn malformed_input_gets_the_servers_own_error() {
     let bed = RedisBed::new().await;
     let gateway = bed.gateway().await;
     for (bytes, logged_in) in [
@@ -267,8 +267,8 @@ async fn what_is_not_the_protocol_is_refused_by_the_server_in_its_own_words() {
             String::from_utf8_lossy(&bytes)
         );
     }
-    // The server closes while these are still being sent, which may cost its last words on either
-    // way; what matters is that nothing but them comes.
+    // The server closes while this input is still being sent, so its error may be lost on either
+    // route. Nothing but that error may arrive.
     for hostile in [
         vec![b'x'; 1_000_000],
         b"*1\r\n".repeat(300_000),
@@ -364,7 +364,7 @@ async fn the_gateways_own_user_cannot_log_in_through_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_driver_needs_one_line_more() {
+async fn a_driver_presents_a_ticket_with_one_command() {
     let bed = RedisBed::new().await;
     let gateway = bed.gateway().await;
     let url = format!("redis://app:app@{}/", gateway.address);

@@ -1,5 +1,5 @@
-//! The fence in Redis over the life of a server: what was there before it, restarts, backups, what
-//! is restored, modules, and the words in which a refusal says what to do.
+//! The fence in Redis over a server's life: earlier state, restarts, backups, restores, and the
+//! advice in refusals.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use gateway::telemetry::findings::Severity;
 use crate::common::granted;
 use crate::common::redis::{Client, RedisBed, assert_code, command, run, with_invoices};
 
-/// Asks again and again until the answer is this one.
+/// Repeats a command until it gets the wanted reply.
 async fn until(address: std::net::SocketAddr, words: &[&str], wanted: &str) {
     loop {
         let mut client = Client::log_in_or_not(address, "app", "app").await;
@@ -21,8 +21,8 @@ async fn until(address: std::net::SocketAddr, words: &[&str], wanted: &str) {
     }
 }
 
-/// What a client is told that is not served. One that was there when that was found out is told
-/// nothing.
+/// Returns the error that a refused client gets. Retries if the client was closed without one, as
+/// happens to clients that were connected when the problem was found.
 async fn told(address: std::net::SocketAddr, words: &[&str]) -> String {
     loop {
         let mut client = Client::connect(address).await;
@@ -35,7 +35,7 @@ async fn told(address: std::net::SocketAddr, words: &[&str]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_restarts_without_its_users_gets_nothing_of_a_client() {
+async fn clients_are_refused_if_a_restart_loses_the_users() {
     let mut bed = RedisBed::new().await;
     let gateway = bed.gateway().await;
     let mut app = bed.app(gateway.address).await;
@@ -47,7 +47,7 @@ async fn a_server_that_restarts_without_its_users_gets_nothing_of_a_client() {
         bed.server.run().unwrap();
         let mut anybody = Client::connect(bed.direct()).await;
         if is_replica {
-            // Nothing would be looked at when it is promoted.
+            // A replica must be refused too, because no check would run at its promotion.
             let of_nobody = ["REPLICAOF", "127.0.0.1", &port];
             assert_eq!(anybody.ask(&of_nobody).await, "+OK");
         }
@@ -68,7 +68,7 @@ async fn a_server_that_restarts_without_its_users_gets_nothing_of_a_client() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn users_that_change_while_the_gateway_serves_close_it() {
+async fn unsafe_acl_changes_stop_the_service() {
     let bed = RedisBed::new().await;
     let gateway = Arc::new(bed.make_gateway(&bed.config_text(), |_| {}));
     let running = run(Arc::clone(&gateway)).await;
@@ -82,7 +82,7 @@ async fn users_that_change_while_the_gateway_serves_close_it() {
     ] {
         assert_eq!(root.ask(opened).await, "+OK");
         gateway.look_again().await.unwrap();
-        // Its session is ended by another task.
+        // Another task ends the session.
         while app.ask(&["PING"]).await != "closed" {}
         assert_code(&told(running.address, &["PING"]).await, "FN004");
         bed.make_users_as_root().await;
@@ -111,7 +111,7 @@ async fn connections_from_before_the_fence_lose_their_rights() {
     let mut root = bed.root().await;
     assert_eq!(root.ask(&["GET", "orders:1"]).await, "$early");
     assert_eq!(bed.problems().await, Vec::<String>::new());
-    // As earlier releases left it: switched off, and with all rights.
+    // Earlier releases left `default` switched off, but with all rights.
     root.ask(&["ACL", "SETUSER", "default", "+@all"]).await;
     let found = bed.problems().await;
     assert!(
@@ -122,9 +122,9 @@ async fn connections_from_before_the_fence_lose_their_rights() {
     while !bed.problems().await.is_empty() {}
 }
 
-/// An older value of the fence's key is put back: by a dump, or with the users by a file of them.
+/// Restores an older value of the fence's key or an older ACL file, or deletes all keys.
 #[tokio::test(flavor = "multi_thread")]
-async fn marks_are_not_lowered_by_what_is_deleted_or_restored() {
+async fn deletes_and_restores_do_not_lower_marks() {
     let users = tempfile::NamedTempFile::new().unwrap();
     let mut bed = RedisBed::with(&["--aclfile", users.path().to_str().unwrap()]).await;
     let mut root = bed.root().await;
@@ -206,19 +206,19 @@ async fn a_backup_by_way_of_replication_ends_no_holder() {
     assert_eq!(holder.ask(&["SET", "orders:1", "after"]).await, "+OK");
 }
 
-/// What the first release gave an application here.
+/// The ACL rules that the first release gave this bed's application.
 const FIRST_RELEASE: &str = "-@all +@all -@admin -@dangerous +info +keys +sort +role +restore \
     -flushall -flushdb -acl -config|set -pfmerge -@write +echo +client|id +acl|whoami %R~* &* \
     (+@all -@admin -@dangerous +info +keys +sort +role +restore -flushall -flushdb -acl -pfmerge \
     -xreadgroup &* %R~* ~free:*) (-@all +xreadgroup ~free:*) (-@all +eval +evalsha +fcall ~*)";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_the_first_release_has_installed_is_taken_over_with_its_marks() {
+async fn the_first_releases_fence_is_upgraded_with_marks() {
     let mut bed = RedisBed::new().await;
     bed.cell = granted(&[("orders/1", 6)], 1000);
     let gateway = bed.gateway().await;
     let mut holder = bed.holder(gateway.address, &[("orders/1", 6)]).await;
-    // That release knew no seals, and left `default` its rights.
+    // The first release had no seals, and left `default` its rights.
     let mut root = bed.root().await;
     root.ask(&["HDEL", "lockd:fence", "seal", "rules"]).await;
     root.ask(&["ACL", "DELUSER", "lockd:fence"]).await;
@@ -230,7 +230,7 @@ async fn what_the_first_release_has_installed_is_taken_over_with_its_marks() {
     bed.make_users_as_root().await;
     assert_eq!(bed.problems().await, Vec::<String>::new());
     assert_eq!(holder.ask(&["SET", "orders:1", "v"]).await, "+OK");
-    // Nothing has to be asked: the lock service grants nothing any more.
+    // The marks suffice: this lock service would grant nothing.
     bed.cell = granted(&[], 1000);
     let gateway = bed.gateway().await;
     let mut app = bed.app(gateway.address).await;
@@ -264,7 +264,7 @@ async fn installing_leaves_an_administrator() {
         let remedy = left_to_do[0].remedy.as_deref().unwrap();
         assert!(remedy.contains("CONFIG REWRITE"), "{left_to_do:?}");
     }
-    // One whose password is written as it is, although it could be an escape.
+    // A password that is written literally, although it looks like an escape.
     let mut boss = Client::log_in(bed.direct(), "boss", "a b%c").await;
     boss.ask(&["ACL", "SETUSER", "boss", "resetpass", ">%41"])
         .await;
@@ -277,7 +277,7 @@ async fn access(root: &mut Client) -> Vec<String> {
     for name in names.trim_matches(['[', ']']).split(' ') {
         let name = name.trim_start_matches('$');
         let rules = root.ask(&["ACL", "GETUSER", name]).await;
-        // What a new user has and `default` has not; it is the same without the flag.
+        // A new user has this flag and `default` does not; it makes no difference.
         users.push(format!(
             "{name}: {}",
             rules.replace(" $sanitize-payload", "")
@@ -327,7 +327,7 @@ async fn uninstalling_gives_everything_back() {
     assert_eq!(holder.ask(&["PING"]).await, "closed");
     assert_code(&told(gateway.address, &["PING"]).await, "FN004");
 
-    // What the first release had installed did not say what was there before.
+    // The first release did not record the users' earlier state.
     bed.make_users_as_root().await;
     for name in ["app", "default"] {
         for before in ["on", "off", "absent"] {
@@ -369,7 +369,7 @@ async fn a_refusal_says_which_setting_lets_it_pass() {
         assert!(refusal.contains(advice), "{words:?}: {refusal}");
         said.push(refusal);
     }
-    // What it says is what helps.
+    // Following the advice makes the command work.
     let (_, line) = said[2].split_once("set commands = \"").unwrap();
     let (commands, _) = line.split_once('"').unwrap();
     let text = bed.config_text().replace(
@@ -384,7 +384,7 @@ async fn a_refusal_says_which_setting_lets_it_pass() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gateway_with_other_rules_than_the_installed_ones_admits_no_holder() {
+async fn a_gateway_with_other_rules_admits_no_holder() {
     let bed = RedisBed::new().await;
     let fewer = bed.config_text().replace("\"free:*\"", "\"*\"");
     let more = with_invoices(&fewer);
@@ -419,7 +419,8 @@ async fn a_gateway_with_other_rules_than_the_installed_ones_admits_no_holder() {
         "{said}"
     );
     assert_code(&app.ask(&["SET", "invoice:1", "x"]).await, "FN002");
-    // What needs no ticket goes on, and so do holders when the same rules are installed again.
+    // Writes that need no ticket continue, and so do holders when the same rules are installed
+    // again.
     assert_eq!(app.ask(&["SET", "session:1", "x"]).await, "+OK");
     install(&more).await;
     assert_eq!(holder.ask(&["SET", "invoice:1", "newer"]).await, "+OK");
@@ -431,7 +432,7 @@ async fn a_gateway_with_other_rules_than_the_installed_ones_admits_no_holder() {
     assert_code(&other.show(&[("invoices/1", 6)]).await, "FN004");
     assert_eq!(app.show(&[("stock/1", 7)]).await, "+OK");
 
-    // The first release did not say which rules it had installed.
+    // The first release did not record which rules it had installed.
     let mut root = bed.root().await;
     root.ask(&["HDEL", "lockd:fence", "seal", "rules"]).await;
     root.ask(&["ACL", "DELUSER", "lockd:fence"]).await;
@@ -441,7 +442,7 @@ async fn a_gateway_with_other_rules_than_the_installed_ones_admits_no_holder() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn everything_but_what_is_under_guard_can_be_free() {
+async fn all_unguarded_keys_can_be_free() {
     let bed = RedisBed::new().await;
     let carts = "[[guard]]\nkeys = \"user:{id}:cart\"\nlock = \"carts/{id}\"\n";
     let text = bed.config_text().replace("\"free:*\"", "\"*\"");

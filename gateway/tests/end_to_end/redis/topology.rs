@@ -21,7 +21,7 @@ struct Sentinel {
 }
 
 impl Sentinel {
-    /// Returns once it is connected to the primary and its replica.
+    /// Starts a Sentinel, and returns once it is connected to the primary and its replica.
     async fn start(primary: &RedisBed, settings: &str) -> Sentinel {
         let free = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = free.local_addr().unwrap();

@@ -1,5 +1,5 @@
-//! What Redis says through the gateway is what it says without: judged by Redis' own test suite,
-//! by a driver's, and seen from drivers.
+//! Redis responds through the gateway as it does directly. Checked with Redis' own test suite, with
+//! a driver's suite, and with drivers.
 //!
 //! Suites and drivers are not run by default (see `common::suite`); `docs/gateway/drivers.md` lists
 //! every difference. With Tcl and the sources of the installed version, unbuilt (`apt-get source
@@ -16,7 +16,7 @@
 //! without arguments`). With a gateway in between that is luck: now and then two of them fail.
 //!
 //! A driver's suite is a command that finds its server by `REDIS_HOST` and `REDIS_PORT`, and whose
-//! last lines say what became of each test:
+//! last lines report each test's result:
 //!
 //! ```sh
 //! export SOURCE=$PWD/redis-8.2.1
@@ -42,7 +42,7 @@ use crate::common::Running;
 use crate::common::redis::RedisBed;
 use crate::common::suite::{Drivers, outputs};
 
-/// Both suites change settings that a server keeps to itself unless it is told otherwise.
+/// Flags that unlock the protected settings and commands which both suites use.
 const OPEN: &[&str] = &[
     "--enable-protected-configs",
     "yes",
@@ -110,8 +110,8 @@ async fn a_drivers_suite_says_the_same_through_the_gateway() {
     both_ways("redis-driver", &command).await;
 }
 
-/// Runs a suite straight against a server and through a gateway in front of another one, and
-/// compares what became of each test.
+/// Runs a suite directly against a server and through a gateway in front of another one, and
+/// compares each test's result.
 async fn both_ways(suite: &str, command: &str) {
     let server = redis::start(OPEN).unwrap();
     let direct = SocketAddr::from(([127, 0, 0, 1], server.port()));
@@ -148,8 +148,8 @@ fn is_passed(word: &str) -> bool {
     ["ok", "PASSED"].contains(&word)
 }
 
-/// What became of each test: lines such as `[ok]: INCR against a key (3 ms)` of Redis' own suite,
-/// and `PASSED tests/test_commands.py::test_incr` of pytest with `-rA`.
+/// Parses each test's result from lines such as `[ok]: INCR against a key (3 ms)` of Redis' own
+/// suite, and `PASSED tests/test_commands.py::test_incr` of pytest with `-rA`.
 fn outcome_of_tests(output: &str) -> BTreeMap<String, String> {
     let mut outcomes = BTreeMap::new();
     for line in output.lines() {
@@ -162,7 +162,7 @@ fn outcome_of_tests(output: &str) -> BTreeMap<String, String> {
         if !["ok", "err", "exception", "PASSED", "FAILED", "ERROR"].contains(&word) {
             continue;
         }
-        // Behind the name there may be why it failed, or how long it took.
+        // The name may be followed by the reason for a failure, or by the duration.
         let name = name.split(" in tests/").next().unwrap_or(name);
         let name = name.split(" - ").next().unwrap_or(name);
         let name = name.rsplit_once(" (").map_or(name, |(name, _)| name);

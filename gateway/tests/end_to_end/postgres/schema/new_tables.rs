@@ -129,7 +129,7 @@ async fn a_function_guards_new_tables_on_hosted_servers() {
     }
     assert_no_problem(&config).await;
 
-    // A job that does not call it: `check` reports the tables, and a gateway guards them.
+    // If a job does not call the function, `check` reports the tables, and a gateway guards them.
     let forgotten = "create table events_3 partition of events for values in (3);
         create schema tenant_5 create table orders (id int)";
     run(&job, forgotten).await;

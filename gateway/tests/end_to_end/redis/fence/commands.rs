@@ -1,4 +1,4 @@
-//! What `gateway check`, `install` and `fences` say of a Redis, and what they mend.
+//! The output and the repairs of `gateway check`, `install` and `fences` on Redis.
 
 use gateway::backend::redis::check::check;
 use gateway::telemetry::findings::Severity;
@@ -99,7 +99,7 @@ async fn the_commands_say_what_is_missing_and_mend_it() {
         let (code, text) = gateway(&bed, &["check"]);
         assert_eq!(code, Some(0), "{text}");
     }
-    // What is printed does the same.
+    // The printed commands install the same fence.
     let (_, printed) = gateway(&bed, &["install", "--print"]);
     root.ask(&["ACL", "SETUSER", "app", "+flushall"]).await;
     root.send(printed.as_bytes()).await;
@@ -133,7 +133,7 @@ enum Class {
     Note,
 }
 
-/// Unsupported servers are in `installing`, and findings on other nodes in `redis_topology`.
+/// Unsupported servers are in `installing`, and findings on other nodes in `redis::topology`.
 #[tokio::test(flavor = "multi_thread")]
 async fn each_finding_has_its_class() {
     use Class::{Harmless, Note, Stops};
