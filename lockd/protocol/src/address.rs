@@ -1,5 +1,5 @@
-//! Where a program is, as people write it: `host:port`. A name stays a name, and is looked up each
-//! time that the program is dialled, because the address behind it may change.
+//! Network addresses in the form `host:port`. A host name is kept unresolved and looked up at each
+//! dial, because its IP address may change.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -17,7 +17,7 @@ pub struct HostPort {
     ip: Option<SocketAddr>,
 }
 
-/// A text that is no such address.
+/// The error for text that is not a valid `host:port`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{0:?} is no address: write a host and a port, such as node-1:7400, 10.0.0.1:7400 or \
@@ -26,7 +26,7 @@ pub struct HostPort {
 pub struct InvalidAddress(String);
 
 impl HostPort {
-    /// The IP address and the port, if it has no name.
+    /// Returns the IP address and port, or `None` if the host is a name.
     #[must_use]
     pub fn ip(&self) -> Option<SocketAddr> {
         self.ip
@@ -41,7 +41,7 @@ impl HostPort {
         }
     }
 
-    /// Whether it means this machine alone: a loopback address, or the name `localhost`.
+    /// Whether the host is a loopback address or the name `localhost`.
     #[must_use]
     pub fn is_local(&self) -> bool {
         match self.ip {
@@ -50,14 +50,14 @@ impl HostPort {
         }
     }
 
-    /// Whether others can reach anything there: not at `0.0.0.0` or `[::]`, where a node listens on
-    /// all addresses of its machine, and not at port 0.
+    /// Whether other machines could dial this address. False for the wildcards `0.0.0.0` and
+    /// `[::]`, and for port 0.
     #[must_use]
     pub fn is_reachable(&self) -> bool {
         self.port() != 0 && !self.ip.is_some_and(|ip| ip.ip().is_unspecified())
     }
 
-    /// The same host at this port.
+    /// Returns this address with the port replaced.
     #[must_use]
     pub fn with_port(&self, port: u16) -> HostPort {
         match (self.ip, port_of(&self.text)) {
@@ -126,8 +126,8 @@ fn port_of(text: &str) -> Option<(&str, u16)> {
     digits.then_some((host, port.parse().ok()?))
 }
 
-/// Letters, digits, hyphens, underscores and dots. Digits alone at the end would be an IP address
-/// that is written wrong.
+/// Accepts letters, digits, hyphens, underscores and dots. A numeric last label is rejected as a
+/// mistyped IP address.
 fn is_host_name(host: &str) -> bool {
     let allowed = |b: u8| b.is_ascii_alphanumeric() || b"-_.".contains(&b);
     let last = host.trim_end_matches('.').rsplit('.').next().unwrap_or("");
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn names_stay_names_and_addresses_are_told_from_them() {
+    fn host_names_and_ip_addresses_are_distinguished() {
         for (text, port, named) in [
             ("10.0.0.1:7400", 7400, false),
             ("[fd00::1]:7400", 7400, false),
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_address_is_refused_with_an_example() {
+    fn invalid_address_is_refused_with_an_example() {
         let long = format!("{}:1", "a".repeat(300));
         for text in [
             "",
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_to_listen_at_is_none_to_be_reached_at() {
+    fn wildcard_address_is_not_reachable() {
         assert!(!parse("0.0.0.0:7400").is_reachable());
         assert!(!parse("[::]:7400").is_reachable());
         assert!(!parse("127.0.0.1:0").is_reachable());

@@ -1,34 +1,34 @@
-//! Which cell a lock belongs to, where several cells share the names: the longest prefix that fits
-//! a lock's name decides.
+//! Maps lock names to cells, where several cells share a namespace: the longest matching prefix
+//! decides.
 //!
-//! Clients and gateways have to agree on it. Two cells that granted the same lock would do so under
-//! tokens that cannot be compared.
+//! Clients and gateways must use the same map. Two cells that granted the same lock would do so
+//! under tokens that cannot be compared.
 
 use crate::limits::CELL_PREFIXES_MAX;
 use crate::types::{CellId, InvalidName, LockName};
 
-/// Lock names, each with its cell.
+/// A map from lock names to cells.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CellMap {
-    /// The cell of all names that no prefix fits.
+    /// The cell for names that match no prefix.
     rest: CellId,
-    /// The longest first.
+    /// Sorted longest first.
     prefixes: Vec<(String, CellId)>,
 }
 
 /// A prefix that cannot be given to a cell.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidPrefix {
-    /// No bytes at all.
+    /// The prefix is empty.
     #[error("is empty: all names that have no prefix belong to the file's own cell already")]
     Empty,
-    /// It begins no lock's name.
+    /// No valid lock name starts with the prefix.
     #[error("cannot begin a lock's name: {0}")]
     Name(InvalidName),
-    /// It could tell the permits of one semaphore apart.
+    /// The prefix contains `#`, so it could split a semaphore's permits between cells.
     #[error("{0:?} has a `#`, which stands between a semaphore and its permits: leave it out")]
     Permit(String),
-    /// It was given to a cell before.
+    /// The prefix is already assigned to a cell.
     #[error("{0:?} is there twice: give each prefix to one cell")]
     Repeated(String),
     /// There are [`CELL_PREFIXES_MAX`] already.
@@ -37,7 +37,7 @@ pub enum InvalidPrefix {
 }
 
 impl CellMap {
-    /// All names belong to this cell.
+    /// Creates a map that assigns every name to `cell`.
     #[must_use]
     pub fn new(cell: CellId) -> CellMap {
         CellMap {
@@ -46,10 +46,10 @@ impl CellMap {
         }
     }
 
-    /// Gives the names that begin with `prefix` to a cell, except those that a longer prefix fits.
+    /// Assigns names that start with `prefix` to `cell`, unless a longer prefix matches.
     ///
     /// # Errors
-    /// [`InvalidPrefix`]; nothing has changed then.
+    /// [`InvalidPrefix`]; the map is left unchanged.
     pub fn insert(&mut self, prefix: &str, cell: CellId) -> Result<(), InvalidPrefix> {
         match LockName::new(prefix) {
             Ok(_) => {}
@@ -79,7 +79,7 @@ impl CellMap {
         fitting.find(fits).map_or(self.rest, |(_, cell)| *cell)
     }
 
-    /// The cells of all locks whose names begin so, each once.
+    /// Returns the distinct cells of all locks whose names start with `beginning`.
     #[must_use]
     pub fn cells_under(&self, beginning: &str) -> Vec<CellId> {
         let mut cells = vec![self.cell_of(beginning)];
@@ -97,7 +97,7 @@ impl CellMap {
         prefixes.map(|(prefix, cell)| (prefix.as_str(), *cell))
     }
 
-    /// Names a cell by what belongs to it, for messages: `the cell of "billing/"`.
+    /// Describes a cell by its prefix, for messages: `the cell of "billing/"`.
     #[must_use]
     pub fn describe(&self, cell: CellId) -> String {
         let own = self.prefixes().filter(|(_, of)| *of == cell);
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_beginning_has_the_cells_of_all_names_that_go_on_from_it() {
+    fn cells_under_a_prefix_include_longer_prefixes() {
         assert_eq!(map().cells_under("orders/"), [HOME]);
         assert_eq!(map().cells_under("invoices/2"), [BILLING]);
         assert_eq!(map().cells_under("billing/eu/o"), [EUROPE, HOME]);

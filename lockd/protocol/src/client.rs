@@ -12,16 +12,16 @@
 //! [`Outcome::Queued`] counts), so that it can forget those answers.
 //!
 //! **Renewal.** Each [`ClientFrame::KeepAlive`] has a fresh number; its answer extends the lease
-//! from the time at which that number was *sent*. A holder whose lock is being broken is told by
+//! from the time at which that number was *sent*. A holder whose lock is being broken receives
 //! [`NodeFrame::Lost`] before any later renewal of its session is answered on that stream.
 //!
-//! **Identity.** A session belongs to the identity that the certificate of its `Open` named. On a
-//! connection of another one, whatever names the session is refused.
+//! **Identity.** A session belongs to the identity in the certificate that sent its `Open`. Frames
+//! from another identity that name the session are refused.
 //!
-//! * [`about`]: what a session says of itself.
-//! * [`operation`]: what a client asks to be done.
-//! * [`outcome`]: what became of it.
-//! * [`query`]: what it asks to be told.
+//! * [`about`]: a session's description and labels.
+//! * [`operation`]: requests that change the state.
+//! * [`outcome`]: results of requests.
+//! * [`query`]: queries and their answers.
 //! * [`watch`]: the holders of locks, and each change.
 
 pub mod about;
@@ -47,7 +47,7 @@ pub use query::{
 pub use unknown::refusal_of_unknown;
 pub use watch::{Change, Event, Holder, Metadata, MetadataTooLong, News, Scope, Value};
 
-/// What a client sends.
+/// A frame from a client to a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum ClientFrame {
@@ -64,7 +64,7 @@ pub enum ClientFrame {
         nonce: Nonce,
         /// The session's TTL.
         ttl: Millis,
-        /// What it says of itself, for operators.
+        /// The session's description and labels, for operators.
         about: About,
     },
     /// Renews a session.
@@ -91,8 +91,8 @@ pub enum ClientFrame {
         id: u64,
         /// The question for the node to answer.
         query: Query,
-        /// Whether this node is to answer at once from what it has applied, even if it does not
-        /// lead.
+        /// Whether the node should answer at once from its applied state, even if it is not the
+        /// leader.
         stale: bool,
     },
     /// Starts a watch; see [`watch`].
@@ -101,8 +101,8 @@ pub enum ClientFrame {
         watch: u64,
         /// The lock or prefix that the watch covers.
         scope: Scope,
-        /// The last event that the client knows of, to go on behind it; `None`: from the
-        /// present state on.
+        /// The last event that the client has seen, to resume after it; `None` starts from the
+        /// current state.
         after: Option<EventNumber>,
     },
     /// Ends a watch.
@@ -112,7 +112,7 @@ pub enum ClientFrame {
     },
 }
 
-/// What a node sends.
+/// A frame from a node to a client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum NodeFrame {
@@ -125,12 +125,12 @@ pub enum NodeFrame {
         /// The node itself.
         node: NodeId,
     },
-    /// The node cannot go on with this connection, and closes it.
+    /// The node is closing this connection because of an error.
     Bye {
-        /// What was wrong, for a person.
+        /// A human-readable explanation.
         reason: String,
     },
-    /// This node does not lead, or not any more. Everything unanswered has to be sent again.
+    /// This node is not the leader. The client must resend all unanswered frames to the leader.
     Redirect {
         /// The leader, as far as this node knows, with its address for clients (`host:port`).
         leader: Option<(NodeId, String)>,
@@ -149,7 +149,7 @@ pub enum NodeFrame {
         /// Number of the renewal.
         number: u64,
     },
-    /// The session is no more, with everything it held or waited for.
+    /// The session has ended, along with all its holds and waits.
     SessionEnded {
         /// The session that has ended.
         session: SessionId,
@@ -163,10 +163,10 @@ pub enum NodeFrame {
         session: SessionId,
         /// Number of the request.
         sequence: Sequence,
-        /// What came of it.
+        /// The result of the request.
         outcome: Outcome,
-        /// With [`Outcome::Granted`] and [`Outcome::Downgraded`], if they were asked for: one for
-        /// each grant, in their order.
+        /// One ticket per grant, in order, with [`Outcome::Granted`] and [`Outcome::Downgraded`] if
+        /// the client requested tickets.
         tickets: Vec<TicketText>,
     },
     /// A lock is being taken from its holder, which must stop using it and release it.
@@ -191,10 +191,10 @@ pub enum NodeFrame {
         id: u64,
         /// The result of the query.
         answer: Answer,
-        /// If it is of this node alone, which may be behind the cell.
+        /// Set if the answer comes from this node's own state, which may lag behind the cell.
         stale: Option<Stale>,
     },
-    /// What a watch is told.
+    /// A message for a watch.
     News {
         /// The number under which the client started the watch.
         watch: u64,

@@ -8,42 +8,42 @@
 //!
 //! Reads no clock: [`Reading`]s are given from outside.
 
-/// What a time daemon may correct for good, one part in so many of the time: a crystal that is off
-/// by 500 ppm is put right so, and the boot-time clock is the better one then.
+/// A time daemon's permanent correction is trusted up to one part in this many. A crystal that is
+/// off by 500 ppm needs such a correction, and the boot-time clock is then the better one.
 const CORRECTED_PART: u64 = 1000;
 
-/// Clocks are compared over so long, microseconds. Long enough that the time between reading the
-/// one and the other does not count; short enough that a rate is the same all the while.
+/// Interval over which the clocks are compared, microseconds. Long enough that the delay between
+/// reading the two is negligible; short enough that their rates stay constant.
 const COMPARED_MICROS: u64 = 100_000;
 
-/// What two clocks show at one moment, microseconds.
+/// Readings of both clocks at one moment, microseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reading {
-    /// `CLOCK_BOOTTIME`: goes on while the machine sleeps, and is slewed.
+    /// `CLOCK_BOOTTIME`: continues while the machine sleeps, and is slewed.
     pub boot: u64,
     /// `CLOCK_MONOTONIC_RAW`: is never slewed, and stands still while the machine sleeps.
     pub raw: u64,
 }
 
-/// Which clock is believed where they disagree.
+/// The side of a lease, which decides the clock to trust when the two disagree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
-    /// The one by which more time has passed: a holder gives up too early rather than too late.
+    /// Trusts the faster clock: a holder gives up too early rather than too late.
     Holder,
-    /// The one by which less time has passed: a leader ends a lease too late rather than too early.
+    /// Trusts the slower clock: a leader ends a lease too late rather than too early.
     Leader,
 }
 
-/// A clock made of two. It begins with what the boot-time clock shows, and is that clock as long as
-/// nothing is wrong with it.
+/// A clock that combines two. It starts at the boot-time clock's value, and follows that clock as
+/// long as the two agree.
 #[derive(Clone, Copy, Debug)]
 pub struct Elapsed {
     side: Side,
-    /// The clocks are compared from here on.
+    /// Start of the current comparison interval.
     since: Reading,
-    /// What this clock showed then.
+    /// This clock's value at `since`.
     shown: u64,
-    /// The latest that it has shown.
+    /// The highest value returned so far.
     last: u64,
 }
 
@@ -60,7 +60,7 @@ impl Elapsed {
         }
     }
 
-    /// What it shows now, microseconds. Never less than before.
+    /// Returns the current time in microseconds. Never decreases.
     pub fn at(&mut self, now: Reading) -> u64 {
         let boot = now.boot.saturating_sub(self.since.boot);
         let raw = now.raw.saturating_sub(self.since.raw);
@@ -84,8 +84,8 @@ mod tests {
 
     const SECOND: u64 = 1_000_000;
 
-    /// How much passes for a side while both clocks run at these rates, per mille, and are read
-    /// every so many milliseconds of true time.
+    /// Returns the time that `side` measures. Each span is a duration and the rates of both clocks,
+    /// per mille; the clocks are read every `every_ms` of true time.
     fn passes(side: Side, every_ms: u64, spans: &[(u64, u64, u64)]) -> u64 {
         let mut now = Reading {
             boot: 77 * SECOND,
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn it_begins_as_the_boot_time_clock_and_stays_it_while_that_is_corrected_a_little() {
+    fn slightly_corrected_boot_time_clock_is_followed() {
         for side in [Side::Holder, Side::Leader] {
             for boot in [1_000_000, 999_600, 1_000_400] {
                 let mut elapsed = Elapsed::new(side, Reading { boot: 9, raw: 0 });
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slewed_clock_makes_a_holder_give_up_earlier_and_a_leader_wait_longer() {
+    fn each_side_reads_a_slewed_clock_cautiously() {
         for every in [1, 7, 40, 1_000] {
             let spans = [(10_000 / every * every, 1_083, 1_000)];
             let true_micros = spans[0].0 * 1_000;
@@ -141,22 +141,22 @@ mod tests {
     }
 
     #[test]
-    fn what_a_clock_gains_in_one_slew_it_cannot_lose_in_the_next() {
-        // On the whole both clocks agree, but each lease lies in one half.
+    fn opposite_slews_do_not_cancel_out() {
+        // The clocks agree overall, but each lease lies within one half.
         let spans = [(5_000, 1_100, 1_000), (5_000, 900, 1_000)];
         assert!(passes(Side::Holder, 10, &spans) >= 10_490_000);
         assert!(passes(Side::Leader, 10, &spans) <= 9_510_000);
     }
 
     #[test]
-    fn a_holder_counts_the_sleep_of_its_machine_and_a_leader_does_not() {
+    fn only_a_holder_counts_time_in_suspend() {
         let spans = [(1_000, 1_000, 1_000), (3_600_000, 1_000, 0)];
         assert_eq!(passes(Side::Holder, 1_000, &spans), 3_601 * SECOND);
         assert_eq!(passes(Side::Leader, 1_000, &spans), SECOND);
     }
 
     #[test]
-    fn it_never_goes_back() {
+    fn elapsed_time_never_decreases() {
         let mut elapsed = Elapsed::new(Side::Holder, Reading { boot: 100, raw: 0 });
         let first = elapsed.at(Reading { boot: 110, raw: 60 });
         assert_eq!(first, 160);

@@ -12,10 +12,10 @@ use crate::limits::{FRAME_BYTES_MAX, FRAME_PREFIX_BYTES};
 /// Why bytes are not a frame.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// The length says more than a frame may hold.
+    /// The length prefix exceeds the maximum frame size.
     #[error("a frame of {0} bytes is announced: at most {FRAME_BYTES_MAX} are allowed")]
     TooLarge(usize),
-    /// The payload is not what it should be: truncated, of another version, or damaged.
+    /// The payload is truncated, damaged or of another version.
     #[error("a frame cannot be read: {0}")]
     Malformed(String),
     /// The payload holds a message and something after it.
@@ -39,7 +39,7 @@ pub fn encode<T: Serialize>(message: &T, out: &mut Vec<u8>) -> Result<(), FrameE
 /// Appends one frame whose payload `write` appends.
 ///
 /// # Errors
-/// What `write` returns, or [`FrameError::TooLarge`]; `out` is then left as it was.
+/// The error of `write`, or [`FrameError::TooLarge`]; `out` is then left as it was.
 pub fn encode_with(
     out: &mut Vec<u8>,
     write: impl FnOnce(&mut Vec<u8>) -> Result<(), FrameError>,
@@ -56,7 +56,7 @@ pub fn encode_with(
     Ok(())
 }
 
-/// Lets postcard write behind what a buffer already holds.
+/// Lets postcard append to an existing buffer.
 struct Appender<'a>(&'a mut Vec<u8>);
 
 impl Extend<u8> for Appender<'_> {
@@ -65,7 +65,7 @@ impl Extend<u8> for Appender<'_> {
     }
 }
 
-/// Cuts a byte stream into frames. Buffers at most one frame beyond what it was fed.
+/// Splits a byte stream into frames. Buffers at most one frame beyond the bytes it was fed.
 #[derive(Debug, Default)]
 pub struct Decoder {
     buffer: Vec<u8>,
@@ -73,7 +73,7 @@ pub struct Decoder {
 }
 
 impl Decoder {
-    /// Takes bytes as they came off the stream.
+    /// Appends bytes received from the stream.
     pub fn feed(&mut self, bytes: &[u8]) {
         if self.consumed == self.buffer.len() {
             self.buffer.clear();
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn an_announced_length_above_the_cap_is_refused_before_it_is_buffered() {
+    fn oversized_frame_is_refused_before_buffering() {
         let mut decoder = Decoder::default();
         decoder.feed(&u32::MAX.to_le_bytes());
         assert_eq!(

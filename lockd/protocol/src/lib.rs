@@ -1,20 +1,20 @@
-//! What lockd's clients, nodes and gateways say to each other: types, frames, tickets, limits.
+//! The protocol between lockd's clients, nodes and gateways: types, frames, tickets, limits.
 //!
 //! This crate performs no I/O and knows no clock, no randomness and no environment. Everything
 //! in it that is read from a peer is checked before it is believed: a [`frame::Decoder`] bounds
-//! what it buffers, a [`LockName`] cannot hold a name that is not allowed, and a
+//! its buffer, a [`LockName`] cannot hold a name that is not allowed, and a
 //! [`ticket::Verifier`] rejects every altered bit.
 //!
-//! * [`address`]: where a node is.
+//! * [`address`]: `host:port` addresses.
 //! * [`types`]: the newtypes of the vocabulary (session, sequence, token, lock name ...).
 //! * [`frame`]: length-prefixed frames on a stream.
 //! * [`client`]: the conversation between a client and a node (ALPN `lockd/1`).
 //! * [`peer`]: how nodes introduce themselves to each other (ALPN `lockd-peer/1` and `/2`).
 //! * [`ticket`]: the signed, printable form of a grant.
-//! * [`roles`], [`rights`]: how certificates name nodes and clients, and what these may do.
-//! * [`spans`]: how programs say what they did for a grant, for traces.
+//! * [`roles`], [`rights`]: the roles and permissions that certificates carry.
+//! * [`spans`]: trace events for grants.
 //! * [`elapsed`]: how much time has passed, by two clocks of which either may be wrong.
-//! * [`pattern`]: one lock, or all whose names begin alike.
+//! * [`pattern`]: patterns that match one lock or a prefix.
 //! * [`cell_map`]: which cell a lock belongs to, where there are several.
 //! * [`limits`]: every bound, as a named constant with its unit.
 

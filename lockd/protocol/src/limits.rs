@@ -3,7 +3,7 @@
 /// Version of the client protocol that this crate speaks.
 pub const CLIENT_PROTOCOL_VERSION: u16 = 4;
 
-/// Version of what the nodes of a cell say to each other.
+/// Version of the protocol between the nodes of a cell.
 pub const PEER_PROTOCOL_VERSION: u16 = 2;
 
 /// TLS application protocol of client connections.
@@ -16,8 +16,8 @@ pub const SESSION_TICKETS: u8 = 2;
 /// TLS application protocol of connections between the nodes of a cell.
 pub const PEER_ALPN: &[u8] = b"lockd-peer/1";
 
-/// The same, where each stream begins with more than a [`crate::peer::PeerHello`]: see
-/// [`crate::peer::Introduction`].
+/// TLS application protocol of peer connections whose streams begin with a
+/// [`crate::peer::Introduction`] instead of a bare [`crate::peer::PeerHello`].
 pub const PEER_ALPN_WITH_ADDRESSES: &[u8] = b"lockd-peer/2";
 
 /// Largest payload of one frame, bytes. Checked before anything is allocated.
@@ -74,7 +74,7 @@ pub const PERMITS_MAX: u32 = 10_000;
 /// Longest name of a semaphore, bytes: its permits' fences are called `name#slot`.
 pub const SEMAPHORE_NAME_BYTES_MAX: usize = LOCK_NAME_BYTES_MAX - 8;
 
-/// Most often that an owner may hold one lock at the same time.
+/// Most times that an owner may hold one lock at once.
 pub const REENTRIES_MAX: u32 = 10_000;
 
 /// Longest metadata of a hold, bytes.
@@ -86,7 +86,7 @@ pub const WATCHES_PER_CONNECTION_MAX: usize = 1024;
 /// Longest time that a lock may stay closed after the session of its holder expired, ms.
 pub const LOCK_DELAY_MAX_MS: u64 = 60_000;
 
-/// Most steps of a circle of waits that are told.
+/// Most steps of a deadlock cycle that a refusal reports.
 pub const CIRCLE_TOLD_MAX: usize = 32;
 
 /// Most holders that the answer to a break names.

@@ -1,4 +1,4 @@
-//! Lock patterns: a lock name, or the beginning of lock names followed by one `%` at the end.
+//! Lock patterns: a lock name, or a prefix of lock names followed by one `%`.
 //!
 //! `orders/%` covers `orders/1` and `orders/eu/7`, but not `orders`. `%` alone covers every lock.
 //! No other character is special; a `%` anywhere but at the end is refused.
@@ -8,16 +8,16 @@ use std::fmt;
 use crate::limits::LOCK_NAME_BYTES_MAX;
 use crate::types::{InvalidName, LockName};
 
-/// One lock, or all whose names begin alike.
+/// A pattern that matches one lock, or all locks with a prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LockPattern {
     /// Exactly this lock.
     Exact(LockName),
-    /// Every lock whose name begins with this.
+    /// Every lock whose name starts with this prefix.
     Prefix(String),
 }
 
-/// A lock pattern that is not one.
+/// The error for an invalid lock pattern.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidPattern {
     /// A `%` that is not the last character.
@@ -28,7 +28,7 @@ pub enum InvalidPattern {
     Name {
         /// The text that was rejected.
         pattern: String,
-        /// What is wrong with its name.
+        /// The reason why the name is invalid.
         reason: InvalidName,
     },
 }
@@ -37,7 +37,7 @@ impl LockPattern {
     /// Reads a pattern.
     ///
     /// # Errors
-    /// [`InvalidPattern`] says what is wrong with it.
+    /// [`InvalidPattern`] if `text` is not a valid pattern.
     pub fn parse(text: &str) -> Result<LockPattern, InvalidPattern> {
         let name_error = |reason| InvalidPattern::Name {
             pattern: shortened(text),
@@ -58,7 +58,7 @@ impl LockPattern {
         Ok(LockPattern::Prefix(prefix.to_owned()))
     }
 
-    /// Whether a lock of this name is one of them.
+    /// Whether the pattern matches `lock`.
     #[must_use]
     pub fn covers(&self, lock: &LockName) -> bool {
         match self {
@@ -77,7 +77,7 @@ impl fmt::Display for LockPattern {
     }
 }
 
-/// As much of a text as a lock's name may have, for a message about it.
+/// Truncates `text` to the length of a lock name, for error messages.
 #[must_use]
 pub fn shortened(text: &str) -> String {
     text.chars().take(LOCK_NAME_BYTES_MAX).collect()
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pattern_is_a_name_or_a_beginning_and_nothing_else_is_special() {
+    fn only_a_trailing_percent_is_special() {
         let orders = LockPattern::parse("orders/%").expect("a pattern");
         assert!(orders.covers(&lock("orders/1")) && orders.covers(&lock("orders/eu/7")));
         assert!(!orders.covers(&lock("orders")) && !orders.covers(&lock("order_/1")));
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns_that_are_none_are_refused() {
+    fn invalid_patterns_are_refused() {
         for text in ["", "a%b", "%%", "a%%", "a\nb", "%a"] {
             assert!(LockPattern::parse(text).is_err(), "{text:?}");
         }

@@ -1,33 +1,31 @@
-//! How a node introduces itself to another one: the first frame of each of its streams, a
-//! [`PeerHello`] (ALPN `lockd-peer/1`) or an [`Introduction`] (`lockd-peer/2`). What follows are
-//! the messages of `paxos`.
+//! How a node introduces itself to a peer. The first frame of each stream is a [`PeerHello`] (ALPN
+//! `lockd-peer/1`) or an [`Introduction`] (`lockd-peer/2`); the messages of `paxos` follow.
 
 use serde::{Deserialize, Serialize};
 
 use crate::address::HostPort;
 use crate::types::{CellId, NodeId};
 
-/// The first frame. What it says is compared with what the cell knows of the node: a node whose
-/// disk was copied, emptied or set back must not vote, because it does not remember what the one
-/// that the others know has promised.
+/// The first frame of a peer stream, checked against the cell's record of the node. A node whose
+/// disk was copied, emptied or rolled back must not vote, because it may have forgotten promises.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerHello {
     /// [`crate::limits::PEER_PROTOCOL_VERSION`] of the node.
     pub version: u16,
     /// The cell that the node belongs to.
     pub cell: CellId,
-    /// Its number, which its certificate says too.
+    /// The node's number, which must match its certificate.
     pub node: NodeId,
-    /// Its disk, by a random number drawn when that was set up.
+    /// Identifies the node's disk: a random number drawn when the disk was set up.
     pub incarnation: u64,
-    /// How often it was started with that disk, durably counted.
+    /// Durable count of the node's starts with this disk.
     pub starts: u64,
-    /// This start of it, by a random number.
+    /// A random number that identifies this run of the node.
     pub boot: u64,
 }
 
-/// How far a node's log is. The number of its writes never falls, so peers that remember it notice
-/// a disk that was set back.
+/// The progress of a node's log. The write count never decreases, so peers that remember it detect
+/// a disk that was rolled back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogProgress {
     /// Writes in the log when the node started.
@@ -36,23 +34,22 @@ pub struct LogProgress {
     pub writes: u64,
 }
 
-/// The first frame since nodes tell each other where they are and how far their disks are. The
-/// addresses are for clients, and for finding a node again; a node's identity does not depend on
-/// them.
+/// The first frame in `lockd-peer/2`, which adds addresses and log progress. The addresses are for
+/// clients, and for finding a node again; a node's identity does not depend on them.
 ///
-/// A node repeats the introduction on short streams of their own: while its log grows, and to have
-/// another node take over.
+/// A node repeats the introduction on separate short streams while its log grows, and to ask
+/// another node to take over.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Introduction {
     /// Identifies the node, its cell and its disk.
     pub hello: PeerHello,
-    /// Where it is by its own configuration, if others can reach it there.
+    /// The sender's configured address, if peers can reach it.
     pub own: Option<HostPort>,
-    /// Where it has reached the node that it speaks to, if it dialled that.
+    /// The address at which the sender reached the receiver, if the sender dialled.
     pub yours: Option<HostPort>,
-    /// How far its log is; nodes that speak `lockd-peer/1` do not say.
+    /// The sender's log progress; absent for nodes that speak `lockd-peer/1`.
     pub log: Option<LogProgress>,
-    /// It leads and is about to stop: the node that it speaks to is to lead in its place.
+    /// The sender is a leader that is about to stop, and asks the receiver to take over.
     pub take_over: bool,
 }
 

@@ -1,9 +1,9 @@
 //! Bugs that can be planted in nodes, clients and gateways, to show that the simulator of the
 //! whole system, or the model check of the leases, finds them.
 //!
-//! They are listed here because every crate that can have one depends on this crate. The file
-//! `planted.rs` beside the manifest of each says where they are made. A bug is planted for one
-//! thread, which is all that a simulation runs on.
+//! The bugs are listed here because every crate that can have one depends on this crate. The
+//! `planted.rs` beside each crate's manifest contains the code changes. A bug is planted per
+//! thread, since a simulation runs on one thread.
 
 use std::cell::Cell;
 
@@ -15,15 +15,15 @@ pub enum Planted {
     RetryExecutedTwice,
     /// State: the answer of a request is forgotten before the client has acknowledged it.
     DedupEvicted,
-    /// State: a release that names nothing the session has is taken for its newest grant.
+    /// State: a release that matches no grant of the session releases its newest grant.
     ReleaseWithoutToken,
-    /// State: a session that ends stays in the queues, and is granted what it waits for.
+    /// State: an ended session stays in the queues, and is granted locks.
     GrantToEndedSession,
     /// State: the last of a queue is served first.
     UnfairQueue,
-    /// State: what follows from a command differs from node to node.
+    /// State: a command's effects differ from node to node.
     NonDeterministicApply,
-    /// State: each session counts its tokens for itself.
+    /// State: each session has its own token counter.
     TokenPerSession,
     /// Node: a renewal is answered although its session has ended.
     RenewedAfterTheEnd,
@@ -33,7 +33,7 @@ pub enum Planted {
     RenewedWhileExpiring,
     /// Node: a new leader does not give sessions their full TTL.
     TimersNotRestarted,
-    /// Node: one that does not lead answers renewals all the same.
+    /// Node: a follower answers renewals.
     FollowerAnswers,
     /// Client: the lease counts from the receipt of an answer.
     LeaseFromReceipt,
@@ -41,17 +41,17 @@ pub enum Planted {
     RenewalNumberReused,
     /// Client: the lease is shortened by the drift of one clock only.
     MarginOfOneClock,
-    /// Gateway: compares tokens in its memory, and the database does not look.
+    /// Gateway: tokens are compared only in memory, not by the database.
     MemoryOnly,
     /// Gateway: admits while older writers are still busy.
     AdmitBeforeDrained,
     /// Gateway: after the database lost its memory, the cell is not asked.
     NoReseed,
-    /// State: metadata is changed whatever version of it the holder expects.
+    /// State: metadata is changed regardless of the expected version.
     MetadataOfAnyVersion,
-    /// Node: a watch that is resumed goes on with what happens next.
+    /// Node: a resumed watch skips the events that it missed.
     WatchSkipsAfterReconnect,
-    /// Node: a watch is not told that something cannot be told any more.
+    /// Node: a gap in the history is not reported to a watch.
     GapUntold,
     /// Client: the lease of a new session counts from the answer to Open.
     LeaseFromOpened,
@@ -64,16 +64,16 @@ pub enum Planted {
     QueueOutlivesLeadership,
     /// State: an expiry counts whichever leadership decided it.
     ExpiryOfAnyLeadership,
-    /// Node: a question is answered without waiting for a confirmation.
+    /// Node: a query is answered without waiting for a confirmation.
     AnsweredUnconfirmed,
-    /// Node: a session that the log calls silent is renewed, and the log goes on calling it so.
+    /// Node: a session recorded as silent is renewed without clearing that record in the log.
     SilentRenewed,
-    /// Node: silent sessions are not noted in the log. It breaks nothing but that leaders which
-    /// change all the time keep dead sessions; with it there is less to model.
+    /// Node: silent sessions are not recorded in the log. The only harm is that frequent leader
+    /// changes keep dead sessions alive; models use this bug to shrink their state space.
     SilenceNotNoted,
     /// Client and node: leases are measured by a clock that a time daemon slews, and by no other.
     SlewedClock,
-    /// Node: one whose disk was set back is believed by its peers.
+    /// Node: peers trust a node whose disk was rolled back.
     SetBackDiskVotes,
 }
 
@@ -105,8 +105,7 @@ impl Planted {
         Planted::SetBackDiskVotes,
     ];
 
-    /// The others, for which so much has to come together that only the model check of the leases
-    /// looks for them.
+    /// The bugs that need so many coincidences that only the lease model check looks for them.
     pub const MODELLED: [Planted; 6] = [
         Planted::LeaseFromOpened,
         Planted::TimerFromAnswer,
@@ -123,19 +122,19 @@ thread_local! {
     static NODE: Cell<u64> = const { Cell::new(0) };
 }
 
-/// Plants a bug in everything that runs on this thread, or removes the one that is there.
+/// Plants a bug in everything that runs on this thread; `None` removes all bugs.
 pub fn plant(bug: Option<Planted>) {
     plant_all(bug.as_slice());
 }
 
-/// Plants these bugs, and only these, in everything that runs on this thread: where one rule makes
-/// up for the loss of another.
+/// Plants exactly these bugs on this thread, for cases where one safeguard compensates for the loss
+/// of another.
 pub fn plant_all(bugs: &[Planted]) {
     let bits = bugs.iter().map(|bug| 1 << *bug as u64);
     BUGS.set(bits.fold(0, |all, bit| all | bit));
 }
 
-/// Says which node is about to run on this thread: what differs from node to node.
+/// Records which node is about to run on this thread, for bugs that differ between nodes.
 pub fn run_as(node: u64) {
     NODE.set(node);
 }
@@ -146,7 +145,7 @@ pub fn has(bug: Planted) -> bool {
     BUGS.get() & 1 << bug as u64 != 0
 }
 
-/// Whether the node that runs has an odd number.
+/// Whether the running node has an odd number.
 #[must_use]
 pub fn is_odd_node() -> bool {
     NODE.get() % 2 == 1

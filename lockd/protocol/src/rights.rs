@@ -1,7 +1,7 @@
-//! Which locks a client may take, and which it may look at. Its certificate says so, in URIs beside
-//! the client's name ([`roles`](crate::roles)), so the rights are signed by the authority and need
-//! no configuration on nodes: `lockd:locks/orders/%25` lets it take the locks `orders/%`,
-//! `lockd:reads/orders/%25` lets it look at them.
+//! The locks that a client may take or read. Its certificate lists them in URIs next to the
+//! client's name ([`roles`](crate::roles)), so the rights are signed by the authority and need no
+//! configuration on nodes: `lockd:locks/orders/%25` allows taking the locks `orders/%`, and
+//! `lockd:reads/orders/%25` allows reading them.
 
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 
@@ -12,7 +12,7 @@ use crate::types::LockName;
 const TAKES: &str = "lockd:locks/";
 const READS: &str = "lockd:reads/";
 
-/// What cannot stand in a URI, and `%`.
+/// Characters that are not allowed in a URI, plus `%`.
 const ESCAPED: &AsciiSet = &CONTROLS
     .add(b' ')
     .add(b'"')
@@ -30,12 +30,12 @@ const ESCAPED: &AsciiSet = &CONTROLS
     .add(b'|')
     .add(b'}');
 
-/// What a certificate lets a client do.
+/// The permissions that a certificate gives a client.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rights {
-    /// Which locks it may take.
+    /// Locks that the client may take.
     pub take: LockRights,
-    /// Which locks it may look at: list them, ask for their holders, watch them.
+    /// Locks that the client may list, query and watch.
     pub read: LockRights,
 }
 
@@ -65,21 +65,21 @@ impl Rights {
     }
 }
 
-/// Locks that a client may take, or look at.
+/// A set of locks that a client may take or read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum LockRights {
     /// Every lock, whatever its name.
     #[default]
     All,
-    /// Those that one of these covers.
+    /// Only locks that match one of these patterns.
     Only(Vec<LockPattern>),
 }
 
 impl LockRights {
-    /// Only what these patterns cover; every lock if there are none.
+    /// Parses lock patterns. An empty list allows every lock.
     ///
     /// # Errors
-    /// [`InvalidPattern`] of the first that is none.
+    /// [`InvalidPattern`] for the first invalid pattern.
     pub fn parse(patterns: &[String]) -> Result<LockRights, InvalidPattern> {
         if patterns.is_empty() {
             return Ok(LockRights::All);
@@ -88,7 +88,7 @@ impl LockRights {
         patterns.collect::<Result<_, _>>().map(LockRights::Only)
     }
 
-    /// URIs for a certificate that lets its client take these.
+    /// Returns the certificate URIs that allow taking these locks.
     #[must_use]
     pub fn uris(&self) -> Vec<String> {
         self.uris_of(TAKES)
@@ -105,8 +105,8 @@ impl LockRights {
         patterns.iter().map(uri).collect()
     }
 
-    /// What a certificate with these URIs lets its client take. One of ours that makes no sense
-    /// gives no right, but takes away the right to all others.
+    /// Returns the locks that a certificate with these URIs may take. A malformed lockd URI grants
+    /// nothing, but still removes the default right to all locks.
     #[must_use]
     pub fn from_uris<'a>(uris: impl IntoIterator<Item = &'a str>) -> LockRights {
         LockRights::of_scheme(TAKES, uris)
@@ -127,7 +127,7 @@ impl LockRights {
         }
     }
 
-    /// Whether this lock is one of them.
+    /// Whether these rights cover `lock`.
     #[must_use]
     pub fn cover(&self, lock: &LockName) -> bool {
         match self {
@@ -136,7 +136,7 @@ impl LockRights {
         }
     }
 
-    /// Whether all locks that are in the scope are among them.
+    /// Whether these rights cover every lock in `scope`.
     #[must_use]
     pub fn cover_all(&self, scope: &Scope) -> bool {
         match (self, scope) {
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn to_take_and_to_look_are_different_rights() {
+    fn take_and_read_rights_are_independent() {
         let only = |text: &str| LockRights::parse(&[text.to_owned()]).expect("a pattern");
         for rights in [
             Rights {
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_uri_that_makes_no_sense_gives_no_right() {
+    fn malformed_uri_gives_no_right() {
         let lock = LockName::new("orders/1").expect("a name");
         for uri in ["lockd:locks/", "lockd:locks/a%25b", "lockd:locks/%ff%25"] {
             assert!(!LockRights::from_uris([uri]).cover(&lock), "{uri}");

@@ -1,11 +1,11 @@
-//! How programs say what they did for a grant: by events of `tracing`, which `lockd-otlp` sends to
-//! a collector as spans. Their fields are the grant's `token` and how many `micros` it took.
+//! Trace events for grants. Programs emit `tracing` events, which `lockd-otlp` sends to a collector
+//! as spans. Each event has the grant's `token` and a duration in `micros`.
 
-/// The target of these events.
+/// The `tracing` target of span events.
 pub const SPANS: &str = "lockd::spans";
 
-/// From a grant to its end. The leader says it at the end.
+/// Name of the root span, which covers a grant's lifetime. The leader emits it at the end.
 pub const ROOT: &str = "hold";
 
-/// The target of log lines about what operators ask for.
+/// The `tracing` target of the audit log of operators' requests.
 pub const AUDIT: &str = "lockd::audit";

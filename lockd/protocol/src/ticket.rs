@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use crate::limits::TICKET_TEXT_BYTES_MAX;
 use crate::types::{CellId, InvalidName, LockName, Mode, SessionId, Token};
 
-/// What every printed ticket begins with.
+/// The prefix of every printed ticket.
 pub const PREFIX: &str = "lk1.";
 
 /// Signed in front of the ticket's bytes, so that no other signature can pass for a ticket's.
@@ -80,18 +80,18 @@ impl KeyId {
     }
 }
 
-/// What a ticket says.
+/// The contents of a ticket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ticket {
     /// The cell that granted.
     pub cell: CellId,
-    /// The lock granted; of a permit its fence, as [`LockName::of_permit`] says.
+    /// The lock granted, or for a permit its fence name from [`LockName::of_permit`].
     pub lock: LockName,
     /// The grant's token.
     pub token: Token,
     /// How the lock is held.
     pub mode: Mode,
-    /// To whom it was granted.
+    /// The session that received the grant.
     pub session: SessionId,
 }
 
@@ -104,7 +104,7 @@ pub enum TicketError {
     /// A version that this program does not know.
     #[error("the ticket has version {0}, this program knows version {VERSION}")]
     Version(u8),
-    /// Shorter or longer than it says.
+    /// The ticket's length does not match its fields.
     #[error("the ticket is truncated or has bytes too many")]
     Length,
     /// Signed by a key that is not trusted here.
@@ -122,12 +122,12 @@ pub enum TicketError {
     /// A token outside the range of tokens.
     #[error("the ticket's token {0} is out of range")]
     Token(u64),
-    /// A name that is not a lock's.
+    /// An invalid lock name.
     #[error("the ticket's lock name is not allowed: {0}")]
     Name(InvalidName),
 }
 
-/// A key that is not one.
+/// The error for an invalid ticket key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
     /// Not 32 bytes.
@@ -158,7 +158,7 @@ impl Signer {
     /// A signer from the 32-byte seed of RFC 8032.
     ///
     /// # Errors
-    /// [`KeyError`] if the seed is not one.
+    /// [`KeyError`] if the seed is invalid.
     pub fn from_seed(cell: CellId, seed: &[u8]) -> Result<Signer, KeyError> {
         if seed.len() != 32 {
             return Err(KeyError::Length);
@@ -247,10 +247,10 @@ impl Verifier {
         self.cell
     }
 
-    /// What `text` says, if it is a genuine ticket of this cell.
+    /// Verifies that `text` is a genuine ticket of this cell, and returns its contents.
     ///
     /// # Errors
-    /// [`TicketError`] says why it is not. Nothing of a ticket that fails is to be believed.
+    /// [`TicketError`] gives the reason. No part of a rejected ticket may be trusted.
     pub fn verify(&self, text: &str) -> Result<Ticket, TicketError> {
         if text.len() > TICKET_TEXT_BYTES_MAX {
             return Err(TicketError::NotATicket);

@@ -115,7 +115,7 @@ pub struct Millis(pub u64);
 
 #[cfg_attr(feature = "sim", planted::bugs)]
 impl Millis {
-    /// What a client may count on when a server counts this TTL.
+    /// Returns the lease that a client may rely on when a server counts this TTL.
     ///
     /// Both clocks may be off by [`CLOCK_RATE_BOUND_PER_MILLE`], the client's slow and the
     /// server's fast, so the lease is `TTL (1 - e) / (1 + e)`, less one tick of each clock.
@@ -180,7 +180,7 @@ pub enum Mode {
     Shared,
     /// One of the permits of a semaphore. Each has its number, and its own fence.
     Permit {
-        /// How many permits there are: the same for all holders and waiters.
+        /// The semaphore's number of permits, the same for all holders and waiters.
         of: u32,
     },
 }
@@ -198,7 +198,7 @@ impl fmt::Display for Mode {
 /// A lock name that is not allowed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidName {
-    /// No bytes at all.
+    /// The name is empty.
     #[error("the lock name is empty: give it 1 to {LOCK_NAME_BYTES_MAX} bytes of UTF-8")]
     Empty,
     /// More than [`LOCK_NAME_BYTES_MAX`] bytes.
@@ -218,19 +218,19 @@ pub enum InvalidName {
 pub struct LockName(Arc<str>);
 
 impl LockName {
-    /// Checks and takes a name.
+    /// Validates and copies a name.
     ///
     /// # Errors
-    /// [`InvalidName`] says what is wrong with it.
+    /// [`InvalidName`] if the name is not allowed.
     pub fn new(name: &str) -> Result<LockName, InvalidName> {
         check_name(name)?;
         Ok(LockName(name.into()))
     }
 
-    /// Checks and takes a name from bytes of unknown encoding.
+    /// Validates and copies a name from bytes of unknown encoding.
     ///
     /// # Errors
-    /// [`InvalidName`] says what is wrong with it.
+    /// [`InvalidName`] if the name is not allowed.
     pub fn from_bytes(bytes: &[u8]) -> Result<LockName, InvalidName> {
         if bytes.len() > LOCK_NAME_BYTES_MAX {
             return Err(InvalidName::TooLong(bytes.len()));
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tokens_of_a_cell_that_replaces_another_begin_far_above() {
+    fn next_era_begins_above_the_current_one() {
         const ERA: u64 = 1 << 48;
         assert_eq!(Token(0).next_era(), Some(Token(ERA)));
         assert_eq!(Token(ERA - 1).next_era(), Some(Token(ERA)));
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_counts_its_lease_shorter_than_the_server_by_both_clocks_drift() {
+    fn client_lease_allows_for_drift_of_both_clocks() {
         assert_eq!(Millis(10_000).client_lease(), Millis(9_799));
         assert!(Millis(500).client_lease() < Millis(500));
     }

@@ -11,7 +11,7 @@ use crate::limits::{
 /// Keys and values, in order of keys.
 pub type Labels = BTreeMap<String, String>;
 
-/// What a session says of itself.
+/// A session's description and labels.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct About {
     /// Free text, at most [`TEXT_BYTES_MAX`] bytes.
@@ -20,7 +20,7 @@ pub struct About {
     pub labels: Labels,
 }
 
-/// What is wrong with what a session says of itself.
+/// The error for an invalid description or label.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum InvalidAbout {
@@ -33,7 +33,7 @@ pub enum InvalidAbout {
     /// Too many labels.
     #[error("the session has {0} labels: at most {LABELS_MAX} are allowed")]
     TooMany(u64),
-    /// A key that is not allowed; of a long one the beginning.
+    /// An invalid label key, truncated if it is long.
     #[error(
         "label {0:?}: a key has 1 to {LABEL_KEY_BYTES_MAX} ASCII letters, digits, `.`, `_`, `-` \
          and `/`"
@@ -60,7 +60,7 @@ impl About {
         }
     }
 
-    /// Whether a session may say this.
+    /// Validates the description and labels.
     ///
     /// # Errors
     /// [`InvalidAbout`] names the field.
@@ -87,7 +87,7 @@ impl About {
         }
     }
 
-    /// Bytes of its texts.
+    /// Returns the total length of the description and labels in bytes.
     #[must_use]
     pub fn text_bytes(&self) -> usize {
         self.description.len() + labels_bytes(&self.labels)
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_has_the_labels_wanted_if_every_value_is_the_same() {
+    fn labels_match_if_every_wanted_value_is_equal() {
         let all = labels(&[("team", "billing"), ("host", "a")]);
         assert!(has_labels(&all, &labels(&[])));
         assert!(has_labels(&all, &labels(&[("host", "a")])));

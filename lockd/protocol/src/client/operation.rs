@@ -1,4 +1,4 @@
-//! What a client asks to be done: changes of the replicated state.
+//! Operations: client requests that change the replicated state.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,7 +8,7 @@ use crate::types::{EventNumber, LockName, Millis, Mode, Sequence, Token};
 /// How long an acquisition may wait in the lock's queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Wait {
-    /// Not at all: answer at once.
+    /// Fail at once if the lock is not available.
     Try,
     /// At most this long, counted by the leader from the moment the request was queued.
     For(Millis),
@@ -25,19 +25,19 @@ pub struct Want {
     pub mode: Mode,
 }
 
-/// What an acquisition is to get.
+/// The locks that an acquisition requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Wants {
     /// One lock.
     One(Want),
-    /// All of these, in one step: never some of them.
+    /// All of these locks, granted atomically.
     All(Vec<Want>),
-    /// One of these: the first in this order that is free, or else the first that becomes free.
+    /// One of these locks: the first free one in this order, or else the first to become free.
     Any(Vec<Want>),
 }
 
 impl Wants {
-    /// Every lock that is named.
+    /// Returns every requested lock.
     #[must_use]
     pub fn each(&self) -> &[Want] {
         match self {
@@ -49,13 +49,13 @@ impl Wants {
 
 /// A sequential actor within a session, such as a thread, on whose behalf locks are acquired.
 ///
-/// Only acquisitions with an owner can be re-entered, and only they are looked at for deadlocks:
-/// of two tasks that share a session, one may well wait for what the other will give back.
+/// Only acquisitions with an owner are reentrant and checked for deadlocks: of two tasks that share
+/// a session, one may legitimately wait for a lock that the other will release.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Owner {
-    /// Its name in the session: at most [`crate::limits::TEXT_BYTES_MAX`] bytes.
+    /// The owner's name within the session: at most [`crate::limits::TEXT_BYTES_MAX`] bytes.
     pub name: String,
-    /// How often it may hold one lock at the same time, all under the same token; 1: not
+    /// How many times the owner may hold one lock at once, all under the same token; 1 means not
     /// reentrant. At most [`crate::limits::REENTRIES_MAX`].
     pub reentries: u32,
 }
@@ -63,26 +63,25 @@ pub struct Owner {
 /// A request for one or more locks, with its options.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Acquire {
-    /// What is to be had.
+    /// The locks to acquire.
     pub wants: Wants,
     /// How long to queue.
     pub wait: Wait,
     /// Whether the grant is to come with its signed tickets.
     pub ticket: bool,
-    /// On whose behalf within the session, if that matters.
+    /// The owner within the session, for reentrancy and deadlock detection.
     pub owner: Option<Owner>,
-    /// Whether what is free is taken although others wait for it. If it is not free, the
-    /// acquisition queues behind them.
+    /// Whether to skip the queue if the lock is free. Otherwise the acquisition waits in order.
     pub barge: bool,
-    /// How long the lock stays closed to all clients if its holder's session expires: time for what
-    /// the holder has sent to arrive. At most [`crate::limits::LOCK_DELAY_MAX_MS`].
+    /// How long the lock stays closed to all clients if its holder's session expires, so that the
+    /// holder's writes in flight can land. At most [`crate::limits::LOCK_DELAY_MAX_MS`].
     pub delay: Millis,
-    /// What is put on each of its grants from the start: nothing, if it is empty.
+    /// Initial metadata of each grant; empty means none.
     pub metadata: Value,
 }
 
 impl Acquire {
-    /// The plain acquisition of one lock: in its turn, without owner, ticket or delay.
+    /// Builds a plain acquisition of one lock, without barging, owner, ticket or delay.
     #[must_use]
     pub fn one(lock: LockName, mode: Mode, wait: Wait) -> Acquire {
         Acquire {
@@ -103,26 +102,26 @@ impl Acquire {
 pub enum Operation {
     /// Takes locks, or queues for them.
     Acquire(Acquire),
-    /// Takes back an acquisition: it leaves the queue, or gives up the grant it just got.
+    /// Cancels an acquisition: removes it from the queue, or releases it if it was just granted.
     Cancel {
         /// Number of the acquisition's request.
         acquire: Sequence,
     },
-    /// Gives back what an acquisition got, all of it.
+    /// Releases all grants of an acquisition.
     Release {
         /// Number of the acquisition's request.
         acquire: Sequence,
-        /// The lowest token of its grants. Only these grants are given back.
+        /// The acquisition's lowest token. Nothing is released unless it matches.
         token: Token,
     },
-    /// Holds in [`Mode::Shared`] what an acquisition got in [`Mode::Exclusive`], under the tokens
-    /// that it has.
+    /// Changes an acquisition's grants from [`Mode::Exclusive`] to [`Mode::Shared`], keeping their
+    /// tokens.
     Downgrade {
         /// Number of the acquisition's request.
         acquire: Sequence,
-        /// The lowest token of its grants.
+        /// The acquisition's lowest token.
         token: Token,
-        /// Whether the answer is to come with tickets that say so.
+        /// Whether the answer should include tickets for the shared mode.
         ticket: bool,
     },
     /// Ends the session and all that it holds or waits for.
@@ -131,22 +130,23 @@ pub enum Operation {
     Break {
         /// The lock to take from its holders.
         lock: LockName,
-        /// Why, for the holders and for the log: at most [`crate::limits::TEXT_BYTES_MAX`] bytes.
+        /// The reason, for the holders and the log: at most [`crate::limits::TEXT_BYTES_MAX`]
+        /// bytes.
         reason: String,
-        /// `false`: the holders are told, and the lock moves when they have let go or their leases
-        /// must have ended. `true`: the lock moves at once, and for the rest of its lease an old
-        /// holder may believe that it still holds it (only the fence protects).
+        /// `false`: the holders are notified, and the lock moves when they have released it or
+        /// their leases must have ended. `true`: the lock moves at once, and for the rest of its
+        /// lease an old holder may believe that it still holds the lock (only the fence protects).
         at_once: bool,
     },
-    /// Puts other metadata on a grant.
+    /// Replaces the metadata of a grant.
     SetMetadata {
         /// Number of the acquisition's request.
         acquire: Sequence,
-        /// Token of the grant. Another one's is left alone.
+        /// Token of the grant. No other grant is affected.
         token: Token,
-        /// Only if this is the version that is there; 0: only if none was ever put there.
+        /// Required current version, for compare-and-set; 0 requires that metadata was never set.
         expect: Option<EventNumber>,
-        /// What is to be there.
+        /// The new metadata.
         value: Value,
     },
     /// Like [`Operation::Break`], for one grant only. Other and later holders keep the lock.

@@ -1,4 +1,4 @@
-//! What became of a request, and why something was not done.
+//! Outcomes of requests, and reasons for refusals.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,20 +16,20 @@ pub struct Grant {
     pub slot: u32,
 }
 
-/// What came of a request.
+/// The result of a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Outcome {
-    /// What was wanted is held: one grant, or those of [`super::Wants::All`] in order of tokens.
+    /// The locks were granted: one grant, or for [`super::Wants::All`] several in token order.
     Granted(Vec<Grant>),
     /// The acquisition waits; another reply follows.
     Queued {
-        /// How many waiters are ahead of it, at the lock where they are most.
+        /// Number of waiters ahead; with several locks, the maximum over their queues.
         ahead: u32,
     },
     /// [`super::Wait::Try`] found a lock taken.
     NotAvailable {
-        /// Which of the acquisition's wants is in the way, counted from 0.
+        /// Index of the unavailable want in the acquisition, counted from 0.
         want: u32,
         /// A holder, if any. A lock without a holder can be reserved for an acquisition that also
         /// waits for another lock, or be closed for a while after its holder's session expired.
@@ -37,16 +37,16 @@ pub enum Outcome {
     },
     /// The wait was over before the lock was free.
     TimedOut,
-    /// The acquisition was taken back (answer to the acquisition).
+    /// The acquisition was cancelled (answer to the acquisition).
     Cancelled,
     /// Answer to [`super::Operation::Cancel`].
     CancelDone,
-    /// Answer to [`super::Operation::Release`]: the grants were held, and are not any more.
+    /// Answer to [`super::Operation::Release`]: the grants were released.
     Released,
     /// Answer to [`super::Operation::Release`], [`super::Operation::Downgrade`] or
     /// [`super::Operation::SetMetadata`]: the grants were not held (any more).
     NotHeld,
-    /// Answer to [`super::Operation::Downgrade`]: held as shared from here on.
+    /// Answer to [`super::Operation::Downgrade`]: the grants are now shared.
     Downgraded,
     /// Answer to [`super::Operation::Close`].
     Closed,
@@ -63,22 +63,22 @@ pub enum Outcome {
     NothingToBreak,
     /// A retry of an acquisition that is neither held nor waited for any more.
     Over,
-    /// Answer to [`super::Operation::SetMetadata`]: it is there, under this version.
+    /// Answer to [`super::Operation::SetMetadata`]: the metadata was stored.
     MetadataSet {
         /// The new version.
         version: EventNumber,
     },
-    /// Answer to [`super::Operation::SetMetadata`]: another version was there, and still is.
+    /// Answer to [`super::Operation::SetMetadata`]: the version did not match, so nothing changed.
     OtherMetadata {
-        /// Its version; 0 if none was ever put there.
+        /// The current version; 0 if metadata was never set.
         version: EventNumber,
     },
-    /// Definitely not done, and why.
+    /// The request was refused and definitely had no effect.
     Refused(Refusal),
 }
 
 impl Outcome {
-    /// The lowest token of a grant.
+    /// Returns the lowest granted token, if this is a grant.
     #[must_use]
     pub fn granted_token(&self) -> Option<Token> {
         match self {
@@ -88,14 +88,14 @@ impl Outcome {
     }
 }
 
-/// Someone on a circle of waits.
+/// One waiter in a deadlock cycle.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InCircle {
     /// The session that waits.
     pub session: SessionId,
-    /// Its owner, if it said one.
+    /// The waiter's owner, if it named one.
     pub owner: Option<String>,
-    /// The lock that it waits for, and that the next one on the circle holds or is to get first.
+    /// The lock waited for. The next waiter in the cycle holds this lock or is ahead in its queue.
     pub waits_for: LockName,
 }
 
@@ -114,11 +114,11 @@ impl std::fmt::Display for InCircle {
     }
 }
 
-/// Why something was definitely not done.
+/// The reason why a request definitely had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum Refusal {
-    /// The session does not exist: it expired, was closed, or never was.
+    /// The session expired, was closed, or never existed.
     #[error("the session has ended")]
     NoSession,
     /// A session TTL outside the allowed range.
@@ -129,7 +129,7 @@ pub enum Refusal {
         /// Longest allowed.
         max_ms: u64,
     },
-    /// What the session says of itself is not allowed.
+    /// The session's description or labels are invalid.
     #[error(transparent)]
     BadAbout(InvalidAbout),
     /// The session belongs to another identity than the one that asks.
@@ -143,7 +143,7 @@ pub enum Refusal {
         /// The identity that made the request.
         asks: String,
     },
-    /// Only operators may do this.
+    /// The action requires an operator's certificate.
     #[error("only an operator may {what}: use the `operator` identity")]
     NotOperator {
         /// The refused action, worded to follow "only an operator may".
@@ -152,7 +152,7 @@ pub enum Refusal {
     /// A quota of the node's configuration is used up.
     #[error("{quota}")]
     Quota {
-        /// Which, and how to go on.
+        /// The exhausted quota; its message names the remedy.
         quota: Quota,
     },
     /// An owner or reason that is too long or has control characters.
@@ -184,7 +184,8 @@ pub enum Refusal {
         /// Longest allowed, bytes.
         max: u32,
     },
-    /// The semaphore has another number of permits as long as it has holders or waiters.
+    /// The semaphore is in use with another number of permits, which is fixed while it has holders
+    /// or waiters.
     #[error(
         "semaphore {lock:?} has {permits} permits at present: ask with that number, or wait until \
          nobody uses it"
@@ -192,10 +193,10 @@ pub enum Refusal {
     OtherSemaphore {
         /// The semaphore that is already in use.
         lock: LockName,
-        /// How many permits it has.
+        /// The semaphore's current number of permits.
         permits: u32,
     },
-    /// The owner holds the lock as often as it may.
+    /// The owner has reached its reentry limit for the lock.
     #[error(
         "lock {lock:?} is held {limit} times by this owner, as often as it may: release it, or \
          raise the owner's limit"
@@ -203,11 +204,11 @@ pub enum Refusal {
     HeldAlready {
         /// The lock that the owner already holds.
         lock: LockName,
-        /// How often it may be held.
+        /// The owner's reentry limit.
         limit: u32,
     },
-    /// The owner holds the lock as shared. Of two that wait for each other to let go before they
-    /// become exclusive, neither ever would.
+    /// The owner holds the lock as shared. Upgrades are refused because two upgrading holders would
+    /// deadlock.
     #[error(
         "lock {lock:?} is held as shared by this owner, and cannot be upgraded (two that upgrade \
          wait for each other): release it and acquire it as exclusive"
@@ -216,10 +217,10 @@ pub enum Refusal {
         /// The lock that the owner already holds.
         lock: LockName,
     },
-    /// Only what is held as exclusive, once, can be downgraded.
+    /// Only an exclusive hold that has not been reentered can be downgraded.
     #[error("only a lock that is held as exclusive, and once, can be downgraded")]
     NotDowngradable,
-    /// The wait would never end: each waiter on the circle waits for the next one.
+    /// The wait would deadlock: each waiter in the cycle waits for the next one.
     #[error("the wait would be a deadlock: {}", circle_text(.0))]
     Deadlock(Vec<InCircle>),
     /// The client is more than a window ahead of its lowest unanswered request.
@@ -242,10 +243,10 @@ pub enum Refusal {
          another client"
     )]
     TooManyWatches(u64),
-    /// Too much is under way; nothing was done, and the same request may be sent again.
+    /// The cell is overloaded. The request had no effect and may be retried.
     #[error("the cell is busy: send the request again in a moment")]
     Busy,
-    /// The client's certificate names the locks that it may take, and this is none of them.
+    /// The client's certificate does not cover this lock.
     #[error(
         "the certificate of {identity:?} gives no right to lock {lock:?}: use a lock that it \
          covers, or a certificate for this one"
@@ -256,7 +257,7 @@ pub enum Refusal {
         /// The identity that made the request.
         identity: String,
     },
-    /// The client asks for something that came with a later release than the node's.
+    /// The request was introduced in a later release than the node's.
     #[error("the node runs lockd {node}, which does not know this request: upgrade the nodes")]
     Unsupported {
         /// The node's release.
@@ -265,7 +266,7 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// Whether the same may be asked again in a moment, without any other change.
+    /// Whether the request may be retried unchanged after a short delay.
     #[must_use]
     pub fn is_momentary(&self) -> bool {
         let quota = match self {
@@ -288,7 +289,7 @@ pub enum Quota {
     SessionsPerIdentity {
         /// The identity that reached the quota.
         identity: String,
-        /// How many there may be.
+        /// The configured limit.
         limit: u64,
     },
     /// Requests of one identity in a second. May be tried again in a moment.
@@ -299,7 +300,7 @@ pub enum Quota {
     RequestsPerSecond {
         /// The identity that reached the quota.
         identity: String,
-        /// How many there may be.
+        /// The configured limit.
         limit: u64,
     },
     /// Acquisitions of one session.
@@ -308,7 +309,7 @@ pub enum Quota {
          session, or raise `acquisitions_per_session` in [quota] of the nodes"
     )]
     AcquisitionsPerSession {
-        /// How many there may be.
+        /// The configured limit.
         limit: u64,
     },
     /// Waiters of one lock.
@@ -319,7 +320,7 @@ pub enum Quota {
     WaitersPerLock {
         /// The lock whose queue is full.
         lock: LockName,
-        /// How many there may be.
+        /// The configured limit.
         limit: u64,
     },
 }
@@ -333,12 +334,12 @@ fn circle_text(circle: &[InCircle]) -> String {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum EndReason {
-    /// It was not renewed for its TTL.
+    /// The session was not renewed within its TTL.
     Expired,
-    /// Its client closed it.
+    /// The client closed the session.
     Closed,
-    /// The cell does not know it (any more).
+    /// The cell does not know the session, or no longer does.
     Unknown,
-    /// It belongs to another identity than the one that asks; for its owner nothing has ended.
+    /// The session belongs to another identity, for which it remains open.
     OtherIdentity,
 }

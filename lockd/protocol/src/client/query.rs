@@ -1,4 +1,4 @@
-//! Questions about the state, their answers, and what an operator asks of a leader.
+//! Queries about the state, their answers, and operators' requests to the leader.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,18 +14,18 @@ use crate::types::{CellId, LockName, Millis, Mode, NodeId, SessionId, Token};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Query {
-    /// How the node and its cell are. Answered by any node from what it knows.
+    /// The status of the node and its cell. Any node answers from its local state.
     Status,
     /// Locks whose names begin with `prefix`, in order of name, after `after`.
     Locks {
-        /// Beginning of the names.
+        /// Prefix of the lock names.
         prefix: String,
-        /// Last name of the page before.
+        /// Last name of the previous page.
         after: Option<LockName>,
-        /// Most items wanted.
+        /// Maximum number of items.
         limit: u32,
     },
-    /// Holders and waiters of one lock, after the first ones.
+    /// One page of the holders and waiters of a lock.
     Lock {
         /// The lock to describe.
         lock: LockName,
@@ -33,36 +33,36 @@ pub enum Query {
         skip_holders: u32,
         /// How many waiters to leave out.
         skip_waiters: u32,
-        /// Most wanted of each.
+        /// Maximum number of holders, and of waiters.
         limit: u32,
     },
     /// Sessions in order of id, after `after`.
     Sessions {
-        /// Where the page before ended.
+        /// Where the previous page ended.
         after: Option<SessionId>,
         /// Only sessions that have all of these labels.
         labels: Labels,
-        /// Most items wanted.
+        /// Maximum number of items.
         limit: u32,
     },
-    /// An operator wants another membership. Repeating it does no harm: it names the epoch that it
-    /// is meant for.
+    /// An operator's request to change the membership. Idempotent, because it names the epoch to
+    /// which it applies.
     Reconfigure {
-        /// The membership that is to be changed, by its number.
+        /// Epoch of the membership to change.
         epoch: u32,
-        /// What is to be different.
+        /// The requested change.
         change: MemberChange,
         /// Sizes of the next quorums, to prepare and to accept; majorities if not given.
         quorums: Option<(u8, u8)>,
-        /// Also if fewer of the next members can be reached than a quorum takes.
+        /// Proceed even if the reachable members of the new membership are fewer than a quorum.
         force: bool,
     },
     /// The node's [`Report`]. Any node answers it, without a quorum.
     Report,
-    /// An operator ends the pause of a restored cell. The answer is the leader's [`Report`] from
-    /// before the end is decided. Repeating it does no harm.
+    /// An operator's request to end the pause of a restored cell. The answer is the leader's
+    /// [`Report`] from before the end is decided. Idempotent.
     EndPause {
-        /// Why, for the audit log.
+        /// The reason, for the audit log.
         reason: String,
     },
 }
@@ -75,8 +75,8 @@ pub type Report = BTreeMap<String, String>;
 /// cell is not paused.
 pub const REPORT_PAUSE_MS: &str = "pause_ms";
 
-/// Stands before the identity of each session that a restored cell took from its backup. No
-/// certificate can name such an identity.
+/// Prefix of the identity of each session that a restored cell took from its backup. No certificate
+/// can name such an identity.
 pub const LOST_PREFIX: &str = "lost: ";
 
 /// How the members of a cell are to change.
@@ -85,9 +85,9 @@ pub const LOST_PREFIX: &str = "lost: ";
 pub enum MemberChange {
     /// A node joins.
     Add {
-        /// Its number, never used before.
+        /// The new node's number, never used before.
         node: NodeId,
-        /// Where it is, `host:port`.
+        /// The new node's address, `host:port`.
         address: String,
     },
     /// A node leaves for good.
@@ -95,14 +95,13 @@ pub enum MemberChange {
         /// The node that leaves.
         node: NodeId,
     },
-    /// A node takes the place of another one; or, if both are the same, is at another address from
-    /// now on.
+    /// A node replaces another one. If `old` equals `new`, only the node's address changes.
     Replace {
         /// The node that leaves.
         old: NodeId,
         /// The node that joins.
         new: NodeId,
-        /// Where it is, `host:port`.
+        /// The new node's address, `host:port`.
         address: String,
     },
 }
@@ -122,45 +121,45 @@ impl fmt::Display for MemberChange {
     }
 }
 
-/// Why the members of a cell are not being changed. Nothing has happened then.
+/// The reason why a membership change was refused. A refused change has no effect.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReconfigureRefusal {
     /// The certificate is not an operator's.
     #[error("only an operator may change the members: use the `operator` identity")]
     NotOperator,
-    /// The membership is another one already.
+    /// The membership is not in the epoch that the request named.
     #[error("the cell is in epoch {epoch} by now: look at `lockd member ls` and ask again")]
     OtherEpoch {
         /// The current epoch of the membership.
         epoch: u32,
     },
-    /// Another change is on its way, or the leader is new.
+    /// Another change is in progress, or the leader is new.
     #[error("the membership is being changed, or the leader is new: ask again in a moment")]
     InProgress,
-    /// The node that is to join has not been heard of.
+    /// The joining node has not contacted the leader.
     #[error("node {node} has not reached the leader: start it, and see what it says")]
     NotSeen {
         /// The node that was to join.
         node: NodeId,
     },
-    /// The node that is to join lacks too much.
+    /// The joining node's log is too far behind.
     #[error("node {node} has {durable} of {decided} log entries: wait until it has caught up")]
     NotCaughtUp {
         /// The node that was to join.
         node: NodeId,
-        /// Its last durable slot.
+        /// The joining node's last durable slot.
         durable: u64,
         /// The cell's last decided slot.
         decided: u64,
     },
-    /// The node that is to leave is no member.
+    /// The node to remove is not a member.
     #[error("node {node} is no member of the cell")]
     Unknown {
         /// The node that was to leave.
         node: NodeId,
     },
-    /// The node that is to join has a number that was given before.
+    /// The joining node's number was used before.
     #[error(
         "node {node}: numbers up to {newest} have been given, each for good; prepare a new node \
          with `lockd member prepare`"
@@ -168,21 +167,21 @@ pub enum ReconfigureRefusal {
     NumberUsed {
         /// The node that was to join.
         node: NodeId,
-        /// The highest one given.
+        /// The highest node number used so far.
         newest: NodeId,
     },
-    /// Too few of the next members can be reached for the cell to go on.
+    /// Too few members of the new membership are reachable for the cell to make progress.
     #[error(
         "only {reachable} of the next members can be reached, and {needed} are needed: the cell \
          would stand still; bring nodes back first, or insist with --force"
     )]
     WouldStandStill {
-        /// How many the leader hears, itself included.
+        /// Number of members that the leader can reach, itself included.
         reachable: u32,
-        /// How many a quorum takes.
+        /// The quorum size.
         needed: u32,
     },
-    /// The next membership would be none.
+    /// The new membership would be invalid.
     #[error("{0}")]
     Invalid(String),
 }
@@ -206,63 +205,63 @@ pub enum Answer {
     Sessions {
         /// One page of the sessions.
         sessions: Vec<SessionSummary>,
-        /// If there may be more: where to go on, which can be behind the last one here.
+        /// Cursor for the next page, if there may be one. It can lie past this page's last session.
         next: Option<SessionId>,
     },
-    /// Not answered, and why.
+    /// The query was refused.
     Refused(Refusal),
-    /// To [`Query::Reconfigure`]: it has begun, and is done when the cell is in the next epoch.
+    /// To [`Query::Reconfigure`]: the change has begun, and completes with the next epoch.
     Reconfiguring,
-    /// To [`Query::Reconfigure`]: it has not begun, and why.
+    /// To [`Query::Reconfigure`]: the change was refused.
     NotReconfigured(ReconfigureRefusal),
     /// To [`Query::Report`].
     Report(Report),
 }
 
-/// How a node and its cell are.
+/// The status of a node and its cell.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     /// The node that answers.
     pub node: NodeId,
     /// The cell that the node belongs to.
     pub cell: CellId,
-    /// Whether it leads.
+    /// Whether this node is the leader.
     pub leading: bool,
-    /// The leader, as far as it knows.
+    /// The leader, as far as this node knows.
     pub leader: Option<NodeId>,
-    /// The ballot's round it follows or leads.
+    /// Round of the ballot that this node follows or leads.
     pub round: u64,
-    /// Highest decided slot it knows.
+    /// Highest slot that this node knows to be decided.
     pub decided: u64,
-    /// Highest slot applied to its state.
+    /// Highest slot applied to this node's state.
     pub applied: u64,
     /// Members of the cell with their addresses for clients.
     pub members: Vec<(NodeId, String)>,
-    /// Sessions in its state.
+    /// Number of sessions in this node's state.
     pub sessions: u64,
-    /// Locks in its state.
+    /// Number of locks in this node's state.
     pub locks: u64,
-    /// Highest token granted, in its state.
+    /// Highest token granted in this node's state.
     pub last_token: Token,
-    /// Whether it votes.
+    /// Whether this node is a voter.
     pub votes: bool,
-    /// Number of the membership it knows.
+    /// Epoch of the membership that this node knows.
     pub epoch: u32,
-    /// How many members it takes to prepare, and to accept.
+    /// Sizes of the prepare and accept quorums.
     pub quorums: (u8, u8),
     /// The highest node number ever given to a member.
     pub newest: NodeId,
-    /// Last slot of its newest snapshot; 0 if it has none.
+    /// Last slot of this node's newest snapshot; 0 if there is none.
     pub snapshot: u64,
-    /// First slot of its log.
+    /// First slot of this node's log.
     pub log_first: u64,
-    /// Last slot of its log.
+    /// Last slot of this node's log.
     pub log_end: u64,
-    /// Damaged places found on its disk since it started.
+    /// Damaged places found on this node's disk since the node started.
     pub damaged: u64,
-    /// Damaged entries put right from the copies of others since it started.
+    /// Damaged entries repaired from peers since the node started.
     pub repaired: u64,
-    /// On a leader: how the other nodes stand, voters and learners.
+    /// On a leader: the health of the other voters and learners.
     pub others: Vec<NodeStanding>,
     /// Time since the node started.
     pub uptime: Millis,
@@ -270,34 +269,34 @@ pub struct Status {
     pub program: String,
 }
 
-/// How another node stands, as the leader knows.
+/// The health of another node, as seen by the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStanding {
     /// The node that this entry describes.
     pub node: NodeId,
-    /// Whether it votes.
+    /// Whether the node is a voter.
     pub votes: bool,
-    /// Its last slot known to be durable.
+    /// The node's last slot known to be durable.
     pub durable: u64,
-    /// Time since it was last heard; `None` for a learner.
+    /// Time since the leader last heard from the node; `None` for a learner.
     pub silent: Option<Millis>,
 }
 
-/// A node's answer of its own, which may be behind the cell.
+/// Marks an answer from one node's own state, which may lag behind the cell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stale {
     /// The node that answered.
     pub node: NodeId,
-    /// The last slot applied to its state.
+    /// The last slot applied to that node's state.
     pub applied: u64,
 }
 
-/// For how long something has been, by the leader's clock.
+/// The duration of a hold or wait, by the leader's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Age {
     /// The elapsed time that the leader has observed.
     pub span: Millis,
-    /// Or for longer: the leader found it when it began to lead.
+    /// Whether `span` is only a lower bound, because the hold or wait predates this leader.
     pub at_least: bool,
 }
 
@@ -306,19 +305,19 @@ pub struct Age {
 pub struct LockSummary {
     /// The lock that this entry describes.
     pub lock: LockName,
-    /// How it is held; `None` if it is only waited for.
+    /// The mode in which the lock is held; `None` if it only has waiters.
     pub mode: Option<Mode>,
-    /// How many hold it.
+    /// Number of holders.
     pub holders: u32,
-    /// The session that has held it for longest.
+    /// The session that has held the lock longest.
     pub holder: Option<SessionId>,
-    /// That session's identity.
+    /// The identity of `holder`.
     pub identity: Option<String>,
-    /// For how long that session has held it, if a leader tells.
+    /// How long `holder` has held the lock. Only a leader reports this.
     pub held: Option<Age>,
     /// Token of the newest grant.
     pub token: Option<Token>,
-    /// How many wait for it.
+    /// Number of waiters.
     pub waiters: u32,
 }
 
@@ -327,7 +326,7 @@ pub struct LockSummary {
 pub struct LockDetail {
     /// The lock as it appears in a listing.
     pub summary: LockSummary,
-    /// For how long it is closed after a holder's session expired, if it is.
+    /// The length of the lock's closure, if it is closed because a holder's session expired.
     pub closed: Option<Millis>,
     /// The holders in token order, after those skipped.
     pub holders: Vec<HolderSummary>,
@@ -344,23 +343,23 @@ pub struct LockDetail {
 pub struct HolderSummary {
     /// The session that holds the lock.
     pub session: SessionId,
-    /// The identity that opened it.
+    /// The identity that opened the session.
     pub identity: String,
-    /// What it says of itself.
+    /// The session's description and labels.
     pub about: About,
-    /// On whose behalf within the session, if it said so.
+    /// The owner within the session, if the acquisition named one.
     pub owner: Option<String>,
-    /// For how long it has held, if a leader tells.
+    /// How long the lock has been held. Only a leader reports this.
     pub age: Option<Age>,
     /// Token of the grant.
     pub token: Token,
     /// Which permit of a semaphore, counted from 0; 0 in other modes.
     pub slot: u32,
-    /// How often it is held under this token.
+    /// How many times the lock is held under this token.
     pub times: u32,
-    /// Why it is being taken from the holder, if it is.
+    /// The operator's reason, if the grant is being broken.
     pub breaking: Option<String>,
-    /// What the holder has put on it.
+    /// Metadata attached by the holder.
     pub metadata: Option<Metadata>,
 }
 
@@ -373,22 +372,22 @@ impl HolderSummary {
     }
 }
 
-/// One in the queue.
+/// One waiter in a lock's queue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WaiterSummary {
     /// The session that waits.
     pub session: SessionId,
-    /// The identity that opened it.
+    /// The identity that opened the session.
     pub identity: String,
-    /// What it says of itself.
+    /// The session's description and labels.
     pub about: About,
-    /// On whose behalf within the session, if it said so.
+    /// The owner within the session, if the acquisition named one.
     pub owner: Option<String>,
-    /// For how long it has waited, if a leader tells.
+    /// How long the acquisition has waited. Only a leader reports this.
     pub age: Option<Age>,
-    /// How it wants to hold the lock.
+    /// The requested mode.
     pub mode: Mode,
-    /// How many locks it waits for together with this one, this one counted.
+    /// Number of locks that the acquisition waits for, including this one.
     pub locks: u32,
 }
 
@@ -397,15 +396,15 @@ pub struct WaiterSummary {
 pub struct SessionSummary {
     /// The id that the cell gave the session.
     pub session: SessionId,
-    /// The identity that opened it: the name in its certificate.
+    /// The identity that opened the session: the name in the client's certificate.
     pub identity: String,
-    /// What it says of itself.
+    /// The session's description and labels.
     pub about: About,
-    /// Where its client is at present, if a leader tells and the client is connected to it.
+    /// The client's address. Reported only by a leader to which the client is connected.
     pub address: Option<String>,
     /// How long the session lives without a renewal.
     pub ttl: Millis,
-    /// What is left of it by the leader's clock, if a leader tells.
+    /// The remaining TTL. Only a leader reports this.
     pub ttl_left: Option<Millis>,
     /// Locks held.
     pub holds: u32,

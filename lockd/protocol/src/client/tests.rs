@@ -1,4 +1,4 @@
-//! Golden bytes of frames: what another build wrote is to be read.
+//! Golden bytes of frames, which keep the wire format compatible between builds.
 
 use super::*;
 use crate::frame;

@@ -1,5 +1,5 @@
-//! Requests of later releases. They add operations and queries behind those of this release, and
-//! keep the fields before them. So a node can refuse such a request, and keep the connection.
+//! Requests from later releases. Later releases only append operations and queries, and keep the
+//! fields that precede them. So a node can refuse such a request and keep the connection.
 
 use serde::Deserialize;
 
@@ -30,8 +30,8 @@ enum Head {
     },
 }
 
-/// The refusal of a frame that asks for an operation or a query of a later release. `None` for any
-/// other `payload`.
+/// Builds the refusal of a frame with an operation or query from a later release. Returns `None`
+/// for any other `payload`.
 #[must_use]
 pub fn refusal_of_unknown(payload: &[u8]) -> Option<NodeFrame> {
     let node = env!("CARGO_PKG_VERSION").to_owned();

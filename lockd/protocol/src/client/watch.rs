@@ -4,12 +4,12 @@
 //! the replicated state; so any node gives the same event the same number, and a client that has
 //! seen an event can resume after it at any node.
 //!
-//! **A watch.** [`ClientFrame::Watch`](super::ClientFrame::Watch) starts one, from the present
-//! state or after an event that the client has seen. A node tells it in [`News`], in this order:
-//! [`News::Listing`], pages of [`News::Holders`], [`News::Listed`], and from there on
-//! [`News::Event`]. After a resumption there is no listing. When a node no longer remembers the
-//! events in between, it says [`News::Missed`] and lists again; what follows is complete again.
-//! While it lists, it also sends events for the part already listed.
+//! **A watch.** [`ClientFrame::Watch`](super::ClientFrame::Watch) starts one, from the current
+//! state or after an event that the client has seen. The node sends [`News`] in this order:
+//! [`News::Listing`], pages of [`News::Holders`], [`News::Listed`], and from then on
+//! [`News::Event`]. A resumed watch gets no listing. If the node no longer has the events in
+//! between, it sends [`News::Missed`] and a new listing, after which the stream is complete again.
+//! During a listing the node also sends events for the part already listed.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ use super::outcome::Refusal;
 use crate::limits::METADATA_BYTES_MAX;
 use crate::types::{EventNumber, LockName, Mode, SessionId, Token};
 
-/// Bytes that a holder puts on what it holds: at most
+/// Bytes that a holder attaches to a grant: at most
 /// [`METADATA_BYTES_MAX`](crate::limits::METADATA_BYTES_MAX). Cheap to clone.
 #[derive(Clone, PartialEq, Eq, Hash, Default)]
 pub struct Value(Arc<[u8]>);
@@ -33,7 +33,7 @@ pub struct Value(Arc<[u8]>);
 pub struct MetadataTooLong(pub usize);
 
 impl Value {
-    /// Checks and takes bytes.
+    /// Copies `bytes` after checking their length.
     ///
     /// # Errors
     /// [`MetadataTooLong`].
@@ -97,10 +97,10 @@ impl<'de> Deserialize<'de> for Value {
     }
 }
 
-/// What its holder has put on a grant.
+/// Versioned metadata that a holder has attached to a grant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Metadata {
-    /// Number of the event that put it there.
+    /// Number of the event that set the metadata.
     pub version: EventNumber,
     /// The bytes that the holder attached.
     pub value: Value,
@@ -111,12 +111,12 @@ pub struct Metadata {
 pub enum Scope {
     /// One lock.
     Lock(LockName),
-    /// Every lock whose name begins with this; at most as long as a name.
+    /// Every lock whose name starts with this prefix, which is at most as long as a name.
     Prefix(String),
 }
 
 impl Scope {
-    /// Whether a lock is in it.
+    /// Whether the scope includes `lock`.
     #[must_use]
     pub fn covers(&self, lock: &LockName) -> bool {
         match self {
@@ -126,7 +126,7 @@ impl Scope {
     }
 }
 
-/// A grant, as a watch tells it.
+/// A grant, as reported by a watch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holder {
     /// The lock that is held.
@@ -139,36 +139,36 @@ pub struct Holder {
     pub mode: Mode,
     /// Which permit of a semaphore, counted from 0; 0 in other modes.
     pub slot: u32,
-    /// What its holder has put on it.
+    /// Metadata attached by the holder.
     pub metadata: Option<Metadata>,
 }
 
-/// What happened to a grant.
+/// The kind of change to a grant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Change {
     /// The hold began with a grant.
     Granted,
-    /// Its holder gave it back, or closed its session.
+    /// The holder released the grant or closed its session.
     Released,
-    /// The session of its holder expired.
+    /// The holder's session expired.
     Expired,
-    /// An operator took it.
+    /// An operator broke the grant.
     Broken,
-    /// It is held as shared from here on.
+    /// The grant changed from exclusive to shared.
     Downgraded,
-    /// Its holder has put other metadata on it.
+    /// The holder replaced the grant's metadata.
     MetadataSet,
 }
 
 impl Change {
-    /// Whether the grant is over with it.
+    /// Whether this change ends the grant.
     #[must_use]
     pub fn is_end(self) -> bool {
         matches!(self, Change::Released | Change::Expired | Change::Broken)
     }
 
-    /// One word for it, for people and for JSON.
+    /// Returns the change's name, for display and JSON.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -185,15 +185,15 @@ impl Change {
 /// A change of holds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
-    /// Which change of the cell this is.
+    /// The event's number in the cell-wide sequence.
     pub number: EventNumber,
     /// How the hold changed.
     pub change: Change,
-    /// The grant that it happened to, as it is afterwards; as it was last if it is over.
+    /// The grant after the change, or its last state if the change ended it.
     pub holder: Holder,
 }
 
-/// What a node tells a watch.
+/// A message from a node to a watch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum News {
@@ -201,24 +201,24 @@ pub enum News {
     Listing,
     /// Some of the holders, in order of lock and token.
     Holders(Vec<Holder>),
-    /// These were all, as of this event.
+    /// The listing is complete.
     Listed {
-        /// The last event that it takes into account; 0 if there was none yet.
+        /// The last event that the listing reflects; 0 if there was none yet.
         at: EventNumber,
     },
     /// The next event that concerns the watch.
     Event(Event),
-    /// Nothing else has happened up to this event.
+    /// A progress report: no further event up to `until` concerns the watch.
     Nothing {
-        /// The last event looked at.
+        /// The last event examined.
         until: EventNumber,
     },
-    /// What came after this event cannot be told any more. A listing follows.
+    /// The node no longer has all events since `after`. A new listing follows.
     Missed {
-        /// The last event that was told.
+        /// The last event delivered.
         after: EventNumber,
     },
-    /// There is no such watch, and why.
+    /// The watch was refused.
     Refused(Refusal),
 }
 
@@ -227,7 +227,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn metadata_that_is_too_long_is_not_made_and_does_not_survive_decoding() {
+    fn oversized_metadata_is_neither_built_nor_decoded() {
         let most = vec![7; METADATA_BYTES_MAX];
         let value = Value::new(&most).unwrap();
         let bytes = postcard::to_stdvec(&value).unwrap();
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn metadata_is_shown_as_one_line_from_which_the_bytes_can_be_had() {
+    fn metadata_prints_losslessly_on_one_line() {
         let text = |bytes: &[u8]| Value::new(bytes).unwrap().to_text();
         assert_eq!(text("10.0.0.1:80, été".as_bytes()), "10.0.0.1:80, été");
         assert_eq!(text(b"a\n\\\xff\0"), r"a\x0a\\\xff\x00");
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scope_is_one_lock_or_all_that_begin_alike() {
+    fn scope_covers_one_lock_or_a_prefix() {
         let name = |name| LockName::new(name).unwrap();
         let prefix = Scope::Prefix("a/".to_owned());
         assert!(prefix.covers(&name("a/b")) && !prefix.covers(&name("a")));
