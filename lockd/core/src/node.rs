@@ -6,11 +6,11 @@
 //! while the disk is busy become the next entry.
 //!
 //! * [`clients`]: connections, routes and outboxes.
-//! * [`frames`]: what clients ask.
-//! * [`leading`]: what only a leader does.
-//! * [`quota`]: what one client may take at most.
+//! * [`frames`]: handles client frames.
+//! * [`leading`]: the leader's duties.
+//! * [`quota`]: per-client quotas.
 //! * [`ages`]: for how long locks have been held and waited for.
-//! * [`answers`]: renewals and questions that wait for a confirmation.
+//! * [`answers`]: renewals and queries that wait for a confirmation.
 //! * [`pause`]: the pause of a restored cell. [`audit`]: the log of operators' requests.
 //! * [`succession`]: the successor of a leader that stops.
 //! * [`leases`]: session timers and renewals.
@@ -21,8 +21,8 @@
 //! * [`compaction`]: when a new snapshot is due.
 //! * [`scrubbing`]: when the store is read again, and how fast.
 //! * [`replay`]: a state that follows the log.
-//! * [`figures`]: what is counted, and shown in numbers. [`spans`]: what traces are made of.
-//! * [`work`]: what a turn orders.
+//! * [`figures`]: metrics. [`spans`]: trace events.
+//! * [`work`]: the I/O that a turn requests.
 
 pub mod address_book;
 mod ages;
@@ -83,7 +83,7 @@ pub use lockd_protocol::spans::AUDIT;
 
 const DOUBT_MICROS: u64 = LEADER_DOUBT.as_micros() as u64;
 
-/// What a node is told about itself and its cell.
+/// A node's configuration.
 #[derive(Debug)]
 pub struct Settings {
     pub cell: CellId,
@@ -91,32 +91,31 @@ pub struct Settings {
     pub signer: Signer,
     /// When to make a snapshot.
     pub compaction: CompactionBounds,
-    /// What one client may take at most.
     pub quotas: Quotas,
     /// How many changes to remember for watches.
     pub history: HistoryBounds,
 }
 
-/// Why a node cannot go on.
+/// An error that stops the node.
 #[derive(Debug, thiserror::Error)]
 #[cfg_attr(feature = "model", derive(Clone))]
 pub enum Fatal {
-    /// The cell goes on without this node.
+    /// This node was removed from the cell.
     #[error(
         "this node has been removed from the cell, which is in epoch {epoch}: its directory can \
          be deleted; a node that is to join needs a new one, from `lockd member prepare`"
     )]
     Removed {
-        /// The first epoch without it that it knows of.
+        /// The first known epoch without this node.
         epoch: u32,
     },
-    /// What the disk says and what memory says differ.
+    /// The state in memory differs from the state on disk.
     #[error(
         "the state in memory is not what the log makes at slot {slot}: memory or disk of this \
          machine is faulty, so this node must not go on; replace it"
     )]
     Diverged { slot: u64 },
-    /// The replica wants what the driver did not give: a mistake of the program.
+    /// The replica wants to install a snapshot that the driver did not supply. This is a bug.
     #[error("the snapshot of slot {slot} is to be installed, and is not at hand")]
     NotAtHand { slot: u64 },
     /// A decided entry that this program cannot read.
@@ -126,7 +125,7 @@ pub enum Fatal {
     )]
     UnreadableEntry {
         slot: u64,
-        /// What the decoder says.
+        /// The decoder's error message.
         reason: String,
     },
 }
@@ -139,7 +138,7 @@ pub struct Core {
     started: Time,
     /// Deadline of the next turn; missing it by much means that the process stalled.
     due: Time,
-    /// When the leader was doubted last.
+    /// When the leader's machine was last probed.
     doubted: Time,
     replica: Replica,
     membership: Membership,
@@ -156,13 +155,13 @@ pub struct Core {
     ready: Option<(SnapshotMeta, Box<State>)>,
     damage: Damage,
     counts: Counts,
-    /// The first entry that the log keeps, once a write has told.
+    /// The first slot that the log keeps; `None` until the first write.
     log_first: Option<Slot>,
     clients: Clients,
     proposals: Proposals,
-    /// Until when the proposals wait for more.
+    /// Deadline for batching more commands into the next entry.
     gathers_until: Option<Time>,
-    /// Questions that this node answers by itself, in its turns.
+    /// Queries that this node answers without a quorum, a few per turn.
     own_questions: VecDeque<OwnQuestion>,
     /// The shell's part of the node's report.
     facts: BTreeMap<String, String>,
@@ -231,7 +230,7 @@ impl Core {
         &self.state
     }
 
-    /// Whether this node leads for sure: its first entry is decided.
+    /// Whether this node is the leader and its first entry is decided.
     #[must_use]
     pub fn is_established(&self) -> bool {
         let leading = self.leading.as_ref();
@@ -253,12 +252,12 @@ impl Core {
         self.replica.handle(now, Input::Message { from, message });
     }
 
-    /// A write is durable.
+    /// Reports that a write is durable.
     pub fn persisted(&mut self, now: Time, id: PersistId) {
         self.replica.handle(now, Input::Persisted(id));
     }
 
-    /// Entries were read from the log.
+    /// Delivers entries that were read from the log.
     pub fn loaded(&mut self, now: Time, id: LoadId, entries: Vec<Entry>) {
         self.replica.handle(now, Input::Loaded { id, entries });
     }
@@ -269,7 +268,7 @@ impl Core {
         self.replica.handle(now, Input::Damaged(slot));
     }
 
-    /// The last snapshot cannot be read any more: another one has to take its place.
+    /// Reports that the last snapshot is unreadable and must be replaced.
     pub fn snapshot_damaged(&mut self) {
         if self.compaction.snapshot_damaged() {
             self.damage_found(1);
@@ -288,29 +287,29 @@ impl Core {
         self.damage.found += places;
     }
 
-    /// Bytes were read from a snapshot: none if that is gone, or damaged there.
+    /// Delivers bytes read from a snapshot; empty if the snapshot is gone or damaged there.
     pub fn chunk_loaded(&mut self, now: Time, id: LoadId, bytes: Bytes) {
         self.replica.handle(now, Input::ChunkLoaded { id, bytes });
     }
 
-    /// So much of a peer's snapshot is kept, counted from its beginning.
+    /// Reports that the first `stored` bytes of a peer's snapshot are stored.
     pub fn chunk_stored(&mut self, now: Time, meta: SnapshotMeta, stored: u64) {
         self.replica
             .handle(now, Input::ChunkStored { meta, stored });
     }
 
-    /// A peer's snapshot is complete, durable and right, and holds this state.
+    /// Delivers the state of a peer's snapshot that is complete, durable and verified.
     pub fn snapshot_ready(&mut self, now: Time, meta: SnapshotMeta, state: Box<State>) {
         self.ready = Some((meta.clone(), state));
         self.replica.handle(now, Input::SnapshotReady(meta.clone()));
-        // The state stays if the snapshot only replaces what the disk damaged of the log.
+        // The state stays if the snapshot only replaces a damaged part of the log.
         if self.replica.status().snapshot.as_ref() == Some(&meta) {
             let mended = self.compaction.replace(meta);
             self.snapshot_replaced(mended);
         }
     }
 
-    /// The snapshot that was ordered is made, durable and checked.
+    /// Reports that the requested snapshot is durable and verified.
     pub fn snapshot_taken(&mut self, now: Time, meta: SnapshotMeta) {
         tracing::info!(slot = meta.slot.0, bytes = meta.bytes, "took a snapshot");
         let mended = self.compaction.made(meta.clone());
@@ -318,7 +317,7 @@ impl Core {
         self.replica.handle(now, Input::SnapshotTaken(meta));
     }
 
-    /// The snapshot that was ordered could not be made.
+    /// Reports that the requested snapshot failed.
     pub fn compact_failed(&mut self, now: Time, failure: &CompactFailure) {
         tracing::warn!(?failure, "could not take a snapshot; later again");
         if self.compaction.failed(now, failure) {
@@ -326,12 +325,12 @@ impl Core {
         }
     }
 
-    /// What the disk holds at this slot is not what memory holds.
+    /// Reports that disk and memory disagree at this slot, which is fatal.
     pub fn diverged(&mut self, slot: Slot) {
         self.fatal = Some(Fatal::Diverged { slot: slot.0 });
     }
 
-    /// What is to be written to a client; `spare` becomes its next buffer.
+    /// Takes the bytes to write to a client; `spare` becomes the next buffer.
     pub fn take_outgoing(&mut self, id: ConnectionId, spare: Vec<u8>) -> Option<Outgoing> {
         let outgoing = self.clients.take_outgoing(id, spare)?;
         let more = self.watching.has_room_again(id);
@@ -402,14 +401,14 @@ impl Core {
         next
     }
 
-    /// When to call [`Core::turn`] as well, for a driver that can ask a machine about its
-    /// processes: see [`Work::doubtful_leader`].
+    /// Returns an additional deadline for [`Core::turn`], for a driver that can probe the leader's
+    /// machine: see [`Work::doubtful_leader`].
     #[must_use]
     pub fn next_doubt(&self) -> Option<Time> {
         self.doubt().map(|(_, due)| due)
     }
 
-    /// The leader, and when to ask whether it still runs unless it is heard before.
+    /// Returns the leader, and when to probe its machine if it stays silent.
     fn doubt(&self) -> Option<(NodeId, Time)> {
         let (leader, heard) = self.replica.leader_heard()?;
         let due = heard.max(self.doubted).plus_micros(DOUBT_MICROS);
@@ -430,13 +429,13 @@ impl Core {
                 Err(paxos::ProposeError::Busy | paxos::ProposeError::Stopping) => {
                     return self.proposals.put_back(payload);
                 }
-                // Not the leader any more: the clients are told with the change of role.
+                // No longer the leader. The role change redirects the clients.
                 Err(_) => return,
             }
         }
     }
 
-    /// Carries out what the replica wants. Returns whether it did anything.
+    /// Handles the replica's outputs. Returns whether there were any.
     fn drain_replica(&mut self, now: Time, work: &mut Work) -> bool {
         let mut any = false;
         while let Some(output) = self.replica.poll_output() {
@@ -481,7 +480,7 @@ impl Core {
         any
     }
 
-    /// Puts a peer's snapshot in the place of the state.
+    /// Replaces the state with a peer's snapshot, and returns the old state.
     fn install(&mut self, meta: SnapshotMeta) -> Option<Box<State>> {
         let ready = self.ready.take_if(|(ready, _)| *ready == meta);
         let Some((meta, state)) = ready else {

@@ -1,23 +1,23 @@
 //! The replicated lock state machine: sessions, locks, queues, tokens.
 //!
-//! [`State::apply`] takes decided commands in log order and says what follows from each as
-//! [`Effect`]s. It is deterministic: nothing in this module knows what time it is, draws a random
-//! number or depends on the order of a hash map. Whatever time decides (an expiry, the end of a
-//! wait, the end of a break) is a command that names the leadership which decided it, and has no
-//! effect under another one.
+//! [`State::apply`] takes decided commands in log order and reports their consequences as
+//! [`Effect`]s. It is deterministic: nothing in this module reads a clock, draws a random number or
+//! depends on the order of a hash map. Each decision based on time (an expiry, the end of a wait,
+//! the end of a break) is a command that names the leadership which made it, and has no effect
+//! under another one.
 //!
-//! * [`command`]: what the log holds.
+//! * [`command`]: the commands in the log.
 //! * [`opening`]: opens a session and binds it to an identity.
 //! * [`session`]: a session, its window of answers and its acquisitions.
 //! * [`lock`]: a lock, its holders and its queue.
 //! * [`acquire`]: from a request to a grant, or to a place in the queues.
 //! * [`settle`]: ends holds and waits, and grants to the next waiters.
 //! * [`events`]: changes of holds, their numbers, and metadata.
-//! * [`deadlock`]: waits that would never end.
+//! * [`deadlock`]: deadlock detection.
 //! * [`breaking`]: taking a lock from its holders.
 //! * [`silence`]: sessions that have stopped renewing, for the next leadership.
 //! * [`founding`]: the initial state of a cell that replaces a lost one.
-//! * [`listing`]: the read side; [`holders`]: that of watches.
+//! * [`listing`]: queries. [`holders`]: listings for watches.
 //! * [`snapshot`]: the whole state as bytes, and back.
 
 mod acquire;
@@ -49,8 +49,8 @@ use command::Command;
 use lock::{Closed, Hold, Lock, Waiter};
 use session::{Acquisition, Replay, Session};
 
-/// What follows from an applied command. A leader acts on these; a follower only remembers what
-/// has [`Changed`](Effect::Changed).
+/// A consequence of an applied command. A leader acts on all effects; a follower only records
+/// [`Changed`](Effect::Changed).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// Answer to an attempt to open a session.
@@ -65,7 +65,7 @@ pub enum Effect {
         session: SessionId,
         sequence: Sequence,
         outcome: Outcome,
-        /// For grants whose tickets were asked for: what each ticket has to say.
+        /// The contents of each requested ticket.
         tickets: Vec<Claim>,
     },
     /// An acquisition queued with a limit on its wait.
@@ -73,7 +73,7 @@ pub enum Effect {
         session: SessionId,
         /// Number of the acquisition.
         acquire: Sequence,
-        /// After this long it is to be timed out.
+        /// The wait's timeout.
         limit: Millis,
     },
     /// A lock is being taken from its holder. The holder has to be told.
@@ -95,10 +95,10 @@ pub enum Effect {
         lock: LockName,
         /// Token of the grant that ended.
         token: Token,
-        /// After this long it is to be reopened.
+        /// How long the lock stays closed.
         span: Millis,
     },
-    /// The log does not call this session silent (any more): its renewals can be answered.
+    /// The session is not recorded as silent, so its renewals can be answered.
     Heard { session: SessionId },
     /// A session ended, or was asked for and does not exist.
     Ended {
@@ -109,7 +109,7 @@ pub enum Effect {
     Changed(Event),
 }
 
-/// What a ticket says of a grant.
+/// The facts about a grant that a ticket certifies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claim {
     /// The lock, or the fence of a permit.
@@ -132,10 +132,10 @@ pub struct State {
     hold_count: usize,
     /// Every acquisition that waits, by place.
     waiters: BTreeMap<u64, Waiter>,
-    /// Places of those among them that want several locks, by each of these.
+    /// Places of the waiters that want several locks, indexed by each of those locks.
     several: BTreeMap<LockName, BTreeSet<u64>>,
     closed: BTreeMap<LockName, Closed>,
-    /// For how long at least they have been silent.
+    /// A lower bound on the silence of each silent session.
     silent: BTreeMap<SessionId, Millis>,
     last_session: SessionId,
     last_token: Token,
@@ -146,12 +146,12 @@ pub struct State {
 
 #[cfg_attr(feature = "sim", planted::bugs)]
 impl State {
-    /// Notes that a new leadership begins: what an older one decided by its clock is void.
+    /// Records a new leadership, which voids the time-based commands of earlier ones.
     pub fn begin_leadership(&mut self, leadership: Ballot) {
         self.leadership = Some(leadership);
     }
 
-    /// Applies one decided command and appends what follows from it to `effects`.
+    /// Applies one decided command and appends its consequences to `effects`.
     pub fn apply(&mut self, command: Command, effects: &mut Vec<Effect>) {
         match command {
             Command::Open {
@@ -234,7 +234,7 @@ impl State {
         }
     }
 
-    /// A request to be executed, or refused for this reason unless it was executed before.
+    /// Executes or refuses a new request. A retry gets the first answer.
     fn request(
         &mut self,
         id: SessionId,
@@ -295,8 +295,7 @@ impl State {
         }
     }
 
-    /// Executes a request for the first time. `None`: it was replied to already, and the reply
-    /// lives on as an acquisition (or the session has ended).
+    /// Executes a request for the first time. Returns `None` if the reply is already in `effects`.
     fn execute(
         &mut self,
         id: SessionId,
@@ -368,8 +367,8 @@ impl State {
         }
     }
 
-    /// The reply that an acquisition which is still held or waited for got, as of now. `request` is
-    /// what asks for it again, if that is known.
+    /// Rebuilds the current reply for an acquisition that is still held or waited for. `request` is
+    /// the retried operation, if known.
     fn describe_acquisition(
         &self,
         id: SessionId,
@@ -392,8 +391,8 @@ impl State {
         }
     }
 
-    /// What an acquisition holds. Each grant says which of the request's wants it is: a lock that
-    /// was entered again may have had another place in the acquisition that took it.
+    /// Returns an acquisition's grants, indexed by the wants of `request`: a reentered lock may
+    /// have had another index in the acquisition that first took it.
     fn grants(&self, acquisition: &Acquisition, request: Option<&Operation>) -> Vec<Grant> {
         let wants = match request {
             Some(Operation::Acquire(acquire)) => acquire.wants.each(),
@@ -410,7 +409,7 @@ impl State {
         grants.collect()
     }
 
-    /// What the tickets of an acquisition have to say, if they were asked for.
+    /// Returns the claims of an acquisition's tickets, if tickets were requested.
     fn claims(&self, id: SessionId, acquire: Sequence) -> Vec<Claim> {
         let session = self.sessions.get(&id);
         let Some(acquisition) = session.and_then(|session| session.acquisitions().get(&acquire))
@@ -456,8 +455,8 @@ fn reply(session: SessionId, sequence: Sequence, outcome: Outcome) -> Effect {
     }
 }
 
-/// Whether an operation keeps to the limits, whatever the state is. One that does fits into an
-/// entry of the log.
+/// Checks an operation against the limits that do not depend on the state. A valid operation fits
+/// into a log entry.
 ///
 /// # Errors
 /// The refusal that [`State::apply`] would answer with.

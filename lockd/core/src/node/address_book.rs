@@ -8,24 +8,24 @@ use lockd_protocol::{HostPort, NodeId};
 
 use super::members::Members;
 
-/// What is known of where the nodes are, beside the log. At most of the members and those that the
-/// configuration names.
+/// The address book: node addresses from sources other than the log. Covers at most the members and
+/// the configured nodes.
 #[derive(Clone, Debug, Default)]
 pub struct Whereabouts {
     configured: BTreeMap<NodeId, HostPort>,
-    /// Where a node is connected to, or an operator has moved it to since.
+    /// The address at which each node is connected, or to which an operator has since moved it.
     reached: BTreeMap<NodeId, HostPort>,
-    /// Where a node says that it is.
+    /// The address that each node announced.
     announced: BTreeMap<NodeId, HostPort>,
-    /// The node that an operator wants to add and that has not introduced itself. It may look for
-    /// the leader where that is not any more, so the leader dials it.
+    /// A node that an operator wants to add and that has not introduced itself. Its address for the
+    /// leader may be outdated, so the leader dials it.
     expected: Option<(NodeId, HostPort)>,
-    /// Another node is expected than in the last turn.
+    /// Whether `expected` has changed since the last turn.
     expects_another: bool,
 }
 
 impl Whereabouts {
-    /// What a configuration says.
+    /// Creates an address book from the configured addresses.
     #[must_use]
     pub fn new(configured: BTreeMap<NodeId, HostPort>) -> Whereabouts {
         let reachable = |(_, address): &(NodeId, HostPort)| address.is_reachable();
@@ -35,7 +35,7 @@ impl Whereabouts {
         }
     }
 
-    /// Where to look for a node, best first.
+    /// Returns the addresses to try for a node, best first.
     #[must_use]
     pub fn to_dial(&self, node: NodeId, members: &Members) -> Vec<HostPort> {
         let mut addresses: Vec<HostPort> =
@@ -49,7 +49,7 @@ impl Whereabouts {
         addresses
     }
 
-    /// Where clients are told that a member is, which the log knows at `remembered`.
+    /// Returns a member's address for clients, falling back to `remembered` from the log.
     pub(super) fn told(&self, node: NodeId, remembered: &str) -> String {
         let known = [&self.reached, &self.announced, &self.configured];
         let known = known.into_iter().find_map(|known| known.get(&node));
@@ -65,13 +65,13 @@ impl Whereabouts {
 }
 
 impl super::Core {
-    /// Where this node is to look for others, beside what the log says.
+    /// Resets the address book to these configured addresses, which supplement the log's.
     pub fn look_at(&mut self, configured: BTreeMap<NodeId, HostPort>) {
         self.whereabouts = Whereabouts::new(configured);
     }
 
-    /// The nodes to look for: the members and one that is to join; while this node is no member,
-    /// also those of its configuration.
+    /// Returns the nodes to dial: the members and a joining node, plus the configured nodes while
+    /// this node is not a member.
     #[must_use]
     pub fn peers(&self) -> BTreeSet<NodeId> {
         let own = self.settings.node;
@@ -83,7 +83,7 @@ impl super::Core {
         peers
     }
 
-    /// A node is to join at this address.
+    /// Records the address of a node that is about to join.
     pub(super) fn expect(&mut self, node: NodeId, address: HostPort) {
         let expected = Some((node, address));
         if self.whereabouts.expected != expected {
@@ -97,7 +97,7 @@ impl super::Core {
         std::mem::take(&mut self.whereabouts.expects_another)
     }
 
-    /// Where to look for a node, best first.
+    /// Returns the addresses to try for a node, best first.
     #[must_use]
     pub fn to_dial(&self, node: NodeId) -> Vec<HostPort> {
         self.whereabouts.to_dial(node, &self.members)
@@ -108,12 +108,12 @@ impl super::Core {
         self.learn(node, |known| known.reached.insert(node, address));
     }
 
-    /// That connection is gone, and so may be the address.
+    /// Forgets the address at which a node was reached, because the connection is gone.
     pub fn out_of_reach(&mut self, node: NodeId) {
         self.learn(node, |known| known.reached.remove(&node));
     }
 
-    /// A node says that it is at this address.
+    /// Records the address that a node announced.
     pub fn announced(&mut self, node: NodeId, address: HostPort) {
         self.learn(node, |known| known.announced.insert(node, address));
     }
@@ -129,8 +129,8 @@ impl super::Core {
         }
     }
 
-    /// The log names these members now, and remembered `before`. An operator's word on where one
-    /// has moved is newer than what was seen.
+    /// Updates the address book after the members changed from `before`. An operator's move
+    /// overrides an observed address.
     pub(super) fn relocate(&mut self, before: &Members) {
         self.whereabouts.forget_all_but(&self.members);
         for (node, member) in &self.members {
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn the_configuration_is_tried_before_the_log_and_each_address_once() {
+    fn configured_address_is_tried_before_the_logged_one() {
         let known = Whereabouts::new([(NodeId(2), address("node-2:7400"))].into());
         let to_dial = |log: &str| known.to_dial(NodeId(2), &members(log));
         let both = [address("node-2:7400"), address("10.0.0.2:7400")];
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_are_told_where_a_node_was_reached_then_what_it_says_then_what_is_written() {
+    fn clients_get_the_most_reliable_known_address() {
         let told = |known: &Whereabouts| known.told(NodeId(2), "log:1");
         let mut known = Whereabouts::default();
         assert_eq!(told(&known), "log:1");
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_to_join_is_looked_for_until_the_members_change() {
+    fn joining_node_is_dialled_until_the_members_change() {
         let mut known = Whereabouts {
             expected: Some((NodeId(5), address("new:1"))),
             ..Whereabouts::default()
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_to_listen_at_is_told_to_nobody() {
+    fn wildcard_address_is_never_advertised() {
         let known = Whereabouts::new([(NodeId(2), address("0.0.0.0:7400"))].into());
         assert_eq!(known.told(NodeId(2), "10.0.0.2:7400"), "10.0.0.2:7400");
         let only = [address("10.0.0.2:7400")];

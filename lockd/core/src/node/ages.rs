@@ -1,7 +1,7 @@
-//! For how long locks have been held and waited for, without a time kept for each.
+//! Ages of holds and waits, without a timestamp for each.
 //!
-//! Tokens and places in queues are numbered in log order. So it is enough to note now and then how
-//! far both have come: whatever is numbered up to a note was there at its time. Older notes are
+//! Tokens and queue places are numbered in log order. So it is enough to note both counters now and
+//! then: every grant or waiter numbered up to a note existed at the note's time. Older notes are
 //! thinned out until they lie a 64th of their age apart.
 
 use std::collections::VecDeque;
@@ -12,10 +12,10 @@ use paxos::Time;
 
 use crate::limits::AGE_NOTES_MAX;
 
-/// Notes that are less than this part of their age apart are as good as one.
+/// Notes closer together than this fraction of their age are merged.
 const PART: u64 = 64;
 
-/// What a leadership has seen come.
+/// Timestamps of the token and place counters during one leadership.
 #[derive(Debug)]
 #[cfg_attr(feature = "model", derive(Clone))]
 pub(super) struct Ages(VecDeque<Note>);
@@ -28,13 +28,13 @@ struct Note {
 }
 
 impl Ages {
-    /// A leadership begins: whatever is numbered up to these is older.
+    /// Starts a leadership's record. Grants and waiters up to `token` and `place` predate it.
     pub(super) fn new(now: Time, token: Token, place: u64) -> Ages {
         let at = now;
         Ages(VecDeque::from([Note { at, token, place }]))
     }
 
-    /// So far have tokens and places come by now.
+    /// Records the current values of the token and place counters.
     pub(super) fn note(&mut self, now: Time, token: Token, place: u64) {
         let last = self.0.back();
         if last.is_some_and(|last| (last.token, last.place) == (token, place)) {
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn what_came_under_this_leadership_has_its_age_and_what_was_there_is_at_least_as_old() {
+    fn age_is_a_lower_bound_only_for_inherited_grants() {
         let mut ages = Ages::new(ms(100), Token(7), 3);
         ages.note(ms(250), Token(9), 3);
         ages.note(ms(400), Token(9), 4);
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn ages_of_a_day_are_right_to_a_few_parts_in_a_hundred_in_bounded_memory() {
+    fn ages_stay_accurate_for_a_day_in_bounded_memory() {
         let mut ages = Ages::new(ms(0), Token(0), 0);
         let day = 24 * 3600 * 1000;
         let came = |token: u64| token * 50;

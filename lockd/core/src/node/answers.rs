@@ -1,5 +1,5 @@
-//! Answers that wait for a confirmation: renewals, linearizable questions, and requests of sessions
-//! that this node does not know. And those that do not: the node's status, and stale answers.
+//! Answers to clients. Renewals, linearizable queries and requests of unknown sessions wait until a
+//! quorum confirms the leadership. Status queries and stale reads do not.
 
 use lockd_protocol::client::{
     Age, Answer, EndReason, NodeFrame, NodeStanding, Query, REPORT_PAUSE_MS, Report, Stale, Status,
@@ -16,7 +16,7 @@ use crate::state::Effect;
 use crate::state::command::Command;
 use crate::state::listing::{Observed, Unobserved};
 
-/// A question that a node answers by itself: how it is, or what it has applied.
+/// A query that a node answers without a quorum: its status, or a stale read.
 #[derive(Debug)]
 #[cfg_attr(feature = "model", derive(Clone))]
 pub(super) struct OwnQuestion {
@@ -26,7 +26,7 @@ pub(super) struct OwnQuestion {
     pub(super) stale: bool,
 }
 
-/// What a leader knows beside the state.
+/// The leader's unreplicated knowledge: ages, addresses and remaining TTLs.
 struct LeadersView<'a> {
     core: &'a Core,
     leading: &'a Leading,
@@ -55,7 +55,8 @@ impl Observed for LeadersView<'_> {
 
 #[cfg_attr(feature = "sim", planted::bugs)]
 impl Core {
-    /// A quorum has echoed `number`: answers the renewals that it covers, and soon the questions.
+    /// Handles a quorum's echo of `number`: answers the renewals that it covers, and marks the
+    /// queries as ready.
     pub(super) fn confirmed(&mut self, leadership: Ballot, number: ConfirmNumber) {
         self.counts.confirm_rounds += 1;
         let ours = |leading: &&mut Leading| leading.leadership == leadership;
@@ -72,7 +73,7 @@ impl Core {
         }
     }
 
-    /// Deals with what has been confirmed: so much of it in one turn, lest renewals wait.
+    /// Answers confirmed queries, at most `left` of them so that renewals are not delayed.
     pub(super) fn answer_questions(&mut self, now: Time, left: &mut usize) {
         while *left > 0 {
             let leading = self.leading.as_mut().filter(|l| l.has_questions());
@@ -101,7 +102,7 @@ impl Core {
         }
     }
 
-    /// Answers by itself what was asked of this node alone: so much of it in one turn.
+    /// Answers a bounded number of the queries that need no quorum.
     pub(super) fn answer_own_questions(&mut self, now: Time) {
         for _ in 0..QUERIES_PER_TURN_MAX {
             let Some(own) = self.own_questions.pop_front() else {
@@ -118,14 +119,14 @@ impl Core {
         }
     }
 
-    /// The answer of the cell, or of this node about itself.
+    /// Sends an answer that is not marked as stale.
     pub(super) fn tell(&mut self, connection: ConnectionId, id: u64, answer: Answer) {
         let stale = None;
         let frame = NodeFrame::Answer { id, answer, stale };
         self.clients.send(connection, &frame);
     }
 
-    /// The answer of this node alone, from what it has applied.
+    /// Answers from this node's applied state, and marks the answer as stale.
     fn tell_stale(&mut self, now: Time, connection: ConnectionId, id: u64, query: &Query) {
         let answer = self.answer(now, query);
         let (node, applied) = (self.settings.node, self.applied.0);
@@ -199,7 +200,7 @@ impl Core {
         self.clients.send(connection, &frame);
     }
 
-    /// What this node knows. Of the cell, only if this was confirmed.
+    /// Answers from local state, which is linearizable only after a confirmation.
     pub(super) fn answer(&self, now: Time, query: &Query) -> Answer {
         match &self.leading {
             Some(leading) => {

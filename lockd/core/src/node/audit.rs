@@ -5,8 +5,8 @@ use super::{AUDIT, Core};
 use crate::limits::AUDIT_CHARS_MAX;
 
 impl Core {
-    /// Logs a request that only operators may make. Of another client only the first one on each
-    /// connection is logged, so that it cannot flood the log.
+    /// Logs a request that only operators may make. For other clients only the first attempt per
+    /// connection is logged, so that they cannot flood the log.
     pub(super) fn audit(&mut self, connection: ConnectionId, what: &str) {
         let who = match self.clients.is_operator(connection) {
             true => "an operator",

@@ -1,5 +1,4 @@
-//! The node's side of its client connections: their identities, which sessions they speak for, and
-//! what is to be written to them.
+//! The node's side of its client connections: their identities, sessions and outboxes.
 
 #![expect(
     clippy::disallowed_types,
@@ -31,7 +30,7 @@ pub(super) struct Clients {
     connections: HashMap<ConnectionId, Connection>,
     routes: HashMap<SessionId, ConnectionId>,
     opening: HashMap<Nonce, ConnectionId>,
-    /// What is known of each identity that is connected.
+    /// Connection count and request rate of each connected identity.
     identities: HashMap<String, Present>,
     /// Connections with something to write, each once.
     dirty: Vec<ConnectionId>,
@@ -50,15 +49,14 @@ struct Present {
 #[derive(Debug, Default)]
 #[cfg_attr(feature = "model", derive(Clone))]
 struct Connection {
-    /// The identity that its certificate names.
+    /// The identity in the client's certificate.
     identity: String,
-    /// Where the client is.
     address: String,
-    /// Its certificate is an operator's.
+    /// Whether the client has an operator's certificate.
     operator: bool,
-    /// It has asked for something that only operators may.
+    /// Whether the client has attempted an operator-only action.
     trespassed: bool,
-    /// What its certificate lets it do.
+    /// The rights in the client's certificate.
     rights: Rights,
     welcomed: bool,
     outbox: Vec<u8>,
@@ -67,20 +65,20 @@ struct Connection {
     closing: bool,
     sessions: HashSet<SessionId>,
     nonces: HashSet<Nonce>,
-    /// Its renewals and questions that wait for their confirmation.
+    /// Renewals and queries that wait for their confirmation.
     renewals: usize,
     queries: usize,
-    /// How much of what it asked was refused because there is too much of it.
+    /// Number of requests refused for overload.
     penalties: u32,
 }
 
-/// What the shell is to write to a connection.
+/// Output for the shell to write to a connection.
 #[derive(Debug)]
 pub struct Outgoing {
     pub bytes: Vec<u8>,
-    /// Close the connection behind them.
+    /// Close the connection after writing `bytes`.
     pub close: bool,
-    /// There is more for it that waited for room: take a turn.
+    /// More output was waiting for room in the outbox, so the shell should run a turn.
     pub more: bool,
 }
 
@@ -103,14 +101,14 @@ impl Clients {
         id
     }
 
-    /// A connection has these rights only.
+    /// Restricts a connection to `rights`.
     pub(super) fn limit(&mut self, id: ConnectionId, rights: Rights) {
         if let Some(connection) = self.connections.get_mut(&id) {
             connection.rights = rights;
         }
     }
 
-    /// A lock that this operation would take, and the connection may not.
+    /// Returns a lock in `operation` that the connection may not take.
     pub(super) fn forbidden(&self, id: ConnectionId, operation: &Operation) -> Option<LockName> {
         let Operation::Acquire(acquire) = operation else {
             return None;
@@ -120,7 +118,7 @@ impl Clients {
         locks.find(|lock| !rights.take.cover(lock)).cloned()
     }
 
-    /// A lock, or a pattern of locks, that this frame asks about, and the connection may not see.
+    /// Returns a lock or pattern in `frame` that the connection may not read.
     pub(super) fn hidden(&self, id: ConnectionId, frame: &ClientFrame) -> Option<LockName> {
         let rights = &self.connections.get(&id)?.rights.read;
         if *rights == LockRights::All {
@@ -131,7 +129,7 @@ impl Clients {
             ClientFrame::Query { query, .. } => match query {
                 Query::Lock { lock, .. } => Scope::Lock(lock.clone()),
                 Query::Locks { prefix, .. } => Scope::Prefix(prefix.clone()),
-                // Each may have any locks.
+                // A session may hold any lock, so listing sessions needs the right to read all.
                 Query::Sessions { .. } => Scope::Prefix(String::new()),
                 _ => return None,
             },
@@ -142,7 +140,7 @@ impl Clients {
         }
         match scope {
             Scope::Lock(lock) => Some(lock),
-            // Where this is no name, no lock's name begins so.
+            // If the prefix is not a valid name, it matches no lock.
             Scope::Prefix(prefix) => LockName::new(&format!("{prefix}%"))
                 .or_else(|_| LockName::new(&prefix))
                 .ok(),
@@ -194,7 +192,6 @@ impl Clients {
         connection.map_or("", |connection| &connection.identity)
     }
 
-    /// Where the client of a connection is.
     pub(super) fn address(&self, id: ConnectionId) -> Option<&str> {
         let address = self.connections.get(&id).map(|c| c.address.as_str());
         address.filter(|address| !address.is_empty())
@@ -212,8 +209,7 @@ impl Clients {
         connection.map_or(0, |connection| connection.nonces.len())
     }
 
-    /// Counts a request of the connection's identity. `false`: it has had its share of this
-    /// second.
+    /// Counts a request of the connection's identity. Returns `false` if it exceeds the rate limit.
     pub(super) fn count_request(&mut self, now: Time, id: ConnectionId, per_second: u64) -> bool {
         let Some(connection) = self.connections.get_mut(&id) else {
             return false;
@@ -224,7 +220,7 @@ impl Clients {
         within
     }
 
-    /// Counts a renewal that waits for its confirmation. `false`: too many do.
+    /// Counts a renewal that waits for its confirmation. Returns `false` if too many are waiting.
     pub(super) fn count_renewal(&mut self, id: ConnectionId) -> bool {
         let Some(connection) = self.connections.get_mut(&id) else {
             return false;
@@ -248,7 +244,7 @@ impl Clients {
         self.connections[&id].renewals
     }
 
-    /// Counts a question that waits for its confirmation. `false`: too many do.
+    /// Counts a query that waits for its confirmation. Returns `false` if too many are waiting.
     pub(super) fn count_query(&mut self, id: ConnectionId) -> bool {
         let Some(connection) = self.connections.get_mut(&id) else {
             return false;
@@ -265,21 +261,21 @@ impl Clients {
         }
     }
 
-    /// Nothing waits for a confirmation any more.
+    /// Resets the counts of renewals and queries that wait for a confirmation.
     pub(super) fn forget_pending(&mut self) {
         for connection in self.connections.values_mut() {
             (connection.renewals, connection.queries) = (0, 0);
         }
     }
 
-    /// Something that the connection asked was refused because there is too much of it.
+    /// Records that a request of the connection was refused for overload.
     pub(super) fn penalize(&mut self, id: ConnectionId) {
         if let Some(connection) = self.connections.get_mut(&id) {
             connection.penalties = connection.penalties.saturating_add(1);
         }
     }
 
-    /// How often that has happened since the last call.
+    /// Returns and resets the connection's penalty count.
     pub(super) fn take_penalties(&mut self, id: ConnectionId) -> u32 {
         let connection = self.connections.get_mut(&id);
         connection.map_or(0, |connection| std::mem::take(&mut connection.penalties))
@@ -290,7 +286,7 @@ impl Clients {
         connection.is_some_and(|connection| connection.operator)
     }
 
-    /// The client asks for something that only operators may. Returns whether it is the first time.
+    /// Records an attempt at an operator-only action. Returns whether it is the connection's first.
     pub(super) fn note_trespass(&mut self, id: ConnectionId) -> bool {
         let connection = self.connections.get_mut(&id);
         connection.is_some_and(|connection| !std::mem::replace(&mut connection.trespassed, true))
@@ -358,13 +354,13 @@ impl Clients {
         }
     }
 
-    /// Whether a connection's outbox has room for what may as well come later.
+    /// Whether a connection's outbox has room for watch messages, which can be deferred.
     pub(super) fn has_room(&self, id: ConnectionId) -> bool {
         let connection = self.connections.get(&id);
         connection.is_some_and(|it| it.outbox.len() < WATCH_OUTBOX_BYTES_MAX)
     }
 
-    /// Queues a frame for a connection. One that does not read is cut off.
+    /// Queues a frame for a connection. Disconnects a client that does not read.
     pub(super) fn send(&mut self, id: ConnectionId, message: &NodeFrame) {
         self.refusals.note(message);
         let Some(connection) = self.connections.get_mut(&id) else {
@@ -391,7 +387,7 @@ impl Clients {
         }
     }
 
-    /// Queues a farewell; the connection is closed behind it.
+    /// Queues `Bye`, after which the connection is closed.
     pub(super) fn dismiss(&mut self, id: ConnectionId, reason: String) {
         self.send(id, &NodeFrame::Bye { reason });
         if let Some(connection) = self.connections.get_mut(&id) {
@@ -410,7 +406,7 @@ impl Clients {
         std::mem::take(&mut self.dirty)
     }
 
-    /// What is to be written to a connection. `spare` becomes its next outbox.
+    /// Takes a connection's pending output. `spare` becomes its next outbox.
     pub(super) fn take_outgoing(&mut self, id: ConnectionId, spare: Vec<u8>) -> Option<Outgoing> {
         let connection = self.connections.get_mut(&id)?;
         connection.dirty = false;
@@ -451,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn a_session_is_routed_to_the_connection_that_spoke_for_it_last() {
+    fn session_is_routed_to_its_latest_connection() {
         let (mut clients, first) = clients();
         let second = join(&mut clients);
         clients.bind(SessionId(1), first);
@@ -463,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_frame_of_an_old_connection_does_not_take_a_session_back() {
+    fn late_frame_on_an_old_connection_keeps_the_route() {
         let (mut clients, first) = clients();
         let second = join(&mut clients);
         clients.bind(SessionId(1), first);

@@ -1,4 +1,4 @@
-//! When a new snapshot is due, so that the log can be cut behind it.
+//! Decides when a new snapshot is due, so that the log can be truncated.
 //!
 //! A snapshot is made in the background from the previous one and the log after it (see
 //! `compactor`). It is due when the log has grown by the size of the last snapshot: the work of
@@ -11,8 +11,8 @@ use super::replay::{Replay, entry_bytes};
 use crate::limits::{COMPACT_BYTES_MIN, COMPACT_ENTRIES_MIN, COMPACT_RETRY, COMPARED_ITEMS_MAX};
 use crate::state::State;
 
-/// From when on a new snapshot is worth its making: after so much log, in entries or in bytes, if
-/// it is also longer than the snapshot before.
+/// Thresholds for a new snapshot. One is due when the log reaches either threshold and is also
+/// larger than the previous snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CompactionBounds {
     /// Entries since the last snapshot.
@@ -33,56 +33,56 @@ impl Default for CompactionBounds {
 /// A snapshot to be made.
 #[derive(Debug)]
 pub struct Compact {
-    /// What it is made of.
+    /// The starting point of the snapshot.
     pub base: Base,
-    /// The last entry that is to be in it.
+    /// The last entry to include.
     pub to: Slot,
-    /// The membership after that entry.
+    /// The membership after entry `to`.
     pub membership: Membership,
-    /// [`State::digest`] of the node's own state at `to`, where it was cheap to find out.
+    /// [`State::digest`] of the node's own state at `to`, if it was cheap to compute.
     pub digest: Option<u128>,
 }
 
-/// What a snapshot is made of.
+/// The source from which a snapshot is built.
 #[derive(Debug)]
 pub enum Base {
     /// The log from its beginning.
     Nothing,
-    /// The snapshot before, and the log after it.
+    /// The previous snapshot, and the log after it.
     Snapshot(SnapshotMeta),
-    /// A copy of the node's own state, because the snapshot before is damaged.
+    /// A copy of the node's own state, because the previous snapshot is damaged.
     State(Box<Replay>),
 }
 
 /// Why a snapshot was not made.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CompactFailure {
-    /// The log has been cut or replaced meanwhile. Later again.
+    /// The log was truncated or replaced meanwhile. Retried later.
     Overtaken,
-    /// There was no thread for it. Later again.
+    /// No thread was available. Retried later.
     NoThread,
-    /// An entry of the log cannot be read, which is told apart from this. Later again.
+    /// A log entry is unreadable, which is reported separately. Retried later.
     DamagedLog,
-    /// The snapshot before cannot be read.
+    /// The previous snapshot is unreadable.
     DamagedSnapshot,
 }
 
-/// What the node keeps in mind about its snapshots.
+/// A node's bookkeeping for snapshots.
 #[derive(Debug)]
 #[cfg_attr(feature = "model", derive(Clone))]
 pub(super) struct Compaction {
     bounds: CompactionBounds,
     newest: Option<SnapshotMeta>,
-    /// The membership after the last entry applied, if a snapshot or an entry has told.
+    /// The membership after the last applied entry, if known from a snapshot or an entry.
     membership: Option<Membership>,
     entries: u64,
     bytes: u64,
     running: bool,
-    /// The snapshot that the one being made is made of, if it is made of one.
+    /// Slot of the snapshot on which the one in progress is based, if any.
     base: Option<Slot>,
-    /// The last snapshot cannot be read, and nothing is being done about it yet.
+    /// The last snapshot is unreadable, and its replacement has not started.
     damaged: bool,
-    /// One is being made in its place.
+    /// A replacement for a damaged snapshot is in progress.
     mending: bool,
     not_before: Time,
 }
@@ -122,9 +122,9 @@ impl Compaction {
         !self.running && now >= self.not_before && (worth_it || self.damaged)
     }
 
-    /// The snapshot to be made now, if one is. `present` is the membership that votes: an earlier
-    /// one than the state's until the entry that ended its epoch is durable, and a later one while
-    /// a damaged log is learnt again.
+    /// Returns the snapshot to build now, if one is due. `present` is the voting membership. It
+    /// lags the state's until the entry that ended its epoch is durable, and is ahead of the
+    /// state's while a damaged log is learnt again.
     pub(super) fn order(
         &mut self,
         now: Time,
@@ -140,7 +140,7 @@ impl Compaction {
         self.running = true;
         (self.entries, self.bytes) = (0, 0);
         let base = match self.newest.clone() {
-            // The pause for this copy is the price of going on without a restart.
+            // Copying the state pauses the node, but avoids a restart.
             _ if std::mem::take(&mut self.damaged) => {
                 self.mending = true;
                 let (state, membership) = (state.clone(), Some(membership.clone()));
@@ -161,7 +161,7 @@ impl Compaction {
         })
     }
 
-    /// How long the newest snapshot is, and the entries that were applied since it was begun.
+    /// Returns the sizes of the newest snapshot and of the entries applied since it was begun.
     pub(super) fn bytes(&self) -> (u64, u64) {
         (
             self.newest.as_ref().map_or(0, |meta| meta.bytes),
@@ -169,20 +169,19 @@ impl Compaction {
         )
     }
 
-    /// The last snapshot was found damaged. Whether that is news.
+    /// Marks the last snapshot as damaged. Returns whether the damage is new.
     pub(super) fn snapshot_damaged(&mut self) -> bool {
         !std::mem::replace(&mut self.damaged, true)
     }
 
-    /// A snapshot was made; what was applied since counts from it. Whether it takes the place of a
-    /// damaged one.
+    /// Records a completed snapshot. Returns whether it replaces a damaged one.
     pub(super) fn made(&mut self, meta: SnapshotMeta) -> bool {
         self.running = false;
         self.replace(meta)
     }
 
-    /// The log goes on from this snapshot, unless a peer's has come that is newer. Whether it takes
-    /// the place of a damaged one.
+    /// Makes `meta` the newest snapshot, unless a newer one has arrived from a peer. Returns
+    /// whether it replaces a damaged one.
     pub(super) fn replace(&mut self, meta: SnapshotMeta) -> bool {
         if self.newest.as_ref().is_some_and(|old| old.slot > meta.slot) {
             return false;
@@ -192,13 +191,14 @@ impl Compaction {
         std::mem::take(&mut self.mending) || was_damaged
     }
 
-    /// The state is what a peer's snapshot holds now, with this membership.
+    /// Records that a peer's snapshot with this membership has replaced the state.
     pub(super) fn installed(&mut self, membership: Membership) {
         (self.entries, self.bytes) = (0, 0);
         self.membership = Some(membership);
     }
 
-    /// Whether the last snapshot is damaged. One that a peer's took the place of meanwhile is gone.
+    /// Records a failed snapshot. Returns whether the newest snapshot is damaged; a base that a
+    /// peer's snapshot has since replaced is merely gone.
     pub(super) fn failed(&mut self, now: Time, failure: &CompactFailure) -> bool {
         self.running = false;
         let newest = self.newest.as_ref().map(|meta| meta.slot);
@@ -206,7 +206,7 @@ impl Compaction {
         self.not_before = now.plus_micros(COMPACT_RETRY.as_micros() as u64);
         self.mending = false;
         self.damaged |= damaged;
-        // What was counted before is still to be compacted.
+        // The entries counted before the attempt still need compacting.
         self.entries = self.entries.max(self.bounds.entries);
         self.bytes = self
             .bytes
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_that_is_longer_than_the_log_after_it_is_left_alone() {
+    fn no_snapshot_is_due_until_the_log_outgrows_the_last() {
         let mut compaction = compaction(Some(meta(1, 10_000)));
         for _ in 0..9 {
             compaction.applied(&entry(1000));
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn after_a_failure_it_is_tried_again_later_and_from_the_state_if_the_base_is_damaged() {
+    fn failed_snapshot_is_retried_from_an_intact_base() {
         let mut compaction = compaction(Some(meta(1, 100)));
         compaction.applied(&entry(2000));
         order(&mut compaction, 0).expect("due");
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_that_a_peers_took_the_place_of_while_it_was_read_is_not_taken_for_damaged() {
+    fn base_replaced_by_a_peers_snapshot_is_not_damaged() {
         let mut compaction = compaction(Some(meta(1, 100)));
         compaction.applied(&entry(2000));
         order(&mut compaction, 0).expect("due");
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_that_is_older_than_a_peers_by_the_time_it_is_made_does_not_count() {
+    fn own_snapshot_older_than_a_peers_is_ignored() {
         let mut compaction = compaction(None);
         compaction.applied(&entry(2000));
         order(&mut compaction, 0).expect("due");
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_that_is_found_damaged_is_replaced_though_none_is_due() {
+    fn damaged_snapshot_is_replaced_at_once() {
         let mut compaction = compaction(Some(meta(9, 100)));
         assert!(order(&mut compaction, 0).is_none());
         compaction.snapshot_damaged();
@@ -338,7 +338,7 @@ mod tests {
         assert!(matches!(again.base, Base::State(_)));
         assert!(compaction.made(meta(9, 100)));
         assert!(order(&mut compaction, 0).is_none());
-        // One that was being made anyway does as well, and so does a peer's.
+        // A snapshot already in progress also repairs the damage, and so does a peer's.
         compaction.applied(&entry(2000));
         order(&mut compaction, 0).expect("due");
         compaction.snapshot_damaged();
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_does_not_know_its_states_membership_makes_no_snapshot() {
+    fn no_snapshot_is_made_without_a_known_membership() {
         let mut compaction = compaction(None);
         compaction.applied(&entry(2000));
         let at = (Slot(9), Ballot::NONE);
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_of_the_state_has_the_membership_that_the_last_stop_entry_named() {
+    fn state_copy_has_the_last_stop_entrys_membership() {
         let mut compaction = compaction(Some(meta(1, 100)));
         let next = second_membership();
         let stop = Entry::new(Slot(9), Ballot::NONE, EntryKind::Stop, next.encode());

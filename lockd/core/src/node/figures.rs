@@ -1,5 +1,5 @@
-//! A node's metrics. It counts in plain fields while it works, on its one thread, and copies them
-//! out when it is asked. This module does not format them.
+//! A node's metrics. The node counts in plain fields on its one thread, and copies them out on
+//! request. This module does not format them.
 
 use lockd_protocol::Millis;
 use lockd_protocol::client::{
@@ -11,23 +11,23 @@ use paxos::{Slot, Time};
 use super::Core;
 use crate::state::Effect;
 
-/// Why requests are refused, as far as it makes a difference to the operator.
+/// Categories of refusals that matter to an operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RefusalKind {
-    /// Too much is under way.
+    /// The node is overloaded.
     Busy,
     /// A quota or another limit of one client is reached.
     Quota,
-    /// The client has no right to it.
+    /// The client lacks permission.
     Forbidden,
-    /// The wait would never end.
+    /// The wait would deadlock.
     Deadlock,
-    /// The request is wrong, or does not fit what the client holds.
+    /// The request is malformed, or conflicts with the client's holds.
     Invalid,
 }
 
 impl RefusalKind {
-    /// All of them, in the order of their numbers.
+    /// All kinds, in discriminant order.
     pub const ALL: [RefusalKind; 5] = [
         RefusalKind::Busy,
         RefusalKind::Quota,
@@ -36,7 +36,7 @@ impl RefusalKind {
         RefusalKind::Invalid,
     ];
 
-    /// One word for it.
+    /// Returns the kind's name.
     #[must_use]
     pub fn word(self) -> &'static str {
         match self {
@@ -68,7 +68,6 @@ impl RefusalKind {
 pub struct Refusals([u64; RefusalKind::ALL.len()]);
 
 impl Refusals {
-    /// How many of this kind.
     #[must_use]
     pub fn count(&self, kind: RefusalKind) -> u64 {
         self.0[kind as usize]
@@ -99,8 +98,8 @@ impl Refusals {
     }
 }
 
-/// What was counted since the node started. What the cell does is counted by its leader, so that
-/// the numbers of all nodes can be added up.
+/// Counters since the node started. Only the leader counts cell-wide events, so that the counters
+/// of all nodes can be summed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     pub grants: u64,
@@ -112,16 +111,16 @@ pub struct Counts {
     pub broken_grants: u64,
     /// Sessions that were not renewed in time.
     pub expired_sessions: u64,
-    /// Renewals that came so late that the log called their sessions silent.
+    /// Renewals that arrived after the log had recorded their sessions as silent.
     pub late_renewals: u64,
     /// Times that a quorum confirmed this node's leadership.
     pub confirm_rounds: u64,
-    /// What the last leader that was heard had decided.
+    /// The decided slot last reported by a leader.
     pub(super) heard_decided: Slot,
 }
 
 impl Counts {
-    /// Counts what the leader's last entry did: so many began to wait, and what else follows.
+    /// Counts the new waits and the effects of an entry that the leader applied.
     pub(super) fn applied(&mut self, waits: u64, effects: &[Effect]) {
         self.waits += waits;
         effects.iter().for_each(|effect| self.note(effect));
@@ -143,7 +142,7 @@ impl Counts {
         }
     }
 
-    /// Notes how far the leader is that sent this.
+    /// Records the decided slot in a leader's message.
     pub(super) fn hear(&mut self, message: &Message) {
         if let Body::Accept(accept) = &message.body {
             self.heard_decided = accept.decided;
@@ -151,21 +150,21 @@ impl Counts {
     }
 }
 
-/// Everything that a node shows in numbers, at one moment.
+/// A snapshot of a node's metrics.
 #[derive(Clone, Debug)]
 pub struct Figures {
-    /// What it tells operators as well.
+    /// The status that operators' queries also return.
     pub status: Status,
-    /// It leads, and can commit.
+    /// Whether the node leads and can commit.
     pub established: bool,
     /// The rest of the pause after a restore.
     pub pause: Option<Millis>,
     pub counts: Counts,
     pub refusals: Refusals,
-    /// Entries that are known to be decided, and that it has not applied.
+    /// Entries known to be decided but not yet applied.
     pub missing: u64,
     pub connections: u64,
-    /// And since it started.
+    /// Connections accepted since the node started.
     pub accepted: u64,
     /// Grants that are held.
     pub holds: u64,
@@ -174,11 +173,11 @@ pub struct Figures {
     pub pending_bytes: u64,
     /// Renewals that wait for their confirmation.
     pub pending_renewals: u64,
-    /// Questions that wait for theirs.
+    /// Queries that wait for their confirmation.
     pub pending_queries: u64,
     /// Length of the newest snapshot, bytes.
     pub snapshot_bytes: u64,
-    /// Length of the entries since then, bytes.
+    /// Length of the entries since the newest snapshot, bytes.
     pub log_bytes: u64,
 }
 
@@ -189,7 +188,7 @@ impl Core {
         self.clients.len()
     }
 
-    /// What this node shows of itself in numbers.
+    /// Returns this node's current metrics.
     #[must_use]
     pub fn figures(&self, now: Time) -> Figures {
         let status = self.status(now);

@@ -25,36 +25,35 @@ use crate::state::command::Command;
 
 #[cfg_attr(feature = "sim", planted::bugs)]
 impl Core {
-    /// A client connected from `address` and showed a certificate of this role.
+    /// Registers a client that connected from `address` with a certificate of this role.
     pub fn joined(&mut self, role: &roles::Role, address: String) -> ConnectionId {
         self.clients.join(role, address)
     }
 
-    /// The certificate of a connection gives it these rights only.
+    /// Restricts a connection to the rights in its certificate.
     pub fn limit(&mut self, connection: ConnectionId, rights: Rights) {
         self.clients.limit(connection, rights);
     }
 
-    /// A client connected and showed a client's certificate.
+    /// Registers a connection with a client's certificate.
     pub fn client_joined(&mut self, name: String) -> ConnectionId {
         self.joined(&roles::Role::Client(name), String::new())
     }
 
-    /// A client connected and showed an operator's certificate.
+    /// Registers a connection with an operator's certificate.
     pub fn operator_joined(&mut self, name: String) -> ConnectionId {
         self.joined(&roles::Role::Operator(name), String::new())
     }
 
-    /// Whether another connection of this role would be one too many; if so, how many there may
-    /// be.
+    /// Returns the connection quota if this role's identity has reached it.
     #[must_use]
     pub fn has_all_connections(&self, role: &roles::Role) -> Option<u64> {
         let most = self.settings.quotas.connections_per_identity;
         (self.clients.connections_of(&role.identity()) >= most).then_some(most)
     }
 
-    /// For how long a connection should not be read from: the longer, the more of what it asked
-    /// since the last call was refused because there is too much of it.
+    /// Returns how long to stop reading from a connection. The pause grows with the number of
+    /// requests refused for overload since the last call.
     pub fn take_pause(&mut self, connection: ConnectionId) -> Duration {
         match self.clients.take_penalties(connection) {
             0 => Duration::ZERO,
@@ -62,7 +61,7 @@ impl Core {
         }
     }
 
-    /// A client's bytes make no sense: say so and close.
+    /// Closes a connection that violated the protocol, and sends the reason.
     pub fn client_misbehaved(&mut self, connection: ConnectionId, reason: String) {
         tracing::warn!(
             client = self.clients.identity(connection),
@@ -72,10 +71,10 @@ impl Core {
         self.clients.dismiss(connection, reason);
     }
 
-    /// Takes the bytes of a client's frame.
+    /// Decodes and handles a client's frame.
     ///
     /// # Errors
-    /// If they make no sense, not even as a request of a later release.
+    /// If the payload is malformed and is not a request from a later release.
     pub fn client_payload(
         &mut self,
         now: Time,
@@ -98,7 +97,7 @@ impl Core {
         Ok(())
     }
 
-    /// Takes a frame of a client.
+    /// Handles a client's frame.
     pub fn client_frame(&mut self, now: Time, connection: ConnectionId, frame: ClientFrame) {
         if self.clients.is_closing(connection) {
             return;
@@ -134,7 +133,7 @@ impl Core {
             }
             frame => {
                 if self.leading.is_none() {
-                    // A client that goes on asking here is read more slowly.
+                    // Throttle a client that keeps asking a follower.
                     self.clients.penalize(connection);
                     return self.redirect(connection);
                 }
@@ -238,7 +237,7 @@ impl Core {
         let ClientFrame::Open { nonce, ttl, about } = frame else {
             return;
         };
-        // What is beyond its limit may not fit into the log.
+        // An oversized description might not fit into a log entry.
         if let Err(invalid) = about.check() {
             let result = Err(Refusal::BadAbout(invalid));
             let opened = NodeFrame::Opened { nonce, result };
@@ -271,7 +270,7 @@ impl Core {
         }
     }
 
-    /// Takes a request of a session that belongs to the connection's identity.
+    /// Handles a request of a session that belongs to the connection's identity.
     fn request(&mut self, connection: ConnectionId, frame: ClientFrame) {
         let ClientFrame::Request {
             session,
@@ -314,7 +313,7 @@ impl Core {
             Ok(()) => self
                 .refusal_of(connection, session, &operation)
                 .filter(|_| self.state.is_new(session, sequence)),
-            // A retry, too: the operation itself may not fit into the log.
+            // Refuse retries too: the operation itself may not fit into the log.
             Err(refusal) => Some(refusal),
         };
         let command = match refusal {
@@ -340,7 +339,7 @@ impl Core {
         }
     }
 
-    /// Why a new request is not to be done, whatever the state of its locks is.
+    /// Returns the refusal of a new request for lack of rights or quota, if any.
     fn refusal_of(
         &self,
         connection: ConnectionId,
@@ -356,7 +355,7 @@ impl Core {
         Some(Refusal::Quota { quota })
     }
 
-    /// A request of a session that this node did not know, now that it is as far as the cell was.
+    /// Handles a request of a previously unknown session, now that this node is confirmed current.
     pub(super) fn request_of_unknown(
         &mut self,
         now: Time,
@@ -372,7 +371,7 @@ impl Core {
         }
     }
 
-    /// Counts what a client asks for. `Err`: it is too much.
+    /// Counts a request against the rate quota, and fails if the quota is exceeded.
     fn count_request(&mut self, now: Time, connection: ConnectionId) -> Result<(), Quota> {
         let limit = self.settings.quotas.requests_per_second;
         if self.clients.count_request(now, connection, limit) {
@@ -382,7 +381,7 @@ impl Core {
         Err(Quota::RequestsPerSecond { identity, limit })
     }
 
-    /// Refuses whatever was asked.
+    /// Sends `refusal` in the reply type that matches `frame`.
     fn refuse(&mut self, connection: ConnectionId, frame: ClientFrame, refusal: Refusal) {
         match frame {
             ClientFrame::Open { nonce, .. } => {
@@ -405,7 +404,7 @@ impl Core {
                 self.clients
                     .send(connection, &NodeFrame::News { watch, news });
             }
-            // That is less work than to refuse it.
+            // Ending the watch is cheaper than refusing.
             ClientFrame::Unwatch { watch } => self.unwatch(connection, watch),
             _ => {}
         }
@@ -427,7 +426,7 @@ impl Core {
         self.clients.send(connection, &reply);
     }
 
-    /// The session is another identity's.
+    /// Refuses a request for a session that belongs to another identity.
     fn refuse_stranger(
         &mut self,
         connection: ConnectionId,
@@ -472,8 +471,8 @@ impl Core {
         }
     }
 
-    /// While the membership changes nothing is confirmed, and the change of role that ends this
-    /// makes every client send again what was not answered.
+    /// Redirects the client unless this node leads. A leader confirms nothing during a membership
+    /// change; the role change at its end makes every client resend unanswered frames.
     fn cannot_confirm(&mut self, connection: ConnectionId) {
         if self.leading.is_none() {
             self.redirect(connection);
@@ -524,7 +523,7 @@ impl Core {
         self.tell(question.connection, question.id, answer);
     }
 
-    /// Deals with this as soon as it is certain that this node led when it was asked.
+    /// Defers `asked` until a quorum confirms that this node was the leader when it arrived.
     fn confirm_first(&mut self, now: Time, connection: ConnectionId, asked: Asked) {
         let Ok(confirm) = self.replica.confirm(now) else {
             return self.cannot_confirm(connection);
@@ -565,7 +564,7 @@ impl Core {
         let Some(leading) = &mut self.leading else {
             return;
         };
-        // Behind the beginning of that watch, if it still waits.
+        // Queue behind the start of the watch, which may still be pending.
         match leading.pending.back().map(|last| last.confirm) {
             Some(confirm) if leading.pending.len() < PENDING_QUERIES_MAX => {
                 self.clients.count_query(connection);
@@ -580,7 +579,7 @@ impl Core {
     }
 }
 
-/// Whether it asks about the state, and for nothing to be done.
+/// Whether the query is read-only.
 fn is_question(query: &Query) -> bool {
     !matches!(query, Query::Reconfigure { .. } | Query::EndPause { .. })
 }

@@ -12,13 +12,13 @@ use crate::limits::GATHER_BYTES_MAX;
 use crate::state::command::{self, Command};
 
 impl Core {
-    /// Whether the commands that wait should wait for more. If so, a turn is due when they have
-    /// waited for long enough.
+    /// Whether pending commands should wait for more. If so, schedules a turn for the end of the
+    /// batching delay.
     pub(super) fn gathers(&mut self, now: Time) -> bool {
         let latest = now.plus_micros(self.replica.timing().batch_micros);
         let until = self.gathers_until.unwrap_or(latest);
         let is_small = |payload: &&[u8]| (1..GATHER_BYTES_MAX).contains(&payload.len());
-        // While the disk is busy they wait anyway, and its report brings a turn.
+        // While the disk is busy, commands wait anyway, and the write's completion triggers a turn.
         let gathers = now < until
             && self.replica.idle_for_proposals()
             && self

@@ -1,5 +1,5 @@
-//! The last changes of holds, which every node remembers, leader or not: a client that comes back
-//! after a change of leader goes on where it was.
+//! Recent changes of holds. Every node keeps them, so that a watch can resume after a change of
+//! leader.
 
 use std::collections::VecDeque;
 
@@ -8,11 +8,11 @@ use lockd_protocol::client::Event;
 
 use crate::limits::{HISTORY_BYTES_MAX, HISTORY_EVENTS_MAX};
 
-/// How much is remembered.
+/// Limits on the size of the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistoryBounds {
     pub events: usize,
-    /// Their bytes, with names and metadata.
+    /// Total bytes of the events, including names and metadata.
     pub bytes: usize,
 }
 
@@ -36,7 +36,7 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Remembers nothing up to `last`.
+    /// Creates an empty history that starts after event `last`.
     pub(super) fn new(bounds: HistoryBounds, last: EventNumber) -> History {
         History {
             bounds,
@@ -46,7 +46,7 @@ impl History {
         }
     }
 
-    /// The state is another one now: nothing up to `last` is known.
+    /// Clears the history after the state was replaced; it restarts after event `last`.
     pub(super) fn start_anew(&mut self, last: EventNumber) {
         *self = History::new(self.bounds, last);
     }
@@ -56,13 +56,13 @@ impl History {
         self.last
     }
 
-    /// After so many events a watch that is told nothing is told that there was nothing, so that it
-    /// can come back.
+    /// Returns the number of events after which an idle watch gets a progress report, so that it
+    /// can still resume.
     pub(super) fn reminder(&self) -> u64 {
         (self.bounds.events as u64 / 4).max(1)
     }
 
-    /// Takes the next event, and forgets the oldest ones.
+    /// Appends the next event, and evicts the oldest ones.
     pub(super) fn push(&mut self, event: Event) {
         debug_assert_eq!(event.number, self.last.next(), "events are numbered");
         self.last = event.number;
@@ -76,14 +76,14 @@ impl History {
         }
     }
 
-    /// The oldest event that is remembered, or would be.
+    /// Returns the number of the oldest event, or of the next one if the history is empty.
     pub(super) fn first(&self) -> EventNumber {
         let first = self.events.front();
         first.map_or(self.last.next(), |event| event.number)
     }
 
-    /// Every event from this one on; `None` if not all of them are remembered, or if it is none
-    /// that comes next.
+    /// Returns the events from `number` on, or `None` if some were evicted or `number` lies beyond
+    /// the next event.
     pub(super) fn from(&self, number: EventNumber) -> Option<impl Iterator<Item = &Event>> {
         let (first, next) = (self.first(), self.last.next());
         let known = number >= first && number <= next;
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_remembered_is_without_gaps_and_bounded_in_count_and_bytes() {
+    fn history_is_contiguous_and_bounded() {
         let bounds = HistoryBounds {
             events: 3,
             bytes: 3 * 1000,

@@ -1,5 +1,5 @@
-//! What only a leader does: it judges by its clock, acts on effects, and starts every session at
-//! its full TTL when its leadership begins.
+//! The leader's duties: proposing expiries and timeouts, acting on effects, and restarting every
+//! session's TTL when a leadership begins.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -18,23 +18,23 @@ use crate::limits::STALL;
 use crate::state::command::Command;
 use crate::state::{Claim, Effect, State};
 
-/// What only a leader has. It begins with the leadership and is dropped with it.
+/// State that exists only for the duration of one leadership.
 #[derive(Debug)]
 #[cfg_attr(feature = "model", derive(Clone))]
 pub(super) struct Leading {
     pub(super) leadership: Ballot,
-    /// Its first entry is decided and applied: from here on it may judge by its clock.
+    /// Whether the leadership's first entry is applied. Only then may the leader act on its clock.
     pub(super) established: bool,
     pub(super) leases: Leases,
     pub(super) timers: Timers,
-    /// What waits for a confirmation, but for renewals.
+    /// Requests other than renewals that wait for a confirmation.
     pub(super) pending: VecDeque<Pending>,
     pub(super) confirmed: ConfirmNumber,
     pub(super) ages: Ages,
     pub(super) commits: Commits,
 }
 
-/// What is dealt with once its confirm number is echoed.
+/// A request that is handled once a quorum echoes its confirm number.
 #[derive(Debug)]
 #[cfg_attr(feature = "model", derive(Clone))]
 pub(super) struct Pending {
@@ -52,20 +52,21 @@ pub(super) enum Asked {
     },
     /// A request of a session that this node does not know: it has ended, or this node is behind.
     Request(ClientFrame),
-    /// So that a watch begins with nothing that is older than what its client knows by itself.
+    /// Confirmed first, so that the watch does not start from a state older than its client has
+    /// seen.
     Watch {
         watch: u64,
         scope: Scope,
         after: Option<EventNumber>,
     },
-    /// Its beginning may wait before it.
+    /// Queued because the start of the same watch may still be pending.
     Unwatch {
         watch: u64,
     },
 }
 
 impl Leading {
-    /// Whether there are confirmed questions that are not answered yet.
+    /// Whether there are confirmed queries that are not answered yet.
     pub(super) fn has_questions(&self) -> bool {
         let first = self.pending.front();
         first.is_some_and(|first| first.confirm <= self.confirmed)
@@ -164,7 +165,7 @@ impl Core {
         }
     }
 
-    /// Notes which grants and waiters there are by now.
+    /// Timestamps the current token and place counters.
     pub(super) fn note_ages(&mut self, now: Time) {
         let (token, place) = (self.state.last_token(), self.state.last_place());
         if let Some(leading) = &mut self.leading {
@@ -172,14 +173,14 @@ impl Core {
         }
     }
 
-    /// The leadership's first entry is applied: waits and breaks count from here.
+    /// Starts the timers of waits and breaks, once the leadership's first entry is applied.
     fn establish(&mut self, now: Time) {
         let pending = self.state.pending_timers();
         let Some(leading) = self.leading.as_mut().filter(|leading| !leading.established) else {
             return;
         };
         leading.established = true;
-        // What the entries before it granted is older than this leadership.
+        // Grants from earlier entries predate this leadership.
         leading.ages = Ages::new(now, self.state.last_token(), self.state.last_place());
         leading.leases.silent_before(self.state.silent_sessions());
         leading.timers = Timers::default();
@@ -188,7 +189,7 @@ impl Core {
         }
     }
 
-    /// What a leader does about an effect.
+    /// Acts on an effect as the leader.
     pub(super) fn lead(&mut self, now: Time, effect: Effect) {
         match effect {
             Effect::Opened { nonce, result } => {
@@ -326,8 +327,8 @@ fn set_timer(timers: &mut Timers, now: Time, effect: &Effect) {
     }
 }
 
-/// Whether there will be anything to do when this alarm is due. Of locks that are closed or being
-/// broken there are few, so these are not looked up.
+/// Whether an alarm still has work to do. Closed and breaking locks are few, so their alarms are
+/// kept without a lookup.
 fn matters(state: &State, alarm: &Alarm) -> bool {
     match alarm {
         Alarm::WaitOver { session, acquire } => state.is_waiting(*session, *acquire),

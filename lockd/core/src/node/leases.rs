@@ -6,10 +6,10 @@
 //! client counts from the time at which it *sent* the renewal. So a client's deadline never ends
 //! after the earliest possible expiry, given only a bound on the rates of clocks.
 //!
-//! Renewals do not touch the log, with one exception. The leader notes silent sessions there, so
-//! that the next leadership does not begin to count anew ([`crate::state`], `silence`); and a
-//! session so noted is told that it was renewed only when the log says that it was heard. A session
-//! that renews in time is never noted.
+//! Renewals do not touch the log, with one exception. The leader records silent sessions there, so
+//! that the next leadership does not restart their TTL ([`crate::state`], `silence`). A renewal of
+//! such a session is answered only after a `Heard` entry is applied. A session that renews in time
+//! is never recorded.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
@@ -31,10 +31,10 @@ pub(super) struct Leases {
     timers: BTreeMap<SessionId, Timer>,
     /// One entry for each timer, at or before the time at which it ends.
     queue: BinaryHeap<Reverse<(Time, SessionId)>>,
-    /// One for each timer that still runs, at or about the time at which its silence is noted.
+    /// One entry for each running timer, near the time at which its next silence note is due.
     notes: BinaryHeap<Reverse<(Time, SessionId)>>,
     renewals: VecDeque<Renewal>,
-    /// The newest confirmed renewal of each session that the log has yet to say was heard.
+    /// The newest confirmed renewal of each session that waits for its `Heard` entry.
     unheard: BTreeMap<SessionId, Renewal>,
 }
 
@@ -43,20 +43,20 @@ pub(super) struct Leases {
 struct Timer {
     ttl: Duration,
     ends: Time,
-    /// It was renewed under this leadership.
+    /// Whether the session was renewed under this leadership.
     heard: bool,
-    /// For how long the log says that it was silent, or will once an entry on its way is decided.
+    /// The silence recorded in the log, or in an entry in flight.
     noted: Option<Duration>,
-    /// The part of that silence which earlier leaderships noted.
+    /// The part of `noted` that earlier leaderships recorded.
     inherited: Duration,
-    /// An entry that says that it was heard is on its way into the log.
+    /// A `Heard` entry is in flight.
     hearing: bool,
-    /// An entry that ends the session is on its way into the log: nothing renews it any more.
+    /// An entry that ends the session is in flight, so renewals are refused.
     ending: bool,
-    /// That entry says that it expired. One that was to be closed expires as well if it still runs
-    /// then: not every request to close is one that the log carries out.
+    /// An `Expire` entry is in flight. A closing session can still expire, because the log does not
+    /// execute every request to close.
     expired: bool,
-    /// Its renewals that wait for their confirmation.
+    /// Number of the session's renewals that wait for their confirmation.
     renewals: usize,
 }
 
@@ -70,22 +70,23 @@ pub(super) struct Renewal {
     pub(super) number: u64,
 }
 
-/// What the clock says of a session.
+/// The leader's verdict on a session that has not renewed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Judgement {
-    /// It has been silent for so long; it goes on.
+    /// The session has been silent for this long, but is still alive.
     Silent(SessionId, Millis),
-    /// It has been silent for its TTL.
+    /// The session has been silent for its whole TTL.
     Expired(SessionId),
 }
 
-/// What to do with a renewal that is confirmed.
+/// The next step for a confirmed renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Confirmed {
     Answer,
-    /// The log calls the session silent: have it say that it was heard, and answer then.
+    /// The session is recorded as silent: propose `Heard`, and answer once that is applied.
     Hear,
-    /// That is on its way already. This earlier one, which waited for it, gets no answer.
+    /// `Heard` is already in flight. The contained earlier renewal is superseded and gets no
+    /// answer.
     InsteadOf(Renewal),
 }
 
@@ -123,13 +124,13 @@ impl Timer {
         (next < self.ttl && !self.hearing && !self.ending).then_some(next)
     }
 
-    /// When to look whether its silence is to be noted.
+    /// Returns when to check whether a silence note is due.
     fn note_due(&self) -> Time {
         let next = self.next_note().unwrap_or(self.ttl);
         before(self.ends, self.ttl - next)
     }
 
-    /// How long it has been silent.
+    /// Returns how long the session has been silent.
     fn silence(&self, now: Time) -> Duration {
         let left = Duration::from_micros(self.ends.micros_since(now));
         self.ttl.saturating_sub(left)
@@ -138,8 +139,8 @@ impl Timer {
 
 #[cfg_attr(feature = "sim", planted::bugs)]
 impl Leases {
-    /// Starts a session's timer at its full TTL. One that runs goes on as it is: a retry of the
-    /// opening renews nothing, and must not save a session whose end is on its way into the log.
+    /// Starts a session's timer at its full TTL. A running timer is left alone: a retried `Open`
+    /// renews nothing, and must not save a session whose end is in flight.
     pub(super) fn start(&mut self, now: Time, session: SessionId, ttl: Millis) {
         if self.timers.contains_key(&session) {
             return;
@@ -150,7 +151,7 @@ impl Leases {
         self.timers.insert(session, timer);
     }
 
-    /// The same for a session that was opened just now, which was its client's first sign of life.
+    /// Starts the timer of a newly opened session, which counts as heard.
     pub(super) fn open(&mut self, now: Time, session: SessionId, ttl: Millis) {
         if !self.timers.contains_key(&session) {
             self.start(now, session, ttl);
@@ -179,7 +180,7 @@ impl Leases {
         }
     }
 
-    /// Makes both queues of the timers that there are.
+    /// Rebuilds both queues from the current timers.
     fn queue_anew(&mut self) {
         let timers = || self.timers.iter();
         let ends = timers().map(|(session, timer)| Reverse((timer.ends, *session)));
@@ -188,7 +189,7 @@ impl Leases {
         self.notes = notes.collect();
     }
 
-    /// The session has ended. Returns its renewal that waited for the log, if one did.
+    /// Removes an ended session. Returns its renewal that waited for the log, if any.
     pub(super) fn forget(&mut self, session: SessionId) -> Option<Renewal> {
         self.timers.remove(&session);
         // Sessions that are closed long before their TTL is over must not fill the queues.
@@ -209,7 +210,7 @@ impl Leases {
         }
     }
 
-    /// The session was heard of: its TTL begins again.
+    /// Restarts a session's TTL.
     pub(super) fn restart(&mut self, now: Time, session: SessionId) {
         if let Some(timer) = self.timers.get_mut(&session) {
             timer.ends = after(now, timer.ttl);
@@ -217,14 +218,14 @@ impl Leases {
         }
     }
 
-    /// An entry that ends the session was handed to the log.
+    /// Records that an entry which ends the session was proposed.
     pub(super) fn mark_ending(&mut self, session: SessionId) {
         if let Some(timer) = self.timers.get_mut(&session) {
             timer.ending = true;
         }
     }
 
-    /// Takes in a renewal, to be answered once `confirm` is. `false`: dropped.
+    /// Queues a renewal until `confirm` is echoed. Returns `false` if the renewal was dropped.
     pub(super) fn renew(
         &mut self,
         now: Time,
@@ -255,7 +256,7 @@ impl Leases {
         true
     }
 
-    /// The planted mistake: the sessions whose renewals `number` confirms are heard of now.
+    /// Planted bug: restarts sessions' timers when `number` confirms their renewals.
     #[cfg(feature = "sim")]
     pub(super) fn restart_confirmed(&mut self, now: Time, number: ConfirmNumber) {
         let confirmed = self
@@ -280,7 +281,7 @@ impl Leases {
         Some(renewal)
     }
 
-    /// What is to become of a confirmed renewal, which is kept if it cannot be answered yet.
+    /// Decides how to handle a confirmed renewal, and keeps it if it cannot be answered yet.
     pub(super) fn admit(&mut self, renewal: Renewal) -> Confirmed {
         let Some(timer) = self.timers.get_mut(&renewal.session) else {
             return Confirmed::Answer;
@@ -295,15 +296,15 @@ impl Leases {
         }
     }
 
-    /// The log says that the session was heard. Its renewal can be answered.
+    /// Handles an applied `Heard` entry. Returns the renewal that can now be answered.
     pub(super) fn heard(&mut self, session: SessionId) -> Option<Renewal> {
         let timer = self.timers.get_mut(&session)?;
         (timer.noted, timer.hearing) = (None, false);
         self.unheard.remove(&session)
     }
 
-    /// Which sessions have expired or fallen silent by now: a bounded number of them. Expired ones
-    /// are marked as ending.
+    /// Returns a bounded number of sessions that have expired or fallen silent. Marks the expired
+    /// ones as ending.
     pub(super) fn judge(&mut self, now: Time) -> Vec<Judgement> {
         let mut judged = Vec::new();
         self.expire(now, &mut judged);
@@ -351,7 +352,7 @@ impl Leases {
                 let millis = u64::try_from(silence.as_millis()).unwrap_or(u64::MAX);
                 judged.push(Judgement::Silent(session, Millis(millis)));
             }
-            // Of one that is about to end, or be heard, there is nothing to note for a while.
+            // A session that is about to end or to be heard needs no note for a while.
             let soonest = (timer.ttl / SILENCE_PART).min(SILENCE_FIRST_NOTE) / 4;
             let next = timer.note_due().max(after(now, soonest));
             self.notes.push(Reverse((next, session)));
@@ -365,7 +366,7 @@ impl Leases {
         renewals.any(|renewal| renewal.number == number)
     }
 
-    /// All that decides what the leases do next, with times as `relative` makes them.
+    /// Hashes everything that affects the leases' behaviour, with times mapped by `relative`.
     #[cfg(feature = "model")]
     pub(super) fn hash<H: std::hash::Hasher>(
         &self,
@@ -402,7 +403,7 @@ impl Leases {
         first.map(|Reverse((at, _))| after(*at, EXPIRY_GRACE))
     }
 
-    /// What is left of a session's TTL.
+    /// Returns a session's remaining TTL.
     pub(super) fn left(&self, now: Time, session: SessionId) -> Millis {
         let ends = self
             .timers

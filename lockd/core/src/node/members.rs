@@ -12,18 +12,19 @@ use super::Core;
 use super::clients::ConnectionId;
 use crate::limits::{REACHABLE_WITHIN, SEEN_NODES_MAX};
 
-/// What a membership says of a member beside its number.
+/// A member's address and disk, as recorded in the membership.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Where it was when it joined or was moved, for nodes and clients alike: `host:port`.
+    /// The `host:port` with which the member joined or to which it was moved, for nodes and
+    /// clients.
     pub address: String,
-    /// Its disk: see [`lockd_protocol::peer::PeerHello::incarnation`].
+    /// Identifies the member's disk: see [`lockd_protocol::peer::PeerHello::incarnation`].
     pub incarnation: u64,
 }
 
 pub type Members = BTreeMap<NodeId, Member>;
 
-/// The members as a membership's context.
+/// Encodes the members as a membership's context.
 #[must_use]
 pub fn encode_members(members: &Members) -> Bytes {
     let encoded = postcard::to_stdvec(members);
@@ -32,13 +33,13 @@ pub fn encode_members(members: &Members) -> Bytes {
         .into()
 }
 
-/// The members that a membership's context tells of. None if it is not of this program's making.
+/// Decodes the members from a membership's context. Empty if lockd did not write that context.
 #[must_use]
 pub fn decode_members(membership: &Membership) -> Members {
     postcard::from_bytes(&membership.context).unwrap_or_default()
 }
 
-/// What an operator asked for.
+/// An operator's request to change the membership.
 #[derive(Debug)]
 pub(super) struct Wanted {
     pub(super) epoch: u32,
@@ -110,7 +111,7 @@ impl Core {
         Some(self.whereabouts.told(node, &member.address))
     }
 
-    /// Begins a change of the membership, or says why not.
+    /// Begins a membership change, or returns the refusal.
     pub(super) fn reconfigure(&mut self, now: Time, wanted: Wanted) -> Answer {
         match self.try_reconfigure(now, wanted) {
             Ok(()) => Answer::Reconfiguring,
@@ -154,7 +155,8 @@ impl Core {
         begun.map(drop).map_err(refusal)
     }
 
-    /// Whether the log has a member where it is to be moved. Then clients are told so from now on.
+    /// Whether `change` moves a member to the address already in the log. If so, clients are given
+    /// that address from now on.
     fn is_there_already(&mut self, change: &MemberChange) -> bool {
         let MemberChange::Replace { old, new, address } = change else {
             return false;
@@ -208,7 +210,7 @@ impl Core {
         Ok(next)
     }
 
-    /// Refuses a membership in which the cell would stand still as things are.
+    /// Refuses a membership that currently has no reachable quorum.
     fn check_reachable(&self, next: &Members, quorums: Quorums) -> Result<(), ReconfigureRefusal> {
         let status = self.replica.status();
         let within = REACHABLE_WITHIN.as_micros() as u64;
@@ -231,7 +233,7 @@ impl Core {
     }
 }
 
-/// An address by which others can reach a node.
+/// Validates that `text` is an address which other machines can dial.
 fn check_address(text: &str) -> Result<String, ReconfigureRefusal> {
     let invalid = |message: String| ReconfigureRefusal::Invalid(message);
     let address: HostPort = text.parse().map_err(|error| invalid(format!("{error}")))?;

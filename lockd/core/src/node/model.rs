@@ -1,5 +1,5 @@
-//! For a model checker: elections begin when the checker says so, and nodes that behave alike from
-//! now on have the same hash.
+//! Hooks for a model checker: it starts elections explicitly, and nodes with the same future
+//! behaviour have the same hash.
 
 use std::hash::{Hash, Hasher};
 
@@ -13,7 +13,7 @@ use super::leading::Asked;
 use crate::limits::{EXPIRY_GRACE, STALL};
 
 impl Core {
-    /// Ends the epoch with one in which only these vote, which an operator does in several steps.
+    /// Switches to these voters in one epoch change; an operator would need several steps.
     pub fn reconfigure_now(&mut self, now: Time, voters: Vec<paxos::NodeId>) -> bool {
         let context = self.membership.context.clone();
         let begun = self.replica.reconfigure(now, voters, None, context);
@@ -39,7 +39,7 @@ impl Core {
         self.state.session_ttl(session).is_some()
     }
 
-    /// Whether this node judges by its clock, and its turn is due at `now`.
+    /// Whether this node is an established leader whose turn is due at `now`.
     #[must_use]
     pub fn is_due(&self, now: Time) -> bool {
         self.is_established() && self.due <= now
@@ -58,16 +58,16 @@ impl Core {
         leading.is_some_and(|leading| leading.leases.is_renewing(number))
     }
 
-    /// Hands in a frame of a client that has shaken hands.
+    /// Handles a client's frame, skipping the handshake.
     pub fn welcomed_frame(&mut self, now: Time, connection: ConnectionId, frame: ClientFrame) {
         self.clients.welcome(connection);
         self.client_frame(now, connection, frame);
     }
 
-    /// All that decides what the node does next, by times relative to `now`: not its connections
-    /// but for whether one waits for the answer to `opening`, nor when a snapshot is due, nor what
-    /// it tells of itself. A time that was over for so long that it makes no difference is as if
-    /// it had been over for that long.
+    /// Hashes everything that affects the node's behaviour, with times relative to `now`.
+    ///
+    /// Leaves out compaction, status and connections, except whether one waits for the answer to
+    /// `opening`. Times are clamped at the age beyond which they make no difference.
     pub fn hash_at<H: Hasher>(&self, now: Time, opening: Nonce, hasher: &mut H) {
         let oldest = -((EXPIRY_GRACE + STALL).as_micros() as i64) - 1;
         let relative_to = |base: Time, time: Time| (time.0 as i64 - base.0 as i64).max(oldest);

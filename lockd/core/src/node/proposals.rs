@@ -1,11 +1,11 @@
 //! Commands on their way into the log: encoded once, and cut into payloads as large as an entry
 //! may be.
 //!
-//! **Fair turns.** A connection's commands go straight into the next entry up to a share of it.
-//! The rest waits in a line of that connection, and the lines take turns, a command each. So a
-//! client that asks little waits for one entry, however much others ask. All lines share one bound
-//! of memory, of which a single one may take half of what is still free (a dynamic threshold:
-//! Choudhury and Hahne, 1998): a client that floods reaches it, and the others still find room.
+//! **Fair turns.** A connection's commands go straight into the next entry, up to a fixed share.
+//! The rest waits in a per-connection queue, and the queues are served round-robin. So a light
+//! client waits for one entry, however much others send. All queues share one memory bound, and a
+//! single queue may use half of the free space (a dynamic threshold: Choudhury and Hahne, 1998): a
+//! flooding client reaches its limit while the others still find room.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -22,12 +22,12 @@ use crate::state::command::{Batch, Command};
 pub(super) struct Proposals {
     full: VecDeque<Bytes>,
     open: Batch,
-    /// What each connection has in `open`, bytes.
+    /// Bytes that each connection has in `open`.
     shares: BTreeMap<ConnectionId, usize>,
     lines: BTreeMap<ConnectionId, Line>,
-    /// Whose turn was last.
+    /// The connection served last.
     last: ConnectionId,
-    /// All of it, bytes.
+    /// Total bytes of pending commands.
     bytes: usize,
 }
 
@@ -40,7 +40,7 @@ struct Line {
 }
 
 impl Proposals {
-    /// Takes a client's command. `false`: too much is waiting already.
+    /// Queues a client's command. Returns `false` if too many bytes are pending.
     pub(super) fn push(&mut self, from: ConnectionId, command: &Command) -> bool {
         let share = self.shares.get(&from).copied().unwrap_or(0);
         let free = PENDING_COMMANDS_BYTES_MAX.saturating_sub(self.bytes);
@@ -64,8 +64,8 @@ impl Proposals {
         true
     }
 
-    /// Takes a command of the leader's own, of which there is a bounded number a turn. Says how
-    /// many bytes it has.
+    /// Queues a command without checking the bound, and returns its encoded size. The leader's own
+    /// commands are already bounded per turn.
     pub(super) fn push_unbounded(&mut self, command: &Command) -> usize {
         let before = self.open.len();
         self.open.push(command);
@@ -75,8 +75,7 @@ impl Proposals {
         bytes
     }
 
-    /// Closes the open payload before its last command, which began at `before`, if it is too
-    /// long.
+    /// Splits an oversized open payload before its last command, which starts at `before`.
     fn cut(&mut self, before: usize) {
         if self.open.len() <= PAYLOAD_BYTES_MAX || before == 0 {
             return;
@@ -88,7 +87,7 @@ impl Proposals {
         self.shares.clear();
     }
 
-    /// Fills the open payload from the lines, in turn.
+    /// Fills the open payload from the connections' queues, round-robin.
     fn fill(&mut self) {
         while self.full.is_empty() && !self.lines.is_empty() {
             let after = (
@@ -141,12 +140,12 @@ impl Proposals {
         self.full.push_front(payload);
     }
 
-    /// How much waits, bytes.
+    /// Returns the total bytes of pending commands.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The leadership is over: clients send everything unanswered to the next leader.
+    /// Drops all commands when a leadership ends. Clients resend them to the next leader.
     pub(super) fn clear(&mut self) {
         *self = Proposals::default();
     }
@@ -154,7 +153,7 @@ impl Proposals {
 
 #[cfg(feature = "model")]
 impl std::hash::Hash for Proposals {
-    /// What will be proposed, not by which connections.
+    /// Hashes the pending commands, but not their connections.
     fn hash<H: std::hash::Hasher>(&self, hasher: &mut H) {
         (&self.full, &self.open).hash(hasher);
         self.lines.values().for_each(|line| line.hash(hasher));
@@ -200,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_floods_is_refused_while_others_still_find_room() {
+    fn flooding_client_leaves_room_for_others() {
         let mut proposals = Proposals::default();
         let taken = (0..u128::MAX)
             .take_while(|nonce| proposals.push(ONE, &open(*nonce)))
@@ -217,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_waits_for_one_entry_however_many_another_connection_has_waiting() {
+    fn backlog_delays_other_clients_by_at_most_one_entry() {
         let mut proposals = Proposals::default();
         for nonce in 0..10_000 {
             assert!(proposals.push(ONE, &open(nonce)));
@@ -232,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_take_turns() {
+    fn connection_queues_are_served_round_robin() {
         let mut proposals = Proposals::default();
         for nonce in 0..4000 {
             assert!(proposals.push(ONE, &open(nonce)));

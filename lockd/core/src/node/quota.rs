@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use crate::limits::{CLIENT_CONNECTIONS_MAX, SESSIONS_MAX};
 use crate::state::State;
 
-/// What `[quota]` of a node's configuration says. Should be the same at every node: the one that
-/// leads applies its own.
+/// The `[quota]` section of a node's configuration. Should be the same on every node, because the
+/// leader applies its own.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Quotas {
@@ -41,7 +41,7 @@ impl Default for Quotas {
     }
 }
 
-/// More than any node serves in a second, or has waiting, so that a higher quota means nothing.
+/// Upper bound for quotas, above any request rate or queue length that a node can reach.
 const ANY: u64 = 1_000_000_000;
 
 impl Quotas {
@@ -51,7 +51,7 @@ impl Quotas {
         *self == Quotas::default()
     }
 
-    /// Whether the values make sense.
+    /// Checks that each quota is within its range.
     ///
     /// # Errors
     /// Names the field and its range.
@@ -110,7 +110,7 @@ impl Quotas {
     }
 }
 
-/// A bucket of tokens: what one identity may still ask for just now.
+/// A token bucket that limits one identity's request rate.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Rate {
     /// Millionths of requests.
@@ -121,7 +121,7 @@ pub(super) struct Rate {
 const REQUEST: u64 = 1_000_000;
 
 impl Rate {
-    /// Takes one request of at most so many in a second. `false`: there is none left.
+    /// Takes one request from the bucket. Returns `false` if the bucket is empty.
     pub(super) fn take(&mut self, now: Time, per_second: u64) -> bool {
         let full = per_second.saturating_mul(REQUEST);
         let gained = match self.at {
@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rate_allows_a_burst_of_one_second_and_then_its_share_of_the_time() {
+    fn rate_limit_allows_a_burst_of_one_second() {
         let mut rate = Rate::default();
         let taken = |rate: &mut Rate, at| (0..100).filter(|_| rate.take(Time(at), 10)).count();
         assert_eq!(taken(&mut rate, 5_000_000), 10);

@@ -11,29 +11,29 @@ use crate::state::{Effect, State};
 /// A state, and which entries made it.
 #[derive(Debug, Default)]
 pub struct Replay {
-    /// What the entries up to `slot` made.
+    /// The state after applying the entries up to `slot`.
     pub state: State,
     /// The last entry applied.
     pub slot: Slot,
     pub origin: Ballot,
-    /// The membership after it, if a snapshot or an entry has told.
+    /// The membership after `slot`, if known from a snapshot or an entry.
     pub membership: Option<Membership>,
     /// Entries applied since the snapshot.
     pub entries: u64,
-    /// Their size, bytes.
+    /// Bytes of the entries applied since the snapshot.
     pub bytes: u64,
     effects: Vec<Effect>,
 }
 
 impl Replay {
-    /// Goes on from a snapshot.
+    /// Starts a replay from a snapshot.
     #[must_use]
     pub fn from_snapshot(meta: &SnapshotMeta, state: State) -> Replay {
         let membership = Some(meta.membership.clone());
         Replay::at(meta.slot, meta.origin, membership, state)
     }
 
-    /// A state that entries up to `slot` made, of whatever it was read.
+    /// Starts a replay from a state that reflects the entries up to `slot`.
     #[must_use]
     pub fn at(slot: Slot, origin: Ballot, membership: Option<Membership>, state: State) -> Replay {
         Replay {
@@ -63,7 +63,7 @@ impl Replay {
     }
 }
 
-/// What an entry takes in the log, bytes, roughly.
+/// Returns an entry's approximate size in the log, bytes.
 pub(super) fn entry_bytes(entry: &Entry) -> u64 {
     (entry.payload.len() + ENTRY_OVERHEAD_BYTES) as u64
 }

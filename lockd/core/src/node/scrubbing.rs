@@ -1,5 +1,5 @@
-//! When a node reads its store again, and how fast. Its log and its snapshot are hardly read
-//! otherwise, and damage has to be found while the other nodes still have a copy.
+//! Paces the scrub, which periodically rereads a node's store. The log and the snapshot are rarely
+//! read otherwise, and damage must be found while other nodes still have a copy.
 
 use std::time::Duration;
 
@@ -23,14 +23,14 @@ impl Default for ScrubRate {
     }
 }
 
-/// What came of a step.
+/// The result of one scrub step.
 #[derive(Clone, Copy, Debug)]
 pub struct Step {
     /// How much was read, bytes.
     pub bytes: u64,
     /// How many places are damaged.
     pub damaged: u64,
-    /// Everything was read once.
+    /// Whether this step completed the pass.
     pub complete: bool,
 }
 
@@ -60,13 +60,13 @@ impl Pacer {
         Pacer { rate, pass }
     }
 
-    /// The pause before the first pass: when a node starts it reads all of its store anyway.
+    /// Returns the pause before the first pass. A starting node reads its whole store anyway.
     #[must_use]
     pub fn first_pause(&self) -> Duration {
         self.rate.every
     }
 
-    /// Counts a step. The pause before the next one, and the pass if this completed it.
+    /// Records a step. Returns the pause before the next one, and the pass if it is now complete.
     pub fn stepped(&mut self, step: Step) -> (Duration, Option<Pass>) {
         self.pass.bytes += step.bytes;
         self.pass.damaged += step.damaged;
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pass_tells_what_it_found_and_the_next_one_begins_anew() {
+    fn each_pass_reports_only_its_own_findings() {
         let mut pacer = pacer();
         pacer.stepped(step(700, 1, false));
         let found = Pass {

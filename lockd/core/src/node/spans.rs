@@ -10,7 +10,7 @@ use tracing::{Level, enabled, trace};
 use super::Core;
 use crate::state::Effect;
 
-/// When the entries were proposed that are not applied yet. Empty if there are no traces.
+/// Proposal times of entries that are not applied yet. Empty if tracing is off.
 #[derive(Debug, Default)]
 #[cfg_attr(feature = "model", derive(Clone))]
 pub(super) struct Commits(VecDeque<(Slot, Time)>);
@@ -37,7 +37,7 @@ impl Core {
         }
     }
 
-    /// Tells which grants began and ended with this entry.
+    /// Emits trace events for the grants that this entry began or ended.
     pub(super) fn tell_spans(&mut self, now: Time, slot: Slot, effects: &[Effect]) {
         let Some(leading) = &mut self.leading else {
             return;

@@ -7,16 +7,15 @@ use super::{Core, DOUBT_MICROS};
 use crate::limits::SPARE_ENTRIES_MAX;
 
 impl Core {
-    /// If this node leads and is about to stop: the reachable node that can lead soonest in its
-    /// place.
+    /// Returns the reachable node that can take over soonest, for a leader that is about to stop.
     #[must_use]
     pub fn successor(&self, is_reachable: impl Fn(NodeId) -> bool) -> Option<NodeId> {
         let successor = self.replica.successor(|node| is_reachable(NodeId(node.0)));
         successor.map(|node| NodeId(node.0))
     }
 
-    /// Whether the cell would stand still without this leader until one more node has caught up,
-    /// which may just have been started again.
+    /// Whether the cell would lose its quorum without this leader until one more node, perhaps just
+    /// restarted, has caught up.
     #[must_use]
     pub fn is_indispensable(&self) -> bool {
         let status = self.replica.status();
@@ -31,13 +30,13 @@ impl Core {
         others + 1 == quorum && status.peers.len() >= quorum
     }
 
-    /// The leader `from` stops and wants this node in its place.
+    /// Handles the request of the stopping leader `from` that this node take over.
     pub fn take_over(&mut self, now: Time, from: NodeId) {
         let from = paxos::NodeId(from.0);
         self.replica.handle(now, Input::TakeOver { from });
     }
 
-    /// The process of this peer has ended, as its machine says.
+    /// Reports that a probe of the peer's machine found its process gone.
     pub fn peer_ended(&mut self, now: Time, peer: NodeId) {
         let peer = paxos::NodeId(peer.0);
         self.replica.handle(now, Input::PeerEnded(peer));

@@ -112,7 +112,7 @@ fn a_node_that_does_not_lead_names_the_leader() {
 }
 
 #[test]
-fn bad_versions_other_cells_and_missing_hellos_are_dismissed_with_the_reason() {
+fn bad_handshake_is_dismissed_with_the_reason() {
     let (mut cell, leader) = Cell::led();
     let hello = |version, cell| ClientFrame::Hello { version, cell };
     for (frame, wanted) in [
@@ -145,7 +145,7 @@ fn bad_versions_other_cells_and_missing_hellos_are_dismissed_with_the_reason() {
 }
 
 #[test]
-fn a_session_that_is_renewed_lives_and_a_silent_one_expires_and_hands_its_lock_on() {
+fn lock_moves_only_when_its_holder_stops_renewing() {
     let (mut cell, leader) = Cell::led();
     let (mut holder, held) = cell.open(leader, 1);
     let (mut waiter, waits) = cell.open(leader, 2);
@@ -193,7 +193,7 @@ fn a_leader_without_a_quorum_confirms_no_renewal() {
 }
 
 #[test]
-fn after_a_failover_the_session_and_its_lock_are_still_there_and_retries_get_the_first_answer() {
+fn sessions_locks_and_answers_survive_a_failover() {
     let (mut cell, leader) = Cell::led();
     let (mut client, session) = cell.open(leader, 1);
     let token = granted(&cell.ask(&mut client, acquire(session, 1, Wait::Try))).expect("free");
@@ -225,7 +225,7 @@ fn after_a_failover_the_session_and_its_lock_are_still_there_and_retries_get_the
 }
 
 #[test]
-fn a_leader_that_stood_still_expires_nobody_for_it() {
+fn leader_stall_expires_no_session() {
     let (mut cell, leader) = Cell::led();
     let (mut client, session) = cell.open(leader, 1);
     // The whole machine sleeps: every node is late, none was deposed.
@@ -260,7 +260,7 @@ fn a_limited_wait_ends_in_time_and_leaves_the_queue() {
 }
 
 #[test]
-fn a_leader_does_not_keep_the_limits_of_waits_that_are_over() {
+fn leader_prunes_timers_of_finished_waits() {
     let (mut cell, leader) = Cell::led();
     let (mut holder, held) = cell.open(leader, 1);
     cell.ask(&mut holder, acquire(held, 1, Wait::Try));
@@ -306,7 +306,7 @@ fn a_broken_holder_is_told_before_any_later_renewal_is_answered() {
         panic!("not broken: {frames:?}");
     };
     assert!(*holders == [(held, token)] && *fence > token);
-    // The holder reconnects, so that whatever was pushed to it before is lost.
+    // The holder reconnects, so earlier pushed frames are lost.
     holder = cell.connect(leader);
     cell.received(&mut holder);
     let frames = cell.ask(
@@ -323,7 +323,7 @@ fn a_broken_holder_is_told_before_any_later_renewal_is_answered() {
             NodeFrame::KeptAlive { number: 5, .. }
         ]
     ));
-    // It never lets go: after a TTL the lock moves all the same, and the session lives on.
+    // The holder never releases. After a TTL the lock moves anyway, and the session survives.
     for number in 6..12 {
         cell.run(TTL.0 / 5);
         cell.ask(
@@ -340,7 +340,7 @@ fn a_broken_holder_is_told_before_any_later_renewal_is_answered() {
         granted(&frames).is_some_and(|token| token > *fence),
         "{frames:?}"
     );
-    // Nor has it said that it has heard of it.
+    // The holder has not acknowledged the break, so it is notified again.
     let frames = cell.ask(
         &mut holder,
         ClientFrame::KeepAlive {
@@ -407,7 +407,7 @@ fn questions_are_answered_by_the_leader_after_a_confirmation() {
 }
 
 #[test]
-fn what_is_too_long_for_the_log_is_refused_like_all_that_is_too_long() {
+fn text_too_long_for_the_log_gets_the_usual_refusal() {
     let (mut cell, leader) = Cell::led();
     let (mut client, session) = cell.open(leader, 1);
     let lock = LockName::new("a").expect("a name");
@@ -454,7 +454,7 @@ fn what_is_too_long_for_the_log_is_refused_like_all_that_is_too_long() {
 }
 
 #[test]
-fn whatever_a_client_sends_the_node_goes_on() {
+fn node_survives_extreme_request_values() {
     let (mut cell, leader) = Cell::led();
     let (mut client, session) = cell.open(leader, 1);
     let name = LockName::new("never seen").expect("a name");

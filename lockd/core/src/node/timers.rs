@@ -8,22 +8,22 @@ use paxos::Time;
 
 use crate::limits::{ALARMS_FEW, ALARMS_LOOKED_AT};
 
-/// What happens when a timer ends.
+/// The event that fires when a timer ends.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Alarm {
-    /// An acquisition has waited as long as it wanted to.
+    /// An acquisition's wait has timed out.
     WaitOver {
         session: SessionId,
         /// Number of its acquisition.
         acquire: Sequence,
     },
-    /// A lock has been closed for as long as it was to be.
+    /// A closed lock's delay has passed.
     ClosedLongEnough {
         lock: LockName,
         /// Token of the grant whose end closed it.
         token: Token,
     },
-    /// A holder that was told to let go has, or its lease must have ended.
+    /// The lease of a holder whose lock is being broken must have ended.
     BreakOver {
         lock: LockName,
         /// Token of the grant that ends.
@@ -35,11 +35,11 @@ pub(super) enum Alarm {
 #[derive(Debug, Default)]
 #[cfg_attr(feature = "model", derive(Clone))]
 pub(super) struct Timers {
-    /// By time, and of one time in the order in which they were set.
+    /// Ordered by due time, then by insertion.
     alarms: BTreeMap<(Time, u64), Alarm>,
-    /// How many were ever set.
+    /// Number of alarms ever set.
     set: u64,
-    /// The last one that [`Timers::forget_some`] looked at.
+    /// The last alarm that [`Timers::forget_some`] examined.
     looked_at: (Time, u64),
 }
 
@@ -51,8 +51,8 @@ impl Timers {
         self.alarms.insert((at, self.set), alarm);
     }
 
-    /// Looks at the next few alarms, and forgets those that no longer matter. Called for each alarm
-    /// that is set, it keeps few of these, and no turn has to look at all alarms.
+    /// Examines the next few alarms and drops obsolete ones. Calling this for each new alarm keeps
+    /// obsolete ones few, without any turn scanning them all.
     pub(super) fn forget_some(&mut self, matters: impl Fn(&Alarm) -> bool) {
         if self.alarms.len() < ALARMS_FEW {
             return;
@@ -84,7 +84,6 @@ impl Timers {
         self.alarms.first_key_value().map(|((at, _), _)| *at)
     }
 
-    /// How many are set.
     #[cfg(test)]
     pub(super) fn len(&self) -> usize {
         self.alarms.len()
@@ -112,14 +111,14 @@ mod tests {
     }
 
     #[test]
-    fn alarms_that_no_longer_matter_are_forgotten_before_they_are_due() {
+    fn obsolete_alarms_are_dropped_early() {
         const ALARMS: u64 = 100_000;
         let mut timers = Timers::default();
         let alarm = |n| Alarm::WaitOver {
             session: SessionId(n),
             acquire: Sequence(1),
         };
-        // Each thousandth matters to the end, and the others until the next hundred are set.
+        // Every thousandth alarm stays relevant; the others become obsolete a hundred alarms later.
         let stays = |n| n % 1000 == 0;
         for n in 0..ALARMS {
             timers.set(Time(n), Millis(86_400_000), alarm(n));

@@ -1,10 +1,10 @@
 //! Watches: sends each change of a hold to the clients that watch its lock.
 //!
-//! Only a leader has watches, as only a leader answers questions; it reports only decided changes,
-//! so nothing is ever taken back. A watch is *live* (it was told everything that concerns it), or
-//! *behind*: then it catches up from the node's history, a bounded part of it in each turn. A
-//! client that does not read does not delay others: its watches stay behind until there is room in
-//! its outbox again, and if by then something was forgotten, it is told so and gets a new listing.
+//! Only a leader has watches, as only a leader answers queries. It reports only decided changes, so
+//! nothing is ever retracted. A watch is *live* if it has received every relevant event. Otherwise
+//! it is *behind*, and catches up from the node's history, a bounded part in each turn. A client
+//! that does not read does not delay others: its watches stay behind until its outbox has room. If
+//! events were evicted by then, the watch gets a gap notice and a new listing.
 //!
 //! For a change, only the watches that it concerns are looked at: they are found by the name of the
 //! lock and by each length that a watched prefix has.
@@ -26,7 +26,7 @@ use crate::state::holders::Place;
 /// A watch: its connection, and its number there.
 type Key = (ConnectionId, u64);
 
-/// All watches of a node, and what it remembers for them.
+/// All watches of a node, and their history of events.
 #[derive(Debug)]
 #[cfg_attr(feature = "model", derive(Clone))]
 pub(super) struct Watching {
@@ -46,16 +46,16 @@ pub(super) struct Watching {
 #[cfg_attr(feature = "model", derive(Clone))]
 struct Watch {
     scope: Scope,
-    /// The first event that it was not told yet; `None`: it is live.
+    /// The first event not yet delivered; `None` if the watch is live.
     next: Option<EventNumber>,
     listed: Listed,
-    /// The last event that its client knows of, or knows not to be of interest.
+    /// The last event that the client has received, or knows to be irrelevant.
     told: EventNumber,
-    /// It is in the queue, or held up.
+    /// Whether the watch is in `queue` or `held_up`.
     waiting: bool,
 }
 
-/// Which of the holders a watch was told.
+/// The progress of a watch's listing of holders.
 #[derive(Debug)]
 #[cfg_attr(feature = "model", derive(Clone))]
 enum Listed {
@@ -74,7 +74,7 @@ impl Listed {
     }
 }
 
-/// What may still be done in this turn.
+/// The remaining work allowed in this turn.
 #[derive(Clone, Copy, Debug)]
 struct Budget {
     told: usize,
@@ -88,12 +88,12 @@ const PER_TURN: Budget = Budget {
     pages: WATCH_PAGES_PER_TURN_MAX,
 };
 
-/// How a watch goes on.
+/// The status of a watch after a step of catching up.
 enum Then {
     Rests,
-    /// There is more for it.
+    /// The watch has more to receive.
     GoesOn,
-    /// Its client has to read first.
+    /// The client's outbox is full.
     HeldUp,
 }
 
@@ -111,7 +111,7 @@ impl Watching {
         }
     }
 
-    /// The state is another one now.
+    /// Clears the history after the state was replaced.
     pub(super) fn start_anew(&mut self, last: EventNumber) {
         self.history.start_anew(last);
     }
@@ -128,7 +128,7 @@ impl Watching {
         self.watches.is_empty() && traces == 0
     }
 
-    /// This node does not lead any more: clients start their watches at the leader.
+    /// Ends all watches when the leadership is lost. Clients restart them at the new leader.
     pub(super) fn end_all(&mut self) {
         self.watches.clear();
         self.by_name.clear();
@@ -137,7 +137,7 @@ impl Watching {
         self.held_up.clear();
     }
 
-    /// A connection is gone.
+    /// Ends all watches of a closed connection.
     pub(super) fn leave(&mut self, connection: ConnectionId) {
         let all = self.watches.range((connection, 0)..=(connection, u64::MAX));
         let all: Vec<u64> = all.map(|((_, watch), _)| *watch).collect();
@@ -147,7 +147,7 @@ impl Watching {
         self.held_up.remove(&connection);
     }
 
-    /// A client wants to hear no more.
+    /// Ends one watch.
     pub(super) fn end(&mut self, connection: ConnectionId, watch: u64) {
         let key = (connection, watch);
         let Some(watch) = self.watches.remove(&key) else {
@@ -244,7 +244,7 @@ impl Watching {
         }
     }
 
-    /// The watches that a lock is watched by.
+    /// Returns the watches that cover `lock`.
     fn concerned(&self, lock: &LockName) -> Vec<Key> {
         let name = lock.as_str();
         let mut keys: Vec<Key> = self
@@ -280,7 +280,7 @@ impl Watching {
         }
     }
 
-    /// Watches that were told nothing for long have to know how far they are.
+    /// Queues a progress report for each watch that has been idle for long.
     fn remind(&mut self, now: EventNumber) {
         let span = self.history.reminder();
         for (key, watch) in &mut self.watches {
@@ -290,7 +290,7 @@ impl Watching {
         }
     }
 
-    /// Tells watches that are behind what they miss: a bounded part of it.
+    /// Sends a bounded number of missed events to watches that are behind.
     pub(super) fn catch_up(&mut self, state: &State, clients: &mut Clients) {
         for _ in 0..self.queue.len() {
             let Budget { told, scans, pages } = self.left;
@@ -319,7 +319,8 @@ impl Watching {
         self.left = PER_TURN;
     }
 
-    /// The outbox of a connection was emptied. Whether a turn is of use to its watches.
+    /// Requeues a connection's watches after its outbox was emptied. Returns whether any were held
+    /// up.
     pub(super) fn has_room_again(&mut self, connection: ConnectionId) -> bool {
         let Some(watches) = self.held_up.remove(&connection) else {
             return false;
@@ -330,7 +331,7 @@ impl Watching {
     }
 }
 
-/// A watch that is told what it misses.
+/// A watch that is catching up.
 struct AtWork<'a> {
     key: Key,
     watch: &'a mut Watch,
@@ -361,7 +362,7 @@ impl AtWork<'_> {
         }
     }
 
-    /// `None`: it was told every event that concerns it.
+    /// Sends missed events. Returns `None` once no relevant event is left to send.
     fn go_through_events(&mut self) -> Option<Then> {
         let next = self.watch.next?;
         let Some(events) = self.history.from(next) else {
@@ -388,7 +389,7 @@ impl AtWork<'_> {
         None
     }
 
-    /// Not all that it misses is remembered: it has to begin anew.
+    /// Reports a gap and restarts the listing, because missed events were evicted.
     fn miss(&mut self) -> Option<Then> {
         let after = self.watch.told;
         self.send(News::Missed { after });
@@ -397,7 +398,7 @@ impl AtWork<'_> {
         None
     }
 
-    /// The next page of the listing. It is live in what was listed.
+    /// Sends the next page of the listing. The watch is live for the part already listed.
     fn list(&mut self, state: &State) -> Then {
         let page = match &self.watch.listed {
             Listed::UpTo(place) => state.holders_page(&self.watch.scope, Some(place)),

@@ -1,4 +1,4 @@
-//! What a turn of the core leaves to its driver.
+//! The I/O that a turn of the core requests from its driver.
 
 use bytes::Bytes;
 use lockd_protocol::NodeId;
@@ -10,7 +10,7 @@ use super::clients::ConnectionId;
 use super::compaction::Compact;
 use crate::state::State;
 
-/// What follows from a turn, for the driver to carry out.
+/// The result of a turn, for the driver to carry out.
 #[derive(Debug, Default)]
 pub struct Work {
     /// To be made durable, in order; each is answered by [`Core::persisted`].
@@ -26,7 +26,7 @@ pub struct Work {
     pub compact: Option<Compact>,
     /// Other nodes are to be dialled now: see [`Core::peers`].
     pub peers_changed: bool,
-    /// A state that is not needed any more. To drop it takes a while.
+    /// An obsolete state, handed over because dropping it is slow.
     pub discarded: Option<Box<State>>,
     /// To be sent to peers.
     pub messages: Vec<(NodeId, Message)>,
@@ -34,8 +34,8 @@ pub struct Work {
     pub clients: Vec<ConnectionId>,
     /// Entries that were decided and applied, for a driver that inspects them.
     pub applied: Vec<Entry>,
-    /// The leader has missed heartbeats: ask its machine whether the process still runs, and if it
-    /// does not, say [`Core::peer_ended`].
+    /// The leader has missed heartbeats. The driver should probe its machine, and call
+    /// [`Core::peer_ended`] if the process is gone.
     pub doubtful_leader: Option<NodeId>,
 }
 
@@ -70,7 +70,7 @@ pub struct Chunk {
 }
 
 impl Work {
-    /// Takes what is for the driver to do.
+    /// Adds a replica output that the driver must carry out.
     pub(super) fn take_order(&mut self, order: Output) {
         match order {
             Output::Send { to, message } => self.messages.push((NodeId(to.0), message)),

@@ -13,26 +13,26 @@ use super::lock::{Hold, HoldExtras, Waiter};
 use super::session::Acquisition;
 use super::{Effect, State, check_text, claim, reply};
 
-/// Behind all waiters.
+/// A queue place after all waiters.
 const LAST_PLACE: u64 = u64::MAX;
 
-/// Waiters that are counted at most to tell a client its position in a queue.
+/// Most waiters counted to report a client's position in a queue.
 const COUNTED_MAX: usize = 1000;
 
-/// Which of the wants can be had now.
+/// The wants that can be granted now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Chosen {
     All,
-    /// This one, which is enough.
+    /// Only the want at this index, which suffices.
     One(usize),
 }
 
 #[cfg_attr(feature = "sim", planted::bugs)]
 impl State {
-    /// Grants what is free, or queues. The acquisition has been replied to then, and lives on.
+    /// Grants or queues an acquisition, and adds the reply to `effects`.
     ///
     /// # Errors
-    /// The outcome, if the request is over with it.
+    /// The final outcome, if the acquisition is neither granted nor queued.
     pub(super) fn acquire(
         &mut self,
         waiter: Waiter,
@@ -95,12 +95,13 @@ impl State {
         Ok(())
     }
 
-    /// Grants what the owner holds already once more, under the same token. `false`: it does not.
+    /// Reenters a lock that the owner already holds, under the same token. Returns `false` if this
+    /// is not a reentry.
     fn reenter(&mut self, waiter: &Waiter, effects: &mut Vec<Effect>) -> Result<bool, Outcome> {
         let (Some(owner), Wants::One(want)) = (&waiter.acquire.owner, &waiter.acquire.wants) else {
             return Ok(false);
         };
-        // Each permit is one of its own.
+        // Semaphore permits are not reentrant.
         if matches!(want.mode, Mode::Permit { .. }) {
             return Ok(false);
         }
@@ -136,7 +137,7 @@ impl State {
             hold.clone()
         });
         let (mut grant, token) = (hold.grant(), hold.token);
-        // This request names one lock. The one that took it may have named others as well.
+        // This request names one lock; the original acquisition may have named several.
         grant.want = 0;
         let tickets = match waiter.acquire.ticket {
             true => vec![claim(&lock, hold)],
@@ -160,10 +161,10 @@ impl State {
         Ok(true)
     }
 
-    /// What can be granted to a waiter at `place`. With `barge`, other waiters do not count.
+    /// Chooses the wants that can be granted at `place`. With `barge`, other waiters are ignored.
     ///
     /// # Errors
-    /// The first want that cannot.
+    /// The index of the first unavailable want.
     pub(super) fn choose(&self, wants: &Wants, place: u64, barge: bool) -> Result<Chosen, usize> {
         let is_open = |want: &Want| {
             if self.closed.contains_key(&want.lock) {
@@ -186,7 +187,7 @@ impl State {
         }
     }
 
-    /// Grants what was found to be free.
+    /// Grants the chosen wants.
     pub(super) fn give(
         &mut self,
         waiter: &Waiter,
@@ -248,7 +249,7 @@ impl State {
         Ok(())
     }
 
-    /// The first of as many new tokens, one after the other.
+    /// Reserves `count` consecutive tokens and returns the first.
     fn take_tokens(&mut self, count: usize) -> Result<Token, Refusal> {
         let mut tokens = std::iter::successors(self.last_token.next(), |token| token.next());
         let first = tokens.next().ok_or(Refusal::TokensUsedUp)?;
@@ -283,7 +284,7 @@ impl State {
         Ok(())
     }
 
-    /// A waiter takes its place in the queue of every lock that it wants.
+    /// Adds a waiter to the queue of every lock that it wants.
     pub(super) fn enter_queues(&mut self, place: u64, wants: &[Want]) {
         for Want { lock: name, mode } in wants {
             let lock = self.locks.entry(name.clone()).or_default();
@@ -315,7 +316,7 @@ impl State {
     }
 }
 
-/// What is held, as its session notes it.
+/// Builds a session's record of the held locks.
 pub(super) fn acquisition(mut held: Vec<(super::LockName, Token)>) -> Acquisition {
     match held.pop() {
         Some((lock, token)) if held.is_empty() => Acquisition::Held(lock, token),
@@ -326,7 +327,7 @@ pub(super) fn acquisition(mut held: Vec<(super::LockName, Token)>) -> Acquisitio
     }
 }
 
-/// What an acquisition puts on a grant by the event of this number, if anything.
+/// Returns the initial metadata of a grant, if the acquisition has any.
 fn metadata(acquire: &Acquire, version: EventNumber) -> Option<Metadata> {
     let value = &acquire.metadata;
     (!value.as_bytes().is_empty()).then(|| Metadata {
@@ -348,7 +349,7 @@ fn more(acquire: &Acquire, version: EventNumber) -> Option<Box<HoldExtras>> {
     })
 }
 
-/// Whether an acquisition keeps to the limits, whatever the state is.
+/// Checks an acquisition against the limits that do not depend on the state.
 pub(super) fn check(acquire: &Acquire) -> Result<(), Refusal> {
     let range = |field: &str, value: u64, min: u64, max: u64| match (min..=max).contains(&value) {
         true => Ok(()),

@@ -1,5 +1,5 @@
-//! Taking a lock from its holders: they are told, and the lock moves when they have let go or their
-//! leases must have ended; or at once, if the operator says so.
+//! Breaking a lock. The holders are notified, and the lock moves when they have released it or
+//! their leases must have ended; or at once, if the operator requests that.
 
 use std::collections::BTreeSet;
 
@@ -76,7 +76,7 @@ impl State {
         }
     }
 
-    /// The locks that are being taken from a session, or were, which it has to be told.
+    /// Returns the breaks that a session must be notified of, in progress or completed.
     #[must_use]
     pub fn breaks_of(&self, id: SessionId) -> Vec<Effect> {
         let Some(session) = self.sessions.get(&id) else {
@@ -110,7 +110,7 @@ impl State {
         told
     }
 
-    /// A grant ends, with all acquisitions that it belongs to and with all that they have.
+    /// Ends a grant, every acquisition that shares it, and those acquisitions' other grants.
     fn end_hold(&mut self, name: &LockName, token: Token, effects: &mut Vec<Effect>) {
         let hold = self
             .locks
@@ -139,7 +139,7 @@ impl State {
     }
 }
 
-/// What the holder has to be told: once for each of its acquisitions.
+/// Builds one break notification for each acquisition of a hold.
 fn breaks<'a>(
     name: &'a LockName,
     hold: &'a Hold,

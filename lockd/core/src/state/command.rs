@@ -1,4 +1,4 @@
-//! What the log holds: batches of commands, one batch per entry.
+//! The contents of the log: batches of commands, one batch per entry.
 
 use lockd_protocol::client::{About, Operation, Refusal};
 use lockd_protocol::{LockName, Millis, Nonce, Sequence, SessionId, Token};
@@ -15,63 +15,60 @@ pub enum Command {
         ttl: Millis,
         /// The identity in the client's certificate. The session belongs to it.
         identity: String,
-        /// What it says of itself.
         about: About,
     },
     Request {
         session: SessionId,
-        /// Its number in the session.
         sequence: Sequence,
         /// Answers up to this number may be forgotten.
         acknowledged: Sequence,
         operation: Operation,
     },
-    /// A client's request that the leader refuses by its own configuration. It goes through the log
-    /// because an earlier copy may be in it: then that one's answer is repeated.
+    /// A request that the leader refuses because of its own configuration. The refusal goes through
+    /// the log because an earlier copy of the request may be there, whose answer is then repeated.
     Refuse {
         session: SessionId,
-        /// Its number in the session.
         sequence: Sequence,
         /// Answers up to this number may be forgotten.
         acknowledged: Sequence,
         refusal: Refusal,
     },
-    /// The leader's clock says that the session was not renewed for its TTL.
+    /// The session was not renewed within its TTL, by the leader's clock.
     Expire {
         session: SessionId,
         leadership: Ballot,
     },
-    /// The leader's clock says that an acquisition has waited as long as it wanted to.
+    /// An acquisition's wait has timed out, by the leader's clock.
     TimeOut {
         session: SessionId,
         /// Number of its acquisition.
         acquire: Sequence,
         leadership: Ballot,
     },
-    /// The leader's clock says that a lock has been closed for as long as it was to be.
+    /// A closed lock's delay has passed, by the leader's clock.
     Reopen {
         lock: LockName,
         /// Token of the grant whose end closed it.
         token: Token,
         leadership: Ballot,
     },
-    /// The leader's clock says that the holder of a lock that is being broken knows of it, or
-    /// has given up by itself.
+    /// By the leader's clock, the holder of a lock that is being broken has either learnt of the
+    /// break or lost its lease.
     FinishBreak {
         lock: LockName,
         /// Token of the grant that ends.
         token: Token,
         leadership: Ballot,
     },
-    /// The leader's clock says that the session has been silent for so long: a later leadership
-    /// counts from there.
+    /// Records a session's silence by the leader's clock. A later leadership counts on from
+    /// `spent`.
     Silent {
         session: SessionId,
-        /// For how long, over all leaderships since it was last heard.
+        /// The total silence over all leaderships since the session was last heard.
         spent: Millis,
         leadership: Ballot,
     },
-    /// A session that the log calls silent was heard again.
+    /// A session recorded as silent was heard again.
     Heard {
         session: SessionId,
         leadership: Ballot,
@@ -90,7 +87,6 @@ impl Batch {
         &self.bytes
     }
 
-    /// Whether there is nothing in it.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.bytes.is_empty()
@@ -124,12 +120,12 @@ impl Batch {
 /// The commands of a log entry's payload, in order.
 ///
 /// # Errors
-/// The payload is not what any node of this version would have written.
+/// If no node of this version could have written the payload.
 pub fn decode(payload: &[u8]) -> Result<Vec<Command>, postcard::Error> {
     decode_each(payload).collect()
 }
 
-/// The same, one by one. Nothing follows an error.
+/// Decodes a payload's commands lazily. The iterator ends after an error.
 pub(crate) fn decode_each(
     mut payload: &[u8],
 ) -> impl Iterator<Item = Result<Command, postcard::Error>> {

@@ -1,21 +1,21 @@
 //! Deadlock detection: refuses a wait that would never end.
 //!
-//! A wait can end when those that block it go on: all waiters before it in the queue, and all
-//! holders of the lock, or one of the holders of a semaphore's permits. If any of several locks
-//! will do, it is enough that this happens at one of them.
+//! A wait can end when its blockers make progress: all earlier waiters in the queue, and all
+//! holders of the lock or one holder of a semaphore's permits. For an any-of acquisition, progress
+//! at one of its locks is enough.
 //!
-//! A waiter goes on when its own wait ends. A holder can release its lock at any time, with one
-//! exception: an *owner* within a session does one thing after the other, so it releases nothing
-//! while it waits. What a holder without an owner does meanwhile is unknown, and it counts as able
-//! to go on. So no wait is refused that could have ended.
+//! A waiter makes progress when its own wait ends. A holder can release its lock at any time, with
+//! one exception: an *owner* within a session is sequential, so it releases nothing while it waits.
+//! A holder without an owner is assumed to make progress. So no wait is refused that could have
+//! ended.
 //!
-//! Only a new wait of an owner can close a circle: grants, releases and ends of waits only remove
+//! Only a new wait of an owner can close a cycle: grants, releases and ends of waits only remove
 //! reasons to wait, and no other wait depends yet on a new one without an owner. So the search runs
 //! when an owner's wait begins, and follows the waits from there.
 //!
-//! Queues can be long, so the search looks at holders first. In a queue waiters only wait for
-//! earlier ones. So a circle needs a holder that waits, and a way from there back to its lock.
-//! Mostly there is none, and then the queues do not matter.
+//! Queues can be long, so the search looks at holders first. In a queue, waiters only wait for
+//! earlier ones. So a cycle needs a holder that waits, and a path from that wait back to the
+//! holder's lock. Usually there is none, and then the queues do not matter.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -27,10 +27,10 @@ use super::State;
 use super::lock::{Hold, Waiter};
 use crate::limits::{DEADLOCK_HOLDERS_MAX, DEADLOCK_STEPS_MAX};
 
-/// What stands for a wait here: its place in the queues.
+/// Identifies a wait by its place in the queues.
 type Place = u64;
 
-/// What has to happen before a want can be had.
+/// The waits that must end before a want can be granted.
 #[derive(Debug, Default)]
 struct Need {
     /// All of these waits have to end.
@@ -39,7 +39,7 @@ struct Need {
     some: Vec<Place>,
 }
 
-/// A wait, and what it needs.
+/// A waiter and its dependencies at each lock.
 #[derive(Debug)]
 struct Wait<'a> {
     waiter: &'a Waiter,
@@ -47,7 +47,7 @@ struct Wait<'a> {
 }
 
 impl State {
-    /// The circle that the new wait at `place` closes, if it does.
+    /// Returns the cycle that the new wait at `place` closes, if any.
     pub(super) fn circle(&self, place: Place) -> Option<Vec<InCircle>> {
         let waiter = self.waiters.get(&place)?;
         waiter.owner()?;
@@ -57,10 +57,11 @@ impl State {
         }
     }
 
-    /// Whether this wait may depend on a circle, by what holders wait for. `false` is certain.
+    /// Checks cheaply, from the waits of holders, whether this wait may depend on a cycle. `false`
+    /// is certain.
     ///
-    /// A waiter that wants several locks joins them into a group. What a holder waits for begins a
-    /// new group. If no lock turns up in two groups, there is no way back to any holder.
+    /// A waiter that wants several locks joins them into a group. Each wait of a holder begins a
+    /// new group. If no lock appears in two groups, no path leads back to any holder.
     pub(super) fn may_be_stuck(&self, waiter: &Waiter) -> bool {
         let (mut groups, mut last, mut steps) = (BTreeMap::new(), 0, 0);
         let mut look = vec![(waiter, last)];
@@ -90,14 +91,15 @@ impl State {
         false
     }
 
-    /// The circle that the wait at `place` closes, found by looking at every wait ahead of it.
+    /// Returns the cycle that the wait at `place` closes, by examining every wait ahead of it.
     pub(super) fn search_circle(&self, place: Place) -> Option<Vec<InCircle>> {
         let waits = self.waits_from(place)?;
         let stuck = stuck(&waits);
         stuck.contains(&place).then(|| tell(place, &waits, &stuck))
     }
 
-    /// Every wait that matters to the one at `place`. `None`: too many to look at.
+    /// Collects every wait on which the one at `place` depends. Returns `None` if there are too
+    /// many.
     fn waits_from(&self, place: Place) -> Option<BTreeMap<Place, Wait<'_>>> {
         let (mut waits, mut holders) = (BTreeMap::new(), BTreeMap::new());
         let mut steps = 0;
@@ -125,8 +127,8 @@ impl State {
         Some(waits)
     }
 
-    /// What has to happen at one lock. `holders` remembers what the holders of each lock wait for,
-    /// because there may be many of them, and many waiters that need to know.
+    /// Returns a want's dependencies at one lock. `holders` caches the waits of each lock's
+    /// holders, because both holders and waiters may be many.
     fn need<'a>(
         &self,
         place: Place,
@@ -141,7 +143,7 @@ impl State {
             let waits = lock.holds.iter().map(|hold| self.waits_meanwhile(hold));
             let same_mode = lock.holds.iter().all(|hold| hold.mode == want.mode);
             if same_mode && matches!(want.mode, Mode::Permit { .. }) {
-                // One that does not wait may give its permit back.
+                // Any holder that does not wait may release its permit.
                 need.some = waits.collect::<Option<Vec<_>>>().unwrap_or_default();
             } else {
                 let waits = holders
@@ -158,11 +160,11 @@ impl State {
                 continue;
             };
             need.every.push(ahead);
-            // Too many to look at, whatever else there is.
+            // The step limit is already exceeded.
             if need.every.len() > DEADLOCK_STEPS_MAX {
                 break;
             }
-            // This one waits for all before it.
+            // This waiter already depends on all earlier ones.
             if mode == Mode::Exclusive && !matches!(waiter.acquire.wants, Wants::Any(_)) {
                 break;
             }
@@ -170,8 +172,8 @@ impl State {
         need
     }
 
-    /// What the holder has to wait for before it can give anything back. An owner that waits for
-    /// several things at a time does not do one thing after the other, whatever it says.
+    /// Returns the wait that keeps a holder from releasing. An owner with several waits at once is
+    /// not really sequential, so it counts as unblocked.
     fn waits_meanwhile(&self, hold: &Hold) -> Option<Place> {
         let owner = hold.owner()?;
         let owned = self.sessions.get(&hold.session)?.owned(owner)?;
@@ -180,7 +182,7 @@ impl State {
     }
 }
 
-/// Those that can never end: what is left when all end that can.
+/// Returns the waits that remain after all satisfiable ones are removed.
 fn stuck(waits: &BTreeMap<Place, Wait<'_>>) -> BTreeSet<Place> {
     let mut waited_for: BTreeMap<Place, Vec<Place>> = BTreeMap::new();
     for (place, wait) in waits {
@@ -200,7 +202,7 @@ fn stuck(waits: &BTreeMap<Place, Wait<'_>>) -> BTreeSet<Place> {
 }
 
 impl Wait<'_> {
-    /// Every wait that it waits for.
+    /// Returns the waits on which this one depends.
     fn others(&self) -> impl Iterator<Item = Place> {
         let needs = self.needs.iter().map(|(_, need)| need);
         needs.flat_map(|need| need.every.iter().chain(&need.some).copied())
@@ -230,7 +232,7 @@ impl Need {
     }
 }
 
-/// The shortest way from `start` back to itself, over those that are stuck.
+/// Returns the shortest cycle through `start` among the stuck waits.
 fn tell(start: Place, waits: &BTreeMap<Place, Wait<'_>>, stuck: &BTreeSet<Place>) -> Vec<InCircle> {
     let mut came_from: BTreeMap<Place, (Place, InCircle)> = BTreeMap::new();
     let mut look = VecDeque::from([start]);

@@ -1,7 +1,7 @@
-//! Changes of holds: their numbers, and what holders put on what they hold.
+//! Numbered changes of holds, and the metadata of grants.
 //!
-//! Metadata belongs to a grant and goes with it. Its version is the number of the event that put it
-//! there, so that no version is used twice, even after other holders.
+//! Metadata belongs to a grant and ends with it. Its version is the number of the event that set
+//! it, so no version is used twice, even across holders.
 
 use lockd_protocol::client::{Change, Event, Holder, Metadata, Outcome, Value};
 use lockd_protocol::{EventNumber, LockName, Sequence, SessionId, Token};
@@ -22,7 +22,7 @@ impl State {
         self.last_event.next()
     }
 
-    /// Numbers a change, and tells it.
+    /// Emits a numbered event for a change to `hold`.
     pub(super) fn note_change(
         &mut self,
         change: Change,
@@ -33,7 +33,7 @@ impl State {
         self.tell_change(change, hold.holder(lock), effects);
     }
 
-    /// Numbers a change that `holder` tells already.
+    /// Emits a numbered event for a change to `holder`.
     pub(super) fn tell_change(
         &mut self,
         change: Change,
@@ -48,7 +48,7 @@ impl State {
         }));
     }
 
-    /// A holder puts other metadata on one of its grants.
+    /// Replaces the metadata of a grant, if its version matches `expect`.
     pub(super) fn set_metadata(
         &mut self,
         id: SessionId,
@@ -93,7 +93,7 @@ impl State {
 }
 
 impl Hold {
-    /// The grant, as a watch tells it.
+    /// Returns the grant as a watch reports it.
     pub(super) fn holder(&self, lock: &LockName) -> Holder {
         Holder {
             lock: lock.clone(),

@@ -17,22 +17,22 @@ use lockd_protocol::{EventNumber, Millis, Nonce, SessionId, Token};
 
 use super::State;
 
-/// Whose session stands for the pause.
+/// Identity of the session that represents the pause.
 const PAUSE: &str = "lost: all others";
 const PAUSE_NONCE: Nonce = Nonce(u128::MAX);
 
 /// The beginning of 2026, seconds since 1970. Numbers of cells that are made later begin higher.
 const FIRST_SECOND: u64 = 1_767_225_600;
 
-/// A cell gives out fewer numbers than 2 to this power in a second, on average.
+/// Log2 of the bound on how many numbers a cell issues per second, on average.
 const NUMBERS_A_SECOND_BITS: u32 = 17;
 
 const ERA: u64 = 1 << TOKEN_COUNTER_BITS;
 
 impl State {
-    /// No sessions and no locks. Tokens begin in the era after that of `token`, and above those of
-    /// a cell that began there before `now`, seconds since 1970. With a `pause`, nothing is granted
-    /// until it is over. `None` if no era is left.
+    /// Builds an empty state whose tokens begin in the era after that of `token`, and above those
+    /// of any cell that began in that era before `now` (seconds since 1970). With a `pause`,
+    /// nothing is granted until it is over. Returns `None` if no era is left.
     #[must_use]
     pub fn above(token: Token, now: u64, pause: Option<Millis>) -> Option<State> {
         let state = State {
@@ -45,9 +45,9 @@ impl State {
         }
     }
 
-    /// What a cell begins with that is restored `now`, seconds since 1970. With a `pause`, locks
-    /// stay with their last known holders, and nothing is granted until it is over. Without one, no
-    /// holder is left, and there are no locks.
+    /// Builds the initial state of a cell restored at `now` (seconds since 1970). With a `pause`,
+    /// locks stay with their last known holders, and nothing is granted until the pause is over.
+    /// Without one, the state has no sessions or locks.
     ///
     /// # Errors
     /// If the numbers are used up, or there are too many sessions.
@@ -65,7 +65,7 @@ impl State {
         }
     }
 
-    /// Whether nothing is granted yet.
+    /// Whether the pause after a restore is still in effect.
     #[must_use]
     pub fn is_paused(&self) -> bool {
         self.sessions_of(PAUSE) > 0
@@ -78,7 +78,7 @@ impl State {
         session.filter(|session| self.identity_of(*session) == Some(PAUSE))
     }
 
-    /// Whether it is a session of the lost cell, with which no client can go on.
+    /// Whether the session belongs to the lost cell, so that no client can resume it.
     #[must_use]
     pub fn is_disowned(&self, session: SessionId) -> bool {
         let identity = self.identity_of(session);
@@ -112,7 +112,7 @@ impl State {
 
     fn end_what_holds_nothing(&mut self) {
         let mut effects = Vec::new();
-        // The last one first: then no other is granted anything because one is gone.
+        // Remove waiters last to first, so that no removal grants a lock to a later waiter.
         let waiters = self.waiters.values().rev();
         let waiters: Vec<_> = waiters.map(|w| (w.session, w.sequence)).collect();
         for (session, acquire) in waiters {
@@ -128,8 +128,8 @@ impl State {
     }
 }
 
-/// Where a counter of the lost cell goes on: above all that any cell can have given out by now. A
-/// counter that is ahead of the clock goes on in the next era.
+/// Advances a counter of the lost cell past every number that any cell can have issued by `now`. A
+/// counter that is ahead of the clock continues in the next era.
 fn skip(counter: u64, now: u64) -> Result<u64, &'static str> {
     let clock = clock(now);
     let counted = counter % ERA;

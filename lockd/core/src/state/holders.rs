@@ -10,7 +10,7 @@ use super::listing::{ITEM_BYTES, PAGE_BYTES, metadata_bytes};
 use super::lock::Lock;
 use crate::limits::LISTED_LOCKS_PER_PAGE_MAX;
 
-/// Behind which grant a listing goes on. Grants are listed in order of lock and token.
+/// A cursor: the grant after which a listing continues. Grants are ordered by lock and token.
 pub type Place = (LockName, Token);
 
 /// Some of the grants in a scope.
@@ -18,13 +18,14 @@ pub type Place = (LockName, Token);
 pub struct HoldersPage {
     /// The grants, in order.
     pub holders: Vec<Holder>,
-    /// Where it goes on; `None` if these were the last ones.
+    /// The cursor for the next page; `None` on the last page.
     pub next: Option<Place>,
     bytes: usize,
 }
 
 impl State {
-    /// The grants in `scope` behind a place: as many as fit a page, after a bounded look.
+    /// Returns one page of the grants in `scope` after a cursor, scanning a bounded number of
+    /// locks.
     #[must_use]
     pub fn holders_page(&self, scope: &Scope, after: Option<&Place>) -> HoldersPage {
         let mut page = HoldersPage::default();
@@ -47,7 +48,7 @@ impl State {
                 let matching = locks.take_while(|(name, _)| name.as_str().starts_with(prefix));
                 for (seen, (name, lock)) in matching.enumerate() {
                     if seen >= LISTED_LOCKS_PER_PAGE_MAX {
-                        // Before this lock, of which no grant has token 0.
+                        // No grant has token 0, so this cursor points to the start of the lock.
                         page.next = Some((name.clone(), Token(0)));
                         break;
                     }
@@ -62,7 +63,7 @@ impl State {
 }
 
 impl HoldersPage {
-    /// Takes the grants of a lock behind a token. `false`: not all of them fit.
+    /// Adds a lock's grants with tokens above `after`. Returns `false` if not all of them fit.
     fn take(&mut self, name: &LockName, lock: &Lock, after: Token) -> bool {
         let first = lock.holds.partition_point(|hold| hold.token <= after);
         let mut last = after;

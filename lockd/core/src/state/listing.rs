@@ -1,4 +1,4 @@
-//! The read side of the state: what operators, clients and a new leader ask of it.
+//! The read side of the state: queries of operators, clients and a new leader.
 
 use std::ops::Bound;
 
@@ -15,25 +15,25 @@ use super::session::Session;
 use super::{Effect, State};
 use crate::limits::SESSIONS_SCANNED_MAX;
 
-/// Bytes of one page: two of them fit a frame, with room left for what is around them.
+/// Bytes of one page. Two pages fit into a frame, with room for the enclosing message.
 pub(super) const PAGE_BYTES: usize = FRAME_BYTES_MAX / 2 - 4096;
 
-/// Bytes of an item's numbers, roughly but never less.
+/// Upper bound on the encoded size of an item's numeric fields, bytes.
 pub(super) const ITEM_BYTES: usize = 64;
 
-/// What a leader knows beside the state.
+/// Unreplicated details that only a leader knows.
 pub trait Observed {
     /// For how long the grant with this token has been held.
     fn held(&self, token: Token) -> Option<Age>;
     /// For how long the waiter at this place has waited.
     fn waited(&self, place: u64) -> Option<Age>;
-    /// Where the client of a session is.
+    /// The address of a session's client.
     fn address(&self, session: SessionId) -> Option<String>;
-    /// What is left of a session's TTL.
+    /// A session's remaining TTL.
     fn ttl_left(&self, session: SessionId) -> Option<Millis>;
 }
 
-/// Nothing is known beside the state: what a node that does not lead can tell.
+/// The view of a follower, which knows only the replicated state.
 #[derive(Clone, Copy, Debug)]
 pub struct Unobserved;
 
@@ -99,8 +99,8 @@ impl State {
             .map(|(id, session)| (*id, session.ttl()))
     }
 
-    /// Every limited wait, every closed lock and every break under way: a new leader starts their
-    /// timers anew.
+    /// Returns every wait with a timeout, closed lock and break in progress, so that a new leader
+    /// can restart their timers.
     #[must_use]
     pub fn pending_timers(&self) -> Vec<Effect> {
         let waits = self.waiters.values().filter_map(Waiter::wait_began);
@@ -186,7 +186,7 @@ impl State {
         })
     }
 
-    /// Whose a session is, and what it says of itself.
+    /// Returns a session's identity, description and labels.
     fn who(&self, session: SessionId) -> (String, About) {
         let session = self.sessions.get(&session);
         session.map_or_else(Default::default, |session| {
@@ -236,8 +236,8 @@ impl State {
         Some((bytes, summary))
     }
 
-    /// A page of the sessions that have these labels. Of a great many that do not, only so many
-    /// are looked at; the page may then be empty, and not the last one.
+    /// Returns a page of the sessions that have these labels. The scan is bounded, so a page may be
+    /// empty without being the last one.
     pub fn list_sessions(
         &self,
         after: Option<SessionId>,
@@ -314,7 +314,7 @@ fn page<T>(items: impl Iterator<Item = (usize, T)>, limit: u32) -> (Vec<T>, bool
     (taken, false)
 }
 
-/// What the metadata of a grant takes, bytes.
+/// Returns the size of a grant's metadata, bytes.
 pub(super) fn metadata_bytes(hold: &Hold) -> usize {
     hold.metadata()
         .map_or(0, |metadata| metadata.value.as_bytes().len())

@@ -17,7 +17,7 @@ use super::Effect;
 pub(super) struct Lock {
     /// In order of tokens.
     pub(super) holds: Vec<Hold>,
-    /// What the waiters want, by place. Places rise in log order, over all locks.
+    /// The mode that each waiter wants, by place. Places rise in log order, over all locks.
     pub(super) queue: BTreeMap<u64, Mode>,
     /// Places of the waiters that do not want to share the lock. No later waiter overtakes them.
     others: BTreeSet<u64>,
@@ -40,25 +40,24 @@ pub(super) struct Hold {
     pub(super) mode: Mode,
     /// Which permit of a semaphore; 0 in other modes.
     pub(super) slot: u32,
-    /// Its index in the wants of the acquisition that took the lock. A re-entry has its own.
+    /// The lock's index in the wants of the acquisition that took it. A re-entry has its own index.
     pub(super) want: u32,
     /// Whether the ticket was asked for.
     pub(super) ticket: bool,
     pub(super) more: Option<Box<HoldExtras>>,
 }
 
-/// Parts of a grant that few have, kept apart to save memory.
+/// Rarely used parts of a grant, kept apart to save memory.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct HoldExtras {
-    /// On whose behalf within the session it is held.
+    /// The owner within the session.
     pub(super) owner: Option<String>,
     /// Further acquisitions of the same owner under the same token.
     pub(super) reentries: Vec<Sequence>,
-    /// Why it is being taken away, if it is.
+    /// The operator's reason, if the grant is being broken.
     pub(super) breaking: Option<String>,
     /// How long the lock stays closed if the session expires.
     pub(super) delay: Millis,
-    /// What its holder has put on it.
     pub(super) metadata: Option<Metadata>,
 }
 
@@ -97,12 +96,12 @@ impl Hold {
         self.more.get_or_insert_default()
     }
 
-    /// How often its owner holds the lock.
+    /// Returns how many times the owner holds the lock.
     pub(super) fn times(&self) -> usize {
         1 + self.more.as_ref().map_or(0, |more| more.reentries.len())
     }
 
-    /// Takes one acquisition off this grant. `false`: it was the last one.
+    /// Removes one acquisition from this grant. Returns `false` if it was the last one.
     pub(super) fn leave(&mut self, acquire: Sequence) -> bool {
         let Some(more) = self.more.as_mut().filter(|more| !more.reentries.is_empty()) else {
             return false;
@@ -125,7 +124,7 @@ pub(super) struct Waiter {
 }
 
 impl Waiter {
-    /// What tells a leader to limit this wait.
+    /// Returns the effect that starts this wait's timer, if the wait has a timeout.
     pub(super) fn wait_began(&self) -> Option<Effect> {
         let Wait::For(limit) = self.acquire.wait else {
             return None;
@@ -142,7 +141,7 @@ impl Waiter {
     }
 }
 
-/// What stands before a place in a queue.
+/// A summary of the waiters ahead of a place in a queue.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Ahead {
     shared: bool,
@@ -163,7 +162,7 @@ impl Ahead {
         self.other || (self.shared && mode != Mode::Shared)
     }
 
-    /// Whether they block every mode.
+    /// Whether the waiters ahead block every mode.
     pub(super) fn blocks_all(self) -> bool {
         self.other
     }
@@ -173,7 +172,7 @@ impl Lock {
     /// Adds a grant, whose token is the newest.
     pub(super) fn add(&mut self, hold: Hold) {
         if self.holds.is_empty() {
-            // Most locks have one holder, and are many.
+            // Locks are numerous and most have one holder, so avoid spare capacity.
             self.holds.reserve_exact(1);
         }
         self.holds.push(hold);
@@ -205,7 +204,7 @@ impl Lock {
         self.others.remove(&place);
     }
 
-    /// What stands before `place`.
+    /// Summarises the waiters ahead of `place`.
     pub(super) fn ahead_of(&self, place: u64) -> Ahead {
         let first_other = self.others.first();
         let first = self.queue.first_key_value().map(|(first, _)| first);
@@ -232,7 +231,7 @@ impl Lock {
         free.unwrap_or(self.holds.len()) as u32
     }
 
-    /// How many permits the semaphore has at present, if it is one.
+    /// Returns the current number of permits, if the lock is a semaphore.
     pub(super) fn permits(&self) -> Option<u32> {
         let held = self.holds.first().map(|hold| hold.mode);
         held.into_iter()

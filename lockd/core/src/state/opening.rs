@@ -49,7 +49,7 @@ impl State {
         Ok(self.last_session)
     }
 
-    /// Counts one more session of an identity, whose name all of them share.
+    /// Counts one more session of an identity, and returns the name that its sessions share.
     pub(super) fn count_identity(&mut self, identity: &str) -> Arc<str> {
         let known = self.identities.get_key_value(identity);
         let name = known.map_or_else(|| Arc::from(identity), |(name, _)| Arc::clone(name));
@@ -57,7 +57,7 @@ impl State {
         name
     }
 
-    /// A session is gone.
+    /// Counts one session less for an identity.
     pub(super) fn discount_identity(&mut self, identity: &str) {
         if let Some(sessions) = self.identities.get_mut(identity) {
             *sessions -= 1;
@@ -85,7 +85,7 @@ impl State {
         self.nonces.contains_key(&nonce)
     }
 
-    /// Whether nothing is known of a request yet.
+    /// Whether the session exists and has not seen this request yet.
     #[must_use]
     pub fn is_new(&self, session: SessionId, sequence: Sequence) -> bool {
         let session = self.sessions.get(&session);
@@ -99,13 +99,13 @@ impl State {
         session.map_or(0, |session| session.acquisitions().len())
     }
 
-    /// How many acquisitions wait, for whatever lock.
+    /// Returns the number of waiting acquisitions over all locks.
     #[must_use]
     pub fn waiter_count(&self) -> usize {
         self.waiters.len()
     }
 
-    /// How many wait for a lock.
+    /// Returns the number of waiters for a lock.
     #[must_use]
     pub fn waiters_of(&self, lock: &LockName) -> usize {
         self.locks.get(lock).map_or(0, |lock| lock.queue.len())

@@ -21,14 +21,14 @@ pub(super) struct Session {
     floor: Sequence,
     answers: BTreeMap<Sequence, Outcome>,
     acquisitions: BTreeMap<Sequence, Acquisition>,
-    /// How many of them are waited for.
+    /// Number of queued acquisitions.
     waits: usize,
-    /// Those of its owners that hold or wait for anything.
+    /// The owners that hold or wait for a lock.
     owners: BTreeMap<String, Owned>,
-    /// How many of its locks are being taken from it.
+    /// Number of the session's grants that are being broken.
     pub(super) breaking: u32,
-    /// Grants that were broken. A holder that has not heard of it believes that it holds the lock
-    /// for as long as the session is renewed, so it is told until it confirms.
+    /// Broken grants. An unaware holder believes that it holds the lock for as long as the session
+    /// is renewed, so it is notified until it acknowledges.
     broken: BTreeMap<Sequence, Broken>,
 }
 
@@ -40,7 +40,7 @@ pub(super) struct Broken {
     pub(super) reason: String,
 }
 
-/// What one owner within a session has.
+/// The holds and waits of one owner within a session.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Owned {
     /// Acquisitions that are held.
@@ -68,7 +68,7 @@ impl Acquisition {
         }
     }
 
-    /// What is held, in order of tokens.
+    /// Returns the held locks, in order of tokens.
     pub(super) fn held(&self) -> impl Iterator<Item = (&LockName, Token)> {
         let (one, all) = match self {
             Acquisition::Queued(_) => (None, [].as_slice()),
@@ -85,13 +85,13 @@ impl Acquisition {
     }
 }
 
-/// What is known of a request's number when it arrives.
+/// The status of a request's sequence number on arrival.
 pub(super) enum Replay {
-    /// Nothing: it is to be executed.
+    /// The request is new and must be executed.
     New,
-    /// It acquired a lock, or queued for it, and still does.
+    /// The request is an acquisition that is still held or queued.
     Acquisition,
-    /// It was executed, with this outcome.
+    /// The request was executed, with this outcome.
     Answered(Outcome),
 }
 
@@ -131,12 +131,11 @@ impl Session {
         &self.identity
     }
 
-    /// What it says of itself.
     pub(super) fn about(&self) -> &About {
         &self.about
     }
 
-    /// The client has the answers up to this one.
+    /// Returns the sequence number up to which the client has acknowledged answers.
     pub(super) fn floor(&self) -> Sequence {
         self.floor
     }
@@ -150,7 +149,7 @@ impl Session {
         Sequence(self.floor.0.saturating_add(SESSION_WINDOW))
     }
 
-    /// How many of its acquisitions are waited for.
+    /// Returns the number of queued acquisitions.
     pub(super) fn waits(&self) -> usize {
         self.waits
     }
@@ -159,22 +158,22 @@ impl Session {
         &self.acquisitions
     }
 
-    /// What was taken from it, by acquisition, and it has not let go of.
+    /// Returns the broken grants that the client has not released yet, by acquisition.
     pub(super) fn broken(&self) -> &BTreeMap<Sequence, Broken> {
         &self.broken
     }
 
-    /// An acquisition ended because it was taken away.
+    /// Records that an acquisition was ended by a break.
     pub(super) fn note_broken(&mut self, acquire: Sequence, broken: Broken) {
         self.broken.insert(acquire, broken);
     }
 
-    /// The client has let go of this acquisition, if it ever had it.
+    /// Forgets the break of an acquisition that the client has released or cancelled.
     pub(super) fn knows_of_break(&mut self, acquire: Sequence) {
         self.broken.remove(&acquire);
     }
 
-    /// What an owner holds and waits for.
+    /// Returns an owner's holds and waits.
     pub(super) fn owned(&self, owner: &str) -> Option<&Owned> {
         self.owners.get(owner)
     }
@@ -185,7 +184,7 @@ impl Session {
         &self.owners
     }
 
-    /// Notes what an owner holds or waits for; one that has nothing any more is forgotten.
+    /// Updates an owner's holds and waits, and forgets an owner that has none left.
     pub(super) fn note_owner(&mut self, owner: Option<&str>, change: impl FnOnce(&mut Owned)) {
         let Some(owner) = owner else {
             return;
@@ -216,7 +215,7 @@ impl Session {
         }
     }
 
-    /// Whether a request is new, and if not, what came of it.
+    /// Returns whether a request is new, or else its status.
     pub(super) fn replay(&self, sequence: Sequence) -> Replay {
         if self.acquisitions.contains_key(&sequence) {
             return Replay::Acquisition;
@@ -247,7 +246,7 @@ impl Session {
         self.waits -= usize::from(waited);
     }
 
-    /// An acquisition ends: a late copy of its request must not acquire again.
+    /// Ends an acquisition and records its outcome, so that a late copy does not acquire again.
     pub(super) fn conclude(&mut self, acquire: Sequence, outcome: Outcome) -> Option<Acquisition> {
         let acquisition = self.acquisitions.remove(&acquire)?;
         self.discount(Some(&acquisition));
@@ -255,7 +254,7 @@ impl Session {
         Some(acquisition)
     }
 
-    /// An acquisition was cancelled before it arrived: should it still arrive, it is void.
+    /// Voids an acquisition that was cancelled before it arrived.
     pub(super) fn forbid(&mut self, acquire: Sequence) {
         if acquire <= self.window_end() && !self.answers.contains_key(&acquire) {
             self.answer(acquire, Outcome::Cancelled);

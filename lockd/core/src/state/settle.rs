@@ -70,7 +70,7 @@ impl State {
         self.settle(freed, effects);
     }
 
-    /// Exclusive becomes shared: the token stays, and others may come in.
+    /// Changes exclusive grants to shared under the same tokens, and admits compatible waiters.
     pub(super) fn downgrade(
         &mut self,
         id: SessionId,
@@ -108,7 +108,7 @@ impl State {
         Outcome::Downgraded
     }
 
-    /// The leader's clock says that a lock has been closed for long enough.
+    /// Reopens a closed lock after its delay.
     pub(super) fn reopen(&mut self, name: LockName, token: Token, effects: &mut Vec<Effect>) {
         if self.closed.get(&name).map(|closed| closed.token) == Some(token) {
             self.closed.remove(&name);
@@ -142,7 +142,7 @@ impl State {
             self.discount_identity(session.identity());
             self.silent.remove(&id);
         }
-        // It is in no queue any more, so nothing is granted to it.
+        // The session has left all queues, so it cannot be granted anything.
         self.settle(freed, effects);
         effects.push(Effect::Ended {
             session: id,
@@ -150,8 +150,8 @@ impl State {
         });
     }
 
-    /// Writes of a dead holder may still be on their way, so its locks stay closed for as long as
-    /// it asked for.
+    /// Closes an expired holder's locks for the delay that it requested, because its writes may
+    /// still be in flight.
     fn close_for_a_while(&mut self, id: SessionId, acquire: Sequence, effects: &mut Vec<Effect>) {
         let Some(session) = self.sessions.get(&id) else {
             return;
@@ -194,8 +194,8 @@ impl State {
         self.settle(freed, effects);
     }
 
-    /// An acquisition ends, held or not; `change` says how what was held did. The locks that it
-    /// leaves are added to `freed`.
+    /// Ends a held or queued acquisition, reporting each ended hold as `change`. Adds the affected
+    /// locks to `freed`.
     pub(super) fn quit(
         &mut self,
         id: SessionId,
@@ -249,7 +249,7 @@ impl State {
         }
     }
 
-    /// A waiter leaves every queue that it stands in.
+    /// Removes a waiter from all its queues.
     fn leave_queues(
         &mut self,
         place: u64,
@@ -271,8 +271,7 @@ impl State {
         Some(waiter)
     }
 
-    /// Grants what has become free to the first waiters, and forgets locks without holders and
-    /// waiters.
+    /// Grants freed locks to the first waiters, and forgets locks without holders and waiters.
     pub(super) fn settle(&mut self, mut freed: BTreeSet<LockName>, effects: &mut Vec<Effect>) {
         while let Some(name) = freed.pop_first() {
             self.settle_lock(&name, &mut freed, effects);
@@ -300,7 +299,7 @@ impl State {
             let Some((&place, &mode)) = queue.next() else {
                 return;
             };
-            // All later waiters want the same, or have to wait for this one.
+            // All later waiters want the same mode, or have to wait for this waiter.
             if !lock.has_room(mode) || ahead.blocks_all() {
                 return;
             }
@@ -311,7 +310,7 @@ impl State {
         }
     }
 
-    /// Grants what a waiter wants, if all of it is free.
+    /// Grants a waiter's locks if they are available. Returns whether it left the queues.
     fn grant_waiter(
         &mut self,
         place: u64,
@@ -328,7 +327,7 @@ impl State {
         let Some(waiter) = self.leave_queues(place, &mut left) else {
             return false;
         };
-        // With several locks, others may have waited for this one elsewhere.
+        // A waiter for several locks may have blocked others in its other queues.
         if !matches!(waiter.acquire.wants, Wants::One(_)) {
             freed.append(&mut left);
         }

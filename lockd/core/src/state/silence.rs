@@ -12,13 +12,13 @@ use lockd_protocol::{Millis, SessionId};
 use super::{Effect, State};
 
 impl State {
-    /// How long the session was silent, as far as the log says; `None` if it does not call it so.
+    /// Returns a session's silence as recorded in the log, if any.
     #[must_use]
     pub fn silent_for(&self, session: SessionId) -> Option<Millis> {
         self.silent.get(&session).copied()
     }
 
-    /// Every session that the log calls silent, and for how long.
+    /// Returns every session recorded as silent, with the length of its silence.
     pub fn silent_sessions(&self) -> impl Iterator<Item = (SessionId, Millis)> {
         self.silent
             .iter()

@@ -1,15 +1,15 @@
 //! The whole state as bytes, and back.
 //!
-//! A snapshot is a short head and then items, one after the other in a fixed order: the counters,
-//! every session with its answers, every hold, every waiter, every lock that is closed for a while,
-//! every session that is called silent, and an end that counts them. Sessions' acquisitions and
-//! locks' queues are not written: they are rebuilt from the holds and the waiters. So the bytes of
-//! a state are always the same, and [`State::digest`] over them tells whether two replicas agree.
+//! A snapshot is a short header followed by items in a fixed order: the counters, every session
+//! with its answers, every hold, every waiter, every closed lock, every silent session, and an end
+//! marker with the item count. Sessions' acquisitions and locks' queues are not written: they are
+//! rebuilt from the holds and the waiters. So the bytes of a state are always the same, and
+//! [`State::digest`] over them tells whether two replicas agree.
 //!
-//! Neither side ever holds more than a chunk beside the state: [`State::encode`] yields chunks,
-//! [`Decoder::feed`] takes chunks, however they are cut. The decoder believes nothing: no length
-//! is allocated before its bytes are there, and every item is checked against the limits that
-//! [`State::apply`] keeps and against what came before it.
+//! Neither side buffers more than a chunk in addition to the state: [`State::encode`] yields
+//! chunks, and [`Decoder::feed`] accepts chunks split anywhere. The decoder trusts nothing: no
+//! length is allocated before its bytes are there, and every item is checked against the limits of
+//! [`State::apply`] and against earlier items.
 
 mod decode;
 #[cfg(test)]
@@ -30,7 +30,7 @@ use super::session::{Broken, Session};
 
 pub use decode::{Decoder, SnapshotError};
 
-/// What a snapshot begins with; the byte after it is its version.
+/// The first bytes of a snapshot; the version byte follows.
 const MAGIC: [u8; 7] = *b"lkstate";
 
 /// The version that this program writes, and the only one that it reads.
@@ -39,8 +39,8 @@ pub const VERSION: u8 = 5;
 /// Bytes of a chunk at most, before its last item.
 const CHUNK_BYTES: usize = 32 * 1024;
 
-/// Longest encoded item, bytes. Nothing in one is longer than what a client may send in a frame,
-/// but for the numbers of an owner's re-entries, of up to ten bytes each.
+/// Longest encoded item, bytes. An item fits into a client frame, except for the sequence numbers
+/// of an owner's re-entries, of up to ten bytes each.
 const ITEM_BYTES_MAX: usize = 64 * 1024 + 10 * REENTRIES_MAX as usize;
 
 /// A piece of a snapshot.
@@ -62,7 +62,7 @@ enum Item<'a> {
         about: Cow<'a, About>,
         floor: Sequence,
     },
-    /// An answer of the session before, in order of sequence.
+    /// An answer of the preceding session, in order of sequence.
     Answer {
         sequence: Sequence,
         outcome: Cow<'a, Outcome>,
@@ -73,12 +73,12 @@ enum Item<'a> {
     Waiter { place: u64, waiter: Cow<'a, Waiter> },
     /// A lock that is closed for a while, in order of names.
     Closed { lock: LockName, closed: Closed },
-    /// The last one: how many there were before it.
+    /// The end marker, with the number of preceding items.
     End { items: u64 },
-    /// A session that the log calls silent, in order of ids: behind the closed locks.
+    /// A session recorded as silent, in order of ids. Follows the closed locks.
     Silent { session: SessionId, spent: Millis },
-    /// A grant that was taken from the session before, which does not know it yet, in order of
-    /// sequence: behind its answers.
+    /// An unacknowledged broken grant of the preceding session, in order of sequence. Follows that
+    /// session's answers.
     Broken {
         sequence: Sequence,
         broken: Cow<'a, Broken>,

@@ -27,7 +27,7 @@ fn leadership(round: u64) -> Ballot {
     }
 }
 
-/// A state with sessions 1, 2, 3 ... and a leadership, and what its commands brought about.
+/// A state with sessions 1, 2, 3 ... and a leadership, checked after every command.
 struct Bench {
     state: State,
     next: BTreeMap<SessionId, u64>,
@@ -114,7 +114,7 @@ impl Bench {
     }
 }
 
-/// What an acquisition got.
+/// The number and token of a granted acquisition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Held {
     acquire: Sequence,
@@ -128,7 +128,7 @@ impl Held {
     }
 }
 
-/// What holds after every command.
+/// Asserts the invariants that hold after every command.
 pub(super) fn check(state: &State) {
     let mut owners: BTreeMap<(SessionId, String), session::Owned> = BTreeMap::new();
     let mut note = |session, owner: Option<&str>, change: &dyn Fn(&mut session::Owned)| {
@@ -200,7 +200,7 @@ pub(super) fn check(state: &State) {
     assert_eq!(state.identities, identities);
 }
 
-/// Where the search for a circle looks at holders only, there is none.
+/// Asserts that the full deadlock search finds no cycle where the cheap check rules one out.
 fn check_circles(state: &State) {
     let mut several: BTreeMap<LockName, BTreeSet<u64>> = BTreeMap::new();
     for (place, waiter) in &state.waiters {
@@ -209,7 +209,7 @@ fn check_circles(state: &State) {
             let places = several.entry(want.lock.clone()).or_default();
             places.insert(*place);
         }
-        // Tests with long queues have other things to find out.
+        // Skipped for long queues, whose tests have another purpose.
         if state.waiters.len() < 100 && !state.may_be_stuck(waiter) {
             assert_eq!(state.search_circle(*place), None, "{waiter:?}");
         }
@@ -217,7 +217,7 @@ fn check_circles(state: &State) {
     assert_eq!(state.several, several);
 }
 
-/// No two holds of a lock conflict.
+/// Asserts that no two holds of a lock conflict.
 fn check_holds(state: &State, name: &LockName, lock: &Lock) {
     let Some(first) = lock.holds.first() else {
         return;
@@ -307,7 +307,7 @@ fn permit(lock: &str, of: u32, wait: Wait) -> Acquire {
     Acquire::one(name(lock), Mode::Permit { of }, wait)
 }
 
-/// The same for a session's owner of this name.
+/// Adds an owner of this name to an acquisition.
 fn owned(owner: &str, reentries: u32, acquire: Acquire) -> Acquire {
     let owner = Some(Owner {
         name: owner.to_owned(),
@@ -335,7 +335,7 @@ fn several(kind: impl FnOnce(Vec<Want>) -> Wants, locks: &[&str], wait: Wait) ->
     }
 }
 
-/// What has changed, in order: the number, what happened, to which lock, under which token.
+/// Returns the number, change, lock and token of each event, in order.
 fn changes(effects: &[Effect]) -> Vec<(u64, Change, &str, u64)> {
     let changes = effects.iter().filter_map(|effect| match effect {
         Effect::Changed(event) => {
@@ -348,7 +348,7 @@ fn changes(effects: &[Effect]) -> Vec<(u64, Change, &str, u64)> {
     changes.collect()
 }
 
-/// Why the only reply refuses, if it does.
+/// Returns the refusal, if that is the only reply.
 fn refusal(effects: &[Effect]) -> Option<Refusal> {
     match &outcomes(effects)[..] {
         [(_, _, Outcome::Refused(refusal))] => Some(refusal.clone()),
@@ -356,7 +356,7 @@ fn refusal(effects: &[Effect]) -> Option<Refusal> {
     }
 }
 
-/// Whose acquisitions were granted, in order.
+/// Returns the sessions that got grants, in order.
 fn granted_to(effects: &[Effect]) -> Vec<u64> {
     outcomes(effects)
         .into_iter()

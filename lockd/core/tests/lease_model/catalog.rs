@@ -1,7 +1,7 @@
-//! Every distinct node, client and message of an instance, and what each event does to each.
+//! Interns every distinct node, client and message of an instance, and memoizes their transitions.
 //!
-//! The production code is deterministic, so it runs once for every distinct (node, event). What it
-//! did is remembered, and most steps of the checker are look-ups of integers.
+//! The production code is deterministic, so it runs once for every distinct (node, event). The
+//! result is cached, and most steps of the checker are look-ups of integers.
 
 use std::hash::{Hash, Hasher};
 use std::sync::{Arc, PoisonError};
@@ -17,7 +17,7 @@ use crate::client::{Client, ClientEvent, SESSION};
 use crate::network::{Label, Position};
 use crate::node::{Effects, Envelope, Event, Node, SetUp, first_membership};
 
-/// A node, with what the checker asks of it all the time.
+/// A node, with cached properties that the checker reads often.
 pub(crate) struct Known {
     pub(crate) node: Node,
     pub(crate) standing: Position,
@@ -27,37 +27,37 @@ pub(crate) struct Known {
     pub(crate) due: bool,
     pub(crate) writing: bool,
     pub(crate) removed: bool,
-    /// The end of its epoch is in its log.
+    /// Whether the log ends with the stop entry of the node's epoch.
     pub(crate) stopping: bool,
     /// KeepAlives that wait for their confirmation here, as bits.
     pub(crate) renewing: u8,
     /// Sessions in the state.
     pub(crate) sessions: u8,
-    /// Under which ballot the disk's log is.
+    /// The ballot under which the disk's log was accepted.
     pub(crate) accepted: Ballot,
     /// The disk's log, as numbers of entries.
     pub(crate) log: Vec<u32>,
 }
 
-/// A client, with what the checker asks of it all the time.
+/// A client, with cached properties that the checker reads often.
 pub(crate) struct KnownClient {
     client: Client,
     pub(crate) believes: bool,
     pub(crate) is_over: bool,
     pub(crate) waits_for: u8,
-    /// Microseconds of its lease that are left.
+    /// Remaining lease, microseconds.
     pub(crate) left: u64,
-    /// All of its lease is left.
+    /// Whether the whole lease remains.
     pub(crate) is_fresh: bool,
 }
 
-/// A message, with what the checker asks of it all the time.
+/// A message, with its cached label.
 pub(crate) struct Sent {
     envelope: Envelope,
     pub(crate) label: Label,
 }
 
-/// What an event does to a node.
+/// The result of an event at a node.
 pub(crate) struct Step {
     pub(crate) node: u32,
     pub(crate) sent: Vec<u32>,
@@ -66,19 +66,19 @@ pub(crate) struct Step {
     pub(crate) panicked: bool,
 }
 
-/// What an event does to the client: its number then, and what it sends.
+/// The result of an event at the client: its new catalog number, and the requests sent.
 #[derive(Clone, Copy)]
 pub(crate) struct ClientStep {
     pub(crate) client: u32,
     pub(crate) sent: u8,
 }
 
-/// What a decided log makes of the session.
+/// The session's status according to a decided log.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Fate {
-    /// It was open and has ended.
+    /// The session was opened and has ended.
     pub(crate) ended: bool,
-    /// An expiry of it was decided and had no effect.
+    /// An expiry of the session was decided and had no effect.
     pub(crate) stale: bool,
 }
 
@@ -128,9 +128,9 @@ impl Catalog {
         }
     }
 
-    /// A cell whose first node leads and whose log all have (but not all know yet what of it is
-    /// decided), and a client, with a session or not; nothing is on its way, and no time has
-    /// passed.
+    /// Builds the initial nodes and client. Node 1 leads and all nodes have its log, though not all
+    /// know how much is decided. The client has a session if `opened`. No message is in flight, and
+    /// no time has passed.
     pub(crate) fn start(&self, opened: bool) -> ([u32; 3], u32) {
         let set_up = SetUp {
             slow: false,
@@ -173,7 +173,7 @@ impl Catalog {
         (self.nodes.len(), steps.len())
     }
 
-    /// What the event does to the node; none if it cannot happen.
+    /// Returns the result of an event at a node, or `None` if the event is not enabled.
     pub(crate) fn step(&self, node: u32, event: Event) -> Option<Arc<Step>> {
         recall(&self.steps, &(node, event), || {
             self.run(node, event).map(Arc::new)
@@ -207,7 +207,7 @@ impl Catalog {
         })
     }
 
-    /// What the event does to the client.
+    /// Returns the result of an event at the client.
     pub(crate) fn client_step(&self, client: u32, event: ClientEvent) -> ClientStep {
         recall(&self.client_steps, &(client, event), || {
             planted::plant_all(&self.set_up.bugs);
@@ -254,7 +254,7 @@ impl Catalog {
         })
     }
 
-    /// What this decided log makes of the session.
+    /// Returns the session's status according to this decided log.
     pub(crate) fn fate(&self, log: &[u32]) -> Fate {
         recall(&self.fates, &log.to_vec(), || {
             planted::plant_all(&self.set_up.bugs);
@@ -290,7 +290,7 @@ impl Catalog {
     }
 }
 
-/// Whether a decided entry wants to end the session.
+/// Whether a decided entry contains an expiry of the session.
 fn expires(entry: &Entry) -> bool {
     let wanted = |command: &Command| match command {
         Command::Expire { session, .. } => *session == SESSION,
@@ -300,7 +300,8 @@ fn expires(entry: &Entry) -> bool {
     entry.kind == EntryKind::Command && commands.is_ok_and(|all| all.iter().any(wanted))
 }
 
-/// Something happens to the first node, and all that follows from it; what the client is told.
+/// Applies an event to the first node and delivers all resulting messages. Returns the client's
+/// answered requests, as bits.
 fn settle(nodes: &mut [Node], event: Event, set_up: &SetUp) -> u8 {
     let (first, effects) = nodes[0].after(event, None, set_up).expect("it happens");
     nodes[0] = first;

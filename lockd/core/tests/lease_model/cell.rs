@@ -15,16 +15,16 @@ use crate::network::Network;
 use crate::node::{Event, SetUp, first_membership};
 use crate::past::{Fault, Past};
 
-/// A state. All that is large is in the catalog.
+/// A model state. Large values are interned in the catalog.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct State {
     nodes: [u32; 3],
     client: u32,
     network: Network,
-    /// The client's requests on their way, as bits: 0 is Open, the others KeepAlives.
+    /// The client's requests in flight, as bits: bit 0 is Open, the others are KeepAlives.
     asked: u8,
     told: u8,
-    /// For each node and KeepAlive, how often the present leadership has taken it.
+    /// For each node and KeepAlive, how often the current leadership has received it.
     taken: [[u8; 4]; 3],
     clocks: Clocks,
     past: Past,
@@ -49,7 +49,7 @@ pub(crate) struct Cell {
     pub(crate) instance: Instance,
     pub(crate) catalog: Catalog,
     pub(crate) marks: Marks,
-    /// A fault was found: the first is told, and nothing is looked for behind it.
+    /// Whether a fault was found. Only the first one is reported.
     found: AtomicBool,
 }
 
@@ -77,7 +77,7 @@ impl Cell {
         state.nodes.map(|node| self.catalog.node(node))
     }
 
-    /// What comes to a node of itself, or of others than its peers.
+    /// Offers the events of a node other than peer messages.
     fn offer(&self, state: &State, node: usize, known: &Known, actions: &mut Vec<Action>) {
         let instance = &self.instance;
         let mut offer = |event| actions.push(Action::Node { node, event });
@@ -126,7 +126,7 @@ impl Cell {
         }
     }
 
-    /// Whether nothing that can still happen is of interest.
+    /// Whether no successor of this state is of interest.
     fn is_over(&self, state: &State) -> bool {
         let lasting = self.instance.lasting || self.instance.early || self.instance.reads > 0;
         let ticks_max = self.instance.ticks_max;
@@ -175,8 +175,8 @@ impl Cell {
         }
     }
 
-    /// Forgets requests and answers that cannot move the client's deadline: they could only make
-    /// the session last longer, or say what the client knows.
+    /// Drops requests and answers that cannot move the client's deadline: they could only prolong
+    /// the session, or repeat known facts.
     fn forget_late(&self, state: &mut State) {
         if self.instance.minds_late_answers() {
             return;
@@ -239,7 +239,7 @@ impl Cell {
         next
     }
 
-    /// Notes what was reached.
+    /// Records the coverage marks that a step reached.
     fn mark(&self, state: &State, next: &State, at: (usize, Event), step: &Step, before: &Known) {
         let (node, event) = at;
         let marks = &self.marks;
@@ -295,14 +295,14 @@ impl Cell {
         );
     }
 
-    /// What the client's answers have moved.
+    /// Records whether a late answer moved the client's deadline.
     fn mark_client(&self, before: &KnownClient, after: &KnownClient) {
         if before.believes && after.believes && before.left < after.left && !after.is_fresh {
             self.marks.reach(Mark::LateAnswer);
         }
     }
 
-    /// False for the first state with this fault, so that the way to it is the one that is told.
+    /// False only for the first state with this fault, so that its path is the one reported.
     fn holds(&self, state: &State, fault: Fault) -> bool {
         state.fault != Some(fault) || self.found.swap(true, Ordering::Relaxed)
     }
@@ -410,7 +410,7 @@ impl Model for Cell {
     }
 }
 
-/// The pace must be one whose ticks are all alike.
+/// Requires a pace with ticks of equal length.
 impl Instance {
     pub(crate) fn ttl_ticks(&self) -> u8 {
         match self.pace {

@@ -1,7 +1,7 @@
 //! The client: the production core of a session, and a clock.
 //!
-//! Which node it talks to is not modelled: what it sends may reach any node. It reconnects whenever
-//! the checker says so, at which it sends what is unanswered again, and a fresh KeepAlive.
+//! The choice of node is not modelled: a request may reach any node. The client reconnects whenever
+//! the checker chooses, and then resends its unanswered requests and a fresh KeepAlive.
 
 use std::hash::{Hash, Hasher};
 use std::time::Duration;
@@ -24,14 +24,14 @@ pub(crate) struct Client {
     now: Time,
     /// KeepAlives after this number are lost.
     last: u8,
-    /// Requests that it has sent, as bits.
+    /// Requests sent so far, as bits.
     sent: u8,
 }
 
-/// What can happen to a client.
+/// An event at the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum ClientEvent {
-    /// It gets a new connection.
+    /// The client gets a new connection.
     Connect,
     /// The answer to a KeepAlive comes.
     KeptAlive {
@@ -61,7 +61,8 @@ impl Client {
         }
     }
 
-    /// What happens to it; the requests that it sends, as bits: 0 is Open, the others KeepAlives.
+    /// Handles an event. Returns the requests sent, as bits: bit 0 is Open, the others are
+    /// KeepAlives.
     pub(crate) fn take(&mut self, event: ClientEvent) -> u8 {
         let input = match event {
             ClientEvent::Connect => Input::Connected,
@@ -93,13 +94,13 @@ impl Client {
         sent
     }
 
-    /// Whether it believes in its session now.
+    /// Whether the client considers its session alive.
     pub(crate) fn believes(&self) -> bool {
         self.looked_at().is_usable()
     }
 
-    /// Whether it will never believe in it again: it has given up, or whatever could still be
-    /// answered comes too late.
+    /// Whether the session is lost for good: the client has given up, or every outstanding answer
+    /// would come too late.
     pub(crate) fn is_over(&self) -> bool {
         let all_sent = (0..=self.last).all(|number| self.sent & 1 << number != 0);
         let in_vain = !self.believes() && all_sent && self.waits_for() == 0;
@@ -113,13 +114,13 @@ impl Client {
         core
     }
 
-    /// How much of its lease is left, microseconds.
+    /// Returns the remaining lease, microseconds.
     pub(crate) fn left(&self) -> u64 {
         let deadline = self.core.deadline();
         deadline.since(self.now).as_micros() as u64
     }
 
-    /// Whether all of its lease is left.
+    /// Whether the whole lease remains.
     pub(crate) fn is_fresh(&self) -> bool {
         self.left() == self.core.lease().as_micros() as u64
     }

@@ -1,14 +1,14 @@
 //! Clocks: how long a tick is on each of them.
 //!
-//! Between two ticks nothing takes any time, so a tick need only be as fine as differences are
-//! that matter: whether a timer ends before a deadline. There are two ways to let clocks differ.
+//! Events between two ticks take no time, so ticks need only be fine enough to decide whether a
+//! timer ends before a deadline. There are two ways to let clocks differ.
 //!
 //! * By *rates*: one tick for all clocks, and in it every node's clock is as fast, and the client's
 //!   as slow, as the protocol allows. A node's TTL and grace end exactly with a tick. So drift adds
 //!   up for as long as there is any time; a slower node only expires later, a faster client only
 //!   gives up earlier.
-//!   And time daemons slew all clocks by a tenth, the nodes' to be fast and the client's slow:
-//!   what a tick is comes out of the production code that makes one clock of two.
+//!   Time daemons also slew all clocks by a tenth, the nodes' fast and the client's slow. The
+//!   length of a tick comes from the production code that combines the two clocks.
 //! * By *leads*: a long tick for all clocks at once, and short ones, of a hundredth of the TTL, for
 //!   each by itself, whose numbers never differ by more than one. So no rate is the same for long.
 
@@ -32,9 +32,9 @@ const CLOCKS: usize = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pace {
-    /// By rates; so many ticks are a TTL and the grace after it.
+    /// Clocks differ by rates. The TTL plus its grace period last `ticks` ticks.
     Rates { ticks: u8 },
-    /// By leads; all nodes have one clock, or each has its own.
+    /// Clocks differ by leads. With `each`, every node has its own clock; otherwise they share one.
     Leads { each: bool },
 }
 
@@ -42,7 +42,7 @@ pub(crate) enum Pace {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Tick {
     All,
-    /// A short one, for these: bit 0 is the client's, the others the nodes'.
+    /// A short tick of some clocks, as bits: bit 0 is the client's, the others are the nodes'.
     Short {
         clocks: u8,
     },
@@ -51,20 +51,20 @@ pub(crate) enum Tick {
 /// How far the clocks are apart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Clocks {
-    /// Short ticks by which each is ahead of the last.
+    /// Short ticks by which each clock is ahead of the slowest.
     ahead: [u8; CLOCKS],
     /// Short ticks since the last long one.
     shorts: [u8; CLOCKS],
 }
 
 impl Pace {
-    /// What may pass now.
+    /// Offers the ticks that are enabled now.
     pub(crate) fn offer(self, clocks: &Clocks, offer: &mut impl FnMut(Tick)) {
         offer(Tick::All);
         let groups: &[u8] = match self {
             Pace::Rates { .. } => &[],
             Pace::Leads { each: false } => &[0b0001, 0b1110],
-            // The third node never leads: what its clock shows does not matter.
+            // The third node never leads, so its clock does not matter.
             Pace::Leads { each: true } => &[0b0001, 0b0010, 0b1100],
         };
         for group in groups {
@@ -99,14 +99,14 @@ impl Pace {
     }
 }
 
-/// What passes for a side of the lease when so many microseconds do, and `slewed` on the clock that
-/// a time daemon slews.
+/// Returns the time that `side` measures when `micros` pass on the unslewed clock and `slewed` on
+/// the slewed one.
 fn slewed_tick(side: Side, micros: u64, slewed: u64) -> u64 {
     let passes = |raw| {
         let mut elapsed = Elapsed::new(side, Reading { boot: 0, raw: 0 });
         elapsed.at(Reading { boot: slewed, raw })
     };
-    // A part in a thousand of what a clock may be wrong by is what a daemon corrects for good.
+    // One part per thousand of the allowed clock error is the daemon's permanent correction.
     let about = match side {
         Side::Holder => micros * 1000 / 999,
         Side::Leader => micros * 1000 / 1001,

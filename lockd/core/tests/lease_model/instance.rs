@@ -1,4 +1,4 @@
-//! Instances: what is bounded, and how far.
+//! Model instances and their bounds.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -12,10 +12,10 @@ use crate::clock::Pace;
 use crate::marks::Mark;
 use crate::past::Fault;
 
-/// Says which steps a search for one fault takes.
+/// A filter on the steps that a search for one fault takes.
 pub(crate) type Steer = fn(&Cell, &[Arc<Known>; 3], &Action) -> bool;
 
-/// What is checked: everything that three nodes and a client can do within these bounds.
+/// The bounds within which every behaviour of three nodes and a client is checked.
 #[derive(Clone, Debug)]
 pub(crate) struct Instance {
     pub(crate) name: String,
@@ -26,17 +26,17 @@ pub(crate) struct Instance {
     pub(crate) renewals: u8,
     pub(crate) pace: Pace,
     pub(crate) timeless: bool,
-    /// After so many ticks nothing is looked at any more.
+    /// Exploration stops after this many ticks.
     pub(crate) ticks_max: u8,
-    /// The session is opened on the way, not before.
+    /// The session is opened during the run, not before it.
     pub(crate) opening: bool,
-    /// The disk of node 1 takes its time.
+    /// Writes to the disk of node 1 are not instant.
     pub(crate) slow: bool,
-    /// How often a leadership takes a KeepAlive that it has taken already.
+    /// How many duplicates of a KeepAlive a leadership may receive.
     pub(crate) repeats: u8,
-    /// Also looks at whether the session ends too early, which takes more states.
+    /// Also checks for early expiry, which takes more states.
     pub(crate) early: bool,
-    /// Goes on when the client has given up.
+    /// Continues after the client has given up.
     pub(crate) lasting: bool,
     pub(crate) reads: u8,
     pub(crate) writes: u8,
@@ -53,12 +53,12 @@ pub(crate) struct Instance {
     pub(crate) steer: Option<Steer>,
 }
 
-/// Above the lines that [`Instance::check`] prints.
+/// The table header for the rows that [`Instance::check`] prints.
 pub(crate) const TABLE_HEAD: &str = "\
 | instance | distinct states | generated | depth | distinct nodes | runs of the code | seconds |
 |---|---|---|---|---|---|---|";
 
-/// What a check came to.
+/// The result of a check.
 pub(crate) struct Outcome {
     pub(crate) states: usize,
     pub(crate) fault: Option<(Fault, Vec<String>)>,
@@ -79,7 +79,7 @@ impl Instance {
         self.bugs.contains(&bug)
     }
 
-    /// Whether an answer counts for the client although it is to no KeepAlive that it waits for.
+    /// Whether a planted bug makes the client accept answers that it is not waiting for.
     pub(crate) fn minds_late_answers(&self) -> bool {
         let confused = [
             Planted::LeaseFromReceipt,
@@ -89,7 +89,7 @@ impl Instance {
         confused.iter().any(|bug| self.has(*bug))
     }
 
-    /// Whether a message may have an effect that `Label::is_dead` says can have none.
+    /// Whether a planted bug gives effect to messages that `Label::is_dead` considers dead.
     pub(crate) fn keeps_dead_messages(&self) -> bool {
         self.replica_bug == Some(paxos::Planted::EchoOfOlderBallot)
     }

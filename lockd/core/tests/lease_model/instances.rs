@@ -12,14 +12,16 @@ use crate::instance::Instance;
 use crate::node::Event;
 use crate::past::Fault;
 
-/// An instance by its figures: `ballots/renewals/ticks/letters/removed`. Ballots by owner, those of
-/// the second epoch behind a `-`; KeepAlives; ticks of a TTL by rates (none: time stands still), or
-/// `l` or `e` for leads with one clock for all nodes or one for each; letters; the nodes that a
-/// leader may remove. The letters: `o` the session is opened on the way, `s` node 1's disk is slow,
-/// `d` a KeepAlive is taken twice, `y` early expiry is looked for, `z` runs go on when the client
-/// has given up; as often as given: `r` questions, `w` commands of another client, `c` crashes, `h`
-/// heartbeats; `n` leaders note which sessions are silent. Digits: nothing is looked at after more
-/// ticks than that.
+/// Parses an instance from `ballots/renewals/ticks/letters/removed`.
+///
+/// The fields are: ballots by owner, with those of the second epoch after a `-`; the number of
+/// KeepAlives; ticks per TTL by rates (0 freezes time), or `l` or `e` for leads with one clock for
+/// all nodes or one for each; option letters; and the nodes that a leader may remove.
+///
+/// The letters are: `o` the session is opened during the run, `s` node 1's disk is slow, `d` a
+/// KeepAlive is received twice, `y` early expiry is checked, `z` runs continue after the client has
+/// given up, `n` leaders note silent sessions. Each `r` allows one query, `w` one command of
+/// another client, `c` one crash and `h` one heartbeat. Digits limit the number of ticks explored.
 pub(crate) fn parse(spec: &str) -> Option<Instance> {
     let mut parts = spec.split('/');
     let nodes = |digits: &str| -> Option<Vec<u64>> {
@@ -49,7 +51,7 @@ pub(crate) fn parse(spec: &str) -> Option<Instance> {
     let count = |letter: char| letters.chars().filter(|l| *l == letter).count() as u8;
     let digits: String = letters.chars().filter(char::is_ascii_digit).collect();
     if count('r') > 0 && !timeless {
-        // An answer counts sessions, which must not end then.
+        // A query counts sessions, so none may expire.
         return None;
     }
     Some(Instance {
@@ -85,7 +87,7 @@ fn instance(spec: &str) -> Instance {
     parse(spec).expect("the figures are as they should be")
 }
 
-/// Those of every test run.
+/// Returns the instances of every test run.
 pub(crate) fn ordinary() -> Vec<Instance> {
     all(&[
         "1/3/3",
@@ -112,7 +114,7 @@ pub(crate) fn ordinary() -> Vec<Instance> {
     ])
 }
 
-/// Those of long runs.
+/// Returns the instances of long runs.
 pub(crate) fn large() -> Vec<Instance> {
     all(&[
         "12/2/1",
@@ -130,7 +132,7 @@ pub(crate) fn large() -> Vec<Instance> {
     ])
 }
 
-/// An instance with rules of nodes and clients switched off, and as what that is found.
+/// Returns an instance with rules of nodes and clients switched off, and the expected fault.
 fn off(bugs: &'static [Planted], spec: &str, fault: Fault) -> (Instance, Fault) {
     let instance = Instance {
         bugs,
@@ -191,7 +193,7 @@ pub(crate) fn broken() -> Vec<(Instance, Fault)> {
     ]
 }
 
-/// Those that take long.
+/// Returns the broken instances whose faults take long to find.
 pub(crate) fn broken_late() -> Vec<(Instance, Fault)> {
     let fault = Fault::TwoHolders;
     vec![
@@ -200,7 +202,7 @@ pub(crate) fn broken_late() -> Vec<(Instance, Fault)> {
     ]
 }
 
-/// Rules without which everything holds all the same, because another rule prevents the same.
+/// Returns instances that hold with one rule switched off, because another rule covers it.
 pub(crate) fn second_lines() -> Vec<Instance> {
     let fault = Fault::TwoHolders;
     let (asked, echoed) = (ReplicaBug::AskedAfterStop, ReplicaBug::EchoAfterStop);

@@ -29,7 +29,7 @@ use past::Fault;
 /// Checks use much memory, so there is one at a time.
 static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
 
-/// Distinct states that the ordinary run looks at, at least.
+/// Minimum number of distinct states that the ordinary run must explore.
 const STATES_MIN: usize = 1_000_000;
 
 #[test]
@@ -44,7 +44,7 @@ fn no_order_of_events_breaks_a_lease_in_large_instances() {
     check_all(instances::large(), |_| false);
 }
 
-/// Checks that the instances hold, and that together they reach what they are to reach.
+/// Checks that the instances hold, and that together they reach the marks selected by `reach`.
 fn check_all(instances: Vec<Instance>, reach: fn(&Mark) -> bool) -> usize {
     let _alone = ONE_AT_A_TIME.lock();
     println!("{TABLE_HEAD}");
@@ -86,7 +86,7 @@ fn break_all(instances: Vec<(Instance, Fault)>) {
     println!("{TABLE_HEAD}");
     for (instance, expected) in instances {
         let bugs = format!("{:?} {:?}", instance.bugs, instance.replica_bug);
-        // One thread searches breadth first, so what it finds is shortest.
+        // A single thread searches strictly breadth first, so the counterexample is a shortest one.
         let outcome = instance.check(1);
         let (fault, path) = outcome
             .fault
@@ -97,7 +97,7 @@ fn break_all(instances: Vec<(Instance, Fault)>) {
     }
 }
 
-/// What these rules prevent, another rule prevents as well.
+/// Switches off each rule that another rule makes redundant.
 #[test]
 fn without_a_second_line_of_defence_the_first_one_holds() {
     let _alone = ONE_AT_A_TIME.lock();
@@ -110,7 +110,7 @@ fn without_a_second_line_of_defence_the_first_one_holds() {
     assert!(stale, "no expiry of an older leadership was ignored");
 }
 
-/// One instance from the environment, to try out what is within reach.
+/// Checks instances given in the environment, to try out which sizes are feasible.
 #[test]
 #[ignore = "a tool: PROBE='ballots/renewals/ticks/letters/removed' PLANTED=.. REPLICA=.."]
 fn probe() {

@@ -25,15 +25,15 @@ pub(crate) enum Mark {
     ExpiryAdopted,
     /// The deadline moves although an answer comes a tick after the KeepAlive was sent.
     LateAnswer,
-    /// A question is answered.
+    /// A query is answered.
     Read,
-    /// A question is answered while another leads.
+    /// A query is answered by a deposed leader.
     ReadFromDeposed,
     /// A renewal is answered in the second epoch.
     RenewedInNextEpoch,
     /// The session expires in the second epoch.
     EndedInNextEpoch,
-    /// A renewal that came before the end of the epoch was in the log is answered after it was.
+    /// A renewal is received before the epoch's stop entry is logged, and answered afterwards.
     RenewedWhileStopping,
     /// A crash of a leader.
     LeaderCrashed,

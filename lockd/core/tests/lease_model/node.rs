@@ -31,7 +31,7 @@ const CELL: CellId = CellId([7; 16]);
 
 const NEVER: Time = Time(1 << 60);
 
-/// What a node's clock shows when it first starts.
+/// A node's clock value at its first start.
 const START: Time = Time(1_000_000_000);
 
 /// How all nodes of an instance are set up.
@@ -40,9 +40,9 @@ pub(crate) struct SetUp {
     pub(crate) first: Membership,
     /// The nodes that a leader may remove when it changes the membership.
     pub(crate) removes: Vec<u64>,
-    /// The disk of the first leader takes its time; all others are instant.
+    /// Writes to the first leader's disk are not instant, unlike all others.
     pub(crate) slow: bool,
-    /// A heartbeat that is an event arrives, even if it says no more than what is decided.
+    /// Explicit heartbeats are delivered, even if they carry only the decided slot.
     pub(crate) loud: bool,
     pub(crate) bugs: Vec<Planted>,
     pub(crate) replica_bug: Option<paxos::Planted>,
@@ -76,7 +76,7 @@ pub(crate) fn first_membership() -> Membership {
     }
 }
 
-/// A node, up.
+/// A running node.
 #[derive(Clone)]
 pub(crate) struct Node {
     pub(crate) id: NodeId,
@@ -85,22 +85,22 @@ pub(crate) struct Node {
     /// The session's client, another client, and an operator.
     connections: [ConnectionId; 3],
     pub(crate) disk: Disk,
-    /// The write that is given out and not known to be done.
+    /// The write in flight.
     pub(crate) writing: Option<WriteBatch>,
-    /// The cell goes on without it.
+    /// Whether the node was removed from the cell.
     pub(crate) removed: bool,
 }
 
-/// What can happen to a node.
+/// An event at a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Event {
-    /// A message of a peer comes: its number in the arena of messages.
+    /// A peer's message arrives, identified by its number in the arena of messages.
     Deliver(u32),
     Campaign {
         round: u64,
     },
     Heartbeat,
-    /// The session's client wants it opened.
+    /// The client's `Open` arrives.
     Open,
     KeepAlive {
         number: u8,
@@ -115,20 +115,20 @@ pub(crate) enum Event {
     },
     /// An operator changes the membership.
     Reconfigure,
-    /// Its timer goes off.
+    /// The node's timer fires.
     Wake,
-    /// Time passes on its clock.
+    /// Time passes on the node's clock.
     Pass {
         micros: u32,
     },
     Persisted,
-    /// Everything but the disk is lost; the write in flight is there all the same, or is not.
+    /// The node loses everything but its disk. The write in flight survives if `written`.
     Crash {
         written: bool,
     },
 }
 
-/// A message on its way.
+/// A message in flight.
 #[derive(Clone, Debug, Hash)]
 pub(crate) struct Envelope {
     pub(crate) from: NodeId,
@@ -136,13 +136,13 @@ pub(crate) struct Envelope {
     pub(crate) message: Message,
 }
 
-/// What an event did beside changing the node.
+/// The outputs of an event at a node.
 #[derive(Default)]
 pub(crate) struct Effects {
     pub(crate) sent: Vec<Envelope>,
     /// Requests of the session's client that were answered, as bits.
     pub(crate) told: u8,
-    /// How many sessions the other client was told of, by the number of its question.
+    /// The session count reported to the other client, by query number.
     pub(crate) read: [Option<u8>; 2],
     pub(crate) panicked: bool,
 }
@@ -192,7 +192,7 @@ impl Node {
         }
     }
 
-    /// The node after an event, and what else it did; none if the event cannot happen to it.
+    /// Returns the node after an event and its outputs, or `None` if the event is not enabled.
     pub(crate) fn after(
         &self,
         event: Event,
@@ -203,10 +203,10 @@ impl Node {
         let _planted = paxos::planted::plant(set_up.replica_bug);
         let mut node = self.clone();
         let mut effects = Effects::default();
-        // An assertion of the node is a finding too: caught, and told with the way to it.
+        // A failed assertion is a finding too: catch it, so that it is reported with its path.
         let run = catch_unwind(AssertUnwindSafe(|| {
             let happens = node.take(event, message, set_up);
-            // No turn is taken while time passes: whatever comes first then has it.
+            // Passing time runs no turn; the next event does.
             if happens && !matches!(event, Event::Pass { .. }) {
                 let heartbeat = set_up.loud && event == Event::Heartbeat;
                 node.turn(heartbeat, set_up, &mut effects);
@@ -223,7 +223,7 @@ impl Node {
         }
     }
 
-    /// The ballot that it campaigns or leads under.
+    /// Returns the ballot under which the node campaigns or leads.
     pub(crate) fn ballot(&self) -> Option<Ballot> {
         let replica = self.core.replica();
         match replica.role() {
@@ -325,7 +325,7 @@ impl Node {
         true
     }
 
-    /// What a driver does with what the core gives out, until it gives out nothing more.
+    /// Acts as the driver: runs turns and carries out their work until the core is idle.
     fn turn(&mut self, heartbeat: bool, set_up: &SetUp, effects: &mut Effects) {
         loop {
             let work = match self.core.turn(self.now) {
@@ -376,8 +376,8 @@ impl Node {
         while let Some(frame) = decoder.next().expect("whole frames") {
             match frame {
                 NodeFrame::KeptAlive { number, .. } => effects.told |= 1 << number,
-                // A late Open that follows the end of the session opens another one, of which
-                // the client here is not told.
+                // A late Open after the session's end opens another session, which this client
+                // ignores.
                 NodeFrame::Opened { nonce, result } if nonce == NONCE => {
                     effects.told |= u8::from(result == Ok(SESSION));
                 }
@@ -386,8 +386,8 @@ impl Node {
                     answer: Answer::Sessions { sessions, .. },
                     ..
                 } => effects.read[id as usize] = Some(sessions.len() as u8),
-                // Where the leader is, that a session has ended, that another client's is open:
-                // nothing of this makes the client believe for longer.
+                // Redirects, session ends and other clients' sessions cannot extend the client's
+                // lease.
                 _ => {}
             }
         }
@@ -399,9 +399,9 @@ fn open(nonce: Nonce) -> ClientFrame {
     ClientFrame::Open { nonce, ttl, about }
 }
 
-/// Whether a message is not among those that are always lost: they plan campaigns, which here begin
-/// whenever they like, tell a leader that it is none, which may come late for ever, or tell
-/// nothing, unless a heartbeat is an event.
+/// Whether a message is worth delivering. Three kinds are always dropped: pre-election messages,
+/// because campaigns start at any time here; notices that depose a leader, which may be delayed for
+/// ever; and empty messages, except explicit heartbeats.
 fn is_of_use(message: &Message, heartbeat: bool) -> bool {
     let idle = |accept: &Accept| accept.entries.is_empty() && accept.confirm.0 == 0;
     match &message.body {

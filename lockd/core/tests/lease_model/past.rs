@@ -1,4 +1,4 @@
-//! What must be remembered of the past to judge the present, and the judgement.
+//! The history that the checker keeps, and the properties that it checks with that history.
 
 use std::sync::Arc;
 
@@ -13,9 +13,9 @@ pub(crate) enum Fault {
     TwoHolders,
     /// A session ends within a TTL of a renewal that was received, and acknowledged.
     ExpiredEarly,
-    /// An answer shows less than had been applied anywhere when the question came.
+    /// An answer reflects less than some node had applied when the query arrived.
     StaleRead,
-    /// An assertion of the node, or of what its driver may expect, failed.
+    /// An assertion in the node or its driver failed.
     Panicked,
 }
 
@@ -49,13 +49,13 @@ pub(crate) struct Past {
     received: [[u8; 4]; 3],
     /// Ticks since the last acknowledged renewal was received.
     acknowledged: u8,
-    /// For each question that is not answered: to which node it came, and how many sessions had
-    /// been opened then, as far as any node had applied the log.
+    /// For each unanswered query: the node that received it, and the most sessions that any node
+    /// had applied at that time.
     questions: [Option<(u8, u8)>; 2],
 }
 
 impl Past {
-    /// A tick of all nodes' clocks passes; so many are a TTL.
+    /// Advances all nodes' clocks by one tick; a TTL lasts `ticks` ticks.
     pub(crate) fn pass(&mut self, ticks: u8) {
         if self.ended {
             return;
@@ -71,18 +71,18 @@ impl Past {
         }
     }
 
-    /// This KeepAlive waits for its confirmation at this node, from now on.
+    /// Records that a node received this KeepAlive and waits for its confirmation.
     pub(crate) fn receive(&mut self, node: usize, number: u8) {
         self.received[node][usize::from(number)] = 1;
     }
 
-    /// A question comes to this node.
+    /// Records a query's arrival at a node.
     pub(crate) fn ask(&mut self, id: u8, node: usize, nodes: &[Arc<Known>; 3]) {
         let applied = nodes.iter().map(|known| known.sessions).max();
         self.questions[usize::from(id)] = Some((node as u8, applied.unwrap_or(0)));
     }
 
-    /// Looks at what is decided; whether something ends too early.
+    /// Updates the session's status from the decided log. Returns whether it expired too early.
     pub(crate) fn look(&mut self, catalog: &Catalog, nodes: &[Arc<Known>; 3], ticks: u8) -> bool {
         let ended = self.ended;
         for known in nodes {
@@ -94,7 +94,7 @@ impl Past {
         self.ended && !ended && self.acknowledged < ticks
     }
 
-    /// The node answers; what is wrong with that.
+    /// Checks a node's answers, and returns any fault.
     pub(crate) fn answer(&mut self, node: usize, step: &Step, ticks: Option<u8>) -> Option<Fault> {
         for (read, question) in step.read.iter().zip(&mut self.questions) {
             if let Some(read) = read

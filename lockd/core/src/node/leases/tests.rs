@@ -25,7 +25,7 @@ fn leases() -> Leases {
 }
 
 #[test]
-fn a_silent_session_expires_after_its_ttl_and_the_grace_and_only_once() {
+fn silent_session_expires_once_after_ttl_and_grace() {
     let mut leases = leases();
     assert_eq!(expired(&mut leases, ms(1049)), []);
     assert_eq!(leases.next_deadline(), Some(ms(1050)));
@@ -42,7 +42,7 @@ fn a_renewal_restarts_the_timer_when_it_is_received() {
 }
 
 #[test]
-fn a_renewal_is_answered_by_its_confirm_number_and_not_by_an_earlier_one() {
+fn renewal_waits_for_its_own_confirm_number() {
     let mut leases = leases();
     leases.renew(ms(1), CONNECTION, SessionId(1), 7, ConfirmNumber(3));
     assert_eq!(leases.confirmed(ConfirmNumber(2)), None);
@@ -66,7 +66,7 @@ fn a_session_has_a_few_renewals_waiting_and_no_more() {
 }
 
 #[test]
-fn nothing_renews_a_session_whose_end_is_on_its_way_into_the_log() {
+fn ending_session_cannot_be_renewed() {
     let mut leases = leases();
     expired(&mut leases, ms(1050));
     assert!(!leases.renew(ms(1051), CONNECTION, SessionId(1), 8, ConfirmNumber(4)));
@@ -85,7 +85,7 @@ fn a_session_that_was_to_be_closed_and_is_still_there_expires() {
 }
 
 #[test]
-fn a_retry_of_the_opening_saves_no_session_whose_end_is_on_its_way_into_the_log() {
+fn retried_open_does_not_save_an_ending_session() {
     let mut leases = leases();
     expired(&mut leases, ms(1050));
     leases.start(ms(1060), SessionId(1), TTL);
@@ -119,7 +119,7 @@ fn notes_of_a_long_ttl_start_early_and_then_double() {
 }
 
 #[test]
-fn sessions_that_were_closed_are_forgotten_before_their_ttl_is_over() {
+fn closed_sessions_leave_the_queues_early() {
     let day = Millis(86_400_000);
     let mut leases = leases();
     for n in 2..10 * ALARMS_FEW as u64 {
@@ -143,7 +143,7 @@ fn a_mass_expiry_comes_in_bounded_portions() {
 }
 
 #[test]
-fn whoever_is_not_heard_is_noted_at_each_eighth_of_its_ttl_until_it_expires() {
+fn silent_session_is_noted_at_each_eighth_of_its_ttl() {
     let mut leases = leases();
     let mut notes = Vec::new();
     for now in 0..2000 {
@@ -164,7 +164,7 @@ fn whoever_is_not_heard_is_noted_at_each_eighth_of_its_ttl_until_it_expires() {
 }
 
 #[test]
-fn whoever_renews_twice_in_its_ttl_is_never_noted() {
+fn session_renewed_twice_per_ttl_is_never_noted() {
     let mut leases = leases();
     for now in 0..10_000 {
         if now % 500 == 0 {
@@ -179,7 +179,7 @@ fn whoever_renews_twice_in_its_ttl_is_never_noted() {
 }
 
 #[test]
-fn a_leadership_goes_on_with_the_silence_that_the_ones_before_have_noted() {
+fn new_leader_counts_silence_noted_earlier() {
     let mut leases = leases();
     leases.silent_before([(SessionId(1), Millis(600))].into_iter());
     assert_eq!(expired(&mut leases, ms(449)), []);
@@ -193,7 +193,7 @@ fn a_leadership_goes_on_with_the_silence_that_the_ones_before_have_noted() {
 }
 
 #[test]
-fn a_session_that_is_called_silent_is_answered_when_the_log_says_that_it_was_heard() {
+fn silent_sessions_renewal_waits_for_the_heard_entry() {
     let mut leases = leases();
     assert_eq!(leases.judge(ms(300)).len(), 1);
     for number in [7, 8] {
@@ -219,7 +219,7 @@ fn a_session_that_is_called_silent_is_answered_when_the_log_says_that_it_was_hea
 }
 
 #[test]
-fn a_session_that_ends_gives_back_the_renewal_that_waits_for_the_log() {
+fn forgetting_a_session_returns_its_waiting_renewal() {
     let mut leases = leases();
     assert_eq!(leases.judge(ms(300)).len(), 1);
     leases.renew(ms(301), CONNECTION, SessionId(1), 7, ConfirmNumber(7));

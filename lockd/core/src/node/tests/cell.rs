@@ -18,7 +18,7 @@ pub(super) struct Client {
     pub(super) decoder: Decoder,
 }
 
-/// All nodes, each at an address of its own.
+/// Returns a membership of all nodes, with distinct addresses.
 pub(super) fn first_membership() -> Membership {
     let ids = (1..=NODES).map(paxos::NodeId);
     let member = |n| members::Member {
@@ -32,7 +32,7 @@ pub(super) fn first_membership() -> Membership {
     }
 }
 
-/// What a node is told by default.
+/// Returns a node's default settings.
 pub(super) fn settings(node: NodeId) -> Settings {
     Settings {
         cell: CELL,
@@ -49,7 +49,7 @@ impl Cell {
         Cell::made(Timing::default(), HistoryBounds::default())
     }
 
-    /// A cell whose nodes remember so much for watches.
+    /// Creates a cell with these bounds on the watch history.
     pub(super) fn remembering(history: HistoryBounds) -> Cell {
         Cell::made(Timing::default(), history)
     }
@@ -195,7 +195,7 @@ impl Cell {
         core.client_frame(self.now, client.connection, frame);
     }
 
-    /// Lets everything settle and returns what the client got.
+    /// Runs the cell until it is idle, and returns the frames that the client received.
     pub(super) fn received(&mut self, client: &mut Client) -> Vec<NodeFrame> {
         self.settle();
         let core = self.cores.get_mut(&client.node).expect("a member");

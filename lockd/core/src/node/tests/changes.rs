@@ -1,4 +1,4 @@
-//! Changes of the membership after which the cell would stand still.
+//! Membership changes that would leave the cell without a quorum.
 
 use lockd_protocol::client::{MemberChange, ReconfigureRefusal};
 
@@ -22,7 +22,7 @@ fn assert_refused(cell: &mut Cell, leader: NodeId, dead: NodeId) {
 }
 
 #[test]
-fn a_new_leader_does_not_count_on_a_node_that_it_has_never_heard() {
+fn new_leader_treats_an_unheard_node_as_unreachable() {
     let (mut cell, dead) = Cell::led();
     cell.paused = vec![dead];
     let leader = cell.elect();
@@ -30,7 +30,7 @@ fn a_new_leader_does_not_count_on_a_node_that_it_has_never_heard() {
 }
 
 #[test]
-fn a_leader_that_stood_still_does_not_count_on_a_node_that_was_silent_before() {
+fn leader_stall_does_not_make_a_dead_node_reachable() {
     let (mut cell, leader) = Cell::led();
     let dead = NodeId(leader.0 % NODES + 1);
     cell.paused = vec![dead];

@@ -12,7 +12,7 @@ use lockd_protocol::planted::{Planted, plant};
 /// A session is expired at most this long after its TTL.
 const LATEST_MS: u64 = 1000;
 
-/// Nodes that are in no hurry: a day of theirs is soon simulated.
+/// Returns slow timing, with which a day is simulated quickly.
 fn unhurried() -> Timing {
     Timing {
         heartbeat_micros: 20_000_000,
@@ -69,11 +69,11 @@ impl Cell {
         states.any(|state| state.session_ttl(session).is_none())
     }
 
-    /// Another node leads, without the one that led.
+    /// Forces a change of leader, and returns the new one.
     fn depose(&mut self, leader: NodeId) -> NodeId {
         self.paused = vec![leader];
         let next = self.elect();
-        // The old one hears of it, and follows.
+        // The old leader learns of the election and becomes a follower.
         self.paused.clear();
         self.run(100);
         next
@@ -85,7 +85,7 @@ fn keep_alive(session: SessionId, number: u64) -> ClientFrame {
 }
 
 #[test]
-fn a_session_lives_for_its_ttl_after_its_last_renewal_and_not_a_second_longer() {
+fn session_expires_within_a_second_after_its_ttl() {
     for ttl in [TTL_MIN_MS, 777, 2_000, 10_000, 3_600_000, TTL_MAX_MS] {
         let mut cell = Cell::with(unhurried());
         let leader = cell.elect();
@@ -133,7 +133,7 @@ fn a_ttl_outside_of_the_range_is_refused_with_the_range() {
 // hashicorp/consul#1162 and pull request 912, etcd-io/etcd#2660: locks were lost because no client
 // could renew while a leader was elected.
 #[test]
-fn an_election_of_any_length_below_the_clients_deadline_costs_no_session() {
+fn session_survives_an_election_within_its_lease() {
     for tenths in 1..=9 {
         let (mut cell, leader) = Cell::led();
         let (_, session) = cell.open(leader, 1);
@@ -178,7 +178,7 @@ fn while_there_is_no_leader_no_session_ends() {
 // etcd-io/etcd#15247 and #12528: a leader that was stuck in its disk was deposed, woke up, and
 // revoked every lease that had been renewed elsewhere in the meantime.
 #[test]
-fn a_leader_that_stood_still_and_was_deposed_expires_nobody() {
+fn deposed_stalled_leader_expires_no_session() {
     let (mut cell, leader) = Cell::led();
     let (mut client, session) = cell.open(leader, 1);
     let token = granted(&cell.ask(&mut client, acquire(session, 1, Wait::Try))).expect("free");
@@ -192,7 +192,7 @@ fn a_leader_that_stood_still_and_was_deposed_expires_nobody() {
             number
         ));
     }
-    // By its own clock all sessions are long over when it goes on.
+    // When the old leader resumes, all sessions have long expired by its clock.
     cell.paused.clear();
     for number in 13..=24 {
         cell.run(TTL.0 / 12);
@@ -205,10 +205,10 @@ fn a_leader_that_stood_still_and_was_deposed_expires_nobody() {
     assert_eq!(again, Some(token));
 }
 
-// etcd-io/etcd#9395 and #20273: each new leader began all TTLs anew, so that a dead holder's lock
-// was never freed; #17132: what had been noted of them was lost with the third leader.
+// etcd-io/etcd#9395 and #20273: each new leader restarted all TTLs, so a dead holder's lock was
+// never freed; #17132: the TTL checkpoints were lost with the third leader.
 #[test]
-fn leaders_that_change_all_the_time_free_a_dead_holders_lock_and_no_live_ones() {
+fn frequent_failovers_expire_only_dead_sessions() {
     for led_for in [TTL.0 / 2, TTL.0 / 2 + 137, TTL.0 / 4] {
         let (mut cell, mut leader) = Cell::led();
         let (_, dead) = cell.open(leader, 1);
@@ -275,8 +275,8 @@ fn short_leaderships_end_a_dead_session_with_a_long_ttl() {
     assert!(cell.now.micros_since(died) / 1000 >= LONG.0);
 }
 
-/// How long a session lives that was called silent, was renewed, and fell silent again; and whether
-/// the log still called it so when it was told of the renewal.
+/// Lets a session fall silent, renew, and fall silent again. Returns its lifetime after the
+/// renewal, and whether the log still recorded it as silent when the renewal was answered.
 fn lives_after_coming_back() -> (u64, bool) {
     let (mut cell, leader) = Cell::led();
     let (mut client, session) = cell.open(leader, 1);
@@ -295,7 +295,7 @@ fn lives_after_coming_back() -> (u64, bool) {
 }
 
 #[test]
-fn a_session_that_was_called_silent_and_came_back_has_its_whole_ttl_under_the_next_leader() {
+fn renewed_silent_session_has_full_ttl_after_failover() {
     let (lived, called_silent) = lives_after_coming_back();
     assert!(
         !called_silent,
@@ -305,7 +305,7 @@ fn a_session_that_was_called_silent_and_came_back_has_its_whole_ttl_under_the_ne
 }
 
 #[test]
-fn were_it_renewed_while_the_log_calls_it_silent_the_next_leader_would_end_it_early() {
+fn renewal_without_heard_entry_would_expire_early() {
     plant(Some(Planted::SilentRenewed));
     let (lived, called_silent) = lives_after_coming_back();
     plant(None);
@@ -313,7 +313,7 @@ fn were_it_renewed_while_the_log_calls_it_silent_the_next_leader_would_end_it_ea
 }
 
 #[test]
-fn a_renewal_of_a_silent_session_is_not_answered_by_a_leader_that_cannot_say_so_in_the_log() {
+fn silent_session_is_not_renewed_without_a_quorum() {
     let (mut cell, leader) = Cell::led();
     let (mut client, session) = cell.open(leader, 1);
     cell.run(TTL.0 * 7 / 8);
@@ -327,7 +327,7 @@ fn a_renewal_of_a_silent_session_is_not_answered_by_a_leader_that_cannot_say_so_
 }
 
 #[test]
-fn of_several_renewals_of_a_silent_session_the_last_is_answered_and_none_counts_as_waiting() {
+fn silent_sessions_last_renewal_supersedes_the_others() {
     let (mut cell, leader) = Cell::led();
     let (mut client, session) = cell.open(leader, 1);
     cell.run(TTL.0 * 7 / 8);
@@ -341,7 +341,7 @@ fn of_several_renewals_of_a_silent_session_the_last_is_answered_and_none_counts_
 }
 
 #[test]
-fn a_renewal_under_a_leader_that_was_just_elected_ends_the_silence_that_was_noted_before() {
+fn renewal_at_a_new_leader_clears_noted_silence() {
     let (mut cell, leader) = Cell::led();
     let (_, session) = cell.open(leader, 1);
     cell.run(TTL.0 * 7 / 8);
@@ -357,7 +357,7 @@ fn a_renewal_under_a_leader_that_was_just_elected_ends_the_silence_that_was_note
     assert!(!cell.has_ended(session));
 }
 
-// Hazelcast commits each heartbeat, and etcd checkpoints each lease: what is alive costs writes.
+// Hazelcast commits each heartbeat, and etcd checkpoints each lease, so live sessions cost writes.
 #[test]
 fn renewing_in_time_writes_nothing_into_the_log() {
     let (mut cell, leader) = Cell::led();
@@ -420,9 +420,9 @@ fn of_ten_thousand_waiters_one_is_told_when_the_holder_dies() {
     assert!(granted(&told).is_some(), "{told:?}");
 }
 
-// etcd-io/etcd#6093: what a client made up ended every node.
+// etcd-io/etcd#6093: a malformed client request crashed every node.
 #[test]
-fn whatever_frames_clients_send_to_whichever_node_the_cell_goes_on() {
+fn cell_survives_random_client_frames() {
     let mut seed = 1u64;
     let mut roll = |below: u64| {
         seed = seed
@@ -457,7 +457,7 @@ fn whatever_frames_clients_send_to_whichever_node_the_cell_goes_on() {
                 at_once: roll(2) == 0,
             },
         };
-        // All sessions but the one that has to live on.
+        // Any session except the one that must survive.
         let of = [SessionId(0), SessionId(2), SessionId(3), SessionId(b)][roll(4) as usize];
         let of = if of == session { SessionId(0) } else { of };
         let frame = match roll(6) {

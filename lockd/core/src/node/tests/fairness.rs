@@ -1,4 +1,4 @@
-//! What one client takes leaves enough for the others.
+//! One client cannot starve the others.
 
 use super::*;
 use lockd_protocol::client::{Quota, Refusal};
@@ -29,7 +29,7 @@ fn refusals(frames: &[NodeFrame]) -> Vec<&Refusal> {
     each.collect()
 }
 
-/// The only refusal, in words.
+/// Returns the message of the only refusal.
 fn refused(frames: &[NodeFrame]) -> String {
     match refusals(frames)[..] {
         [refusal] => refusal.to_string(),
@@ -47,7 +47,7 @@ fn try_lock(session: SessionId, sequence: u64, name: &str, wait: Wait) -> Client
 }
 
 #[test]
-fn a_flood_in_one_turn_neither_delays_a_renewal_nor_takes_the_room_of_another_clients_request() {
+fn flood_does_not_delay_another_client() {
     let (mut cell, leader) = Cell::led();
     let mut abuser = cell.connect_as(leader, &role("abuser"));
     let mut victim = cell.connect_as(leader, &role("victim"));
@@ -76,7 +76,7 @@ fn a_flood_in_one_turn_neither_delays_a_renewal_nor_takes_the_room_of_another_cl
 }
 
 #[test]
-fn what_waits_for_a_client_that_does_not_read_is_bounded_and_it_is_cut_off() {
+fn non_reading_client_is_cut_off_at_the_outbox_limit() {
     let (mut cell, leader) = Cell::led();
     let mut abuser = cell.connect_as(leader, &role("abuser"));
     let session = cell.open_on(&mut abuser, 1);
@@ -104,7 +104,7 @@ fn what_waits_for_a_client_that_does_not_read_is_bounded_and_it_is_cut_off() {
 }
 
 #[test]
-fn sessions_of_one_identity_have_a_quota_and_the_refusal_names_limit_and_remedy() {
+fn session_quota_refusal_names_limit_and_remedy() {
     let (mut cell, leader) = Cell::led();
     cell.set_quotas(&Quotas {
         sessions_per_identity: 2,
@@ -112,7 +112,7 @@ fn sessions_of_one_identity_have_a_quota_and_the_refusal_names_limit_and_remedy(
     });
     let mut client = cell.connect_as(leader, &role("a"));
     cell.received(&mut client);
-    // Those that are still being opened count.
+    // Sessions that are still being opened count towards the quota.
     (1..=3).for_each(|nonce| cell.send(&client, cell::open(nonce)));
     let text = refused(&cell.received(&mut client));
     assert!(text.contains("\"a\" has 2 sessions"), "{text}");
@@ -131,7 +131,7 @@ fn sessions_of_one_identity_have_a_quota_and_the_refusal_names_limit_and_remedy(
 }
 
 #[test]
-fn acquisitions_of_a_session_and_waiters_of_a_lock_have_quotas_and_retries_keep_their_answers() {
+fn acquisition_and_waiter_quotas_spare_retries() {
     let (mut cell, leader) = Cell::led();
     cell.set_quotas(&Quotas {
         acquisitions_per_session: 2,
@@ -147,10 +147,10 @@ fn acquisitions_of_a_session_and_waiters_of_a_lock_have_quotas_and_retries_keep_
     let text = refused(&frames);
     assert!(text.contains("lock \"a\" has 1 waiters"), "{text}");
     assert!(text.contains("raise `waiters_per_lock`"), "{text}");
-    // A late copy of it queues nowhere.
+    // A late copy of the refused request joins no queue.
     let frames = cell.ask(&mut third, try_lock(late, 1, "b", Wait::Forever));
     assert!(matches!(refusals(&frames)[..], [Refusal::Quota { .. }]));
-    // A copy of what waits already goes on waiting.
+    // A copy of a queued request stays queued.
     let frames = cell.ask(&mut waiter, try_lock(waits, 1, "a", Wait::Forever));
     let queued = |frame: &NodeFrame| {
         matches!(
@@ -169,7 +169,7 @@ fn acquisitions_of_a_session_and_waiters_of_a_lock_have_quotas_and_retries_keep_
 }
 
 #[test]
-fn a_rate_over_its_quota_is_refused_for_a_moment_and_renewals_do_not_count() {
+fn rate_quota_refuses_requests_but_not_renewals() {
     let (mut cell, leader) = Cell::led();
     let mut client = cell.connect_as(leader, &role("a"));
     let session = cell.open_on(&mut client, 1);

@@ -1,4 +1,4 @@
-//! What a node counts, and what it says of itself in numbers.
+//! Tests of a node's metrics.
 
 use super::*;
 use crate::node::figures::{Figures, RefusalKind};
@@ -10,7 +10,7 @@ impl Cell {
 }
 
 #[test]
-fn the_leader_alone_counts_what_the_cell_does() {
+fn only_the_leader_counts_cell_wide_events() {
     let (mut cell, leader) = Cell::led();
     let (mut holder, held) = cell.open(leader, 1);
     let (mut waiter, waits) = cell.open(leader, 2);
@@ -21,7 +21,7 @@ fn the_leader_alone_counts_what_the_cell_does() {
     assert_eq!((figures.holds, figures.waiters), (1, 1));
     assert_eq!((figures.connections, figures.accepted), (2, 2));
 
-    // The holder falls silent, and is heard again before its end: that is late.
+    // A renewal after the session was noted as silent counts as late.
     let renew = |session, number| ClientFrame::KeepAlive { session, number };
     cell.run(TTL.0 * 3 / 4);
     cell.ask(&mut holder, renew(held, 1));
@@ -40,7 +40,7 @@ fn the_leader_alone_counts_what_the_cell_does() {
         (1, 0, 1)
     );
 
-    // The others know how the cell is, and leave the counting to the leader.
+    // Followers report the state, but only the leader counts events.
     cell.run(500);
     for node in (1..=NODES).map(NodeId).filter(|node| *node != leader) {
         let figures = cell.figures(node);
@@ -54,7 +54,7 @@ fn the_leader_alone_counts_what_the_cell_does() {
 }
 
 #[test]
-fn refusals_are_counted_by_what_the_operator_can_do_about_them() {
+fn refusals_are_counted_by_kind() {
     let (mut cell, leader) = Cell::led();
     let (mut client, session) = cell.open(leader, 1);
     let wrong = Operation::Break {
@@ -83,7 +83,7 @@ fn refusals_are_counted_by_what_the_operator_can_do_about_them() {
 }
 
 #[test]
-fn a_node_knows_how_much_it_lacks_of_what_others_have_decided() {
+fn lagging_node_reports_its_missing_entries() {
     let (mut cell, leader) = Cell::led();
     let (mut client, session) = cell.open(leader, 1);
     let cut_off = NodeId(leader.0 % NODES + 1);
@@ -92,7 +92,7 @@ fn a_node_knows_how_much_it_lacks_of_what_others_have_decided() {
         cell.ask(&mut client, acquire(session, sequence, Wait::Try));
     }
     cell.paused.clear();
-    // The first message that it hears names what is decided, and not yet what that is.
+    // The node's first message carries the decided slot, but not yet the entries.
     let mut most = 0;
     for _ in 0..500 {
         let round = std::mem::take(&mut cell.inbox);

@@ -34,7 +34,7 @@ fn commands_wait_for_an_undecided_entry_but_not_for_long() {
 }
 
 #[test]
-fn an_acquisition_that_has_to_queue_shares_an_entry_with_the_release() {
+fn queueing_acquisition_is_batched_with_the_release() {
     let (mut cell, leader, mut client, [holder, next, _]) = gathering();
     let token = granted(&cell.ask(&mut client, acquire(holder, 1, Wait::Forever)));
     let token = token.expect("a free lock is granted at once");
@@ -62,7 +62,7 @@ fn a_try_is_answered_at_once_and_a_lone_waiter_is_queued_soon() {
 }
 
 #[test]
-fn an_acquisition_that_comes_while_the_release_is_undecided_is_granted_without_a_pause() {
+fn acquisition_after_undecided_release_is_not_delayed() {
     let (mut cell, leader, mut client, [holder, next, _]) = gathering();
     let token = granted(&cell.ask(&mut client, acquire(holder, 1, Wait::Try))).expect("free");
     let release = Operation::Release {

@@ -49,7 +49,7 @@ fn all_is_refused(cell: &mut Cell, leader: NodeId, victim: SessionId, token: Tok
 }
 
 #[test]
-fn nobody_else_renews_releases_or_closes_a_session_also_after_a_failover() {
+fn other_identity_is_refused_even_after_a_failover() {
     let (mut cell, leader) = Cell::led();
     let mut victim = cell.connect_as(leader, &role("victim"));
     let session = cell.open_on(&mut victim, 1);
@@ -71,7 +71,7 @@ fn nobody_else_renews_releases_or_closes_a_session_also_after_a_failover() {
 }
 
 #[test]
-fn a_renewal_by_somebody_else_does_not_keep_a_session_alive() {
+fn other_identity_cannot_keep_a_session_alive() {
     let (mut cell, leader) = Cell::led();
     let mut victim = cell.connect_as(leader, &role("victim"));
     let session = cell.open_on(&mut victim, 1);
@@ -84,12 +84,12 @@ fn a_renewal_by_somebody_else_does_not_keep_a_session_alive() {
 }
 
 #[test]
-fn a_guess_of_a_session_that_is_just_being_opened_does_nothing_to_it() {
+fn guessed_id_does_not_affect_an_opening_session() {
     let (mut cell, leader) = Cell::led();
     let mut thief = cell.connect_as(leader, &role("thief"));
     let mut victim = cell.connect_as(leader, &role("victim"));
     cell.received(&mut thief);
-    // All of it arrives in one turn, the guesses before and behind the opening.
+    // Everything arrives in one turn: guesses both before and after the `Open`.
     let guess = SessionId(1);
     cell.send(&thief, acquire(guess, 1, Wait::Try));
     cell.send(
@@ -112,13 +112,13 @@ fn a_guess_of_a_session_that_is_just_being_opened_does_nothing_to_it() {
         result: Ok(guess),
     });
     assert!(opened, "{frames:?}");
-    // The victim's first request is its own, and gets its answer where the victim is.
+    // The guesses neither used up the victim's first sequence number nor rerouted its answers.
     let frames = cell.ask(&mut victim, acquire(guess, 1, Wait::Try));
     assert!(granted(&frames).is_some(), "{frames:?}");
 }
 
 #[test]
-fn a_request_of_a_session_that_is_no_more_says_so() {
+fn request_of_an_unknown_session_reports_its_end() {
     let (mut cell, leader) = Cell::led();
     let mut client = cell.connect_as(leader, &role("a"));
     let unknown = SessionId(77);

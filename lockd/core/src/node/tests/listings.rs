@@ -1,4 +1,4 @@
-//! What a leader tells beside the state, and what any node tells by itself.
+//! Listings: the details that only a leader reports, and stale reads at any node.
 
 use super::*;
 use lockd_protocol::client::{Age, Labels, LockDetail, Stale};
@@ -23,7 +23,7 @@ fn who(cell: &mut Cell, client: &mut Client, stale: bool) -> Option<(LockDetail,
 }
 
 #[test]
-fn a_leader_tells_for_how_long_and_after_a_failover_at_least_for_how_long() {
+fn ages_become_lower_bounds_after_a_failover() {
     let (mut cell, leader) = Cell::led();
     let (mut holder, held) = cell.open(leader, 1);
     cell.ask(&mut holder, acquire(held, 1, Wait::Try));
@@ -74,7 +74,7 @@ fn a_leader_tells_for_how_long_and_after_a_failover_at_least_for_how_long() {
 }
 
 #[test]
-fn a_node_alone_answers_what_may_be_stale_and_says_so_and_nothing_else() {
+fn isolated_node_answers_only_stale_reads() {
     let (mut cell, leader) = Cell::led();
     let (mut holder, held) = cell.open(leader, 1);
     cell.ask(&mut holder, acquire(held, 1, Wait::Try));

@@ -82,7 +82,7 @@ fn the_next_snapshot_is_made_of_the_one_that_repaired_the_log() {
         let work = turn(&mut core, NOW);
         assert_eq!(work.writes[0].snapshot, Some(snapshot(8)));
 
-        // The store has removed what that one was made of.
+        // The store has removed the base of the snapshot in progress.
         core.compact_failed(NOW, &failure);
         assert_eq!(core.damage.found, 1, "the entry");
         let later = NOW.plus_micros(COMPACT_RETRY.as_micros() as u64);

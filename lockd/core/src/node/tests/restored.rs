@@ -1,9 +1,9 @@
-//! A cell that begins with what a backup knows.
+//! A cell restored from a backup.
 
 use super::*;
 
 #[test]
-fn a_restored_cell_ends_lost_sessions_and_grants_nothing_until_the_pause_is_over() {
+fn restored_cell_grants_nothing_during_its_pause() {
     let (mut cell, lost) = Cell::led();
     let (mut holder, held) = cell.open(lost, 1);
     let before = granted(&cell.ask(&mut holder, acquire(held, 1, Wait::Try))).expect("free");
@@ -34,7 +34,7 @@ fn a_restored_cell_ends_lost_sessions_and_grants_nothing_until_the_pause_is_over
         cell.run(TTL.0 / 4);
         cell.ask(&mut client, ClientFrame::KeepAlive { session, number });
     }
-    // The same request once more, as clients repeat it.
+    // Retry the request, as a client would.
     let frames = cell.ask(&mut client, acquire(session, 1, Wait::Forever));
     assert!(granted(&frames).expect("the pause is over") > before);
 }

@@ -8,7 +8,7 @@ use lockd_session::{Holders, Update, WatchCore};
 use super::*;
 use crate::limits::WATCH_OUTBOX_BYTES_MAX;
 
-/// A session that acquires locks of its own.
+/// A session that acquires locks for the watches to observe.
 struct User {
     client: Client,
     session: SessionId,
@@ -36,7 +36,7 @@ impl User {
         outcome.expect("answered")
     }
 
-    /// Number of the acquisition, and the token.
+    /// Acquires a shared lock. Returns the acquisition's number and token.
     fn hold(&mut self, cell: &mut Cell, lock: &str, metadata: &[u8]) -> (Sequence, Token) {
         let lock = LockName::new(lock).expect("a name");
         let acquire = Acquire {
@@ -65,7 +65,7 @@ fn news(frames: Vec<NodeFrame>) -> Vec<(u64, News)> {
     news.collect()
 }
 
-/// Starts a watch and returns what it is told at once.
+/// Starts a watch and returns its immediate updates.
 fn start(cell: &mut Cell, client: &mut Client, watch: u64, core: &mut WatchCore) -> Vec<Update> {
     let begin = core.start(watch);
     let frames = cell.ask(client, begin);
@@ -80,7 +80,7 @@ fn take(core: &mut WatchCore, number: u64, frames: Vec<NodeFrame>) -> Vec<Update
     updates.collect()
 }
 
-/// Of updates that are events: their numbers, what happened, and to which lock.
+/// Returns the number, change and lock of each event.
 fn events(updates: &[Update]) -> Vec<(u64, Change, &str)> {
     let events = updates.iter().map(|update| match update {
         Update::Event(event) => {
@@ -93,7 +93,7 @@ fn events(updates: &[Update]) -> Vec<(u64, Change, &str)> {
 }
 
 #[test]
-fn a_watch_is_told_who_holds_what_and_then_each_change_that_concerns_it() {
+fn watch_gets_a_listing_and_then_matching_events() {
     let (mut cell, leader) = Cell::led();
     let mut user = User::new(&mut cell, leader, 1);
     let first = user.hold(&mut cell, "s/1", b"one");
@@ -133,7 +133,7 @@ fn a_watch_is_told_who_holds_what_and_then_each_change_that_concerns_it() {
 }
 
 #[test]
-fn after_a_change_of_leader_a_watch_goes_on_where_it_was_at_any_node() {
+fn watch_resumes_at_the_new_leader() {
     let (mut cell, leader) = Cell::led();
     let mut user = User::new(&mut cell, leader, 1);
     let mut watcher = cell.connect(leader);
@@ -142,7 +142,7 @@ fn after_a_change_of_leader_a_watch_goes_on_where_it_was_at_any_node() {
     user.hold(&mut cell, "a", b"");
     let told = cell.received(&mut watcher);
     assert_eq!(events(&take(&mut core, 1, told)).len(), 1);
-    // This one it does not get to know of.
+    // The watcher does not receive this event before the failover.
     let second = user.hold(&mut cell, "b", b"x");
     cell.run(200);
     cell.paused.push(leader);
@@ -189,7 +189,7 @@ fn little(events: usize) -> HistoryBounds {
 }
 
 #[test]
-fn what_is_not_remembered_any_more_is_told_as_a_gap_and_listed_anew() {
+fn evicted_events_cause_a_gap_and_a_new_listing() {
     let mut cell = Cell::remembering(little(8));
     let leader = cell.elect();
     let mut user = User::new(&mut cell, leader, 1);
@@ -226,7 +226,7 @@ fn what_is_not_remembered_any_more_is_told_as_a_gap_and_listed_anew() {
 }
 
 #[test]
-fn a_watch_that_hears_nothing_for_long_gets_to_know_how_far_it_is() {
+fn idle_watch_gets_progress_reports() {
     let mut cell = Cell::remembering(little(8));
     let leader = cell.elect();
     let mut user = User::new(&mut cell, leader, 1);
@@ -246,7 +246,7 @@ fn a_watch_that_hears_nothing_for_long_gets_to_know_how_far_it_is() {
 }
 
 #[test]
-fn a_client_that_does_not_read_holds_up_nobody_and_goes_on_when_it_reads() {
+fn slow_watcher_catches_up_without_delaying_others() {
     let (mut cell, leader) = Cell::led();
     let mut user = User::new(&mut cell, leader, 1);
     let (mut slow, mut quick) = (cell.connect(leader), cell.connect(leader));
@@ -284,7 +284,7 @@ fn a_client_that_does_not_read_holds_up_nobody_and_goes_on_when_it_reads() {
 }
 
 #[test]
-fn a_slow_client_for_which_too_much_happens_is_told_a_gap_and_gets_the_present_state() {
+fn watcher_too_far_behind_is_resynchronised() {
     let mut cell = Cell::remembering(little(16));
     let leader = cell.elect();
     let mut user = User::new(&mut cell, leader, 1);
@@ -313,7 +313,7 @@ fn a_slow_client_for_which_too_much_happens_is_told_a_gap_and_gets_the_present_s
 }
 
 #[test]
-fn a_listing_of_many_pages_is_true_at_its_end() {
+fn paged_listing_reflects_concurrent_changes() {
     let (mut cell, leader) = Cell::led();
     let mut user = User::new(&mut cell, leader, 1);
     let large = [7; 4096];
@@ -325,7 +325,7 @@ fn a_listing_of_many_pages_is_true_at_its_end() {
     let begin = core.start(1);
     cell.send(&slow, begin);
     cell.settle();
-    // Some that were listed, and some that were not.
+    // Change locks in both the listed and the unlisted part.
     for at in [199, 100, 0] {
         user.release(&mut cell, held.remove(at));
     }
@@ -402,7 +402,7 @@ fn a_watch_that_is_given_up_before_it_began_does_not_begin() {
 }
 
 #[test]
-fn a_connection_that_goes_takes_its_watches_along() {
+fn closing_a_connection_ends_its_watches() {
     let (mut cell, leader) = Cell::led();
     let mut client = cell.connect(leader);
     let begin = |watch, scope| ClientFrame::Watch {
@@ -413,7 +413,7 @@ fn a_connection_that_goes_takes_its_watches_along() {
     let lock = Scope::Lock(LockName::new("a").expect("a name"));
     cell.ask(&mut client, begin(1, prefix("a")));
     cell.ask(&mut client, begin(2, lock));
-    // This one waits for its confirmation.
+    // This watch is still waiting for its confirmation.
     cell.send(&client, begin(3, prefix("b")));
     let core = cell.cores.get_mut(&leader).expect("a member");
     core.client_left(client.connection);

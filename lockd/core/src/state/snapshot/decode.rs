@@ -19,10 +19,10 @@ use crate::state::{State, check_text};
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum SnapshotError {
-    /// They do not begin as a snapshot does.
+    /// The bytes do not start with the snapshot magic.
     #[error("this is not a snapshot of lockd's state")]
     Foreign,
-    /// They were written by another version of lockd.
+    /// The snapshot was written by another version of lockd.
     #[error(
         "the snapshot has version {found}; this program reads version {VERSION} only: start the \
          version of lockd that wrote it"
@@ -31,31 +31,31 @@ pub enum SnapshotError {
     /// An item does not follow the encoding.
     #[error("item {item} of the snapshot is malformed: {reason}")]
     Malformed {
-        /// Which, counted from 0.
+        /// Index of the item, counted from 0.
         item: u64,
-        /// What the decoder says.
+        /// The decoder's error.
         reason: postcard::Error,
     },
     /// An item contradicts a limit or the items before it.
     #[error("item {item} of the snapshot is impossible: {what}")]
     Impossible {
-        /// Which, counted from 0.
+        /// Index of the item, counted from 0.
         item: u64,
-        /// What is wrong with it.
+        /// The violated rule.
         what: &'static str,
     },
-    /// They end too early.
+    /// The snapshot has no end marker.
     #[error("the snapshot ends after {items} items, before its end")]
     Truncated {
-        /// How many items there were.
+        /// Number of items decoded.
         items: u64,
     },
-    /// There is something after the end.
+    /// Bytes follow the end marker.
     #[error("the snapshot goes on after its end")]
     Trailing,
 }
 
-/// What a session was opened with.
+/// The parameters with which a session was opened.
 struct Opened<'a> {
     nonce: Nonce,
     ttl: Millis,
@@ -65,24 +65,24 @@ struct Opened<'a> {
 
 type Checked = Result<(), &'static str>;
 
-/// Takes a snapshot in as it comes.
+/// A streaming decoder of snapshots.
 #[derive(Debug, Default)]
 pub struct Decoder {
-    /// What is not a whole item yet.
+    /// Bytes of an incomplete item.
     rest: Vec<u8>,
     state: State,
     items: u64,
     stage: Stage,
 }
 
-/// What came last; nothing of an earlier stage may follow.
+/// The section decoded last. No item of an earlier section may follow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
     #[default]
     Nothing,
     Head,
     Counters,
-    /// Sessions, each with its answers behind it.
+    /// Sessions, each followed by its answers.
     Sessions,
     Holds,
     Waiters,
@@ -92,10 +92,10 @@ enum Stage {
 }
 
 impl Decoder {
-    /// Takes the next bytes, cut anywhere.
+    /// Decodes the next bytes, which may be split anywhere.
     ///
     /// # Errors
-    /// [`SnapshotError`]; the decoder is of no use then.
+    /// [`SnapshotError`]; the decoder is unusable afterwards.
     pub fn feed(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
         let mut held = std::mem::take(&mut self.rest);
         held.extend_from_slice(bytes);
@@ -134,7 +134,7 @@ impl Decoder {
         Ok(())
     }
 
-    /// The state, once all of it has come.
+    /// Returns the state, once all bytes have been fed.
     ///
     /// # Errors
     /// If the end is missing.
@@ -389,7 +389,7 @@ impl Decoder {
             .ok_or("a holder or waiter has no session")
     }
 
-    /// Notes with a session what it acquired.
+    /// Adds an acquisition to its session, after checking the session's limits.
     fn note(
         &mut self,
         session: SessionId,
@@ -437,7 +437,7 @@ fn same_permit(one: &Hold, other: &Hold) -> bool {
     matches!(other.mode, Mode::Permit { .. }) && one.slot == other.slot
 }
 
-/// The bytes after the head, or none if it is not all there.
+/// Checks the header and returns the bytes after it, or `None` if the header is incomplete.
 fn check_head(bytes: &[u8]) -> Result<Option<&[u8]>, SnapshotError> {
     let there = bytes.len().min(MAGIC.len());
     if bytes[..there] != MAGIC[..there] {

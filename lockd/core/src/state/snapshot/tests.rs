@@ -1,4 +1,4 @@
-//! Snapshots of states that random commands made, and of none.
+//! Snapshots of randomly generated states, and invalid snapshots.
 
 mod golden;
 
@@ -12,7 +12,7 @@ use lockd_protocol::client::{
 };
 use paxos::{Ballot, Epoch, NodeId};
 
-/// Random commands (splitmix64: Steele, Lea, Flood, 2014), often such as make sense.
+/// A generator of random, mostly plausible commands (splitmix64: Steele, Lea, Flood, 2014).
 struct Commands {
     random: u64,
     round: u64,
@@ -83,13 +83,13 @@ impl Commands {
         }
     }
 
-    /// None, half of the time.
+    /// Returns random metadata, which is often empty.
     fn value(&mut self) -> Value {
         let bytes = self.below(6).saturating_sub(3) * 3;
         Value::new(&b"a\0\xff567"[..bytes as usize]).expect("short")
     }
 
-    /// Of an acquisition that is held, most of the time.
+    /// Returns an acquisition number and token, usually of an acquisition that is held.
     fn held(&mut self, state: &State) -> (Sequence, Token) {
         let session = SessionId(1 + self.below(6));
         let held = state.sessions.get(&session).and_then(|session| {
@@ -153,7 +153,7 @@ impl Commands {
         }
     }
 
-    /// A command, or a new leadership.
+    /// Returns a command, or `None` for a new leadership.
     fn next(&mut self, state: &State) -> Option<Command> {
         let leadership = state.leadership.unwrap_or_else(|| leadership(0));
         Some(match self.below(20) {
@@ -262,7 +262,7 @@ fn full(seed: u64) -> State {
 }
 
 #[test]
-fn a_decoded_state_is_the_state_and_goes_on_as_it_does() {
+fn decoded_state_behaves_like_the_original() {
     let mut seen = [0usize; 11];
     for seed in 0..3000 {
         let (mut commands, mut state) = (Commands::new(seed), State::default());
@@ -364,7 +364,7 @@ fn a_snapshot_that_ends_too_early_or_too_late_is_refused() {
 }
 
 #[test]
-fn a_snapshot_of_another_version_or_of_something_else_is_refused_by_name() {
+fn wrong_version_or_magic_gets_its_own_error() {
     let mut bytes = encode(&full(7));
     bytes[MAGIC.len()] = VERSION + 1;
     let error = decode(&bytes).expect_err("a later version");
@@ -374,7 +374,7 @@ fn a_snapshot_of_another_version_or_of_something_else_is_refused_by_name() {
 }
 
 #[test]
-fn whatever_the_bytes_are_they_are_refused_or_are_a_state_that_could_have_been() {
+fn flipped_bit_yields_an_error_or_a_valid_state() {
     let mut refused = 0;
     for seed in 0..20 {
         let bytes = encode(&full(seed));
@@ -395,10 +395,10 @@ fn whatever_the_bytes_are_they_are_refused_or_are_a_state_that_could_have_been()
 }
 
 #[test]
-fn a_length_that_is_a_lie_allocates_nothing() {
+fn false_length_allocates_nothing() {
     let mut bytes = encode(&State::default());
     bytes.truncate(MAGIC.len() + 1 + 1 + 5);
-    // A session whose identity has 2^42 bytes, of which some come.
+    // A session whose identity claims 2^42 bytes, of which only some arrive.
     bytes.extend([1, 1, 1, 0x80, 0x10, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f]);
     let mut decoder = Decoder::default();
     decoder.feed(&bytes).expect("more may come");

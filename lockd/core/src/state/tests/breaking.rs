@@ -54,7 +54,7 @@ fn a_holder_is_told_that_its_lock_is_gone_until_it_lets_go() {
             token: held.token,
             leadership: leadership(1),
         });
-        // What it was told at first may be lost, and so may all that a leader knew.
+        // The first notification may be lost, and so may the leader's memory.
         let told = bench.state.breaks_of(SessionId(1));
         let [
             Effect::BreakBegan {

@@ -1,10 +1,10 @@
-//! Changes of holds: each is told once, in order, under the next number.
+//! Changes of holds: each is reported once, in order, under the next number.
 
 use super::*;
 use crate::state::holders::Place;
 
 #[test]
-fn a_grant_its_end_and_the_next_grant_are_told_in_this_order() {
+fn release_is_reported_before_the_next_grant() {
     let mut bench = Bench::new(2);
     let first = bench.hold(1, "a");
     bench.acquire(2, "a", Wait::Forever);
@@ -15,7 +15,7 @@ fn a_grant_its_end_and_the_next_grant_are_told_in_this_order() {
 }
 
 #[test]
-fn what_ends_with_a_session_has_expired_unless_the_session_was_closed() {
+fn session_end_is_reported_as_expiry_or_release() {
     let mut bench = Bench::new(2);
     bench.hold(1, "a");
     bench.hold_as(1, all_of(&["b", "c"], Wait::Try));
@@ -31,7 +31,7 @@ fn what_ends_with_a_session_has_expired_unless_the_session_was_closed() {
 }
 
 #[test]
-fn a_wait_that_ends_changes_nothing_and_a_cancelled_grant_is_released() {
+fn cancel_emits_an_event_only_for_a_grant() {
     let mut bench = Bench::new(2);
     bench.hold(1, "a");
     let (waiting, effects) = bench.acquire(2, "a", Wait::Forever);
@@ -45,7 +45,7 @@ fn a_wait_that_ends_changes_nothing_and_a_cancelled_grant_is_released() {
 }
 
 #[test]
-fn a_broken_lock_is_told_when_it_moves_and_not_when_its_holder_is_told() {
+fn break_is_reported_only_when_the_lock_moves() {
     let mut bench = Bench::new(2);
     bench.hold(1, "a");
     let (_, effects) = bench.break_lock(2, "a", false);
@@ -55,7 +55,7 @@ fn a_broken_lock_is_told_when_it_moves_and_not_when_its_holder_is_told() {
 }
 
 #[test]
-fn a_downgrade_is_told_before_those_that_it_lets_in() {
+fn downgrade_is_reported_before_resulting_grants() {
     let mut bench = Bench::new(2);
     let Held { acquire, token } = bench.hold(1, "a");
     bench.wait_as(2, shared("a", Wait::Forever));
@@ -74,7 +74,7 @@ fn a_downgrade_is_told_before_those_that_it_lets_in() {
 }
 
 #[test]
-fn an_owner_that_enters_again_and_leaves_again_changes_nothing() {
+fn reentry_emits_no_event() {
     let mut bench = Bench::new(1);
     let mine = || owned("me", 2, exclusive("a", Wait::Try));
     let first = bench.hold_as(1, mine());
@@ -115,7 +115,7 @@ fn all(state: &State, scope: &Scope) -> (Vec<(String, u64)>, usize) {
 }
 
 #[test]
-fn holders_come_in_order_of_lock_and_token_and_in_pages_that_fit_a_frame() {
+fn holders_are_paged_in_order_of_lock_and_token() {
     let mut bench = Bench::new(1);
     let metadata = Value::new(&[7; 4000]).expect("short");
     let mut expected = Vec::new();

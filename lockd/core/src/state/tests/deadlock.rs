@@ -30,7 +30,7 @@ fn told(steps: &[(u64, &str)]) -> Vec<(u64, String)> {
 }
 
 #[test]
-fn the_wait_that_closes_a_circle_is_refused_and_told_the_circle() {
+fn wait_that_closes_a_cycle_is_refused_with_the_cycle() {
     let mut bench = Bench::new(3);
     bench.hold_as(1, mine(exclusive("a", Wait::Try)));
     bench.hold_as(2, mine(exclusive("b", Wait::Try)));
@@ -43,7 +43,7 @@ fn the_wait_that_closes_a_circle_is_refused_and_told_the_circle() {
 }
 
 #[test]
-fn a_limited_wait_that_would_only_end_by_its_limit_is_refused_too() {
+fn deadlocked_wait_is_refused_despite_its_timeout() {
     let mut bench = Bench::new(2);
     bench.hold_as(1, mine(exclusive("a", Wait::Try)));
     bench.hold_as(2, mine(exclusive("b", Wait::Try)));
@@ -54,7 +54,7 @@ fn a_limited_wait_that_would_only_end_by_its_limit_is_refused_too() {
 }
 
 #[test]
-fn waits_that_have_ended_close_no_circle() {
+fn ended_waits_close_no_cycle() {
     let mut bench = Bench::new(2);
     bench.hold_as(1, mine(exclusive("a", Wait::Try)));
     bench.hold_as(2, mine(exclusive("b", Wait::Try)));
@@ -70,11 +70,11 @@ fn waits_that_have_ended_close_no_circle() {
 }
 
 #[test]
-fn a_circle_can_go_through_those_who_stand_before_one_in_a_queue() {
+fn cycle_through_shared_holds_and_waits_is_found() {
     let mut bench = Bench::new(3);
     bench.hold_as(1, mine(shared("a", Wait::Try)));
     bench.hold_as(2, mine(exclusive("b", Wait::Try)));
-    // 2 waits for 1 to stop reading; 1 would read behind it what it cannot get before.
+    // 2 waits for 1 to release a; then 1 requests b, which 2 holds.
     bench.wait_as(2, mine(exclusive("a", Wait::Forever)));
     let again = owned("main", 1, shared("b", Wait::Forever));
     let (_, effects) = bench.request(1, Operation::Acquire(again));
@@ -82,13 +82,13 @@ fn a_circle_can_go_through_those_who_stand_before_one_in_a_queue() {
 }
 
 #[test]
-fn one_free_permit_or_one_free_lock_of_several_is_enough_to_go_on() {
+fn one_releasable_permit_prevents_a_deadlock() {
     let mut bench = Bench::new(3);
     bench.hold_as(1, mine(permit("s", 2, Wait::Try)));
     let free = bench.hold_as(3, mine(permit("s", 2, Wait::Try)));
     bench.hold_as(2, mine(exclusive("b", Wait::Try)));
     bench.wait_as(1, mine(exclusive("b", Wait::Forever)));
-    // 1 waits for 2, but 3 may give its permit back.
+    // 1 waits for 2, but 3 may release its permit.
     let waits = bench.wait_as(2, mine(permit("s", 2, Wait::Forever)));
     // 3 must not wait for 2 now: both permits would be stuck.
     let (_, effects) = bench.request(3, Operation::Acquire(mine(exclusive("b", Wait::Forever))));
@@ -112,7 +112,7 @@ fn any_of_several_is_stuck_only_if_all_of_them_are() {
 }
 
 #[test]
-fn an_owner_that_waits_for_itself_is_told_so() {
+fn owner_that_waits_for_itself_is_refused() {
     let mut bench = Bench::new(1);
     bench.hold_as(1, mine(exclusive("a", Wait::Try)));
     let both = mine(all_of(&["b", "a"], Wait::Forever));
@@ -128,13 +128,13 @@ fn tasks_that_share_a_session_may_wait_for_each_other() {
     bench.hold(2, "b");
     bench.wait_as(1, exclusive("b", Wait::Forever));
     bench.wait_as(2, exclusive("a", Wait::Forever));
-    // Owners of one session are two, and neither knows of the other.
+    // Two owners in one session are independent.
     bench.hold_as(1, owned("left", 1, exclusive("c", Wait::Try)));
     bench.wait_as(1, owned("right", 1, exclusive("c", Wait::Forever)));
 }
 
 #[test]
-fn a_circle_can_go_through_somebody_who_waits_without_an_owner() {
+fn cycle_can_include_a_waiter_without_an_owner() {
     let mut bench = Bench::new(3);
     bench.hold_as(1, mine(exclusive("a", Wait::Try)));
     bench.hold(3, "b");
@@ -155,7 +155,7 @@ fn a_circle_can_go_through_somebody_who_waits_without_an_owner() {
     );
 }
 
-/// 1 holds a and waits for b, which 2 holds. So many others wait for a.
+/// Builds a state in which 1 holds a and waits for b, which 2 holds. `waiters` others wait for a.
 fn queue(waiters: u64) -> Bench {
     let mut bench = Bench::new(5);
     bench.hold_as(1, mine(exclusive("a", Wait::Try)));
@@ -170,7 +170,7 @@ fn queue(waiters: u64) -> Bench {
 }
 
 #[test]
-fn a_queue_is_searched_only_if_one_of_the_holders_may_be_part_of_a_circle() {
+fn queue_is_searched_only_if_a_holder_may_deadlock() {
     let mut bench = queue(10);
     bench.wait_as(4, all_of(&["a", "c"], Wait::Forever));
     bench.wait_as(5, mine(exclusive("a", Wait::Forever)));
@@ -187,7 +187,7 @@ fn a_queue_is_searched_only_if_one_of_the_holders_may_be_part_of_a_circle() {
 }
 
 #[test]
-fn nodes_of_all_versions_find_a_circle_behind_the_same_number_of_waits() {
+fn deadlock_search_limit_is_stable_across_versions() {
     for (waiters, found) in [(3332, true), (3333, false)] {
         let mut bench = queue(waiters);
         let closing = Operation::Acquire(mine(exclusive("a", Wait::Forever)));
@@ -197,7 +197,7 @@ fn nodes_of_all_versions_find_a_circle_behind_the_same_number_of_waits() {
 }
 
 #[test]
-fn in_random_schedules_exactly_the_waits_that_could_never_end_are_refused() {
+fn random_schedules_refuse_exactly_the_deadlocks() {
     let schedules = std::env::var("LOCKD_SCHEDULES").ok();
     let schedules: u64 = schedules.map_or(20_000, |text| text.parse().expect("a number"));
     let mut refused = 0;
@@ -214,8 +214,8 @@ fn in_random_schedules_exactly_the_waits_that_could_never_end_are_refused() {
     );
 }
 
-/// A random program of four sessions and five locks, small enough to try out what can still
-/// happen.
+/// A random program of four sessions and five locks, small enough to search its future
+/// exhaustively.
 struct Schedule {
     seed: u64,
     dice: u64,
@@ -242,7 +242,7 @@ impl Schedule {
         (z ^ (z >> 31)) as usize % below
     }
 
-    /// How many waits were refused, and how many began.
+    /// Runs the schedule. Returns how many waits were refused, and how many began.
     fn run(mut self) -> (u64, u64) {
         let (mut refused, mut waited) = (0, 0);
         for _ in 0..24 {
@@ -315,7 +315,7 @@ impl Schedule {
             .is_some_and(|owned| !owned.places.is_empty())
     }
 
-    /// An owner that waits does nothing else, but its wait may be cancelled.
+    /// Ends a random acquisition of the session. A waiting owner only cancels waits.
     fn end_something(&mut self, session: u64) {
         let acquisitions = self.bench.state.sessions[&SessionId(session)].acquisitions();
         let waits = self.waits(session);
@@ -331,12 +331,13 @@ impl Schedule {
     }
 }
 
-/// Whether the wait of an owner would never end, found by trying: releases every hold except those
-/// of waiting owners, until none is left to release. `None`: it would not wait, or it has no owner.
+/// Decides by brute force whether an owner's wait would never end: releases every hold except those
+/// of waiting owners, until none is left. Returns `None` if the acquisition would not wait or has
+/// no owner.
 fn could_never_end(bench: &Bench, session: u64, acquire: &Acquire) -> Option<bool> {
     acquire.owner.as_ref()?;
     let mut state = bench.state.clone();
-    // Without its owner it is not looked at, and queues.
+    // Without an owner, the acquisition bypasses deadlock detection and queues.
     let anonymous = Acquire {
         owner: None,
         ..acquire.clone()

@@ -1,10 +1,10 @@
-//! What a restored cell makes of the sessions and locks of a backup.
+//! How a restored cell treats the sessions and locks of a backup.
 
 use super::*;
 
 const ERA: u64 = 1 << 48;
 
-/// What nodes read when they start with it.
+/// Round-trips a state through its snapshot encoding.
 fn stored(state: &State) -> State {
     let mut decoder = snapshot::Decoder::default();
     for chunk in state.encode() {
@@ -14,7 +14,7 @@ fn stored(state: &State) -> State {
 }
 
 #[test]
-fn locks_stay_with_lost_sessions_and_nothing_is_granted_until_the_longest_ttl_has_passed() {
+fn lost_sessions_keep_their_locks_during_the_pause() {
     let mut bench = Bench::new(3);
     let held = bench.hold(1, "a");
     bench.acquire(2, "a", Wait::Forever);
@@ -32,7 +32,7 @@ fn locks_stay_with_lost_sessions_and_nothing_is_granted_until_the_longest_ttl_ha
     assert_eq!(state.session_ttl(SessionId(2)), None, "it held nothing");
     assert!(state.last_token >= Token(held.token.0 + ERA - 1));
 
-    // Its client does not get it back by its nonce.
+    // The client cannot reclaim the lost session with its nonce.
     let mut effects = Vec::new();
     state.apply(open(1), &mut effects);
     let Effect::Opened {
@@ -44,7 +44,7 @@ fn locks_stay_with_lost_sessions_and_nothing_is_granted_until_the_longest_ttl_ha
     assert!(new.0 > ERA, "no number is given out twice");
     assert!(!state.is_disowned(*new));
 
-    // The leader lets them expire like any other.
+    // The lost session and the pause expire like any other session.
     state.begin_leadership(leadership(9));
     let pause = SessionId(ERA + 1);
     for session in [holder, pause] {
@@ -62,7 +62,7 @@ fn locks_stay_with_lost_sessions_and_nothing_is_granted_until_the_longest_ttl_ha
 }
 
 #[test]
-fn without_locks_only_the_counters_go_on() {
+fn restore_without_a_pause_keeps_only_the_counters() {
     let mut bench = Bench::new(2);
     let held = bench.hold(1, "a");
     let state = bench.state.clone().restored(0, None);
@@ -90,7 +90,7 @@ fn a_backup_that_is_restored_again_gives_no_number_out_twice() {
     };
     let now = 1_800_000_000;
     let first = restored(&bench.state, now);
-    // The cell that was made of a backup of the first one, and then the old backup again.
+    // Restore a backup of the first restored cell, and then the old backup again.
     let second = restored(&first, now + 60);
     let third = restored(&bench.state, now + 120);
     for (one, next) in [(&first, &second), (&second, &third)] {
@@ -105,7 +105,7 @@ fn a_backup_that_is_restored_again_gives_no_number_out_twice() {
 }
 
 #[test]
-fn a_cell_that_began_above_another_is_restored_to_higher_tokens_each_time() {
+fn each_restore_of_a_replacement_cell_raises_tokens() {
     const DAY: u64 = 24 * 3600;
     let now = 1_800_000_000;
     let restored = |state: &State, now| state.clone().restored(now, None).expect("there is room");
@@ -114,7 +114,7 @@ fn a_cell_that_began_above_another_is_restored_to_higher_tokens_each_time() {
         let backup = State::above(highest, now, None).expect("eras are left");
         let mut last = backup.clone();
         for days in [1, 2, 50, 100, 400, 4000] {
-            // The old backup, and then a backup of the cell that was made of it.
+            // Restore the old backup, and then a backup of the resulting cell.
             for (from, at) in [(Some(&backup), 0), (None, 3600)] {
                 let next = restored(from.unwrap_or(&last), now + days * DAY + at);
                 let (one, next_token) = (last.last_token.0, next.last_token.0);
@@ -135,7 +135,7 @@ fn a_cell_without_a_backup_can_begin_with_a_pause() {
 }
 
 #[test]
-fn cells_that_begin_above_the_same_token_give_no_token_out_twice() {
+fn cells_founded_above_one_token_share_no_tokens() {
     let above = |now| State::above(Token(7), now, None).expect("eras are left");
     let (first, second) = (above(1_800_000_000), above(1_800_000_060));
     assert!(first.last_token > Token(ERA));

@@ -1,4 +1,4 @@
-//! What holders put on what they hold.
+//! Metadata that holders attach to grants.
 
 use super::*;
 use lockd_protocol::client::Metadata;
@@ -15,7 +15,7 @@ fn with(text: &str, acquire: Acquire) -> Acquire {
     }
 }
 
-/// What is on the grants of a lock, in order of tokens: version and text.
+/// Returns the metadata version and text of each grant of a lock, in order of tokens.
 fn on(bench: &Bench, lock: &str) -> Vec<Option<(u64, String)>> {
     let detail = bench
         .state
@@ -64,7 +64,7 @@ fn metadata_comes_with_the_grant_and_goes_with_the_hold() {
 }
 
 #[test]
-fn each_holder_of_a_shared_lock_has_its_own() {
+fn each_shared_holder_has_its_own_metadata() {
     let mut bench = Bench::new(3);
     bench.hold_as(1, with("10.0.0.1", shared("s", Wait::Try)));
     let second = bench.hold_as(2, shared("s", Wait::Try));
@@ -81,7 +81,7 @@ fn each_holder_of_a_shared_lock_has_its_own() {
 }
 
 #[test]
-fn it_changes_only_if_the_expected_version_is_there() {
+fn metadata_changes_only_at_the_expected_version() {
     let mut bench = Bench::new(1);
     let held = bench.hold(1, "a");
     assert_eq!(set(&mut bench, 1, held, None, "x"), version(2));
@@ -96,7 +96,7 @@ fn it_changes_only_if_the_expected_version_is_there() {
 }
 
 #[test]
-fn whoever_does_not_hold_it_any_more_changes_nothing() {
+fn former_holder_cannot_set_metadata() {
     let mut bench = Bench::new(2);
     let held = bench.hold(1, "a");
     bench.release(1, held);
@@ -112,7 +112,7 @@ fn whoever_does_not_hold_it_any_more_changes_nothing() {
 }
 
 #[test]
-fn a_change_happens_once_however_often_it_is_asked_for() {
+fn retried_metadata_change_takes_effect_once() {
     let mut bench = Bench::new(1);
     let Held { acquire, token } = bench.hold(1, "a");
     let operation = |text| Operation::SetMetadata {
@@ -129,7 +129,7 @@ fn a_change_happens_once_however_often_it_is_asked_for() {
 }
 
 #[test]
-fn of_several_locks_each_has_it_and_each_is_named_by_its_token() {
+fn each_lock_of_an_acquisition_has_its_own_metadata() {
     let mut bench = Bench::new(1);
     let held = bench.hold_as(1, with("x", all_of(&["a", "b"], Wait::Try)));
     assert_eq!(
@@ -148,7 +148,7 @@ fn of_several_locks_each_has_it_and_each_is_named_by_its_token() {
 }
 
 #[test]
-fn an_owner_that_enters_again_may_put_something_else_there() {
+fn reentry_may_replace_the_metadata() {
     let mut bench = Bench::new(1);
     let mine = || owned("me", 3, exclusive("a", Wait::Try));
     bench.hold_as(1, with("x", mine()));
@@ -161,7 +161,7 @@ fn an_owner_that_enters_again_may_put_something_else_there() {
 }
 
 #[test]
-fn a_hold_without_metadata_carries_none_of_it() {
+fn plain_hold_allocates_no_extras() {
     assert_eq!(
         size_of::<Option<Box<crate::state::lock::HoldExtras>>>(),
         size_of::<usize>()

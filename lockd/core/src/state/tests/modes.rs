@@ -93,7 +93,7 @@ fn the_ticket_of_a_permit_is_for_the_fence_of_its_slot() {
 }
 
 #[test]
-fn a_semaphore_keeps_its_size_as_long_as_somebody_uses_it() {
+fn semaphore_keeps_its_size_while_in_use() {
     let mut bench = Bench::new(2);
     let held = bench.hold_as(1, permit("s", 3, Wait::Try));
     let (_, effects) = bench.request(2, Operation::Acquire(permit("s", 4, Wait::Try)));
@@ -107,7 +107,7 @@ fn a_semaphore_keeps_its_size_as_long_as_somebody_uses_it() {
 }
 
 #[test]
-fn permits_and_names_of_semaphores_have_limits_that_are_told() {
+fn invalid_semaphore_size_or_name_is_refused() {
     let mut bench = Bench::new(1);
     for permits in [0, 10_001] {
         let (_, effects) = bench.request(1, Operation::Acquire(permit("s", permits, Wait::Try)));
@@ -126,7 +126,7 @@ fn permits_and_names_of_semaphores_have_limits_that_are_told() {
 }
 
 #[test]
-fn a_writer_becomes_a_reader_under_its_token_and_lets_readers_in() {
+fn downgrade_keeps_the_token_and_admits_readers() {
     let mut bench = Bench::new(3);
     let held = bench.hold(1, "a");
     bench.wait_as(2, shared("a", Wait::Forever));
@@ -152,7 +152,7 @@ fn a_writer_becomes_a_reader_under_its_token_and_lets_readers_in() {
         mode: Mode::Shared,
     };
     assert_eq!(told.as_deref(), Some(&[claim.clone()][..]));
-    // A retry is told the same.
+    // A retry gets the same ticket.
     let again = bench.apply(request(1, sequence.0, 0, downgrade.clone()));
     assert!(matches!(&again[..], [Effect::Reply { tickets, .. }] if *tickets == [claim]));
     let (_, effects) = bench.request(1, downgrade);
@@ -161,7 +161,7 @@ fn a_writer_becomes_a_reader_under_its_token_and_lets_readers_in() {
 }
 
 #[test]
-fn what_is_not_held_cannot_be_downgraded() {
+fn released_lock_cannot_be_downgraded() {
     let mut bench = Bench::new(2);
     let held = bench.hold(1, "a");
     bench.release(1, held);
@@ -176,7 +176,7 @@ fn what_is_not_held_cannot_be_downgraded() {
 }
 
 #[test]
-fn barging_takes_what_is_free_and_waits_in_turn_for_what_is_not() {
+fn barging_skips_the_queue_only_if_the_lock_has_room() {
     let mut bench = Bench::new(4);
     bench.hold_as(1, shared("a", Wait::Try));
     bench.wait_as(2, exclusive("a", Wait::Forever));
@@ -228,7 +228,7 @@ fn a_lock_stays_closed_for_a_while_after_its_holder_expired() {
 }
 
 #[test]
-fn a_session_that_is_closed_in_order_leaves_its_locks_open() {
+fn closing_a_session_skips_the_lock_delay() {
     let mut bench = Bench::new(2);
     let delay = Millis(5_000);
     let acquire = Acquire {

@@ -1,5 +1,5 @@
-//! What went wrong in other lock services, tried on the state machine: each test names the bug, and
-//! the comment before it whose it was.
+//! Bugs of other lock services, tried on the state machine. The comment before each test cites the
+//! original report.
 
 use super::*;
 use crate::state::snapshot::Decoder;
@@ -34,13 +34,13 @@ fn a_waiter_whose_session_has_died_is_passed_over() {
 
 // etcd-io/etcd#22082: an unlock that was sent again took the lock that had been acquired since.
 #[test]
-fn an_unlock_that_is_sent_again_leaves_a_later_acquisition_alone() {
+fn resent_unlock_spares_a_later_acquisition() {
     let mut bench = Bench::new(1);
     let first = bench.hold(1, "a");
     let (sent, _) = bench.release(1, first);
     let second = bench.hold(1, "a");
     let next = bench.next[&SessionId(1)] + 1;
-    // Under its number, also when its answer was acknowledged; and by a client that lost count.
+    // Resend under the same number, with and without acknowledgement, and under a new number.
     for (sequence, acknowledged) in [(sent.0, 0), (next, next - 1), (sent.0, next - 1)] {
         let effects = bench.apply(request(1, sequence, acknowledged, first.release()));
         assert_eq!(outcomes(&effects).len(), 1);
@@ -54,19 +54,19 @@ fn an_unlock_that_is_sent_again_leaves_a_later_acquisition_alone() {
     }
 }
 
-// zk-ruby/zk#34, apache/curator#1121 and #727: after a reconnection a client took what its former
-// session had for its own, and gave it back.
+// zk-ruby/zk#34, apache/curator#1121 and #727: after reconnecting, a client mistook its former
+// session's lock for its own, and released it.
 #[test]
-fn a_client_that_came_back_cannot_release_what_its_former_session_held() {
+fn new_session_cannot_release_a_former_sessions_lock() {
     let mut bench = Bench::new(2);
     let former = bench.hold(1, "a");
     bench.acquire(2, "a", Wait::Forever);
     assert_eq!(granted_to(&bench.expire(1)), [2]);
-    // The same client, with a session of its own again.
+    // The same client opens a new session.
     bench.apply(open(1));
     let (sequence, effects) = bench.release(3, former);
     assert_eq!(outcomes(&effects), [(3, sequence.0, Outcome::NotHeld)]);
-    // And what its former session still has on the way.
+    // A release of the former session is still in flight.
     let effects = bench.apply(request(1, 2, 1, former.release()));
     assert!(matches!(effects[..], [Effect::Ended { .. }]), "{effects:?}");
     let holder = bench
@@ -75,7 +75,7 @@ fn a_client_that_came_back_cannot_release_what_its_former_session_held() {
     assert_eq!(holder.expect("held").summary.holder, Some(SessionId(2)));
 }
 
-/// What may happen around a wait that is given up, in any order but for the holder's.
+/// An event around a cancelled wait. Any order is possible, except that `Hold` precedes `Release`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Step {
     Hold,
@@ -203,10 +203,11 @@ fn a_wait_that_is_given_up_at_any_moment_leaves_neither_an_orphan_nor_a_hole() {
     }
 }
 
-// redisson/redisson#6510: a key for each lock that ever was. And spring-integration-extensions,
-// pull request 236 (Hazelcast): what an owner had asked was kept for ever.
+// redisson/redisson#6510: a key remained for every lock ever used. And
+// spring-integration-extensions, pull request 236 (Hazelcast): an owner's requests were kept for
+// ever.
 #[test]
-fn a_million_locks_acquired_and_released_by_one_session_leave_nothing_behind() {
+fn a_million_released_locks_leave_nothing_behind() {
     let mut bench = Bench::new(1);
     let mut effects = Vec::new();
     for n in 0..1_000_000u64 {
@@ -243,10 +244,10 @@ fn a_million_locks_acquired_and_released_by_one_session_leave_nothing_behind() {
     assert!(bytes < 100, "{bytes} bytes");
 }
 
-// ZOOKEEPER-4837, CURATOR-595: a server that was restored from a snapshot knew a session that had
-// ended while it was, and the lock of that session stayed with it.
+// ZOOKEEPER-4837, CURATOR-595: a server restored from a snapshot kept a session that had ended
+// during the restore, along with that session's lock.
 #[test]
-fn a_session_that_ends_while_a_node_is_restored_is_over_there_too() {
+fn session_that_ends_during_a_restore_stays_ended() {
     let leadership = leadership(1);
     let session = SessionId(1);
     let spent = Millis(5000);
@@ -298,7 +299,7 @@ fn a_session_that_ends_while_a_node_is_restored_is_over_there_too() {
     assert_eq!(state.session_count(), 1);
 }
 
-/// A number that some client makes up.
+/// Returns a boundary value that a client might send.
 fn any_number(seed: &mut u64) -> u64 {
     [
         0,
@@ -435,9 +436,9 @@ fn any_command(seed: &mut u64) -> Command {
     }
 }
 
-// etcd-io/etcd#6093: a lease id that was never issued ended every node of the cluster at once.
+// etcd-io/etcd#6093: a lease id that was never issued crashed every node of the cluster at once.
 #[test]
-fn whatever_numbers_clients_make_up_in_any_order_no_node_ends() {
+fn arbitrary_client_numbers_crash_no_node() {
     let seeds = std::env::var("LOCKD_SCHEDULES").ok();
     let seeds: u64 = seeds.map_or(500, |seeds| seeds.parse().expect("a number"));
     let (mut granted, mut refused) = (0, 0);
@@ -484,7 +485,7 @@ fn of_ten_thousand_waiters_one_is_woken_when_the_holder_dies() {
         reason: EndReason::Expired,
     };
     assert_eq!(effects.last(), Some(&ended));
-    // Watches are told what changed: one hold ended, one began.
+    // Watches get two events: one hold ended and one began.
     let (changes, told): (Vec<_>, Vec<_>) = effects
         .iter()
         .partition(|effect| matches!(effect, Effect::Changed(_)));

@@ -1,4 +1,4 @@
-//! Owners within a session: what they hold, they can hold again.
+//! Reentrant acquisitions by owners within a session.
 
 use super::*;
 
@@ -13,7 +13,7 @@ fn an_owner_enters_its_lock_again_under_the_same_token() {
     let inner = bench.hold_as(1, mine(3, exclusive("a", Wait::Forever)));
     assert_eq!(outer.token, inner.token);
     bench.wait_as(2, exclusive("a", Wait::Forever));
-    // In any order: the lock is free when the last of them is given back.
+    // Releases may come in any order; the last one frees the lock.
     assert!(granted_to(&bench.release(1, outer).1).is_empty());
     let (_, effects) = bench.release(1, outer);
     assert_eq!(outcomes(&effects)[0].2, Outcome::NotHeld);
@@ -21,7 +21,7 @@ fn an_owner_enters_its_lock_again_under_the_same_token() {
 }
 
 #[test]
-fn an_owner_enters_a_lock_again_that_it_took_together_with_others_or_as_one_of_several() {
+fn owner_reenters_a_lock_from_all_of_or_any_of() {
     let several = [all_of, any_of].map(|several| several(&["a", "b"], Wait::Try));
     for first in several {
         let mut bench = Bench::new(2);
@@ -41,7 +41,7 @@ fn an_owner_enters_a_lock_again_that_it_took_together_with_others_or_as_one_of_s
 }
 
 #[test]
-fn an_owner_enters_its_lock_as_often_as_it_may() {
+fn reentry_stops_at_the_owners_limit() {
     let mut bench = Bench::new(1);
     bench.hold_as(1, mine(2, exclusive("a", Wait::Try)));
     bench.hold_as(1, mine(2, exclusive("a", Wait::Try)));
@@ -56,7 +56,7 @@ fn an_owner_enters_its_lock_as_often_as_it_may() {
 }
 
 #[test]
-fn another_owner_and_the_same_owner_of_another_session_have_to_wait() {
+fn reentry_needs_the_same_owner_and_session() {
     let mut bench = Bench::new(2);
     let held = bench.hold_as(1, mine(9, exclusive("a", Wait::Try)));
     bench.wait_as(1, owned("other", 9, exclusive("a", Wait::Forever)));
@@ -75,12 +75,12 @@ fn an_owner_that_reads_cannot_become_the_writer() {
     assert_eq!(refusal(&effects), Some(refused));
     bench.release(1, held);
     bench.hold_as(1, mine(9, exclusive("a", Wait::Try)));
-    // The other way round it reads what it writes.
+    // An exclusive holder may reenter as shared.
     bench.hold_as(1, mine(9, shared("a", Wait::Try)));
 }
 
 #[test]
-fn what_is_entered_twice_cannot_be_downgraded() {
+fn reentered_lock_cannot_be_downgraded() {
     let mut bench = Bench::new(1);
     let held = bench.hold_as(1, mine(9, exclusive("a", Wait::Try)));
     bench.hold_as(1, mine(9, exclusive("a", Wait::Try)));
@@ -96,7 +96,7 @@ fn what_is_entered_twice_cannot_be_downgraded() {
 }
 
 #[test]
-fn each_permit_of_an_owner_is_one_of_its_own() {
+fn semaphore_permits_are_not_reentrant() {
     let mut bench = Bench::new(1);
     let one = bench.hold_as(1, mine(9, permit("s", 2, Wait::Try)));
     let two = bench.hold_as(1, mine(9, permit("s", 2, Wait::Try)));
@@ -104,7 +104,7 @@ fn each_permit_of_an_owner_is_one_of_its_own() {
 }
 
 #[test]
-fn what_is_being_taken_from_an_owner_is_not_entered_again() {
+fn lock_being_broken_cannot_be_reentered() {
     let mut bench = Bench::new(3);
     bench.hold_as(1, mine(9, exclusive("a", Wait::Try)));
     bench.break_lock(3, "a", false);

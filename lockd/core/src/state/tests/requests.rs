@@ -1,4 +1,4 @@
-//! One lock after the other, each request once, sessions that end.
+//! Mutual exclusion, exactly-once requests, and the end of sessions.
 
 use lockd_protocol::limits::{TTL_MAX_MS, TTL_MIN_MS};
 
@@ -18,7 +18,7 @@ fn a_free_lock_is_granted_and_a_taken_one_is_not() {
 }
 
 #[test]
-fn a_released_lock_goes_to_the_first_waiter_and_wakes_nobody_else() {
+fn release_wakes_only_the_first_waiter() {
     let mut bench = Bench::new(4);
     let held = bench.hold(1, "a");
     let (second, effects) = bench.acquire(2, "a", Wait::Forever);
@@ -95,7 +95,7 @@ fn a_late_copy_of_an_acquisition_that_is_over_acquires_nothing() {
 }
 
 #[test]
-fn a_cancelled_wait_leaves_the_queue_and_its_late_copy_does_not_come_back() {
+fn late_copy_of_a_cancelled_wait_does_not_requeue() {
     let mut bench = Bench::new(3);
     let held = bench.hold(1, "a");
     let (second, _) = bench.acquire(2, "a", Wait::Forever);
@@ -173,7 +173,7 @@ fn an_expired_session_loses_its_locks_and_its_places() {
 }
 
 #[test]
-fn a_session_that_waits_behind_itself_is_not_granted_to_when_it_ends() {
+fn closing_session_is_not_granted_its_own_lock() {
     let mut bench = Bench::new(2);
     bench.hold(1, "a");
     bench.acquire(1, "a", Wait::Forever);
@@ -190,7 +190,7 @@ fn a_session_that_waits_behind_itself_is_not_granted_to_when_it_ends() {
 }
 
 #[test]
-fn what_an_older_leadership_decided_by_its_clock_is_void() {
+fn timeouts_of_an_older_leadership_are_void() {
     let mut bench = Bench::new(2);
     let held = bench.hold(1, "a");
     let (waiter, _) = bench.acquire(2, "a", Wait::For(Millis(5)));

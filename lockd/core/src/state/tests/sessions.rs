@@ -1,4 +1,4 @@
-//! Whose sessions are, what they say of themselves, and how they are listed.
+//! Identities, descriptions and listings of sessions.
 
 use lockd_protocol::client::{Age, Labels, LockDetail, Quota, SessionSummary};
 
@@ -36,7 +36,7 @@ fn sessions(state: &State, labels: &Labels) -> Vec<SessionSummary> {
 }
 
 #[test]
-fn a_session_belongs_to_the_identity_that_opened_it_and_its_nonce_opens_no_other() {
+fn nonce_is_bound_to_the_identity_that_used_it() {
     let mut bench = Bench::new(0);
     bench.apply(open_as(1, "billing", &[]));
     assert_eq!(bench.state.identity_of(SessionId(1)), Some("billing"));
@@ -72,7 +72,7 @@ fn labels_that_are_not_allowed_open_no_session() {
 }
 
 #[test]
-fn sessions_are_found_by_their_labels_among_more_than_one_question_looks_at() {
+fn label_search_pages_past_the_scan_limit() {
     let mut bench = Bench::new(0);
     let all = crate::limits::SESSIONS_SCANNED_MAX as u128 * 2 + 10;
     let mut effects = Vec::new();
@@ -91,7 +91,7 @@ fn sessions_are_found_by_their_labels_among_more_than_one_question_looks_at() {
     assert_eq!(all_found.len() as u128, all);
 }
 
-/// A leader's clock that says what it is asked for.
+/// A fake leader's view, whose answers are derived from the arguments.
 struct Clock;
 
 impl Observed for Clock {
@@ -115,7 +115,7 @@ impl Observed for Clock {
 }
 
 #[test]
-fn holders_and_waiters_come_with_identity_labels_owner_and_for_how_long() {
+fn lock_detail_has_identity_labels_owner_and_age() {
     let mut bench = Bench::new(0);
     bench.apply(open_as(1, "billing", &[("host", "a")]));
     bench.apply(open_as(2, "reports", &[("host", "b")]));
@@ -149,7 +149,7 @@ fn holders_and_waiters_come_with_identity_labels_owner_and_for_how_long() {
 }
 
 #[test]
-fn what_the_leader_refuses_is_answered_once_and_an_earlier_copy_keeps_its_answer() {
+fn first_of_refusal_and_request_decides_the_answer() {
     let mut bench = Bench::new(2);
     let refusal = Refusal::Quota {
         quota: Quota::AcquisitionsPerSession { limit: 1 },
@@ -161,10 +161,10 @@ fn what_the_leader_refuses_is_answered_once_and_an_earlier_copy_keeps_its_answer
         refusal: refusal.clone(),
     };
     let held = bench.hold(1, "a");
-    // A late refusal of what was granted tells of the grant.
+    // A late refusal of a granted request returns the grant.
     let effects = bench.apply(refuse(1, held.acquire.0));
     assert_eq!(granted_token(&effects, 1, held.acquire), Some(held.token));
-    // A late copy of what was refused acquires nothing.
+    // A late copy of a refused request acquires nothing.
     let refused = Outcome::Refused(refusal.clone());
     let effects = bench.apply(refuse(2, 1));
     assert_eq!(outcomes(&effects), [(2, 1, refused.clone())]);

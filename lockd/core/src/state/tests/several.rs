@@ -25,7 +25,7 @@ fn all_of_several_locks_are_granted_in_one_step_or_none() {
 }
 
 #[test]
-fn whoever_waits_for_all_of_several_is_not_overtaken_at_any_of_them() {
+fn all_of_waiter_is_not_overtaken_at_any_lock() {
     let mut bench = Bench::new(4);
     let held = bench.hold(1, "b");
     let both = bench.wait_as(2, all_of(&["a", "b"], Wait::Forever));
@@ -61,7 +61,7 @@ fn several_locks_are_given_back_and_lost_together() {
 }
 
 #[test]
-fn a_wait_for_all_that_is_cancelled_lets_everybody_behind_it_in() {
+fn cancelled_all_of_wait_unblocks_every_queue() {
     let mut bench = Bench::new(4);
     bench.hold(1, "c");
     let all = bench.wait_as(2, all_of(&["a", "b", "c"], Wait::Forever));
@@ -72,7 +72,7 @@ fn a_wait_for_all_that_is_cancelled_lets_everybody_behind_it_in() {
 }
 
 #[test]
-fn two_who_want_all_of_the_same_in_another_order_come_one_after_the_other() {
+fn all_of_waits_in_opposite_order_do_not_deadlock() {
     let mut bench = Bench::new(3);
     let held = bench.hold_as(1, all_of(&["a", "b"], Wait::Try));
     bench.wait_as(2, all_of(&["b", "a"], Wait::Forever));
@@ -99,7 +99,7 @@ fn any_of_several_takes_the_first_that_is_free() {
 }
 
 #[test]
-fn whoever_waits_for_any_gets_the_first_that_becomes_free_and_leaves_the_other_queues() {
+fn any_of_waiter_gets_the_first_lock_to_become_free() {
     let mut bench = Bench::new(4);
     let a = bench.hold(1, "a");
     let b = bench.hold(2, "b");
@@ -110,19 +110,19 @@ fn whoever_waits_for_any_gets_the_first_that_becomes_free_and_leaves_the_other_q
 }
 
 #[test]
-fn whoever_leaves_a_queue_because_it_got_another_lock_lets_the_next_in() {
+fn granted_any_of_waiter_unblocks_its_other_queues() {
     let mut bench = Bench::new(4);
     let reader = bench.hold_as(1, shared("a", Wait::Try));
     let b = bench.hold(2, "b");
     bench.wait_as(3, any_of(&["a", "b"], Wait::Forever));
     bench.wait_as(4, shared("a", Wait::Forever));
-    // The writer-to-be gets b instead; nothing keeps the reader out of a any more.
+    // The waiting writer gets b instead, so nothing keeps the reader out of a.
     assert_eq!(granted_to(&bench.release(2, b).1), [3, 4]);
     bench.release(1, reader);
 }
 
 #[test]
-fn a_lock_is_named_once_and_not_too_many_are() {
+fn duplicate_or_too_many_locks_are_refused() {
     let mut bench = Bench::new(1);
     let (_, effects) = bench.request(1, Operation::Acquire(all_of(&["a", "a"], Wait::Try)));
     assert_eq!(refusal(&effects), Some(Refusal::NamedTwice(name("a"))));
@@ -139,7 +139,7 @@ fn a_lock_is_named_once_and_not_too_many_are() {
 }
 
 #[test]
-fn an_expired_session_leaves_all_its_queues_before_anybody_is_granted() {
+fn expired_session_leaves_its_queues_before_any_grant() {
     let mut bench = Bench::new(3);
     bench.hold(1, "a");
     bench.hold(2, "b");
