@@ -1,5 +1,5 @@
-//! A client's process: the real session core and the real choice of nodes, and what its users hold,
-//! ask and watch.
+//! A client process: the real session core and endpoint selection, plus its users' guards, queries
+//! and watches.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -20,7 +20,7 @@ use super::node::address;
 use super::plan::Plan;
 use super::task::Task;
 
-/// What a request was for.
+/// The purpose of a request.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Want {
     Acquire {
@@ -41,7 +41,7 @@ pub(super) enum Want {
         session: SessionKey,
         round: u64,
     },
-    /// A gateway gives back the lock of a token that it has drawn.
+    /// A gateway releases the lock with which it drew a token.
     Drawn,
 }
 
@@ -61,16 +61,16 @@ pub(super) struct Question {
     pub(super) asker: Asker,
     pub(super) query: Query,
     pub(super) at: u64,
-    /// The last slot applied anywhere when it was asked.
+    /// The last slot applied anywhere when the query was sent.
     pub(super) slot: u64,
 }
 
-/// A grant that its holder has not given back.
+/// An acquisition that its holder has not released.
 #[derive(Clone, Debug)]
 pub(super) struct Guard {
-    /// What it is for, by tokens.
+    /// The acquisition's grants, by token.
     pub(super) grants: Vec<(Token, Grant)>,
-    /// Its holder was told that it is lost.
+    /// Whether the holder was notified of the loss.
     pub(super) told: bool,
 }
 
@@ -85,10 +85,10 @@ pub(super) struct Lease {
 #[derive(Clone, Debug)]
 pub(super) struct Watch {
     pub(super) core: WatchCore,
-    /// On the present connection, if it was started there.
+    /// The watch's number on the current connection, if it was started there.
     pub(super) number: Option<u64>,
     pub(super) position: Position,
-    /// The node that told it something last.
+    /// The node that last sent the watch an update.
     pub(super) told_by: Option<usize>,
 }
 
@@ -114,7 +114,7 @@ pub(super) struct Client {
     pub(super) endpoints: EndpointCore,
     pub(super) seed: u64,
     pub(super) core: SessionCore<Want>,
-    /// How many sessions it has had: names the present one for its tasks.
+    /// Count of sessions so far, which identifies the current one to the tasks.
     pub(super) sessions: u64,
     pub(super) link: Option<usize>,
     pub(super) welcomed: bool,
@@ -131,12 +131,12 @@ pub(super) struct Client {
     pub(super) timer: u64,
     /// Which node answered the last renewal.
     pub(super) renewed_by: Option<usize>,
-    /// Its session was renewed since all faults ended.
+    /// Whether the session was renewed since all faults ended.
     pub(super) renewed: bool,
     pub(super) tasks: Vec<Task>,
     pub(super) watches: Vec<Watch>,
     pub(super) last_watch: u64,
-    /// The version of metadata that it got to know last.
+    /// The last metadata version that the client saw.
     pub(super) last_version: EventNumber,
 }
 
@@ -181,14 +181,13 @@ impl Client {
         Time::from_micros(self.clock.local(now))
     }
 
-    /// Whether it believes in its session, by its own clock.
+    /// Whether the client considers its session alive, by its own clock.
     pub(super) fn believes(&self, now: u64) -> bool {
         let lease = self.lease.filter(|lease| !lease.lost);
         lease.is_some_and(|lease| self.time(now) < lease.deadline)
     }
 
-    /// Looks at a guard, as a user does: a passed deadline is final for all of the session's
-    /// guards.
+    /// Checks a guard as a user would. A passed deadline is final for all of the session's guards.
     pub(super) fn guard_is_held(&mut self, now: u64, session: u64, acquire: Sequence) -> bool {
         let believes = self.believes(now);
         if let Some(lease) = &mut self.lease {
@@ -203,12 +202,12 @@ impl Client {
         self.core.id()
     }
 
-    /// The name that the next request gets.
+    /// Returns the id of the next request.
     pub(super) fn next_request(&self) -> RequestId {
         RequestId(self.requests + 1)
     }
 
-    /// The connection that it uses.
+    /// Returns the client's current connection.
     pub(super) fn stream(&self) -> Option<usize> {
         self.link
     }

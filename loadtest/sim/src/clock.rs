@@ -6,20 +6,20 @@ use lockd_protocol::elapsed::{Elapsed, Reading, Side};
 /// A time daemon makes a clock run this much fast or slow at most, parts per million.
 pub(super) const SLEW_PPM: i64 = 100_000;
 
-/// The clock of a machine, made of two as nodes and clients make it.
+/// A machine's clock, combined from two as in real nodes and clients.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Clock {
-    /// When the rates were last changed, true time, and what both clocks showed then.
+    /// True time of the last rate change, and both clocks' readings at that time.
     since: u64,
     reading: Reading,
-    /// How much too fast they are, parts per million: by themselves, and the one that is slewed.
+    /// Rate errors in parts per million: the inherent one, and that of the slewed clock.
     rate_ppm: i64,
     boot_ppm: i64,
     elapsed: Elapsed,
 }
 
 impl Clock {
-    /// One that shows `offset` when true time begins.
+    /// Creates a clock that reads `offset` at true time 0.
     pub(super) fn new(side: Side, offset: u64, rate_ppm: i64) -> Clock {
         let reading = Reading {
             boot: offset,
@@ -34,13 +34,13 @@ impl Clock {
         }
     }
 
-    /// What it shows at a true time that is not before the last slew.
+    /// Returns the reading at true time `now`, which must not precede the last slew.
     pub(super) fn local(self, now: u64) -> u64 {
         let mut elapsed = self.elapsed;
         elapsed.at(self.read(now))
     }
 
-    /// From now on a time daemon makes one of both run this much fast; 0: no more.
+    /// Slews the boot-time clock by `ppm` from now on; 0 ends the slew.
     pub(super) fn slew(&mut self, now: u64, ppm: i64) {
         self.reading = self.read(now);
         self.since = now;
@@ -53,13 +53,13 @@ impl Clock {
         let by = |ppm: i64| (passed + passed * ppm / 1_000_000) as u64;
         Reading {
             boot: self.reading.boot + by(self.boot_ppm),
-            // What a daemon corrects for good is part of what a clock may be wrong by.
+            // The daemon's permanent correction counts towards the allowed clock error.
             raw: self.reading.raw + by(self.rate_ppm * 8 / 10),
         }
     }
 
-    /// The first true time at which it shows at least `local`, if it is not slewed again; for what
-    /// it showed before the last slew, a time that is no later.
+    /// Returns the first true time at which the clock reads at least `local`, assuming no further
+    /// slew. For a reading from before the last slew, returns a lower bound.
     pub(super) fn true_time(self, local: u64) -> u64 {
         let shown = self.local(self.since);
         if local > 1 << 62 {
@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_true_time_of_what_a_clock_shows_is_the_first_at_which_it_shows_that() {
+    fn true_time_is_the_first_instant_of_a_reading() {
         for rate_ppm in [-10_000, -1, 0, 77, 10_000] {
             for (side, slew) in [
                 (Side::Holder, 0),
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_clock_showed_before_a_slew_was_not_earlier_than_it_says() {
+    fn true_time_before_a_slew_is_a_lower_bound() {
         let mut clock = Clock::new(Side::Holder, 1_000_000, 0);
         let shown = clock.local(7_000_000);
         clock.slew(20_000_000, SLEW_PPM);

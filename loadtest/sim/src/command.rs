@@ -9,7 +9,7 @@ use lockd_protocol::planted::Planted;
 
 use super::{Coverage, Options, Simulation as _, run_quietly, tell};
 
-/// From this many seeds on, whatever was never reached is a failure.
+/// In a run of at least this many seeds, a coverage goal that was never reached is a failure.
 pub const SEEDS_THAT_COVER: u64 = 200;
 
 /// One seed in so many is run twice.
@@ -36,7 +36,7 @@ pub struct SimArgs {
     jobs: Option<usize>,
 }
 
-/// What many seeds came to.
+/// The combined results of many seeds.
 #[derive(Debug, Default)]
 pub struct Summary {
     pub coverage: Coverage,
@@ -50,8 +50,8 @@ pub struct Summary {
     pub failures: Vec<(u64, String)>,
 }
 
-/// Runs what the arguments ask for. Whether all invariants held (or, with a planted bug, whether it
-/// was found).
+/// Runs the command. Returns whether all invariants held, even if a bug was planted; with
+/// `--planted all`, whether every bug was found.
 ///
 /// # Errors
 /// If there is no such bug.
@@ -102,7 +102,7 @@ fn conclude(first: u64, count: u64, planted: Option<Planted>, summary: &Summary)
     failed == 0 && covered
 }
 
-/// Runs many seeds; one in fifty twice, which has to be the same.
+/// Runs many seeds, and repeats one in fifty to check determinism.
 #[must_use]
 pub fn run_many(first: u64, count: u64, planted: Option<Planted>, jobs: usize) -> Summary {
     let next = AtomicU64::new(0);
@@ -146,7 +146,7 @@ pub fn run_many(first: u64, count: u64, planted: Option<Planted>, jobs: usize) -
     total
 }
 
-/// The first seed from `from` on that finds a planted bug, and what it breaks.
+/// Returns the first seed from `from` on that finds a planted bug, with the violation.
 #[must_use]
 pub fn first_caught(planted: Planted, from: u64, seeds: u64) -> Option<(u64, super::Violation)> {
     (from..from + seeds).find_map(|seed| {

@@ -115,7 +115,7 @@ impl Coverage {
         }
     }
 
-    /// What has not come up at all.
+    /// Returns the events, faults and checks that never occurred.
     #[must_use]
     pub fn missing(&self) -> Vec<&'static str> {
         let events = EVENTS.iter().copied();

@@ -1,5 +1,5 @@
-//! A database that honours the fence protocol: what `fence.sql` does to its tables, under row
-//! locks, with commits that a crash may lose, and backends that finish what they were sent.
+//! A model of the fence protocol in `fence.sql`: its tables and row locks, commits that a crash may
+//! lose, and backends that finish statements already sent.
 //!
 //! This module has only the steps; `world` decides when they arrive and how long they take.
 
@@ -13,7 +13,7 @@ use lockd_protocol::{LockName, Token};
 /// A backend, by its number. Numbers are not used again.
 pub(super) type Pid = u64;
 
-/// What a gateway asks over its admin connection: one transaction each.
+/// A gateway's call on its admin connection; each is one transaction.
 #[derive(Clone, Debug)]
 pub(super) enum Call {
     Admit {
@@ -38,15 +38,15 @@ pub(super) enum Call {
     Seed(Era, Shown),
 }
 
-/// What comes of a call.
+/// The result of a call.
 #[derive(Clone, Debug)]
 pub(super) enum Reply {
     Admit(Admitted),
     Era(Era),
-    /// These have to go first; they have been told.
+    /// These backends are being terminated, and must end first.
     Evicting(Vec<Pid>),
     Done,
-    /// Writers are in the way: try again when one has finished, or close when patience ends.
+    /// Writers block the call. It is retried until they finish or its patience runs out.
     Wait,
 }
 
@@ -57,7 +57,7 @@ pub(super) enum Denied {
     NoTicket,
 }
 
-/// A write: which row, and under which token its writer believes to write.
+/// A write to a lock's row, with the token that the writer believes it holds.
 #[derive(Clone, Debug)]
 pub(super) struct Write {
     pub(super) lock: LockName,
@@ -80,9 +80,9 @@ struct Registration {
 
 #[derive(Debug, Default)]
 struct Backend {
-    /// Writes of the open transaction; its registrations are locked while there is one.
+    /// Writes of the open transaction, which keeps the backend's registrations locked.
     open: Option<Vec<Write>>,
-    /// Its client is gone: it ends with its transaction.
+    /// The client is gone, so the backend ends with its transaction.
     hung_up: bool,
 }
 
@@ -107,7 +107,7 @@ pub(super) struct Database {
 }
 
 impl Database {
-    /// With the fence just installed: nothing can have been forgotten.
+    /// Creates a database with a freshly installed fence, which cannot have lost any marks.
     pub(super) fn installed() -> Database {
         Database {
             boot: Some(Boot {
@@ -134,13 +134,13 @@ impl Database {
         !self.volatile.is_empty()
     }
 
-    /// All commits so far are durable.
+    /// Makes all commits so far durable.
     pub(super) fn flush(&mut self) {
         self.volatile.clear();
     }
 
-    /// Ends all backends, empties what is not logged, and loses a suffix of the commits that were
-    /// not flushed: `keep` of them stay.
+    /// Ends all backends, empties the unlogged tables, and loses all but the first `keep` unflushed
+    /// commits.
     pub(super) fn crash(&mut self, keep: usize) -> Vec<Pid> {
         while self.volatile.len() > keep {
             let Some((lock, before)) = self.volatile.pop() else {
@@ -174,7 +174,7 @@ impl Database {
         let covered = own.iter().any(|(lock, _)| *lock == write.lock);
         let current = own.iter().any(|(_, registration)| !registration.stale);
         let stale = own.iter().any(|(_, registration)| registration.stale);
-        // Where the database does not look, there is nothing but the gateway's memory.
+        // With this planted bug, only the gateway's memory checks tokens.
         let passes = (covered && current) || planted::has(Planted::MemoryOnly);
         let Some(backend) = self.backends.get_mut(&pid) else {
             return Err(Denied::NoTicket);
@@ -191,7 +191,7 @@ impl Database {
         Ok(())
     }
 
-    /// Commits: the writes take effect, durably, and so is everything committed before.
+    /// Commits the open transaction. If it wrote, it and all earlier commits become durable.
     pub(super) fn commit(&mut self, pid: Pid) -> Vec<Write> {
         let Some(backend) = self.backends.get_mut(&pid) else {
             return Vec::new();
@@ -206,7 +206,7 @@ impl Database {
         writes
     }
 
-    /// The client's end of the connection is gone, and a commit is or is not on its way.
+    /// Handles a client's disconnect; `commits` means that a commit is still in flight.
     pub(super) fn hang_up(&mut self, pid: Pid, commits: bool) {
         if let Some(backend) = self.backends.get_mut(&pid) {
             if commits && backend.open.is_some() {
@@ -217,7 +217,7 @@ impl Database {
         }
     }
 
-    /// A backend is ended. Its open transaction has no effect.
+    /// Terminates a backend and rolls back its open transaction.
     pub(super) fn kill(&mut self, pid: Pid) -> bool {
         self.backends.remove(&pid).is_some()
     }
@@ -234,7 +234,7 @@ impl Database {
         backend.is_some_and(|backend| backend.open.is_some())
     }
 
-    /// Does one call. `patient`: it may still wait for writers in the way.
+    /// Executes one call. A `patient` call may still wait for blocking writers.
     pub(super) fn call(&mut self, call: &Call, patient: bool) -> Reply {
         match call {
             Call::Admit {

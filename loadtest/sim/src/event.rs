@@ -9,7 +9,7 @@ use paxos::{LoadId, Message, PersistId};
 
 use super::database::{Call, Denied, Pid, Reply, Write};
 
-/// Something that will happen.
+/// A scheduled event.
 #[derive(Debug)]
 pub(super) enum Event {
     Turn {
@@ -109,7 +109,7 @@ pub(super) enum Event {
     },
     Commit {
         pid: Pid,
-        /// The gateway and its session that are told, if any.
+        /// The gateway and session to notify, if any.
         asked_by: Option<(usize, SessionKey)>,
     },
     HungUp {
@@ -176,7 +176,7 @@ pub(super) enum FileWork {
 /// Names a connection of an application, over all gateways.
 pub(super) type SessionKey = u64;
 
-/// What an application says on its connection.
+/// A message from an application to its gateway.
 #[derive(Clone, Debug)]
 pub(super) enum FromApp {
     Open {

@@ -1,4 +1,4 @@
-//! What can go wrong in a run.
+//! The kinds of fault that a run can inject.
 
 use paxos::counted;
 

@@ -13,7 +13,7 @@ use super::database::{Call, Pid};
 use super::event::{Answer, Event, FromApp, SessionKey};
 use super::node::{CELL, TICKET_SEED};
 
-/// An admission under way.
+/// An admission in progress.
 #[derive(Debug)]
 pub(super) struct Admitting {
     pub(super) admission: Admission,
@@ -30,7 +30,7 @@ pub(super) struct Session {
     pub(super) pid: Pid,
     pub(super) inbox: VecDeque<FromApp>,
     pub(super) admitting: Option<Admitting>,
-    /// The tickets are being taken away; what is said afterwards.
+    /// The refusal to send once the session's registrations are removed.
     pub(super) refusing: Option<Answer>,
     /// A statement has not been answered.
     pub(super) busy: bool,
@@ -55,9 +55,9 @@ pub(super) struct Gateway {
     pub(super) paused_until: u64,
     pub(super) held: VecDeque<Event>,
     pub(super) sessions: BTreeMap<SessionKey, Session>,
-    /// Which connection to the database this is, counted over all lives.
+    /// Number of the current admin connection, counted across restarts.
     pub(super) link: u64,
-    /// Calls of earlier links are not done any more: those backends have been ended.
+    /// Calls on links below this number are dropped, because their backends were terminated.
     pub(super) retired: u64,
     pub(super) calls: VecDeque<(SessionKey, Call)>,
     pub(super) current: Option<Current>,
@@ -65,7 +65,7 @@ pub(super) struct Gateway {
     pub(super) verifiers: Verifiers,
     /// The admin link is about to break, in the middle of the next call.
     pub(super) breaks_in_a_call: bool,
-    /// Marks in memory, of a gateway that trusts it.
+    /// In-memory marks, used only with the planted bug `MemoryOnly`.
     pub(super) marks: BTreeMap<LockName, Token>,
 }
 

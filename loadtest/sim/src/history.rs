@@ -9,13 +9,13 @@ use lockd_protocol::{LockName, Mode, Sequence};
 use lockd_models::check::Operation;
 use lockd_models::{Op, Owner, Ret};
 
-/// Operations of a lock that are kept: the first ones.
+/// Only this many initial operations of each lock are recorded.
 const OPERATIONS_MAX: usize = 1200;
 
-/// Names of owners that are no tasks begin here.
+/// First id for owners that are not tasks.
 const NAMELESS: u64 = 1 << 32;
 
-/// Where an operation stands.
+/// The position of an operation in a lock's history.
 #[derive(Clone, Debug)]
 struct At {
     lock: LockName,
@@ -23,26 +23,26 @@ struct At {
     owner: Owner,
 }
 
-/// What happened to every lock.
+/// The histories of all locks.
 #[derive(Debug, Default)]
 pub(super) struct Histories {
     locks: BTreeMap<LockName, History>,
-    /// Acquisitions under way, by client and task: what stands where for each of their wants.
+    /// Acquisitions in flight, by client and task, with the history position of each want.
     asked: BTreeMap<(usize, usize), Vec<Option<At>>>,
-    /// What acquisitions got, by client and session.
+    /// Granted acquisitions, by client and session.
     held: BTreeMap<(usize, u64, Sequence), Vec<At>>,
     released: BTreeMap<(usize, Sequence), Vec<At>>,
     last: u64,
-    /// Something was done of which these models know nothing.
+    /// Recording has stopped, because of an operation that the models do not cover.
     over: bool,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct History {
     pub(super) operations: Vec<Operation>,
-    /// How many permits it has, if it is a semaphore.
+    /// The number of permits, if the lock is a semaphore.
     pub(super) permits: Option<u32>,
-    /// The rest is not kept.
+    /// Recording has stopped for this lock.
     over: bool,
 }
 
@@ -56,7 +56,7 @@ impl Histories {
         self.locks.iter()
     }
 
-    /// Nothing that is asked from now on is kept: the beginning of a history has to be sound, too.
+    /// Stops recording. The prefix recorded so far must still be linearizable.
     pub(super) fn end_here(&mut self) {
         self.over = true;
     }
@@ -64,7 +64,7 @@ impl Histories {
     fn add(&mut self, called: u64, lock: &LockName, owner: Owner, op: Op) -> Option<At> {
         let history = self.locks.entry(lock.clone()).or_default();
         history.over |= self.over || history.operations.len() >= OPERATIONS_MAX;
-        // When a session may have ended is often known only later, and is to be kept always.
+        // Always record a possible session end, which often becomes known only later.
         if history.over && !matches!(op, Op::End { .. }) {
             return None;
         }
@@ -81,7 +81,7 @@ impl Histories {
     }
 
     fn returned(&mut self, now: u64, at: &At, ret: Ret) {
-        // What came of it later may follow from what is not kept.
+        // A late result may depend on operations that were not recorded.
         let kept = |history: &&mut History| !self.over && !history.over;
         let history = self.locks.get_mut(&at.lock).filter(kept);
         if let Some(operation) = history.and_then(|it| it.operations.get_mut(at.index)) {
@@ -89,12 +89,12 @@ impl Histories {
         }
     }
 
-    /// A task asks for something.
+    /// Records the start of a task's acquisition.
     pub(super) fn asks(&mut self, now: u64, by: (usize, u64, usize), what: &Acquire) {
         let (client, session, task) = by;
         let several = !matches!(what.wants, Wants::One(_));
         if several && what.owner.is_some() {
-            // Whether what one owner got in two ways is one hold is not for these models to say.
+            // The models cannot tell whether an owner's overlapping acquisitions share one hold.
             self.end_here();
         }
         let mut wants = Vec::new();
@@ -122,7 +122,7 @@ impl Histories {
         self.asked.insert((client, task), wants);
     }
 
-    /// An acquisition has its outcome.
+    /// Records an acquisition's outcome.
     pub(super) fn told(
         &mut self,
         now: u64,
@@ -148,14 +148,14 @@ impl Histories {
                 | Outcome::TimedOut
                 | Outcome::Cancelled
                 | Outcome::Refused(_) => self.returned(now, &at, Ret::Not),
-                // It may have been had, and given back since.
+                // The lock may have been granted and released since.
                 _ => self.may_be_given_back(now, &at),
             }
         }
         self.held.insert((client, session, acquire), held);
     }
 
-    /// A task does not wait any more.
+    /// Records that a task cancelled its wait.
     pub(super) fn takes_back(&mut self, now: u64, client: usize, task: usize) {
         let wants = self.asked.remove(&(client, task)).unwrap_or_default();
         for at in wants.into_iter().flatten() {
@@ -168,7 +168,7 @@ impl Histories {
         self.add(now, &at.lock, owner, Op::Release { owner });
     }
 
-    /// Gives back what an acquisition got.
+    /// Records the start of a release.
     pub(super) fn gives_back(&mut self, now: u64, client: usize, session: u64, acquire: Sequence) {
         let held = self.held.remove(&(client, session, acquire));
         let owner = |at: &At| (at.lock.clone(), at.owner);
@@ -181,7 +181,7 @@ impl Histories {
         self.released.insert((client, acquire), releases);
     }
 
-    /// The release of what this acquisition got has its outcome.
+    /// Records the outcome of a release.
     pub(super) fn gave_back(
         &mut self,
         now: u64,
@@ -199,7 +199,7 @@ impl Histories {
         }
     }
 
-    /// What an acquisition got becomes shared, at some time from now on, if it does.
+    /// Records a downgrade, which may take effect at any later time, or never.
     pub(super) fn downgrades(&mut self, now: u64, client: usize, session: u64, acquire: Sequence) {
         let held = self.held.get(&(client, session, acquire));
         for at in held.cloned().unwrap_or_default() {

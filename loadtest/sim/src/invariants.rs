@@ -1,4 +1,4 @@
-//! What must hold in every run, one file each, under the numbers that the design gives them.
+//! The invariants of every run, one per file, numbered as in the design.
 //!
 //! They watch the log, the frames and the database from outside, by true time, and know nothing
 //! of how nodes, clients and gateways work.
@@ -25,10 +25,10 @@ pub(super) mod watches;
 
 pub(super) use paxos::sim::Violation;
 
-/// What a check comes to.
+/// The result of a check.
 pub(super) type Verdict = Result<(), Violation>;
 
-/// `Ok` if it holds; or else what contradicts it.
+/// Returns a violation of invariant `name` unless `holds`.
 pub(super) fn must(holds: bool, name: &'static str, detail: impl FnOnce() -> String) -> Verdict {
     match holds {
         true => Ok(()),

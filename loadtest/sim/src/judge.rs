@@ -17,7 +17,7 @@ use super::invariants::{
 };
 use super::ledger::{Happening, Ledger};
 
-/// The books and the invariants.
+/// The ledger and the invariant checkers.
 #[derive(Debug, Default)]
 pub(super) struct Judge {
     pub(super) books: Ledger,
@@ -82,7 +82,7 @@ impl Judge {
         Ok(news)
     }
 
-    /// Which of these entries are not what was decided, in words.
+    /// Describes the entries that differ from the decided ones.
     pub(super) fn undecided(&self, entries: &[Entry]) -> String {
         let other = |entry: &&Entry| !self.same_state.is_decided(entry);
         let others: Vec<&Entry> = entries.iter().filter(other).collect();
@@ -169,7 +169,7 @@ impl Judge {
         Ok(())
     }
 
-    /// What a command has changed, and what it has put where. The books are of before.
+    /// Checks a command's events and metadata changes, before the ledger is updated.
     fn look_at_changes(&mut self, command: &Command, effects: &[Effect]) -> Verdict {
         let events = effects.iter().filter_map(|effect| match effect {
             Effect::Changed(event) => Some(event),
@@ -236,8 +236,7 @@ impl Judge {
         Ok(())
     }
 
-    /// Every lock that may have other holders after a command than before, but for what ends with
-    /// a session.
+    /// Returns every lock whose holders a command may change, other than by ending a session.
     fn locks_of(&self, command: &Command) -> Vec<LockName> {
         match command {
             Command::FinishBreak { lock, .. } => self.locks_with(lock),
@@ -260,7 +259,7 @@ impl Judge {
         }
     }
 
-    /// A lock, and what its holders have beside it.
+    /// Returns a lock and the other locks of its holders' acquisitions.
     fn locks_with(&self, lock: &LockName) -> Vec<LockName> {
         let mut all = vec![lock.clone()];
         for (_, grant) in self.books.holders(lock) {

@@ -16,12 +16,12 @@ pub(super) struct Grant {
     /// Which permit of a semaphore.
     pub(super) slot: u32,
     pub(super) session: SessionId,
-    /// The acquisitions that share it: more than one if its owner entered again.
+    /// The acquisitions that share the grant: more than one after a reentry.
     pub(super) acquires: Vec<Sequence>,
 }
 
 impl Grant {
-    /// Whether the two may be held at the same time.
+    /// Whether both grants may be held at the same time.
     pub(super) fn goes_with(&self, other: &Grant) -> bool {
         match (self.mode, other.mode) {
             (Mode::Shared, Mode::Shared) => true,
@@ -47,20 +47,20 @@ pub(super) struct Open {
     pub(super) ttl_ms: u64,
 }
 
-/// What happened, in the words of the books.
+/// An event in the ledger's terms.
 #[derive(Clone, Debug)]
 pub(super) enum Happening {
     Opened {
         session: SessionId,
         nonce: Nonce,
     },
-    /// For the first time: what one acquisition got.
+    /// The new grants of one acquisition.
     Granted {
         session: SessionId,
         acquire: Sequence,
         grants: Vec<(Token, Grant)>,
     },
-    /// An owner has entered once more what it held.
+    /// An owner reentered a lock.
     EnteredAgain {
         token: Token,
         acquire: Sequence,
@@ -87,7 +87,7 @@ pub(super) struct Ledger {
     pub(super) sessions: BTreeMap<SessionId, Open>,
     pub(super) grants: BTreeMap<Token, Grant>,
     pub(super) queues: BTreeMap<LockName, VecDeque<Waiting>>,
-    /// What an acquisition is about.
+    /// The request of each acquisition.
     acquisitions: BTreeMap<(SessionId, Sequence), Acquire>,
     asked: BTreeMap<Nonce, u64>,
 }
@@ -108,12 +108,12 @@ impl Ledger {
             .is_some_and(|grant| grant.lock == *lock)
     }
 
-    /// What an acquisition is about.
+    /// Returns an acquisition's request.
     pub(super) fn acquisition(&self, session: SessionId, acquire: Sequence) -> Option<&Acquire> {
         self.acquisitions.get(&(session, acquire))
     }
 
-    /// Notes what a command asks, before anything comes of it.
+    /// Records a command's request before it is applied.
     pub(super) fn ask(&mut self, command: &Command) {
         match command {
             Command::Open { nonce, ttl, .. } => {
@@ -132,8 +132,8 @@ impl Ledger {
         }
     }
 
-    /// Ends what the command ends by itself: this comes before what follows from it. `held` says
-    /// what is held afterwards.
+    /// Removes the sessions and grants that a command ends directly, before its other effects are
+    /// recorded. `held` reports whether a grant is still held after the command.
     pub(super) fn end(
         &mut self,
         command: &Command,
@@ -214,7 +214,7 @@ impl Ledger {
         }
     }
 
-    /// A grant ends with all that its acquisitions got. Says which grants ended.
+    /// Ends a grant and the other grants of its acquisitions. Returns the ended tokens.
     fn end_grant(&mut self, token: Token) -> Vec<Token> {
         let Some(grant) = self.grants.get(&token).cloned() else {
             return Vec::new();
@@ -239,7 +239,7 @@ impl Ledger {
         ended
     }
 
-    /// Returns its TTL.
+    /// Ends a session and returns its TTL.
     fn end_session(&mut self, id: SessionId) -> u64 {
         let ended = self.sessions.remove(&id);
         self.grants.retain(|_, grant| grant.session != id);
@@ -249,7 +249,7 @@ impl Ledger {
         ended.map_or(0, |session| session.ttl_ms)
     }
 
-    /// Turns effects into happenings. Those that end something have been dealt with.
+    /// Converts effects to happenings, except for the ends that [`Ledger::end`] has handled.
     pub(super) fn happenings(
         &self,
         effects: &[Effect],
@@ -326,7 +326,7 @@ impl Ledger {
         })
     }
 
-    /// Writes a happening down.
+    /// Records a happening in the ledger.
     pub(super) fn note(&mut self, happening: &Happening) {
         match happening {
             Happening::Opened { session, nonce } => {

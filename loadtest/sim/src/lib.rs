@@ -6,11 +6,11 @@
 //! be served within a bound. The `invariants` are checked with every step. [`run`] replays a
 //! failing seed to tell its story.
 //!
-//! * `plan`: what a seed draws once; `fault`: what can go wrong.
+//! * `plan`: the parameters drawn from a seed; `fault`: the kinds of fault.
 //! * `node`, `client`, `task`, `gateway`, `database`, `clock`: the parts, each by itself.
-//! * `world`: all parts together, true time, and what each `event` does to them.
-//! * `judge`, `ledger`, `history`, `invariants`: what must hold.
-//! * `coverage`: what was reached.
+//! * `world`: all parts together, true time, and the handling of each `event`.
+//! * `judge`, `ledger`, `history`, `invariants`: the checks.
+//! * `coverage`: counts of the cases reached.
 //! * [`paxos::sim`]: dice, queue, story, runs, disks and network, shared with the simulator of
 //!   replicas alone.
 //! * [`command`]: the command line.
@@ -42,14 +42,14 @@ use world::World;
 
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// Everything else follows from it.
+    /// The seed, which determines the whole run.
     pub seed: u64,
     /// A bug to plant.
     pub planted: Option<Planted>,
 }
 
 impl Options {
-    /// Only the seed is given.
+    /// Returns options with this seed and no planted bug.
     #[must_use]
     pub fn seed(seed: u64) -> Options {
         Options {
@@ -59,10 +59,10 @@ impl Options {
     }
 }
 
-/// What happened in a run.
+/// The summary of a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// Differs if anything was different.
+    /// A hash of the run's trace, for checking determinism.
     pub trace_hash: u64,
     /// Simulated time, microseconds.
     pub simulated_micros: u64,
@@ -93,7 +93,7 @@ impl Simulation for Options {
     }
 }
 
-/// A bug in what this thread runs, until this is dropped.
+/// A guard that keeps a bug planted on this thread until it is dropped.
 struct PlantedBug;
 
 impl PlantedBug {

@@ -27,25 +27,25 @@ pub(super) struct Node {
     pub(super) core: Option<Core>,
     pub(super) clock: Clock,
     pub(super) life: u64,
-    /// It never starts again: the cell has gone on without it, or its disk cannot be trusted.
+    /// The node never restarts, because it was removed or its disk cannot be trusted.
     pub(super) gone: bool,
     pub(super) storage: Storage,
-    /// How far the disks of its peers were.
+    /// The last known progress of the peers' disks.
     pub(super) peers: PeerMemory,
-    /// Given out and not done.
+    /// The write in flight.
     pub(super) writing: Option<WriteBatch>,
     pub(super) paused_until: u64,
-    /// What came while it was paused.
+    /// Events that arrived while the node was paused.
     pub(super) held: VecDeque<Event>,
     pub(super) turn_due: bool,
     /// When the timer that is set goes off, true time.
     pub(super) timer: u64,
-    /// It led for sure at its last turn.
+    /// Whether the node was an established leader at its last turn.
     pub(super) leads: bool,
 }
 
 impl Node {
-    /// A node of a cell that is made with so many.
+    /// Creates a founding node of a cell with `members` nodes.
     pub(super) fn new(at: usize, members: usize, clock: Clock, seed: u64) -> Node {
         Node::with(at, &first_membership(members), clock, seed)
     }
@@ -87,7 +87,7 @@ impl Node {
         Time(self.clock.local(now))
     }
 
-    /// Goes on from what the disk knows, as a server does.
+    /// Starts the node from its recovered disk, as a server does.
     pub(super) fn start(
         &mut self,
         now: u64,
@@ -139,7 +139,7 @@ fn first_membership(nodes: usize) -> Membership {
     membership
 }
 
-/// A node's disk, as it introduces itself.
+/// Returns the disk incarnation with which a node introduces itself.
 pub(super) fn incarnation(node: usize) -> u64 {
     node as u64 + 1
 }

@@ -27,37 +27,38 @@ pub(super) struct Plan {
     pub(super) locks: u64,
     pub(super) ttl_ms: u64,
     pub(super) timing: Timing,
-    /// How long faults go on.
+    /// Length of the fault phase.
     pub(super) faulty: u64,
     /// Mean time from one fault to the next; 0: none.
     pub(super) fault_every: u64,
     /// How often each kind of fault is chosen, by [`Kind`].
     pub(super) weights: [u64; Kind::COUNT],
-    /// The leader is cut off each time so much has passed; 0: never.
+    /// Interval at which the leader is cut off; 0: never.
     pub(super) flap_every: u64,
     pub(super) loss: u64,
     pub(super) duplication: u64,
     pub(super) reordering: bool,
-    /// Messages between nodes that come up to three TTLs late.
+    /// Probability that a message between nodes arrives up to three TTLs late.
     pub(super) late: u64,
-    /// Frames of a client's stream that hold it up for up to two TTLs.
+    /// Probability that a frame stalls a client's stream for up to two TTLs.
     pub(super) stream_late: u64,
     pub(super) delay: u64,
     pub(super) disk: u64,
-    /// Clocks are off by exactly this much, or by at most so much, parts per million.
+    /// Clock rate error, parts per million: exact with `rate_extreme`, otherwise a maximum.
     pub(super) rate_ppm: i64,
     pub(super) rate_extreme: bool,
     /// Mean time that a user's task rests, and holds a lock.
     pub(super) rest: u64,
     pub(super) hold: u64,
-    /// How often it looks at its guard, then does something else for about this long.
+    /// Mean delay between checking a guard and writing, and the probability of a much longer one.
     pub(super) think: u64,
     pub(super) think_long: u64,
-    /// Out of a thousand of what a task does.
+    /// Probabilities that a task requests tickets, writes, or takes a second lock.
     pub(super) tickets: u64,
     pub(super) writes: u64,
     pub(super) two_locks: u64,
-    /// Of what it acquires: other than one exclusive lock, for an owner, out of turn, with a delay.
+    /// Probabilities that an acquisition is not one exclusive lock, has an owner, barges, or has a
+    /// lock delay.
     pub(super) kinds: u64,
     pub(super) owned: u64,
     pub(super) barges: u64,
@@ -72,7 +73,8 @@ pub(super) struct Plan {
     pub(super) closes: u64,
     /// How long a transaction takes; some take much longer.
     pub(super) transaction: u64,
-    /// Tight ones reach snapshots, full windows and reads from disk with little work.
+    /// The replica's bounds. Tight ones reach snapshots, full windows and disk reads with little
+    /// work.
     pub(super) bounds: Bounds,
     /// When a node makes a snapshot.
     pub(super) compaction: CompactionBounds,
@@ -80,9 +82,9 @@ pub(super) struct Plan {
     pub(super) flush: u64,
     /// Watches of each user.
     pub(super) watches: usize,
-    /// How often a holder puts something on what it holds, out of a thousand.
+    /// Probability that a holder sets metadata.
     pub(super) notes: u64,
-    /// What nodes remember for watches.
+    /// Bounds on the nodes' watch history.
     pub(super) history: HistoryBounds,
     /// Whether nodes can ask if a leader's process still runs.
     pub(super) notices_ends: bool,
@@ -175,8 +177,8 @@ impl Plan {
         plan.with_character(dice)
     }
 
-    /// In every other run users watch, and put something on what they hold. Drawn apart, so that
-    /// the others are what they are without.
+    /// Enables watches and metadata in half of the runs. Drawn separately, so that the other runs
+    /// are unchanged.
     pub(super) fn draw_watches(&mut self, dice: &mut Dice) {
         if dice.below(2) == 0 {
             return;
@@ -186,20 +188,20 @@ impl Plan {
         self.history.events = dice.pick(&[4, 40, 100_000]);
     }
 
-    /// In every other run time daemons slew clocks. Drawn apart, too.
+    /// Enables clock slewing in half of the runs. Drawn separately from the main plan.
     pub(super) fn draw_slews(&mut self, dice: &mut Dice) {
         self.weights[Kind::ClockSlew as usize] = dice.pick(&[0, 0, 1, 4]);
     }
 
-    /// In some runs disks are set back. The others stay what they are.
+    /// Enables disk rollbacks for some seeds, and leaves the other runs unchanged.
     pub(super) fn draw_set_backs(&mut self, seed: u64) {
         if seed % 16 == 15 {
             self.weights[Kind::DiskSetBack as usize] = 20;
         }
     }
 
-    /// In some runs leaders hand over, and nodes notice that a leader's process has ended. The
-    /// others stay what they are.
+    /// Enables leader handovers and probes of a leader's process for some seeds, and leaves the
+    /// other runs unchanged.
     pub(super) fn draw_changes_of_leaders(&mut self, seed: u64) {
         self.notices_ends = seed % 16 == 12;
         if self.notices_ends {
@@ -224,7 +226,7 @@ impl Plan {
         }
     }
 
-    /// Some runs are about one thing, which a general mixture would rarely let happen.
+    /// Focuses some runs on one scenario that a general mixture would rarely produce.
     fn with_character(mut self, dice: &mut Dice) -> Plan {
         match dice.below(10) {
             0 => self.about_leases(dice),
@@ -235,7 +237,7 @@ impl Plan {
         self
     }
 
-    /// One leader all the time; clients cut off or asleep, with clocks as wrong as they may be.
+    /// Focuses on leases: a stable leader, clients cut off or asleep, and maximal clock errors.
     fn about_leases(&mut self, dice: &mut Dice) {
         self.ttl_ms = dice.pick(&[500, 2_000, 10_000, 10_000]);
         self.faulty = (self.ttl() * 8).max(20_000 * MS);
@@ -261,7 +263,7 @@ impl Plan {
         (self.delays, self.downgrades) = (0, 0);
     }
 
-    /// A database that forgets, and holders that lost their locks and go on.
+    /// Focuses on the fence: a database that loses commits, and stale holders that keep writing.
     fn about_the_fence(&mut self, dice: &mut Dice) {
         self.fault_every = dice.pick(&[300, 700]) * MS;
         (self.flush, self.transaction) = (600 * MS, 5 * MS);
@@ -278,7 +280,7 @@ impl Plan {
         });
     }
 
-    /// Nodes come and go, and those that were away need snapshots.
+    /// Focuses on membership: nodes come and go, and returning nodes need snapshots.
     fn about_members(&mut self, dice: &mut Dice) {
         self.compaction.entries = dice.pick(&[10, 50]);
         self.fault_every = dice.pick(&[300, 700]) * MS;
@@ -292,12 +294,12 @@ impl Plan {
         });
     }
 
-    /// What links between nodes do to messages.
+    /// Returns the fault rates of links between nodes.
     pub(super) fn links(&self) -> LinkFaults {
         LinkFaults {
             loss: self.loss as f64 / 1000.0,
             duplication: self.duplication as f64 / 1000.0,
-            // What comes very late must not hold up what follows it.
+            // A very late message must not hold up later ones.
             reordering: self.reordering || self.late > 0,
             delay_micros: self.delay,
             late: self.late as f64 / 1000.0,
@@ -310,7 +312,7 @@ impl Plan {
         self.ttl_ms * MS
     }
 
-    /// A clock of this run. Where clocks are off as far as they may, leaders' are fast and holders'
+    /// Draws a clock. In runs with maximal clock errors, leaders' clocks are fast and holders'
     /// slow.
     pub(super) fn draw_clock(&self, dice: &mut Dice, side: Side) -> Clock {
         let most = self.rate_ppm;

@@ -6,7 +6,7 @@ use lockd_session::RequestId;
 
 use super::event::SessionKey;
 
-/// What an acquisition got, in a task's hands.
+/// A granted acquisition that a task holds.
 #[derive(Clone, Debug)]
 pub(super) struct Held {
     pub(super) session: u64,
@@ -14,7 +14,7 @@ pub(super) struct Held {
     pub(super) locks: Vec<Locked>,
 }
 
-/// One lock of it.
+/// One lock of a granted acquisition.
 #[derive(Clone, Debug)]
 pub(super) struct Locked {
     pub(super) lock: LockName,
@@ -23,7 +23,7 @@ pub(super) struct Locked {
     pub(super) ticket: Option<String>,
 }
 
-/// What a task is about.
+/// A task's current activity.
 #[derive(Debug, Default)]
 pub(super) enum Stage {
     #[default]
@@ -31,13 +31,13 @@ pub(super) enum Stage {
     Acquire {
         what: Acquire,
         request: RequestId,
-        /// The node that it was asked through, if any.
+        /// The node to which the request was sent, if any.
         asked: Option<usize>,
     },
     Hold,
     /// Waits for the database.
     Show,
-    /// Has looked at its guard, and is about to write.
+    /// Has checked its guard, and is about to write.
     Think,
     Write,
     Release {
@@ -66,14 +66,14 @@ pub(super) struct Task {
     pub(super) careless: bool,
     pub(super) writes: u64,
     pub(super) connection: Option<Connection>,
-    /// It was granted, wrote and released since all faults ended.
+    /// Whether the task acquired, wrote and released since all faults ended.
     pub(super) served: bool,
     pub(super) wrote: bool,
 }
 
 impl Task {
-    /// What it may write under: the gateway takes no tickets of shared locks, and permits are not
-    /// written under here.
+    /// Returns the exclusive locks, under which the task may write. The gateway accepts no tickets
+    /// of shared locks, and the simulation does not write under permits.
     pub(super) fn fenced(&self) -> impl Iterator<Item = &Locked> {
         let locks = self.held.iter().flat_map(|held| &held.locks);
         locks.filter(|locked| locked.mode == Mode::Exclusive)

@@ -1,5 +1,5 @@
 //! The simulated world: all nodes, clients and gateways, the database, true time, and the queue of
-//! events. The files below say what an event does to each of them.
+//! events. The submodules handle the events of each component.
 
 mod admin_link;
 mod admission;
@@ -62,11 +62,11 @@ pub(super) struct World {
     /// The newest membership that any node knows, and its number.
     members: Vec<usize>,
     epoch: u32,
-    /// The newest one that an operator has asked to end.
+    /// The newest epoch that an operator has asked to end.
     ended_epoch: u32,
     /// The session of a client that fell silent for ever when the faults ended.
     silenced: Option<SessionId>,
-    /// When a node last read anything of it.
+    /// When a node last heard from the silenced session.
     last_heard: u64,
     /// Since when the present leader leads, after the faults.
     led_since: Option<u64>,
@@ -182,7 +182,7 @@ impl World {
         })
     }
 
-    /// Runs until `done` or the time `end`; whether it was done.
+    /// Runs until `done` holds or the time `end`. Returns whether `done` holds.
     fn run_until(&mut self, end: u64, done: impl Fn(&World) -> bool) -> Result<bool, Violation> {
         loop {
             match self.queue.next_at() {
@@ -218,7 +218,7 @@ impl World {
         self.schedule(self.now + delay, event);
     }
 
-    /// Forgets what is scheduled and not wanted any more.
+    /// Removes unwanted events from the queue.
     fn forget(&mut self, unwanted: impl Fn(&Event) -> bool) {
         self.queue.forget(unwanted);
     }
@@ -280,7 +280,7 @@ impl World {
         self.coverage.add("closed after an expiry", news.closed);
         for session in &news.opened {
             if self.silenced == Some(*session) {
-                // A late copy of its opening renews it, too.
+                // A late copy of the session's `Open` also counts as hearing from it.
                 self.last_heard = self.now;
             }
             self.story

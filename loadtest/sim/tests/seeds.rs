@@ -32,8 +32,8 @@ fn cells_that_start_with_one_or_two_nodes_serve() {
     }
 }
 
-/// Each bug, a seed from which on it is soon found, and the numbers of the invariants that find it.
-/// Some bugs show in fewer than one seed of a thousand, so a change of the nodes' behaviour may
+/// Each bug, a starting seed that finds it quickly, and the numbers of the invariants that catch
+/// it. Some bugs show in fewer than one seed in a thousand, so a change of the nodes' behaviour may
 /// need a new seed here. `loadtest sim --planted all` searches from 0 on.
 const FOUND_BY: [(Planted, u64, &[&str]); 23] = [
     (Planted::RetryExecutedTwice, 0, &["10 ", "12 "]),

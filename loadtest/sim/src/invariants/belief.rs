@@ -11,25 +11,25 @@ use crate::ledger::{Grant, Ledger};
 
 pub(crate) const NAME: &str = "8 a client's deadline ends before anyone else is granted";
 
-/// What a client believes that it holds just now.
+/// A grant that a client currently believes it holds.
 #[derive(Clone, Debug)]
 pub(crate) struct Believed {
     pub(crate) client: u64,
     pub(crate) token: Token,
-    /// The grant, as it knows it.
+    /// The grant as the client knows it.
     pub(crate) grant: Grant,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct BeliefEnds {
-    /// Until when, in microseconds.
+    /// Until when each grant that was broken at once is exempt, in microseconds.
     forfeited: BTreeMap<Token, u64>,
     pub(crate) checked: u64,
 }
 
 impl BeliefEnds {
     pub(crate) fn forfeit(&mut self, now: u64, token: Token, ttl_ms: u64) {
-        // Twice the TTL: clocks run at different rates, and the leader hears of it a little later.
+        // Twice the TTL, because clocks differ in rate and the leader learns of the break later.
         self.forfeited.insert(token, now + 2 * ttl_ms * 1000);
     }
 
@@ -40,7 +40,7 @@ impl BeliefEnds {
         if forfeited.is_some_and(|until| now < *until) {
             return Ok(());
         }
-        // What the cell has downgraded already is believed in for a moment as it was before.
+        // Prefer the ledger's mode: the client learns of a downgrade slightly later.
         let grant = books.grants.get(&believed.token).unwrap_or(&believed.grant);
         let mut others = books.holders(&grant.lock);
         let other =

@@ -12,7 +12,7 @@ use crate::ledger::{Grant, Ledger};
 
 pub(crate) const NAME: &str = "19 each change is told once, in order";
 
-/// Everything that was told, and what it comes to.
+/// All announced events, and the holders that result from them.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
     /// All events, the one with number 1 first.
@@ -22,7 +22,7 @@ pub(crate) struct Changes {
 }
 
 impl Changes {
-    /// A command has brought this about.
+    /// Checks an event that `command` caused.
     pub(crate) fn on_event(&mut self, event: &Event, command: &Command) -> Verdict {
         self.checked += 1;
         let last = self.log.len() as u64;
@@ -56,7 +56,7 @@ impl Changes {
         of_lock.filter(|it| it.token != holder.token)
     }
 
-    /// After a command the books have to say the same.
+    /// Checks that the announced holders match the ledger after a command.
     pub(crate) fn compare(&self, books: &Ledger) -> Verdict {
         let told = self.holders.iter();
         let same = told.len() == books.grants.len()

@@ -21,9 +21,9 @@ const ROUNDING: u64 = 2_000;
 pub(crate) struct Expiry {
     /// When a renewal was received by the node that answered it.
     received: BTreeMap<(SessionId, u64), u64>,
-    /// The last of those that were answered, or the opening.
+    /// When each session's last answered renewal, or else its opening, was received.
     renewed: BTreeMap<SessionId, u64>,
-    /// When it ended, and the TTL of those that expired.
+    /// When each session ended, and its TTL if it expired.
     ended: BTreeMap<SessionId, (u64, Option<u64>)>,
     pub(crate) checked: u64,
 }
@@ -58,7 +58,7 @@ impl Expiry {
         }
     }
 
-    /// A session has ended; `ttl_ms` if because it was silent.
+    /// Records a session's end; `ttl_ms` is set if it expired.
     pub(crate) fn on_ended(
         &mut self,
         now: u64,
@@ -83,7 +83,7 @@ impl Expiry {
     }
 }
 
-/// The leader's clock may be fast by the bound on rates.
+/// Checks that a full TTL passed, allowing for a leader's clock that is fast by the rate bound.
 fn not_early(session: SessionId, renewed: u64, ended: u64, ttl: u64) -> Verdict {
     let least = ttl * 1000 / 1010;
     must(ended + ROUNDING >= renewed + least, NAME, || {

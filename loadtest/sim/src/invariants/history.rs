@@ -6,7 +6,7 @@ use lockd_models::LockModel;
 
 pub(crate) const NAME: &str = "6 the history of each lock is linearizable";
 
-/// Looks at all histories of a run that is over. How many operations were judged.
+/// Checks all histories of a finished run. Returns the number of operations checked.
 pub(crate) fn judge(histories: &Histories) -> Result<u64, super::Violation> {
     let mut judged = 0;
     for (lock, history) in histories.locks() {

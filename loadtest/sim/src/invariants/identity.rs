@@ -11,7 +11,7 @@ use super::{Verdict, must};
 
 pub(crate) const NAME: &str = "19 nobody uses another client's session";
 
-/// The number of whatever is asked for in another client's session.
+/// The sequence or renewal number of every request made in another client's session.
 pub(crate) const STRANGE: u64 = 1_000_000;
 
 #[derive(Debug, Default)]
@@ -30,7 +30,7 @@ impl OwnSessionsOnly {
         must(!strange, NAME, || format!("in the log: {command:?}"))
     }
 
-    /// A node has said something to a client.
+    /// Checks a frame that a node sent to a client.
     pub(crate) fn on_told(&mut self, frame: &NodeFrame) -> Verdict {
         let (strange, refused) = match frame {
             NodeFrame::KeptAlive { number, .. } => (*number == STRANGE, false),

@@ -1,5 +1,5 @@
-//! 17: memory, queues and logs stay within their limits: the state holds nothing that has ended,
-//! what is remembered of a session is bounded, and so is what a node has not decided yet.
+//! 17: memory, queues and logs stay within their limits: the state keeps nothing that has ended,
+//! and a session's stored answers and a node's undecided entries are bounded.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +28,7 @@ pub(crate) struct WithinLimits {
 }
 
 impl WithinLimits {
-    /// After the entry of a slot, with the size of the encoded state.
+    /// Checks the limits after an entry is applied; `bytes` is the size of the encoded state.
     pub(crate) fn on_applied(
         &mut self,
         entry: &Entry,
@@ -49,7 +49,7 @@ impl WithinLimits {
             format!("{sessions} sessions and {locks} locks in the state, {booked:?} in the books")
         })?;
         let waiting: usize = books.queues.values().map(|queue| queue.len()).sum();
-        // Beside them there are locks that are closed for a while, each of which was held once.
+        // The state also contains closed locks, each of which was held once.
         let items = 1 + sessions + locks + books.grants.len() + waiting + CLOSED_LOCKS;
         let most = items * ITEM_BYTES + sessions * SESSION_WINDOW as usize * ANSWER_BYTES;
         must(bytes <= most, NAME, || {

@@ -11,7 +11,7 @@ pub(crate) fn bound(ttl: u64, hold: u64, waiters: u64) -> u64 {
     6 * ttl + 3 * waiters * hold + 40_000_000
 }
 
-/// Not served in time.
+/// Builds the violation for a client that was not served in time.
 pub(crate) fn too_late(what: String, bound: u64) -> Violation {
     let seconds = bound / 1_000_000;
     Violation::new(

@@ -11,7 +11,7 @@ use crate::ledger::Ledger;
 
 pub(crate) const NAME: &str = "21 metadata is what its holder last put there";
 
-/// What a holder asks to be put on its grant.
+/// A holder's request to set metadata.
 #[derive(Clone, Debug)]
 pub(crate) struct Asked<'a> {
     pub(crate) by: (SessionId, Sequence),
@@ -21,7 +21,7 @@ pub(crate) struct Asked<'a> {
     pub(crate) value: &'a Value,
 }
 
-/// What has to be on each grant that has anything.
+/// The expected metadata of each grant that has any.
 #[derive(Debug, Default)]
 pub(crate) struct MetadataOfItsHolder {
     there: BTreeMap<Token, Metadata>,
@@ -30,7 +30,7 @@ pub(crate) struct MetadataOfItsHolder {
 }
 
 impl MetadataOfItsHolder {
-    /// An acquisition has brought this about: a grant, or that it was entered again.
+    /// Checks the event of a grant or a reentry.
     pub(crate) fn on_acquired(&mut self, event: &Event, about: Option<&Acquire>) -> Verdict {
         self.checked += 1;
         let given = about.map(|about| &about.metadata);
@@ -60,7 +60,7 @@ impl MetadataOfItsHolder {
         })
     }
 
-    /// A holder's request was answered; `event` is what came of it. The books are of before.
+    /// Checks the outcome and event of a request to set metadata. `books` predates the request.
     pub(crate) fn on_asked(
         &mut self,
         asked: &Asked<'_>,
@@ -103,7 +103,7 @@ impl MetadataOfItsHolder {
         })
     }
 
-    /// What the state has on a grant.
+    /// Checks a grant's metadata in the replicated state.
     pub(crate) fn compare(&self, holder: &HolderSummary) -> Verdict {
         let there = self.there.get(&holder.token);
         must(holder.metadata.as_ref() == there, NAME, || {

@@ -19,7 +19,7 @@ pub(crate) struct TakesEffectOnce {
 }
 
 impl TakesEffectOnce {
-    /// `lives`: the session that was opened under this nonce before has not ended.
+    /// Checks that a nonce opens no second session while `lives` reports the first as alive.
     pub(crate) fn on_opened(
         &mut self,
         nonce: Nonce,

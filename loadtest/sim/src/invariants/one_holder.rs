@@ -51,7 +51,7 @@ impl OneHolder {
         })
     }
 
-    /// After a command that was about this lock.
+    /// Checks that state and ledger agree on a lock's holders after a command.
     pub(crate) fn compare(&mut self, lock: &LockName, state: &State, books: &Ledger) -> Verdict {
         self.checked += 1;
         let detail = all_of(state, lock);

@@ -1,4 +1,4 @@
-//! 14: answers to questions are linearizable: true at some slot between question and answer.
+//! 14: queries are linearizable: each answer was true at some slot between query and answer.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ pub(crate) struct ReadsAreLinearizable {
 }
 
 impl ReadsAreLinearizable {
-    /// After the entry of a slot.
+    /// Records a lock's holder after the entry of a slot.
     pub(crate) fn on_holder(&mut self, slot: u64, lock: &LockName, token: Option<Token>) {
         let history = self.holders.entry(lock.clone()).or_default();
         if history.last().and_then(|(_, token)| *token) != token {

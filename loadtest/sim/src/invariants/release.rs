@@ -14,8 +14,8 @@ pub(crate) struct ReleaseNamesItsToken {
 }
 
 impl ReleaseNamesItsToken {
-    /// These grants of the locks that it was about have ended by a release of `named`. The books
-    /// still have them.
+    /// Checks a release of token `named` that ended the grants `ended`. `books` predates the
+    /// release.
     pub(crate) fn on_release(
         &mut self,
         (session, acquire): (SessionId, Sequence),

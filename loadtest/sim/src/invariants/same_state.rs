@@ -8,7 +8,7 @@ use super::{Verdict, must};
 
 pub(crate) const NAME: &str = "4 same state on replicas";
 
-/// What the first replica to apply each slot had.
+/// The state digest and entry origin at the first replica to apply each slot.
 #[derive(Debug, Default)]
 pub(crate) struct SameState {
     digests: Vec<u64>,
@@ -34,7 +34,7 @@ impl SameState {
         self.origins.push(entry.origin);
     }
 
-    /// Whether this is what was applied in its slot.
+    /// Whether this entry is the one that was applied in its slot.
     pub(crate) fn is_decided(&self, entry: &Entry) -> bool {
         self.origins.get(entry.slot.0 as usize - 1) == Some(&entry.origin)
     }

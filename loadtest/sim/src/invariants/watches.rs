@@ -11,12 +11,12 @@ use super::{Verdict, must};
 
 pub(crate) const NAME: &str = "20 a watch has no gap that it was not told";
 
-/// How far a watch is.
+/// A watch's progress.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Position {
-    /// The last event that it was told, or that its state takes into account.
+    /// The last event that the watch received, or that its listing reflects.
     pub(crate) told: Option<u64>,
-    /// The last event of all when it asked for a state.
+    /// The cell's last event when the watch requested a listing.
     pub(crate) asked: u64,
 }
 
@@ -26,7 +26,7 @@ pub(crate) struct WatchesAreComplete {
 }
 
 impl WatchesAreComplete {
-    /// A watch was told something; `log` has all events so far.
+    /// Checks an update that a watch received; `log` contains all events so far.
     pub(crate) fn on_update(
         &mut self,
         scope: &Scope,

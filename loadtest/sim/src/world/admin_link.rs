@@ -9,7 +9,8 @@ use crate::event::{Event, SessionKey};
 use crate::gateway::Current;
 use crate::invariants::Verdict;
 
-/// How long an admission waits for writers before it closes and says so, microseconds.
+/// How long an admission waits for writers before it raises the marks and reports busy,
+/// microseconds.
 const PATIENCE: u64 = 200_000;
 
 impl World {
@@ -92,8 +93,8 @@ impl World {
         }
     }
 
-    /// The admin link breaks; the gateway cannot know whether its call was done. A new link ends
-    /// the old one's backend first, then the call is repeated; once.
+    /// Breaks the admin link, leaving the outcome of its call unknown. A new link terminates the
+    /// old backend, and then retries the call once.
     pub(super) fn break_admin_link(&mut self, gateway: usize) -> Verdict {
         let it = &mut self.gateways[gateway];
         if !it.up {

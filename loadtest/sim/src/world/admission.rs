@@ -87,7 +87,7 @@ impl World {
         }
     }
 
-    /// Does what the fence's core says.
+    /// Carries out a step requested by the fence core.
     fn perform(&mut self, gateway: usize, key: SessionKey, step: Step) -> Verdict {
         let it = &mut self.gateways[gateway];
         let client = it.client;
@@ -176,7 +176,7 @@ impl World {
         Ok(())
     }
 
-    /// What the cell says later than this does not count.
+    /// Schedules the timeout of one request to the cell.
     fn limit_round(&mut self, gateway: usize, session: SessionKey, round: u64) {
         let late = Event::CellTimeout {
             gateway,
@@ -187,7 +187,7 @@ impl World {
         self.after(CELL_TIMEOUT, late);
     }
 
-    /// What the session carried before is taken away, then it is told.
+    /// Removes the session's earlier registrations, and then sends the refusal.
     fn refuse(&mut self, gateway: usize, key: SessionKey, refusal: &Refusal) -> Verdict {
         let Some(session) = self.gateways[gateway].sessions.get_mut(&key) else {
             return Ok(());

@@ -1,4 +1,4 @@
-//! What happens to clients: they start, dial, are paused and crash, and read what nodes write.
+//! Client events: starting, dialling, pausing, crashing, and reading frames from nodes.
 
 use lockd_protocol::Sequence;
 use lockd_protocol::client::{ClientFrame, EndReason, NodeFrame, Operation, Outcome, Refusal};
@@ -36,13 +36,13 @@ impl World {
         Ok(())
     }
 
-    /// Its configuration names the present members.
+    /// Configures a client with the current members.
     pub(super) fn learn_members(&mut self, client: usize) {
         let members = self.members.iter().copied().map(address);
         self.clients[client].endpoints.learned(self.epoch, members);
     }
 
-    /// The process is gone, with its guards and all it knew.
+    /// Crashes a client, which loses its guards and all its memory.
     pub(super) fn crash_client(&mut self, client: usize, until: Option<u64>) {
         if !std::mem::replace(&mut self.clients[client].up, false) {
             return;
@@ -66,7 +66,7 @@ impl World {
         }
     }
 
-    /// It does nothing until then, although its clock goes on. `late`: its timers stood still.
+    /// Pauses a client while its clock keeps running. With `late`, its timers stop too.
     pub(super) fn pause_client(&mut self, client: usize, until: u64, late: bool) {
         if self.clients[client].paused_until < until {
             self.clients[client].paused_until = until;
@@ -74,7 +74,7 @@ impl World {
         }
     }
 
-    /// Wakes it. Which of what waited comes first, its user or its connection, is up to chance.
+    /// Wakes a client. Whether its tasks or its connection run first is random.
     pub(super) fn wake_client(&mut self, client: usize, late: bool) -> Verdict {
         if self.clients[client].paused_until > self.now || !self.clients[client].up {
             return Ok(());
@@ -86,7 +86,7 @@ impl World {
         for event in waited {
             let ticks = matches!(event, Event::ClientTimer { .. });
             if ticks && late {
-                // A runtime's timers stand still in a suspend, and are looked at every second.
+                // A runtime's timers stop during a suspend, and are checked every second.
                 let delay = self.dice.below(1_000_000);
                 self.after(delay, event);
             } else {
@@ -196,7 +196,7 @@ impl World {
         self.write_to_node(stream, frame);
     }
 
-    /// The connection is of no more use.
+    /// Drops a client's connection and dials again.
     pub(super) fn lose_link(&mut self, client: usize) -> Verdict {
         let Some(stream) = self.clients[client].link.take() else {
             return Ok(());
@@ -317,7 +317,7 @@ impl World {
         self.give(client, input)
     }
 
-    /// A client names another one's session, which must be refused.
+    /// Sends a frame that names another client's session, which must be refused.
     pub(super) fn pretend(&mut self, client: usize) {
         let it = &self.clients[client];
         let ready = it.link.is_some() && it.welcomed;
@@ -378,7 +378,7 @@ impl World {
         }
     }
 
-    /// A client's session is over, or will be without a renewal: not before its lease is.
+    /// Records that a client's session may end, but not before its lease does.
     pub(super) fn session_may_end(&mut self, client: usize) {
         let it = &self.clients[client];
         let Some(lease) = it.lease.filter(|_| it.user) else {

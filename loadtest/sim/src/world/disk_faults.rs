@@ -1,7 +1,7 @@
-//! What goes wrong with the disks of nodes.
+//! Faults of nodes' disks.
 //!
-//! A disk is damaged only while those of all members are whole, and no change of the membership is
-//! under way: consensus promises nothing beyond that. A node that cannot trust its disk any more is
+//! A disk is damaged only while all members' disks are intact and no membership change is in
+//! progress: consensus promises nothing beyond that. A node that can no longer trust its disk is
 //! replaced.
 
 use std::fmt::Display;
@@ -31,7 +31,7 @@ impl World {
         settled && self.members.contains(&node) && self.members.iter().all(whole)
     }
 
-    /// Something on a disk rots, under the running node or while it is down.
+    /// Corrupts a node's disk, while the node runs or while it is down.
     pub(super) fn damage_disk(&mut self, node: usize, until: u64) {
         if !self.may_damage(node) {
             return;
@@ -58,7 +58,7 @@ impl World {
         self.scrub_soon(node);
     }
 
-    /// An operation of a disk fails soon, which ends its node.
+    /// Makes an upcoming disk operation fail, which stops the node.
     pub(super) fn fail_disk(&mut self, node: usize) {
         let fault = self.dice.pick(&[
             Fault::ShortWrite,
@@ -71,7 +71,7 @@ impl World {
         self.nodes[node].storage.fail_soon(&mut self.dice, fault);
     }
 
-    /// A disk that may be damaged is read again until it is whole.
+    /// Schedules a scrub if the disk may be damaged. Scrubs repeat until the disk is intact.
     pub(super) fn scrub_soon(&mut self, node: usize) {
         let it = &self.nodes[node];
         if it.core.is_some() && it.storage.is_doubtful() {
@@ -109,7 +109,7 @@ impl World {
         Ok(())
     }
 
-    /// Damage where no running node reads shows when the machine starts again.
+    /// Restarts the machine if its disk has damage that a running node would never read.
     pub(super) fn show_damage(&mut self, node: usize) {
         if self.nodes[node].storage.is_hidden() {
             self.crash_node(node, self.now);
@@ -117,7 +117,7 @@ impl World {
         }
     }
 
-    /// The disk failed under a running node, which ends.
+    /// Stops a node whose disk failed.
     pub(super) fn disk_failed(&mut self, node: usize, error: &StoreError) -> Verdict {
         self.story
             .landmark(self.now, || format!("node {node}'s disk fails: {error}"));
@@ -127,12 +127,13 @@ impl World {
         self.coverage.hit("disk failed under a running node");
         let until = self.now + self.dice.around(self.plan.timing.leader_timeout_micros);
         self.crash_node(node, until);
-        // Only a restart of the machine shows what has really reached the disk.
+        // Only a restart of the machine reveals which writes really reached the disk.
         self.nodes[node].storage.close(true);
         Ok(())
     }
 
-    /// A store does not open: the disk fails, and may not the next time; or it cannot be trusted.
+    /// Handles a store that does not open: retries after an I/O error, and otherwise retires the
+    /// node.
     pub(super) fn store_refuses(&mut self, node: usize, error: &StoreError) -> Verdict {
         let storage = &mut self.nodes[node].storage;
         let fails = matches!(error, StoreError::Io { .. } | StoreError::Full { .. });
@@ -160,11 +161,11 @@ impl World {
         Ok(())
     }
 
-    /// A disk is set back as a whole, if every other member remembers that it was further. By
-    /// itself it looks honest.
+    /// Rolls a whole disk back, provided that every other member remembers its later state. On its
+    /// own, the disk looks intact.
     pub(super) fn set_disk_back(&mut self, node: usize, until: u64) {
         for it in &self.nodes {
-            // What cannot be written down is not remembered.
+            // A peer that cannot persist its memory simply forgets.
             let _ = it
                 .storage
                 .store()
@@ -183,8 +184,7 @@ impl World {
         }
     }
 
-    /// The other nodes compare the disk of one that starts with what they remember: it has no vote
-    /// that counts before that.
+    /// Lets the peers compare a starting node's disk with their memory, before its vote counts.
     pub(super) fn meet_peers(&mut self, node: usize) -> Result<(), SetBack> {
         let met = (0..self.nodes.len()).try_for_each(|peer| self.hear_of_disk(peer, node));
         met.or_else(|set_back| match has(Planted::SetBackDiskVotes) {
@@ -193,7 +193,7 @@ impl World {
         })
     }
 
-    /// A node hears how far a peer's disk is.
+    /// Reports the progress of a peer's disk to a node.
     pub(super) fn hear_of_disk(&mut self, node: usize, peer: usize) -> Result<(), SetBack> {
         let it = &self.nodes[peer];
         // The life that is about to begin is not counted yet.

@@ -110,7 +110,7 @@ impl World {
         let is_alone = self.members.len() == 1;
         for node in 0..self.nodes.len() {
             if node < newest && !self.members.contains(&node) && !is_alone {
-                // Operators switch off what was removed, should it not know.
+                // Operators switch off a removed node, which may not know of its removal.
                 self.nodes[node].gone = true;
                 self.crash_node(node, self.now);
             }
@@ -150,7 +150,7 @@ impl World {
         let Some(led_since) = self.led_since else {
             return Ok(());
         };
-        // A frame that was on its way when the faults ended arrives within this.
+        // A frame in flight when the faults ended arrives within this margin.
         let silent_since = healed.max(self.last_heard) + 10_000;
         let from = silent_since.max(led_since);
         let bound = self.plan.ttl() * 1010 / 1000 + expiry::OUTLIVES_BY;
@@ -163,8 +163,7 @@ impl World {
         })
     }
 
-    /// A time daemon makes the clock of a node or of a client run fast or slow, until it does so
-    /// again.
+    /// Slews the clock of a node or a client, fast or slow, until the next slew.
     fn slew_clock(&mut self, node: usize, client: usize) {
         let ppm = self.dice.pick(&[-SLEW_PPM, SLEW_PPM]);
         if self.dice.per_mille(500) {
@@ -183,7 +182,7 @@ impl World {
         self.lose_link(client)
     }
 
-    /// Leaders are worth most.
+    /// Picks a node for a fault, preferring the leader.
     fn draw_node(&mut self) -> usize {
         match self.leader() {
             Some(leader) if self.dice.per_mille(600) => leader,
@@ -191,8 +190,8 @@ impl World {
         }
     }
 
-    /// What it says and what it hears are held up, for spans of their own. In some cuts answers are
-    /// only late, but soon nothing that it says gets through any more.
+    /// Cuts a client off, with separate durations for each direction. In some cuts, answers are
+    /// merely delayed and outgoing frames are blocked soon after.
     fn cut_client(&mut self, client: usize) {
         let (now, ttl) = (self.now, self.plan.ttl());
         let (mut since, mut said) = (now, now + self.dice.between(ttl / 8, 3 * ttl));
@@ -203,7 +202,7 @@ impl World {
             2 | 3 => {
                 heard = now + self.dice.between(ttl / 20, ttl / 3);
                 since = now + self.dice.below(heard - now);
-                // Half of them end about when the session does.
+                // Half of these cuts end at about the time when the session expires.
                 said = since
                     + match self.dice.per_mille(500) {
                         true => self.dice.between(2 * ttl / 3, ttl + 100_000),

@@ -24,7 +24,7 @@ impl World {
         self.start_client(client)
     }
 
-    /// The process is gone. What it had sent arrives; its backends end afterwards.
+    /// Crashes a gateway. Statements already sent still arrive, and then its backends end.
     pub(super) fn crash_gateway(&mut self, gateway: usize, until: u64) {
         if !std::mem::replace(&mut self.gateways[gateway].up, false) {
             return;
@@ -185,8 +185,8 @@ impl World {
         self.tell(user, key, answer);
     }
 
-    /// Takes what a session has said, in order. What follows a ticket is held until it is admitted,
-    /// and a ticket is taken only while the session is idle.
+    /// Processes a session's messages in order. Messages after a ticket wait for its admission, and
+    /// a ticket is accepted only while the session is idle.
     pub(super) fn serve(&mut self, gateway: usize, key: SessionKey) -> Verdict {
         loop {
             let Some(session) = self.gateways[gateway].sessions.get_mut(&key) else {

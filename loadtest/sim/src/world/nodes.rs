@@ -1,4 +1,4 @@
-//! What happens to nodes, and the driver that a server has around a node's core.
+//! Node events, and the equivalent of a server's driver around a node's core.
 
 use lockd_core::node::clients::ConnectionId;
 use lockd_core::node::{Fatal, Work};
@@ -13,11 +13,11 @@ use crate::event::{Event, FileWork};
 use crate::invariants::{Verdict, Violation, same_state};
 use crate::node::incarnation;
 
-/// How long a node takes from an arrival to its turn, microseconds: what arrives meanwhile is
-/// part of it.
+/// Delay from an input to the node's turn, microseconds. Inputs that arrive meanwhile share the
+/// turn.
 const TURN_DELAY: u64 = 20;
 
-/// Probabilities that a write in flight at a crash is there all the same, and that it is torn.
+/// Probabilities that a write in flight at a crash survives, and that it is torn.
 const KEPT_OR_TORN: (f64, f64) = (0.3, 0.2);
 
 impl World {
@@ -83,7 +83,7 @@ impl World {
         }
     }
 
-    /// Everything that waited is handed in; whether before or after the next turn is up to chance.
+    /// Wakes a node and delivers its held events, randomly before or after its next turn.
     pub(super) fn wake_node(&mut self, node: usize) -> Result<(), Violation> {
         if self.nodes[node].paused_until > self.now {
             return Ok(());
@@ -119,7 +119,7 @@ impl World {
         }
     }
 
-    /// Something arrives at a node, unless it is another life's by now.
+    /// Delivers an event to a node, unless the node has restarted since.
     pub(super) fn at_node(&mut self, event: Event) -> Result<(), Violation> {
         let (node, life) = match &event {
             Event::Turn { node, life }
@@ -146,7 +146,7 @@ impl World {
         if let Event::Message { from, .. } = &event
             && self.nodes[*from].core.is_some()
         {
-            // It was compared when it started.
+            // The sender's disk was already checked when the sender started.
             let _ = self.hear_of_disk(node, *from);
         }
         let it = &mut self.nodes[node];
@@ -318,7 +318,7 @@ impl World {
                 .on_applied(now, name, &work.applied, core.state())?;
             self.take_news(&news)?;
         }
-        // Their order is that of a hash table.
+        // Sort for determinism: the connections come in hash table order.
         let mut connections: Vec<ConnectionId> = work.clients;
         connections.sort_unstable();
         for connection in connections {
@@ -327,7 +327,7 @@ impl World {
         Ok(())
     }
 
-    /// A node knows of another membership; the newest one is what clients are configured with.
+    /// Tracks the newest membership that any node knows, with which clients are configured.
     fn members_changed(&mut self, node: usize) {
         let Some(core) = &self.nodes[node].core else {
             return;
@@ -371,7 +371,7 @@ impl World {
         }
     }
 
-    /// A machine answers that nothing listens there, but for the time that its process runs.
+    /// Probes the leader's machine, which reports a closed port unless the process runs.
     fn ask_after(&mut self, node: usize, leader: NodeId) {
         let ended = self.nodes[leader.0 as usize - 1].core.is_none();
         let now = self.nodes[node].time(self.now);
@@ -386,7 +386,7 @@ impl World {
         }
     }
 
-    /// The leader has another node take its place, and stops.
+    /// Makes the leader hand over to a successor and stop.
     pub(super) fn hand_over(&mut self, until: u64) {
         let Some(leader) = self.leader() else {
             return;
@@ -407,7 +407,7 @@ impl World {
         self.crash_node(leader, until);
     }
 
-    /// The node that leads for sure and is awake, if there is one.
+    /// Returns an established leader that is not paused, if any.
     pub(super) fn leader(&self) -> Option<usize> {
         let now = self.now;
         self.nodes

@@ -9,7 +9,7 @@ use crate::event::Event;
 use crate::invariants::Verdict;
 use crate::node::{CELL, Node, address};
 
-/// Nodes of a run at most, those that left included.
+/// Most nodes in a run, including removed ones.
 pub(super) const NODES_MAX: usize = 9;
 
 /// A cell does not become smaller than this.
@@ -19,7 +19,7 @@ const MEMBERS_MIN: usize = 3;
 const MEMBERS_MAX: usize = 5;
 
 impl World {
-    /// Brings the next change of the membership a step further: a node comes, joins, or leaves.
+    /// Advances the next membership change by one step: a node starts, joins, or leaves.
     pub(super) fn change_members(&mut self) -> Verdict {
         let Some(leader) = self.leader() else {
             return Ok(());
@@ -33,7 +33,7 @@ impl World {
         let of = |id: &NodeId| &self.nodes[id.0 as usize - 1];
         let mut present = members.iter().filter(|id| !of(id).gone);
         if present.any(|id| of(id).storage.is_doubtful()) {
-            // It may need the others to repair it, or turn out to be lost.
+            // A damaged node may need the others for its repair, or turn out to be lost.
             return Ok(());
         }
         let lost = members.iter().copied().find(|id| of(id).gone);
@@ -88,7 +88,7 @@ impl World {
         Ok(())
     }
 
-    /// Asks until no member is lost.
+    /// Keeps requesting membership changes until no member is lost.
     pub(super) fn replace_lost(&mut self) -> Verdict {
         if self.members.iter().any(|node| self.nodes[*node].gone) {
             self.change_members()?;

@@ -11,17 +11,17 @@ use crate::invariants::belief::Believed;
 use crate::invariants::{Verdict, Violation};
 use crate::ledger::Grant;
 
-/// A question to the cell.
+/// Builds the frame of a linearizable query.
 fn asking(id: u64, query: Query) -> ClientFrame {
     let stale = false;
     ClientFrame::Query { id, query, stale }
 }
 
-/// How long a client waits for the answer to a question, microseconds.
+/// How long a client waits for the answer to a query, microseconds.
 const QUESTION_TIMEOUT: u64 = 5_000_000;
 
 impl World {
-    /// Hands the core an input, and does what it wants.
+    /// Passes an input to the session core, and handles its outputs.
     pub(super) fn give(&mut self, client: usize, input: Input<Want>) -> Verdict {
         let it = &mut self.clients[client];
         let now = it.time(self.now);
@@ -52,7 +52,7 @@ impl World {
                 let now = it.time(self.now);
                 match &mut it.lease {
                     Some(lease) if !lease.lost => lease.deadline = lease.deadline.max(deadline),
-                    // It is being closed; that goes on.
+                    // Let a close in progress finish.
                     _ if it.closing => {}
                     _ => it.core.handle(now, Input::Abandon(Ended::LeaseRanOut)),
                 }
@@ -166,7 +166,7 @@ impl World {
         }
     }
 
-    /// A guard comes to be.
+    /// Creates the guard of a granted acquisition.
     pub(super) fn take_guard(
         &mut self,
         client: usize,
@@ -239,7 +239,7 @@ impl World {
         Ok(())
     }
 
-    /// Everything that a client believes in has to be so, at this very instant.
+    /// Checks that a client really holds every grant that it believes it holds.
     pub(super) fn look_at_belief(&mut self, client: usize) -> Verdict {
         let it = &self.clients[client];
         if !it.believes(self.now) || it.core.id().is_none() {
@@ -259,7 +259,7 @@ impl World {
         Ok(())
     }
 
-    /// Asks the cell something.
+    /// Sends a query to the cell.
     pub(super) fn ask(&mut self, client: usize, query: Query, asker: Asker) {
         let slot = self.judge.slot;
         let it = &mut self.clients[client];
@@ -280,7 +280,7 @@ impl World {
         }
     }
 
-    /// Questions change nothing, so that asking again is safe.
+    /// Resends unanswered queries, which is safe because they change nothing.
     pub(super) fn ask_again(&mut self, client: usize) {
         let questions = self.clients[client].questions.iter();
         let all: Vec<(u64, Query)> = questions.map(|(id, q)| (*id, q.query.clone())).collect();

@@ -13,7 +13,7 @@ use super::World;
 use crate::event::{Event, FileWork};
 use crate::invariants::{Verdict, Violation, same_state};
 
-/// What a node starts with: what its acceptor knew, and the state that its log makes.
+/// Recovers a node's acceptor state, and replays its log into the lock state.
 pub(super) fn recover(storage: &mut Storage) -> Result<(Recovered, Replay), StoreError> {
     let recovered = storage.open(true)?;
     let mut replay = match &recovered.snapshot {
@@ -41,7 +41,7 @@ fn read_snapshot(storage: &Storage, meta: &SnapshotMeta) -> Result<Replay, Store
 /// Applies the log up to `to`, as far as it can be read and is known to be decided.
 fn read_log(storage: &Storage, replay: &mut Replay, to: Slot) -> Result<Read, StoreError> {
     let store = storage.store()?;
-    // What is applied need not be durable here yet.
+    // Applied entries need not be durable on this node yet.
     let to = to.min(store.numbers().decided);
     let read = store.read(replay.slot.next(), to, usize::MAX)?;
     for entry in &read.entries {
@@ -179,7 +179,7 @@ impl World {
         Ok(())
     }
 
-    /// Orders a node's file work, which takes a while.
+    /// Schedules a node's file work after a delay.
     pub(super) fn order_file_work(&mut self, node: usize, work: FileWork) {
         let life = self.nodes[node].life;
         let delay = 1 + self.dice.around(self.plan.disk);

@@ -8,7 +8,7 @@ use crate::gateway::Session;
 use crate::invariants::{Verdict, Violation};
 
 impl World {
-    /// Things that happen in the database.
+    /// Handles an event at the database.
     pub(super) fn at_database(&mut self, event: Event) -> Verdict {
         match event {
             Event::Statement {
@@ -21,7 +21,7 @@ impl World {
             Event::HungUp { pid } => {
                 let commits = self.dice.per_mille(500);
                 self.database.hang_up(pid, commits);
-                // A commit that was on its way may still be done.
+                // A commit in flight may still complete.
                 self.commit_later(pid, None, self.plan.transaction);
             }
             Event::BackendDies { pid } => self.kill_backend(pid),
@@ -183,7 +183,7 @@ impl World {
         Ok(())
     }
 
-    /// The database crashes: every connection breaks, and what was not flushed may be lost.
+    /// Crashes the database: every connection breaks, and unflushed commits may be lost.
     pub(super) fn crash_database(&mut self, until: u64) -> Result<(), Violation> {
         if !std::mem::replace(&mut self.database_up, false) {
             return Ok(());

@@ -1,5 +1,5 @@
-//! Streams between clients and nodes: in order, reliable while they last, and cut off at any time;
-//! what a client had written before may arrive all the same.
+//! Streams between clients and nodes: ordered, reliable while they last, and cut off at any time.
+//! Frames that a client wrote before a cut may still arrive.
 
 use lockd_core::node::clients::ConnectionId;
 use lockd_protocol::client::{ClientFrame, NodeFrame};
@@ -12,7 +12,7 @@ use crate::client::role;
 use crate::event::Event;
 use crate::invariants::Verdict;
 
-/// Where the network has a client: behind all nodes.
+/// Returns a client's endpoint number in the network, which follows those of all nodes.
 pub(super) fn end_of(client: usize) -> usize {
     let end = NODES_MAX + client;
     assert!(end < ENDS_MAX, "the network has room for all clients");
@@ -23,10 +23,10 @@ pub(super) fn end_of(client: usize) -> usize {
 pub(super) struct Stream {
     pub(super) client: usize,
     pub(super) node: usize,
-    /// Of the node: a stream does not survive it.
+    /// The node's life; a stream does not survive a restart.
     pub(super) life: u64,
     pub(super) connection: ConnectionId,
-    /// The client uses it.
+    /// Whether the client still uses the stream.
     pub(super) open: bool,
     pub(super) last_up: u64,
     pub(super) last_down: u64,
@@ -35,7 +35,7 @@ pub(super) struct Stream {
 }
 
 impl World {
-    /// A node takes a connection, if it is there.
+    /// Connects a client to a node, if the node is reachable.
     pub(super) fn accept(&mut self, client: usize, node: usize) -> Option<usize> {
         let cut = |link| self.network.cut_until(self.now, link).is_some();
         let end = end_of(client);
@@ -57,8 +57,7 @@ impl World {
         Some(self.streams.len() - 1)
     }
 
-    /// When what is written to a stream now arrives: behind what was written at last, and not while
-    /// the link is cut.
+    /// Returns the arrival time of data written now: after `last`, and after any cut of the link.
     fn arrival(&mut self, link: (usize, usize), last: u64) -> u64 {
         if self.healed_at.is_some() {
             return last.max(self.now + HEALTHY_DELAY_MICROS);
@@ -84,8 +83,8 @@ impl World {
         self.schedule(at, Event::ToNode { stream, frame });
     }
 
-    /// A node has something to write to a connection. What it acknowledges counts from here,
-    /// whether or not the client is still there to read it.
+    /// Sends a node's pending output. An acknowledged renewal counts from here, whether or not the
+    /// client is still there to read it.
     pub(super) fn write_to_client(&mut self, node: usize, connection: ConnectionId) -> Verdict {
         let core = self.nodes[node].core.as_mut();
         let Some(outgoing) = core.and_then(|core| core.take_outgoing(connection, Vec::new()))
@@ -120,7 +119,7 @@ impl World {
         Ok(())
     }
 
-    /// The client's end is gone. What it had written arrives before the node learns of it.
+    /// Closes the client's end. Frames already written arrive before the node notices.
     pub(super) fn close_stream(&mut self, stream: usize) {
         if !std::mem::replace(&mut self.streams[stream].open, false) {
             return;
@@ -130,7 +129,7 @@ impl World {
         self.schedule(at, Event::Left { stream });
     }
 
-    /// A node is gone, and its streams with it: their clients learn of it soon, or late.
+    /// Breaks the streams of a crashed node. Clients notice after a short or a long delay.
     pub(super) fn break_streams_of_node(&mut self, node: usize) {
         for stream in 0..self.streams.len() {
             let it = &self.streams[stream];

@@ -1,6 +1,6 @@
-//! What users do with locks: acquire, hold, give up, write, release. Some look at their guard
-//! before each write and some do not. All of them may be paused between looking and writing, which
-//! is the point.
+//! Users' tasks: they acquire, hold, give up, write and release. Some check their guard before each
+//! write and some do not. Any task may be paused between the check and the write, which is the case
+//! that fencing exists for.
 
 use lockd_protocol::client::{
     Acquire, Operation, Outcome, Owner, Query, Refusal, Wait, Want as LockWant, Wants,
@@ -16,10 +16,10 @@ use crate::invariants::Verdict;
 use crate::ledger::Grant;
 use crate::task::{Held, Locked, Stage, Task, lock_name};
 
-/// How often a client names another one's session, per mille of what its tasks begin.
+/// Probability that a task first tries to use another client's session, per mille.
 const PRETENDS: u64 = 30;
 
-/// A task does one thing after the other.
+/// Returns a task's owner. Each task is sequential, so it is one owner.
 fn owner_of(task: usize) -> Owner {
     Owner {
         name: format!("task {task}"),
@@ -34,7 +34,7 @@ impl World {
         }
     }
 
-    /// The process is gone: its connections break, and its waits are over.
+    /// Resets the tasks of a crashed client, and breaks their connections.
     pub(super) fn drop_tasks(&mut self, client: usize) {
         for task in 0..self.clients[client].tasks.len() {
             self.disconnect(client, task);
@@ -116,7 +116,7 @@ impl World {
             Stage::Hold => self.hold_on(client, task),
             Stage::Think => self.write(client, task),
             Stage::Show | Stage::Write => {
-                // No answer for long: whatever became of it, it is not waited for.
+                // The answer timed out: abandon the statement, whose outcome is unknown.
                 self.disconnect(client, task);
                 self.let_go(client, task)
             }
@@ -175,7 +175,7 @@ impl World {
         self.acquire(client, task, what)
     }
 
-    /// The lock, or a lock of another kind, or several of which this is one.
+    /// Builds a random acquisition: of `lock`, of a lock in another mode, or of several locks.
     fn something_to_acquire(&mut self, task: usize, lock: LockName, wait: Wait) -> Acquire {
         let faulty = self.healed_at.is_none();
         let mut what = Acquire {
@@ -224,7 +224,7 @@ impl World {
         let operation = Operation::Acquire(what.clone());
         let by = (client, self.clients[client].sessions, task);
         self.histories.asks(self.now, by, &what);
-        // First, because the answer may come at once.
+        // Set the stage before submitting, because the answer may come at once.
         let it = &mut self.clients[client];
         let request = it.next_request();
         it.tasks[task].stamp += 1;
@@ -245,7 +245,7 @@ impl World {
         Ok(())
     }
 
-    /// An acquisition has its outcome.
+    /// Handles an acquisition's outcome.
     pub(super) fn acquired(
         &mut self,
         client: usize,
@@ -282,8 +282,8 @@ impl World {
             // Without an owner no deadlock is noticed, but tasks that keep to an order have none.
             let in_order = it.held[0].locks.iter().all(|first| first.lock < second);
             if in_order || what.owner.is_some() {
-                // An owner may wait for a holder without one, and the cell cannot know what that
-                // holder waits for: only the limit of one of them ends that.
+                // An owner may deadlock undetected with a holder that has no owner. Only a timeout
+                // on one of the two waits resolves that.
                 let wait = match in_order {
                     true => Wait::For(Millis(self.plan.ttl_ms / 4)),
                     false => Wait::Forever,
@@ -299,7 +299,7 @@ impl World {
         self.begin_to_hold(client, task)
     }
 
-    /// What was granted is in the task's hands, and believed in.
+    /// Gives a task its grants, and creates their guard.
     fn hold_guard(
         &mut self,
         client: usize,
@@ -385,7 +385,7 @@ impl World {
         self.put_something(client, task)
     }
 
-    /// Puts something on what it holds, or believes to hold.
+    /// May set metadata on a grant that the task believes it holds.
     fn put_something(&mut self, client: usize, task: usize) -> Verdict {
         let held = self.clients[client].tasks[task].held.first();
         let of_first = held.and_then(|held| Some((held.acquire, held.locks.first()?.token)));
@@ -395,7 +395,7 @@ impl World {
         }
     }
 
-    /// Goes on as a reader: what it writes is written.
+    /// Downgrades the task's first acquisition to shared.
     fn downgrade(&mut self, client: usize, task: usize) -> Verdict {
         let it = &self.clients[client];
         let held = it.tasks[task].held.first();
@@ -414,7 +414,7 @@ impl World {
         self.give(client, input)
     }
 
-    /// Something has happened to a guard: its holder looks at it.
+    /// Wakes the holder of a guard whose status changed.
     pub(super) fn wake_holder(&mut self, client: usize, acquire: Sequence) {
         let tasks = &self.clients[client].tasks;
         let holds = |held: &Held| held.acquire == acquire;
@@ -436,7 +436,7 @@ impl World {
             .all(|held| it.guard_is_held(now, held.session, held.acquire))
     }
 
-    /// Looks at its guards, then goes on with what it came for.
+    /// Checks the task's guards, and then continues its work.
     fn hold_on(&mut self, client: usize, task: usize) -> Verdict {
         let holds = self.holds_all(client, task);
         if !holds {
@@ -493,7 +493,7 @@ impl World {
         } else if matches!(it.stage, Stage::Release { .. }) {
             self.wake_task(client, task, 30_000_000);
         }
-        // What is not answered yet must not be taken for an answer to what comes next.
+        // Disconnect, so that a late answer is not mistaken for that of a later statement.
         if unanswered > 0 || self.dice.per_mille(200) {
             self.disconnect(client, task);
         }

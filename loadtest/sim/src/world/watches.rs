@@ -10,7 +10,7 @@ use crate::invariants::{Verdict, Violation, watches};
 use crate::task::lock_name;
 
 impl World {
-    /// What a user watches from the start of its process on.
+    /// Creates the watches that a user's process starts with.
     pub(super) fn begin_to_watch(&mut self, client: usize) {
         let one = lock_name(0);
         let scopes = [Scope::Prefix("lock/".to_owned()), Scope::Lock(one)];
@@ -22,7 +22,7 @@ impl World {
         self.clients[client].watches = watches.collect();
     }
 
-    /// There is a new connection: its watches go on there.
+    /// Resumes a client's watches on a new connection.
     pub(super) fn watch_again(&mut self, client: usize) {
         for at in 0..self.clients[client].watches.len() {
             self.start_watch(client, at);
@@ -87,14 +87,14 @@ impl World {
         Ok(())
     }
 
-    /// Its user does not take what it is told: it wants the state anew.
+    /// Simulates a user that falls behind its watch and requests a new listing.
     fn lag_behind(&mut self, client: usize, at: usize, number: u64) {
         self.clients[client].watches[at].core.forget();
         self.send(client, ClientFrame::Unwatch { watch: number });
         self.start_watch(client, at);
     }
 
-    /// What an acquisition puts on its grants.
+    /// Returns random, possibly empty metadata for an acquisition.
     pub(super) fn some_metadata(&mut self) -> Value {
         if self.plan.notes == 0 || !self.dice.per_mille(self.plan.notes) {
             return Value::default();
@@ -103,7 +103,7 @@ impl World {
         Value::new(text.as_bytes()).expect("it is short")
     }
 
-    /// Puts something on a grant, which may have ended long ago.
+    /// May set metadata on a grant, which may have ended long ago.
     pub(super) fn put_metadata(
         &mut self,
         client: usize,

@@ -1,5 +1,5 @@
-//! A task's connection to the database, through a gateway: the tickets that it shows there, its
-//! writes, and what it makes of the answers.
+//! A task's connection to the database through a gateway: presenting tickets, writing, and handling
+//! the answers.
 
 use lockd_fence::set::Shown;
 
@@ -18,13 +18,13 @@ impl World {
                 token: locked.token,
             })
             .collect();
-        // An owner that entered again has the same grant twice.
+        // After a reentry, an owner has the same grant twice.
         shown.sort_by_key(|shown| shown.token);
         shown.dedup();
         shown
     }
 
-    /// Shows its tickets, over the connection that it has, or over a new one.
+    /// Presents a task's tickets, connecting first if necessary.
     pub(super) fn show(&mut self, client: usize, task: usize) -> Verdict {
         let gateway = self.dice.index(self.gateways.len());
         if self.clients[client].tasks[task].connection.is_none() {
@@ -108,7 +108,7 @@ impl World {
         self.say_to_gateway(client, task, FromApp::Write { write, explicit });
     }
 
-    /// Writes, without another look at its guard: that was a moment ago, or an hour.
+    /// Writes without checking the guard again, however long ago the last check was.
     pub(super) fn write(&mut self, client: usize, task: usize) -> Verdict {
         self.clients[client].tasks[task].stage = Stage::Write;
         self.send_write(client, task);
@@ -180,7 +180,7 @@ impl World {
             Answer::Unavailable => self.end_writing(client, task),
             Answer::Broken => {
                 it.connection = None;
-                // It connects again, and shows the same tickets; a careful one looks first.
+                // The task reconnects with the same tickets; a careful task checks its guard first.
                 it.writes = it.writes.saturating_sub(1);
                 if matches!(it.stage, Stage::Show | Stage::Write | Stage::Think) {
                     it.stage = Stage::Hold;
