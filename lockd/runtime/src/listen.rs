@@ -1,5 +1,4 @@
-//! Where a program listens: a TCP address, or a Unix socket whose file is removed when the program
-//! ends.
+//! Listeners on a TCP address, or on a Unix socket whose file is removed when the program exits.
 
 use std::fmt;
 use std::io;
@@ -20,22 +19,22 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 
 use crate::limits::LISTEN_QUEUE;
 
-/// A place to listen on. In a configuration it is a text, whose path may be a relative one.
+/// A listen address. Configurations have it as a string, in which a path may be relative.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Address {
-    /// A TCP address, or a name that this machine has.
+    /// An IP address or host name of this machine, with a port.
     Tcp(HostPort),
-    /// A Unix socket, by its file.
+    /// The path of a Unix socket.
     Unix(PathBuf),
 }
 
 impl Address {
-    /// Reads `HOST:PORT`, `PORT` on the loopback, `unix:PATH` or `/PATH`. A path that is not
-    /// absolute begins in `dir`.
+    /// Parses `HOST:PORT`, `PORT` (on loopback), `unix:PATH` or `/PATH`. A relative path is
+    /// resolved against `dir`.
     ///
     /// # Errors
-    /// A sentence for the configuration's error.
+    /// A message to include in the configuration error.
     pub fn parse(dir: &Path, text: &str) -> Result<Address, String> {
         if let Ok(port) = text.parse::<u16>() {
             let loopback = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
@@ -75,31 +74,29 @@ impl fmt::Display for Address {
     }
 }
 
-/// Takes connections at an [`Address`]. Copies take them in turn.
+/// Accepts connections at an [`Address`]. Clones share the socket.
 #[derive(Clone)]
 pub enum Listener {
     Tcp(Arc<TcpListener>),
-    /// By a Unix socket.
     Unix(Arc<Socket>),
 }
 
-/// A connection that was taken.
+/// An accepted connection.
 pub enum Accepted {
-    /// By TCP, from this address.
+    /// A TCP connection, with the peer's address.
     Tcp(TcpStream, SocketAddr),
-    /// By a Unix socket.
     Unix(UnixStream),
 }
 
-/// A connection of either kind, as a stream of bytes.
+/// The byte stream of a TCP or Unix connection.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
-/// Connects to the program that listens there.
+/// Connects to `address`.
 ///
 /// # Errors
-/// As the system says.
+/// If a system call fails.
 pub async fn connect(address: &Address) -> io::Result<Box<dyn Stream>> {
     Ok(match address {
         Address::Tcp(address) => Box::new(TcpStream::connect(address.to_string()).await?),
@@ -114,10 +111,10 @@ impl From<TcpListener> for Listener {
 }
 
 impl Listener {
-    /// Listens; `mode` are the permissions of a Unix socket's file.
+    /// Listens on `address`. `mode` sets the permissions of a Unix socket's file.
     ///
     /// # Errors
-    /// As the system says.
+    /// If a system call fails.
     pub async fn bind(address: &Address, mode: u32) -> io::Result<Listener> {
         match address {
             Address::Tcp(address) => TcpListener::bind(address.to_string())
@@ -130,14 +127,14 @@ impl Listener {
         }
     }
 
-    /// The socket that systemd listens on for this program, if there is one. It stays when the
-    /// program is restarted, and clients wait at it meanwhile.
+    /// Returns the socket passed by systemd's socket activation, if any. That socket stays open
+    /// across restarts, so clients queue on it meanwhile.
     ///
     /// # Errors
-    /// As the system says.
+    /// If a system call fails.
     pub fn inherited() -> io::Result<Option<Listener>> {
         let mut sockets = ListenFd::from_env();
-        // A port without an address is one of IPv6, which serves IPv4 as well.
+        // systemd binds a bare port as an IPv6 socket, which also serves IPv4.
         let by_tcp = [AF_INET, AF_INET6].into_iter().find_map(|family| {
             let taken = sockets.take_custom(0, family, SOCK_STREAM, "a TCP socket");
             taken.ok().flatten()
@@ -159,10 +156,10 @@ impl Listener {
         }))))
     }
 
-    /// Where it really listens.
+    /// Returns the bound address.
     ///
     /// # Errors
-    /// As the system says.
+    /// If a system call fails.
     pub fn address(&self) -> io::Result<Address> {
         match self {
             Listener::Tcp(listener) => listener.local_addr().map(|own| Address::Tcp(own.into())),
@@ -170,10 +167,10 @@ impl Listener {
         }
     }
 
-    /// The next connection.
+    /// Accepts the next connection.
     ///
     /// # Errors
-    /// As the system says.
+    /// If a system call fails.
     pub async fn accept(&self) -> io::Result<Accepted> {
         match self {
             Listener::Tcp(listener) => {
@@ -184,10 +181,10 @@ impl Listener {
         }
     }
 
-    /// The next connection, as one that is written to at once.
+    /// Accepts the next connection as a byte stream, with `TCP_NODELAY` set for TCP.
     ///
     /// # Errors
-    /// As the system says.
+    /// If a system call fails.
     pub async fn accept_stream(&self) -> io::Result<Box<dyn Stream>> {
         match self.accept().await? {
             Accepted::Tcp(stream, _) => {
@@ -199,26 +196,26 @@ impl Listener {
     }
 }
 
-/// A Unix socket that is listened on; its file goes with it, unless systemd made it.
+/// A listening Unix socket. Its file is removed on drop, unless systemd created it.
 pub struct Socket {
     listener: UnixListener,
     path: PathBuf,
-    /// This program has made the file.
+    /// Whether this program created the file.
     is_own: bool,
 }
 
 impl Socket {
-    /// Listens at this path. A file that a killed process has left is replaced.
+    /// Listens on `path`, replacing a stale socket file left by a killed process.
     ///
     /// # Errors
-    /// Another program listens there, the path is not a socket, or as the system says.
+    /// If another program listens on the path, the path is not a socket, or a system call fails.
     pub fn bind(path: &Path, mode: u32) -> io::Result<Socket> {
         make_way(path)?;
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let socket: OwnedFd =
             rustix::net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
         rustix::net::bind(&socket, &SocketAddrUnix::new(path)?)?;
-        // Before the first connection, which is possible from `listen` on.
+        // Set the mode before `listen`, while no client can connect yet.
         rustix::fs::chmod(path, Mode::from_raw_mode(mode))?;
         rustix::net::listen(&socket, LISTEN_QUEUE)?;
         Ok(Socket {
@@ -233,10 +230,10 @@ impl Socket {
         &self.path
     }
 
-    /// The next connection.
+    /// Accepts the next connection.
     ///
     /// # Errors
-    /// As the system says.
+    /// If a system call fails.
     pub async fn accept(&self) -> io::Result<UnixStream> {
         self.listener.accept().await.map(|(stream, _)| stream)
     }
@@ -245,13 +242,13 @@ impl Socket {
 impl Drop for Socket {
     fn drop(&mut self) {
         if self.is_own {
-            // A file that stays is replaced by the next program that listens there.
+            // If this fails, the next program to listen replaces the stale file.
             let _ = std::fs::remove_file(&self.path);
         }
     }
 }
 
-/// Removes a socket at which no program listens, and nothing else.
+/// Removes the file at `path` only if it is a socket without a listener.
 fn make_way(path: &Path) -> io::Result<()> {
     match std::fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -293,10 +290,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_socket_replaces_what_a_killed_process_left_and_nothing_else() {
+    async fn bind_replaces_only_a_stale_socket_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("s");
-        // What std leaves behind is what a process leaves that is killed.
+        // std leaves the socket file behind, as a killed process does.
         drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
         let socket = Socket::bind(&path, 0o640).unwrap();
         let mode = std::fs::metadata(&path).unwrap().permissions().mode();

@@ -31,7 +31,7 @@ impl LogFormat {
     }
 }
 
-/// A program as its traces name it, and the cell whose locks they are about.
+/// The service name and the cell that a program's traces are labelled with.
 #[derive(Clone, Copy, Debug)]
 pub struct Traced {
     /// Such as `lockd-node`.
@@ -39,8 +39,8 @@ pub struct Traced {
     pub cell: CellId,
 }
 
-/// Begins to log what `RUST_LOG` says, or else what `usual` does, and to send traces. No level
-/// silences [`AUDIT`]. A process that has a log of its own already keeps that.
+/// Starts logging and trace export. The filter is `RUST_LOG`, or else `usual`; no level silences
+/// [`AUDIT`]. A process that already has a subscriber keeps it.
 pub fn start(format: LogFormat, usual: &str, traced: Option<Traced>) {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(usual));
     let filter = filter.or(Targets::new().with_target(AUDIT, Level::INFO));
@@ -60,7 +60,7 @@ pub fn start(format: LogFormat, usual: &str, traced: Option<Traced>) {
     }
 }
 
-/// Begins to send traces in a program that has no log.
+/// Starts trace export in a program that has no log.
 pub fn start_traces(traced: Traced) {
     let (traces, problem) = traces::of(Some(traced));
     if let Some(problem) = problem {
@@ -71,14 +71,14 @@ pub fn start_traces(traced: Traced) {
     }
 }
 
-/// Writes a line to stderr. Unlike `eprintln!` it does not panic if that is a closed pipe, or a
-/// terminal that is gone: what this program watches over goes on.
+/// Writes a line to stderr. Unlike `eprintln!`, this does not panic on a closed pipe or terminal,
+/// so the program can keep supervising.
 pub fn say(text: impl Display) {
     let line = format!("lockd: {text}\n");
     let _ = std::io::stderr().write_all(line.as_bytes());
 }
 
-/// Sends the last traces. For the end of a program.
+/// Flushes the remaining traces. Call this before the program exits.
 pub fn finish() {
     traces::finish();
 }
@@ -99,7 +99,7 @@ mod traces {
 
     static TRACES: OnceLock<Traces> = OnceLock::new();
 
-    /// The layer that sends traces if the environment asks for it, or why it cannot.
+    /// Returns the trace export layer if the environment enables it, or the reason that it failed.
     pub(super) fn of(traced: Option<Traced>) -> (Option<Layer>, Option<String>) {
         let traces = traced.map(|of| Traces::from_env(of.service, of.cell));
         match traces.transpose() {

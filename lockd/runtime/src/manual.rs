@@ -8,7 +8,7 @@ use clap::Command;
 use clap_complete::Shell;
 use clap_mangen::Man;
 
-/// The script with which a shell completes this command line.
+/// Generates the shell completion script for `command`.
 #[must_use]
 pub fn completions(mut command: Command, shell: Shell) -> String {
     let (name, mut script) = (command.get_name().to_owned(), Vec::new());
@@ -16,20 +16,20 @@ pub fn completions(mut command: Command, shell: Shell) -> String {
     String::from_utf8_lossy(&script).into_owned()
 }
 
-/// The manual page of the command itself.
+/// Renders the manual page of the top-level command.
 ///
 /// # Errors
-/// If it cannot be rendered.
+/// If rendering fails.
 pub fn page(command: Command) -> io::Result<String> {
     let mut page = Vec::new();
     Man::new(command).render(&mut page)?;
     Ok(String::from_utf8_lossy(&page).into_owned())
 }
 
-/// Writes the pages of the command and of its subcommands into a directory, which is made.
+/// Creates `dir` and writes the pages of the command and its subcommands into it.
 ///
 /// # Errors
-/// If that cannot be written.
+/// If the directory or a page cannot be written.
 pub fn write_pages(command: Command, dir: &Path) -> io::Result<()> {
     std::fs::create_dir_all(dir)?;
     clap_mangen::generate_to(command, dir)
@@ -59,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_a_page_for_every_subcommand_and_none_for_what_is_hidden() {
+    fn only_visible_subcommands_get_a_page() {
         let dir = tempfile::tempdir().expect("a directory");
         let pages = dir.path().join("man1");
         write_pages(command(), &pages).expect("writable");

@@ -31,10 +31,10 @@ use crate::limits::{
 use crate::listen::{self, Accepted, Address, Listener, Stream};
 use hosts::Exposure;
 
-/// Pause before connections are accepted again if there are too many open files.
+/// Pause after a failed accept, for example when there are too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Most headers of a request.
+/// Maximum number of headers in a request.
 const HEADERS_MAX: usize = 64;
 
 const ONLY_LOCAL: &str = "only from this machine\n";
@@ -47,7 +47,7 @@ pub struct Page {
 }
 
 impl Page {
-    /// For programs that look at the status, with words for people: 200 if all is well, else 503.
+    /// Builds a health response: 200 if healthy, else 503, with `words` as the body.
     #[must_use]
     pub fn state(is_well: bool, words: String) -> Page {
         let status = match is_well {
@@ -57,7 +57,7 @@ impl Page {
         Page::plain(status, words)
     }
 
-    /// Figures in the text format of Prometheus.
+    /// Encodes metrics in the Prometheus text format.
     #[must_use]
     pub fn figures(registry: &Registry) -> Page {
         let mut text = String::new();
@@ -98,7 +98,7 @@ impl Page {
     }
 }
 
-/// Pages for a browser, beside those for monitoring systems.
+/// Pages for a browser, served alongside the monitoring endpoints.
 pub trait Site: Send + Sync {
     fn has(&self, path: &str) -> bool;
 
@@ -107,10 +107,10 @@ pub trait Site: Send + Sync {
 
 pub type Answering<'a> = Pin<Box<dyn Future<Output = Response<Full<Bytes>>> + Send + 'a>>;
 
-/// Answers requests for these paths with what `page` makes, until the future is dropped.
+/// Serves `paths` with the responses that `page` builds, until the future is dropped.
 ///
-/// A path like `PUT /drain` changes something. Only programs of this machine are answered there,
-/// and no page of a browser, which says where it is from. A `site` is for this machine only, too.
+/// A path like `PUT /drain` changes state. It accepts only local clients, and refuses requests with
+/// an `Origin` header, which come from web pages. A `site` is also local only.
 pub async fn serve<F, Making>(
     listener: &Listener,
     paths: &'static [&'static str],
@@ -124,7 +124,7 @@ where
     serve_within(MONITORING_CONNECTION_TIME_MAX, listener, paths, page, site).await
 }
 
-/// The same, with this much time for each connection.
+/// Like [`serve`], with `time` as the timeout of each connection.
 async fn serve_within<F, Making>(
     time: Duration,
     listener: &Listener,
@@ -175,18 +175,18 @@ where
     }
 }
 
-/// What a program answers that serves JSON there.
+/// Sends a GET request to another program's endpoint, and parses the JSON response.
 ///
 /// # Errors
-/// In words, if it does not answer.
+/// A message, if the program does not answer.
 pub async fn get<T: DeserializeOwned>(address: &Address, path: &str) -> Result<T, String> {
     ask(Method::GET, address, path).await
 }
 
-/// The same for a path that changes something.
+/// Sends a PUT request to another program's endpoint, and parses the JSON response.
 ///
 /// # Errors
-/// In words, if it does not answer.
+/// A message, if the program does not answer.
 pub async fn put<T: DeserializeOwned>(address: &Address, path: &str) -> Result<T, String> {
     ask(Method::PUT, address, path).await
 }
@@ -262,7 +262,7 @@ async fn converse<F, Making>(
     }
 }
 
-/// Which of the paths is asked for; else what to say instead.
+/// Returns the entry of `paths` that matches the request, or an error page.
 fn find<B>(
     request: &Request<B>,
     is_local: bool,
@@ -299,7 +299,7 @@ mod tests {
 
     const PATHS: &[&str] = &["/metrics", "/healthz", "PUT /order"];
 
-    /// Serves in a directory of its own, with so much time for each connection.
+    /// Serves on a socket in a temporary directory, with `time` as the connection timeout.
     async fn serving(time: Duration) -> (tempfile::TempDir, tokio::task::JoinHandle<Infallible>) {
         let dir = tempfile::tempdir().unwrap();
         let address = Address::Unix(dir.path().join("s"));
@@ -312,12 +312,12 @@ mod tests {
 
     async fn say(dir: &tempfile::TempDir, bytes: &[u8]) -> UnixStream {
         let mut stream = UnixStream::connect(dir.path().join("s")).await.unwrap();
-        // One that was refused half-way takes no more.
+        // The server may refuse the request before all of it is written.
         let _ = stream.write_all(bytes).await;
         stream
     }
 
-    /// All that is answered until the connection ends.
+    /// Reads until the connection closes.
     async fn rest(mut stream: UnixStream) -> String {
         let mut answer = Vec::new();
         let _ = stream.read_to_end(&mut answer).await;
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_request_is_answered_and_a_wrong_one_is_told_what_there_is() {
+    async fn requests_are_routed_by_method_and_path() {
         let (dir, served) = serving(MONITORING_CONNECTION_TIME_MAX).await;
         for (request, wanted) in [
             ("GET /healthz", ["HTTP/1.1 200", "/healthz"]),
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn an_order_from_another_machine_or_a_web_page_is_refused() {
+    fn remote_or_cross_origin_put_is_refused() {
         let order = Request::put("/order").body(()).unwrap();
         assert_eq!(find(&order, true, PATHS), Ok("PUT /order"));
         let of_page = Request::put("/order").header(ORIGIN, "http://x");
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn clients_that_do_not_go_on_are_cut_off_and_others_get_their_places() {
+    async fn stalled_clients_time_out_and_free_their_slots() {
         let time = Duration::from_millis(100);
         let (dir, served) = serving(time).await;
         let mut silent = Vec::new();

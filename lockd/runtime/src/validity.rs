@@ -8,7 +8,7 @@ use crate::files;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Days before the end on which the warning starts.
+/// Days before the expiry at which warnings start.
 const DAYS_BEFORE: i64 = 30;
 
 /// When a certificate expires.
@@ -18,7 +18,7 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// Reads it from a certificate, DER.
+    /// Reads the expiry from a DER certificate.
     #[must_use]
     pub fn of(certificate: &[u8]) -> Option<Validity> {
         let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
@@ -41,7 +41,7 @@ impl Validity {
         self.until.timestamp()
     }
 
-    /// Logs the warning for `whose` certificate, if there is one; after the expiry as an error.
+    /// Logs a warning if `whose` certificate expires soon, or an error if it has expired.
     pub fn log(self, whose: &str) {
         let remedy = "put a renewed one in its place (`lockd cert renew`, or your own authority)";
         match self.warning(whose) {
@@ -51,7 +51,7 @@ impl Validity {
         }
     }
 
-    /// For programs: RFC 3339.
+    /// Formats the expiry as RFC 3339.
     #[must_use]
     pub fn to_rfc3339(self) -> String {
         let seconds = u64::try_from(self.until.timestamp()).unwrap_or(0);
@@ -78,7 +78,7 @@ impl Validity {
     }
 }
 
-/// Whole days that are left, if there are few enough for a warning; negative after the end.
+/// Returns the whole days left, if few enough for a warning; negative after the expiry.
 fn days_left(until: i64, now: i64) -> Option<i64> {
     let days = (until - now).div_euclid(DAY.as_secs() as i64);
     (days < DAYS_BEFORE).then_some(days)
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_said_from_a_month_before_and_after_the_end() {
+    fn warning_starts_a_month_before_expiry() {
         let day = DAY.as_secs() as i64;
         assert_eq!(days_left(100 * day, 70 * day), None);
         assert_eq!(days_left(100 * day, 70 * day + 1), Some(29));
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_is_a_date_that_programs_read() {
+    fn warning_has_the_expiry_in_rfc3339() {
         let until = ASN1Time::from_timestamp(0).unwrap();
         let validity = Validity { until };
         assert!(validity.is_over());

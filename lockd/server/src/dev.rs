@@ -15,7 +15,7 @@ use crate::node::config::NodeConfig;
 use crate::node::{self, ServeError};
 use crate::provision::init::{CellLayout, InitError, InitOptions, init};
 
-/// How often starting a cell in a temporary directory is tried.
+/// Maximum attempts to start a cell in a temporary directory.
 const TRIES_MAX: u32 = 5;
 
 /// A running cell of three nodes. It stops when this is dropped.
@@ -23,7 +23,7 @@ const TRIES_MAX: u32 = 5;
 pub struct DevCell {
     layout: CellLayout,
     nodes: Vec<DevNode>,
-    /// Removed with its contents at the end, if it was made for this cell.
+    /// The temporary directory, if one was created for this cell. Removed on drop.
     _temporary: Option<TempDir>,
 }
 
@@ -36,13 +36,13 @@ struct DevNode {
 /// Why a cell could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum DevError {
-    /// It could not be made.
+    /// The cell could not be created.
     #[error(transparent)]
     Init(#[from] InitError),
     /// A node did not start.
     #[error("node {node} does not start: {source}")]
     Node { node: usize, source: ServeError },
-    /// No temporary directory or no thread.
+    /// A temporary directory or a thread could not be created.
     #[error("cannot start a cell: {0}")]
     System(#[from] std::io::Error),
     /// The directory holds something that is not a cell.
@@ -65,11 +65,11 @@ impl DevError {
 impl DevCell {
     /// Starts a cell in `dir`, or in a temporary directory.
     ///
-    /// A directory that holds a cell already is started again; one that is new or empty gets a
-    /// cell of three nodes on free ports.
+    /// An existing cell in `dir` is restarted. A new or empty directory gets a cell of three nodes
+    /// on free ports.
     ///
     /// # Errors
-    /// [`DevError`] says what is in the way.
+    /// See [`DevError`] for the possible causes.
     pub fn start(dir: Option<PathBuf>) -> Result<DevCell, DevError> {
         if let Some(dir) = dir {
             let layout = match existing(&dir)? {
@@ -94,10 +94,10 @@ impl DevCell {
         }
     }
 
-    /// Starts the nodes of a cell that was made before.
+    /// Starts the nodes of an existing cell.
     ///
     /// # Errors
-    /// [`DevError::Node`] says which does not start, and why.
+    /// [`DevError::Node`] if a node does not start.
     pub fn run(layout: CellLayout) -> Result<DevCell, DevError> {
         let mut cell = DevCell {
             layout,
@@ -129,7 +129,7 @@ impl DevCell {
         self.layout.clients.get(1).cloned().unwrap_or_default()
     }
 
-    /// How many nodes there are.
+    /// Returns the number of nodes.
     #[must_use]
     pub fn len(&self) -> usize {
         self.nodes.len()
@@ -141,17 +141,17 @@ impl DevCell {
         self.nodes.is_empty()
     }
 
-    /// Stops the node at this place (0, 1, 2), if it runs.
+    /// Stops the node with this index (0, 1, 2), if it is running.
     pub fn stop_node(&mut self, node: usize) {
         if let Some(node) = self.nodes.get_mut(node) {
             node.stop();
         }
     }
 
-    /// Starts the node at this place again, if it is stopped.
+    /// Restarts the node with this index, if it is stopped.
     ///
     /// # Errors
-    /// [`DevError::Node`] says why it does not start.
+    /// [`DevError::Node`] if the node does not start.
     pub fn start_node(&mut self, node: usize) -> Result<(), DevError> {
         let (Some(slot), Some(path)) = (self.nodes.get_mut(node), self.layout.nodes.get(node))
         else {
@@ -166,7 +166,7 @@ impl DevCell {
 
 impl Drop for DevCell {
     fn drop(&mut self) {
-        // All stop at the same time.
+        // Signal all nodes first, so that they stop concurrently.
         self.nodes
             .iter_mut()
             .for_each(|node| drop(node.stop.take()));
@@ -224,7 +224,7 @@ impl DevNode {
     }
 }
 
-/// The cell that `dir` holds, if it holds anything.
+/// Returns the layout of the cell in `dir`; `None` if the directory is missing or empty.
 fn existing(dir: &Path) -> Result<Option<CellLayout>, DevError> {
     let empty = !dir.exists() || std::fs::read_dir(dir)?.next().is_none();
     if empty {

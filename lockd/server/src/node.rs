@@ -1,15 +1,15 @@
 //! A node of the cell: the shell that gives [`lockd_core::node`] sockets and a disk.
 //!
 //! * [`config`]: reading `node.toml`.
-//! * `shell`: the one loop. `accept`, `peers`, `dial`, `tls`, `transport`, `clock`: its edges;
-//!   `incarnations`: which nodes it speaks with; `expiry`: which certificates end soon.
-//! * `disk`, `files`, `compactor`, `scrubber`, `marker`: the threads for the log's writes, for all
-//!   other file work, for making snapshots, for reading everything again, and for the store's
-//!   marker; `memory` for what is remembered of the peers' disks. Each is a `worker`, and `report`
-//!   is what they tell the loop.
-//! * `store`: what a node starts from. `verdict`: the record that it must not vote again.
-//!   `addresses`: its peers' last addresses, for backups.
-//! * `monitoring`: what monitoring systems are told.
+//! * `shell`: the event loop. `accept`, `handshake_queue`, `peers`, `dial`, `tls`, `transport` and
+//!   `clock` connect it to the network and the time.
+//! * `incarnations`: verifies peers. `expiry`: warns of expiring certificates.
+//! * `disk`, `files`, `compactor`, `scrubber`, `marker`, `memory`: the threads for log writes,
+//!   other file work, snapshots, scrubbing, the store's marker, and the record of the peers' disks.
+//!   Each is a `worker`, and sends its results to the loop through `report`.
+//! * `store`: opens and recovers the store. `verdict`: records that the node must not vote again.
+//!   `addresses`: keeps the peers' last addresses, for backups.
+//! * `monitoring`: metrics and health checks.
 
 mod accept;
 pub(crate) mod addresses;
@@ -87,7 +87,6 @@ pub enum ServeError {
     #[error("{path}: {reason}")]
     TicketKey {
         path: PathBuf,
-        /// What is wrong with it.
         reason: String,
     },
     /// The log cannot be opened.
@@ -102,13 +101,13 @@ pub enum ServeError {
     /// An earlier run ended because of a rollback or a failed disk.
     #[error(transparent)]
     Verdict(Verdict),
-    /// A snapshot was written by another version, or holds what no version would write.
+    /// A snapshot was written by another version, or has invalid contents.
     #[error("{0}")]
     Unreadable(String),
-    /// The replica does not start with what the log says.
+    /// The replica rejects the state recovered from the log.
     #[error(transparent)]
     Replica(#[from] paxos::ConfigError),
-    /// Another node knows this one with another disk, or a later start of it.
+    /// A peer knows this node with another disk, or has seen a later start of it.
     #[error(
         "node {peer} refuses this one: {reason}. A node that does not remember what it promised \
          must not vote: delete this directory and take a new node from `lockd member prepare`"
@@ -120,7 +119,7 @@ pub enum ServeError {
          addresses and the certificates in node.toml"
     )]
     OtherCell { peer: NodeId, reason: String },
-    /// The operating system gives nothing more from the socket, or takes nothing more.
+    /// The socket can no longer receive or send.
     #[error(
         "the node's network socket has failed, as the line before says; nothing was lost: start \
          the node again"
@@ -144,7 +143,7 @@ pub enum ServeError {
     /// A write, sync or read of the node's files failed. Nothing was acknowledged after it.
     #[error("{}", disk_failure(.0))]
     Disk(StoreError),
-    /// The log holds what this program cannot understand.
+    /// The log contains data that this program cannot interpret.
     #[error(transparent)]
     Fatal(#[from] Fatal),
 }
@@ -159,7 +158,7 @@ fn disk_failure(error: &StoreError) -> String {
     }
 }
 
-/// Whether the certificates that a configuration names can be used. Starts nothing.
+/// Checks that the certificates in a configuration are usable, without starting the node.
 pub fn check(config: &NodeConfig) -> Result<(), ServeError> {
     NodeTls::load(config)?;
     Ok(())
@@ -170,15 +169,16 @@ pub fn check(config: &NodeConfig) -> Result<(), ServeError> {
 /// `ready` is called with the node's address once it listens.
 ///
 /// # Errors
-/// [`ServeError`] says what is in the way, or what ended the node.
+/// [`ServeError`] if the node cannot start, or stops because of a failure.
 pub fn serve(config: &Path, ready: impl FnOnce(SocketAddr)) -> Result<(), ServeError> {
     serve_config(&NodeConfig::load(config)?, None, ready)
 }
 
-/// The same, from a configuration that is read already. `console` is served beside the metrics.
+/// Like [`serve`], with an already loaded configuration. `console` is served at the metrics
+/// address.
 ///
 /// # Errors
-/// Those of [`serve`].
+/// See [`serve`].
 pub fn serve_config(
     config: &NodeConfig,
     console: Option<Arc<dyn Site>>,
@@ -203,10 +203,10 @@ pub fn serve_config(
     })
 }
 
-/// Runs a node until `shutdown` ends. Blocks its thread.
+/// Runs a node until `shutdown` completes. Blocks the calling thread.
 ///
 /// # Errors
-/// [`ServeError`] says what is in the way, or what ended the node.
+/// [`ServeError`] if the node cannot start, or stops because of a failure.
 pub fn run(
     config: &NodeConfig,
     ready: impl FnOnce(SocketAddr),
@@ -221,11 +221,11 @@ struct Opened {
     core: Core,
 }
 
-/// What differs between a node in a process of its own, and one inside a program or a test.
+/// Settings that differ between a standalone node and one embedded in a program or a test.
 struct Edges {
     /// The node has a process of its own: it handles SIGHUP, and reports to systemd.
     renews: bool,
-    /// Drives its socket.
+    /// The runtime that drives the node's socket.
     driver: Arc<dyn quinn::Runtime>,
     console: Option<Arc<dyn Site>>,
 }
@@ -249,7 +249,7 @@ fn run_with(
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    // Received from the start: the log may take long to read, and the signal would end the node.
+    // Handle SIGHUP first: reading the log may take long, and the signal would kill the node.
     let reloads = {
         let _inside = runtime.enter();
         renewal::watch(config, edges.renews)
@@ -270,7 +270,7 @@ fn run_with(
     let tasks = LocalSet::new();
     let node = run_node(config, tls, reloads, edges, opened, ready, shutdown);
     let ended = tasks.block_on(&runtime, node);
-    // The names of peers may still be looked up, which can take long.
+    // Lookups of peers' names may still be running, and can take long.
     drop(tasks);
     if let Err(error) = &ended {
         record_failure(error);
@@ -391,7 +391,7 @@ async fn run_node(
     }
     let ended = shell.run(shutdown).await;
     endpoint.close(transport::CLOSE_STOPPING, b"the node stops");
-    // Lets the farewells leave; a peer that does not answer is not waited for.
+    // Give the close frames time to leave, but do not wait for an unresponsive peer.
     let _ = tokio::time::timeout(transport::FAREWELL, endpoint.wait_idle()).await;
     ended
 }
@@ -466,7 +466,7 @@ mod tests {
     use super::*;
     use crate::provision::init::{InitOptions, init};
 
-    /// What the socket's driver is when it has ended with an error.
+    /// A runtime that drops the socket's driver, as if the driver had failed.
     #[derive(Debug)]
     struct WithoutDriver;
 
@@ -488,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_whose_socket_fails_ends_and_says_so() {
+    fn socket_failure_stops_the_node_with_an_error() {
         let directory = tempfile::tempdir().unwrap();
         let cell = init(&directory.path().join("cell"), &InitOptions::default()).unwrap();
         let config = NodeConfig::load(&cell.nodes[0]).unwrap();

@@ -7,7 +7,7 @@ use hyper::Request;
 use hyper::header::HOST;
 use hyper::http::uri::Authority;
 
-/// Lists further names, separated by commas.
+/// Environment variable with additional allowed host names, separated by commas.
 pub(super) const VARIABLE: &str = "LOCKD_MONITORING_HOSTS";
 
 /// Paths that monitoring systems fetch from other machines, under any name.

@@ -33,8 +33,8 @@ use crate::limits::{
 
 /// Accepts connections until the endpoint fails, which ends the node.
 ///
-/// After a failover all clients of the cell may come at once. Each handshake costs as much as many
-/// requests: if all began together, none would be done before its client gives up.
+/// After a failover all clients of the cell may connect at once. A handshake costs as much as many
+/// requests, so if all ran concurrently, none would finish before its client times out.
 pub(super) async fn accept_connections(shell: Rc<Shell>, endpoint: Endpoint) {
     let turns = Arc::new(Semaphore::new(HANDSHAKES_AT_ONCE_MAX));
     let mut crowd = Crowd::default();
@@ -45,8 +45,7 @@ pub(super) async fn accept_connections(shell: Rc<Shell>, endpoint: Endpoint) {
                 let Some(incoming) = incoming else {
                     return shell.socket_failed();
                 };
-                // A follower could only redirect to the leader, and there are not many others to
-                // try.
+                // A follower could only redirect, and a refused client has few other nodes to try.
                 if shell.follows() && !guests.admits(Instant::now()) {
                     incoming.refuse();
                 } else if let Some(oldest) = crowd.join(Instant::now(), incoming) {
@@ -140,7 +139,7 @@ async fn serve_connection(shell: Rc<Shell>, incoming: Incoming, turn: OwnedSemap
     }
 }
 
-/// Logs why a handshake failed: as a warning, unless it was the network.
+/// Logs a failed handshake: TLS errors as warnings, network errors as information.
 fn tell_failure(address: SocketAddr, error: &ConnectionError) {
     if let Some(reason) = expired(error) {
         tracing::warn!(%address, reason, "a handshake failed");
@@ -161,7 +160,7 @@ pub(super) async fn hear_peer(
     peer: NodeId,
     answer: bool,
 ) {
-    // Its tasks end with it.
+    // Dropping the set aborts the stream tasks.
     let mut tasks = JoinSet::new();
     let mut answer = answer;
     while let Ok(stream) = connection.accept_uni().await {
@@ -220,8 +219,8 @@ async fn hear_stream(
     }
 }
 
-/// Whether a peer has introduced itself, and is admitted. With `addresses` it also says where the
-/// two are, and how far its log is.
+/// Reads a peer's introduction and admits the peer. Returns `false` if the frame is incomplete.
+/// With `addresses`, the frame also contains both nodes' addresses and the peer's log progress.
 fn greet(
     shell: &Rc<Shell>,
     decoder: &mut Decoder,
@@ -298,7 +297,7 @@ async fn read_frames(
                 Err(error) => {
                     shell.core().client_misbehaved(id, error.to_string());
                     shell.wake();
-                    // The writer says goodbye and closes; nothing that follows can be read.
+                    // Later bytes cannot be decoded. The writer sends the error and closes.
                     let _ = stream.stop(VarInt::from_u32(0));
                     let _ = timeout(HANDSHAKE_TIMEOUT, connection.closed()).await;
                     return;

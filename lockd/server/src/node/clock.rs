@@ -7,10 +7,10 @@ use lockd_protocol::elapsed::{Elapsed, Reading, Side};
 use nix::time::{ClockId, clock_gettime};
 use paxos::Time;
 
-/// The clock of this process, once it was read.
+/// The process-wide clock, initialised on first use.
 static CLOCK: Mutex<Option<Elapsed>> = Mutex::new(None);
 
-/// Now, for everything that a node does by the clock.
+/// Returns the current time. All of a node's timing uses this clock.
 pub(super) fn now() -> Time {
     let mut clock = CLOCK.lock().unwrap_or_else(PoisonError::into_inner);
     let reading = read();
@@ -18,10 +18,10 @@ pub(super) fn now() -> Time {
     Time(elapsed.at(reading))
 }
 
-/// The boot-time clock is asked by way of the C library, where a test can slew it as a time daemon
-/// does (`loadtest chaos`); the raw one past it, because no daemon can.
+/// Reads the boot-time clock through the C library, where a test can slew it like a time daemon
+/// (`loadtest chaos`). The raw clock bypasses the library, because no daemon can slew it.
 ///
-/// An interruption between the two makes a lease longer by as much, never shorter.
+/// A delay between the two reads can lengthen a lease by that delay, but never shorten it.
 fn read() -> Reading {
     let raw = rustix::time::clock_gettime(rustix::time::ClockId::MonotonicRaw);
     let boot = clock_gettime(ClockId::CLOCK_BOOTTIME);

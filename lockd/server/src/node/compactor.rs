@@ -1,9 +1,9 @@
 //! The thread that makes snapshots in the background. It reads the previous snapshot and the
-//! decided entries after it from the disk, and applies them to a state of its own.
+//! decided entries after it from the disk, and applies them to a separate state.
 //!
 //! So the serving state is neither copied nor paused, and every pass also checks the old snapshot
-//! and the log, which are not read otherwise. It works in small steps with a pause after each, and
-//! gives its state up when it is done, so that the node does not hold two for good.
+//! and the log, which are not read otherwise. A pass works in small steps with a pause after each,
+//! and frees its state at the end, so that the node holds two states only briefly.
 
 use std::panic::resume_unwind;
 use std::sync::mpsc::Receiver;
@@ -23,9 +23,9 @@ use super::report::{Done, Reports};
 use super::worker::Worker;
 use crate::limits::{COMPACT_PAUSE, COMPACT_STEP_BYTES};
 
-/// The node's side of the thread.
+/// Handle of the compaction thread.
 pub(super) struct Compactor {
-    /// Dropped first: a pass that is under way then stops.
+    /// Dropped first, which stops a running pass.
     _alive: Arc<()>,
     thread: Worker<Compact>,
 }
@@ -92,8 +92,8 @@ fn work(store: &FileStore, inbox: &Receiver<Compact>, wanted: &Weak<()>, reports
     }
 }
 
-/// Runs a pass on a thread that ends with it. The allocator gives back what the second state took
-/// when the thread that took it ends, and keeps it for a thread that waits for its next order.
+/// Runs a pass on a short-lived thread. The allocator releases the second state's memory when the
+/// allocating thread exits, but would keep it for an idle thread.
 fn on_its_own_thread<T: Send>(pass: impl FnOnce() -> Result<T, Stop> + Send) -> Result<T, Stop> {
     thread::scope(|scope| {
         let thread = thread::Builder::new().name("lockd-snapshot".to_owned());
@@ -112,11 +112,11 @@ pub(super) enum Stop {
     Overtaken,
     /// This entry cannot be read.
     Damaged(Slot),
-    /// The snapshot before cannot be read, and why.
+    /// The previous snapshot cannot be read, for the given reason.
     DamagedSnapshot(String),
-    /// What was read makes another state than the node's own.
+    /// Replaying the log produced a state that differs from the node's.
     Diverged(Slot),
-    /// What was read is of another version.
+    /// The snapshot or the log was written by another version.
     Unreadable(String),
     Disk(StoreError),
 }
@@ -133,7 +133,7 @@ impl From<StoreError> for Stop {
     }
 }
 
-/// One pass. `pace` is called after each step.
+/// Runs one compaction pass, and calls `pace` after each step.
 pub(super) fn compact<F: Files>(
     store: &FileStore<F>,
     order: Compact,
@@ -148,8 +148,8 @@ pub(super) fn compact<F: Files>(
         Base::State(replay) => *replay,
     };
     let from = replay.slot;
-    // What is applied need not be durable here yet; until it is, its slots may hold another
-    // leader's proposals that were never decided.
+    // Applied entries may not be durable here yet. Until they are, their slots on disk may hold
+    // another leader's undecided proposals.
     let durable = order.to.min(store.numbers().decided);
     read_log(store, &mut replay, durable, pace)?;
     let whole = replay.slot == order.to;
@@ -160,7 +160,8 @@ pub(super) fn compact<F: Files>(
     {
         return Err(Stop::Diverged(order.to));
     }
-    // An order names the membership of its last slot. Only the first one held from the beginning.
+    // The order's membership is that of its last slot. It also applies to an earlier slot only in
+    // the first epoch.
     let known = whole || order.membership.epoch == Epoch::FIRST;
     let membership = replay.membership.take();
     let membership = membership.or_else(|| known.then_some(order.membership));

@@ -19,7 +19,7 @@ use crate::limits::{
 };
 use crate::provision::authority::REVOKED_FILE;
 
-/// What `node.toml` says. Paths are relative to the file.
+/// The contents of `node.toml`. Paths are relative to the file.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeConfig {
@@ -33,14 +33,14 @@ pub struct NodeConfig {
     pub ca: PathBuf,
     /// This node's certificate, PEM.
     pub certificate: PathBuf,
-    /// Its private key, PEM.
+    /// This node's private key, PEM.
     pub key: PathBuf,
-    /// Certificates that the authority has taken back (X.509 CRL), PEM.
+    /// Certificate revocation lists (X.509 CRL), PEM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub crl: Option<PathBuf>,
     /// Seed of the key that signs tickets: 64 hexadecimal digits.
     pub ticket_key: PathBuf,
-    /// Where monitoring systems are served, such as `127.0.0.1:9188`; nowhere without it.
+    /// Address of the monitoring endpoint, such as `127.0.0.1:9188`. Disabled if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metrics: Option<Address>,
     /// How the lines of the log are written.
@@ -52,13 +52,13 @@ pub struct NodeConfig {
     pub listen: Option<SocketAddr>,
     /// This node and the others, with the addresses at which they reach each other.
     pub member: Vec<MemberConfig>,
-    /// When the node makes a snapshot of its state, and cuts its log behind it.
+    /// When the node takes a snapshot and truncates its log.
     #[serde(default, skip_serializing_if = "SnapshotConfig::is_default")]
     pub snapshot: SnapshotConfig,
     /// How often, and how fast, the node reads its store again to find damage.
     #[serde(default, skip_serializing_if = "ScrubConfig::is_default")]
     pub scrub: ScrubConfig,
-    /// What one client may take at most.
+    /// Limits for each client.
     #[serde(default, skip_serializing_if = "Quotas::is_default")]
     pub quota: Quotas,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -71,20 +71,21 @@ pub struct NodeConfig {
 pub struct ConsoleConfig {
     /// The client whose rights the console has.
     pub client_config: PathBuf,
-    /// File with the key that a browser has to show.
+    /// File with the key that a browser must present.
     pub key: PathBuf,
-    /// The `metrics` addresses of the gateways that it shows.
+    /// The `metrics` addresses of the gateways that the console shows.
     #[serde(default)]
     pub gateways: Vec<Address>,
 }
 
-/// After how much log a node makes a snapshot, if that is also longer than the snapshot before.
+/// Log growth that triggers a snapshot, provided that the log is also larger than the last
+/// snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct SnapshotConfig {
-    /// Entries since the last one.
+    /// Entries since the last snapshot.
     pub entries: u64,
-    /// Bytes since the last one.
+    /// Bytes since the last snapshot.
     pub bytes: u64,
 }
 
@@ -114,7 +115,7 @@ impl SnapshotConfig {
 pub struct ScrubConfig {
     /// Pause between two passes, like `24h`.
     pub every: String,
-    /// Most bytes that are read in a second.
+    /// Maximum read rate.
     pub bytes_per_second: u64,
 }
 
@@ -166,7 +167,7 @@ impl ScrubConfig {
 #[serde(deny_unknown_fields)]
 pub struct MemberConfig {
     pub id: u64,
-    /// Its UDP address, for peers and clients alike. A name is looked up each time it is dialled.
+    /// The node's UDP address, for peers and clients alike. A host name is resolved on every dial.
     pub address: HostPort,
 }
 
@@ -179,19 +180,18 @@ pub enum ConfigError {
         path: PathBuf,
         source: std::io::Error,
     },
-    /// It is not TOML, or a field is missing, unknown or of the wrong type.
+    /// The file is not TOML, or a field is missing, unknown or of the wrong type.
     #[error("{path}: {message}")]
     Syntax {
         path: PathBuf,
-        /// What the parser says.
         message: String,
     },
-    /// A field's value makes no sense.
+    /// A field has an invalid value.
     #[error("{path}: `{field}`: {message}")]
     Field {
         path: PathBuf,
         field: &'static str,
-        /// What is wrong, and what would be right.
+        /// The problem and its remedy.
         message: String,
     },
 }
@@ -312,8 +312,9 @@ impl NodeConfig {
         own.map(|own| &own.address)
     }
 
-    /// Where it listens; the second is for machines without IPv6. A node that is known by a name
-    /// listens on all addresses of its machine, because that name may get another one.
+    /// Returns the addresses to try to bind; a second one is the fallback for machines without
+    /// IPv6. A node known by a host name listens on all interfaces, because the name's address may
+    /// change.
     pub(super) fn listens_at(&self) -> Vec<SocketAddr> {
         let own = self.address();
         if let Some(only) = self.listen.or_else(|| own?.ip()) {
@@ -359,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn a_good_configuration_is_read_and_its_paths_are_relative_to_the_file() {
+    fn paths_are_relative_to_the_config_file() {
         let config = load(&text(2, &[1, 2, 3])).expect("good");
         let address = "127.0.0.1:7002".parse().expect("an address");
         assert_eq!(config.address(), Some(&address));
@@ -367,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_listens_at_its_address_or_everywhere_if_that_is_a_name() {
+    fn node_with_a_host_name_listens_on_all_interfaces() {
         let listens_at = |own: &str, more: &str| {
             let text = more.to_owned() + &text(1, &[1]).replace("127.0.0.1:7001", own);
             let listens_at = load(&text).expect("good").listens_at();

@@ -1,4 +1,4 @@
-//! Dials a peer at each address that it may have, and says why that fails or a connection ends.
+//! Dials a peer at all its known addresses, and classifies connection failures.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -17,7 +17,7 @@ pub(super) struct Dialler {
     pub(super) config: quinn::ClientConfig,
 }
 
-/// Whether a peer refuses this node for good.
+/// Whether a peer refuses this node permanently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Refused {
     No,
@@ -82,7 +82,8 @@ impl Ended {
         }
     }
 
-    /// No address was of use. The peer is of another cell only if that was found at each of them.
+    /// Combines the failures at all addresses. The peer counts as being of another cell only if
+    /// every address reported that.
     fn at_all(failures: Vec<(HostPort, Ended)>) -> Ended {
         let foreign = |(_, ended): &(_, Ended)| ended.refused == Refused::OtherCell;
         let refused = match !failures.is_empty() && failures.iter().all(foreign) {
@@ -136,7 +137,7 @@ pub(super) fn is_of_tls(error: &ConnectionError) -> bool {
     alert(error).is_some()
 }
 
-/// Whose certificate has expired and when, if that is why.
+/// Describes whose certificate expired and when, if an expiry caused the error.
 pub(super) fn expired(error: &ConnectionError) -> Option<String> {
     if alert(error)? != CERTIFICATE_EXPIRED {
         return None;
@@ -155,7 +156,7 @@ pub(super) fn expired(error: &ConnectionError) -> Option<String> {
     ))
 }
 
-/// The expiry in the text of a TLS error, which names it in seconds.
+/// Extracts the expiry from the text of a TLS error, which gives it in Unix seconds.
 fn expired_at(details: &str) -> Option<String> {
     let (_, rest) = details.split_once("is not valid after ")?;
     let seconds = rest.split(' ').next()?.parse().ok()?;
@@ -189,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expired_certificate_is_told_with_its_date() {
+    fn expiry_date_is_extracted_from_the_tls_error() {
         let now = "certificate expired: verification time 9 (UNIX), but certificate is not valid \
                    after 86400 (9 seconds ago)";
         assert_eq!(expired_at(now).as_deref(), Some("1970-01-02T00:00:00Z"));
@@ -203,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_is_of_another_cell_only_if_that_was_found_at_each_address() {
+    fn peer_is_foreign_only_if_every_address_is() {
         let old_address = at("a:1", Refused::OtherCell);
         let both = Ended::at_all(vec![old_address, at("b:1", Refused::No)]);
         assert_eq!(both.refused, Refused::No);

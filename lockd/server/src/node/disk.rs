@@ -1,7 +1,7 @@
 //! The persistence thread: one write of the log at a time, each with one sync, and nothing else.
 //!
-//! A failed write is final. What reached the disk is then unknown, and a later sync that succeeds
-//! would prove nothing, so the thread reports the failure, writes nothing more, and the node ends.
+//! A failed write is fatal. The disk's contents are then unknown, and a later successful sync would
+//! prove nothing, so the thread reports the failure and stops writing, and the node exits.
 
 use std::sync::Arc;
 use std::sync::mpsc::Receiver;

@@ -1,7 +1,7 @@
 //! Logs a warning each day about certificates that have expired, or will within a month.
 //!
-//! A node whose certificate has expired is refused, but belongs to its cell all the same: it goes
-//! on trying, and is taken in again once it has read a new one.
+//! A node with an expired certificate is refused, but remains a member. It keeps retrying, and is
+//! accepted again once it has loaded a new certificate.
 
 use std::path::Path;
 use std::time::Duration;
@@ -21,7 +21,7 @@ pub(super) async fn warn_in_time(config: NodeConfig) {
         let files = config.clone();
         // No file is touched on the loop's thread.
         let looked = spawn_blocking(move || warn_now(&files));
-        // One that cannot be read is complained of where it is needed.
+        // An unreadable certificate is reported where it is loaded for use.
         let _ = looked.await;
         sleep(DAY).await;
     }

@@ -1,7 +1,7 @@
 //! The thread for all file work except the log's writes: it reads entries for peers, reads and
 //! stores parts of snapshots, and decodes a snapshot that has arrived.
 //!
-//! No acknowledgement waits for it, only for the log's writes, which have their own thread.
+//! No acknowledgement waits for this thread, only for the separate thread of the log's writes.
 
 use std::sync::Arc;
 use std::sync::mpsc::Receiver;
@@ -21,7 +21,7 @@ use super::worker::Worker;
 /// Bytes of a snapshot read at once while it is decoded.
 const DECODE_BYTES: usize = 256 * 1024;
 
-/// What the thread is asked to do.
+/// A job for the file thread.
 pub(super) enum FileJob {
     /// Read entries of the log.
     Load(Load),
@@ -46,7 +46,7 @@ pub(super) fn start(store: Arc<FileStore>, reports: Reports) -> std::io::Result<
 struct FileWork {
     store: Arc<FileStore>,
     reports: Reports,
-    /// The snapshot that was read last: its parts are asked for one after the other.
+    /// The most recently read snapshot, kept open because its chunks are requested in sequence.
     reading: Option<SnapshotReader<OsFiles>>,
     incoming: Option<IncomingSnapshot<OsFiles>>,
 }
@@ -71,7 +71,7 @@ impl FileWork {
 
     fn load(&self, load: Load) -> Result<(), StoreError> {
         let read = self.store.read(load.first, load.last, load.bytes_max)?;
-        // Only what is not given otherwise is asked for again.
+        // Report the damage, so that the entry is fetched again.
         if let Some(slot) = read.damaged {
             tracing::warn!(slot = slot.0, "an entry of the log is damaged");
             self.reports.put(Done::Damaged(slot));
@@ -80,8 +80,8 @@ impl FileWork {
         Ok(())
     }
 
-    /// A snapshot that is gone or damaged gives no bytes: the asker goes elsewhere. In the place of
-    /// a damaged one a new one is made, unless the log goes on from a newer one already.
+    /// Loads a snapshot chunk. A missing or damaged snapshot yields no bytes, so the peer asks
+    /// elsewhere. A damaged snapshot is rebuilt, unless the log already continues from a newer one.
     fn load_chunk(&mut self, load: ChunkLoad) -> Result<(), StoreError> {
         let bytes = match self.read_chunk(load) {
             Ok(bytes) => bytes,
@@ -110,7 +110,7 @@ impl FileWork {
         };
         let bytes = reader.read_at(load.offset, load.bytes)?;
         let at_end = load.offset + bytes.len() as u64 >= reader.meta().bytes;
-        // An open file that was removed keeps its place on the disk.
+        // Close the file at its end: a deleted file takes disk space for as long as it is open.
         self.reading = (!at_end).then_some(reader);
         Ok(bytes)
     }
@@ -163,12 +163,12 @@ pub(super) enum DecodeError {
     /// The file cannot be read.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// Its contents are wrong.
+    /// The snapshot's contents are invalid.
     #[error(transparent)]
     State(#[from] SnapshotError),
 }
 
-/// The state that a complete snapshot holds.
+/// Decodes the state in a complete snapshot.
 pub(super) fn decode(store: &FileStore, meta: &SnapshotMeta) -> Result<State, DecodeError> {
     let reader = store.snapshots().open(meta.slot)?;
     let (mut decoder, mut offset) = (Decoder::default(), 0);

@@ -10,7 +10,7 @@ use crate::limits::{CROWD_MAX, CROWD_WAIT_MAX, FOLLOWERS_GUESTS_MAX};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Those that wait, in the order in which they came.
+/// The queue of waiting connections, with their arrival times.
 #[derive(Debug)]
 pub(super) struct Crowd<T>(VecDeque<(Instant, T)>);
 
@@ -25,14 +25,14 @@ impl<T> Crowd<T> {
         self.0.is_empty()
     }
 
-    /// Adds one; the oldest has to go if there is no room.
+    /// Adds a connection. Evicts and returns the oldest one if the queue is full.
     pub(super) fn join(&mut self, now: Instant, newcomer: T) -> Option<T> {
         self.0.push_back((now, newcomer));
         let too_many = self.0.len() > CROWD_MAX;
         too_many.then(|| self.0.pop_front().map(|(_, oldest)| oldest))?
     }
 
-    /// Takes out the next one, and all that have waited for too long.
+    /// Removes and returns the next connection, and all connections that have waited too long.
     pub(super) fn next(&mut self, now: Instant) -> (Option<T>, Vec<T>) {
         let is_late = |(since, _): &(Instant, T)| now.duration_since(*since) > CROWD_WAIT_MAX;
         let late = self.0.partition_point(is_late);
@@ -41,10 +41,10 @@ impl<T> Crowd<T> {
     }
 }
 
-/// Counts the connections that a follower takes.
+/// Limits the rate at which a follower accepts connections.
 #[derive(Debug, Default)]
 pub(super) struct Guests {
-    /// Since when, and how many.
+    /// Start of the current one-second window, and the connections seen in it.
     second: Option<(Instant, usize)>,
 }
 
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_is_next_unless_it_has_waited_for_longer_than_a_client_does() {
+    fn queue_is_fifo_and_drops_timed_out_entries() {
         let mut crowd = Crowd::default();
         let start = Instant::now();
         for one in 1..=4 {
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_takes_so_many_in_a_second() {
+    fn follower_limits_connections_per_second() {
         let (mut guests, start) = (Guests::default(), Instant::now());
         for second in 0..3 {
             let now = start + SECOND * second;
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crowd_is_bounded() {
+    fn full_queue_evicts_the_oldest() {
         let mut crowd = Crowd::default();
         let now = Instant::now();
         for one in 0..CROWD_MAX {

@@ -1,8 +1,8 @@
 //! Verifies a node's identity: its cell, its disk and its start.
 //!
 //! A certificate proves a node's number, but not that the node remembers its promises. To check
-//! that, the cell's membership names the disk that each member joined with, and nodes remember how
-//! far the disks of their peers were.
+//! that, the cell's membership names the disk that each member joined with, and nodes remember the
+//! progress of their peers' disks.
 
 use std::collections::BTreeMap;
 
@@ -26,9 +26,9 @@ pub(super) struct Refusal {
 
 #[derive(Debug, Default)]
 pub(super) struct PeerIncarnations {
-    /// Those that were met since this one started, by their newest start.
+    /// The newest hello of each peer seen since this node started.
     met: BTreeMap<NodeId, PeerHello>,
-    /// How far their disks were, also before that.
+    /// The progress of the peers' disks, including progress seen before this node's start.
     memory: PeerMemory,
 }
 
@@ -40,15 +40,15 @@ impl PeerIncarnations {
         }
     }
 
-    /// What is to be remembered after a restart: how far the members' disks were. Other nodes have
-    /// no vote that a lost promise could spoil.
+    /// Returns the disk progress to persist across a restart. It covers only members, because other
+    /// nodes have no vote that a lost promise could affect.
     pub(super) fn memory_of(&self, members: &Members) -> PeerMemory {
         self.memory.of(|node| members.contains_key(&NodeId(node.0)))
     }
 
-    /// Whether to speak with the node that said `hello` and whose certificate names `certified`;
-    /// and then, whether it has been started again since it was met last. `log`: how far its log
-    /// is, if it says.
+    /// Admits or refuses the node that sent `hello` and whose certificate names `certified`.
+    /// Returns whether that node has restarted since it was last seen. `log` is its log progress,
+    /// if reported.
     pub(super) fn admit(
         &mut self,
         own: &PeerHello,
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_starts_again_is_known_and_an_earlier_start_of_it_is_not() {
+    fn earlier_start_of_a_restarted_peer_is_refused() {
         let mut met = PeerIncarnations::default();
         assert_eq!(admit(&mut met, hello(2, 20, 7, 1)), Ok(false));
         assert_eq!(
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn of_the_members_a_restarted_node_knows_how_far_their_disks_were() {
+    fn disk_progress_of_members_survives_a_restart() {
         let own = hello(1, 10, 5, 100);
         let log = |writes_at_start, writes| {
             Some(LogProgress {
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_no_member_is_known_by_the_disk_it_came_with_first() {
+    fn non_member_is_bound_to_its_first_disk() {
         let own = hello(1, 10, 5, 100);
         let mut met = PeerIncarnations::default();
         let mut admit = |hello| met.admit(&own, &members(), NodeId(4), &hello, None);

@@ -2,8 +2,7 @@
 //! log's length. The marker lets a node detect at its next start that its files were replaced by
 //! older ones; the length lets its peers detect a rollback of the whole disk.
 //!
-//! It never stands between a command and its acknowledgement, and takes a small part of the disk's
-//! time.
+//! No acknowledgement waits for this thread, and it takes a small part of the disk's time.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -17,8 +16,8 @@ use super::report::{Done, Reports};
 use super::worker::Worker;
 use crate::limits::{MARKER_INTERVAL, MARKER_PART};
 
-/// Starts the thread. It puts the number of writes in the log into `writes`. When the way to it is
-/// dropped it writes a last marker, and ends.
+/// Starts the thread, which publishes the number of log writes in `writes`. When the worker is
+/// dropped, the thread writes a last marker and exits.
 pub(super) fn start(
     store: Arc<FileStore>,
     reports: Reports,

@@ -1,4 +1,4 @@
-//! The thread that stores how far the disks of this node's peers were, for checks after a restart.
+//! The thread that persists the progress of the peers' disks, for rollback checks after a restart.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
@@ -11,7 +11,7 @@ use super::report::{Done, Reports};
 use super::worker::Worker;
 use crate::limits::MEMORY_INTERVAL;
 
-/// Starts the thread. When the way to it is dropped it writes what came last, and ends.
+/// Starts the thread. When the worker is dropped, the thread writes the latest record and exits.
 pub(super) fn start(
     store: Arc<FileStore>,
     reports: Reports,
@@ -45,7 +45,7 @@ fn work(store: &FileStore, reports: &Reports, inbox: &Receiver<PeerMemory>) {
     }
 }
 
-/// The last of what comes within a time.
+/// Returns the last record received during `within`.
 fn newest(inbox: &Receiver<PeerMemory>, first: PeerMemory, within: Duration) -> PeerMemory {
     let until = Instant::now() + within;
     let mut newest = first;

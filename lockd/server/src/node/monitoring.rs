@@ -1,11 +1,11 @@
 //! Serves a node's metrics to monitoring systems, at the address that `metrics` in `node.toml`
 //! names.
 //!
-//! A thread of its own speaks with them. The node's loop only copies its figures out in its next
-//! turn when it is asked for them, ten times a second at most. So figures are never older than a
-//! request, a loop that takes no turns is noticed, and no client can keep it busy.
+//! A dedicated thread serves the requests. The node's loop only copies its metrics in the turn
+//! after a request, at most ten times a second. So metrics are never older than the request, a
+//! stalled loop is detected, and no client can keep the loop busy.
 //!
-//! `figures`: what the figures are called. `on_request`: how the loop is asked for them.
+//! `figures` names the metrics, and `on_request` fetches them from the loop.
 
 mod figures;
 mod on_request;
@@ -33,13 +33,13 @@ use crate::limits::{FIGURES_PAUSE, LOOP_ANSWER_TIME_MAX, READY_MISSING_ENTRIES_M
 
 const PATHS: &[&str] = &["/metrics", "/healthz", "/readyz"];
 
-/// Permissions of a Unix socket's file: its user and its group may look.
+/// Permissions of the Unix socket's file: read and write for its user and group.
 const SOCKET_MODE: u32 = 0o660;
 
-/// Labels with one name, which figures are told apart by.
+/// A label set with a single label.
 type Label = [(&'static str, String); 1];
 
-/// What the parts of a node measure, and how its loop is asked for its figures. Clones share it.
+/// A shared handle to record a node's measurements and request metrics from its loop.
 #[derive(Clone, Debug)]
 pub(super) struct Monitoring(Arc<Shared>);
 
@@ -47,13 +47,13 @@ pub(super) struct Monitoring(Arc<Shared>);
 struct Shared {
     figures: OnRequest<Figures>,
     log_writes: Histogram,
-    /// When the certificates end that the node uses, seconds since 1970.
+    /// Expiry of the certificates in use, seconds since 1970.
     certificates: Family<Label, Gauge>,
     started: SystemTime,
 }
 
 impl Monitoring {
-    /// `wake` has the loop take a turn.
+    /// `wake` wakes the node's loop.
     pub(super) fn new(wake: Arc<Notify>) -> Monitoring {
         Monitoring(Arc::new(Shared {
             figures: OnRequest::new(wake, FIGURES_PAUSE, LOOP_ANSWER_TIME_MAX),
@@ -64,12 +64,12 @@ impl Monitoring {
         }))
     }
 
-    /// The loop has taken a turn: copies its figures out if they were asked for.
+    /// Copies the metrics if a request is pending. The loop calls this on every turn.
     pub(super) fn turned(&self, figures: impl FnOnce() -> Figures) {
         self.0.figures.turned(figures);
     }
 
-    /// Writes a batch of the log, and notes how long that takes.
+    /// Runs a log write and records its duration.
     pub(super) fn time_log_write(
         &self,
         write: impl FnOnce() -> Result<(), StoreError>,
@@ -80,7 +80,7 @@ impl Monitoring {
         Ok(())
     }
 
-    /// The node goes on with the certificates that these files hold. Reads them.
+    /// Reads the configured certificates and updates their expiry metrics.
     pub(super) fn uses_certificates_of(&self, config: &NodeConfig) {
         for (whose, path) in [("node", &config.certificate), ("authority", &config.ca)] {
             let chain = tls::certificates(path).unwrap_or_default();
@@ -111,10 +111,10 @@ impl Monitoring {
     }
 }
 
-/// A node is ready if it knows a leader, which may be itself, and has applied what is decided.
+/// A node is ready if it knows a leader, which may be itself, and has applied the decided entries.
 fn ready(figures: &Figures) -> Page {
     let status = &figures.status;
-    // One that leads can commit only once its first entry is decided.
+    // A leader can commit only once its first entry is decided.
     let leader = status
         .leader
         .filter(|leader| *leader != status.node || figures.established);
@@ -127,7 +127,7 @@ fn ready(figures: &Figures) -> Page {
     )
 }
 
-/// The thread that speaks with monitoring systems. It ends when this is dropped.
+/// The thread that serves the monitoring endpoint. It stops when this handle is dropped.
 #[derive(Debug)]
 pub(super) struct Endpoint {
     stop: Option<oneshot::Sender<()>>,
@@ -161,7 +161,7 @@ impl Endpoint {
 impl Drop for Endpoint {
     fn drop(&mut self) {
         drop(self.stop.take());
-        // It waits for nothing else, so it ends at once.
+        // The thread waits for nothing else, so the join is immediate.
         let _ = self.thread.take().map(JoinHandle::join);
     }
 }

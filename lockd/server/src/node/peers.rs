@@ -1,11 +1,11 @@
 //! Links to the other nodes of the cell; `dialling` keeps the connections for them.
 //!
-//! Each node dials every member, and one that is not a member yet dials those that its
-//! configuration names. On each connection either side may open two streams to speak on: one for
-//! what a leader and its followers say, and one of lower priority for what is large and not urgent.
-//! Short streams between these say how far the node's log is by now. Until this node has dialled a
-//! peer, it answers on the connection that the peer dialled. Messages that cannot be sent are lost,
-//! which the protocol expects of any network.
+//! Each node dials every member; a node that is not a member yet dials the nodes in its
+//! configuration. On each connection either side may open two streams: one for messages between
+//! leader and followers, and one of lower priority for bulk data. Additional short streams report
+//! the sender's log progress. Until this node has dialled a peer, it sends on the connection that
+//! the peer dialled. Messages that cannot be sent are dropped, which the protocol expects of any
+//! network.
 
 pub(super) mod dialling;
 
@@ -27,10 +27,10 @@ use super::dial::Dialler;
 use super::transport::{self, speaks_of_addresses};
 use crate::limits::PEER_OUTBOX_BYTES_MAX;
 
-/// Priority of the stream for what is large and not urgent; the other one has 0.
+/// Priority of the bulk stream; the urgent stream has 0.
 const BULK_PRIORITY: i32 = -1;
 
-/// What is to be sent to one peer.
+/// The outgoing queues and the connection for one peer.
 #[derive(Debug, Default)]
 pub(super) struct PeerLink {
     urgent: Outbox,
@@ -64,8 +64,8 @@ impl PeerLink {
         outbox.wake.notify_one();
     }
 
-    /// Speaks on a connection until it breaks; this node may have dialled `yours` for it. Each
-    /// stream begins with an introduction.
+    /// Sends the queued messages on a connection until it breaks. `yours` is the dialled address,
+    /// if this node dialled. Each stream begins with an introduction.
     async fn speak(
         &self,
         connection: &Connection,
@@ -119,20 +119,20 @@ impl Outbox {
 pub(super) struct Links {
     dialler: RefCell<Dialler>,
     hello: PeerHello,
-    /// Where this node is by its configuration, if others can reach it there.
+    /// This node's configured address, if peers can reach it.
     own: Option<HostPort>,
-    /// Writes in this node's log: at its start, and by now.
+    /// Number of writes in this node's log at startup; `writes` has the current number.
     writes_at_start: u64,
     writes: watch::Receiver<u64>,
     dialled: RefCell<BTreeMap<NodeId, Dialled>>,
     redial: Notify,
-    /// Nodes that are answered on the connections that they dialled.
+    /// Links over connections that the peers dialled.
     guests: RefCell<BTreeMap<NodeId, Rc<PeerLink>>>,
 }
 
 struct Dialled {
     link: Rc<PeerLink>,
-    /// The node there belongs to another cell.
+    /// Whether the dialled node belongs to another cell.
     foreign: Rc<Cell<bool>>,
     task: AbortHandle,
 }
@@ -144,7 +144,7 @@ impl Drop for Dialled {
 }
 
 impl Links {
-    /// `writes` says how long this node's log is.
+    /// `writes` reports the number of writes in this node's log.
     pub(super) fn new(
         dialler: Dialler,
         hello: PeerHello,
@@ -173,7 +173,7 @@ impl Links {
         self.dialler.borrow_mut().config = config;
     }
 
-    /// How this node introduces itself on a connection, for which it may have dialled `yours`.
+    /// Encodes this node's introduction. `yours` is the dialled address, if this node dialled.
     fn introduction(&self, connection: &Connection, yours: Option<&HostPort>) -> Vec<u8> {
         if speaks_of_addresses(connection) {
             return encoded(&Introduction {
@@ -231,7 +231,7 @@ impl Links {
         connection.as_ref().map(Connection::remote_address)
     }
 
-    /// Asks a peer to lead in this node's place. The first release does not know how.
+    /// Asks a peer to take over as leader. Peers of the first release do not support this.
     pub(super) async fn hand_over(&self, successor: NodeId) {
         let link = self.to(successor);
         let connection = link.and_then(|link| link.connection.borrow().clone());
@@ -252,7 +252,7 @@ impl Links {
         }
     }
 
-    /// The nodes to dial may have changed.
+    /// Signals that the set of nodes to dial may have changed.
     pub(super) fn redial(&self) {
         self.redial.notify_one();
     }
@@ -262,7 +262,8 @@ impl Links {
         self.dialled.borrow_mut().remove(&peer);
     }
 
-    /// Whether all that were dialled belong to another cell: then it is this node that is wrong.
+    /// Whether all dialled nodes belong to another cell, which means that this node is
+    /// misconfigured.
     fn all_are_foreign(&self) -> bool {
         let dialled = self.dialled.borrow();
         !dialled.is_empty() && dialled.values().all(|to| to.foreign.get())
@@ -280,7 +281,7 @@ impl Links {
     }
 }
 
-/// The first frame of a stream.
+/// Encodes the first frame of a stream.
 fn encoded<T: Serialize>(introduction: &T) -> Vec<u8> {
     let mut bytes = Vec::new();
     let fits = frame::encode(introduction, &mut bytes);

@@ -28,7 +28,7 @@ pub(super) fn watch(config: &NodeConfig, on_hangup: bool) -> Reloads {
     }
 }
 
-/// Reloads whenever there is a reason. Files that cannot be used change nothing.
+/// Reloads the credentials on each file change or SIGHUP. Unusable files change nothing.
 pub(super) async fn keep_current(
     mut reloads: Reloads,
     config: NodeConfig,

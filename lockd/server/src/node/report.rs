@@ -1,4 +1,4 @@
-//! What the node's threads tell its loop.
+//! Results that the node's worker threads report to its loop.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -17,7 +17,7 @@ pub(super) enum Done {
     Loaded(LoadId, Vec<Entry>),
     /// An entry of the log cannot be read.
     Damaged(Slot),
-    /// The snapshot that the log goes on from cannot be read.
+    /// The snapshot that the log continues from cannot be read.
     SnapshotDamaged,
     /// Bytes of a snapshot were read.
     ChunkLoaded(LoadId, Bytes),
@@ -29,15 +29,15 @@ pub(super) enum Done {
     SnapshotTaken(SnapshotMeta),
     /// A snapshot could not be made.
     NotTaken(CompactFailure),
-    /// The log makes another state than the node's own at this slot.
+    /// Replaying the log up to this slot produced a state that differs from the node's.
     Diverged(Slot),
-    /// What the disk holds was written by another version.
+    /// The data on disk was written by another version.
     Unreadable(String),
     /// The disk failed: the node must end.
     Failed(StoreError),
 }
 
-/// Where threads put their reports. Clones are the same.
+/// The queue of results from the worker threads. Clones share the queue.
 #[derive(Clone, Debug)]
 pub(super) struct Reports {
     done: Arc<Mutex<Vec<Done>>>,
@@ -57,7 +57,7 @@ impl Reports {
         self.wake.notify_one();
     }
 
-    /// What was reported since the last call, in order.
+    /// Returns the results reported since the last call, in order.
     pub(super) fn take(&self) -> Vec<Done> {
         std::mem::take(&mut *self.done.lock().unwrap_or_else(PoisonError::into_inner))
     }

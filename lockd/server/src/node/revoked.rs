@@ -1,4 +1,4 @@
-//! Revoked certificates (RFC 5280, 5): closes the connections that were made with them before.
+//! Tracks revoked certificates (RFC 5280, 5), and closes existing connections that use them.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +22,7 @@ impl Revoked {
     /// Reads these lists.
     ///
     /// # Errors
-    /// Why one cannot be read.
+    /// A message, if a list cannot be parsed.
     pub(super) fn of(lists: &[CertificateRevocationListDer<'_>]) -> Result<Revoked, String> {
         let mut revoked = BTreeSet::new();
         for list in lists {
@@ -55,8 +55,8 @@ impl Revoked {
         hex(all.finish().as_ref())
     }
 
-    /// The issuers and serial numbers, in order. They are the same at all nodes, even if each has a
-    /// list with a signature of its own.
+    /// Returns the issuers and serial numbers, in order. They are equal at all nodes, even if the
+    /// nodes' lists have different signatures.
     pub(super) fn parts(&self) -> impl Iterator<Item = &[u8]> {
         let keys = self.0.iter();
         keys.flat_map(|(authority, serial)| [&authority[..], &serial[..]])

@@ -12,7 +12,7 @@ use super::report::{Done, Reports};
 use super::worker::Worker;
 use crate::limits::SCRUB_STEP_BYTES;
 
-/// Starts the thread. It ends when the way to it is dropped.
+/// Starts the thread, which exits when the worker is dropped.
 pub(super) fn start(
     store: Arc<FileStore>,
     reports: Reports,

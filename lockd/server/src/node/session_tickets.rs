@@ -1,4 +1,4 @@
-//! TLS session tickets (RFC 8446, 2.2): a client that returns shows one in place of its
+//! TLS session tickets (RFC 8446, 2.2). A returning client presents one in place of its
 //! certificate, and its handshake needs no signature. So a new leader takes over the clients of a
 //! dead one sooner.
 //!
@@ -18,13 +18,13 @@ use rustls::server::ProducesTickets;
 /// How long a client may use a ticket: as long as RFC 8446, 4.6.1 allows.
 const LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// Names what the keys are for.
+/// HKDF salt that names the purpose of the keys.
 const SALT: &[u8] = b"lockd TLS session tickets 1";
 
-/// Bytes of the number of a period, which is in front of a ticket.
+/// Length of the period number at the start of a ticket, bytes.
 const PERIOD_LEN: usize = 4;
 
-/// Makes and opens tickets. Each [`LIFETIME`] has a key of its own.
+/// Encrypts and decrypts session tickets, with a separate key for each [`LIFETIME`] period.
 #[derive(Debug)]
 pub(super) struct SessionTickets(Prk);
 
@@ -72,7 +72,7 @@ impl ProducesTickets for SessionTickets {
     fn decrypt(&self, ticket: &[u8]) -> Option<Vec<u8>> {
         let (period, rest) = ticket.split_first_chunk::<PERIOD_LEN>()?;
         let (nonce, sealed) = rest.split_first_chunk::<NONCE_LEN>()?;
-        // The node that made it may be a little ahead.
+        // The clock of the issuing node may be a little ahead.
         if u32::from_be_bytes(*period).abs_diff(current_period()) > 1 {
             return None;
         }
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_opens_what_another_node_of_the_cell_has_sealed() {
+    fn nodes_with_equal_credentials_share_tickets() {
         let ticket = tickets(b"seed", &[b"ca", b"crl"]).encrypt(b"session");
         let ticket = ticket.expect("there is a random number");
         let opened = tickets(b"seed", &[b"ca", b"crl"]).decrypt(&ticket);
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_ticket_is_not_opened() {
+    fn truncated_or_altered_ticket_is_rejected() {
         let tickets = tickets(b"seed", &[]);
         let ticket = tickets.encrypt(b"session").expect("a random number");
         for end in 0..ticket.len() {

@@ -1,7 +1,7 @@
 //! The node's one loop: passes each input to the core, and carries out the work that it returns.
 //!
-//! Everything except disk I/O runs on one thread: readers put what they read into the core and wake
-//! the loop, which takes a turn for all of it together.
+//! Everything except disk I/O runs on one thread. Readers pass their input to the core and wake the
+//! loop, which processes all of it in one turn.
 
 use std::cell::{RefCell, RefMut};
 use std::collections::HashMap;
@@ -47,12 +47,12 @@ pub(super) struct Threads {
     pub(super) memory: Worker<PeerMemory>,
     pub(super) addresses: RefCell<AddressBook>,
     pub(super) _scrubber: Worker<Infallible>,
-    /// Takes no orders. Ends after the disk's thread: its last marker covers the last write.
+    /// Dropped after the disk thread, so that the last marker covers the last write.
     pub(super) _marker: Worker<Infallible>,
     pub(super) reports: Reports,
 }
 
-/// What the tasks of a node share.
+/// State shared by a node's tasks.
 pub(super) struct Shell {
     core: RefCell<Core>,
     wake: Arc<Notify>,
@@ -88,7 +88,7 @@ impl Shell {
         }
     }
 
-    /// The core, for as long as nothing is awaited.
+    /// Borrows the core. The borrow must not be held across an await.
     pub(super) fn core(&self) -> RefMut<'_, Core> {
         self.core.borrow_mut()
     }
@@ -103,7 +103,7 @@ impl Shell {
         leader.is_some_and(|leader| leader != self.links.hello().node)
     }
 
-    /// Whose certificates are good no more, now and from then on.
+    /// Subscribes to the set of revoked certificates.
     pub(super) fn revoked(&self) -> watch::Receiver<Revoked> {
         self.revoked.subscribe()
     }
@@ -116,19 +116,19 @@ impl Shell {
         &self.monitoring
     }
 
-    /// Something was handed to the core: take a turn soon.
+    /// Schedules a turn of the loop. Call this after passing input to the core.
     pub(super) fn wake(&self) {
         self.wake.notify_one();
     }
 
-    /// A client's connection, and what tells its writer that there is something to write.
+    /// Registers a client connection. Returns its id and the notifier that wakes its writer.
     pub(super) fn join(
         &self,
         role: &Role,
         rights: Rights,
         address: SocketAddr,
     ) -> (ConnectionId, Rc<Notify>) {
-        // IPv4 as such, although one socket may serve both.
+        // A dual-stack socket reports IPv4 clients as mapped IPv6 addresses.
         let address = SocketAddr::new(address.ip().to_canonical(), address.port());
         let id = self.core().joined(role, address.to_string());
         self.core().limit(id, rights);
@@ -142,7 +142,7 @@ impl Shell {
         self.writers.borrow_mut().remove(&id);
     }
 
-    /// Whether to speak with the node that introduced itself so and whose certificate names `peer`.
+    /// Admits or refuses the node that sent `introduction` and whose certificate names `peer`.
     pub(super) fn admit(
         self: &Rc<Shell>,
         peer: NodeId,
@@ -176,7 +176,7 @@ impl Shell {
         }
         drop(core);
         if started_again {
-            // The connection to what it was leads nowhere, which QUIC would take long to see.
+            // The connection to the peer's old process is dead, which QUIC would be slow to detect.
             self.links.hang_up(peer);
             self.dial_members();
         }
@@ -186,8 +186,9 @@ impl Shell {
         Ok(())
     }
 
-    /// A connection to a peer has ended. If the peer knows this node with another disk, this node
-    /// ends: perhaps only that peer can tell, because this node knows none of the present members.
+    /// Handles a closed peer connection. This node stops if the peer knows it with another disk.
+    /// That peer may be the only one to notice, because this node may know none of the current
+    /// members.
     pub(super) fn parted(&self, peer: NodeId, connection: &Connection) {
         let Some(ConnectionError::ApplicationClosed(close)) = connection.close_reason() else {
             return;
@@ -214,12 +215,12 @@ impl Shell {
         }
     }
 
-    /// Every peer belongs to another cell.
+    /// Stops this node because every peer belongs to another cell.
     pub(super) fn refused_as_foreign(&self, peer: NodeId, reason: String) {
         self.refuse(ServeError::OtherCell { peer, reason });
     }
 
-    /// Nothing can be sent or received any more.
+    /// Stops this node because its socket has failed.
     pub(super) fn socket_failed(&self) {
         self.refuse(ServeError::Socket);
     }
@@ -229,8 +230,8 @@ impl Shell {
         self.wake();
     }
 
-    /// Takes turns until `shutdown` ends or the node cannot go on. A leader has another one lead
-    /// before it stops.
+    /// Runs the loop until `shutdown` completes or the node fails. A leader hands over before it
+    /// stops.
     pub(super) async fn run(
         self: &Rc<Shell>,
         shutdown: impl Future<Output = ()>,
@@ -242,16 +243,16 @@ impl Shell {
         self.hand_over().await
     }
 
-    /// If this node leads, has another one lead.
+    /// Hands the leadership over to another node, if this node leads.
     async fn hand_over(self: &Rc<Shell>) -> Result<(), ServeError> {
         let is_reachable = |node| self.links.remote(node).is_some();
         let end = Instant::now() + HAND_OVER_MAX;
         let mut asked = None;
         while Instant::now() < end && !self.follows() {
-            // One at a time: two would take votes from each other.
+            // Ask one successor at a time: two would split the vote.
             let next = asked.filter(|asked| is_reachable(*asked));
             let Some(successor) = next.or_else(|| self.core().successor(is_reachable)) else {
-                // It does not lead, or the whole cell is stopping.
+                // This node does not lead, or the whole cell is stopping.
                 return Ok(());
             };
             if asked.replace(successor) != Some(successor) {
@@ -264,13 +265,13 @@ impl Shell {
             self.take_turns(sleep(HAND_OVER_RETRY), is_done).await?;
         }
         if asked.is_some() {
-            // Clients are told where to go.
+            // Stay long enough to redirect the clients.
             self.take_turns(sleep(LAST_REDIRECTS), || false).await?;
         }
         Ok(())
     }
 
-    /// Takes turns until `end` ends, or after a turn `is_enough`.
+    /// Runs the loop until `end` completes, or `is_enough` returns true after a turn.
     async fn take_turns(
         self: &Rc<Shell>,
         end: impl Future<Output = ()>,
@@ -290,7 +291,7 @@ impl Shell {
                 () = self.wake.notified() => {}
                 () = &mut timer => {
                     armed = None;
-                    // Turns that follow each other at once must not keep the readers waiting.
+                    // Back-to-back turns must not starve the readers.
                     tokio::task::yield_now().await;
                 }
                 () = &mut end => return Ok(()),
@@ -350,7 +351,7 @@ impl Shell {
         }
     }
 
-    /// Has the nodes dialled that this one is to look for, and no others.
+    /// Updates the outgoing connections to match the core's list of peers.
     fn dial_members(&self) {
         self.links.redial();
     }

@@ -1,4 +1,4 @@
-//! Where a node keeps its log and its snapshots.
+//! Creates, opens and recovers the store with a node's log and snapshots.
 
 use std::fs::{self, File};
 use std::io;
@@ -33,11 +33,11 @@ const DENIALS: [Errno; 6] = [
     Errno::FBIG,
 ];
 
-/// Makes a node's store in `data`, which must not exist. It begins with `state`, if there is one,
-/// as all members' stores have to.
+/// Creates a node's store in `data`, which must not exist. The store begins with `state`, if given,
+/// which must be the same for all members.
 ///
 /// # Errors
-/// A message that says what is in the way.
+/// A message that describes the failure.
 pub(crate) fn create(
     data: &Path,
     cell: CellId,
@@ -59,7 +59,7 @@ pub(crate) fn create(
     begun.map_err(|error| error.to_string())
 }
 
-/// Has an empty log begin behind a snapshot of `state`, which takes the first slot.
+/// Starts an empty log after a snapshot of `state` in the first slot.
 fn begin_with(store: &FileStore, state: &State, membership: &Membership) -> Result<(), StoreError> {
     let origin = Ballot::floor(membership.epoch);
     let snapshots = store.snapshots();
@@ -88,13 +88,14 @@ fn restart_behind(snapshot: SnapshotMeta) -> WriteBatch {
 /// Opens a node's store.
 ///
 /// # Errors
-/// If it is not this node's, or cannot be used.
+/// If the store belongs to another node, or is unusable.
 pub(super) fn open(data: &Path, cell: CellId, node: NodeId) -> Result<Arc<FileStore>, ServeError> {
     verdict::check(data)?;
     drop_cached_pages(data).map_err(refused)?;
     let opened = FileStore::open(data, paxos::CellId(cell.0), paxos::NodeId(node.0));
     let store = opened.map_err(refused)?;
-    // Otherwise the node would serve until its first snapshot or segment, and so would its peers.
+    // Check write access now. Otherwise the node, and likewise its peers, would fail only at the
+    // first snapshot or new segment.
     let needed = Access::WRITE_OK | Access::EXEC_OK;
     rustix::fs::accessat(CWD, data, needed, AtFlags::empty())
         .map_err(|errno| ServeError::Denied(io_error(data, errno.into())))?;
@@ -167,7 +168,7 @@ pub(super) fn failed(error: StoreError) -> ServeError {
     }
 }
 
-/// What a node knows, and the membership, from a copy of its data that lacks nothing.
+/// Reads the state and the membership from a complete copy of a node's data directory.
 pub(crate) fn read_copy(
     copy: &Path,
     cell: CellId,
@@ -188,7 +189,7 @@ pub(crate) fn read_copy(
     Ok((replay, membership))
 }
 
-/// What a node starts with: what its acceptor knew, and the state that its log makes.
+/// Recovers the acceptor's state, and replays the decided entries of the log.
 pub(super) fn recover(store: &FileStore) -> Result<(Recovered, Replay), ServeError> {
     let recovered = store.load().map_err(refused)?;
     let mut replay = match &recovered.snapshot {
@@ -203,7 +204,7 @@ pub(super) fn recover(store: &FileStore) -> Result<(Recovered, Replay), ServeErr
         let read = store.read(replay.slot.next(), recovered.decided, REPLAY_BYTES);
         let read = read.map_err(refused)?;
         if read.entries.is_empty() {
-            // It could be read when the store was opened, and cannot any more.
+            // The entry was readable when the store was opened, but no longer is.
             let what = "log";
             return Err(ServeError::Store(StoreError::Damaged { what }));
         }

@@ -1,4 +1,4 @@
-//! What a certificate says, read once for each connection.
+//! Parses a certificate's role, rights and serial number, once for each connection.
 
 use lockd_protocol::rights::Rights;
 use lockd_protocol::roles::Role;
@@ -6,23 +6,23 @@ use quinn::Connection;
 use rustls::pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
 
-/// An authority's name, and the serial number of a certificate that it has made.
+/// The issuer's name and the serial number of a certificate.
 pub(super) type Serial = (Vec<u8>, Vec<u8>);
 
-/// What a certificate says of its owner.
+/// The owner of a certificate.
 #[derive(Debug)]
 pub struct Subject {
-    /// `None`: it was not made by lockd.
+    /// `None` if the certificate names no lockd role.
     pub role: Option<Role>,
-    /// What it lets a client do.
+    /// The rights that the certificate grants a client.
     pub rights: Rights,
     pub(super) serial: Serial,
-    /// When its time ended, if that is over. TLS has checked this, unless the session was resumed.
+    /// The expiry date, if it has passed. TLS has checked this, unless the session was resumed.
     pub(super) expired: Option<String>,
 }
 
 impl Subject {
-    /// What the verified certificate of the other side says.
+    /// Parses the verified certificate of the connection's other side.
     pub(super) fn shown_on(connection: &Connection) -> Option<Subject> {
         let chain = connection
             .peer_identity()?
@@ -31,7 +31,7 @@ impl Subject {
         chain.first().map(Subject::of)
     }
 
-    /// Reads a certificate. One that cannot be read has no role and no rights.
+    /// Parses a certificate. An unparsable certificate has no role and no rights.
     pub fn of(certificate: &CertificateDer<'_>) -> Subject {
         let parsed = X509Certificate::from_der(certificate);
         let mut subject = Subject {

@@ -27,14 +27,13 @@ use super::ticket_seed;
 /// Why a node's certificates cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// A file cannot be read, or is not what it should be.
+    /// A file is unreadable or has invalid contents.
     #[error("{path}: {reason}")]
     File {
         path: PathBuf,
-        /// What is wrong with it.
         reason: String,
     },
-    /// Certificate and key do not go together, or are not fit for TLS.
+    /// The certificate and the key do not match, or are unsuitable for TLS.
     #[error("the node's certificate cannot be used: {0}")]
     Unusable(String),
     /// The certificate has another role.
@@ -56,7 +55,6 @@ pub(super) struct NodeTls {
     pub(super) server: Arc<QuicServerConfig>,
     /// For connecting to peers.
     pub(super) peer: Arc<QuicClientConfig>,
-    /// Whose certificates are good no more.
     pub(super) revoked: Revoked,
 }
 
@@ -73,7 +71,7 @@ impl NodeTls {
     }
 }
 
-/// The node's certificate, and those by which it checks others.
+/// The node's certificate chain, and the authorities and revocation lists that verify others.
 struct Trust {
     chain: Vec<CertificateDer<'static>>,
     authorities: Vec<CertificateDer<'static>>,
@@ -99,7 +97,7 @@ impl Trust {
         })
     }
 
-    /// For connections that others dial.
+    /// Builds the configuration for incoming connections.
     fn server(&self, config: &NodeConfig) -> Result<ServerConfig, TlsError> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let roots = self.roots.clone();
@@ -125,7 +123,7 @@ impl Trust {
             .with_client_cert_verifier(verifier)
             .with_single_cert(self.chain.clone(), private_key(&config.key)?)
             .map_err(unusable)?;
-        // The first that the other side speaks as well.
+        // In order of preference.
         server.alpn_protocols = [&[CLIENT_ALPN.to_vec()], &of_peers()[..]].concat();
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.max_early_data_size = 0;
@@ -141,7 +139,7 @@ impl Trust {
         Ok(server)
     }
 
-    /// For connections to other nodes.
+    /// Builds the configuration for connections to other nodes.
     fn peer(&self, config: &NodeConfig) -> Result<ClientConfig, TlsError> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let roots = self.roots.clone();
@@ -201,7 +199,7 @@ pub fn verify_own(config: &NodeConfig) -> Result<(), TlsError> {
     }
 }
 
-/// What nodes speak with each other, newest first.
+/// Returns the ALPN protocols between nodes, newest first.
 fn of_peers() -> Vec<Vec<u8>> {
     vec![PEER_ALPN_WITH_ADDRESSES.to_vec(), PEER_ALPN.to_vec()]
 }
@@ -285,7 +283,7 @@ mod tests {
     use crate::provision::init::{InitOptions, init};
 
     #[test]
-    fn a_client_resumes_with_any_node_until_a_certificate_is_revoked() {
+    fn sessions_resume_at_any_node_until_a_revocation() {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path().join("cell");
         let cell = init(&root, &InitOptions::default()).unwrap();
@@ -302,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ticket_key_that_was_cut_off_seals_no_sessions() {
+    fn truncated_ticket_key_disables_resumption() {
         let directory = tempfile::tempdir().unwrap();
         let cell = init(&directory.path().join("cell"), &InitOptions::default()).unwrap();
         let config = NodeConfig::load(&cell.nodes[0]).unwrap();

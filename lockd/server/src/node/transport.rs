@@ -28,13 +28,13 @@ const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 pub(super) const CLOSE_WRONG_ROLE: VarInt = VarInt::from_u32(roles::CLOSE_WRONG_ROLE);
 /// Connection closed because the certificate has expired.
 pub(super) const CLOSE_EXPIRED: VarInt = VarInt::from_u32(roles::CLOSE_EXPIRED);
-/// Connection closed because its bytes made no sense.
+/// Connection closed because of malformed data.
 pub(super) const CLOSE_BAD_BYTES: VarInt = VarInt::from_u32(2);
 /// Connection closed because the node stops.
 pub(super) const CLOSE_STOPPING: VarInt = VarInt::from_u32(3);
-/// Connection closed because the node has too many.
+/// Connection closed because the node has too many connections.
 pub(super) const CLOSE_TOO_MANY: VarInt = VarInt::from_u32(4);
-/// Connection closed after its farewell was written.
+/// Connection closed after its last frame was written.
 pub(super) const CLOSE_DISMISSED: VarInt = VarInt::from_u32(5);
 
 /// Assumed round trip before one is measured. A dial's first packet that finds no listener yet is
@@ -47,14 +47,14 @@ pub(super) const CLOSE_OTHER_CELL: VarInt = VarInt::from_u32(roles::CLOSE_OTHER_
 /// Connection closed because the other node's disk is not the one that its number stands for.
 pub(super) const CLOSE_OTHER_DISK: VarInt = VarInt::from_u32(roles::CLOSE_OTHER_DISK);
 
-/// Streams that a peer speaks on at once: see `peers`.
+/// Maximum concurrent streams from a peer: see `peers`.
 const PEER_STREAMS: VarInt = VarInt::from_u32(3);
 
-/// Packets that a peer may take before it acknowledges them. It answers on another connection, so
-/// each acknowledgement is a packet of its own. Fewer than the first congestion window holds.
+/// Packets that a peer may receive before it must acknowledge them. The peer replies on another
+/// connection, so each acknowledgement costs a packet. Less than the initial congestion window.
 const PEER_PACKETS_UNACKNOWLEDGED: VarInt = VarInt::from_u32(7);
 
-/// What both kinds of connections have in common.
+/// Returns the settings common to incoming and outgoing connections.
 fn base_transport() -> TransportConfig {
     let mut transport = TransportConfig::default();
     transport.max_idle_timeout(IdleTimeout::try_from(IDLE_TIMEOUT).ok());
@@ -67,18 +67,18 @@ fn base_transport() -> TransportConfig {
 /// Bytes that QUIC keeps of one connection until the other side has acknowledged them.
 const SEND_WINDOW: u64 = 1 << 20;
 
-/// Bytes that a client may have under way before they are read. All connections share a socket: if
-/// a few that flood could fill its buffer, packets of the others and of peers would be lost.
+/// Receive window for a client, bytes. All connections share a socket: if a few flooding clients
+/// could fill its buffer, packets of other clients and of peers would be lost.
 const CLIENT_WINDOW: VarInt = VarInt::from_u32(128 * 1024);
 
-/// The same for a peer, which does not flood.
+/// Receive window for a peer, bytes. Peers are trusted not to flood.
 pub(super) const PEER_WINDOW: VarInt = VarInt::from_u32(16 << 20);
 
-/// Settings of connections that others dial; for peers the window is widened.
+/// Returns the settings for incoming connections. A peer's receive window is widened later.
 ///
-/// Larger packets are not tried here. Answers to clients are small, a peer is spoken with on the
-/// connection that this node has dialled, and a dozen probes to each client would be a third of the
-/// work when all come at once.
+/// MTU discovery is off. Answers to clients are small, messages to peers use the connection that
+/// this node dialled, and a dozen probes to each client would be a third of the work when all
+/// clients connect at once.
 fn server_transport() -> TransportConfig {
     let mut transport = base_transport();
     transport.mtu_discovery_config(None);
@@ -104,8 +104,7 @@ pub(super) fn peer_transport() -> TransportConfig {
     transport
 }
 
-/// The node's UDP socket with QUIC on it, driven by `runtime`: at the first of these addresses that
-/// the machine has.
+/// Binds a QUIC endpoint, driven by `runtime`, to the first of `addresses` that is available.
 pub(super) fn bind(
     addresses: &[SocketAddr],
     tls: Arc<QuicServerConfig>,
@@ -119,14 +118,14 @@ pub(super) fn bind(
     Endpoint::new(EndpointConfig::default(), config, socket, runtime)
 }
 
-/// How connections are taken that others dial.
+/// Builds the configuration for incoming connections.
 pub(super) fn server_config(tls: Arc<QuicServerConfig>) -> ServerConfig {
     let mut config = ServerConfig::with_crypto(tls);
     config.transport_config(Arc::new(server_transport()));
     config
 }
 
-/// How long a node that stops waits for its farewells to be heard.
+/// How long a stopping node waits for its close frames to be delivered.
 pub(super) const FAREWELL: Duration = Duration::from_millis(300);
 
 /// The protocol that both sides have agreed on.

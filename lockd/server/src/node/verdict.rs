@@ -40,7 +40,7 @@ const RECORD_RETRY: Duration = Duration::from_millis(200);
 pub struct Verdict {
     path: PathBuf,
     reason: String,
-    /// Whether the disk failed. Otherwise it was rolled back.
+    /// Whether the disk failed, as opposed to being rolled back.
     pub disk_failed: bool,
 }
 

@@ -1,4 +1,4 @@
-//! A thread that takes orders one after the other.
+//! A thread that processes jobs in order.
 
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::{self, JoinHandle};
@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use crate::limits::WORKER_END_MAX;
 
-/// How often a thread that is to end is looked at.
+/// Interval at which a stopping thread is polled.
 const LOOK_INTERVAL: Duration = Duration::from_millis(1);
 
-/// A thread and the way to it. Dropped, it lets the thread do what was ordered, and waits for it:
-/// then nothing of the node's files is in use any more. Unless the disk is stuck, which must not
-/// keep the process from ending.
+/// A thread and its job queue. On drop, waits for the thread to finish the queued jobs, so that the
+/// node's files are no longer in use. The wait has a timeout, because a stuck disk must not keep
+/// the process from exiting.
 #[derive(Debug)]
 pub(super) struct Worker<T> {
     orders: Option<Sender<T>>,

@@ -87,12 +87,12 @@ impl Authority {
         list.signed_by(&self.issuer)?.pem()
     }
 
-    /// Its own certificate, PEM.
+    /// Returns the authority's certificate, PEM.
     pub(crate) fn certificate(&self) -> &str {
         &self.pem
     }
 
-    /// Signs a certificate for this key, PEM. Without `until` it never expires.
+    /// Signs a certificate for `key`, and returns it as PEM. Without `until`, it never expires.
     pub(crate) fn certify(
         &self,
         role: &Role,
@@ -139,7 +139,7 @@ impl Authority {
     }
 }
 
-/// The name of a cell's authority in all that it signs.
+/// Returns the issuer name of a cell's authority.
 pub(crate) fn authority_name(cell: CellId) -> String {
     format!("lockd cell {cell}")
 }

@@ -1,4 +1,4 @@
-//! Backups of a cell, which `lockd restore` makes a new cell of.
+//! Backups of a cell, from which `lockd restore` creates a new cell.
 //!
 //! A backup is a directory. `state` is a snapshot of one node's state. `keys/` has the authority
 //! and the ticket key, so that clients trust new nodes, and `keys/cell/` the records in the cell's
@@ -55,7 +55,7 @@ const CELL_RECORDS: [&str; 4] = [
 /// Copy of the node's data, while it is read.
 const COPY: &str = "copy";
 
-/// Copies that are made of a running node's data until nothing changed meanwhile that matters.
+/// Maximum attempts to get a consistent copy of a running node's data.
 const COPIES_MAX: u32 = 3;
 
 /// Bytes of the state read at once.
@@ -75,7 +75,7 @@ pub enum BackupError {
     /// A file or directory cannot be read or written.
     #[error("{path}: {source}")]
     File { path: PathBuf, source: io::Error },
-    /// The operator has not said for how long clients may still believe in their locks.
+    /// The operator has not stated how long clients may still assume that they hold their locks.
     #[error(
         "{loss}. To confirm that, say for how long a client may still believe in its lock: \
          `--longest-ttl TIME`, with the longest TTL or `hold` of any client (in this backup {}), \
@@ -83,7 +83,7 @@ pub enum BackupError {
         humantime::format_duration((*longest).into())
     )]
     Unconfirmed { loss: Loss, longest: Millis },
-    /// The pause would end while a client of the lost cell may still believe in its lock.
+    /// The pause would end while a client of the lost cell may still assume that it holds its lock.
     #[error(
         "--longest-ttl is too short: a session in this backup has a TTL of {ttl}. Give at least \
          {ttl}; once all old clients are stopped, `lockd end-pause` ends the pause early",
@@ -122,15 +122,15 @@ pub struct Loss {
 #[derive(Debug)]
 pub struct Backup {
     pub cell: CellId,
-    /// Addresses of its members, in order of their numbers.
+    /// Addresses of the members, in order of their numbers.
     pub addresses: Vec<HostPort>,
-    /// When it was taken, seconds since 1970.
+    /// When the backup was taken, seconds since 1970.
     pub taken: u64,
     /// The highest number that a node had.
     pub newest_node: NodeId,
-    /// The epoch of its membership.
+    /// The epoch of the membership.
     pub epoch: Epoch,
-    /// Its sessions and locks.
+    /// The sessions and locks.
     pub state: State,
 }
 
@@ -150,11 +150,11 @@ struct Manifest {
 }
 
 impl Backup {
-    /// Writes a backup of what a node knows to `dir`, which must not exist. The node may run.
-    /// `cell` is the directory that `lockd init` made; from there comes the authority's key.
+    /// Writes a backup of a node's state to `dir`, which must not exist. The node may be running.
+    /// `cell` is the directory that `lockd init` created, which provides the authority's key.
     ///
     /// # Errors
-    /// [`BackupError`] says what is in the way.
+    /// See [`BackupError`] for the possible causes.
     pub fn take(
         config: &NodeConfig,
         cell: Option<&Path>,
@@ -191,7 +191,7 @@ impl Backup {
             digest: digest(&backup.state),
         };
         write(&dir.join(MANIFEST_FILE), &to_toml(&manifest)?)?;
-        // What was written is what counts.
+        // Read the backup back to verify it.
         Backup::load(dir)
     }
 
@@ -227,7 +227,7 @@ impl Backup {
         })
     }
 
-    /// What a restore of it loses. A backup from the future counts as one of this moment.
+    /// Returns the point after which a restore loses data. A future timestamp is clamped to now.
     pub(crate) fn loss(&self) -> Loss {
         Loss {
             token: self.state.last_token(),

@@ -1,5 +1,5 @@
-//! Certificates for further clients and operators of a cell, and the list of revoked ones, which
-//! nodes read (`server::revoked`).
+//! Issues certificates for additional clients and operators, and maintains the revocation list that
+//! nodes read (`node::revoked`).
 
 use std::fs::{self, File};
 use std::io;
@@ -37,7 +37,7 @@ const LIST_END: &str = "-----END X509 CRL-----";
 /// `lockd init` put the cell's authority. Returns its `client.toml`.
 ///
 /// # Errors
-/// [`InitError`] says what is in the way.
+/// See [`InitError`] for the possible causes.
 pub fn add(dir: &Path, cell: CellId, role: &Role, rights: &Rights) -> Result<PathBuf, InitError> {
     let (Role::Client(name) | Role::Operator(name)) = role else {
         return Err(InitError::ClientName(role.identity()));
@@ -71,7 +71,7 @@ pub struct Revoked {
 /// `dir`. Refuses a name that a complete register does not have, since it is probably misspelt.
 ///
 /// # Errors
-/// [`InitError`] says what is in the way.
+/// See [`InitError`] for the possible causes.
 pub fn revoke(dir: &Path, cell: CellId, name: &str) -> Result<Revoked, InitError> {
     revoke_name(dir, cell, name, false)
 }
@@ -89,7 +89,7 @@ pub fn revoke_name(
     let register = Register::load_with_files(dir)?;
     let entries = register.entries.iter().filter(|entry| entry.name == name);
     let mut serials: Vec<SerialNumber> = entries.filter_map(Entry::serial).collect();
-    // The directory may have been named after something else than its certificate.
+    // The directory's name may differ from the name in its certificate.
     let file = dir.join(name).join("cert.pem");
     if file.exists() {
         let serial = serial_of(&file)?;
@@ -131,14 +131,14 @@ pub fn revoke_name(
 /// The revocation lists beside the authority's key.
 #[derive(Default)]
 pub struct Revocations {
-    /// What the cell's own authority has revoked.
+    /// Certificates revoked by the cell's own authority.
     pub(crate) own: Vec<RevokedCertParams>,
     /// The lists of other authorities, PEM.
     others: String,
 }
 
 impl Revocations {
-    /// Reads them; none if nothing has been revoked yet.
+    /// Reads the lists in `dir`; they are empty if nothing has been revoked yet.
     pub fn load(dir: &Path, cell: CellId) -> Result<Revocations, InitError> {
         let (path, name) = (dir.join(REVOKED_FILE), authority_name(cell));
         let mut all = Revocations::default();
@@ -174,7 +174,7 @@ impl Revocations {
     }
 }
 
-/// An entry of a list, to be signed again.
+/// Converts an entry of a parsed list, so that it can be signed again.
 fn entry(revoked: &RevokedCertificate<'_>) -> RevokedCertParams {
     let seconds = u64::try_from(revoked.revocation_date.timestamp()).unwrap_or(0);
     RevokedCertParams {
@@ -206,10 +206,10 @@ pub(crate) fn unusable(path: &Path, error: impl std::fmt::Display) -> InitError 
 pub fn take_turn(dir: &Path) -> Result<File, InitError> {
     let path = dir.join(LOCK_FILE);
     let file = File::options().create(true).append(true).open(&path);
-    // Another user may have made it, and to read is enough on most file systems.
+    // Another user may own the file. Read access is enough to lock it on most file systems.
     let file = file.or_else(|_| File::open(&path));
     let locked = file.and_then(|file| match file.lock() {
-        // Some file systems have no locks. There, people have to take turns.
+        // Some file systems have no locks. There, users must avoid concurrent commands.
         Err(error) if error.kind() != io::ErrorKind::Unsupported => Err(error),
         _ => Ok(file),
     });
@@ -221,7 +221,7 @@ pub(crate) fn replace(path: &Path, text: &str) -> Result<(), InitError> {
     replace_by(write, path, text)
 }
 
-/// The same for a file that only its owner may read.
+/// Atomically replaces a file that only its owner may read.
 pub(crate) fn replace_secret(path: &Path, text: &str) -> Result<(), InitError> {
     replace_by(write_secret, path, text)
 }

@@ -42,11 +42,11 @@ pub const TICKET_KEY_FILE: &str = "ticket.key";
 /// The highest number that a prepared node was given, beside the authority's key.
 pub(crate) const NEWEST_NODE_FILE: &str = "newest-node";
 
-/// Ports for addresses that name none: below those that the kernel gives to outgoing connections,
-/// so that a node which is started again finds its own still free.
+/// Range for automatically chosen ports. It lies below the kernel's ephemeral ports, so that a
+/// restarted node finds its port still free.
 const PORTS: Range<u16> = 15_000..32_000;
 
-/// How many of them are tried before any free port will do.
+/// Attempts to find a free port in [`PORTS`] before falling back to any free port.
 const PORTS_TRIED: u32 = 1000;
 
 #[derive(Clone, Debug)]
@@ -58,16 +58,16 @@ pub struct InitOptions {
     pub clients: Vec<String>,
     /// Sizes of the quorums; majorities if not given.
     pub quorums: Option<Quorums>,
-    /// The cell that had this one's locks before, if there was one.
+    /// The cell that previously served this cell's locks, if any.
     pub predecessor: Option<Predecessor>,
 }
 
-/// What a new cell knows of the cell that had its locks before.
+/// The cell that previously served a new cell's locks.
 #[derive(Clone, Copy, Debug)]
 pub struct Predecessor {
-    /// Its highest known token.
+    /// The predecessor's highest known token.
     pub token: Token,
-    /// For how long its clients may still believe in their locks, if any of them may.
+    /// How long the predecessor's clients may still assume that they hold their locks, if at all.
     pub longest_ttl: Option<Millis>,
 }
 
@@ -105,7 +105,7 @@ pub struct CellLayout {
 /// Makes a cell in `dir`, which must not exist or be empty.
 ///
 /// # Errors
-/// [`InitError`] says what is in the way.
+/// See [`InitError`] for the possible causes.
 pub fn init(dir: &Path, options: &InitOptions) -> Result<CellLayout, InitError> {
     let random = SystemRandom::new();
     let cell = CellId(draw(&random)?);
@@ -131,11 +131,11 @@ pub(crate) struct Founding {
     pub(crate) cell: CellId,
     pub(crate) authority: Authority,
     pub(crate) ticket_seed: Vec<u8>,
-    /// Certificates that were taken back, PEM.
+    /// Revocation lists, PEM.
     pub(crate) revoked: Option<String>,
     /// The highest number that was given to a node.
     pub(crate) newest_node: NodeId,
-    /// Of the first membership.
+    /// The epoch of the first membership.
     pub(crate) epoch: Epoch,
     pub(crate) state: Option<State>,
 }
@@ -202,17 +202,17 @@ pub struct PrepareOptions {
     pub cell: CellId,
     /// A number that no member ever had.
     pub node: NodeId,
-    /// Where it will be. Port 0 takes a free port of this machine.
+    /// The new node's address. Port 0 takes a free port of this machine.
     pub address: HostPort,
-    /// Where it finds the cell.
+    /// The members that the new node contacts.
     pub members: Vec<MemberConfig>,
 }
 
-/// Makes the directory of a node that is to join, in `dir` where `lockd init` put the cell's
-/// authority; its `node.toml` and its address.
+/// Creates the directory of a joining node in `dir`, where `lockd init` put the cell's authority.
+/// Returns the node's `node.toml` and its address.
 ///
 /// # Errors
-/// [`InitError`] says what is in the way.
+/// See [`InitError`] for the possible causes.
 pub fn prepare(dir: &Path, options: &PrepareOptions) -> Result<(PathBuf, HostPort), InitError> {
     let authority = Authority::load(dir, options.cell)?;
     let ticket_key = read(&dir.join(TICKET_KEY_FILE))?;
@@ -222,7 +222,7 @@ pub fn prepare(dir: &Path, options: &PrepareOptions) -> Result<(PathBuf, HostPor
         id: options.node.0,
         address: address.clone(),
     });
-    // First, because the directory may be moved away as soon as it is there.
+    // Record the number first, because the directory may be moved away as soon as it exists.
     note_newest(dir, options.node)?;
     let node = NewNode {
         cell: options.cell,
@@ -261,7 +261,7 @@ struct NewNode<'a> {
     incarnation: u64,
     members: Vec<MemberConfig>,
     membership: Membership,
-    /// What its log begins with.
+    /// The initial state of the node's log.
     state: Option<&'a State>,
 }
 
@@ -391,7 +391,7 @@ fn with_ports(addresses: &[HostPort]) -> Result<Vec<HostPort>, InitError> {
     Ok(complete)
 }
 
-/// A port that is free at the moment, and held until this is dropped.
+/// Binds a free port, which stays reserved until the socket is dropped.
 fn free_port(ip: IpAddr) -> io::Result<UdpSocket> {
     for _ in 0..PORTS_TRIED {
         let mut random = [0; 2];

@@ -30,11 +30,11 @@ pub struct Renewed {
     pub role: Role,
 }
 
-/// Renews these certificates, or all that are in the directories in `dir`, where `lockd init` put
-/// the cell's authority, and have not been revoked. None is replaced if one cannot be renewed.
+/// Renews `certificates`, or if that is empty, all unrevoked certificates in the subdirectories of
+/// `dir`, where `lockd init` put the cell's authority. If one cannot be renewed, none is replaced.
 ///
 /// # Errors
-/// [`InitError`] says what is in the way.
+/// See [`InitError`] for the possible causes.
 pub fn renew(
     dir: &Path,
     cell: CellId,
@@ -101,7 +101,7 @@ fn renew_one(
     let own = &chain[0];
     let (_, parsed) =
         X509Certificate::from_der(own).map_err(|error| no_good(&error.to_string()))?;
-    // The sender of a certificate could have written it.
+    // The certificate's sender could have forged it.
     if !is_signed_by(&chain, parsed.validity().not_before.timestamp(), authority) {
         return Err(no_good("it is not of this cell's authority"));
     }
@@ -117,7 +117,8 @@ fn renew_one(
     Ok((Renewed { path, role }, pem))
 }
 
-/// Whether the authority has made the certificate that was good from `since` on. It may be over.
+/// Whether the authority signed the certificate. Verifies at `since`, the start of its validity, so
+/// that an expired certificate passes.
 fn is_signed_by(chain: &[CertificateDer<'_>], since: i64, authority: &Authority) -> bool {
     let mut roots = RootCertStore::empty();
     let known = files::certificates(authority.certificate().as_bytes()).unwrap_or_default();
@@ -139,7 +140,7 @@ struct PublicKey {
 }
 
 impl PublicKey {
-    /// The one that an X.509 `SubjectPublicKeyInfo` holds, whose own bytes are these.
+    /// Finds the algorithm of the key `bytes` by matching its X.509 `SubjectPublicKeyInfo`.
     fn of(info: &[u8], bytes: &[u8]) -> Option<PublicKey> {
         let known = [
             &rcgen::PKCS_ECDSA_P256_SHA256,

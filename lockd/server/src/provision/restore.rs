@@ -1,9 +1,8 @@
 //! Makes a new cell from a backup, to replace a lost one.
 //!
-//! The cell's id, its authority and its ticket key stay, so clients and gateways go on with the
-//! files that they have. The nodes are new: they have other numbers and disks, and an epoch that
-//! the lost cell never reached. So a node of the lost cell that comes back has no vote, and finds
-//! none of its peers.
+//! The cell's id, authority and ticket key stay, so clients and gateways keep their files. The
+//! nodes are new: they have other numbers and disks, and an epoch that the lost cell never reached.
+//! So a returning node of the lost cell has no vote, and finds none of its peers.
 //!
 //! [`Restore::check`] reads and checks all inputs. The caller can then look for surviving nodes
 //! before [`Restore::finish`] writes anything.
@@ -33,7 +32,7 @@ use crate::provision::init::{
 use crate::provision::register;
 use crate::provision::ticket_keys::RETIRED_KEYS_FILE;
 
-/// Epochs that are left out if the lost cell is ahead of the time.
+/// Epochs to skip if the lost cell's epoch is ahead of the clock.
 const EPOCHS_SKIPPED: u32 = 1 << 16;
 
 /// The numbers of the new nodes begin after the next multiple of this.
@@ -42,14 +41,15 @@ const NODES_SKIPPED: u64 = 100;
 /// The request for a certificate of the user's own authority, beside the key.
 const REQUEST_FILE: &str = "cert.csr";
 
-/// What to make of a backup.
+/// Options for a restore.
 #[derive(Clone, Debug, Default)]
 pub struct RestoreOptions {
-    /// Address of each node; where the members of the lost cell were, if none is given.
+    /// Address of each node. If empty, the addresses of the lost cell's members are used.
     pub addresses: Vec<HostPort>,
-    /// The directory that `lockd init` made. It may be newer or older than the backup.
+    /// The directory that `lockd init` created, which may be newer or older than the backup.
     pub cell: Option<PathBuf>,
-    /// The current ticket key, for when the backup and `cell` disagree and neither says why.
+    /// The current ticket key, needed if the backup and `cell` disagree and neither records the
+    /// rotation.
     pub ticket_key: Option<PathBuf>,
     /// No holder of a lock is left: begin without locks, and grant at once.
     pub without_locks: bool,
@@ -71,7 +71,7 @@ pub struct Restore {
 #[derive(Clone, Debug)]
 pub struct Restored {
     pub layout: CellLayout,
-    /// For how long after its start it grants nothing.
+    /// How long the cell grants nothing after its start.
     pub pause: Option<Millis>,
     pub loss: Loss,
     /// Certificate requests that the user's own authority has to sign, with their DNS names.
@@ -83,7 +83,7 @@ pub struct Restored {
 /// Makes a cell in `dir`, which must not exist or be empty, of the backup in `from`.
 ///
 /// # Errors
-/// [`BackupError`] says what is in the way.
+/// See [`BackupError`] for the possible causes.
 pub fn restore(from: &Path, dir: &Path, options: &RestoreOptions) -> Result<Restored, BackupError> {
     Restore::check(from, options)?.finish(dir, NodeId(0))
 }
@@ -92,7 +92,7 @@ impl Restore {
     /// Reads the backup in `from`, and checks it and the options against each other.
     ///
     /// # Errors
-    /// [`BackupError`] says what is in the way.
+    /// See [`BackupError`] for the possible causes.
     pub fn check(from: &Path, options: &RestoreOptions) -> Result<Restore, BackupError> {
         let backup = Backup::load(from)?;
         let (cell_dir, ticket_key) = (options.cell.as_deref(), options.ticket_key.as_deref());
@@ -171,7 +171,7 @@ impl Restore {
     /// number that a surviving node knows.
     ///
     /// # Errors
-    /// [`BackupError`] says what is in the way.
+    /// See [`BackupError`] for the possible causes.
     pub fn finish(self, dir: &Path, newest_seen: NodeId) -> Result<Restored, BackupError> {
         let Restore {
             from,

@@ -26,7 +26,7 @@ pub(crate) const RETIRED_KEYS_FILE: &str = "retired-keys";
 /// The field of a client configuration.
 const FIELD: &str = "ticket_keys";
 
-/// A step of the change.
+/// A step of the rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Makes a key, and adds its public half to the configurations of gateways.
@@ -41,13 +41,13 @@ pub enum Step {
 /// for nodes or for gateways.
 ///
 /// # Errors
-/// [`InitError`] says what is in the way.
+/// See [`InitError`] for the possible causes.
 pub fn rotate(dir: &Path, cell: CellId, step: Step) -> Result<Vec<PathBuf>, InitError> {
     let _turn = take_turn(dir)?;
     let next = dir.join(NEXT_KEY_FILE);
     match step {
         Step::Announce => {
-            // It may have been made by a call that was interrupted, and be half written.
+            // An interrupted call may have left a partly written key.
             let is_broken = || matches!(public_half(&next, cell), Err(InitError::Unusable { .. }));
             if !next.exists() || is_broken() {
                 let seed: [u8; 32] = draw(&SystemRandom::new())?;
@@ -70,7 +70,7 @@ pub fn rotate(dir: &Path, cell: CellId, step: Step) -> Result<Vec<PathBuf>, Init
             })?;
             retire(dir, cell)?;
             let mut places = in_directories(dir, TICKET_KEY_FILE)?;
-            // The cell's own last: until then the step can be taken again.
+            // Replace the cell's own copy last, so that an interrupted step can be repeated.
             places.push(dir.join(TICKET_KEY_FILE));
             for path in &places {
                 replace_secret(path, &key)?;
@@ -104,7 +104,7 @@ pub fn line_for_gateways(dir: &Path) -> Result<String, InitError> {
     Ok(line_of(&keys))
 }
 
-/// Notes the key that the next one replaces.
+/// Records the outgoing key as retired.
 fn retire(dir: &Path, cell: CellId) -> Result<(), InitError> {
     let next = public_half(&dir.join(NEXT_KEY_FILE), cell)?;
     // A damaged key can still be replaced; an interrupted step may have replaced it already.
@@ -141,7 +141,7 @@ fn in_each_client(
         change(&mut keys);
         let text = read(path)?;
         let changed = with_keys(&text, &keys);
-        // What people write in TOML has more forms than are understood here.
+        // Hand-written TOML has forms that `with_keys` does not handle, so check the result.
         let changed = changed.filter(|text| files::parse::<toml::Table>(text).is_ok());
         let changed = changed.ok_or_else(|| {
             let reason = format!("write `{}` into it yourself", line_of(&keys));
@@ -152,7 +152,7 @@ fn in_each_client(
     Ok(paths)
 }
 
-/// A client configuration with these keys in the place of its own; the rest stays as it is.
+/// Replaces the ticket keys in a client configuration, and preserves the rest of the text.
 fn with_keys(text: &str, keys: &[String]) -> Option<String> {
     let is_other = |line: &&str| {
         let value = line.strip_prefix(FIELD);
@@ -177,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rest_of_a_configuration_stays_as_it_is() {
+    fn replacing_keys_preserves_the_rest_of_the_file() {
         let keys = ["aa".to_owned(), "bb".to_owned()];
         let new = r#"ticket_keys = ["aa", "bb"]"#;
         for (old, wanted) in [

@@ -1,4 +1,4 @@
-//! Passes over real stores.
+//! Tests of compaction passes over real stores.
 
 use super::*;
 use bytes::Bytes;
@@ -60,7 +60,7 @@ impl Bench {
         self.store.write(&batch).expect("written");
     }
 
-    /// Opens so many sessions, one entry each.
+    /// Opens `count` sessions, one entry each.
     fn open(&mut self, count: u64) {
         let first = self.entries.len() as u64 + 1;
         let entries = (first..first + count).map(|slot| {
@@ -85,12 +85,12 @@ impl Bench {
         }
     }
 
-    /// The next write, say of a promise, tells that all entries are decided.
+    /// Writes an empty batch, as for a promise, which records all entries as decided.
     fn promise(&mut self) {
         self.write_batch(&[], self.end());
     }
 
-    /// What all entries make.
+    /// Returns the state after applying all entries.
     fn state(&self) -> State {
         let mut replay = Replay::default();
         for entry in &self.entries {
@@ -130,7 +130,7 @@ impl Bench {
     }
 }
 
-/// Changes a sector in the middle of what is written of a file: more than any padding in it.
+/// Corrupts a sector in the middle of a file's data. A sector is larger than any padding.
 fn damage(path: &std::path::Path) {
     let mut bytes = std::fs::read(path).expect("read");
     let used = bytes
@@ -145,7 +145,7 @@ fn damage(path: &std::path::Path) {
 }
 
 #[test]
-fn a_snapshot_is_made_of_the_log_and_the_next_of_that_one_and_the_log_after_it() {
+fn snapshot_builds_on_previous_snapshot_and_log() {
     let mut bench = Bench::new();
     bench.open(500);
     bench.promise();
@@ -181,7 +181,7 @@ fn the_membership_is_that_of_the_last_stop_before_the_end() {
 }
 
 #[test]
-fn a_state_that_is_not_what_the_log_makes_is_found() {
+fn state_that_diverges_from_the_log_is_detected() {
     let mut bench = Bench::new();
     bench.open(50);
     bench.promise();
@@ -195,7 +195,7 @@ fn a_state_that_is_not_what_the_log_makes_is_found() {
 }
 
 #[test]
-fn the_first_snapshot_of_a_cell_at_rest_lacks_the_entry_that_no_write_has_called_decided() {
+fn snapshot_omits_entry_not_recorded_as_decided() {
     let mut bench = Bench::new();
     (0..50).for_each(|_| bench.open(1));
     let meta = bench.compact(bench.order(Base::Nothing)).expect("made");
@@ -203,7 +203,7 @@ fn the_first_snapshot_of_a_cell_at_rest_lacks_the_entry_that_no_write_has_called
 }
 
 #[test]
-fn entries_that_are_not_durable_yet_are_left_for_the_next_time() {
+fn pass_leaves_out_entries_that_are_not_durable() {
     let mut bench = Bench::new();
     bench.open(50);
     bench.promise();
@@ -224,7 +224,7 @@ fn entries_that_are_not_durable_yet_are_left_for_the_next_time() {
 }
 
 #[test]
-fn a_damaged_snapshot_is_told_apart_and_the_nodes_own_state_takes_its_place() {
+fn damaged_snapshot_is_rebuilt_from_the_live_state() {
     let mut bench = Bench::new();
     bench.open(500);
     let first = bench.compact(bench.order(Base::Nothing)).expect("made");

@@ -1,4 +1,4 @@
-//! Parts of snapshots for peers, out of a real store.
+//! Tests of loading snapshot chunks for peers from a real store.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use paxos::{
 
 use super::*;
 
-/// Work on a new store.
+/// Builds a `FileWork` on a new store.
 fn files_in(directory: &Path) -> FileWork {
     let identity = Identity {
         cell: CellId([1; 16]),
@@ -28,7 +28,7 @@ fn membership() -> Membership {
     Membership::first([NodeId(1)]).expect("a membership")
 }
 
-/// Has the log go on from a snapshot of this slot.
+/// Restarts the log from a snapshot at `slot`.
 fn go_on_from(store: &FileStore, slot: u64) {
     let snapshots = store.snapshots();
     let mut writer = snapshots
@@ -50,7 +50,7 @@ fn go_on_from(store: &FileStore, slot: u64) {
     store.write(&batch).expect("written");
 }
 
-/// The part that a peer gets of the snapshot of this slot, and whether that is called damaged.
+/// Loads the first chunk of the snapshot at `slot`, and returns whether damage was reported.
 fn load(files: &mut FileWork, slot: u64) -> (Bytes, bool) {
     let load = ChunkLoad {
         id: LoadId(1),
@@ -67,7 +67,7 @@ fn load(files: &mut FileWork, slot: u64) -> (Bytes, bool) {
 }
 
 #[test]
-fn a_snapshot_that_was_replaced_before_its_first_part_was_read_is_not_called_damaged() {
+fn replaced_snapshot_is_not_reported_as_damaged() {
     let directory = tempfile::tempdir().expect("a directory");
     let mut files = files_in(directory.path());
     go_on_from(&files.store, 5);

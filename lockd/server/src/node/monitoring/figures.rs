@@ -1,5 +1,5 @@
-//! What the figures of a node are called, in the form that Prometheus reads. `docs/monitoring.md`
-//! has them all; a test compares the two.
+//! Names a node's metrics for Prometheus. `docs/monitoring.md` lists them all; a test compares the
+//! two.
 
 use std::borrow::Cow;
 use std::time::SystemTime;
@@ -13,7 +13,7 @@ use prometheus_client::registry::{Registry, Unit};
 
 use super::{Label, Shared};
 
-/// All figures, as they are now.
+/// Builds a registry with the current values of all metrics.
 pub(super) fn registry(figures: &Figures, shared: &Shared) -> Registry {
     let status = &figures.status;
     let labels = [
@@ -189,7 +189,7 @@ fn counters<const N: usize>(
     family
 }
 
-/// How the other nodes stand, as their leader knows.
+/// Registers the lag and the silence of each peer, as seen by the leader.
 fn register_peers(all: &mut Registry, figures: &Figures) {
     let status = &figures.status;
     let lag = Family::<Label, Gauge>::default();

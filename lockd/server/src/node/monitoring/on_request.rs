@@ -12,14 +12,14 @@ use tokio::time::{Instant, sleep_until, timeout};
 #[derive(Debug)]
 pub(super) struct OnRequest<T> {
     wanted: AtomicBool,
-    /// Has the loop take a turn.
+    /// Wakes the loop.
     wake: Arc<Notify>,
     copied: watch::Sender<Option<Arc<T>>>,
-    /// When the loop was asked last, and what it gave.
+    /// Time and result of the last request to the loop.
     last: Mutex<Option<(Instant, Option<Arc<T>>)>>,
-    /// Least time between two copies.
+    /// Minimum interval between two copies.
     pause: Duration,
-    /// How long the loop is waited for.
+    /// Timeout for the loop's answer.
     patience: Duration,
 }
 
@@ -35,19 +35,20 @@ impl<T> OnRequest<T> {
         }
     }
 
-    /// For the loop, at each of its turns: costs a look at a flag unless there is a request.
+    /// Makes a copy if one was requested; otherwise only checks a flag. The loop calls this on
+    /// every turn.
     pub(super) fn turned(&self, copy: impl FnOnce() -> T) {
         if self.wanted.load(Ordering::Relaxed) && self.wanted.swap(false, Ordering::Relaxed) {
             self.copied.send_replace(Some(Arc::new(copy())));
         }
     }
 
-    /// A copy that was made after this was called; none if the loop takes no turn.
+    /// Returns a copy made after this call began; `None` if the loop does not answer in time.
     pub(super) async fn ask(&self) -> Option<Arc<T>> {
         let called = Instant::now();
         let mut last = self.last.lock().await;
         if let Some((asked, given)) = &*last {
-            // Another request has asked while this one waited.
+            // Reuse a copy that another caller requested while this one waited for the mutex.
             if *asked >= called {
                 return given.clone();
             }
@@ -73,7 +74,7 @@ mod tests {
     const PAUSE: Duration = Duration::from_millis(20);
 
     #[tokio::test]
-    async fn each_copy_is_newer_than_its_question_and_there_are_few_of_them() {
+    async fn copies_are_fresh_and_rate_limited() {
         let wake = Arc::<Notify>::default();
         let figures = Arc::new(OnRequest::new(wake.clone(), PAUSE, Duration::from_secs(10)));
         let looped = figures.clone();
@@ -107,7 +108,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_loop_that_takes_no_turn_gives_nothing_until_it_does_again() {
+    async fn stalled_loop_yields_no_copy_until_it_resumes() {
         let figures = OnRequest::new(Arc::default(), PAUSE, PAUSE);
         let all = tokio::join!(figures.ask(), figures.ask(), figures.ask());
         assert_eq!(all, (None, None, None));

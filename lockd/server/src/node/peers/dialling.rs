@@ -1,4 +1,4 @@
-//! The connections that this node dials: one to each node that it is to look for.
+//! Maintains one outgoing connection to each peer that the core lists.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -16,10 +16,11 @@ use crate::node::revoked::close_when_revoked;
 use crate::node::shell::Shell;
 use crate::node::subject::Subject;
 
-/// Reasons why a peer cannot be reached that are told once, until it has been reached.
+/// Number of distinct dial errors remembered, so that each is logged once until the peer is
+/// reached.
 const COMPLAINTS_MAX: usize = 8;
 
-/// Dials the nodes that this one is to look for, and no others, whenever these may have changed.
+/// Starts and stops dial tasks to match the core's list of peers, whenever that may have changed.
 pub(in crate::node) async fn dial_members(shell: Rc<Shell>) {
     loop {
         shell.links().redial.notified().await;
@@ -49,7 +50,7 @@ async fn keep_dialling(
     peer: NodeId,
 ) {
     let mut complaints = BTreeSet::new();
-    // Where another cell has answered: that may have taken over an address that this one had.
+    // Addresses at which another cell answered. That cell may have taken over an old address.
     let mut strangers: Vec<HostPort> = Vec::new();
     loop {
         let known = shell.core().to_dial(peer);
@@ -103,7 +104,8 @@ async fn keep_dialling(
     }
 }
 
-/// Connects once, and speaks and hears until the connection breaks; where that was, if anywhere.
+/// Connects once, and exchanges messages until the connection breaks. Returns the address that was
+/// reached, if any, and the reason for the end.
 async fn connect_once(
     shell: &Rc<Shell>,
     link: &PeerLink,

@@ -1,4 +1,4 @@
-//! Why a cell, or something for it, could not be made.
+//! Errors from creating a cell, or its nodes, clients and keys.
 
 use std::path::PathBuf;
 
@@ -8,13 +8,13 @@ use paxos::MembershipError;
 /// Why a cell could not be made.
 #[derive(Debug, thiserror::Error)]
 pub enum InitError {
-    /// There is something there already.
+    /// The target directory is not empty.
     #[error("{0} is not empty: give `lockd init` a new directory, it never overwrites a cell")]
     NotEmpty(PathBuf),
-    /// Not a size that a cell may have.
+    /// The number of nodes is not supported.
     #[error("a cell has 1, 3 or 5 nodes, not {0}: give that many --address")]
     Size(usize),
-    /// A client's name that cannot stand in a certificate.
+    /// The client's name is not valid in a certificate.
     #[error(
         "client name {0:?}: use 1 to 63 lower-case letters, digits and hyphens, not `operator`"
     )]
@@ -43,11 +43,10 @@ pub enum InitError {
         path: PathBuf,
         source: std::io::Error,
     },
-    /// A file is not what its name says.
+    /// A file has invalid contents.
     #[error("{path} cannot be used: {reason}")]
     Unusable {
         path: PathBuf,
-        /// What is wrong with it.
         reason: String,
     },
     /// A file could not be written.
@@ -59,7 +58,7 @@ pub enum InitError {
     /// No free port, or no randomness.
     #[error("this machine gives no {what}: {reason}")]
     Machine {
-        /// What was asked for.
+        /// The missing resource.
         what: &'static str,
         reason: String,
     },

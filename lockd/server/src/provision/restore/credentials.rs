@@ -1,8 +1,8 @@
 //! Chooses the authority, the ticket key and the revocations of a restored cell.
 //!
-//! They come from up to three directories: the node's files in the backup, the backup's copy of the
-//! cell's directory, and the directory that the operator names. Any of these may be the oldest, and
-//! copying changes file times. So only their contents decide.
+//! The credentials come from up to three directories: the node's files in the backup, the backup's
+//! copy of the cell's directory, and the directory that the operator names. Any of these may be the
+//! oldest, and copying changes file times. So only their contents decide.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -42,7 +42,7 @@ pub(super) struct Credentials {
     pub(super) retired_keys: BTreeSet<String>,
     /// Revocation lists, PEM.
     pub(super) revoked: Option<String>,
-    /// The directories that all of this was read from.
+    /// The directories that the credentials were read from.
     pub(super) sources: Vec<PathBuf>,
 }
 
@@ -117,7 +117,7 @@ pub(crate) fn check_cell_directory(dir: &Path, cell: CellId) -> Result<(), InitE
 }
 
 struct Certificate {
-    /// Whether the authority that `lockd init` made for the cell has issued it.
+    /// Whether the issuer is the authority that `lockd init` created for the cell.
     is_of_cell: bool,
     public_key: Vec<u8>,
 }
@@ -196,7 +196,7 @@ struct List {
     pem: String,
     issuer: Vec<u8>,
     is_of_cell: bool,
-    /// When it was issued, seconds since 1970.
+    /// When the list was issued, seconds since 1970.
     issued: i64,
     /// The time of revocation for each serial number.
     entries: BTreeMap<Vec<u8>, i64>,
