@@ -4,12 +4,12 @@
 //! * `config`: finding `client.toml`, and connecting with it. `check_config` explains such a file.
 //! * `output`: tables and JSON. `reading`: where a listing comes from. `labels`: of sessions.
 //! * `survey`: asks every node, for `status`, `key` and `break`.
-//! * `audit`: notes what was done with a cell's keys.
-//! * `usage_error`: what is wrong with the flags, and what would be right.
-//! * `lock` runs a command under a lock.
-//! * `agent`: locks over HTTP, for programs in other languages than Rust.
-//! * `console`: the same for people in a browser.
-//! * `completions`, `man`: made from the same definition.
+//! * `audit`: records the commands that use a cell's keys.
+//! * `usage_error`: explains a mistake in the flags, with its fix.
+//! * `lock`: runs a command under a lock.
+//! * `agent`: locks over HTTP, for programs in languages other than Rust.
+//! * `console`: shows the cell in a browser.
+//! * `completions`, `man`: generated from the definition of the flags.
 
 mod agent;
 mod audit;
@@ -135,14 +135,14 @@ fn run(command: Command) -> ExitCode {
     }
 }
 
-/// Runs an async subcommand on a runtime of its own. One thread is enough.
+/// Runs an async subcommand on a new single-threaded runtime.
 fn run_async<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|error| Failure::other(format!("cannot start: {error}")))?;
     let result = runtime.block_on(work);
-    // A name may still be looked up, which can take long.
+    // A DNS lookup may still be running, and can take long.
     runtime.shutdown_background();
     result
 }
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn every_exit_code_is_in_the_help_and_in_the_documentation() {
+    fn every_exit_code_is_in_the_help_and_the_docs() {
         let help = Cli::command().render_long_help().to_string();
         let page = include_str!("../../docs/cli.md");
         for code in exit::ALL {
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn every_subcommand_and_flag_of_lock_is_in_the_documentation() {
+    fn subcommands_and_lock_flags_are_documented() {
         let page = include_str!("../../docs/cli.md");
         let cli = Cli::command();
         for command in cli

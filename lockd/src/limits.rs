@@ -5,20 +5,20 @@ use std::time::Duration;
 use lockd_runtime::limits::MONITORING_CONNECTION_TIME_MAX;
 use lockd_runtime::limits::MONITORING_CONNECTIONS_MAX;
 
-/// A request to `lockd agent`: more than the longest names of as many locks as are acquired in one
-/// step, and metadata.
+/// Maximum size of a request to `lockd agent`, bytes. Fits the most locks of one acquisition with
+/// the longest names, plus metadata.
 pub const AGENT_REQUEST_BYTES_MAX: usize = 256 * 1024;
 
-/// How long a program may take to send the head of such a request, and again for the rest.
+/// Timeout for the headers of a request to the agent, and again for its body.
 pub const AGENT_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Locks that `lockd agent` keeps between requests at most, each with a session of its own.
+/// Maximum locks that `lockd agent` keeps between requests, each with a dedicated session.
 pub const AGENT_KEPT_MAX: usize = 4096;
 
-/// Shortest and longest time for which it keeps one without a renewal.
+/// Shortest time for which the agent keeps a lock without a renewal.
 pub const AGENT_HOLD_MIN: Duration = Duration::from_secs(1);
 
-/// See [`AGENT_HOLD_MIN`].
+/// Longest time for which the agent keeps a lock without a renewal.
 pub const AGENT_HOLD_MAX: Duration = Duration::from_secs(12 * 3600);
 
 /// Locks, sessions, holders or waiters that a page of `lockd console` shows.
@@ -27,25 +27,25 @@ pub const CONSOLE_ITEMS_MAX: u32 = 200;
 /// Holders of one lock in the page's list of locks. The lock's own view shows all.
 pub const CONSOLE_HOLDERS_MAX: u32 = 20;
 
-/// Bytes of what the page asks.
+/// Maximum size of a request from the console's page, bytes.
 pub const CONSOLE_REQUEST_BYTES_MAX: usize = 64 * 1024;
 
 /// How long the console waits for the cell, or for all gateways.
 pub const CONSOLE_ANSWER_TIME_MAX: Duration = Duration::from_secs(8);
 
-/// Questions that it works on at once. The other connections stay free for health checks.
+/// Maximum concurrent console requests. The other connections stay free for health checks.
 pub const CONSOLE_QUESTIONS_MAX: usize = MONITORING_CONNECTIONS_MAX * 3 / 4;
 
-/// Fewest characters of its key.
+/// Minimum length of the console's key.
 pub const CONSOLE_KEY_CHARS_MIN: usize = 16;
 
-/// How often an agent that is monitored looks whether the cell can be reached.
+/// Interval at which a monitored agent probes whether the cell is reachable.
 pub const AGENT_PROBE_PAUSE: Duration = Duration::from_secs(10);
 
-/// How long such a look may take.
+/// Timeout of an agent's probe of the cell.
 pub const AGENT_PROBE_TIME_MAX: Duration = Duration::from_secs(8);
 
-/// How soon it asks again if the node that answered does not lead.
+/// Pause before a probe is retried, if the node that answered does not lead.
 pub const AGENT_PROBE_RETRY: Duration = Duration::from_millis(200);
 
 const _: () =

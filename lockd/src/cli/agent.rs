@@ -1,16 +1,16 @@
 //! `lockd agent`: locks for programs in any language, over HTTP on their own machine.
 //!
-//! A lock is held by a long-lived request. Its answer begins when the lock is granted, goes on for
-//! as long as it is held, and ends if it is lost. A client that closes the connection gives the
-//! lock back, and so does the kernel for a program that has died. For clients that read an answer
-//! to its end, locks are kept for a stated time.
+//! A lock is held by a long-lived request. The response begins when the lock is granted, continues
+//! while it is held, and ends if it is lost. Closing the connection releases the lock, so the
+//! kernel releases it for a program that has died. For clients that cannot read a streaming
+//! response, locks are kept for a stated time.
 //!
-//! * `request`: what is asked for, and why it is refused.
-//! * `answer`: what is said of a lock. `holding`: the answer that lasts.
+//! * `request`: parses requests, and defines refusals.
+//! * `answer`: the JSON that describes a lock. `holding`: the streaming response.
 //! * `keeping`: locks that are kept between requests.
 //! * `hangups`: orders a release by a closed connection before later requests.
-//! * `terraform`: the same for Terraform's HTTP backend.
-//! * `figures`: what monitoring systems are told.
+//! * `terraform`: locks for Terraform's HTTP backend.
+//! * `credentials`: reloads the certificate. `figures`: metrics.
 
 mod answer;
 mod credentials;
@@ -52,13 +52,13 @@ use super::labels::{self, Label};
 use super::{output, run_async};
 use crate::limits::AGENT_REQUEST_TIMEOUT;
 
-/// Permissions of a Unix socket's file: its user and its group may take locks.
+/// Permissions of the Unix socket's file: its user and its group may take locks.
 const SOCKET_MODE: u32 = 0o660;
 
-/// How long holders get to read that their locks are lost.
+/// Time at shutdown for holders to read that their locks are lost.
 const FAREWELL: Duration = Duration::from_secs(1);
 
-/// Before the next attempt to take a connection, if there are too many files open.
+/// Pause after a failed accept, for example when there are too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Gives locks to programs in any language, over HTTP on this machine
@@ -99,7 +99,8 @@ fn anywhere(text: &str) -> Result<Address, String> {
     Address::parse(Path::new("."), text)
 }
 
-/// An address that other machines cannot reach: any program that reaches it can take locks.
+/// Parses an address that other machines cannot reach, because any program that can connect can
+/// take locks.
 pub(super) fn local(text: &str) -> Result<Address, String> {
     match anywhere(text)? {
         Address::Tcp(address) if !address.is_local() => Err(format!(
@@ -161,7 +162,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
         }
-        // Everything that is held is lost with this, and its holders are told.
+        // Closing the client loses all held locks, and notifies their holders.
         agent.client.close().await;
         let told = async { while served.join_next().await.is_some() {} };
         let _ = tokio::time::timeout(FAREWELL, told).await;
@@ -169,12 +170,12 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     })
 }
 
-/// What every request needs.
+/// State shared by all requests.
 #[derive(Clone)]
 struct Agent {
     client: Client,
     labels: Arc<[Label]>,
-    /// How often a holder is told that it still is one.
+    /// Interval at which a holder is told that it still holds its lock.
     tell_every: Duration,
     keeping: Keeping,
     hangups: Arc<Hangups>,
@@ -202,7 +203,7 @@ impl Agent {
         }
     }
 
-    /// Answers one request. The connection ends with the answer, and the other way round.
+    /// Serves one request. The connection and the response end together.
     async fn converse(self, id: ConnectionId, mut stream: impl AsyncRead + AsyncWrite + Unpin) {
         let _connected = self.figures.connected();
         let service = service_fn(|request| {
@@ -214,7 +215,7 @@ impl Agent {
                 Ok::<_, Infallible>(answer)
             }
         });
-        // An error is a client that went away, which it may do at any time.
+        // An error means that the client disconnected, which it may do at any time.
         let _ = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(AGENT_REQUEST_TIMEOUT)
@@ -252,7 +253,7 @@ impl Agent {
         self.keep(wanted, hold, keeping::secret_key()?).await
     }
 
-    /// Acquires what is wanted, in a session of its own.
+    /// Acquires the requested locks in a dedicated session, and keeps them for `hold`.
     async fn keep(
         &self,
         wanted: Wanted,

@@ -11,7 +11,7 @@ use super::client::{cell, failure};
 use super::exit::Failure;
 use super::{audit, output};
 
-/// The last second of the year 9999, after 1970. No certificate can name a later one (RFC 5280,
+/// The last second of the year 9999, as Unix time. No certificate can have a later date (RFC 5280,
 /// 4.1.2.5).
 const LAST_DATE: Duration = Duration::from_secs(253_402_300_799);
 

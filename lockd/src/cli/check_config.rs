@@ -1,4 +1,4 @@
-//! `lockd check-config`: what a configuration file will do, without doing it.
+//! `lockd check-config`: checks and explains a configuration file, without applying it.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -39,7 +39,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             );
             return Err(Failure::usage(message));
         }
-        // What is no TOML at all is told by the client's reader.
+        // The client's parser reports a file that is not TOML.
         Some(Kind::Client) | None => explain_client(path)?,
     };
     output::print(&table.render())?;
@@ -74,7 +74,7 @@ fn explain_client(path: &Path) -> Result<Table, Failure> {
     Ok(table)
 }
 
-/// The client's certificate, if its key goes with it and it has a client's role.
+/// Returns the client's certificate chain, if it matches the key and has a client's role.
 fn check_identity(
     path: &Path,
     config: &ClientConfig,
@@ -102,7 +102,7 @@ fn check_identity(
     Ok(chain)
 }
 
-/// Says why nodes would refuse this certificate from a client, whoever has signed it.
+/// Returns the reason why nodes would refuse this client certificate, regardless of its issuer.
 fn unfit_for_clients(certificate: &CertificateDer<'_>) -> Option<&'static str> {
     match Subject::of(certificate).role {
         None => return Some("has no role in a cell"),
@@ -149,7 +149,7 @@ fn head(path: &Path, kind: Kind) -> Table {
     ])
 }
 
-/// The identity of the first certificate, what it allows and for how long.
+/// Adds rows for the identity, the rights and the expiry of the chain's first certificate.
 fn explain_certificate(table: &mut Table, chain: &[CertificateDer<'_>]) {
     let Some(own) = chain.first() else { return };
     let Subject { role, rights, .. } = Subject::of(own);

@@ -1,4 +1,4 @@
-//! `lockd completions`: what a shell needs to complete the command line.
+//! `lockd completions`: prints a shell completion script.
 
 use std::process::ExitCode;
 

@@ -9,7 +9,7 @@ use lockd_runtime::reload::Reloads;
 
 use super::exit::Failure;
 
-/// How often a program that runs for long looks whether it has a new certificate.
+/// Interval at which a long-running command checks for a renewed certificate.
 const READ_AGAIN: Duration = Duration::from_secs(60 * 60);
 
 /// The flag of every subcommand that talks to a cell.
@@ -20,10 +20,10 @@ pub(super) struct ConfigArgs {
     config: Option<PathBuf>,
 }
 
-/// What a question is about.
+/// The locks that a query concerns, which determine the cell to ask.
 #[derive(Clone, Copy)]
 pub(super) enum About<'a> {
-    /// Not about certain locks.
+    /// No particular locks.
     OwnCell,
     Lock(&'a str),
     Prefix(&'a str),
@@ -44,7 +44,7 @@ impl ConfigArgs {
         self.source()?.load().map_err(Failure::usage)
     }
 
-    /// Reads the configuration of the cell that has all of these locks, for a question to one node.
+    /// Reads the configuration of the cell that owns all of `locks`, for a query to one node.
     pub(super) fn load_for(&self, locks: About<'_>) -> Result<ClientConfig, Failure> {
         let cells = self.load_cells()?;
         let map = cells.map();
@@ -82,17 +82,16 @@ impl ConfigArgs {
         }
     }
 
-    /// The set-up of a client.
+    /// Returns a client builder for the configured cells.
     pub(super) fn client(&self) -> Result<ClientBuilder, Failure> {
         Ok(Client::builder().cells(self.load_cells()?))
     }
 
-    /// Has the client use the configuration as it is now, from time to time: its certificate may
-    /// have been renewed.
+    /// Periodically reloads the client's configuration, to pick up a renewed certificate.
     pub(super) async fn keep_reading(&self, client: &Client) -> Infallible {
         loop {
             tokio::time::sleep(READ_AGAIN).await;
-            // It may be half written.
+            // Ignore errors: a file may be partly written.
             if let Ok(cells) = self.load_cells() {
                 let _ = client.reload_cells(cells);
             }
@@ -107,7 +106,7 @@ impl ConfigArgs {
         })
     }
 
-    /// A client that only asks questions.
+    /// Connects a client without a session, for queries only.
     pub(super) async fn observer(&self) -> Result<Client, Failure> {
         let client = self.client()?.without_session();
         Ok(client.connect().await?)

@@ -1,8 +1,8 @@
 //! The cell in a browser, served by `lockd console` or at a node's address for monitoring.
 //!
-//! The console is a client like others: it shows what its identity may see, and breaks locks only
-//! with an operator's. Each question needs the key in the page's address, which other users of the
-//! machine and pages of other sites do not have.
+//! The console is an ordinary client: its identity limits the data that it shows, and breaking
+//! locks needs an operator's identity. Each request needs the key in the page's URL, which other
+//! users of the machine and pages of other sites do not have.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -40,7 +40,7 @@ use crate::limits::{
 
 const PAGE: &str = include_str!("console/page.html");
 
-/// The page needs nothing from elsewhere, and no other page may show it.
+/// Content security policy: the page loads nothing external, and no other page may frame it.
 const POLICY: &str = "default-src 'none'; connect-src 'self'; frame-ancestors 'none'; \
                       script-src 'unsafe-inline'; style-src 'unsafe-inline'";
 
@@ -87,7 +87,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     })
 }
 
-/// The console that the node's configuration at `path` asks for.
+/// Builds the console of a node, if its configuration at `path` enables one.
 pub(super) fn of_node(path: &Path, node: &NodeConfig) -> Result<Option<Arc<dyn Site>>, Failure> {
     let Some(console) = &node.console else {
         return Ok(None);
@@ -126,12 +126,12 @@ fn read_key(path: &Path) -> Result<String, String> {
 struct Console {
     config: ConfigArgs,
     gateways: Vec<Address>,
-    /// Digest of the right header, so that the time of a comparison tells nothing of the key.
+    /// Digest of the expected header. Comparing digests keeps timing from leaking the key.
     authorization: Digest,
     questions: Semaphore,
 }
 
-/// What the page asks.
+/// A request from the page.
 #[derive(Debug, Deserialize)]
 #[serde(tag = "ask", rename_all = "kebab-case", deny_unknown_fields)]
 enum Question {
@@ -146,7 +146,7 @@ enum Question {
     Gateways,
     Break {
         name: String,
-        /// The token that the page has shown; as text, because it needs 64 bits.
+        /// The token that the page displayed; a string, because it needs 64 bits.
         token: Option<String>,
         reason: String,
         now: bool,
@@ -184,7 +184,7 @@ impl Console {
     async fn ask(&self, request: Request<Incoming>) -> Answer {
         let shown = request.headers().get(AUTHORIZATION);
         let shown = shown.map(|shown| digest(&SHA256, shown.as_bytes()));
-        // Also before a refusal: a connection that is closed with unread bytes loses its answer.
+        // Read the body even before a refusal: closing with unread bytes would lose the response.
         let body = Limited::new(request.into_body(), CONSOLE_REQUEST_BYTES_MAX).collect();
         let body = body.await.map_err(|error| error.to_string());
         if shown.is_none_or(|shown| shown.as_ref() != self.authorization.as_ref()) {
@@ -208,8 +208,8 @@ impl Console {
         }
     }
 
-    /// Connects for one question. So a console without a visitor costs nothing, and a renewed
-    /// certificate is used at once.
+    /// Connects for one request. So an unused console costs nothing, and a renewed certificate is
+    /// used at once.
     async fn reader(&self) -> Result<Reader, Failure> {
         Ok(Reader::Cell(self.config.observer().await?))
     }
@@ -302,7 +302,7 @@ impl Console {
     }
 }
 
-/// The marks and refusals of a gateway, as far as it tells them in time.
+/// Fetches the marks and refusals of a gateway. A failure or timeout is reported in `error`.
 async fn of_gateway(gateway: Address) -> Value {
     let get = |path| timeout(CONSOLE_ANSWER_TIME_MAX / 2, monitoring::get(&gateway, path));
     let (clients, fences) = tokio::join!(get("/clients"), get("/fences"));

@@ -20,7 +20,7 @@ pub(super) struct Args {
 
 pub(super) fn run(args: Args) -> Result<ExitCode, Failure> {
     logging::start(LogFormat::Text, "info", None);
-    // Caught from the start, so that a temporary cell is removed however early the end comes.
+    // Catch signals first, so that a temporary cell is removed even after an early signal.
     run_async(async {
         let catch = |kind| signal(kind).map_err(Failure::other);
         let mut interrupt = catch(SignalKind::interrupt())?;

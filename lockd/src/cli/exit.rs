@@ -12,13 +12,13 @@ use lockd_runtime::logging::say;
 
 /// Wrong flags, or a configuration that cannot be used.
 pub(super) const USAGE: u8 = 2;
-/// A node's disk is full. It may be started again when there is room.
+/// A node's disk is full. The node may be restarted once there is room.
 pub(super) const DISK_FULL: u8 = 116;
 /// A node does not match its peers' record of it: another disk, a copy, another cell.
 pub(super) const NOT_ITSELF: u8 = 117;
 /// A node has been removed from its cell.
 pub(super) const REMOVED: u8 = 118;
-/// A node's disk failed. It must not be started again as it is.
+/// A node's disk failed. The node must not be restarted with that disk.
 pub(super) const DISK_FAILED: u8 = 119;
 /// The lock was not acquired.
 pub(super) const NOT_ACQUIRED: u8 = 120;
@@ -104,7 +104,7 @@ impl Failure {
         Failure::new(USAGE, message)
     }
 
-    /// The same with what was seen of the nodes, if that is why.
+    /// Appends the client's dial errors to the message, if the cell was unreachable.
     pub(super) fn having_seen(mut self, trouble: Option<String>) -> Failure {
         if let Some(trouble) = trouble.filter(|_| self.code == UNREACHABLE) {
             self.message = format!("{} ({trouble})", self.message);
@@ -112,7 +112,7 @@ impl Failure {
         self
     }
 
-    /// Prints the line and gives the code.
+    /// Prints the message and returns the exit code.
     pub(super) fn report(self) -> ExitCode {
         if !self.message.is_empty() {
             say(self.message.replace('\n', " "));

@@ -82,7 +82,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// How the parts of a new cell are used.
+/// Returns instructions for starting and using a new cell.
 pub(super) fn describe(layout: &CellLayout, pause: Option<Millis>) -> String {
     let mut text = format!("cell {}\n", layout.cell);
     for node in &layout.nodes {

@@ -1,4 +1,4 @@
-//! `lockd key`: another key for the tickets of a cell.
+//! `lockd key`: rotates the key that signs a cell's tickets.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;

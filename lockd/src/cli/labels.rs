@@ -20,7 +20,7 @@ pub(super) fn parse(text: &str) -> Result<Label, String> {
     Ok((key.to_owned(), value.to_owned()))
 }
 
-/// Labels for a table.
+/// Formats labels for a table.
 pub(super) fn to_text(labels: &Labels) -> String {
     if labels.is_empty() {
         return "-".to_owned();
@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_label_is_a_key_and_a_value_that_may_have_anything_in_it() {
+    fn label_is_a_valid_key_with_an_arbitrary_value() {
         assert_eq!(parse("a=b=c"), Ok(("a".to_owned(), "b=c".to_owned())));
         assert_eq!(parse("a="), Ok(("a".to_owned(), String::new())));
         assert!(parse("a").is_err_and(|error| error.contains("KEY=VALUE")));

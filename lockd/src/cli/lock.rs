@@ -1,10 +1,10 @@
 //! `lockd lock`: runs a command while holding a lock.
 //!
-//! * `waiting`: until the lock is granted.
-//! * `supervise`: when the command has to end. `signals`: to this process.
-//! * `job` is the running command as this process sees it. `keeper` is the process between the two,
-//!   `exec` becomes the command, `processes` finds what the command has started.
-//! * `ticket_fd`: hands the ticket over.
+//! * `waiting`: waits for the grant.
+//! * `supervise`: decides when the command has to end. `signals`: handles signals to this process.
+//! * `job`: this process's handle of the command. `keeper`: the process between the two.
+//! * `exec`: executes the command. `processes`: finds the command's descendants.
+//! * `ticket_fd`: passes the ticket to a descriptor.
 
 pub(super) mod exec;
 mod job;
@@ -39,13 +39,13 @@ use super::exit::{self, Failure};
 use super::labels::{self, Label};
 use super::run_async;
 
-/// How long the cell gets at least to be reached, however short `--wait` is.
+/// Minimum connect timeout, however short `--wait` is.
 const CONNECT_MIN: Duration = Duration::from_secs(1);
 
-/// How long the cell gets to say that the time of `--wait` is over.
+/// Timeout for the cell to report that `--wait` has expired.
 const ANSWER: Duration = Duration::from_secs(1);
 
-/// How long the cell gets to confirm the end.
+/// Timeout for the cell to confirm a release, or the end of the session.
 const FAREWELL: Duration = Duration::from_secs(3);
 
 /// Runs a command while holding a lock, or several
@@ -123,7 +123,7 @@ impl Args {
         }
     }
 
-    /// What is to be acquired.
+    /// Returns the names of all locks to acquire.
     fn all_names(&self) -> Result<Vec<LockName>, Failure> {
         let names: Vec<LockName> = self.names.iter().chain(&self.named).cloned().collect();
         match names.len() {
@@ -152,7 +152,7 @@ impl Args {
         }
     }
 
-    /// What is left of the wait that began then.
+    /// Returns the remaining wait, counted from `began`.
     fn wait(&self, began: Instant) -> Wait {
         match (self.no_wait, self.wait) {
             (true, _) => Wait::Try,
@@ -170,7 +170,7 @@ enum End {
 }
 
 impl End {
-    /// After the wait was interrupted, or the command was ended, by a signal.
+    /// Chooses how to exit after a signal interrupted the wait or ended the command.
     fn by(Sent { signal, typed }: Sent) -> End {
         match typed {
             true => End::Signal(signal),
@@ -231,7 +231,7 @@ pub(super) fn run(args: Args) -> Result<ExitCode, Failure> {
     })
 }
 
-/// Acquires the lock, runs the command, gives the lock back.
+/// Acquires the lock, runs the command, and releases the lock.
 async fn hold(
     args: Args,
     names: &[LockName],
@@ -277,7 +277,7 @@ async fn hold(
     }
 }
 
-/// Some names, of which not all are shown if there are many.
+/// Joins lock names for a message, and abbreviates a long list.
 fn in_words<'a>(names: impl IntoIterator<Item = &'a LockName>, between: &str) -> String {
     const SHOWN: usize = 4;
     let mut names: Vec<String> = names.into_iter().map(ToString::to_string).collect();
@@ -289,7 +289,7 @@ fn in_words<'a>(names: impl IntoIterator<Item = &'a LockName>, between: &str) ->
     names.join(between)
 }
 
-/// What is held, in words.
+/// Names the held locks for a message.
 fn held(guard: &LockGuard) -> String {
     in_words(guard.locks().iter().map(|lock| &lock.name), " and ")
 }
@@ -307,8 +307,8 @@ async fn give_back(guard: LockGuard) {
     }
 }
 
-/// What is set in the command's environment, and what is taken out of it: this process may itself
-/// be the command of another.
+/// Returns the variables to set in the command's environment, and with `None` the variables to
+/// remove: this process may have inherited them from an outer `lockd lock`.
 fn environment(guard: &LockGuard, with_tickets: bool) -> Vec<(&'static str, Option<String>)> {
     let tickets = Some(guard.tickets()).filter(|tickets| with_tickets && !tickets.is_empty());
     let grants = guard.locks().iter();

@@ -74,7 +74,7 @@ pub(super) fn to_json(lock: &LockSummary) -> Value {
     })
 }
 
-/// What there is, or a dash.
+/// Formats a value for a table, or a dash if there is none.
 pub(super) fn text(item: Option<impl ToString>) -> String {
     item.map_or_else(|| "-".to_owned(), |item| item.to_string())
 }

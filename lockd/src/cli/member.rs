@@ -78,9 +78,9 @@ struct Row {
     node: NodeId,
     address: String,
     role: &'static str,
-    /// `None`: only the leader knows.
+    /// `None` unless the status comes from the leader.
     durable: Option<u64>,
-    /// Since when the leader has not heard it, milliseconds.
+    /// Time since the leader last heard from the node, milliseconds.
     silent: Option<u64>,
 }
 

@@ -21,7 +21,7 @@ pub(super) fn print_json(value: &Value) -> Result<(), Failure> {
     print(&format!("{value:#}\n"))
 }
 
-/// Columns of a terminal in which tables fit, unless all of them are asked for.
+/// Terminal width to which tables are truncated, unless `--wide` is given.
 const TERMINAL: usize = 80;
 
 /// A table with its columns aligned.
@@ -40,7 +40,7 @@ impl Table {
         self.rows.push(cells.to_vec());
     }
 
-    /// All of it with `wide`, else as much of each line as a terminal shows.
+    /// Renders the table, and truncates its lines to the terminal width unless `wide`.
     pub(super) fn render_for(&self, wide: bool) -> String {
         let text = self.render();
         if wide {
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_fit_a_terminal_unless_all_is_asked_for() {
+    fn lines_are_truncated_unless_wide() {
         let mut table = Table::new(["SESSION", "DESCRIPTION"]);
         table.row(["7".to_owned(), "é".repeat(100)]);
         let narrow = table.render_for(false);

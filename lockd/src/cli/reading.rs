@@ -31,14 +31,14 @@ pub(super) struct ReadingArgs {
     pub(super) json: bool,
 }
 
-/// What answers a question: the cell, or one node.
+/// The source of a listing: the cell, or one node.
 pub(super) enum Reader {
     Cell(Client),
     Node(Box<NodeReader>),
 }
 
 impl ReadingArgs {
-    /// Connects to ask about this.
+    /// Connects to the cell or the node that answers queries on `about`.
     pub(super) async fn reader(&self, about: About<'_>) -> Result<Reader, Failure> {
         if !self.stale {
             return Ok(Reader::Cell(self.config.observer().await?));
@@ -53,7 +53,7 @@ impl ReadingArgs {
 }
 
 impl Reader {
-    /// Whose the answers were, if they were one node's.
+    /// Returns the node and its applied slot, if a single node answered.
     pub(super) async fn as_of(&self) -> Option<Stale> {
         match self {
             Reader::Cell(_) => None,
@@ -61,7 +61,7 @@ impl Reader {
         }
     }
 
-    /// The locks whose names begin with `prefix`, after one of them.
+    /// Lists the locks whose names begin with `prefix`, starting after `after`.
     pub(super) async fn locks(
         &self,
         prefix: &str,
@@ -79,7 +79,7 @@ impl Reader {
         locks.map_err(|error| self.explain(error))
     }
 
-    /// The sessions that have these labels, after one of them.
+    /// Lists the sessions that have these labels, starting after `after`.
     pub(super) async fn sessions(
         &self,
         labels: &Labels,
@@ -97,7 +97,7 @@ impl Reader {
         sessions.map_err(|error| self.explain(error))
     }
 
-    /// One lock: all holders and waiters; or of each, after so many, at most so many.
+    /// Describes one lock. `page` is a `(skip, limit)` for both its holders and its waiters.
     pub(super) async fn who(
         &self,
         name: &str,
@@ -116,7 +116,7 @@ impl Reader {
         detail.map_err(|error| self.explain(error))
     }
 
-    /// Says what was seen of the nodes if the cell did not answer.
+    /// Converts the error, and adds the client's dial errors if the cell did not answer.
     fn explain(&self, error: QueryError) -> Failure {
         let trouble = match self {
             Reader::Cell(cell) => cell.trouble(),
@@ -126,7 +126,7 @@ impl Reader {
     }
 }
 
-/// Puts pages together until there are enough.
+/// Fetches pages until `limit` items are collected or none are left.
 async fn collect<T, K, F: Future<Output = Result<Page<T>, QueryError>>>(
     mut after: Option<K>,
     limit: Option<u32>,
@@ -145,7 +145,7 @@ async fn collect<T, K, F: Future<Output = Result<Page<T>, QueryError>>>(
     Ok(Page { items, more })
 }
 
-/// What is printed below a table whose answers are one node's.
+/// Returns the footer for a table that a single node answered.
 pub(super) fn note(as_of: Option<Stale>) -> String {
     as_of.map_or_else(String::new, |Stale { node, applied }| {
         format!(
@@ -155,7 +155,7 @@ pub(super) fn note(as_of: Option<Stale>) -> String {
     })
 }
 
-/// What is printed below a table that was cut off.
+/// Returns the footer for a truncated table.
 pub(super) fn rest(more: bool, last: Option<impl std::fmt::Display>) -> String {
     match last.filter(|_| more) {
         Some(last) => format!("there are more: go on with --after {last}\n"),
@@ -163,7 +163,7 @@ pub(super) fn rest(more: bool, last: Option<impl std::fmt::Display>) -> String {
     }
 }
 
-/// A listing as JSON: an array, and with `--stale` an object that says so around it.
+/// Prints a listing as a JSON array. With `--stale`, an object wraps the array and names the node.
 pub(super) fn print_list(
     name: &str,
     items: Vec<Value>,
@@ -180,7 +180,7 @@ pub(super) fn stale_to_json(stale: Stale) -> Value {
     json!({ "node": stale.node.0, "applied": stale.applied })
 }
 
-/// A span of time for people: milliseconds only of short ones, and no seconds of days.
+/// Formats a duration for people, with less precision the longer it is.
 pub(super) fn span_to_text(span: Millis) -> String {
     const MINUTE: u64 = 60;
     const HOUR: u64 = 60 * MINUTE;
@@ -196,7 +196,7 @@ pub(super) fn span_to_text(span: Millis) -> String {
     humantime::format_duration(span).to_string()
 }
 
-/// For how long something has been.
+/// Formats an age, with `>=` for a lower bound, or a dash if there is none.
 pub(super) fn age_to_text(age: Option<Age>) -> String {
     let Some(Age { span, at_least }) = age else {
         return "-".to_owned();

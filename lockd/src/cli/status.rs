@@ -1,4 +1,4 @@
-//! `lockd status`: how every node of the cell is, by its own account.
+//! `lockd status`: shows the status that each node of the cell reports.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -82,7 +82,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     }
 }
 
-/// What all nodes say, as JSON.
+/// Returns the status of all nodes as JSON.
 pub(super) async fn all(config: &ClientConfig) -> Vec<Value> {
     all_to_json(&survey(config).await)
 }
@@ -151,7 +151,7 @@ pub(super) async fn ask_leader(
     })
 }
 
-/// A cell with a leader is well enough to be used.
+/// Chooses the exit code: success if a node leads.
 fn verdict(nodes: Vec<Node>) -> Result<ExitCode, Failure> {
     let well = |node: &Node| node.status.as_ref().is_ok_and(|status| status.leading);
     if nodes.iter().any(well) {
@@ -251,7 +251,7 @@ fn to_wide_table(nodes: &[Node]) -> Table {
     table
 }
 
-/// A node that has not told how it is; others know its number.
+/// Builds the row of a node that did not answer, with its number from the other nodes' membership.
 fn silent(node: &Node, failure: &Failure, nodes: &[Node]) -> [String; 3] {
     let members = newest(nodes).into_iter().flat_map(|status| &status.members);
     let mut known = members.filter(|(_, address)| *address == node.address);

@@ -20,7 +20,7 @@ const FINGERPRINT_DIGITS: usize = 8;
 pub(super) struct Node {
     pub(super) address: String,
     pub(super) status: Result<Status, Failure>,
-    /// The expiry of the certificate that the node has shown.
+    /// The expiry of the certificate that the node presented.
     pub(super) certificate: Option<Validity>,
     pub(super) facts: Facts,
 }
@@ -137,7 +137,7 @@ async fn ask(config: &ClientConfig, address: String) -> Node {
         Err(error) => (Err(Failure::from(error)), None),
     };
     let facts = match &status {
-        // That release closes the connection at a query that it does not know.
+        // Release 0.1 closes the connection on an unknown query.
         Ok(status) if status.program.starts_with("0.1.") => Facts::Unsupported,
         Ok(_) => report(config, &address).await,
         Err(_) => Facts::Unanswered,

@@ -10,7 +10,7 @@ pub(super) fn is_mistake(error: &clap::Error) -> bool {
     error.use_stderr() && error.kind() != help
 }
 
-/// Explains an error of the parser about these words, which the program was given.
+/// Explains a parse error. `words` are the program's arguments.
 pub(super) fn explain(error: &clap::Error, words: &[OsString]) -> String {
     let text = error.to_string();
     let text = text.strip_prefix("error: ").unwrap_or(&text);
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_without_dashes_is_told_where_they_belong() {
+    fn missing_double_dash_gets_a_hint() {
         for line in [
             "lock backup ./backup.sh",
             "lock backup rsync -av here there",
@@ -81,14 +81,14 @@ mod tests {
     }
 
     #[test]
-    fn what_was_probably_meant_is_named() {
+    fn misspelling_gets_a_suggestion() {
         assert!(explained("stauts").contains("did you mean `status`?"));
         assert!(explained("lock a --tri -- true").contains("did you mean `--try`?"));
         assert!(explained("lock a --on-lost kil -- true").contains("did you mean `kill`?"));
     }
 
     #[test]
-    fn a_name_that_looks_like_a_flag_is_told_how_to_be_written() {
+    fn name_that_looks_like_a_flag_gets_a_hint() {
         assert!(explained("lock -x -- true").contains("write --name=-x"));
         assert!(explained("who -x").contains("`-- -x`"));
     }

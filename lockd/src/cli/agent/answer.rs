@@ -1,4 +1,4 @@
-//! Answers of the agent: their heads, and the JSON that describes a held lock.
+//! Builds the agent's responses: their headers, and the JSON that describes a held lock.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -13,16 +13,16 @@ use serde_json::{Value, json};
 
 use crate::cli::lock::grant_to_json;
 
-/// What an answer is made of.
+/// The body of a response.
 pub(super) type Answer = BoxBody<Bytes, Infallible>;
 
-/// An answer that is one JSON object, and ends.
+/// Builds a complete response with one JSON object.
 pub(super) fn whole(status: StatusCode, object: &Value) -> Response<Answer> {
     let body = Full::from(format!("{object}\n")).boxed();
     head(status, "application/json", body)
 }
 
-/// An answer of JSON objects, a line each.
+/// Builds a streaming response with one JSON object per line.
 pub(super) fn lasting(lines: Answer) -> Response<Answer> {
     head(StatusCode::OK, "application/jsonl", lines)
 }
@@ -36,10 +36,10 @@ fn head(status: StatusCode, kind: &'static str, body: Answer) -> Response<Answer
     response
 }
 
-/// Says that a lock is held, and until when at least.
+/// Reports that a lock is held, and for how long at least.
 ///
-/// That may be read long after it was sent, by a program that stood still. So it says the deadline
-/// too, on a clock that all programs of a machine share.
+/// A stalled program may read the report long after it was sent. So the report also has the
+/// deadline, on a clock that all programs of the machine share.
 pub(super) fn held(guard: &LockGuard, until: Time) -> Value {
     let left = match guard.check() {
         Ok(()) => by_a_slow_clock(until.since(now())),
@@ -51,7 +51,7 @@ pub(super) fn held(guard: &LockGuard, until: Time) -> Value {
     json!({ "held": true, "left_ms": left, "until_boot_ms": until })
 }
 
-/// The same, with all that the environment of a command under `lockd lock` has.
+/// Like [`held`], plus the values that `lockd lock` puts into a command's environment.
 pub(super) fn granted(guard: &LockGuard, until: Time) -> Value {
     let mut object = held(guard, until);
     let grants: Vec<Value> = guard

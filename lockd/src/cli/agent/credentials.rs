@@ -22,7 +22,7 @@ pub(super) struct Credentials<'a> {
 }
 
 impl Credentials<'_> {
-    /// Gives the client each new configuration that can be used.
+    /// Applies each valid new configuration to the client.
     pub(super) async fn keep_current(mut self, client: &Client, figures: &Figures) -> Infallible {
         loop {
             let due = tokio::time::timeout(WARNING_INTERVAL, self.reloads.next()).await;

@@ -1,4 +1,4 @@
-//! Metrics of an agent. `docs/monitoring.md` has all its figures.
+//! Metrics of an agent. `docs/monitoring.md` lists them all.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,7 +19,7 @@ use crate::limits::{AGENT_PROBE_PAUSE, AGENT_PROBE_RETRY, AGENT_PROBE_TIME_MAX};
 
 const PATHS: &[&str] = &["/metrics", "/healthz", "/readyz"];
 
-/// What an agent counts. Clones are the same.
+/// An agent's metrics. Clones share the values.
 #[derive(Clone, Debug)]
 pub(super) struct Figures {
     connections: Gauge,
@@ -32,7 +32,7 @@ pub(super) struct Figures {
     certificates: Family<[(&'static str, String); 1], Gauge>,
 }
 
-/// Something that is counted for as long as it is there.
+/// A guard that increments a gauge until it is dropped.
 #[derive(Debug)]
 pub(super) struct Present(Gauge);
 
@@ -64,28 +64,28 @@ impl Figures {
         }
     }
 
-    /// A program has connected.
+    /// Counts a connection until the result is dropped.
     pub(super) fn connected(&self) -> Present {
         self.accepted.inc();
         Present::new(&self.connections)
     }
 
-    /// A request for locks was granted after this time.
+    /// Records the time from a request to its grant.
     pub(super) fn granted(&self, after: Duration) {
         self.acquisitions.observe(after.as_secs_f64());
     }
 
-    /// What was granted is held from now on.
+    /// Counts a held grant until the result is dropped.
     pub(super) fn held(&self) -> Present {
         Present::new(&self.holds)
     }
 
-    /// What a program held is lost.
+    /// Counts a lost grant.
     pub(super) fn lost(&self) {
         self.losses.inc();
     }
 
-    /// A request was answered with this status.
+    /// Counts a response as a refusal, unless its status is a success.
     pub(super) fn answered(&self, status: StatusCode) {
         if !status.is_success() {
             let label = [("status", status.as_str().to_owned())];
@@ -123,7 +123,7 @@ impl Figures {
         all
     }
 
-    /// Serves monitoring systems there, if anywhere, until the future is dropped.
+    /// Serves the monitoring endpoint, if one is configured, until the future is dropped.
     pub(super) async fn serve(
         self,
         metrics: Option<(Listener, Address)>,
@@ -154,7 +154,7 @@ impl Figures {
     }
 }
 
-/// Why the cell did not answer when it was last asked, if it did not. None before the first look.
+/// The result of the last probe of the cell; `None` before the first probe.
 type Seen = Mutex<Option<Result<(), String>>>;
 
 fn ready(seen: &Seen) -> Page {
@@ -180,8 +180,8 @@ async fn look_again_and_again(client: &Client, cell_up: &Gauge, seen: &Seen) -> 
     }
 }
 
-/// Waits until a node that leads has answered: it has heard from a majority within half a second,
-/// so the cell can commit. Every client may ask that, whatever locks its certificate names.
+/// Waits until a leader answers. A leader has heard from a majority within half a second, so the
+/// cell can commit. Every client may ask for the status, whatever locks its certificate names.
 async fn leader_answers(client: &Client) -> Result<(), QueryError> {
     while !client.status().await?.leading {
         tokio::time::sleep(AGENT_PROBE_RETRY).await;

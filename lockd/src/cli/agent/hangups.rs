@@ -34,7 +34,7 @@ pub(super) struct Hangups {
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct ConnectionId(u64);
 
-/// A request that holds locks or waits for them. Drop it after the guard or the wait.
+/// A request that holds locks or waits for them. Drop this after the lock guard or the wait.
 pub(super) struct Lasting {
     hangups: Arc<Hangups>,
     connection: ConnectionId,
@@ -75,7 +75,7 @@ impl Hangups {
         for connection in self.closed() {
             let ended = tokio::time::timeout_at(until, self.ended(connection));
             if ended.await.is_err() {
-                // Later requests must not wait for it again.
+                // Later requests must not wait for this stuck request again.
                 self.requests().remove(&connection);
             }
         }
@@ -105,7 +105,7 @@ impl Hangups {
     }
 
     fn requests(&self) -> MutexGuard<'_, HashMap<ConnectionId, watch::Sender<()>>> {
-        // Nothing can panic while it is locked.
+        // Nothing can panic while the mutex is locked.
         self.lasting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

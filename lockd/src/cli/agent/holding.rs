@@ -1,4 +1,4 @@
-//! The answer that lasts as long as the lock: a JSON object on each line.
+//! The streaming response that lasts as long as the lock: a JSON object on each line.
 
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ use super::answer::{self, Answer};
 use super::figures::Figures;
 use super::hangups::Lasting;
 
-/// Tells what was granted, then every so often that it is still held, and at last that it is lost.
-/// When the client has hung up, it is given back.
+/// Streams the grant, then periodic confirmations, and finally the loss of the lock, if any.
+/// Releases the lock when the client hangs up.
 pub(super) fn answer(
     guard: LockGuard,
     lasting: Lasting,
@@ -24,7 +24,7 @@ pub(super) fn answer(
     figures: Figures,
 ) -> Response<Answer> {
     let (lines, body) = mpsc::channel(1);
-    // There is room for it, and so it leaves with the head.
+    // The channel is empty, so the first line is sent together with the headers.
     let _ = lines.try_send(to_line(&answer::granted(&guard, guard.deadline())));
     let held = figures.held();
     tokio::spawn(async move {
@@ -52,7 +52,7 @@ async fn hold(
             figures.lost();
             tracing::warn!(lock = %guard.name(), %why, "a lock is lost that a program held");
         }
-        // What is said is true when it leaves, not when there was no room for it yet.
+        // Reserve room before building the line, so that the line is current when it is sent.
         let Ok(room) = lines.reserve().await else {
             return;
         };
@@ -68,11 +68,11 @@ async fn hold(
     }
 }
 
-/// A lock that is broken moves on when its guard is dropped. The program still works under it, and
-/// was told that it may until the deadline: so this waits until it has hung up, or until then.
+/// Waits until the program hangs up or its deadline passes. A broken lock moves on when its guard
+/// is dropped, but the program was told that it may work until the deadline.
 async fn let_it_stop(guard: &LockGuard, lines: &mpsc::Sender<Bytes>) {
     let left = guard.deadline().since(now());
-    // Late means that the program has used all of its time.
+    // A timeout means that the program has used all of its time.
     let _ = tokio::time::timeout(left, lines.closed()).await;
 }
 

@@ -1,9 +1,9 @@
-//! Locks that are kept between requests: for a stated time, unless they are renewed or given back
-//! by another request.
+//! Locks that are kept between requests for a stated time, unless another request renews or
+//! releases them.
 //!
-//! The answer says until when a lock is held, and the program gets no later notice. So the answer
-//! has to be true whatever happens to the agent: each of these locks has a session of its own,
-//! whose lease is longer than the time that was promised, and an agent that ends leaves it to that
+//! The response states until when a lock is held, and the program gets no later notice. So that
+//! promise must hold whatever happens to the agent: each lock has a dedicated session whose lease
+//! is longer than the promised time, and an exiting agent leaves the lock to expire with that
 //! lease.
 
 use std::collections::HashMap;
@@ -24,13 +24,13 @@ use super::figures::Figures;
 use super::request::{PATH, Refusal, Wanted};
 use crate::limits::AGENT_KEPT_MAX;
 
-/// The session of a kept lock is renewed this often, if it is kept for long.
+/// Maximum interval between two renewals of a kept lock's session.
 const RENEW_EVERY_MAX: Duration = Duration::from_secs(10);
 
-/// Timers stand still while the machine is suspended: look at the boot-time clock this often.
+/// Interval for checking the boot-time clock, because timers stop while the machine is suspended.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// How long the cell gets to confirm that a lock is given back.
+/// Timeout for the cell to confirm a release.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 /// The locks that are kept, each under a key.
@@ -40,7 +40,7 @@ pub(super) struct Keeping {
     figures: Figures,
 }
 
-/// What another request wants of a kept lock.
+/// A later request about a kept lock.
 enum Request {
     Renew(oneshot::Sender<Response<Answer>>),
     GiveBack(oneshot::Sender<Response<Answer>>),
@@ -52,7 +52,7 @@ impl Keeping {
         Keeping { kept, figures }
     }
 
-    /// Acquires what is wanted, and keeps it for that time under this key.
+    /// Acquires the requested locks, and keeps them under `key` for `hold`.
     pub(super) async fn acquire(
         &self,
         session: SessionBuilder,
@@ -91,18 +91,18 @@ impl Keeping {
         self.all().contains_key(key)
     }
 
-    /// A key directly below this path that has a lock.
+    /// Returns the key of a kept lock directly below `path`.
     pub(super) fn key_below(&self, path: &str) -> Option<String> {
         let is_below = |key: &&String| key.rsplit_once('/').is_some_and(|(above, _)| above == path);
         self.all().keys().find(is_below).cloned()
     }
 
-    /// Gives the lock with this key its whole time again.
+    /// Extends the lock under `key` to its full hold time.
     pub(super) async fn renew(&self, key: &str) -> Result<Response<Answer>, Refusal> {
         self.ask(key, Request::Renew).await
     }
 
-    /// Gives the lock with this key back.
+    /// Releases the lock under `key`.
     pub(super) async fn give_back(&self, key: &str) -> Result<Response<Answer>, Refusal> {
         self.ask(key, Request::GiveBack).await
     }
@@ -118,12 +118,12 @@ impl Keeping {
         };
         let requests = self.all().get(key).cloned().ok_or_else(over)?;
         let (reply, answer) = oneshot::channel();
-        // Fails if its time is over at this moment.
+        // Fails if the hold time has just expired.
         requests.send(request(reply)).await.map_err(|_| over())?;
         answer.await.map_err(|_| over())
     }
 
-    /// Adds a lock, unless others have taken the room while it was waited for.
+    /// Adds a lock, unless other requests have filled the table while this one waited.
     fn add(&self, key: String, requests: mpsc::Sender<Request>) -> Result<(), Refusal> {
         let mut all = self.all();
         check_room(all.len())?;
@@ -132,12 +132,12 @@ impl Keeping {
     }
 
     fn all(&self) -> MutexGuard<'_, HashMap<String, mpsc::Sender<Request>>> {
-        // Nothing can panic while it is locked.
+        // Nothing can panic while the mutex is locked.
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Whether another lock may be kept beside so many.
+/// Fails if `kept` has reached the limit of kept locks.
 fn check_room(kept: usize) -> Result<(), Refusal> {
     if kept < AGENT_KEPT_MAX {
         return Ok(());
@@ -146,7 +146,7 @@ fn check_room(kept: usize) -> Result<(), Refusal> {
     Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, error))
 }
 
-/// A key that only the program is told that asked for a lock.
+/// Generates a random key that only the requesting program learns.
 pub(super) fn secret_key() -> Result<String, Refusal> {
     let key = ring::rand::generate::<[u8; 16]>(&SystemRandom::new());
     let key = key.map_err(|_| {
@@ -156,18 +156,18 @@ pub(super) fn secret_key() -> Result<String, Refusal> {
     Ok(hex(&key.expose()))
 }
 
-/// A kept lock. If the agent ends, it is not given back: its program was told that it holds it.
+/// A kept lock. An exiting agent does not release it, because the program was promised the lock.
 struct Kept {
     guard: ManuallyDrop<LockGuard>,
     client: ManuallyDrop<Client>,
     hold: Duration,
-    /// The program was told that it holds the lock until then.
+    /// The time until which the program was promised the lock.
     until: Time,
     figures: Figures,
 }
 
 impl Kept {
-    /// Keeps the lock until its time is over or it is given back.
+    /// Keeps the lock until its hold time expires or it is released.
     async fn keep(mut self, mut requests: mpsc::Receiver<Request>) {
         loop {
             let left = self.until.since(now());
@@ -179,7 +179,7 @@ impl Kept {
                 request = requests.recv() => request,
                 () = tokio::time::sleep(left.min(LOOK_EVERY)) => continue,
             };
-            // The program that asked may have gone.
+            // The requesting program may have disconnected, so ignore failed replies.
             match request {
                 Some(Request::Renew(reply)) => drop(reply.send(self.renew())),
                 Some(Request::GiveBack(reply)) => {
@@ -193,8 +193,8 @@ impl Kept {
 
     fn renew(&mut self) -> Response<Answer> {
         if let Err(why) = self.guard.check() {
-            // It stays with the agent until the time that was told before: the program may need
-            // that to stop.
+            // Keep the guard until the time promised earlier: the program may need that long to
+            // stop.
             let error = format!("{} is lost: {why}", self.guard.name());
             return Refusal::new(StatusCode::GONE, error).answer();
         }
@@ -225,12 +225,12 @@ impl Kept {
     }
 }
 
-/// Until when a lock is certainly held that is to be held for so long from now.
+/// Returns the time until which the lock can be promised: `hold` from now, capped by the lease.
 fn promise(guard: &LockGuard, hold: Duration) -> Time {
     now().after(hold).min(guard.deadline())
 }
 
-/// A TTL whose lease is at least so long.
+/// Returns a TTL whose client lease is at least `lease`.
 fn ttl_for(lease: Duration) -> Duration {
     let millis = |span: Duration| Millis(u64::try_from(span.as_millis()).unwrap_or(u64::MAX));
     let shortened = Duration::from(millis(lease).client_lease());
@@ -245,7 +245,7 @@ mod tests {
     use lockd_server::dev::DevCell;
 
     #[test]
-    fn the_lease_of_a_kept_lock_is_longer_than_its_time_and_allowed() {
+    fn ttl_covers_the_hold_time_within_ttl_limits() {
         for hold in [AGENT_HOLD_MIN, Duration::from_secs(30), AGENT_HOLD_MAX] {
             let lease = hold + 2 * (hold / 4).min(RENEW_EVERY_MAX);
             let ttl = Millis(u64::try_from(ttl_for(lease).as_millis()).expect("small"));
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_lock_that_finds_no_room_after_its_wait_is_given_back() {
+    async fn lock_is_released_if_table_fills_during_the_wait() {
         let cell = DevCell::start(None).expect("a cell");
         let client = Client::builder().config_file(cell.client_config());
         let client = client.expect("the cell's own configuration").connect();

@@ -20,40 +20,41 @@ use crate::limits::{
     AGENT_HOLD_MAX, AGENT_HOLD_MIN, AGENT_REQUEST_BYTES_MAX, AGENT_REQUEST_TIMEOUT,
 };
 
-/// Where locks are asked for. Those that are kept between requests are below it.
+/// The path for lock requests. Locks kept between requests have paths below it.
 pub(super) const PATH: &str = "/locks";
 
-/// Where Terraform asks for them. The lock is named by the whole path, without its first slash.
+/// The path prefix for Terraform. The lock's name is the whole path, without its first slash.
 const TERRAFORM_PATH: &str = "/terraform/";
 
-/// What a request is for.
+/// A parsed request.
 #[derive(Debug)]
 pub(super) enum Asked {
-    /// A lock, or several.
+    /// Acquires one or more locks.
     Locks(Wanted),
-    /// More time for the lock with this key.
+    /// Renews the kept lock with this key.
     Renew(String),
-    /// The end of the lock with this key.
+    /// Releases the kept lock with this key.
     GiveBack(String),
-    /// The lock of this name, for a run of Terraform that says this of itself.
+    /// Acquires the named lock for Terraform, with the run's lock info.
     TerraformLock(String, Bytes),
-    /// The end of that.
+    /// Releases the named lock for Terraform, with the run's lock info.
     TerraformUnlock(String, Bytes),
 }
 
-/// The locks that are asked for, and how.
+/// The body of a lock request.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(super) struct Wanted {
     lock: Option<String>,
-    /// Instead of one: several, in one step, ...
+    /// Several locks to acquire in one step, instead of `lock`.
     locks: Vec<String>,
-    /// ... or one of these.
+    /// Whether any one of `locks` is enough.
     any: bool,
     shared: bool,
     permits: Option<u32>,
     wait: Option<Span>,
-    /// For how long they are kept after the answer; else the answer lasts as long as they are held.
+    /// How long the locks are kept after the response. If absent, the response streams while they
+    /// are held.
     hold: Option<Span>,
     owner: Option<String>,
     metadata: Option<String>,
@@ -84,7 +85,7 @@ impl<'de> Deserialize<'de> for Span {
     }
 }
 
-/// Why there is no lock.
+/// An error response.
 #[derive(Debug)]
 pub(super) struct Refusal {
     status: StatusCode,
@@ -136,7 +137,7 @@ impl From<ConnectError> for Refusal {
 }
 
 pub(super) async fn read(request: Request<Incoming>) -> Result<Asked, Refusal> {
-    // Browsers send it with every POST, and any page can have them send one here.
+    // Any web page can make a browser POST here, but browsers always add `Origin` to a POST.
     if request.headers().contains_key(ORIGIN) {
         let error = "pages in a browser are given no locks";
         return Err(Refusal::new(StatusCode::FORBIDDEN, error));
@@ -183,7 +184,7 @@ fn purpose(method: &Method, path: &str, body: Bytes) -> Result<Asked, Refusal> {
 }
 
 impl Wanted {
-    /// One lock, if it is free, with this on it.
+    /// Builds a request for one lock with this metadata, without waiting.
     pub(super) fn now(lock: String, metadata: String) -> Wanted {
         Wanted {
             lock: Some(lock),
@@ -199,7 +200,7 @@ impl Wanted {
             let field = error.path().to_string();
             let error = error.into_inner();
             Refusal::bad(match error.classify() {
-                // The path of what concerns the whole object is a dot.
+                // An error about the whole object has the path ".".
                 Category::Data if field != "." => format!("`{field}`: {error}"),
                 Category::Data => error.to_string(),
                 _ => not_json(&error),
@@ -209,7 +210,7 @@ impl Wanted {
         Ok(wanted)
     }
 
-    /// For how long the locks are to be kept between requests, if they are.
+    /// Returns the validated time to keep the locks between requests, if one was given.
     pub(super) fn hold(&self) -> Result<Option<Duration>, Refusal> {
         match self.hold {
             Some(Span(hold)) if !(AGENT_HOLD_MIN..=AGENT_HOLD_MAX).contains(&hold) => {
@@ -222,7 +223,7 @@ impl Wanted {
         }
     }
 
-    /// Acquires them. Dropping this leaves the queue.
+    /// Acquires the requested locks. Dropping the future leaves the queue.
     pub(super) async fn acquire(
         self,
         client: &Client,
@@ -305,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_a_request_is_named() {
+    fn invalid_request_error_names_the_problem() {
         for (text, named) in [
             ("", "{\"lock\": \"orders/42\"}"),
             ("{}", "`lock`"),

@@ -1,5 +1,5 @@
 //! Locks of Terraform and OpenTofu. Their HTTP backend sends `LOCK`, and later `UNLOCK`, with a
-//! JSON object that identifies the requester. Others that ask meanwhile get the holder's object.
+//! JSON object that identifies the requester. Competing requests get the holder's object.
 
 use std::fmt;
 
@@ -14,7 +14,7 @@ use super::answer::{self, Answer};
 use super::request::{Refusal, Wanted};
 use crate::limits::AGENT_HOLD_MAX;
 
-/// What a run of Terraform says of itself.
+/// The lock info that identifies a run of Terraform.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Run {
@@ -29,7 +29,7 @@ impl Run {
             Refusal::new(StatusCode::BAD_REQUEST, error)
         };
         let run: Run = serde_json::from_slice(info).map_err(|error| refusal(&error))?;
-        // It would be taken for a part of another lock's name.
+        // A slash would make the ID look like part of another lock's name.
         match run.id.contains('/') {
             true => Err(refusal(&"`ID` contains a slash")),
             false => Ok(run),
@@ -37,20 +37,20 @@ impl Run {
     }
 }
 
-/// Acquires `lock` for a run that says `info` of itself.
+/// Acquires `lock` for the run that `info` describes.
 pub(super) async fn lock(
     agent: &Agent,
     lock: String,
     info: &Bytes,
 ) -> Result<Response<Answer>, Refusal> {
     let key = format!("{lock}/{}", Run::of(info)?.id);
-    // Its first answer was lost.
+    // A retry: the first response was lost.
     if agent.keeping.has(&key) {
         return agent.keeping.renew(&key).await;
     }
     let info = String::from_utf8_lossy(info).into_owned();
     let wanted = Wanted::now(lock.clone(), info);
-    // Terraform does not renew it, and may work for long.
+    // Terraform does not renew its lock, and may run for a long time.
     match agent.keep(wanted, AGENT_HOLD_MAX, key).await {
         Err(refusal) if refusal.status() == StatusCode::CONFLICT => {
             let holder = holder(agent, &lock).await;
@@ -60,7 +60,7 @@ pub(super) async fn lock(
     }
 }
 
-/// Gives `lock` back. `terraform force-unlock` does not say which run had it.
+/// Releases `lock`. `terraform force-unlock` does not identify the run that held it.
 pub(super) async fn unlock(
     agent: &Agent,
     lock: &str,
@@ -78,9 +78,9 @@ pub(super) async fn unlock(
     agent.keeping.give_back(&key.ok_or_else(none)?).await
 }
 
-/// What Terraform tells its user of the holder.
+/// Returns the holder's lock info, which Terraform shows to its user.
 async fn holder(agent: &Agent, lock: &str) -> Value {
-    // It may be free again, or not for this client to see.
+    // The lock may be free again, or hidden from this client.
     let detail = agent.client.who(lock).await.ok().flatten();
     let holder = detail.and_then(|detail| detail.holders.into_iter().next());
     holder.map_or_else(|| json!({ "ID": "" }), |holder| said_of(&holder))

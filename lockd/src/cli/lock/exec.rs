@@ -25,7 +25,7 @@ pub(in crate::cli) struct Args {
     command: Vec<OsString>,
 }
 
-/// Becomes the command. Returns only if that fails.
+/// Replaces this process with the command. Returns only on failure.
 pub(in crate::cli) fn run(args: &Args) -> Failure {
     if let Err(error) = set_parent_process_death_signal(Some(Signal::KILL)) {
         return Failure::other(format!("the command could not be tied to lockd: {error}"));

@@ -1,5 +1,5 @@
-//! The running command as `lockd lock` sees it: it gives orders to the command's keeper, and hears
-//! what becomes of the command.
+//! The handle that `lockd lock` has of the running command: it sends orders to the command's
+//! keeper, and receives the keeper's reports.
 
 use std::ffi::OsString;
 use std::io::{self, PipeWriter, Write as _};
@@ -20,28 +20,28 @@ use super::processes::{self, Process};
 use super::signals;
 use crate::cli::exit::Failure;
 
-/// The command, and all that it starts.
+/// The command and all its descendants.
 #[derive(Debug)]
 pub(super) struct Job {
     orders: PipeWriter,
     reports: Lines<BufReader<pipe::Receiver>>,
-    /// What this process has started before it became `lockd lock`, as a shell that says `exec`.
+    /// Processes started before this process became `lockd lock`, as after `exec` in a shell.
     others: Vec<Process>,
 }
 
 impl Job {
     /// Starts a command.
     ///
-    /// At a terminal it stays in this process group, as it would without `lockd`: so it can read,
-    /// and Ctrl-C and Ctrl-Z reach it and all the rest of a pipeline. Elsewhere it leads a process
-    /// group of its own.
+    /// At a terminal the command stays in this process group, as it would without `lockd`. So it
+    /// can read the terminal, and Ctrl-C and Ctrl-Z reach it and the rest of a pipeline. Without a
+    /// terminal it leads a new process group.
     pub(super) fn start(
         command: Vec<OsString>,
         environment: &[(&'static str, Option<String>)],
     ) -> Result<Job, Failure> {
         let failed = |error: io::Error| Failure::other(format!("cannot start a process: {error}"));
         let others = processes::descendants(&[]);
-        // If the keeper is killed, all that it has kept is given to this process.
+        // If the keeper is killed, its descendants are reparented to this process.
         set_child_subreaper(Some(getpid())).map_err(|error| failed(error.into()))?;
         let (orders, reports) = start_keeper(environment).map_err(failed)?;
         let own = Process::read(getpid()).filter(Process::has_terminal);
@@ -53,47 +53,48 @@ impl Job {
         let group = own.map(|own| own.group);
         job.write(&Order::Start { command, group })
             .map_err(failed)?;
-        // From now on nothing makes this process wait.
+        // Later orders must never block this process.
         fcntl_setfl(&job.orders, OFlags::NONBLOCK).map_err(|error| failed(error.into()))?;
         Ok(job)
     }
 
-    /// What became of the command. `None` if the keeper was killed. Cancel-safe.
+    /// Returns the keeper's next report; `None` if the keeper was killed. Cancel-safe.
     pub(super) async fn next(&mut self) -> Option<Report> {
         let line = self.reports.next_line().await.ok().flatten()?;
         serde_json::from_str(&line).ok()
     }
 
-    /// Has everything killed at this time, unless another one is said before.
+    /// Sets the time at which the keeper kills all processes, unless a later call changes it.
     ///
-    /// The keeper goes by a clock that both share, and that a time daemon may slow down. So the
-    /// nearer this time is, the more exactly it is told.
+    /// The keeper uses a shared clock that a time daemon may slow down. So the nearer the time is,
+    /// the more precisely it is conveyed.
     pub(super) fn end_at(&mut self, time: Time) {
         let at = boot_time() + by_a_slow_clock(time.since(now()));
         self.order(&Order::EndAt(at));
     }
 
-    /// Passes a signal on to the command and to what it has started in its process group.
+    /// Forwards a signal to the command and to its descendants in its process group.
     pub(super) fn signal(&mut self, signal: Signal) {
         self.order(&Order::Signal(signal.as_raw()));
     }
 
-    /// Sends SIGTERM to all that descends from the command.
+    /// Sends SIGTERM to the command and all its descendants.
     pub(super) fn terminate(&mut self) {
         self.order(&Order::Terminate);
     }
 
-    /// Sends SIGKILL to all that descends from the command.
+    /// Sends SIGKILL to the command and all its descendants.
     pub(super) fn kill(&mut self) {
         self.order(&Order::Kill);
     }
 
-    /// Leaves alone what the command has left running.
+    /// Lets the command's remaining descendants keep running.
     pub(super) fn leave(&mut self) {
         self.order(&Order::Leave);
     }
 
-    /// Kills what the keeper has left, and returns when it is dead, or out of reach.
+    /// Kills the processes that a dead keeper left, and waits until each is dead or cannot be
+    /// killed.
     pub(super) async fn end_without_keeper(&self) {
         const AGAIN: Duration = Duration::from_millis(10);
         loop {
@@ -112,7 +113,7 @@ impl Job {
     }
 
     fn order(&mut self, order: &Order) {
-        // Fails if the keeper was killed, which the end of its reports tells.
+        // Fails if the keeper was killed, which end of file on its reports reveals.
         let _ = self.write(order);
     }
 
@@ -123,7 +124,7 @@ impl Job {
     }
 }
 
-/// Starts the keeper, in a process group of its own: what the terminal sends is not for it.
+/// Starts the keeper in a new process group, so that terminal signals do not reach it.
 fn start_keeper(
     environment: &[(&'static str, Option<String>)],
 ) -> io::Result<(PipeWriter, Lines<BufReader<pipe::Receiver>>)> {

@@ -1,13 +1,13 @@
 //! The keeper of a command: the process between `lockd lock` and the command. It ensures that all
 //! the command's processes are dead before another holder can have the lock.
 //!
-//! The kernel reparents every orphaned descendant to the keeper, however that was started
-//! (`setsid`, `su`, a fork within a fork). So nothing that descends from the command can leave it,
-//! and once it has no children, all descendants are dead. It kills them all
+//! The kernel reparents every orphaned descendant to the keeper, however it was started (`setsid`,
+//! `su`, a double fork). So no descendant of the command can escape, and once the keeper has no
+//! children, all descendants are dead. The keeper kills them all
 //!
-//! * when `lockd lock` says so,
-//! * when `lockd lock` is gone, which it detects by end of file on a pipe,
-//! * when `lockd lock`, being stopped or stuck, has not said in time that the lock is still held.
+//! * when `lockd lock` orders it,
+//! * when `lockd lock` is gone, which the keeper detects by end of file on a pipe,
+//! * when `lockd lock`, being stopped or stuck, has not confirmed in time that the lock is held.
 
 use std::ffi::OsString;
 use std::fs::{File, OpenOptions};
@@ -37,13 +37,13 @@ use crate::cli::run_async;
 /// The hidden subcommand.
 pub(in crate::cli) const NAME: &str = "__keeper";
 
-/// Shortest pause before everything that is left is sent SIGKILL again.
+/// Shortest pause before SIGKILL is sent again to the remaining processes.
 const AGAIN_MIN: Duration = Duration::from_millis(10);
 
-/// Longest such pause. What is left after that time is out of reach.
+/// Longest pause between two rounds of SIGKILL. Unkillable processes are reported after this time.
 const AGAIN_MAX: Duration = Duration::from_secs(1);
 
-/// Timers stand still while the machine is suspended: look at the boot-time clock this often.
+/// Interval for checking the boot-time clock, because timers stop while the machine is suspended.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Keeps a command, and all that it starts, for `lockd lock`
@@ -57,37 +57,38 @@ pub(in crate::cli) struct Args {
     reports: i32,
 }
 
-/// What `lockd lock` tells its keeper: a line of JSON each.
+/// A message from `lockd lock` to its keeper, sent as a line of JSON.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Order {
-    /// Comes first. Not an argument, so that `pkill -f` does not find the keeper by the command.
+    /// The first order. The command is not an argument, so that `pkill -f` does not match the
+    /// keeper by it.
     Start {
         command: Vec<OsString>,
-        /// The process group to run it in; else one of its own.
+        /// The process group for the command; a new one if `None`.
         group: Option<i32>,
     },
-    /// End everything when the boot-time clock shows this, unless another time is said before.
+    /// Kill all processes at this time of the boot-time clock, unless a later order changes it.
     EndAt(Duration),
-    /// Pass a signal on to the command and to what it has started in its process group.
+    /// Forward a signal to the command and to its descendants in its process group.
     Signal(i32),
-    /// Ask all that descends from the command to end.
+    /// Send SIGTERM to the command and all its descendants.
     Terminate,
-    /// Kill all that descends from the command.
+    /// Kill the command and all its descendants.
     Kill,
-    /// Let go of what the command has left behind.
+    /// Exit, and let the command's remaining descendants keep running.
     Leave,
 }
 
-/// What the keeper tells `lockd lock`: a line of JSON each.
+/// A message from the keeper to `lockd lock`, sent as a line of JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Report {
-    /// The command has ended. What it has started may go on.
+    /// The command has ended. Its descendants may still be running.
     Ended(HowEnded),
-    /// Nothing that descends from the command is left.
+    /// No descendant of the command is left.
     Alone,
-    /// The time has come to end everything, and no other was said.
+    /// The time of the last `EndAt` has passed, so the keeper is killing all processes.
     Overdue,
-    /// There is no right to end this process.
+    /// The keeper lacks permission to kill this process.
     OutOfReach { pid: i32, name: String },
 }
 
@@ -99,7 +100,7 @@ pub(super) enum HowEnded {
 }
 
 impl HowEnded {
-    /// The exit code that says the same.
+    /// Returns the equivalent exit code.
     pub(super) fn code(self) -> u8 {
         match self {
             HowEnded::Exited(code) => code,
@@ -125,19 +126,19 @@ struct Keeper {
     command: Option<Pid>,
     /// The process group that the command was started in.
     group: i32,
-    /// The group has others in it, and a terminal.
+    /// Whether the command shares the process group and the terminal of `lockd lock`.
     shares_group: bool,
-    /// When to end everything, by the boot-time clock.
+    /// When to kill all processes, by the boot-time clock.
     end_at: Option<Duration>,
-    /// Since when everything is being killed, if it is.
+    /// When the keeper began to kill all processes, if it has.
     killing: Option<Time>,
     warned: bool,
-    /// `lockd lock` is there.
+    /// Whether `lockd lock` is still running.
     led: bool,
 }
 
 impl Keeper {
-    /// Takes over the pipes, and every process that loses its parent.
+    /// Takes over the pipes, and makes this process the subreaper for orphaned descendants.
     fn new(args: &Args) -> std::io::Result<Keeper> {
         let path = |number| format!("/proc/self/fd/{number}");
         let orders = pipe::OpenOptions::new().open_receiver(path(args.orders))?;
@@ -145,13 +146,13 @@ impl Keeper {
             .write(true)
             .custom_flags(OFlags::NONBLOCK.bits().cast_signed())
             .open(path(args.reports))?;
-        // The command must not inherit them.
+        // The command must not inherit these descriptors.
         nix::unistd::close(args.orders)?;
         nix::unistd::close(args.reports)?;
         set_child_subreaper(Some(getpid()))?;
         let children = unix::signal(SignalKind::child())?;
         SigSet::from(NixSignal::SIGCHLD).thread_unblock()?;
-        // Whatever the terminal's settings are, it may say something from the background.
+        // Allow writes to the terminal from the background, even with `tostop` set.
         SigSet::from(NixSignal::SIGTTOU).thread_block()?;
         Ok(Keeper {
             lockd: getppid(),
@@ -169,7 +170,7 @@ impl Keeper {
     }
 
     async fn keep(&mut self) {
-        // Until there is a command, there is nothing to watch over.
+        // The first order starts the command; until then there is nothing to supervise.
         let first = self.orders.next_line().await;
         self.obey(first.ok().flatten());
         while self.look() {
@@ -196,7 +197,7 @@ impl Keeper {
         self.report(&Report::Alone);
     }
 
-    /// Does what `lockd lock` says; without an order it is gone. Whether that was to leave.
+    /// Carries out an order; `None` means that `lockd lock` is gone. Returns whether to exit.
     fn obey(&mut self, order: Option<String>) -> bool {
         match order.and_then(|order| serde_json::from_str(&order).ok()) {
             Some(Order::Start { command, group }) => self.start(&command, group),
@@ -208,9 +209,9 @@ impl Keeper {
             }
             Some(Order::Terminate) => {
                 for process in processes::descendants(&[]) {
-                    // Fails if there is no right to, which is told when it has to be killed.
+                    // Ignore EPERM here; it is reported at SIGKILL.
                     let _ = process.signal(Signal::TERM);
-                    // A stopped process could not end by itself.
+                    // A stopped process cannot handle SIGTERM until it is continued.
                     let _ = process.signal(Signal::CONT);
                 }
             }
@@ -238,7 +239,7 @@ impl Keeper {
                 self.group = group.or(pid.map(Pid::as_raw_pid)).unwrap_or(0);
             }
             Err(error) => {
-                // Its exit code is what `lockd lock` ends with.
+                // `lockd lock` exits with the code reported here.
                 let _ = Failure::other(format!("cannot start a process: {error}")).report();
                 self.report(&Report::Ended(HowEnded::Exited(exit::OTHER)));
             }
@@ -264,9 +265,9 @@ impl Keeper {
         }
     }
 
-    /// The command was stopped alone: so is its process group, `lockd lock` included, as Ctrl-Z
-    /// would have done, so that the shell notices. If that has happened already, the shell may be
-    /// continuing the job, and must not be disturbed.
+    /// If only the command was stopped, stops its whole process group as Ctrl-Z would, including
+    /// `lockd lock`, so that the shell notices. If `lockd lock` is already stopped, the shell may
+    /// be continuing the job, and must not be disturbed.
     fn stop_with(&self, command: Pid) {
         let is_stopped = |pid| Process::read(pid).is_some_and(|process| process.is_stopped());
         let lockd = self.lockd.filter(|lockd| getppid() == Some(*lockd));
@@ -280,8 +281,8 @@ impl Keeper {
     }
 
     fn pass_on(&self, signal: Signal) {
-        // The shell has continued all of the group. If Ctrl-Z has stopped it again meanwhile, the
-        // command would go on alone, and read what is typed for the shell.
+        // The shell has already continued the whole group. If Ctrl-Z has stopped it again
+        // meanwhile, the command would continue alone, and read input meant for the shell.
         if self.shares_group && signal == Signal::CONT {
             return;
         }
@@ -291,17 +292,18 @@ impl Keeper {
             .iter()
             .filter(|process| own(process))
         {
-            // Fails if there is no right to, as it would without lockd.
+            // Ignore EPERM: the signal would also fail without lockd.
             let _ = process.signal(signal);
         }
     }
 
-    /// Kills all that descends from the command. Says when to do so again.
+    /// Sends SIGKILL to the command and all its descendants. Returns the pause until the next
+    /// round.
     fn kill(&mut self, since: Time) -> Duration {
         let lasted = now().since(since);
         let all = processes::descendants(&[]);
         let out_of_reach = processes::kill(&all);
-        // It may end by itself, now that others have ended.
+        // Delay the warning: an unkillable process may exit by itself once the others are dead.
         let lasting = lasted >= AGAIN_MAX && !self.warned;
         if let Some(process) = out_of_reach.first().filter(|_| lasting) {
             self.warned = true;
@@ -317,7 +319,7 @@ impl Keeper {
     fn report(&mut self, report: &Report) {
         let mut line = serde_json::to_vec(report).unwrap_or_default();
         line.push(b'\n');
-        // Fails if `lockd lock` is gone, which the orders tell.
+        // Fails if `lockd lock` is gone, which end of file on the orders reveals.
         let _ = self.reports.write_all(&line);
     }
 }

@@ -1,4 +1,4 @@
-//! The processes that descend from this one, found in `/proc`, and signals to them.
+//! Finds this process's descendants in `/proc`, and sends signals to them.
 
 use std::collections::HashMap;
 
@@ -9,7 +9,7 @@ pub(super) use rustix::process::Pid;
 
 use lockd_runtime::logging::say;
 
-/// A process as it was when it was looked at.
+/// A snapshot of a process's state.
 #[derive(Debug, Clone)]
 pub(super) struct Process {
     pub(super) pid: Pid,
@@ -20,12 +20,12 @@ pub(super) struct Process {
     state: char,
     /// The device number of its terminal, or 0.
     terminal: i32,
-    /// Ticks since the machine was started. With the number it stands for one process only.
+    /// Start time in ticks since boot. Together with the pid, it identifies a process uniquely.
     started: u64,
 }
 
 impl Process {
-    /// Looks at a process, if there is one with this number.
+    /// Reads the state of the process `pid`, if it exists.
     pub(super) fn read(pid: Pid) -> Option<Process> {
         let bytes = std::fs::read(format!("/proc/{}/stat", pid.as_raw_pid())).ok()?;
         Process::parse(pid, &String::from_utf8_lossy(&bytes))
@@ -36,7 +36,7 @@ impl Process {
         // The name may have spaces and brackets in it.
         let (name, rest) = line.split_once('(')?.1.rsplit_once(')')?;
         let fields: Vec<&str> = rest.split_whitespace().collect();
-        // The first one here is the third one there.
+        // The manual counts from 1, and `fields` starts at its third field.
         let number = |field: usize| fields.get(field - 3)?.parse::<i32>().ok();
         Some(Process {
             pid,
@@ -49,7 +49,7 @@ impl Process {
         })
     }
 
-    /// Whether a terminal controls it, also if its standard input is something else.
+    /// Whether the process has a controlling terminal, even if its standard input is redirected.
     pub(super) fn has_terminal(&self) -> bool {
         self.terminal != 0
     }
@@ -58,7 +58,7 @@ impl Process {
         self.state == 'T'
     }
 
-    /// Whether it has ended, and its parent has not looked.
+    /// Whether the process is a zombie.
     pub(super) fn has_ended(&self) -> bool {
         self.state == 'Z'
     }
@@ -67,9 +67,10 @@ impl Process {
         (self.pid, self.started) == (other.pid, other.started)
     }
 
-    /// Sends it a signal; nothing happens if it has ended.
+    /// Sends a signal to the process. Does nothing if it has ended.
     pub(super) fn signal(&self, signal: Signal) -> rustix::io::Result<()> {
-        // As long as this is open, the number stands for no later process.
+        // Open the pidfd before checking the identity, so that pid reuse cannot misdirect the
+        // signal.
         let handle = pidfd_open(self.pid, PidfdFlags::empty());
         if !Process::read(self.pid).is_some_and(|now| now.is(self)) {
             return Ok(());
@@ -86,8 +87,7 @@ impl Process {
     }
 }
 
-/// All that descends from this process, parents first, without `others` and what descends from
-/// them.
+/// Returns the descendants of this process, parents first, except `others` and their descendants.
 pub(super) fn descendants(others: &[Process]) -> Vec<Process> {
     let mut children: HashMap<i32, Vec<Process>> = HashMap::new();
     for process in all() {
@@ -113,7 +113,7 @@ fn all() -> impl Iterator<Item = Process> {
     })
 }
 
-/// Sends SIGKILL to all of them. Returns those that this process has no right to end.
+/// Sends SIGKILL to `processes`. Returns the ones that this process lacks permission to kill.
 pub(super) fn kill(processes: &[Process]) -> Vec<&Process> {
     let alive = processes.iter().filter(|process| !process.has_ended());
     alive
@@ -121,7 +121,7 @@ pub(super) fn kill(processes: &[Process]) -> Vec<&Process> {
         .collect()
 }
 
-/// Says what cannot be guaranteed any more.
+/// Warns that an unkillable process may keep running after the lock has moved on.
 pub(super) fn warn_out_of_reach(pid: i32, name: &str) {
     say(format_args!(
         "no right to end process {pid} ({name}), which the command has started: it may go on while \

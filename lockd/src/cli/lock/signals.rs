@@ -1,5 +1,5 @@
-//! Signals to `lockd lock`: which ones it takes, whether the terminal sent them, and how to end by
-//! one.
+//! Signal handling of `lockd lock`: catches signals, detects whether the terminal sent them, and
+//! exits by a signal.
 
 use std::io;
 
@@ -28,17 +28,17 @@ const CAUGHT: [NixSignal; 8] = [
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Sent {
     pub(super) signal: Signal,
-    /// Ctrl-C or Ctrl-\ was pressed: the whole process group was sent the same.
+    /// Whether Ctrl-C or Ctrl-\ caused the signal, so that the whole process group received it.
     pub(super) typed: bool,
 }
 
-/// The signals that this process takes.
+/// The stream of signals that this process catches.
 #[derive(Debug)]
 pub(super) struct Signals(AsyncFd<SignalFd>);
 
 impl Signals {
-    /// Takes them from now on, but for those that it was started to ignore, as by `nohup`. Has to
-    /// be called before there is another thread, because threads inherit what is blocked.
+    /// Starts to catch signals, except ones ignored since startup, as under `nohup`. Must be called
+    /// before any other thread starts, because threads inherit the signal mask.
     pub(super) fn catch() -> Result<Signals, Failure> {
         let ignored = ignored();
         let taken = CAUGHT.into_iter().filter(|signal| {
@@ -53,7 +53,7 @@ impl Signals {
             watched(source)
         };
         let source: io::Result<_> = source();
-        // Those that have ended before now were told of in vain.
+        // SIGCHLD was missed for children that exited earlier.
         reap();
         source
             .map(Signals)
@@ -64,7 +64,7 @@ impl Signals {
     pub(super) async fn next(&mut self) -> Sent {
         loop {
             let Ok(mut ready) = self.0.readable().await else {
-                // The runtime ends, and so does what waits here.
+                // The runtime is shutting down, and will drop this future.
                 return std::future::pending().await;
             };
             match take(ready.get_inner()) {
@@ -106,7 +106,7 @@ fn take(source: &SignalFd) -> Option<Sent> {
     None
 }
 
-/// Lets the runtime tell when there is a signal.
+/// Registers the signalfd with the runtime.
 #[allow(
     deprecated,
     reason = "its successor is `unsafe`, and asks for what `SignalFd` does: to keep its descriptor"
@@ -115,13 +115,12 @@ fn watched(source: SignalFd) -> io::Result<AsyncFd<SignalFd>> {
     AsyncFd::with_interest(source, Interest::READABLE)
 }
 
-/// Takes leave of children that have ended: as process 1 of a container this process is given
-/// those of others.
+/// Reaps exited children. As process 1 of a container, this process also inherits orphans.
 pub(super) fn reap() {
     while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}
 }
 
-/// Lets a program that this process becomes have its signals.
+/// Unblocks signals, so that a program started by `exec` receives them.
 pub(super) fn unblock() -> io::Result<()> {
     let all = CAUGHT.into_iter().chain([NixSignal::SIGTTOU]);
     Ok(all.collect::<SigSet>().thread_unblock()?)
@@ -130,7 +129,7 @@ pub(super) fn unblock() -> io::Result<()> {
 /// Ends this process by a signal, so that a script which runs it ends by Ctrl-C as well. Returns
 /// if that is not possible, as for process 1 of a container.
 pub(super) fn end_by(signal: Signal) {
-    // What is to be looked at is the command's core, not ours.
+    // Suppress our own core dump: only the command's is of interest.
     let none = Rlimit {
         current: Some(0),
         maximum: Some(0),
@@ -140,7 +139,7 @@ pub(super) fn end_by(signal: Signal) {
     let _ = unblock();
 }
 
-/// The signals that this process ignores, a bit each.
+/// Returns the bit mask of the signals that this process ignores.
 fn ignored() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));

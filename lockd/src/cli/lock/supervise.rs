@@ -16,7 +16,7 @@ use super::processes;
 use super::signals::Signals;
 use crate::cli::exit::Failure;
 
-/// What to do to the command when the lock is being lost.
+/// The action to take on the command when the lock is being lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum OnLost {
     /// SIGTERM to all that it has started in time, and SIGKILL before anyone else can have the lock
@@ -27,35 +27,35 @@ pub(super) enum OnLost {
     Ignore,
 }
 
-/// Timers stand still during a suspend: look at the boot-time clock this often.
+/// Interval for checking the boot-time clock, because timers stop while the machine is suspended.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// How a supervised command ended.
 #[derive(Debug)]
 pub(super) enum Outcome {
-    /// By itself, or by a signal, such as one that was typed at the terminal meanwhile.
+    /// The command exited or was killed. `typed` is a signal typed at the terminal meanwhile.
     Ended {
         how: HowEnded,
         typed: Option<Signal>,
     },
-    /// The lock was lost while it ran, or would have been.
+    /// The lock was lost, or about to be lost, while the command ran.
     Lost(String),
 }
 
 /// When to act, counted back from the deadline.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Lease {
-    /// SIGTERM this long before.
+    /// Send SIGTERM this long before the deadline.
     terminate: Duration,
-    /// SIGKILL this long before: dead processes take a moment to be gone.
+    /// Send SIGKILL this long before the deadline: killed processes take a moment to exit.
     kill: Duration,
-    /// SIGKILL this long after SIGTERM, if that is earlier.
+    /// Send SIGKILL this long after SIGTERM, if that is earlier.
     grace: Option<Duration>,
 }
 
 impl Lease {
-    /// For sessions with this TTL. Renewals have failed for a third of the lease, several times,
-    /// before the command is bothered, and for half of it if the command gets a time of grace.
+    /// Computes the schedule for a session with this TTL. Renewals have failed several times, for a
+    /// third of the lease, before the command is signalled, and for half of it with `grace`.
     pub(super) fn new(
         ttl: Duration,
         on_lost: OnLost,
@@ -103,9 +103,9 @@ impl Lease {
 /// SIGKILL comes this long before the deadline at most.
 const KILL_MAX: Duration = Duration::from_secs(2);
 
-/// A TTL, in whole seconds, whose lease leaves so much grace.
+/// Returns a TTL, in whole seconds, whose lease leaves room for `grace`.
 fn ttl_for(grace: Duration) -> Duration {
-    // Half of the lease, less an eighth of it or less the longest time before the deadline.
+    // The longest grace is half the lease, minus the smaller of `lease / 8` and `KILL_MAX`.
     let lease = (grace * 8 / 3).min((grace + KILL_MAX) * 2);
     // A lease is a little more than 98 % of its TTL.
     let seconds = (lease.as_secs_f64() / 0.98 + 0.01).ceil();
@@ -116,18 +116,18 @@ fn whole_millis(span: Duration) -> Duration {
     Duration::from_millis(u64::try_from(span.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// What is to be done to the command now.
+/// The next action on the command.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
     /// Do nothing until this time.
     Wait(Time),
-    /// It gets the chance to end by itself, until then.
+    /// Send SIGTERM, and let the command exit by itself until this time.
     Terminate(Time),
     Kill,
 }
 
-/// What is to be done to the command at `now`, if the lock is in this state and the command was
-/// asked to end at `asked`, if it was.
+/// Decides the action on the command at `now`, given the lock's state. `asked` is the time at which
+/// SIGTERM was sent, if it was.
 fn step(
     state: &GuardState,
     now: Time,
@@ -141,13 +141,14 @@ fn step(
     kill = grace_ends.map_or(kill, |ends| kill.min(ends));
     let terminate = match (state, on_lost) {
         (_, OnLost::Ignore) => return Step::Wait(Time::MAX),
-        // No other client gets it before the deadline: an operator's break leaves that time.
+        // Kill at once, except after an operator's break, which keeps other clients out until the
+        // deadline.
         (GuardState::Lost { reason }, _) if !matches!(reason, LostReason::Broken { .. }) => {
             return Step::Kill;
         }
         (GuardState::Lost { .. }, OnLost::Kill) => return Step::Kill,
         (GuardState::Lost { .. }, OnLost::Term) => Time::default(),
-        // A renewal that comes through after all does not take it back.
+        // A late renewal does not cancel a grace period that has begun.
         (_, OnLost::Term) if grace_ends.is_some() => Time::default(),
         (_, OnLost::Term) => deadline.before(lease.terminate),
         (_, OnLost::Kill) => kill,
@@ -161,8 +162,8 @@ fn step(
     }
 }
 
-/// Waits for the end of the command, passes signals on to it, and ends all that descends from it in
-/// time if the lock is being lost.
+/// Waits for the command to end, and forwards signals to it. If the lock is being lost, ends the
+/// command and all its descendants in time.
 pub(super) async fn supervise(
     job: &mut Job,
     guard: &LockGuard,
@@ -180,7 +181,7 @@ pub(super) async fn supervise(
         if let Some(how) = watch.ended
             && guard.state() == GuardState::Held
         {
-            // It was renewed after all. What the command has left behind goes on, as always.
+            // The lease was renewed after all, so remaining descendants keep running as usual.
             job.leave();
             match how {
                 HowEnded::Exited(0) => return Ok(Outcome::Ended { how, typed }),
@@ -194,7 +195,7 @@ pub(super) async fn supervise(
                     watch.note(guard);
                     if watch.why.is_none() || on_lost == OnLost::Ignore {
                         job.leave();
-                        // What ended it may have been typed just now.
+                        // The signal that ended the command may have been typed just now.
                         let meanwhile = std::iter::from_fn(|| signals.take());
                         let last = meanwhile.filter(|sent| sent.typed).last();
                         let typed = last.map(|sent| sent.signal).or(typed);
@@ -219,7 +220,7 @@ pub(super) async fn supervise(
                 }
             },
             sent = signals.next() => match sent.typed {
-                // It has reached the command without us.
+                // The terminal has already sent the signal to the command.
                 true => typed = Some(sent.signal),
                 false => job.signal(sent.signal),
             },
@@ -230,25 +231,25 @@ pub(super) async fn supervise(
     Ok(Outcome::Lost(watch.why.unwrap_or_default()))
 }
 
-/// What was done and seen so far.
+/// The state of the supervision.
 #[derive(Default)]
 struct Watch {
     /// When the command was asked to end.
     asked: Option<Time>,
     killed: bool,
-    /// How the command has ended. What it has started is about to.
+    /// How the command ended, while its descendants are still being ended.
     ended: Option<HowEnded>,
-    /// There is no right to end something that it has started.
+    /// Whether a descendant cannot be killed, for lack of permission.
     out_of_reach: bool,
     why: Option<String>,
 }
 
 impl Watch {
-    /// Does what is due. Says when to look again.
+    /// Takes any action that is due. Returns the time of the next check.
     fn act(&mut self, job: &mut Job, guard: &LockGuard, lease: Lease, on_lost: OnLost) -> Time {
         let (state, now, deadline) = (guard.state(), now(), guard.deadline());
         if on_lost != OnLost::Ignore {
-            // Should this process be stopped, or not be given time, its keeper acts.
+            // The keeper enforces the deadline if this process is stopped or starved.
             job.end_at(deadline.before(lease.kill / 2));
         }
         match step(&state, now, deadline, lease, on_lost, self.asked) {
@@ -273,7 +274,8 @@ impl Watch {
         }
     }
 
-    /// Whether it is of no use to wait any longer for what cannot be ended.
+    /// Whether to stop waiting for an unkillable process: the command has ended and the deadline
+    /// passed.
     fn is_hopeless(&self, guard: &LockGuard) -> bool {
         self.ended.is_some() && self.out_of_reach && now() >= guard.deadline()
     }
@@ -335,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_is_asked_to_end_and_then_killed_before_the_deadline() {
+    fn sigterm_then_sigkill_precede_the_deadline() {
         let terminate = at(DEADLINE_MS).before(lease().terminate);
         let kill = at(DEADLINE_MS).before(lease().kill);
         assert!(terminate < kill && kill < at(DEADLINE_MS));
@@ -347,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn grace_is_what_lies_between_the_two_signals_and_ends_before_the_deadline() {
+    fn grace_separates_sigterm_from_sigkill() {
         let lease = with_grace(Duration::from_secs(1));
         let asked = at(DEADLINE_MS).before(lease.terminate);
         let kill = asked.after(Duration::from_secs(1));
@@ -370,7 +372,7 @@ mod tests {
         assert_eq!(on_time(&broken, early, Some(early)), Step::Terminate(over));
         assert_eq!(on_time(&broken, over, Some(early)), Step::Kill);
 
-        // A renewal that comes through after SIGTERM does not take it back.
+        // A renewal that succeeds after SIGTERM does not cancel the grace period.
         let renewed = |now| {
             let deadline = at(2 * DEADLINE_MS);
             step(
@@ -387,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn grace_that_does_not_fit_the_lease_is_refused_with_both_values_and_the_remedy() {
+    fn grace_too_long_for_the_lease_is_refused() {
         for seconds in [1, 3, 6, 7, 60, 600] {
             let grace = Duration::from_secs(seconds);
             let needed = ttl_for(grace);
@@ -414,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_is_left_alone_if_so_asked() {
+    fn on_lost_ignore_never_signals_the_command() {
         assert_eq!(held(19_999, OnLost::Ignore), Step::Wait(Time::MAX));
         let gone = lost(LostReason::LeaseRanOut, 21_000, OnLost::Ignore);
         assert_eq!(gone, Step::Wait(Time::MAX));

@@ -9,10 +9,10 @@ use rustix::fs::OFlags;
 
 use crate::cli::exit::Failure;
 
-/// stdin, stdout and stderr are the command's.
+/// The lowest allowed descriptor: stdin, stdout and stderr belong to the command.
 const FIRST: i32 = 3;
 
-/// The descriptor, ours alone.
+/// The descriptor for the ticket, which the command does not inherit.
 #[derive(Debug)]
 pub(super) struct TicketFd {
     number: i32,
@@ -21,7 +21,7 @@ pub(super) struct TicketFd {
 
 impl TicketFd {
     /// Takes over a descriptor that this process was started with, so that the command does not
-    /// inherit it. Has to be called before this process has opened anything.
+    /// inherit it. Must be called before this process has opened any file.
     pub(super) fn claim(number: i32) -> Result<TicketFd, Failure> {
         let wrong = |why: &str| Failure::usage(format!("--ticket-fd {number}: {why}"));
         if number < FIRST {
@@ -37,8 +37,8 @@ impl TicketFd {
                 "it is open for reading only: pass the end that is written to",
             ));
         }
-        // A full pipe that is not read must not stop us for good. A file is opened anew: without
-        // `append`, the ticket would be written over what is in it.
+        // Non-blocking, so that a full pipe cannot block us for ever. A regular file is opened
+        // again, so without `append` the ticket would overwrite its contents.
         let file = OpenOptions::new()
             .append(true)
             .custom_flags(OFlags::NONBLOCK.bits().cast_signed())
@@ -51,7 +51,7 @@ impl TicketFd {
         Ok(TicketFd { number, file })
     }
 
-    /// Writes the tickets and a line's end, and closes the descriptor.
+    /// Writes the tickets and a newline, and closes the descriptor.
     pub(super) fn write(mut self, tickets: &str) -> Result<(), Failure> {
         let line = format!("{tickets}\n");
         self.file.write_all(line.as_bytes()).map_err(|error| {
@@ -67,7 +67,7 @@ impl TicketFd {
 /// "No such device or address".
 const ENXIO: i32 = rustix::io::Errno::NXIO.raw_os_error();
 
-/// How a descriptor of this process is open, if it is.
+/// Returns the open flags of a descriptor of this process; `None` if it is not open.
 fn flags(number: i32) -> Option<OFlags> {
     let info = std::fs::read_to_string(format!("/proc/self/fdinfo/{number}")).ok()?;
     let flags = info.lines().find_map(|line| line.strip_prefix("flags:"))?;

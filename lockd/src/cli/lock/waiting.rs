@@ -15,14 +15,14 @@ use crate::cli::reading::age_to_text;
 /// A wait that lasts longer than this is explained.
 const TELL_AFTER: Duration = Duration::from_secs(1);
 
-/// What came of it.
+/// The outcome of the wait.
 pub(super) enum Waited {
     Granted(LockGuard),
     Refused(AcquireError),
     Interrupted(Sent),
 }
 
-/// Acquires what the builder asks for, which is of these locks.
+/// Runs the acquisition in `builder`. `names` are its locks, used to report their holders.
 pub(super) async fn acquire(
     builder: LockBuilder,
     names: &[LockName],
@@ -45,8 +45,8 @@ pub(super) async fn acquire(
     }
 }
 
-/// Names one holder or waiter that is in the way. Says nothing if the cell does not answer: it is
-/// waited for, too.
+/// Prints one holder or waiter that blocks the acquisition. Prints nothing if the cell does not
+/// answer, since the acquisition waits for the cell too.
 async fn tell_who_has_it(names: &[LockName], client: &Client) {
     for name in names {
         let cell = client.in_cell(client.cell_map().cell_of(name.as_str()));

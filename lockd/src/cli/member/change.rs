@@ -129,7 +129,7 @@ fn run(args: &CommonArgs, change: &MemberChange) -> Result<ExitCode, Failure> {
     .map(|()| ExitCode::SUCCESS)
 }
 
-/// Asks for the change until it has come about.
+/// Repeats the request until the change has taken effect.
 async fn perform(
     args: &CommonArgs,
     config: &ClientConfig,
@@ -168,7 +168,7 @@ async fn perform(
                 ReconfigureRefusal::WouldStandStill { .. } if since.elapsed() < PATIENCE => {
                     too_few_since = Some(since);
                 }
-                // It may be this very change that made it so.
+                // The refusal may be due to our earlier request having succeeded.
                 _ if asked && is_done(&ask_leader(&config, PATIENCE).await?, change) => {}
                 refusal => return Err(Failure::new(exit::REFUSED, refusal)),
             },
@@ -191,8 +191,8 @@ async fn ask(
         .await
 }
 
-/// Whether an earlier command has done this, whose answer was lost: a number is given once, so
-/// nothing else can have put this node there. Or the node is where it is to be moved.
+/// Whether an earlier command, whose response was lost, already made this change. Node numbers are
+/// never reused, so nothing else can have added this node. Also true if a move is complete.
 fn was_done(status: &Status, change: &MemberChange) -> bool {
     match change {
         MemberChange::Add { node: new, address } | MemberChange::Replace { new, address, .. } => {

@@ -1,5 +1,5 @@
-//! `lockd member prepare`: the directory of a node that is to join; and `adopt-data`, after one
-//! was moved.
+//! `lockd member prepare` creates the directory of a joining node; `adopt-data` validates a node's
+//! data after a move.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -44,7 +44,7 @@ pub(super) struct AdoptArgs {
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let config = cell_directory::inspector(&args.dir).map_err(Failure::usage)?;
     let address = args.address.clone().unwrap_or_else(any_port);
-    // Which numbers its members had, and where the cell is, only the cell knows.
+    // Only the cell knows the numbers and the addresses of its members.
     let status = run_async(ask_leader(&config, PATIENCE))?;
     let _turn = take_turn(&args.dir).map_err(Failure::usage)?;
     let node = next_number(&status, &args.dir).map_err(Failure::usage)?;
