@@ -1,5 +1,6 @@
-//! `cargo xtask bench`: counts the instructions of what nodes and gateways do most, and compares
-//! them with those in the repository. Unlike times, they are the same on a busy machine.
+//! `cargo xtask bench`: counts the instructions on the hot paths of nodes and gateways, and
+//! compares them with the counts in the repository. Unlike timings, counts do not vary on a busy
+//! machine.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,11 +12,10 @@ use crate::{Failure, packages, step, workspace_root};
 /// The expected counts, by kind of work.
 const FILE: &str = "loadtest/instructions/counts.json";
 
-/// How often each kind of work is done in two runs. Their difference leaves out what a run costs
-/// beside the work.
+/// Iterations in the two runs of each workload. Subtracting the runs cancels the fixed overhead.
 const TIMES: [u64; 2] = [500, 1500];
 
-/// So much more or less is no change: another compiler or seed of a hash map.
+/// Relative difference that counts as noise, such as from another compiler or hash seed.
 const TOLERANCE: f64 = 0.05;
 
 /// Options of `cargo xtask bench`.
@@ -50,7 +50,7 @@ pub(crate) fn run(arguments: &BenchArgs) -> Result<(), Failure> {
     compare(&expected, &counts)
 }
 
-/// Prints both counts of each kind of work.
+/// Prints the expected and the current counts, and fails if any differ beyond the tolerance.
 fn compare(
     expected: &BTreeMap<String, u64>,
     counts: &BTreeMap<String, u64>,
@@ -76,7 +76,7 @@ fn compare(
     )))
 }
 
-/// Instructions of a whole run.
+/// Counts the instructions of a whole run.
 fn count(program: &Path, work: &str, times: u64) -> Result<u64, Failure> {
     let mut valgrind = Command::new("valgrind");
     valgrind.args(["--tool=callgrind", "--callgrind-out-file=/dev/null"]);
@@ -88,7 +88,7 @@ fn count(program: &Path, work: &str, times: u64) -> Result<u64, Failure> {
     count.ok_or_else(|| Failure(format!("valgrind counted nothing for {work}: {report}")))
 }
 
-/// What a program prints to its standard output and error.
+/// Runs a program, and returns its standard output and standard error.
 fn said(command: &mut Command) -> Result<(String, String), Failure> {
     let shown = format!("{command:?}");
     let output = command.output();

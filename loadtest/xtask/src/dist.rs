@@ -1,6 +1,6 @@
-//! `cargo xtask dist`: what people install, under `target/dist/`: a Debian package for nodes and
-//! clients, one for gateways, an archive with everything, and their checksums; on request an
-//! OCI image of both packages.
+//! `cargo xtask dist`: builds the release artifacts under `target/dist/`: a Debian package for
+//! nodes and clients, one for gateways, an archive with everything, and their checksums; on request
+//! also an OCI image of both packages.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -20,7 +20,7 @@ pub(crate) struct DistArgs {
     image: Option<Option<String>>,
 }
 
-/// What a package has beside its program, manual pages and completions.
+/// A Debian package. Each also gets manual pages and completions for its program.
 struct Package {
     name: &'static str,
     program: &'static str,
@@ -69,7 +69,7 @@ pub(crate) fn run(arguments: &DistArgs) -> Result<(), Failure> {
         }
     };
     let dist = root.join("target/dist/packages");
-    // Nothing of an earlier version is to be taken for this one's.
+    // Remove artifacts of earlier versions, so that they are not mistaken for this one's.
     let _ = fs::remove_dir_all(&dist);
     let architecture = said(Command::new("dpkg").arg("--print-architecture"))?;
     // A program needs the C library that it was linked with, or a newer one.
@@ -119,7 +119,7 @@ fn build_image(root: &Path, dist: &Path, base: Option<&str>, archive: &str) -> R
 }
 
 impl Package {
-    /// Puts everything where it belongs below `tree`.
+    /// Installs the package's files below `tree`.
     fn lay_out(
         &self,
         root: &Path,
@@ -155,7 +155,7 @@ impl Package {
         Ok(())
     }
 
-    /// What `dpkg` wants to know.
+    /// Writes the control file and the `postinst` script for `dpkg`.
     fn describe(&self, tree: &Path, architecture: &str, libc: &str) -> Result<(), Failure> {
         let Package { name, summary, .. } = self;
         let control = format!(
@@ -173,7 +173,7 @@ impl Package {
     }
 }
 
-/// What a program prints.
+/// Runs a program, and returns its standard output.
 fn said(command: &mut Command) -> Result<String, Failure> {
     let output = command.output();
     let output = output.map_err(|error| Failure(format!("{command:?} did not start: {error}")))?;

@@ -74,7 +74,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// The simulator's crate takes long to build, and no other chore needs it.
+/// Runs the simulator through cargo, because its crate is slow to build and no other chore needs
+/// it.
 fn run_seeds(arguments: &[OsString]) -> Result<(), Failure> {
     let mut cargo = step::cargo();
     cargo.args(["run", "--package", "paxos", "--features", "model"]);
@@ -92,8 +93,8 @@ struct Failure(String);
 
 /// The directory of the root manifest.
 fn workspace_root() -> PathBuf {
-    // As cargo says it when it runs this, and only then as it was built: a target directory can
-    // have come from another checkout.
+    // Prefer the run-time variable to the build-time one: the target directory may have come from
+    // another checkout.
     let built_in = env!("CARGO_MANIFEST_DIR");
     let xtask = std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| built_in.into());
     let xtask = Path::new(&xtask);

@@ -23,17 +23,17 @@ const SOURCES: &[&str] = &[
     "tsconfig.json",
 ];
 
-/// What is made of them.
+/// The directories that are built from the sources.
 const MADE: &[&str] = &["built-tests", "dist"];
 
-/// Builds and checks the package, with these variables for all that is started.
+/// Builds and checks the package, with `variables` set for every child process.
 pub(crate) fn check(variables: &[(&'static str, OsString)]) -> Result<(), Failure> {
     check_version()?;
     let mut workshop = Workshop::new("node", variables)?;
     workshop.lint()?;
     workshop.cargo(&["build", "--locked"])?;
     workshop.variables.extend([
-        // Of the library that was built just now.
+        // The profile of the library that was just built.
         ("LOCKD_PROFILE", "debug".into()),
         ("GUIDE", workspace_root().join("docs/node.md").into()),
     ]);
@@ -42,7 +42,7 @@ pub(crate) fn check(variables: &[(&'static str, OsString)]) -> Result<(), Failur
     fs::create_dir_all(copy)
         .map_err(|error| Failure(format!("cannot make {}: {error}", copy.display())))?;
     for name in [SOURCES, MADE].concat() {
-        // A file that has another name now would be checked still.
+        // Remove stale copies, or a renamed file would still be checked.
         let _ = fs::remove_dir_all(copy.join(name));
     }
     let to = format!("--target-directory={}", copy.display());

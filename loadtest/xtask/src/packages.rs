@@ -26,38 +26,38 @@ const PACKAGES: &[(&str, &[&str])] = &[
         "mariadb-server",
         &["mariadbd", "mariadb-install-db", "mariadb", "mariadb-dump"],
     ),
-    // With it the tests have sessions share connections to PostgreSQL.
+    // Pools connections to PostgreSQL.
     ("pgbouncer", &["pgbouncer"]),
     ("redis-server", &["redis-server", "redis-cli"]),
     ("etcd-server", &["etcd"]),
     ("etcd-client", &["etcdctl"]),
-    // ZooKeeper is its jars and a virtual machine; its own package would bring a desktop's as well.
-    // A test's program in Java is compiled when it starts.
+    // ZooKeeper needs only its jars and a JVM; its own package would also install a desktop JVM. A
+    // JDK, because a test's Java program is compiled when it starts.
     ("default-jdk-headless", &["java", "javac"]),
     ("libzookeeper-java", &["zookeeper.jar"]),
-    // With these the tests take locks in ZooKeeper as applications do.
+    // The libraries with which applications take locks in ZooKeeper.
     ("libcurator-recipes-java", &["curator-recipes.jar"]),
     ("python3-kazoo", &["kazoo/__init__.py"]),
-    // A server that knows nothing of tokens, with WebDAV.
+    // A WebDAV server that knows nothing of tokens.
     ("nginx", &["nginx"]),
-    // With it the tests have a running node's calls to the kernel fail or hang.
+    // Makes the system calls of a running node fail or hang.
     ("strace", &["strace"]),
-    // With it the tests have several hosts on one machine.
+    // Simulates several hosts on one machine.
     ("iproute2", &["ip"]),
-    // It judges the units in `deploy/`.
+    // Verifies the units in `deploy/`.
     ("systemd", &["systemd-analyze"]),
-    // With it the tests move a node's wall clock.
+    // Shifts a node's wall clock.
     ("faketime", &["faketime"]),
-    // They load the alerts and the dashboard in `deploy/`.
+    // Loads the alerts and the dashboard in `deploy/`.
     ("prometheus", &["prometheus", "promtool"]),
-    // The console is used in a browser.
+    // A browser for the tests of the console.
     ("chromium", &["chromium"]),
     ("chromium-driver", &["chromedriver"]),
-    // The gateway is tested behind it.
+    // A proxy in front of the gateway.
     ("haproxy", &["haproxy"]),
-    // It compiles the manual's example for etcd.
+    // Compiles the manual's example for etcd.
     ("golang-go", &["go"]),
-    // For the client's package, which `node.rs` checks the version for.
+    // For the Node.js client; `node.rs` checks the version.
     ("nodejs", &["node"]),
     ("npm", &["npm"]),
 ];
@@ -121,7 +121,7 @@ fn install(packages: &[&str]) -> Result<(), Failure> {
         return Ok(());
     }
     let install = [&["install", "-y", "--no-install-recommends"], packages].concat();
-    // The package index may be missing or out of date: only then is it fetched.
+    // Update the package index only if the installation fails.
     if has("apt-get") && (apt_get(&install) || (apt_get(&["update"]) && apt_get(&install))) {
         return Ok(());
     }
@@ -185,7 +185,7 @@ fn missing_from(programs: &[&'static str], directories: &[PathBuf]) -> Vec<&'sta
 fn search_path() -> Vec<PathBuf> {
     let versions = std::fs::read_dir(DEBIAN_VERSIONS).into_iter().flatten();
     let debian = versions.flatten().map(|version| version.path().join("bin"));
-    // Servers are there, where a user's PATH may not lead, and packages for Java and Python.
+    // Servers, which a user's PATH may omit, and the libraries of Java and Python.
     let others = [
         "/usr/sbin",
         "/usr/share/java",

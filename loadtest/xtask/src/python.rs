@@ -1,8 +1,8 @@
 //! `cargo xtask python`: builds the Python package of the client, then lints, type-checks and tests
 //! it as it is installed.
 //!
-//! All that it makes is under `target/`. The tests start `lockd` and `gateway`, so these are built
-//! before.
+//! All output goes under `target/`. The tests start `lockd` and `gateway`, so these are built
+//! first.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -14,7 +14,7 @@ use crate::{Failure, step, workspace_root};
 /// The tools and libraries that the checks need.
 const REQUIREMENTS: &str = "tests/requirements.txt";
 
-/// Builds and checks the package, with these variables for all that is started.
+/// Builds and checks the package, with `variables` set for every child process.
 pub(crate) fn check(variables: &[(&'static str, OsString)]) -> Result<(), Failure> {
     let mut workshop = Workshop::new("python", variables)?;
     let caches = [
@@ -39,9 +39,9 @@ pub(crate) fn check(variables: &[(&'static str, OsString)]) -> Result<(), Failur
             &["install", "--quiet", "--no-compile", "-r", REQUIREMENTS],
         )
     })?;
-    // The package is tested as its wheel has it, so that the tests miss what is missing there.
+    // Test the installed wheel, so that the tests notice files missing from it.
     let wheels = workshop.directory.join("wheels");
-    // One of an earlier version could be installed in place of this one.
+    // A wheel of an earlier version could be installed in place of this one.
     let _ = fs::remove_dir_all(&wheels);
     let wheels = wheels.to_string_lossy();
     run("maturin", &["build", "--locked", "--out", &wheels])?;
@@ -61,9 +61,9 @@ fn make_environment(environment: &Path) -> Result<(), Failure> {
     step::run(python.args(["-m", "venv", "--clear"]).arg(environment))
 }
 
-/// Where a package of the client is built and tested.
+/// The directories and the environment for building and testing a client package.
 pub(crate) struct Workshop {
-    /// For all that is made.
+    /// The directory for all build output.
     pub(crate) directory: PathBuf,
     pub(crate) package: PathBuf,
     pub(crate) variables: Vec<(&'static str, OsString)>,
@@ -91,7 +91,7 @@ impl Workshop {
         })
     }
 
-    /// Installs what a file of the package names, unless that was done already.
+    /// Runs `install`, unless it has already run for the current contents of the file `required`.
     pub(crate) fn provide(
         &self,
         required: &str,

@@ -6,10 +6,10 @@ use std::process::Command;
 
 use crate::{Failure, step};
 
-/// What it was released from.
+/// The commit of the first release.
 const COMMIT: &str = "8254c1e";
 
-/// Builds them below the target directory, and returns the directory that has them.
+/// Builds the released programs below the target directory, and returns their directory.
 pub(crate) fn provide(root: &Path) -> Result<PathBuf, Failure> {
     let sources = root.join("target").join("released");
     if !sources.exists() {

@@ -17,15 +17,15 @@ const DIRECTORY: &str = "/var/lib/lockd-test-servers";
 
 const LIBRARIES: &str = "usr/lib/x86_64-linux-gnu";
 
-/// Has `redis-server`, which is Valkey's.
+/// The directory in which `redis-server` is a link to Valkey.
 const VALKEY: &str = "valkey";
 
-/// What is taken from one release of Debian.
+/// The packages and programs taken from one release of Debian.
 struct Release {
     suite: &'static str,
     packages: &'static str,
-    /// Directories with programs, and how the names of those begin that are kept. The others would
-    /// come before the system's own, and need the loader of their release.
+    /// Directories with programs, and the name prefixes of the programs to keep. Other programs
+    /// would shadow the system's own, and need the loader of their release.
     programs: &'static [(&'static str, &'static [&'static str])],
 }
 
@@ -61,11 +61,11 @@ const MYSQL: Release = Release {
     programs: &[("usr/sbin", &["mysqld"])],
 };
 
-/// What is tested besides the installed servers.
+/// A set of servers to test against, besides the installed ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Set {
     Newest,
-    /// The same with Valkey in place of Redis.
+    /// The newest servers, with Valkey in place of Redis.
     Valkey,
     /// PostgreSQL 17.
     Postgres17,
@@ -99,7 +99,7 @@ impl Set {
     }
 }
 
-/// Unpacks what is missing of a set.
+/// Unpacks the servers of a set, unless they are already there.
 pub(crate) fn provide(set: Set) -> Result<(), Failure> {
     let release = set.release();
     let root = release.root();
@@ -118,7 +118,7 @@ pub(crate) fn provide(set: Set) -> Result<(), Failure> {
     fs::create_dir_all(DIRECTORY).map_err(unwritable)?;
     run(Command::new("mmdebstrap")
         .args(["--variant=extract", "--quiet"])
-        // Of a mirror that is a little late, too.
+        // Accept a slightly outdated mirror.
         .arg("--aptopt=Acquire::Check-Valid-Until \"false\"")
         .arg(format!("--include={content}"))
         .arg(release.suite)
@@ -153,7 +153,7 @@ fn unwritable(error: std::io::Error) -> Failure {
     Failure(format!("cannot write into {DIRECTORY}: {error}"))
 }
 
-/// Has a program use the loader and the libraries of its own release.
+/// Patches a program to use the loader and the libraries of its own release.
 fn run_in_place(root: &Path, program: &Path) -> Result<(), Failure> {
     let libraries = root.join(LIBRARIES);
     run(Command::new("patchelf")

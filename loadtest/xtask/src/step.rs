@@ -1,4 +1,4 @@
-//! Runs other programs, one after the other, and says which: so anyone can run the same by hand.
+//! Runs other programs and prints each command line, so that anyone can repeat it by hand.
 
 use std::cell::Cell;
 use std::ffi::OsString;
@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use crate::Failure;
 
-/// Variables of the program that cargo runs, which begin so. Some build scripts look at them: their
-/// packages would be compiled again after each `cargo build` by hand, and after each chore.
+/// Prefixes of the variables that cargo sets for xtask itself. Some build scripts read them, so
+/// passing them on would rebuild those packages after each manual `cargo build` and each chore.
 const OF_THIS_PROGRAM: [&str; 2] = ["CARGO_MANIFEST_", "CARGO_PKG_"];
 
 /// How long output may pause after its program has ended. A server that the program left behind
@@ -69,8 +69,8 @@ thread_local! {
     static IS_ASIDE: Cell<bool> = const { Cell::new(false) };
 }
 
-/// From now on, what the programs of this thread say is printed when they have ended, so that it
-/// is not mixed with that of other threads.
+/// Buffers the output of this thread's programs until they exit, so that it is not mixed with the
+/// output of other threads.
 pub(crate) fn go_aside() {
     IS_ASIDE.set(true);
 }
@@ -97,7 +97,7 @@ fn run_piped(command: &mut Command) -> Result<(), Failure> {
         let (reader, writer) = io::pipe()?;
         command.stdout(writer.try_clone()?).stderr(writer);
         let mut child = command.spawn()?;
-        // The writing ends are the child's alone from here on.
+        // Drop our copies of the pipe's write end, so that only the child holds it.
         command.stdout(Stdio::null()).stderr(Stdio::null());
         thread::spawn(move || {
             for line in BufReader::new(reader).split(b'\n').map_while(Result::ok) {
@@ -136,7 +136,7 @@ fn panics(said: &[String]) -> String {
     text
 }
 
-/// Returns how the command is shown.
+/// Cleans the command's environment, closes its input, and returns its command line for display.
 fn prepare(command: &mut Command) -> String {
     let program = Path::new(command.get_program()).file_name();
     let words = program.into_iter().chain(command.get_args());

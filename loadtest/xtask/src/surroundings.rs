@@ -10,22 +10,22 @@ use std::path::{Path, PathBuf};
 /// A file system in memory, which Linux has by default.
 const MEMORY: &str = "/dev/shm";
 
-/// What must be free there: the files of all servers that run at once take up to 1.3 GiB.
+/// Free space needed in [`MEMORY`]: the files of all concurrent servers take up to 1.3 GiB.
 const FREE_BYTES_MIN: u64 = 3 << 30;
 
-/// How directories there begin; the rest is the process that made it.
+/// Name prefix of the test directories; the creator's process id follows.
 const PREFIX: &str = "lockd-tests-";
 
 /// The variables that tests are started with.
 pub(crate) struct Surroundings {
-    /// `TMPDIR`, removed with this.
+    /// `TMPDIR`, removed on drop.
     directory: Option<PathBuf>,
     /// `RUST_TEST_THREADS`.
     threads: Option<usize>,
 }
 
 impl Surroundings {
-    /// Makes the directory, and removes those of runs that were killed.
+    /// Creates the directory, and removes the directories of killed runs.
     pub(crate) fn new() -> Surroundings {
         remove_left_behind(Path::new(MEMORY));
         let free = rustix::fs::statvfs(MEMORY).map_or(0, |at| at.f_bavail * at.f_frsize);
@@ -71,10 +71,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_a_process_that_is_gone_has_left_is_removed() {
+    fn only_directories_of_dead_processes_are_removed() {
         let parent = std::env::temp_dir().join(format!("surroundings-{}", std::process::id()));
         let alive = format!("{PREFIX}{}", std::process::id());
-        // Process ids end below this one.
+        // Higher than any process id.
         let gone = format!("{PREFIX}4194305");
         for name in [&alive, &gone, "lockd-else"] {
             std::fs::create_dir_all(parent.join(name)).unwrap();

@@ -1,7 +1,7 @@
 //! `cargo xtask test`: set-up, then every check and test of the workspace, in the order in which
 //! they fail fastest.
 //!
-//! It says what it runs, so that anyone can run the same by hand.
+//! Each command is printed, so that anyone can repeat it by hand.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -212,7 +212,7 @@ fn test_others(root: &Path, arguments: &TestArgs, variables: &Variables) -> Resu
     all(results)
 }
 
-/// By default cargo runs the tests in documentation too.
+/// Adds `--tests` under `--fast`, because cargo also runs doctests by default.
 fn with_targets(packages: &[&'static str], arguments: &TestArgs) -> Vec<&'static str> {
     let targets = arguments.fast.then_some("--tests");
     packages.iter().copied().chain(targets).collect()

@@ -1,7 +1,7 @@
 //! `cargo xtask tidy`: the rules of the code base that neither compiler, clippy nor rustfmt check.
 //!
-//! It reads sources as text and never builds anything, so it can judge a tree that does not
-//! compile. The same check runs as a test.
+//! The check reads sources as text and builds nothing, so it works on a tree that does not compile.
+//! It also runs as a test.
 
 mod dependencies;
 mod lines;
@@ -25,7 +25,7 @@ struct Finding {
     path: String,
     /// Line, counted from 1.
     line: usize,
-    /// What is wrong, and what to do.
+    /// The problem and its remedy.
     what: String,
 }
 
@@ -35,7 +35,7 @@ impl fmt::Display for Finding {
     }
 }
 
-/// Checks the workspace at `root` and prints what it finds.
+/// Checks the workspace at `root` and prints the findings.
 pub(crate) fn run(root: &Path) -> Result<(), Failure> {
     let (files, findings) = check(root)?;
     for finding in &findings {
@@ -50,7 +50,7 @@ pub(crate) fn run(root: &Path) -> Result<(), Failure> {
     }
 }
 
-/// The number of files looked at, and what was found in them.
+/// Returns the number of files checked, and the findings.
 fn check(root: &Path) -> Result<(usize, Vec<Finding>), Failure> {
     let mut findings = dependencies::check(root)?;
     let files = files_of(root, ".rs")?;
@@ -70,7 +70,7 @@ fn check(root: &Path) -> Result<(usize, Vec<Finding>), Failure> {
     Ok((files.len() + pages.len(), findings))
 }
 
-/// Every file of the workspace whose name ends so, in order of path.
+/// Returns every file of the workspace whose name ends with `ending`, in order of path.
 fn files_of(root: &Path, ending: &str) -> Result<Vec<PathBuf>, Failure> {
     let mut files = Vec::new();
     let mut directories = vec![root.to_path_buf()];

@@ -13,7 +13,7 @@ use crate::Failure;
 struct Allowed {
     package: &'static str,
     on: &'static [&'static str],
-    /// More of them, for its tests and the examples in its documentation.
+    /// Additional packages allowed for tests and documentation examples.
     tests_on: &'static [&'static str],
 }
 
@@ -44,13 +44,13 @@ const ALLOWED: &[Allowed] = &[
             "lockd-runtime",
             "lockd-server",
         ],
-        // A client that is stopped at any moment.
+        // For tests that stop a client at any moment.
         tests_on: &["lockd-session"],
     },
     Allowed {
         package: "lockd-otlp",
         on: &["lockd-protocol"],
-        // What sends spans.
+        // The packages that emit spans.
         tests_on: &["lockd", "lockd-client", "gateway"],
     },
     allowed(
@@ -80,7 +80,7 @@ const ALLOWED: &[Allowed] = &[
             "lockd-fence",
             "lockd-origin",
         ],
-        // The databases that it is tested with.
+        // For the cells and databases of its tests.
         tests_on: &["lockd", "lockd-servers"],
     },
     allowed("lockd-models", &[]),
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn the_design_s_dependencies_and_those_of_others_are_fine() {
+    fn allowed_and_external_dependencies_pass() {
         let found = findings(&[
             ("paxos", &[("redb", None), ("paxos", Some("dev"))]),
             ("lockd", &[("paxos", None), ("tokio", None)]),

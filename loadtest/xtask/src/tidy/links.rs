@@ -1,12 +1,12 @@
-//! Links between pages lead to a file that is there, and to a heading of it. So do the pages that
-//! comments name.
+//! Checks that links between pages lead to an existing file and heading, and that the pages named
+//! in comments exist.
 
 use std::path::{Path, PathBuf};
 
 use super::{Finding, Source};
 use crate::Failure;
 
-/// Looks at the links of one page.
+/// Checks the links of one page.
 pub(super) fn check(root: &Path, page: &Path, findings: &mut Vec<Finding>) -> Result<(), Failure> {
     let text = read(page)?;
     let directory = page.parent().unwrap_or(root);
@@ -28,7 +28,7 @@ pub(super) fn check(root: &Path, page: &Path, findings: &mut Vec<Finding>) -> Re
     Ok(())
 }
 
-/// Looks at the pages that one source names.
+/// Checks that the pages named in one source file exist.
 pub(super) fn check_comments(root: &Path, source: &Source, findings: &mut Vec<Finding>) {
     for (index, line) in source.text.lines().enumerate() {
         let words = line.split(|c: char| !c.is_alphanumeric() && !"/-_.".contains(c));
@@ -75,13 +75,13 @@ fn prose(text: &str) -> impl Iterator<Item = (usize, &str)> {
     })
 }
 
-/// Where the links of a line lead: what stands in parentheses behind a bracket.
+/// Returns the targets of the Markdown links in a line.
 fn targets(line: &str) -> impl Iterator<Item = &str> {
     let links = line.split("](").skip(1);
     links.filter_map(|rest| rest.split_once(')').map(|(target, _)| target))
 }
 
-/// The anchor that a heading gets where repositories are shown.
+/// Returns the anchor that repository viewers generate for a heading.
 fn slug(heading: &str) -> String {
     let heading = heading.trim_start_matches('#').trim().to_lowercase();
     let kept = |c: &char| c.is_alphanumeric() || " -_".contains(*c);
