@@ -1,5 +1,5 @@
-//! One client of a real cell does all that it can to be in the way, and another one works on; and a
-//! certificate is of no use for the sessions of another one.
+//! One client floods a real cell while another keeps working; and a certificate gives no access to
+//! the sessions of another identity.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -23,7 +23,7 @@ use crate::support::{Raw, dial};
 /// Cycles of the victim while the flood lasts.
 const CYCLES: u64 = 25;
 
-/// The victim's: short, but long enough for a machine that is busy with other tests.
+/// The victim's TTL: short, but long enough for a machine that is busy with other tests.
 const TTL: Duration = Duration::from_secs(10);
 
 fn home(config: &Path) -> PathBuf {
@@ -41,7 +41,7 @@ struct Abuser {
 }
 
 impl Abuser {
-    /// A connection, with a session if the node leads.
+    /// Connects, and opens a session if the node leads.
     async fn connect(&self) -> Option<(Raw, SessionId)> {
         let connection = dial(&self.home, CLIENT_ALPN, self.address).await.ok()?;
         let mut raw = Raw::open(connection).await;
@@ -56,7 +56,7 @@ impl Abuser {
         }
     }
 
-    /// Sends without reading, on one connection after the other, until it is told to stop.
+    /// Sends frames without reading, and reconnects as needed, until `stop` is set.
     async fn flood(self, make: impl Fn(SessionId, u64) -> ClientFrame) {
         while !self.stop.load(Ordering::Relaxed) {
             let Some((mut raw, session)) = self.connect().await else {
@@ -73,7 +73,7 @@ impl Abuser {
                 let written = raw.send.write_all(&bytes);
                 match tokio::time::timeout(Duration::from_secs(1), written).await {
                     Ok(Ok(())) => drop(self.sent.fetch_add(500, Ordering::Relaxed)),
-                    // It was cut off, or is not read from any more.
+                    // The node closed the connection, or stopped reading from it.
                     _ => break,
                 }
             }
@@ -159,7 +159,7 @@ fn abuse(abusers: Vec<Abuser>) -> std::thread::JoinHandle<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_floods_a_cell_does_not_take_the_lock_of_another_client_nor_keep_it_from_working() {
+async fn flood_does_not_disrupt_another_client() {
     let nodes = Nodes::started();
     let [victim, abuser] = &nodes.layout.clients[..] else {
         panic!("two identities")
@@ -181,7 +181,7 @@ async fn whoever_floods_a_cell_does_not_take_the_lock_of_another_client_nor_keep
     });
     let flood = abuse(abusers.collect());
     let mut cycles = 0;
-    // As long as it takes for both: so many cycles, under so much of a flood.
+    // Continue until both the victim's cycles and the flood's frames reach their minimum.
     while cycles < CYCLES || sent.load(Ordering::Relaxed) < 100_000 {
         let name = format!("work/{}", cycles % 7);
         let work = client.lock(name).acquire().await;
@@ -208,7 +208,7 @@ async fn whoever_floods_a_cell_does_not_take_the_lock_of_another_client_nor_keep
     client.close().await;
 }
 
-/// The node that leads, and a connection to it with another identity.
+/// Connects to the leader `id` with the given identity.
 async fn at_the_leader(nodes: &Nodes, identity: &Path, id: NodeId) -> Raw {
     let config = NodeConfig::load(&nodes.layout.nodes[0]).unwrap();
     let member = config.member.iter().find(|member| member.id == id.0);
@@ -219,7 +219,7 @@ async fn at_the_leader(nodes: &Nodes, identity: &Path, id: NodeId) -> Raw {
     raw
 }
 
-/// What the node says of this session.
+/// Returns the node's next frame about this session.
 async fn said_of(raw: &mut Raw, session: SessionId) -> NodeFrame {
     while let Some(frame) = raw.hear().await {
         match &frame {
@@ -237,7 +237,7 @@ async fn said_of(raw: &mut Raw, session: SessionId) -> NodeFrame {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_second_certificate_of_the_cell_neither_renews_nor_releases_nor_closes_a_session() {
+async fn session_cannot_be_used_by_another_identity() {
     let nodes = Nodes::started();
     let [owner, other] = &nodes.layout.clients[..] else {
         panic!("two identities")

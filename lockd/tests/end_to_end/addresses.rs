@@ -1,4 +1,4 @@
-//! Nodes that get other addresses, and nodes that have names; as real processes.
+//! Nodes that change their addresses or use host names, as real processes.
 
 use std::fs;
 use std::net::UdpSocket;
@@ -19,7 +19,7 @@ fn free_address() -> String {
     socket.local_addr().expect("bound").to_string()
 }
 
-/// Writes another address for a node into these files; the new one.
+/// Replaces a node's address in these files with a free one, and returns the new address.
 fn move_in(nodes: &Nodes, node: u64, files: &[PathBuf]) -> String {
     let config = NodeConfig::load(&nodes.home(node).join("node.toml")).expect("a configuration");
     let old = format!("\"{}\"", config.address().expect("its own"));
@@ -32,7 +32,7 @@ fn move_in(nodes: &Nodes, node: u64, files: &[PathBuf]) -> String {
     new
 }
 
-/// Waits until the cell tells these addresses, in order of the nodes' numbers.
+/// Waits until the cell reports these addresses, in order of the nodes' numbers.
 fn wait_for_addresses(nodes: &Nodes, wanted: &[&str]) {
     wait_until("the cell tells where its nodes are", || {
         let told = nodes.members();
@@ -42,7 +42,7 @@ fn wait_for_addresses(nodes: &Nodes, wanted: &[&str]) {
 }
 
 #[test]
-fn a_cell_whose_nodes_all_get_other_addresses_at_once_goes_on() {
+fn cell_survives_all_addresses_changing_at_once() {
     let mut nodes = Nodes::started();
     let load = Load::start(&nodes.layout.clients[0]);
     let token = load.finish();
@@ -59,7 +59,7 @@ fn a_cell_whose_nodes_all_get_other_addresses_at_once_goes_on() {
 }
 
 #[test]
-fn a_node_that_is_to_join_need_not_know_where_the_others_have_moved() {
+fn node_joins_after_all_members_have_moved() {
     let mut nodes = Nodes::started();
     let (new, address) = nodes.prepare();
     nodes.kill(new);
@@ -77,7 +77,7 @@ fn a_node_that_is_to_join_need_not_know_where_the_others_have_moved() {
 }
 
 #[test]
-fn a_node_that_comes_back_elsewhere_is_found_although_only_its_own_file_says_where() {
+fn moved_node_announces_its_new_address() {
     let mut nodes = Nodes::started();
     let load = Load::start(&nodes.layout.clients[0]);
     let moved = nodes.leader() % 3 + 1;
@@ -92,7 +92,7 @@ fn a_node_that_comes_back_elsewhere_is_found_although_only_its_own_file_says_whe
     nodes.start(moved);
     let wanted: Vec<&str> = wanted.iter().map(String::as_str).collect();
     wait_for_addresses(&nodes, &wanted);
-    // Without the third one, nothing is decided unless the moved node has a part in it.
+    // With the third node down, every decision needs the moved node.
     let other = 6 - moved - nodes.leader();
     nodes.kill(other);
     load.go_on(20);
@@ -100,7 +100,7 @@ fn a_node_that_comes_back_elsewhere_is_found_although_only_its_own_file_says_whe
 }
 
 #[test]
-fn names_stay_names_and_clients_are_told_them() {
+fn host_names_are_reported_unresolved() {
     let dir = tempfile::tempdir().expect("a directory");
     let root = dir.path().join("cell");
     let named = ["--address", "localhost:0"].repeat(3);
@@ -140,7 +140,7 @@ fn an_operator_tells_the_cell_where_a_node_is() {
     let id = follower.to_string();
     let relocate =
         |id: &str, address: &str| nodes.operate(&["member", "move", id, "--address", address]);
-    // The second has nothing left to do.
+    // The second run has nothing left to do.
     for _ in 0..2 {
         let said = relocate(&id, &name);
         assert_eq!(said.code, 0, "{}", said.err);
@@ -156,7 +156,7 @@ fn an_operator_tells_the_cell_where_a_node_is() {
 }
 
 #[test]
-fn a_cell_is_waited_for_as_long_as_the_user_said_and_what_is_in_the_way_is_told() {
+fn wait_flag_also_covers_an_unreachable_cell() {
     let mut nodes = Nodes::new();
     let client = nodes.layout.clients[0].clone();
     let lock = |wait| {
@@ -176,7 +176,7 @@ fn a_cell_is_waited_for_as_long_as_the_user_said_and_what_is_in_the_way_is_told(
 }
 
 #[tokio::test]
-async fn a_node_of_the_release_before_is_answered_as_it_speaks() {
+async fn older_peer_is_answered_in_the_older_protocol() {
     let mut nodes = Nodes::new();
     let identity = nodes.store_at_rest(2).identity();
     nodes.start(1);

@@ -22,7 +22,7 @@ impl Agent {
         Agent::start_as(&cell.config, flags)
     }
 
-    /// One with the identity of this configuration.
+    /// Starts an agent with the identity of this configuration.
     pub(crate) fn start_as(config: &Path, flags: &[&str]) -> Agent {
         let all = [&["agent", "--listen", "127.0.0.1:0"], flags].concat();
         let mut process = Process::start(with_config(config, &all));
@@ -71,7 +71,7 @@ impl<S: Read + Write> Asked<S> {
         (read > 0).then(|| line.trim_end().to_owned())
     }
 
-    /// Reads the head of the answer.
+    /// Reads the response's headers, and returns its status.
     fn status(&mut self) -> u16 {
         let first = self.line().expect("an answer");
         while !self.line().expect("the rest of the head").is_empty() {}
@@ -79,7 +79,7 @@ impl<S: Read + Write> Asked<S> {
         status.parse().expect("a number")
     }
 
-    /// The next object; `None` at the end of the answer. Lengths of chunks are left out.
+    /// Returns the next JSON object, skipping chunk lengths; `None` at the end of the response.
     fn next(&mut self) -> Option<Value> {
         loop {
             let line = self.line()?;
@@ -134,7 +134,7 @@ fn a_lock_is_held_as_long_as_its_connection_is_open() {
 }
 
 #[test]
-fn whoever_goes_away_while_waiting_leaves_the_queue() {
+fn disconnected_waiter_leaves_the_queue() {
     let cell = Cell::start();
     let agent = Agent::start(&cell, &[]);
     let (_first, _) = agent.hold(&json!({ "locks": ["a", "b"] }));
@@ -147,7 +147,7 @@ fn whoever_goes_away_while_waiting_leaves_the_queue() {
 }
 
 #[test]
-fn the_holder_of_a_lock_that_is_broken_is_told_so_and_the_answer_ends_with_its_time() {
+fn break_is_reported_and_ends_the_response() {
     let cell = Cell::start();
     let agent = Agent::start(&cell, &["--ttl", "3s"]);
     let (mut held, _) = agent.hold(&json!({ "lock": "a", "metadata": "nightly" }));
@@ -173,7 +173,7 @@ fn a_lock_that_is_broken_moves_when_its_holder_has_hung_up() {
     assert_eq!(cell.run(&["lock", "a", "--", "true"]).code, 0);
 }
 
-/// Takes the lock `a` from its holder, and gives what the holder is told.
+/// Breaks the lock `a`, and returns the loss notice that its holder receives.
 fn break_lock(cell: &Cell, held: &mut Asked<TcpStream>) -> Value {
     let broken = cell.operate(&["break", "a", "--reason", "maintenance"]);
     assert_eq!(broken.code, 0, "{}", broken.err);
@@ -186,7 +186,7 @@ fn break_lock(cell: &Cell, held: &mut Asked<TcpStream>) -> Value {
 }
 
 #[test]
-fn an_agent_that_is_ended_tells_holders_and_frees_their_locks_at_once() {
+fn stopping_agent_notifies_holders_and_frees_locks() {
     let cell = Cell::start();
     let agent = Agent::start(&cell, &["--ttl", "1h"]);
     let (mut held, _) = agent.hold(&json!({ "lock": "a" }));
@@ -197,7 +197,7 @@ fn an_agent_that_is_ended_tells_holders_and_frees_their_locks_at_once() {
 }
 
 #[test]
-fn what_is_not_granted_is_refused_with_a_status_and_a_reason() {
+fn refusals_have_a_status_and_a_reason() {
     let cell = Cell::start();
     let agent = Agent::start(&cell, &[]);
     let (_held, _) = agent.hold(&json!({ "lock": "a", "owner": "job 1" }));
@@ -223,7 +223,7 @@ fn what_is_not_granted_is_refused_with_a_status_and_a_reason() {
         assert_eq!(code, status, "{error}");
         assert!(error.contains(named), "{error}");
     }
-    // A page in a browser can have such a request sent, but not without this.
+    // A web page can send such a request, but never without `Origin`.
     let stream = TcpStream::connect(&agent.address).expect("it listens");
     let origin = "origin: https://example.com\r\n";
     let page = Asked::post(stream, origin, &json!({ "lock": "b" }));
@@ -247,7 +247,7 @@ fn what_is_not_granted_is_refused_with_a_status_and_a_reason() {
 }
 
 #[test]
-fn owners_that_would_wait_for_each_other_in_lasting_requests_are_refused() {
+fn deadlock_between_owners_is_refused() {
     let cell = Cell::start();
     let agent = Agent::start(&cell, &[]);
     let (_left, _) = agent.hold(&json!({ "lock": "left", "owner": "job 1" }));
@@ -287,7 +287,7 @@ fn an_identity_in_the_environment_replaces_the_files() {
 }
 
 #[test]
-fn only_this_machine_is_listened_to_by_tcp_or_by_a_socket() {
+fn agent_listens_only_on_local_addresses() {
     let cell = Cell::start();
     let open = cell.run(&["agent", "--listen", "0.0.0.0:7480"]);
     assert!(open.one_line(2).contains("unix:PATH"), "{}", open.err);

@@ -1,4 +1,4 @@
-//! Locks that `lockd agent` keeps between requests, for clients that read an answer to its end.
+//! Locks that `lockd agent` keeps between requests, for clients that cannot stream a response.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::agent::Agent;
 use crate::cli_support::{Cell, Process, Said};
 
-/// The status and the whole answer to a request.
+/// Sends a request, and returns the status and the JSON body of the response.
 fn ask(agent: &Agent, method: &str, path: &str, body: &str) -> (u16, Value) {
     let mut stream = TcpStream::connect(&agent.address).expect("it listens");
     let length = body.len();
@@ -36,7 +36,7 @@ fn ask(agent: &Agent, method: &str, path: &str, body: &str) -> (u16, Value) {
     )
 }
 
-/// Takes a lock for that time. Gives the answer and the path of the lock.
+/// Takes a lock for the time `hold`. Returns the response and the lock's path.
 fn keep(agent: &Agent, lock: &str, hold: &str) -> (Value, String) {
     let wanted = json!({ "lock": lock, "hold": hold }).to_string();
     let (status, granted) = ask(agent, "POST", "/locks", &wanted);
@@ -50,7 +50,7 @@ fn is_free(cell: &Cell, lock: &str) -> bool {
 }
 
 #[test]
-fn a_lock_is_kept_for_its_time_renewed_and_given_back_by_other_requests() {
+fn kept_lock_is_renewed_and_released_by_its_path() {
     let cell = Cell::start();
     let agent = Agent::start(&cell, &["--label", "host=a"]);
     let (granted, path) = keep(&agent, "a", "1m");
@@ -83,7 +83,7 @@ fn a_lock_is_kept_for_its_time_renewed_and_given_back_by_other_requests() {
 }
 
 #[test]
-fn a_lock_that_is_not_renewed_goes_to_the_next_and_not_before_its_time() {
+fn unrenewed_lock_moves_on_only_after_its_hold() {
     let cell = Cell::start();
     let agent = Agent::start(&cell, &[]);
     let (granted, path) = keep(&agent, "a", "1s");
@@ -94,7 +94,7 @@ fn a_lock_that_is_not_renewed_goes_to_the_next_and_not_before_its_time() {
 }
 
 #[test]
-fn what_was_promised_outlives_the_agent() {
+fn kept_lock_outlives_the_agent() {
     let cell = Cell::start();
     for signal in [Signal::TERM, Signal::KILL] {
         let lock = format!("{signal:?}");
@@ -109,7 +109,7 @@ fn what_was_promised_outlives_the_agent() {
 }
 
 #[test]
-fn the_holder_of_a_lock_that_is_broken_learns_it_by_its_renewal_and_may_stop_first() {
+fn renewal_reports_a_break_before_the_lock_moves() {
     let cell = Cell::start();
     let agent = Agent::start(&cell, &[]);
     let (_, path) = keep(&agent, "a", "1h");
@@ -156,7 +156,7 @@ echo "[$held, $(curl -sf -X POST "$1$path"), $(curl -sf -X DELETE "$1$path")]"
 "#;
 
 #[test]
-fn the_clients_that_this_machine_has_read_whole_answers() {
+fn kept_locks_work_from_python_node_and_curl() {
     let cell = Cell::start();
     let agent = Agent::start(&cell, &[]);
     let url = format!("http://{}", agent.address);
@@ -188,7 +188,7 @@ fn the_clients_that_this_machine_has_read_whole_answers() {
     assert_ne!(tried, 0, "one of Python, Node and curl has to be there");
 }
 
-/// What Terraform 1.11 sends with `LOCK` and `UNLOCK`.
+/// Returns the lock info that Terraform 1.11 sends with `LOCK` and `UNLOCK`.
 fn run_of_terraform(id: &str) -> String {
     let run = json!({
         "ID": id,
@@ -214,7 +214,7 @@ fn terraform_locks_its_state_and_names_the_run_that_has_it() {
     assert!(!is_free(&cell, "terraform/prod"));
     let (status, holder) = ask(&agent, "LOCK", path, &second);
     assert_eq!((status, holder.to_string()), (423, sorted(&first)));
-    // That of another agent, too.
+    // Another agent reports the same holder.
     let (status, holder) = ask(&Agent::start(&cell, &[]), "LOCK", path, &second);
     assert_eq!((status, holder.to_string()), (423, sorted(&first)));
     assert_eq!(ask(&agent, "UNLOCK", path, &second).0, 404);
@@ -222,7 +222,7 @@ fn terraform_locks_its_state_and_names_the_run_that_has_it() {
     assert!(is_free(&cell, "terraform/prod"));
 }
 
-/// The same object as this program writes it.
+/// Normalises JSON to the key order in which the agent writes it.
 fn sorted(json: &str) -> String {
     let object: Value = serde_json::from_str(json).expect("JSON");
     object.to_string()

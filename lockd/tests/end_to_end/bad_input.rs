@@ -1,5 +1,5 @@
-//! What a node does about certificates, bytes and data directories that are not what they should
-//! be: a clear error, nothing lost, and the node goes on.
+//! Invalid certificates, frames and data directories: a node reports a clear error, loses nothing,
+//! and keeps serving other clients.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -49,7 +49,7 @@ async fn closing_reason(connection: quinn::Connection) -> String {
     }
 }
 
-/// The node still answers a well-behaved client.
+/// Asserts that the node still answers a well-behaved client.
 async fn assert_alive(client: &Path, address: SocketAddr) {
     let mut raw = Raw::open(dial(client, CLIENT_ALPN, address).await.unwrap()).await;
     raw.hello(cell_id(client)).await;
@@ -110,7 +110,7 @@ async fn the_certificates_of_another_cell_are_refused() {
 }
 
 #[tokio::test]
-async fn bytes_that_make_no_sense_are_answered_with_the_reason_and_harm_nobody_else() {
+async fn malformed_frames_close_only_their_connection() {
     let (_cell, client, addresses) = cell();
     let too_long = (FRAME_BYTES_MAX as u32 + 1).to_le_bytes().to_vec();
     let garbage = [&9u32.to_le_bytes()[..], &[0xff; 9]].concat();
@@ -144,7 +144,7 @@ async fn bytes_that_make_no_sense_are_answered_with_the_reason_and_harm_nobody_e
 }
 
 #[tokio::test]
-async fn requests_of_a_later_release_are_refused_by_the_leader_and_the_connection_goes_on() {
+async fn unknown_request_is_refused_without_disconnect() {
     let (_cell, client, addresses) = cell();
     let mut nodes = Vec::new();
     for address in addresses {
@@ -214,7 +214,7 @@ fn made(dir: &Path) -> CellLayout {
     init(dir, &InitOptions::default()).unwrap()
 }
 
-/// Why a node with this configuration does not start.
+/// Returns the error with which a node with this configuration fails to start.
 fn refusal(config: &Path) -> String {
     let config = match NodeConfig::load(config) {
         Ok(config) => config,
@@ -258,7 +258,7 @@ fn a_data_directory_that_is_not_the_nodes_own_is_refused() {
 }
 
 #[test]
-fn a_certificate_of_another_node_is_refused_before_anything_is_served() {
+fn certificate_of_wrong_role_prevents_the_start() {
     let dir = tempfile::tempdir().unwrap();
     let cell = made(&dir.path().join("cell"));
     for file in ["cert.pem", "key.pem"] {

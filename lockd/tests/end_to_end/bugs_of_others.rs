@@ -1,5 +1,5 @@
-//! What went wrong in other lock services, tried on real processes: each test names the bug, and
-//! the comment before it whose it was. More of them: `lockd/core/src/state/tests/others.rs`,
+//! Bugs of other lock services, tried on real processes. The comment before each test cites the
+//! original bug. More such tests: `lockd/core/src/state/tests/others.rs`,
 //! `lockd/core/src/node/tests/contract.rs`, `lockd/session/src/session/contract.rs`.
 
 use std::fs;
@@ -17,8 +17,8 @@ use crate::nodes::ledger::{Crowd, Holdings};
 /// Exit code of `lockd lock` when the lock was lost.
 const LOST: i32 = 121;
 
-/// A wall clock that the tests move, for whatever runs with this environment. Clocks that count
-/// from the boot of the machine go on as they are.
+/// A fake wall clock for processes that run with its environment. Clocks that count from the boot
+/// of the machine are not affected.
 struct WallClock(PathBuf);
 
 impl WallClock {
@@ -28,7 +28,7 @@ impl WallClock {
         clock
     }
 
-    /// How far it is off, as libfaketime writes it.
+    /// Sets the clock's offset, in the format of libfaketime.
     fn set(&self, offset: &str) {
         fs::write(&self.0, offset).expect("written");
     }
@@ -54,7 +54,7 @@ fn library() -> String {
     found.to_str().expect("text").to_owned()
 }
 
-/// Seconds since 1970, as a program with this environment sees it.
+/// Returns the Unix time that a program with this environment sees.
 fn seconds(environment: &[(&'static str, String)]) -> i64 {
     let mut date = Command::new("date");
     date.arg("+%s").envs(environment.iter().cloned());
@@ -90,7 +90,7 @@ fn wall_clocks_an_hour_wrong_change_nothing() {
             crowd.go_on(20);
             holdings.all_are_held();
         }
-        // Nor does a node mind that starts an hour away from the others.
+        // A node may also start with a clock that is an hour off from the others.
         let node = nodes.leader() % 3 + 1;
         nodes.kill(node);
         clocks[node as usize - 1].set("+0");
@@ -102,7 +102,7 @@ fn wall_clocks_an_hour_wrong_change_nothing() {
         });
         crowd.go_on(20);
         holdings.all_are_held();
-        // And the dead are gone when their TTL is over, not an hour earlier or later.
+        // A dead holder expires after its TTL, not an hour earlier or later.
         let config = &nodes.layout.operator;
         let flags = ["lock", "dead", "--ttl", "1s", "--", "echo", "mine"];
         let mut holder = Process::start(with_config(
@@ -137,7 +137,7 @@ fn wall_clocks_an_hour_wrong_change_nothing() {
 // meanwhile, and kept its lock. (Restored from a snapshot taken at any time:
 // `state/tests/others.rs`.)
 #[test]
-fn a_session_that_ended_while_a_node_was_away_is_over_there_too() {
+fn returning_node_drops_sessions_that_expired() {
     let mut nodes = Nodes::started();
     let config = nodes.layout.clients[0].clone();
     let script = ["sh", "-c", "echo held; sleep 600"];
@@ -166,7 +166,7 @@ fn a_session_that_ended_while_a_node_was_away_is_over_there_too() {
         let all: Vec<_> = (1..=3).map(of).collect();
         all[0].is_some() && all.iter().all(|one| one == &all[0])
     });
-    // It is one of the two that decide now, and may lead.
+    // The returned node is now one of the two that decide, and may lead.
     nodes.kill(nodes.leader());
     let next = with_config(&config, &["lock", "a", "--", "echo", "mine"]);
     let next = Said::of(Process::start(next).wait());
@@ -179,9 +179,9 @@ fn a_session_that_ended_while_a_node_was_away_is_over_there_too() {
     holdings.release_all();
 }
 
-// hashicorp/consul#1843 and #9788: a holder that had been cut off went on for minutes.
+// hashicorp/consul#1843 and #9788: a holder that had been cut off kept running for minutes.
 #[test]
-fn a_holder_that_was_stopped_finds_its_lock_lost_before_it_goes_on() {
+fn paused_holder_sees_the_loss_before_it_continues() {
     let cell = Cell::start();
     let flags = [
         "lock",
@@ -217,7 +217,7 @@ fn resident_kib(process: u32) -> u64 {
     kib.parse().expect("a number")
 }
 
-/// So many cycles of one session, some of them at the same time, each with a lock of its own.
+/// Runs `cycles` acquisitions and releases in one session, partly concurrent, each on a new lock.
 async fn cycle(client: &Client, name: &str, cycles: u64) {
     let mut tasks = tokio::task::JoinSet::new();
     for task in 0..64 {
@@ -236,13 +236,13 @@ async fn cycle(client: &Client, name: &str, cycles: u64) {
     }
 }
 
-// spring-integration-extensions, pull request 236 (Hazelcast): what one owner had asked was kept
-// until the memory was full. The state itself is looked at exactly in `state/tests/others.rs`.
+// spring-integration-extensions, pull request 236 (Hazelcast): the requests of one owner were kept
+// until memory ran out. `state/tests/others.rs` checks the state itself exactly.
 #[test]
 #[ignore = "takes a minute: cargo xtask test --long"]
-fn a_large_number_of_grants_to_one_session_does_not_fill_the_nodes() {
+fn large_number_of_grants_does_not_leak_memory() {
     const CYCLES: u64 = 96_000;
-    /// What was kept of each cycle would be more than this: an answer has some 100 bytes.
+    /// Keeping the answer of each cycle, about 100 bytes, would exceed this limit.
     const MORE_KIB_MAX: u64 = 16 * 1024;
     let mut nodes = Nodes::new();
     for node in 1..=3 {
@@ -263,7 +263,7 @@ fn a_large_number_of_grants_to_one_session_does_not_fill_the_nodes() {
             .map(|node| resident_kib(nodes.pid(node)))
             .collect::<Vec<u64>>()
     };
-    // What a log, its cache and a snapshot take is there after the first cycles.
+    // The first cycles bring the log, its cache and a snapshot to their steady size.
     runtime.block_on(cycle(&client, "first", CYCLES));
     let before = resident();
     runtime.block_on(cycle(&client, "second", 4 * CYCLES / 3));

@@ -1,5 +1,5 @@
-//! A wait that is given up at any moment: the real session core and the real lock state, with every
-//! order in which their messages, a release, a lost connection and the giving up can come.
+//! Cancels a wait at every possible moment. Runs the real session core and the real lock state
+//! through every interleaving of their messages, a release, a lost connection and the cancellation.
 
 use std::collections::VecDeque;
 
@@ -15,7 +15,7 @@ const HOLDER: SessionId = SessionId(1);
 const WAITER: SessionId = SessionId(2);
 const RIVAL: SessionId = SessionId(3);
 
-/// What can happen next.
+/// An event in an interleaving.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Step {
     ToCell,
@@ -59,7 +59,7 @@ struct World {
     core: SessionCore<()>,
     to_cell: VecDeque<ClientFrame>,
     to_client: VecDeque<(Sequence, Outcome)>,
-    /// What the user was given.
+    /// The grant that was handed to the user.
     handed_out: Option<(Sequence, Token)>,
     rival: Option<Token>,
     gave_up: bool,
@@ -167,7 +167,7 @@ impl World {
         }
     }
 
-    /// Whether it was possible.
+    /// Takes a step, and returns whether it was possible.
     fn take(&mut self, step: Step) -> bool {
         let possible = match step {
             Step::ToCell => !self.to_cell.is_empty(),
@@ -232,8 +232,8 @@ impl World {
             }
             Step::Cut => {
                 self.cut = true;
-                // What was on its way to the client is lost; what was on its way to the cell may
-                // come all the same, before or after what is sent again.
+                // Messages in flight to the client are lost. Messages in flight to the cell may
+                // still arrive, before or after their retries.
                 self.to_client.clear();
                 self.give(Input::Disconnected);
                 self.give(Input::Connected);
@@ -242,7 +242,7 @@ impl World {
         true
     }
 
-    /// Nothing more can happen: everything is where it belongs.
+    /// Checks a final state: the lock has the right holder, and no grant is orphaned.
     fn judge(&mut self) {
         let holder = |state: &State| {
             let detail = state.describe_lock(&lock(), (0, 0), 1, &Unobserved)?;
@@ -262,7 +262,7 @@ impl World {
     }
 }
 
-/// Tries every step, and what can follow it. How many orders there are.
+/// Explores every continuation of `world`, and returns the number of interleavings.
 fn explore(world: &World) -> u64 {
     let mut orders = 0;
     for step in STEPS {
@@ -285,7 +285,7 @@ fn a_wait_that_is_given_up_at_any_moment_leaves_neither_an_orphan_nor_a_hole() {
 
 #[test]
 #[ignore = "takes a minute: cargo xtask test --long"]
-fn neither_does_one_with_a_limit_in_a_large_number_of_orders() {
+fn cancelled_timed_wait_never_leaks_in_large_model() {
     explore_all(&[Wait::For(Millis(5))]);
 }
 

@@ -1,4 +1,4 @@
-//! Certificates that end while the cell serves, and new ones; as real processes.
+//! Certificates that expire or are renewed while the cell serves, with real processes.
 
 use std::fs;
 use std::time::{Duration, SystemTime};
@@ -25,7 +25,7 @@ fn hang_up(nodes: &Nodes, node: u64) {
     });
 }
 
-/// What `lockd status` says of each node's certificate.
+/// Returns the warnings of `lockd status` for each node.
 fn warnings(nodes: &Nodes) -> Vec<String> {
     let said = nodes.succeed(&["status", "--json"]);
     let listing: Value = serde_json::from_str(&said.out).expect("JSON");
@@ -34,7 +34,7 @@ fn warnings(nodes: &Nodes) -> Vec<String> {
 }
 
 #[test]
-fn certificates_are_renewed_without_a_stop_and_status_says_when_they_end() {
+fn live_renewal_updates_the_expiry_in_status() {
     let nodes = Nodes::started();
     let load = Load::start(&nodes.layout.clients[0]);
     assert_eq!(warnings(&nodes), ["[]"; 3]);
@@ -66,7 +66,7 @@ fn certificates_are_renewed_without_a_stop_and_status_says_when_they_end() {
 }
 
 #[test]
-fn a_node_whose_certificate_has_expired_goes_on_trying_and_is_taken_in_with_a_new_one() {
+fn expired_node_rejoins_with_a_renewed_certificate() {
     let mut nodes = Nodes::started();
     let follower = nodes.leader() % 3 + 1;
     let own = nodes.home(follower).join("cert.pem");
@@ -122,7 +122,7 @@ fn a_client_whose_certificate_has_expired_is_told_so_at_once() {
 }
 
 #[test]
-fn an_agent_reads_its_certificate_again_and_keeps_the_old_one_if_the_new_one_is_no_good() {
+fn agent_keeps_old_certificate_if_reload_fails() {
     let cell = Cell::start();
     let mut agent = Process::start(cell.command(&["agent", "--listen", "127.0.0.1:0"]));
     assert!(agent.line().starts_with("listening"));
@@ -139,7 +139,7 @@ fn an_agent_reads_its_certificate_again_and_keeps_the_old_one_if_the_new_one_is_
 }
 
 #[test]
-fn certificates_that_were_revoked_or_are_of_others_are_not_renewed() {
+fn revoked_or_foreign_certificates_are_not_renewed() {
     let (nodes, other) = (Nodes::new(), Nodes::new());
     let root = nodes.root();
     let revoke = ["client", "revoke", root.to_str().expect("text"), "gateway"];

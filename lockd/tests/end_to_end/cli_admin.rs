@@ -1,4 +1,4 @@
-//! The other subcommands: making and running a cell, looking at it, and what goes wrong.
+//! The subcommands that create, run and inspect a cell, and their errors.
 
 use std::fs;
 
@@ -13,7 +13,7 @@ fn json(said: &Said) -> Value {
 }
 
 #[test]
-fn a_cell_of_three_processes_serves_through_the_death_of_its_leader() {
+fn cell_survives_the_death_of_its_leader() {
     let dir = tempfile::tempdir().expect("a directory");
     let root = dir.path().join("cell");
     let path = root.to_str().expect("text");
@@ -86,7 +86,7 @@ fn every_node_is_asked_for_its_own_status() {
 }
 
 #[test]
-fn listings_show_holder_queue_and_sessions_as_tables_and_as_json() {
+fn listings_are_printed_as_tables_and_as_json() {
     let cell = Cell::start();
     let _holder = cell.lock(&["jobs/1"], "sleep 30");
     let _other = cell.lock(&["other"], "sleep 30");
@@ -131,7 +131,7 @@ fn a_break_names_the_loser_and_a_mark_for_the_fence() {
 }
 
 #[test]
-fn names_that_nobody_holds_have_their_own_exit_code() {
+fn unheld_lock_has_its_own_exit_code() {
     let cell = Cell::start();
     assert!(
         cell.run(&["who", "nothing"])
@@ -143,7 +143,7 @@ fn names_that_nobody_holds_have_their_own_exit_code() {
 }
 
 #[test]
-fn wrong_flags_and_configurations_are_one_line_and_exit_code_2() {
+fn usage_errors_are_one_line_with_exit_code_2() {
     let said = |arguments: &[&str]| Said::of(Process::start(lockd(arguments)).wait());
     let bad_time = said(&["lock", "a", "--wait", "5q", "--", "true"]);
     assert!(bad_time.one_line(2).contains("--wait"));
@@ -197,7 +197,7 @@ fn a_cell_that_is_gone_is_unreachable() {
 }
 
 #[test]
-fn certificates_of_another_cell_are_refused_with_a_line_that_says_so() {
+fn foreign_certificate_is_refused_with_the_reason() {
     let (ours, theirs) = (Cell::start(), Cell::start());
     let home = |cell: &Cell| cell.config.parent().expect("a directory").to_owned();
     let copy = |file: &str| {

@@ -25,7 +25,7 @@ fn wide(text: String) -> Vec<u8> {
 }
 
 #[test]
-fn a_client_works_with_files_that_an_editor_has_marked_or_widened() {
+fn client_reads_files_with_a_bom_or_in_utf16() {
     let cell = Cell::start();
     let home = cell.config.parent().expect("a directory");
     change(&cell.config, wide);
@@ -37,7 +37,7 @@ fn a_client_works_with_files_that_an_editor_has_marked_or_widened() {
 }
 
 #[test]
-fn a_mistake_is_told_with_file_line_and_field() {
+fn config_error_names_file_line_and_field() {
     let cell = Cell::start();
     let good = fs::read_to_string(&cell.config).expect("readable");
     let line = good.lines().position(|line| line.starts_with("ca = "));
@@ -105,7 +105,7 @@ fn check_config_explains_what_a_file_will_do() {
 }
 
 #[test]
-fn check_config_finds_what_would_be_found_later() {
+fn check_config_finds_mismatched_files() {
     let cell = Cell::start();
     let root = cell
         .config

@@ -55,7 +55,7 @@ fn readers_run_side_by_side_and_a_writer_waits_for_them() {
 }
 
 #[test]
-fn a_semaphore_lets_so_many_commands_run_at_a_time() {
+fn semaphore_limits_concurrent_commands() {
     let cell = Cell::start();
     let script = "echo $LOCKD_TICKET; sleep 30";
     let permit = || cell.lock(&["workers", "--permits", "2"], script);
@@ -78,7 +78,7 @@ fn a_semaphore_lets_so_many_commands_run_at_a_time() {
 }
 
 #[test]
-fn several_locks_are_held_together_and_the_command_is_told_each() {
+fn command_receives_the_grants_of_all_its_locks() {
     let cell = Cell::start();
     let script = "echo \"$LOCKD_GRANTS\"; sleep 30";
     let mut both = cell.lock(&["account/1", "account/2"], script);
@@ -118,7 +118,7 @@ fn arguments_and_stdin_reach_the_command_untouched() {
 }
 
 #[test]
-fn a_lock_that_is_taken_is_not_acquired_and_the_command_not_run() {
+fn command_is_not_run_if_the_lock_is_taken() {
     let cell = Cell::start();
     let holder = cell.lock(&["a"], "sleep 30");
     let tried = cell.run(&["lock", "a", "--try", "--", "echo", "ran"]);
@@ -138,7 +138,7 @@ fn a_signal_while_waiting_leaves_the_queue() {
     let _holder = cell.lock(&["a"], "sleep 30");
     for (signal, code) in [(Signal::TERM, 143), (Signal::INT, 130), (Signal::HUP, 129)] {
         // A shell that starts the tests in the background makes them ignore Ctrl-C, and `lockd`
-        // heeds that.
+        // would keep ignoring it.
         let mut waiter = std::process::Command::new("env");
         waiter.args([
             "--default-signal",
@@ -158,7 +158,7 @@ fn a_signal_while_waiting_leaves_the_queue() {
 }
 
 #[test]
-fn signals_are_passed_on_and_the_lock_is_kept_until_the_command_has_ended() {
+fn forwarded_signal_does_not_release_the_lock() {
     let cell = Cell::start();
     let gate = tempfile::NamedTempFile::new().expect("a file");
     let path = gate.path().display();
@@ -195,9 +195,9 @@ fn a_broken_lock_ends_the_command_before_it_moves() {
 }
 
 #[test]
-fn without_a_reader_of_its_messages_lockd_still_ends_its_command_and_itself_as_usual() {
+fn closed_stderr_does_not_disturb_supervision() {
     let cell = Cell::start();
-    // A shell that says how `sleep` has ended would die of the closed pipe itself.
+    // Discard stderr: a shell that reports the end of `sleep` would itself die of SIGPIPE.
     let script = "exec 2> /dev/null
                   trap 'echo asked; exit' TERM
                   echo running
@@ -214,10 +214,10 @@ fn without_a_reader_of_its_messages_lockd_still_ends_its_command_and_itself_as_u
 }
 
 #[test]
-fn a_command_is_dead_before_the_lease_ends_when_the_cell_is_gone() {
+fn command_is_ended_when_the_cell_is_gone() {
     let cell = Cell::start();
     let polite = cell.lock(&["a", "--ttl", "2s"], "sleep 60");
-    // Deaf to SIGTERM, like everything it starts.
+    // This command and its children ignore SIGTERM.
     let deaf = cell.lock(
         &["b", "--ttl", "2s"],
         "trap '' TERM; while :; do sleep 1; done",
@@ -235,7 +235,7 @@ fn a_command_is_dead_before_the_lease_ends_when_the_cell_is_gone() {
 }
 
 #[test]
-fn a_command_goes_on_after_a_loss_if_so_asked() {
+fn on_lost_ignore_lets_the_command_continue() {
     let cell = Cell::start();
     let flags = ["a", "--on-lost", "ignore"];
     let mut holder = cell.lock(&flags, "read line; echo $line; exit 5");
@@ -262,9 +262,9 @@ fn the_command_dies_with_lockd() {
 }
 
 #[test]
-fn what_the_command_has_started_dies_with_lockd() {
+fn descendants_of_the_command_die_with_lockd() {
     let cell = Cell::start();
-    // Deaf to everything but SIGKILL, and not the process that the kernel was told to kill.
+    // Ignores TERM, HUP and INT, and is not the child that has the parent-death signal.
     let deaf = "sh -c 'trap \"\" TERM HUP INT; echo $$; while :; do sleep 1; done' & wait";
     let mut holder = cell.lock(&["a"], &format!("echo $$; {deaf}"));
     let shell = pid(holder.line().parse::<i32>().expect("a process id"));
@@ -276,7 +276,7 @@ fn what_the_command_has_started_dies_with_lockd() {
 }
 
 #[test]
-fn without_a_terminal_the_command_leads_a_process_group_of_its_own() {
+fn command_leads_a_process_group_without_terminal() {
     let cell = Cell::start();
     let script = "echo $$; ps -o pgid= -p $$";
     // The tests may be run from a terminal.
@@ -292,7 +292,7 @@ fn without_a_terminal_the_command_leads_a_process_group_of_its_own() {
 }
 
 #[test]
-fn grace_is_the_time_between_the_signals_and_is_refused_where_it_does_not_fit() {
+fn grace_delays_sigkill_and_must_fit_the_lease() {
     let cell = Cell::start();
     // Time enough for the shell to run its trap on a busy machine.
     let flags = ["--ttl", "60s", "--grace", "3s"];
@@ -301,7 +301,7 @@ fn grace_is_the_time_between_the_signals_and_is_refused_where_it_does_not_fit() 
     assert_eq!(deaf.line(), "deaf");
     assert_eq!(cell.operate(&["break", "a", "--reason", "x"]).code, 0);
     assert_eq!(deaf.line(), "asked");
-    // Long before the minute of its lease is over, which is when it would be killed otherwise.
+    // The command is killed after the grace, long before its one-minute lease ends.
     let said = Said::of(deaf.wait());
     assert_eq!(said.code, 121, "{}", said.err);
     let next = cell.run(&["lock", "a", "--try", "--", "true"]);
@@ -329,7 +329,7 @@ fn grace_is_the_time_between_the_signals_and_is_refused_where_it_does_not_fit() 
 }
 
 #[test]
-fn a_ticket_descriptor_gets_the_ticket_and_the_environment_does_not() {
+fn ticket_fd_keeps_ticket_out_of_the_environment() {
     let cell = Cell::start();
     let lockd = env!("CARGO_BIN_EXE_lockd");
     // The command has the reading end of a pipe, and no writing end: it reads to the end.
@@ -341,7 +341,7 @@ fn a_ticket_descriptor_gets_the_ticket_and_the_environment_does_not() {
     let dir = tempfile::tempdir().expect("a directory");
     let pipe = dir.path().join("pipe");
     let mut command = std::process::Command::new("sh");
-    // Opened for both first, since each end alone would wait for the other.
+    // Open the pipe for reading and writing first, since opening one end alone would block.
     command.args([
         "-c",
         &format!("mkfifo \"$pipe\"; exec 9<>\"$pipe\"; {script} 9>&-"),
@@ -363,7 +363,7 @@ fn a_ticket_descriptor_gets_the_ticket_and_the_environment_does_not() {
 }
 
 #[test]
-fn a_ticket_descriptor_that_cannot_be_written_to_is_refused_before_anything_is_done() {
+fn unwritable_ticket_fd_is_refused() {
     let cell = Cell::start();
     let flag = |fd: &'static str| ["lock", "a", "--ticket-fd", fd, "--", "true"];
     let standard = cell.run(&flag("1"));
@@ -382,7 +382,7 @@ fn a_ticket_descriptor_that_cannot_be_written_to_is_refused_before_anything_is_d
 }
 
 #[test]
-fn a_ticket_comes_after_what_its_file_has_already() {
+fn ticket_is_appended_to_its_file() {
     let cell = Cell::start();
     let file = cell.config.with_file_name("tickets");
     let lockd = env!("CARGO_BIN_EXE_lockd");
@@ -396,13 +396,13 @@ fn a_ticket_comes_after_what_its_file_has_already() {
     assert!(written.starts_with("first\nlk1."), "{written}");
 }
 
-/// A command to its end.
+/// Runs a command to its end.
 fn cell_said(command: std::process::Command) -> Said {
     Said::of(Process::start(command).wait())
 }
 
 #[test]
-fn a_wait_that_lasts_says_who_is_in_the_way() {
+fn long_wait_names_the_holder() {
     let cell = Cell::start();
     let holder = cell.lock(&["a"], "sleep 60");
     let mut waiter = Process::start(cell.command(&["lock", "a", "--", "true"]));
@@ -426,7 +426,7 @@ fn a_name_may_begin_with_a_hyphen() {
 }
 
 #[test]
-fn mistakes_that_are_often_made_are_told_what_to_write() {
+fn common_mistakes_get_a_hint() {
     let cell = Cell::start();
     let line = cell.run(&["lock", "a", "--", "echo shop | gzip >shop.gz"]);
     assert!(

@@ -1,4 +1,4 @@
-//! All that descends from the command of `lockd lock` is dead before another holder has the lock,
+//! Every descendant of the command of `lockd lock` is dead before another holder has the lock,
 //! however it was started and whichever process is killed.
 
 use std::process::{Command, Stdio};
@@ -11,14 +11,14 @@ fn id(line: &str) -> Pid {
     pid(line.trim().parse::<i32>().expect("a process id"))
 }
 
-/// Deaf to everything but SIGKILL. Prints its process id first.
+/// A script that prints its process id, and ignores TERM, HUP and INT.
 const DEAF: &str = "trap \"\" TERM HUP INT; echo $$; while :; do sleep 1; done";
 
-/// Ways to start something that does not die with its parent, its group or its session.
+/// Returns scripts whose child does not die with its parent, its group or its session.
 fn ways_out() -> [String; 3] {
     [
         format!("setsid sh -c '{DEAF}' & wait"),
-        // The process in between has ended when this one runs.
+        // The intermediate process has exited by the time the child runs.
         format!("(setsid sh -c '{DEAF}' &); sleep 60"),
         format!("setsid -f setsid -f sh -c '{DEAF}'; sleep 60"),
     ]
@@ -66,11 +66,11 @@ fn nothing_outlives_a_lockd_that_is_stopped() {
 }
 
 #[test]
-fn if_the_keeper_is_killed_lockd_ends_the_command_and_nothing_else() {
+fn death_of_the_keeper_kills_only_the_command() {
     let cell = Cell::start();
     let lockd = env!("CARGO_BIN_EXE_lockd");
     let way = format!("setsid sh -c '{DEAF}' & wait");
-    // What a shell has started before it became `lockd` is no part of the command.
+    // A process that the shell started before it became `lockd` is not part of the command.
     let script = "sleep 60 >/dev/null 2>&1 & echo $!; exec \"$0\" lock a -- sh -c \"$1\"";
     let mut shell = Command::new("sh");
     shell.args(["-c", script, lockd, &way]);
@@ -79,7 +79,7 @@ fn if_the_keeper_is_killed_lockd_ends_the_command_and_nothing_else() {
     let other = id(&holder.line());
     let escaped = id(&holder.line());
     let mut keeper = escaped;
-    // Up to the process below `lockd` itself.
+    // Walk up to the direct child of `lockd`.
     while parent_of(keeper) != holder.pid() {
         keeper = parent_of(keeper);
     }
@@ -99,7 +99,7 @@ fn parent_of(process: Pid) -> Pid {
 }
 
 #[test]
-fn what_the_command_leaves_running_in_the_background_goes_on_after_its_end() {
+fn background_processes_survive_a_normal_exit() {
     let cell = Cell::start();
     let script = "sleep 60 >/dev/null 2>&1 & echo $!";
     let said = cell.run(&["lock", "a", "--", "sh", "-c", script]);
@@ -109,16 +109,16 @@ fn what_the_command_leaves_running_in_the_background_goes_on_after_its_end() {
 }
 
 #[test]
-fn no_dead_process_is_left_in_the_list() {
+fn zombies_are_reaped() {
     let cell = Cell::start();
     let gone = "while test -d /proc/$1; do sleep 0.05; done; echo \"$2\"";
-    // An orphan of the command, as a daemon's start leaves it.
+    // An orphan of the command, as when a daemon is started.
     let orphan = format!("set -- $(sh -c 'sleep 0.1 >/dev/null & echo $!') orphan; {gone}");
     assert_eq!(
         cell.run(&["lock", "a", "--", "sh", "-c", &orphan]).out,
         "orphan\n"
     );
-    // A child of `lockd` itself, as process 1 of a container gets them.
+    // A child of `lockd` itself, like the orphans that process 1 of a container inherits.
     let script = "sleep 0.1 >/dev/null & exec \"$0\" lock a -- sh -c \"$1\" sh $! child";
     let mut shell = Command::new("sh");
     shell.args(["-c", script, env!("CARGO_BIN_EXE_lockd"), gone]);
@@ -153,12 +153,12 @@ fn nohup_holds_for_lockd_and_its_command() {
 
 #[test]
 #[ignore = "needs root, to start something as root that another user may not end"]
-fn what_there_is_no_right_to_end_is_named() {
+fn unkillable_process_is_reported() {
     use std::fs::{Permissions, set_permissions};
     use std::os::unix::fs::PermissionsExt as _;
     let cell = Cell::start();
     let home = cell.config.parent().expect("a directory");
-    // As `sudo` does it: a program of root's that becomes root altogether.
+    // Like `sudo`: a setuid program that fully becomes root.
     let as_root = home.join("as-root");
     std::fs::copy("/usr/bin/setpriv", &as_root).expect("copied");
     set_permissions(&as_root, Permissions::from_mode(0o4755)).expect("allowed");
@@ -195,7 +195,7 @@ fn what_there_is_no_right_to_end_is_named() {
 }
 
 #[test]
-fn a_lock_that_was_renewed_after_all_ends_with_its_command_whatever_that_leaves_running() {
+fn late_renewal_spares_background_processes() {
     let cell = Cell::start();
     let script = "trap '' TERM; echo running; read line; sleep 60 >/dev/null 2>&1 & echo $!";
     let lock = ["lock", "a", "--ttl", "20s", "--", "sh", "-c", script];

@@ -1,5 +1,5 @@
-//! Looking at a cell from the command line: whose sessions are, for how long, in pages; and what
-//! one node knows when there is no cell to ask.
+//! Inspecting a cell from the command line: owners and ages of sessions, paging, and stale reads
+//! from one node when there is no quorum.
 
 use lockd::server::config::NodeConfig;
 use serde_json::{Value, json};
@@ -13,7 +13,7 @@ fn parse(said: &Said) -> Value {
 }
 
 #[test]
-fn sessions_holders_and_waiters_show_identity_labels_owner_address_and_for_how_long() {
+fn listings_show_identity_labels_owner_and_age() {
     let cell = Cell::start();
     let flags = ["jobs/1", "--label", "team=billing", "--label", "host=a"];
     let _holder = cell.lock(&flags, "sleep 60");
@@ -64,7 +64,7 @@ fn sessions_holders_and_waiters_show_identity_labels_owner_address_and_for_how_l
 }
 
 #[test]
-fn listings_come_in_pages_that_say_how_to_go_on() {
+fn paged_listing_shows_how_to_continue() {
     let cell = Cell::start();
     let names: Vec<String> = (0..5).map(|n| format!("page/{n}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
@@ -91,7 +91,7 @@ fn listings_come_in_pages_that_say_how_to_go_on() {
 }
 
 #[test]
-fn a_long_queue_comes_in_pages_too() {
+fn long_queue_is_listed_in_pages() {
     let cell = Cell::start();
     let _holder = cell.lock(&["desk"], "sleep 60");
     let mut waiting = Vec::new();
@@ -119,7 +119,7 @@ fn a_long_queue_comes_in_pages_too() {
 }
 
 #[test]
-fn labels_that_are_not_allowed_are_refused_in_one_line_that_names_them() {
+fn invalid_label_is_named_in_a_one_line_error() {
     let cell = Cell::start();
     let wrong = |label: &str| cell.run(&["lock", "a", "--label", label, "--", "true"]);
     assert!(wrong("team").one_line(2).contains("KEY=VALUE"));
@@ -142,7 +142,7 @@ fn only_the_operator_breaks_a_lock() {
 }
 
 #[test]
-fn one_node_of_three_still_tells_what_it_knows_and_says_that_it_may_be_stale() {
+fn lone_node_answers_stale_reads() {
     let mut nodes = Nodes::started();
     let config = nodes.layout.clients[0].clone();
     let run = |arguments: &[&str]| Said::of(Process::start(with_config(&config, arguments)).wait());
@@ -198,7 +198,7 @@ fn one_node_of_three_still_tells_what_it_knows_and_says_that_it_may_be_stale() {
     let status = parse(&run(&["status", "--stale", "--node", &address, "--json"]));
     assert_eq!(status[0]["node"], left);
 
-    // Without it nothing is told that the cell does not stand for.
+    // Without `--stale`, queries fail for lack of a quorum.
     run(&["who", "x"]).one_line(122);
     assert_eq!(run(&["status"]).code, 122);
     let usage = Process::start(lockd(&["who", "x", "--node", &address]));

@@ -24,13 +24,13 @@ pub(crate) fn lockd(arguments: &[&str]) -> Command {
 pub(crate) struct Process(Child);
 
 impl Process {
-    /// Starts it, with its output to be read.
+    /// Starts the command, with its stdout and stderr piped.
     pub(crate) fn start(mut command: Command) -> Process {
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
         Process(command.spawn().expect("starts"))
     }
 
-    /// Starts it with an stderr that has lost its reader, as that of a terminal that is gone.
+    /// Starts the command with a stderr that has no reader, as after a terminal has closed.
     pub(crate) fn start_unheard(mut command: Command) -> Process {
         let (reader, writer) = std::io::pipe().expect("a pipe");
         drop(reader);
@@ -56,19 +56,19 @@ impl Process {
         read_line(self.0.stderr.as_mut().expect("piped"))
     }
 
-    /// Writes to its stdin, which was piped.
+    /// Writes to the process's piped stdin.
     pub(crate) fn write(&mut self, bytes: &[u8]) {
         let stdin = self.0.stdin.as_mut().expect("piped");
         stdin.write_all(bytes).expect("it reads");
     }
 
-    /// Closes its stdin, if that was piped, and waits for its end.
+    /// Closes the process's stdin, if piped, and waits for its exit.
     pub(crate) fn wait(mut self) -> Output {
         drop(self.0.stdin.take());
         self.wait_open()
     }
 
-    /// Waits for its end.
+    /// Waits for the process to exit, without closing its stdin.
     pub(crate) fn wait_open(self) -> Output {
         let mut child = self;
         let out = child.0.stdout.take().map(read_in_background);
@@ -94,7 +94,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // Fails if it has ended already.
+        // Fails if the process has already exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -125,7 +125,7 @@ fn read_in_background(mut from: impl Read + Send + 'static) -> std::thread::Join
     })
 }
 
-/// What a finished command said.
+/// The exit code and the output of a finished command.
 pub(crate) struct Said {
     pub(crate) code: i32,
     pub(crate) out: String,
@@ -143,7 +143,7 @@ impl Said {
         }
     }
 
-    /// Asserts that it failed with this code and one line on stderr, which it gives.
+    /// Asserts that the command failed with this code and one line on stderr, and returns the line.
     pub(crate) fn one_line(&self, code: i32) -> &str {
         assert_eq!(self.code, code, "{}", self.err);
         assert_eq!(self.err.lines().count(), 1, "{}", self.err);
@@ -153,7 +153,7 @@ impl Said {
     }
 }
 
-/// A `lockd dev` of its own.
+/// A `lockd dev` process for one test.
 pub(crate) struct Cell {
     pub(crate) process: Process,
     pub(crate) config: PathBuf,
@@ -180,7 +180,7 @@ impl Cell {
         with_config(&self.config, arguments)
     }
 
-    /// The same, to its end.
+    /// Runs a `lockd` command against this cell to its end.
     pub(crate) fn run(&self, arguments: &[&str]) -> Said {
         Said::of(Process::start(self.command(arguments)).wait())
     }
@@ -189,7 +189,7 @@ impl Cell {
         self.config.with_file_name("../operator/client.toml")
     }
 
-    /// The same with the operator's identity.
+    /// Runs a `lockd` command with the operator's identity to its end.
     pub(crate) fn operate(&self, arguments: &[&str]) -> Said {
         Said::of(Process::start(with_config(&self.operator(), arguments)).wait())
     }
@@ -209,7 +209,7 @@ impl Cell {
         process
     }
 
-    /// Waits until so many wait for the lock.
+    /// Waits until the lock has exactly `waiters` waiters.
     pub(crate) fn wait_for_waiters(&self, name: &str, waiters: usize) {
         wait_until("the queue is as expected", || {
             let who = self.run(&["who", name, "--json"]);
@@ -237,7 +237,7 @@ pub(crate) fn pid(id: impl TryInto<i32>) -> Pid {
     id.expect("a process id")
 }
 
-/// Waits for something that other processes bring about.
+/// Polls until `happened` returns true, and panics after a timeout.
 pub(crate) fn wait_until(what: &str, mut happened: impl FnMut() -> bool) {
     let until = Instant::now() + PATIENCE;
     while !happened() {

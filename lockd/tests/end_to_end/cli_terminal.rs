@@ -1,7 +1,7 @@
 //! `lockd lock` at a terminal: an interactive shell in a real pseudo-terminal, which is typed into.
 //!
-//! What a command prints is written with quotes in it where it is typed (`"run""s"`), so that the
-//! terminal's echo is not mistaken for it.
+//! Typed commands have extra quotes in the text that they print (`"run""s"`), so that the
+//! terminal's echo is not mistaken for their output.
 
 use std::fs::{self, DirEntry};
 use std::path::Path;
@@ -20,9 +20,9 @@ impl Terminal {
         let programs = Path::new(env!("CARGO_BIN_EXE_lockd")).parent();
         let programs = programs.expect("a directory").display();
         let path = std::env::var("PATH").unwrap_or_default();
-        // `script` gives its command a terminal, and types into it what it is given itself. A shell
-        // that starts the tests in the background makes them ignore Ctrl-C, and all of them inherit
-        // that.
+        // `script` gives its command a terminal, and forwards its own input to it. Reset the
+        // signals, because a shell that starts the tests in the background makes them ignore
+        // Ctrl-C, which their children inherit.
         let mut command = Command::new("env");
         command.args(["--default-signal", "script", "-qefc"]);
         command.args(["exec bash --norc --noprofile --noediting -i", "/dev/null"]);
@@ -43,8 +43,8 @@ impl Terminal {
         self.0.write(keys.as_bytes());
     }
 
-    /// Stops the job in the foreground. What is typed before the shell has the terminal again, the
-    /// job would read: also a command that has not stopped yet when the shell sees `lockd` stopped.
+    /// Stops the foreground job, and waits until all its processes have stopped. Otherwise the job
+    /// could read later input: the command may still run when the shell sees `lockd` stopped.
     fn stop(&mut self) {
         self.press(CTRL_Z);
         while !self.0.line().contains("Stopped") {}
@@ -58,7 +58,7 @@ impl Terminal {
         });
     }
 
-    /// Reads on until a line ends like this. Gives what stands before it there, and all lines.
+    /// Reads until a line ends with `end`. Returns the start of that line, and all lines read.
     fn read_to(&mut self, end: &str) -> (String, Vec<String>) {
         let mut lines = Vec::new();
         loop {
@@ -83,7 +83,7 @@ struct Other {
     parent: i32,
     session: i32,
     is_stopped: bool,
-    /// It watches over a command, and does not stop with it.
+    /// A keeper does not stop with its command.
     is_keeper: bool,
 }
 
@@ -107,7 +107,7 @@ fn processes() -> Vec<Other> {
 }
 
 #[test]
-fn a_command_asks_on_the_terminal_while_its_input_comes_from_elsewhere() {
+fn command_reads_terminal_with_stdin_redirected() {
     let cell = Cell::start();
     let mut terminal = Terminal::open(&cell);
     let ask = "echo \"asks\"\" now\"; read x </dev/tty; echo \"hello $x\"\"!\"";
@@ -130,7 +130,7 @@ fn a_pager_behind_a_pipe_reads_from_the_terminal() {
 }
 
 #[test]
-fn ctrl_c_ends_a_script_that_runs_one_command_after_the_other() {
+fn ctrl_c_ends_the_calling_script() {
     let cell = Cell::start();
     let script = cell.config.with_file_name("loop.sh");
     let run = "lockd lock a -- sh -c 'echo \"host $1 runs\"; exec sleep 60' sh $host";
@@ -178,7 +178,7 @@ fn ctrl_z_stops_the_job_and_fg_and_bg_continue_it() {
     terminal.enter("joe");
     terminal.read_to("got joe!");
     terminal.stop();
-    // In the background it may not read, so it is stopped again.
+    // A background job may not read the terminal, so it is stopped again.
     terminal.enter(
         "bg; until jobs -s | grep -q lockd; do sleep 0.05; done; echo \"stopped\"\" again\"",
     );
@@ -195,7 +195,7 @@ fn a_job_that_stays_stopped_is_dead_before_another_has_the_lock() {
     let inside = "echo \"$$ is the\"\" job\"; exec sleep 60";
     terminal.enter(&format!("lockd lock a --ttl 2s -- sh -c '{inside}'"));
     let (id, _) = terminal.read_to(" is the job");
-    // The shell may have sent the terminal something of its own in front of it.
+    // The shell may have written its own output in front of the process id.
     let id = id.rsplit(|c: char| !c.is_ascii_digit()).next();
     let id = id.and_then(|digits| digits.parse::<i32>().ok());
     let job = pid(id.expect("a process id"));

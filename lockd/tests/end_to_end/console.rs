@@ -1,4 +1,4 @@
-//! The console as a browser sees it: a page, and the answers to what it asks.
+//! The console as a browser sees it: the page, and the responses to the page's requests.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::cli_support::{Cell, Process, with_config};
 use crate::nodes::Nodes;
 
-/// The console of a cell, by an operator.
+/// A console with an operator's identity.
 struct Console {
     _process: Option<Process>,
     address: String,
@@ -30,7 +30,7 @@ impl Console {
         }
     }
 
-    /// Status and body.
+    /// Sends a request, and returns the status and the body of the response.
     fn request(&self, head: &str, body: &str) -> (u16, String) {
         let mut stream = TcpStream::connect(&self.address).expect("it listens");
         let length = body.len();
@@ -89,7 +89,7 @@ fn the_console_shows_a_cell_and_breaks_a_lock() {
 }
 
 #[test]
-fn the_console_answers_only_who_has_its_key_and_says_what_is_wrong() {
+fn console_refuses_bad_keys_and_requests() {
     let cell = Cell::start();
     let console = Console::start(&cell);
     for key in ["", "authorization: Bearer 0\r\n"] {
@@ -107,7 +107,7 @@ fn the_console_answers_only_who_has_its_key_and_says_what_is_wrong() {
 }
 
 #[test]
-fn a_node_serves_the_console_beside_its_metrics_once_it_has_an_address_and_a_key() {
+fn node_serves_the_console_at_its_metrics_address() {
     const KEY: &str = "0123456789abcdef";
     let mut nodes = Nodes::new();
     let home = nodes.home(1);

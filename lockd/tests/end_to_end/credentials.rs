@@ -1,5 +1,5 @@
 //! Credentials of a running cell whose directories have moved to their machines: the register,
-//! revocation by name, reloading, and what `status` says about them.
+//! revocation by name, reloading, and their display in `status`.
 
 use std::fs;
 use std::os::unix::net::UnixDatagram;

@@ -1,5 +1,5 @@
-//! What becomes of a node whose data directory is a copy, empty, of another cell or damaged, and
-//! of one that was away for long; as real processes.
+//! Nodes whose data directory is a copy, empty, of another cell or damaged, and a node that was
+//! down for a long time, as real processes.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -57,7 +57,7 @@ fn a_copied_and_an_emptied_data_directory_are_refused() {
 }
 
 #[test]
-fn an_adopted_copy_is_refused_by_the_others_while_the_original_goes_on() {
+fn adopted_copy_of_a_running_node_is_refused() {
     let mut nodes = Nodes::started();
     nodes.kill(3);
     let copied = nodes.dir.path().join("copy");
@@ -68,7 +68,7 @@ fn an_adopted_copy_is_refused_by_the_others_while_the_original_goes_on() {
         let log = nodes.log(3).split_off(before);
         log.matches("connected to a peer").count() >= 2
     });
-    // The original lives on, so the copy is to listen somewhere else.
+    // The original is still running, so the copy needs another address.
     let config = copied.join("node.toml");
     let text = fs::read_to_string(&config).expect("a configuration");
     let own = NodeConfig::load(&config).expect("a configuration");
@@ -90,7 +90,7 @@ fn an_adopted_copy_is_refused_by_the_others_while_the_original_goes_on() {
 }
 
 #[test]
-fn a_data_directory_that_is_set_back_in_its_place_ends_its_node() {
+fn marker_detects_a_rolled_back_data_directory() {
     let mut nodes = Nodes::started();
     let load = Load::start(&nodes.layout.clients[0]);
     load.go_on(5);
@@ -114,7 +114,7 @@ fn a_data_directory_that_is_set_back_in_its_place_ends_its_node() {
     load.finish();
 }
 
-/// Sets a data directory back as a volume is set back: its files stay the same files.
+/// Rolls a data directory back like a volume snapshot: its files keep their inodes.
 fn set_back(data: &Path, backup: &Path) {
     for file in fs::read_dir(data).expect("a directory").flatten() {
         if !backup.join(file.file_name()).exists() {
@@ -125,7 +125,7 @@ fn set_back(data: &Path, backup: &Path) {
     copy(backup, data);
 }
 
-/// Kills node 3, and takes a backup of its volume. Gives how far its log was.
+/// Backs up the volume of node 3 while the node is down. Returns the number of writes in its log.
 fn back_up(nodes: &mut Nodes, backup: &Path) -> u64 {
     let data = nodes.home(3).join("data");
     nodes.kill(3);
@@ -137,7 +137,7 @@ fn back_up(nodes: &mut Nodes, backup: &Path) -> u64 {
     writes
 }
 
-/// Sets the volume of node 3 back, once these others know that it is further.
+/// Rolls the volume of node 3 back, once `others` have recorded that it got past `writes`.
 fn set_back_volume(nodes: &mut Nodes, others: [u64; 2], backup: &Path, writes: u64) {
     wait_until("the others have written down how far it is", || {
         let memory = |node| FileStore::peers_in(&nodes.home(node).join("data"));
@@ -146,7 +146,7 @@ fn set_back_volume(nodes: &mut Nodes, others: [u64; 2], backup: &Path, writes: u
     });
     nodes.kill(3);
     set_back(&nodes.home(3).join("data"), backup);
-    // A snapshot of a running node has counted the start that the others know.
+    // Count one more start, as a snapshot of a running node would include the latest start.
     drop(nodes.store_at_rest(3));
 }
 
@@ -159,7 +159,7 @@ fn is_refused(nodes: &mut Nodes) {
 }
 
 #[test]
-fn a_volume_that_is_set_back_ends_its_node_because_the_others_remember() {
+fn peers_detect_a_rolled_back_volume() {
     let mut nodes = Nodes::started();
     let load = Load::start(&nodes.layout.clients[0]);
     load.go_on(5);
@@ -227,7 +227,7 @@ fn an_unwritable_directory_is_reported_at_the_start() {
 }
 
 #[test]
-fn a_volume_from_before_all_others_were_replaced_ends_its_node_too() {
+fn rollback_is_detected_after_peers_were_replaced() {
     let mut nodes = Nodes::started();
     let load = Load::start(&nodes.layout.clients[0]);
     load.go_on(5);
@@ -240,7 +240,7 @@ fn a_volume_from_before_all_others_were_replaced_ends_its_node_too() {
         nodes.succeed(&[&["member", "replace", &gone], &with[..]].concat());
         assert_eq!(nodes.wait_for_end(old), REMOVED, "{}", nodes.log(old));
     }
-    // The nodes that it dials are gone, and the present members dial it.
+    // The nodes that node 3 dials are gone, and the current members dial it.
     set_back_volume(&mut nodes, [4, 5], &backup, writes);
     is_refused(&mut nodes);
     load.go_on(5);
@@ -251,7 +251,7 @@ fn a_volume_from_before_all_others_were_replaced_ends_its_node_too() {
 fn a_node_of_another_cell_is_refused_and_ends() {
     let mut nodes = Nodes::started();
     let other = init(&nodes.dir.path().join("other"), &InitOptions::default()).expect("a cell");
-    // A node of that cell looks for it where this one is.
+    // A node of the other cell is configured with this cell's addresses.
     let own = NodeConfig::load(&nodes.home(1).join("node.toml")).expect("a configuration");
     let options = PrepareOptions {
         cell: other.cell,
@@ -273,7 +273,7 @@ fn a_node_of_another_cell_is_refused_and_ends() {
 }
 
 #[test]
-fn a_node_of_another_cell_of_the_same_authority_is_refused_and_ends() {
+fn foreign_node_of_the_same_authority_is_refused() {
     let mut nodes = Nodes::started();
     let own = NodeConfig::load(&nodes.home(1).join("node.toml")).expect("a configuration");
     let options = PrepareOptions {
@@ -283,7 +283,7 @@ fn a_node_of_another_cell_of_the_same_authority_is_refused_and_ends() {
         members: own.member,
     };
     let (config, ..) = prepare(&nodes.root(), &options).expect("a node");
-    // Its certificate is right, and its data and its configuration are another cell's.
+    // The node's certificate is valid, but its data and configuration are another cell's.
     let text = fs::read_to_string(&config).expect("a configuration");
     let text = text.replace(&nodes.layout.cell.to_string(), &"07".repeat(16));
     fs::write(&config, text).expect("written");
@@ -311,10 +311,10 @@ fn a_node_of_another_cell_of_the_same_authority_is_refused_and_ends() {
 }
 
 #[test]
-fn a_node_of_another_cell_says_so_at_the_first_refusal_and_goes_on_asking_the_others() {
+fn one_refusal_as_foreign_does_not_stop_a_node() {
     let mut nodes = Nodes::started();
     let other = init(&nodes.dir.path().join("other"), &InitOptions::default()).expect("a cell");
-    // Of the three that it is to look for the cell at, two say nothing at all.
+    // Two of the three addresses in the node's configuration never answer.
     let silent = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").expect("a socket"));
     let mut members = NodeConfig::load(&nodes.home(1).join("node.toml"))
         .expect("a configuration")
@@ -344,7 +344,7 @@ fn a_node_of_another_cell_says_so_at_the_first_refusal_and_goes_on_asking_the_ot
     );
 }
 
-/// As if the cell had decided this while the node of `home` was up: sessions that come and go.
+/// Writes a decided history of opened and closed sessions into the store of a stopped node.
 fn write_history(nodes: &Nodes, node: u64, entries: u64) {
     let data = nodes.home(node).join("data");
     let cell = paxos::CellId(nodes.layout.cell.0);
@@ -400,7 +400,7 @@ fn history(slot: u64, origin: Ballot) -> Entry {
 }
 
 #[test]
-fn a_node_that_missed_twenty_thousand_entries_catches_up_through_a_snapshot_under_load() {
+fn lagging_node_catches_up_by_snapshot_under_load() {
     let mut nodes = Nodes::new();
     for node in [1, 2] {
         write_history(&nodes, node, 20_000);
@@ -425,14 +425,14 @@ fn a_node_that_missed_twenty_thousand_entries_catches_up_through_a_snapshot_unde
         nodes.log(3)
     );
     load.go_on(20);
-    // What it has learnt counts: with another one gone it is one of the two that decide.
+    // Node 3 must really have caught up: with node 1 down, every decision needs it.
     nodes.kill(1);
     load.go_on(20);
     load.finish();
 }
 
 #[test]
-fn changed_bytes_in_any_file_are_repaired_by_the_others_or_the_node_asks_to_be_replaced() {
+fn corruption_is_repaired_or_stops_the_node() {
     let mut nodes = Nodes::new();
     for node in 1..=3 {
         nodes.snapshot_after(node, 50);
@@ -454,7 +454,7 @@ fn changed_bytes_in_any_file_are_repaired_by_the_others_or_the_node_asks_to_be_r
                 nodes.start(3);
                 continue;
             };
-            // One byte or a sector; at the beginning, further on, and where it was written last.
+            // Flip one byte or a sector, at the start, in the middle, or at the last write.
             let offset = files::used(path) * (2 * place + 1) / 6;
             let offset = offset.min(files::used(path).saturating_sub(100));
             let bytes = if place % 2 == 0 { 1 } else { 4096 };
@@ -471,7 +471,7 @@ fn changed_bytes_in_any_file_are_repaired_by_the_others_or_the_node_asks_to_be_r
             if let Some(code) = ended {
                 assert_eq!(code, 119, "{}: {log}", path.display());
                 assert!(log.contains("replace"), "{}: {log}", path.display());
-                // So that there is something for the next byte.
+                // Undo the damage, so that the node can run for the next round.
                 files::flip(path, offset, bytes);
                 nodes.start(3);
             }
@@ -482,8 +482,8 @@ fn changed_bytes_in_any_file_are_repaired_by_the_others_or_the_node_asks_to_be_r
         seen.contains(OsStr::new("seg")) && seen.contains(OsStr::new("snap")),
         "{seen:?}"
     );
-    // Where a byte fell that was needed no more, nothing was to be repaired. This is needed, and
-    // comes back as a peer's snapshot or out of the log, whose own damage the others repair.
+    // The flips above may have hit unused bytes. The snapshot is certainly needed: it is recovered
+    // from a peer's snapshot or from the log, whose own damage the peers repair.
     wait_until("it has a snapshot", || {
         nodes.status(3).is_some_and(|status| status.snapshot > 0)
     });

@@ -1,5 +1,5 @@
-//! Disks that are full, stuck, failing or damaged under nodes that run, as real processes: what it
-//! costs is a node or its leadership, never a grant.
+//! Full, stuck, failing or damaged disks under running nodes, as real processes. A fault may cost a
+//! node or its leadership, but never a grant.
 
 use std::time::Duration;
 
@@ -15,11 +15,11 @@ const DISK_FAILED: i32 = 119;
 /// Ten minutes, which none of these tests waits for.
 const STUCK: &str = "delay_enter=600000000";
 
-/// Long against what a grant takes, and short against the patience of these tests.
+/// Long compared with a grant, and short compared with the timeouts of these tests.
 const A_WHILE: Duration = Duration::from_secs(2);
 
 #[test]
-fn a_leader_whose_disk_is_full_ends_and_comes_back_when_there_is_room() {
+fn leader_exits_on_full_disk_and_rejoins_with_room() {
     let mut nodes = Nodes::new();
     for node in 1..=3 {
         nodes.give_small_disk(node, 16 << 20);
@@ -40,7 +40,7 @@ fn a_leader_whose_disk_is_full_ends_and_comes_back_when_there_is_room() {
     assert!(log.contains("the disk is full"), "{log}");
     crowd.go_on(20);
     holdings.all_are_held();
-    // Started without room, it ends again, and nothing is the worse for it.
+    // Restarted without free space, the node exits again and does no harm.
     nodes.start(leader);
     assert_eq!(
         nodes.wait_for_end(leader),
@@ -53,7 +53,7 @@ fn a_leader_whose_disk_is_full_ends_and_comes_back_when_there_is_room() {
     let (one, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let wanted = nodes.applied(one).max(nodes.applied(other));
     wait_until("it has caught up", || nodes.applied(leader) >= wanted);
-    // And counts: with another one gone it is one of the two that decide.
+    // With another node down, every decision needs the restarted one.
     nodes.kill(one);
     crowd.go_on(20);
     let seen = crowd.finish();
@@ -63,7 +63,7 @@ fn a_leader_whose_disk_is_full_ends_and_comes_back_when_there_is_room() {
 }
 
 #[test]
-fn a_leader_whose_disk_is_stuck_steps_down_and_follows_when_it_works_again() {
+fn leader_with_a_stuck_disk_steps_down() {
     let nodes = Nodes::started();
     let mut holdings = Holdings::take(&nodes.layout.clients[0], 5);
     let crowd = Crowd::start(&nodes.layout.clients[0], 4);
@@ -112,7 +112,7 @@ fn a_node_whose_disk_is_stuck_ends_when_it_is_told_to() {
 }
 
 #[test]
-fn a_sync_that_fails_while_a_node_starts_ends_it_like_any_other() {
+fn failed_sync_at_startup_is_a_disk_failure() {
     let mut nodes = Nodes::new();
     let home = nodes.home(1);
     assert_eq!(
@@ -127,12 +127,12 @@ fn a_sync_that_fails_while_a_node_starts_ends_it_like_any_other() {
 }
 
 #[test]
-fn after_a_failed_sync_nothing_is_acknowledged_and_the_node_is_to_be_replaced() {
+fn nothing_is_acknowledged_after_a_failed_sync() {
     let mut nodes = Nodes::started();
     let mut holdings = Holdings::take(&nodes.layout.clients[0], 5);
     let leader = nodes.leader();
     let (away, failing) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    // With one of three away, whatever is granted needs the sync that fails.
+    // With one of three nodes down, every grant needs the sync that fails.
     nodes.kill(away);
     holdings.all_are_held();
     let fault = SyncFault::inject(nodes.pid(failing), DISK_THREAD, "error=EIO");
@@ -180,7 +180,7 @@ fn after_a_failed_sync_nothing_is_acknowledged_and_the_node_is_to_be_replaced() 
 }
 
 #[test]
-fn a_leader_whose_sync_fails_ends_and_nothing_that_it_granted_is_lost() {
+fn failed_sync_of_the_leader_loses_no_grant() {
     let mut nodes = Nodes::started();
     let mut holdings = Holdings::take(&nodes.layout.clients[0], 5);
     let crowd = Crowd::start(&nodes.layout.clients[0], 4);
@@ -200,7 +200,7 @@ fn a_leader_whose_sync_fails_ends_and_nothing_that_it_granted_is_lost() {
 }
 
 #[test]
-fn a_byte_that_changes_under_a_running_node_is_found_reported_and_repaired() {
+fn running_node_finds_and_repairs_a_flipped_byte() {
     let mut nodes = Nodes::new();
     for node in 1..=3 {
         nodes.snapshot_after(node, 100);
@@ -214,7 +214,7 @@ fn a_byte_that_changes_under_a_running_node_is_found_reported_and_repaired() {
     wait_until("there is a snapshot", || !snapshots(&nodes).is_empty());
     let seen = crowd.finish();
     holdings.are_free(seen.names());
-    // From here on nothing else reads or replaces what is damaged: the cell is idle.
+    // Make the cell idle, so that nothing else reads or replaces the damaged data.
     wait_until("no snapshot is due", || {
         let status = nodes.status(3).expect("it runs");
         status.applied - status.snapshot < 50 || {
@@ -256,7 +256,7 @@ fn a_byte_that_changes_under_a_running_node_is_found_reported_and_repaired() {
     let before = nodes.log(3).len();
     nodes.restart_all();
     holdings.all_are_held();
-    // What was in the place of the entry that was written again is of no use, and does no harm.
+    // The damaged original of the rewritten entry is unused, and does no harm.
     let log = nodes.log(3).split_off(before);
     assert!(!log.contains("damaged; the other nodes"), "{log}");
     holdings.release_all();

@@ -1,14 +1,13 @@
-//! Nodes that are stopped and started again in turn, as an upgrade does it: a leader that is told
-//! to stop has another one lead before it ends.
+//! Rolling restarts, as in an upgrade: a leader that is told to stop hands over before it exits.
 
 use crate::nodes::Nodes;
 use crate::nodes::ledger::{Crowd, Holdings};
 
-/// Leaders that are stopped. `LOCKD_RESTARTS` sets another number.
+/// Number of leader restarts. `LOCKD_RESTARTS` overrides it.
 const RESTARTS: usize = 6;
 
 #[test]
-fn leaders_that_are_restarted_in_turn_hand_over_and_nobody_loses_a_lock() {
+fn restarted_leaders_hand_over_without_lock_loss() {
     let restarts = std::env::var("LOCKD_RESTARTS").map_or(RESTARTS, |n| n.parse().unwrap());
     let mut nodes = Nodes::started();
     let mut holdings = Holdings::take(&nodes.layout.clients[0], 10);

@@ -1,5 +1,5 @@
-//! Identities that a cell gets after it was made, and certificates that are taken back while it
-//! serves; as real processes.
+//! Identities added to an existing cell, and certificates revoked while it serves, with real
+//! processes.
 
 use std::fs;
 use std::path::Path;
@@ -40,7 +40,7 @@ fn run(config: &Path, arguments: &[&str]) -> Said {
 }
 
 #[test]
-fn a_client_that_came_later_is_served_until_its_certificate_is_revoked() {
+fn added_client_is_served_until_it_is_revoked() {
     let nodes = Nodes::started();
     let load = Load::start(&nodes.layout.clients[0]);
     for name in ["payments", "reports"] {
@@ -59,8 +59,7 @@ fn a_client_that_came_later_is_served_until_its_certificate_is_revoked() {
     assert_eq!(revoked.code, 0, "{}", revoked.err);
     assert_eq!(revoked.out.matches("crl.pem").count(), 4, "{}", revoked.out);
     hang_up(&nodes, "read the certificates again revoked=1");
-    // A client that had connected before is shut out as well, and what it held is free after its
-    // TTL.
+    // An already connected client is shut out as well, and its locks are free after its TTL.
     let next = [&held[..2], &["--wait", "30s", "--", "true"]].concat();
     let next = run(&config_of("reports"), &next);
     assert_eq!(next.code, 0, "{}", next.err);
@@ -99,7 +98,7 @@ fn a_certificate_may_say_which_locks_its_client_takes() {
     for names in [
         &["orders/1"][..],
         &["payments", "--permits", "3"],
-        // All of them or none; and not one of them by luck.
+        // One forbidden lock refuses the whole request, even with `--any`.
         &["ledger", "ledgers"],
         &["ledger", "orders/1", "--any"],
     ] {
@@ -107,7 +106,7 @@ fn a_certificate_may_say_which_locks_its_client_takes() {
         let line = said.one_line(REFUSED);
         assert!(line.contains("gives no right to lock"), "{line}");
     }
-    // It may look.
+    // The client may still list locks.
     assert_eq!(run(&config, &["ls"]).code, 0);
     let wrong = manage(&nodes, &["add", "other", "--lock", "a%b"]);
     assert!(wrong.one_line(2).contains("--lock"), "{}", wrong.err);
@@ -141,7 +140,7 @@ fn a_certificate_may_say_which_locks_its_client_sees() {
             "{hidden:?}: {line}"
         );
     }
-    // What it may take is another matter.
+    // Limits on reading do not limit the locks that the client may take.
     let said = run(&config, &["lock", "orders/1", "--", "true"]);
     assert_eq!(said.code, 0, "{}", said.err);
 }
@@ -154,7 +153,7 @@ fn rotate(nodes: &Nodes, flags: &[&str]) -> Said {
 }
 
 #[test]
-fn the_ticket_key_is_replaced_while_every_ticket_can_be_verified() {
+fn tickets_stay_verifiable_during_key_rotation() {
     let nodes = Nodes::started();
     let rotate = |flags: &[&str]| rotate(&nodes, flags);
     let gateway = nodes.root().join("gateway/client.toml");
@@ -194,7 +193,7 @@ fn the_ticket_key_is_replaced_while_every_ticket_can_be_verified() {
 }
 
 #[test]
-fn a_new_ticket_key_is_also_for_nodes_whose_directories_were_moved_to_their_machines() {
+fn key_rotation_works_after_node_directories_moved() {
     let nodes = Nodes::new();
     for node in 1..=3 {
         let machine = nodes.dir.path().join(format!("machine-{node}"));
@@ -210,7 +209,7 @@ fn a_new_ticket_key_is_also_for_nodes_whose_directories_were_moved_to_their_mach
 }
 
 #[test]
-fn a_half_written_ticket_key_goes_to_no_node_and_is_made_again() {
+fn half_written_ticket_key_is_never_distributed() {
     let nodes = Nodes::new();
     let [key, next] = ["ticket.key", "ticket-next.key"].map(|file| nodes.root().join(file));
     let before = fs::read(&key).expect("a key");
@@ -246,7 +245,7 @@ fn is_revoked(nodes: &Nodes, name: &str) -> bool {
 }
 
 #[test]
-fn certificates_that_are_revoked_at_once_are_all_on_the_list() {
+fn concurrent_revocations_are_all_listed() {
     let names: Vec<String> = (1..=8).map(|number| format!("client-{number}")).collect();
     let nodes = Nodes::made_with(&InitOptions {
         clients: names.clone(),
@@ -264,7 +263,7 @@ fn certificates_that_are_revoked_at_once_are_all_on_the_list() {
 }
 
 #[test]
-fn the_lists_of_other_authorities_stay_when_a_certificate_is_revoked() {
+fn revocation_keeps_lists_of_other_authorities() {
     let (nodes, other) = (Nodes::new(), Nodes::new());
     let read = |path: &Path| fs::read_to_string(path).expect("a list");
     let (root, cell) = (nodes.root(), nodes.layout.cell);
@@ -279,7 +278,7 @@ fn the_lists_of_other_authorities_stay_when_a_certificate_is_revoked() {
 }
 
 #[test]
-fn what_cannot_be_added_or_revoked_is_refused_with_the_remedy() {
+fn invalid_add_or_revoke_is_refused_with_a_remedy() {
     let nodes = Nodes::new();
     for (arguments, wanted) in [
         (&["add", "Payments"][..], "lower-case"),

@@ -1,5 +1,5 @@
-//! The Kubernetes manifests in `deploy/`: what their pods run, in network namespaces, where a pod
-//! that comes back has another address.
+//! Runs the pod commands of the Kubernetes manifests in `deploy/` in network namespaces, where a
+//! restarted pod gets a new address.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -20,7 +20,7 @@ fn manifest(name: &str) -> Vec<Yaml> {
     YamlLoader::load_from_str(&text).expect("YAML")
 }
 
-/// The command of a container, with paths as they are here.
+/// Returns a container's command, with its paths mapped to local ones.
 fn command(container: &Yaml, paths: &[(String, String)]) -> Vec<String> {
     let words = container["command"].as_vec().expect("a command").iter();
     let here = |word: &Yaml| {
@@ -31,7 +31,7 @@ fn command(container: &Yaml, paths: &[(String, String)]) -> Vec<String> {
     words.map(here).collect()
 }
 
-/// A network with three pods and a client, each a host of its own. It is gone when this is dropped.
+/// A network with three pods and a client, each a separate host. Removed on drop.
 struct Cluster {
     /// The machine that has the pods.
     machine: Namespaces,
@@ -42,7 +42,7 @@ struct Cluster {
 
 const NETWORK: &str = "10.244.0";
 
-/// `$1` is the file that tells names in the place of the cluster's DNS server.
+/// Sets up the network. `$1` is a hosts file that stands in for the cluster's DNS server.
 const SET_UP: &str = r#"
     mount --bind "$1" /etc/hosts
     mount -t tmpfs lockd /run
@@ -77,14 +77,14 @@ impl Cluster {
         cluster
     }
 
-    /// Tells the pods' names and addresses, as the headless service does.
+    /// Publishes the pods' names and addresses, as the headless service does.
     fn publish(&self) {
         let line = |(at, address)| format!("{NETWORK}.{address} lockd-{}.lockd\n", at + 1);
         let lines: String = self.addresses.iter().enumerate().map(line).collect();
         fs::write(self.dir.path().join("hosts"), lines).expect("written");
     }
 
-    /// Has a command run in a pod.
+    /// Wraps a command so that it runs in a pod.
     fn within(&self, pod: u8, command: &Command) -> Command {
         let mut entered = Command::new("ip");
         entered.args(["netns", "exec", &pod.to_string()]);
@@ -98,7 +98,7 @@ impl Cluster {
         assert_eq!(said.code, 0, "{script}: {}", said.err);
     }
 
-    /// Gives a pod that does not run an address that none has had.
+    /// Gives a stopped pod an address that was never used before.
     fn move_pod(&mut self, pod: u8) {
         let new = self.addresses.iter().max().expect("three") + 10;
         self.addresses[usize::from(pod) - 1] = new;
@@ -265,7 +265,7 @@ fn pods_come_back_with_other_addresses_and_no_lock_is_lost() {
     assert_eq!(holder.line(), "held");
     let first = token(&cluster);
 
-    // An update: one after the other, each when the one before is ready.
+    // A rolling update: each pod restarts once the previous one is ready.
     let mut updated = Vec::new();
     for (node, pod) in (1..).zip(pods) {
         pod.signal(Signal::TERM);
@@ -291,7 +291,7 @@ fn pods_come_back_with_other_addresses_and_no_lock_is_lost() {
     let third = token(&cluster);
     assert!(second < third);
 
-    // A volume is lost: the pod does not begin anew, but another node does in its place.
+    // A volume is lost: the pod must not start empty, so a new node replaces it.
     let dir = cluster.dir.path().to_owned();
     fs::remove_dir_all(dir.join("secrets/lockd-data")).expect("deleted, as documented");
     pods[1].signal(Signal::KILL);
@@ -343,7 +343,7 @@ fn pods_come_back_with_other_addresses_and_no_lock_is_lost() {
 }
 
 #[test]
-fn the_gateways_manifest_runs_what_its_service_leads_to() {
+fn gateway_service_matches_its_container() {
     let documents = manifest("gateway.yaml");
     let container = &documents[1]["spec"]["template"]["spec"]["containers"][0];
     assert_eq!(

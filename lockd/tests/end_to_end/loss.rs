@@ -1,4 +1,4 @@
-//! The way back after a cell is lost for good.
+//! Recovery after a cell is lost for good.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -20,7 +20,7 @@ fn next_token(nodes: &Nodes) -> u64 {
 }
 
 #[test]
-fn the_tokens_of_a_new_cell_begin_above_those_of_the_lost_one() {
+fn new_cell_starts_above_the_lost_cells_tokens() {
     let mut nodes = Nodes::made_with(&InitOptions {
         predecessor: Some(Predecessor {
             token: Token(1_000_000),
@@ -47,7 +47,7 @@ fn run(arguments: &[&str]) -> Said {
 }
 
 #[test]
-fn after_a_loss_without_a_backup_nothing_is_granted_for_the_longest_ttl() {
+fn loss_without_backup_pauses_for_the_longest_ttl() {
     let mut nodes = Nodes::new();
     let cell = nodes.dir.path().join("cell");
     let addresses = nodes.layout.nodes.iter().zip(0..).map(|(config, index)| {
@@ -75,7 +75,7 @@ fn after_a_loss_without_a_backup_nothing_is_granted_for_the_longest_ttl() {
 }
 
 #[test]
-fn a_backup_of_a_running_node_brings_the_cell_back_for_its_clients() {
+fn live_backup_restores_the_cell_for_its_clients() {
     let mut nodes = Nodes::started();
     let place = |name: &str| nodes.dir.path().join(name).to_str().unwrap().to_owned();
     let (cell, lost, backup) = (place("cell"), place("lost"), place("backup"));
@@ -118,7 +118,7 @@ fn a_backup_of_a_running_node_brings_the_cell_back_for_its_clients() {
     nodes.wait_for_leader();
     assert_eq!(nodes.voters(), [101, 102, 103]);
 
-    // The holder is told, and no other client gets its lock before its lease must have ended.
+    // The holder learns of the loss, and no other client gets its lock before its lease ends.
     assert_eq!(Said::of(holder.wait()).code, 121);
     let end = ["end-pause", "--reason", "all clients are stopped"];
     let refused = Said::of(Process::start(with_config(&client, &end)).wait());
@@ -130,7 +130,7 @@ fn a_backup_of_a_running_node_brings_the_cell_back_for_its_clients() {
     assert!(logs.contains(audited), "{logs}");
     let who = nodes.succeed(&["who", "precious", "--json"]).out;
     assert!(who.contains("lost: client"), "{who}");
-    // A client goes on with the files that it has.
+    // A client keeps working with its old files.
     let script = ["lock", "a", "--", "sh", "-c", "echo $LOCKD_TOKEN"];
     let said = Said::of(Process::start(with_config(&client, &script)).wait());
     let token: u64 = said.out.trim().parse().expect(&said.err);
@@ -138,7 +138,7 @@ fn a_backup_of_a_running_node_brings_the_cell_back_for_its_clients() {
 }
 
 #[test]
-fn a_restore_needs_a_whole_backup_the_authority_and_a_cell_that_is_lost() {
+fn restore_checks_its_preconditions() {
     let mut nodes = Nodes::started();
     let place = |name: &str| nodes.dir.path().join(name).to_str().unwrap().to_owned();
     let (cell, backup, new) = (place("cell"), place("backup"), place("new"));
@@ -181,7 +181,7 @@ fn a_restore_needs_a_whole_backup_the_authority_and_a_cell_that_is_lost() {
 }
 
 #[test]
-fn a_restored_cell_has_the_keys_and_revocations_of_today_or_the_date_of_the_backup_is_told() {
+fn restore_uses_current_credentials_or_warns() {
     let nodes = Nodes::new();
     let place = |name: &str| nodes.dir.path().join(name).to_str().unwrap().to_owned();
     let (cell, backup) = (place("cell"), place("backup"));

@@ -44,7 +44,7 @@ fn a_cell_shrinks_to_three_under_load_and_restarts() {
 }
 
 #[test]
-fn a_client_with_an_old_list_finds_the_cell_as_long_as_one_address_works() {
+fn one_working_address_suffices_to_find_the_cell() {
     let mut nodes = Nodes::started();
     let (new, address) = nodes.prepare();
     let with = new.to_string();
@@ -63,17 +63,17 @@ fn a_client_with_an_old_list_finds_the_cell_as_long_as_one_address_works() {
     // An operator that has lost the answer asks again.
     nodes.succeed(&replace);
     assert_eq!(nodes.wait_for_end(1), REMOVED);
-    // Of the three that it was configured with, one is gone for good and one for now.
+    // Of the client's three configured nodes, one is removed and another is down.
     nodes.kill(2);
     load.go_on(20);
     nodes.start(2);
     load.finish();
-    // And one that comes with the old list.
+    // A new client with the old list finds the cell too.
     Load::start(&nodes.layout.clients[0]).finish();
 }
 
 #[test]
-fn the_only_node_is_replaced_though_clients_and_operator_know_no_other() {
+fn only_node_of_a_cell_can_be_replaced() {
     let mut nodes = Nodes::started_with(1);
     let load = Load::start(&nodes.layout.clients[0]);
     let (new, address) = nodes.prepare();
@@ -85,7 +85,7 @@ fn the_only_node_is_replaced_though_clients_and_operator_know_no_other() {
 }
 
 #[test]
-fn a_node_that_was_killed_is_replaced_and_the_leader_removes_itself_and_all_are_killed() {
+fn membership_changes_survive_killing_all_nodes() {
     let mut nodes = Nodes::started();
     let mut holdings = Holdings::take(&nodes.layout.clients[0], 5);
     let crowd = Crowd::start(&nodes.layout.clients[0], 4);
@@ -107,7 +107,7 @@ fn a_node_that_was_killed_is_replaced_and_the_leader_removes_itself_and_all_are_
     nodes.restart_all();
     crowd.go_on(20);
     holdings.all_are_held();
-    // The one that was killed has not heard of it.
+    // The killed node has not heard of its removal.
     says_that_it_was_removed(&mut nodes, follower);
     let leader = nodes.leader();
     nodes.succeed(&["member", "remove", &leader.to_string()]);
@@ -124,7 +124,7 @@ fn a_node_that_was_killed_is_replaced_and_the_leader_removes_itself_and_all_are_
     holdings.release_all();
 }
 
-/// A node that was removed ends when it is started again, and says why.
+/// Asserts that a removed node exits when it is restarted, and says why.
 fn says_that_it_was_removed(nodes: &mut Nodes, node: u64) {
     let (home, before) = (nodes.home(node), nodes.log(node).len());
     let code = nodes.run_to_end(&home, node);
@@ -152,7 +152,7 @@ fn a_node_may_be_added_again_if_the_answer_was_lost() {
 }
 
 #[test]
-fn nodes_get_different_numbers_also_when_their_directories_are_moved_away_before_they_join() {
+fn prepared_nodes_get_unique_numbers_when_moved() {
     let nodes = Nodes::started();
     let root = nodes.root();
     let prepare = ["member", "prepare", root.to_str().expect("text")];
@@ -169,7 +169,7 @@ fn nodes_get_different_numbers_also_when_their_directories_are_moved_away_before
 }
 
 #[test]
-fn changes_that_cannot_be_are_refused_with_the_reason() {
+fn invalid_changes_are_refused_with_the_reason() {
     let mut nodes = Nodes::started();
     let refused = |nodes: &Nodes, arguments: &[&str], reason: &str| {
         let said = nodes.operate(arguments);
@@ -198,7 +198,7 @@ fn changes_that_cannot_be_are_refused_with_the_reason() {
         "{}",
         said.err
     );
-    // With one of three gone, the other two may not become two of which one is away.
+    // With one of three nodes down, removing a live one would leave no quorum.
     let follower = nodes.leader() % 3 + 1;
     let other = 6 - follower - nodes.leader();
     nodes.kill(follower);

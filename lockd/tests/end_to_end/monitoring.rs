@@ -1,4 +1,4 @@
-//! What monitoring systems see of nodes and agents.
+//! Metrics, health checks and logs of nodes and agents.
 
 mod files;
 mod traces;
@@ -18,8 +18,8 @@ use crate::nodes::Nodes;
 
 const DOCUMENTATION: &str = include_str!("../../../docs/monitoring.md");
 
-/// The figures in the documentation's tables whose names begin so. A table has the names without
-/// their beginning, which is said before it.
+/// Returns the documented metrics whose names begin with `prefix`. Each table omits the common
+/// prefix, which the text before it gives.
 fn documented(prefix: &str) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     let mut beginning = "";
@@ -37,7 +37,7 @@ fn documented(prefix: &str) -> BTreeSet<String> {
     names
 }
 
-/// The figures that a program prints.
+/// Returns the metric names on a metrics page.
 fn printed(figures: &str) -> BTreeSet<String> {
     let types = figures
         .lines()
@@ -46,7 +46,7 @@ fn printed(figures: &str) -> BTreeSet<String> {
     names.map(str::to_owned).collect()
 }
 
-/// The value of a figure whose labels contain this.
+/// Returns the value of the metric `name` whose labels contain `labels`.
 fn value(figures: &str, name: &str, labels: &str) -> f64 {
     let mut lines = figures.lines();
     let line = lines.find(|line| {
@@ -62,7 +62,7 @@ fn connect(socket: &Path) -> UnixStream {
     UnixStream::connect(socket).expect("it listens")
 }
 
-/// The status and the text of an answer.
+/// Sends a GET request, and returns the status and the body of the response.
 fn get(socket: &Path, path: &str) -> (u16, String) {
     let mut stream = connect(socket);
     write!(stream, "GET {path} HTTP/1.1\r\nhost: x\r\n\r\n").expect("it reads");
@@ -78,7 +78,7 @@ fn nodes_with(lines: &str) -> Nodes {
     nodes_with_each(|_| lines.to_owned())
 }
 
-/// The same, with lines for each.
+/// Starts a cell of three, with the given extra configuration lines for each node.
 fn nodes_with_each(lines: impl Fn(u64) -> String) -> Nodes {
     let mut nodes = Nodes::new();
     for node in 1..=3 {
@@ -92,7 +92,7 @@ fn nodes_with_each(lines: impl Fn(u64) -> String) -> Nodes {
 }
 
 #[test]
-fn the_figures_of_nodes_are_those_of_the_documentation_and_tell_what_was_done() {
+fn node_metrics_match_the_docs_and_the_activity() {
     let nodes = nodes_with("metrics = \"unix:metrics\"");
     let figures = |node: u64| get(&nodes.home(node).join("metrics"), "/metrics").1;
     nodes.succeed(&["lock", "orders/42", "--", "true"]);
@@ -142,7 +142,7 @@ fn a_node_without_a_majority_is_healthy_and_not_ready() {
 }
 
 #[test]
-fn clients_that_send_nonsense_or_read_nothing_do_not_disturb_a_node() {
+fn bad_monitoring_clients_do_not_disturb_a_node() {
     let nodes = nodes_with("metrics = \"unix:metrics\"");
     let socket = nodes.home(nodes.leader()).join("metrics");
     let nonsense: [&[u8]; 4] = [
@@ -155,7 +155,7 @@ fn clients_that_send_nonsense_or_read_nothing_do_not_disturb_a_node() {
         .map(|n| {
             let mut stream = connect(&socket);
             stream.set_nonblocking(true).expect("a socket");
-            // What it does not take is not wanted.
+            // A partial or failed write is fine here.
             let _ = stream.write(nonsense[n % nonsense.len()]);
             stream
         })
@@ -168,7 +168,7 @@ fn clients_that_send_nonsense_or_read_nothing_do_not_disturb_a_node() {
 }
 
 #[test]
-fn a_log_for_programs_has_a_json_object_on_each_line() {
+fn json_log_has_one_object_per_line() {
     let nodes = nodes_with("log_format = \"json\"");
     let log = nodes.log(1);
     let lines: Vec<Value> = log
@@ -185,7 +185,7 @@ fn a_log_for_programs_has_a_json_object_on_each_line() {
 }
 
 #[test]
-fn what_an_operator_asks_for_is_in_the_log_with_its_identity() {
+fn operator_requests_are_audited_with_the_identity() {
     let nodes = nodes_with("log_format = \"json\"");
     let address = nodes.members()[0]["address"].clone();
     let address = address
@@ -222,7 +222,7 @@ fn what_an_operator_asks_for_is_in_the_log_with_its_identity() {
 }
 
 #[test]
-fn what_is_done_with_the_keys_of_a_cell_is_noted_in_its_directory() {
+fn key_commands_are_audited_in_the_cell_directory() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = |name: &str| dir.path().join(name).display().to_string();
     let (cell, backup, node) = (path("cell"), path("backup"), path("cell/node-1/node.toml"));
@@ -252,7 +252,7 @@ fn what_is_done_with_the_keys_of_a_cell_is_noted_in_its_directory() {
 }
 
 #[test]
-fn the_figures_of_an_agent_are_those_of_the_documentation_and_tell_what_is_held() {
+fn agent_metrics_match_the_docs_and_the_activity() {
     let cell = Cell::start();
     let dir = tempfile::tempdir().expect("a directory");
     let socket = dir.path().join("metrics");
@@ -275,7 +275,7 @@ fn the_figures_of_an_agent_are_those_of_the_documentation_and_tell_what_is_held(
 }
 
 #[test]
-fn an_agent_is_ready_while_its_cell_can_commit_whatever_locks_it_may_see() {
+fn restricted_agent_is_ready_while_cell_can_commit() {
     let mut nodes = Nodes::started();
     let root = nodes.root();
     let add = ["client", "add", root.to_str().expect("text"), "reports"];

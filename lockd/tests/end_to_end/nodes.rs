@@ -26,7 +26,7 @@ use tempfile::TempDir;
 use crate::cli_support::{Process, Said, lockd, pid, wait_until, with_config};
 use trouble::SmallDisk;
 
-/// Of the log of each node, when a test fails.
+/// Lines of each node's log that are printed when a test fails.
 const LOG_LINES_SHOWN: usize = 30;
 
 /// Nodes as processes.
@@ -43,14 +43,15 @@ struct Node(Child);
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // Fails if it has ended already.
+        // Fails if the process has already exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
 impl Drop for Nodes {
-    /// What the nodes had to say goes with the directory, so a test that fails shows it.
+    /// Prints the end of each node's log if the test fails, because the directory is about to be
+    /// removed.
     fn drop(&mut self) {
         for node in self.running.keys().filter(|_| std::thread::panicking()) {
             let log = fs::read_to_string(self.log_path(*node)).unwrap_or_default();
@@ -114,7 +115,7 @@ impl Nodes {
         Nodes::started_with(3)
     }
 
-    /// A cell of so many that has a leader.
+    /// Starts a cell of `count` nodes, and waits for a leader.
     pub(crate) fn started_with(count: usize) -> Nodes {
         let mut nodes = Nodes::of(count);
         (1..=count as u64).for_each(|node| nodes.start(node));
@@ -154,7 +155,7 @@ impl Nodes {
         fs::write(&path, format!("{text}\n{table}")).expect("written");
     }
 
-    /// Gives a node that does not run a file system of so many bytes.
+    /// Gives a stopped node a file system of `bytes` bytes.
     pub(crate) fn give_small_disk(&mut self, node: u64, bytes: u64) {
         let disk = SmallDisk::over(&self.home(node), bytes);
         let config = self.home(node).join("node.toml");
@@ -165,7 +166,7 @@ impl Nodes {
         self.disks.insert(node, disk);
     }
 
-    /// The file system of its own that a node has.
+    /// Returns the small file system that a node was given.
     pub(crate) fn disk(&self, node: u64) -> &SmallDisk {
         &self.disks[&node]
     }
@@ -175,7 +176,7 @@ impl Nodes {
         self.running.insert(node, child);
     }
 
-    /// Starts a node with more in its environment.
+    /// Starts a node with additional environment variables.
     pub(crate) fn start_with(&mut self, node: u64, environment: &[(&'static str, String)]) {
         let mut command = self.serve(&self.home(node), node);
         command.envs(environment.iter().cloned());
@@ -219,12 +220,12 @@ impl Nodes {
         Node(command.spawn().expect("starts"))
     }
 
-    /// Runs a node that does not last; its exit code.
+    /// Runs a node that is expected to exit, and returns its exit code.
     pub(crate) fn run_to_end(&mut self, home: &Path, node: u64) -> i32 {
         wait_for_end(&mut self.spawn(home, node))
     }
 
-    /// The same with a fault in its syncs: see [`trouble::SyncFault`].
+    /// Like [`Nodes::run_to_end`], with a fault in the node's syncs: see [`trouble::SyncFault`].
     pub(crate) fn run_to_end_with(&mut self, home: &Path, node: u64, fault: &str) -> i32 {
         let command = trouble::with_sync_fault(&self.serve(home, node), fault);
         wait_for_end(&mut self.spawn_as(node, command))
@@ -234,12 +235,12 @@ impl Nodes {
         drop(self.running.remove(&node).expect("it runs"));
     }
 
-    /// The process of a node.
+    /// Returns the process id of a node.
     pub(crate) fn pid(&self, node: u64) -> u32 {
         self.running[&node].0.id()
     }
 
-    /// Kills all that run, at once, and starts them again.
+    /// Kills all running nodes at once, and restarts them.
     pub(crate) fn restart_all(&mut self) {
         let nodes: Vec<u64> = self.running.keys().copied().collect();
         for node in self.running.values_mut() {
@@ -256,21 +257,21 @@ impl Nodes {
         kill_process(process, Signal::TERM).expect("it runs");
     }
 
-    /// Waits until a node ends by itself; its exit code.
+    /// Waits until a node exits by itself, and returns its exit code.
     pub(crate) fn wait_for_end(&mut self, node: u64) -> i32 {
         let code = wait_for_end(self.running.get_mut(&node).expect("it runs"));
         self.running.remove(&node);
         code
     }
 
-    /// The exit code of a node that runs, or did.
+    /// Returns a node's exit code; `None` while it is running.
     pub(crate) fn has_ended(&mut self, node: u64) -> Option<i32> {
         let node = self.running.get_mut(&node).expect("it was started");
         let ended = node.0.try_wait().expect("our child")?;
         Some(ended.code().expect("not ended by a signal"))
     }
 
-    /// What a node has said on stderr.
+    /// Returns a node's stderr so far.
     pub(crate) fn log(&self, node: u64) -> String {
         fs::read_to_string(self.log_path(node)).unwrap_or_default()
     }
@@ -279,12 +280,12 @@ impl Nodes {
         self.dir.path().join(format!("node-{node}.log"))
     }
 
-    /// A `lockd` command of the operator, to its end.
+    /// Runs a `lockd` command with the operator's identity to its end.
     pub(crate) fn operate(&self, arguments: &[&str]) -> Said {
         Said::of(Process::start(with_config(&self.layout.operator, arguments)).wait())
     }
 
-    /// The same, which succeeds.
+    /// Like [`Nodes::operate`], and asserts that the command succeeds.
     pub(crate) fn succeed(&self, arguments: &[&str]) -> Said {
         let said = self.operate(arguments);
         assert_eq!(
@@ -311,7 +312,7 @@ impl Nodes {
         });
     }
 
-    /// What a node says of itself, if it answers.
+    /// Returns a node's status, if it answers.
     pub(crate) fn status(&self, node: u64) -> Option<Status> {
         let own = NodeConfig::load(&self.home(node).join("node.toml")).expect("a configuration");
         let address = own.address().expect("an address").to_string();
@@ -352,7 +353,7 @@ impl Nodes {
         serde_json::from_value(listing["nodes"].take()).expect("nodes")
     }
 
-    /// Makes and starts a node that is to join; its number and its address.
+    /// Prepares and starts a joining node. Returns its number and its address.
     pub(crate) fn prepare(&mut self) -> (u64, String) {
         let root = self.root();
         let said = self.succeed(&["member", "prepare", root.to_str().expect("text")]);
@@ -383,8 +384,8 @@ fn wait_for_end(node: &mut Node) -> i32 {
     code.expect("not ended by a signal")
 }
 
-/// A client that holds one lock all the time and takes others again and again, and that notices
-/// if anything is lost on the way.
+/// A client that holds one lock throughout and repeatedly takes others, and panics if a lock is
+/// lost.
 pub(crate) struct Load {
     stop: Arc<AtomicBool>,
     cycles: Arc<AtomicU64>,
@@ -410,12 +411,12 @@ impl Load {
         load
     }
 
-    /// How often a lock was taken and given back.
+    /// Returns how often a lock was acquired and released.
     pub(crate) fn cycles(&self) -> u64 {
         self.cycles.load(Ordering::Relaxed)
     }
 
-    /// Waits until that has happened so many times more.
+    /// Waits for `more` further cycles.
     pub(crate) fn go_on(&self, more: u64) {
         let until = self.cycles() + more;
         wait_until("the client is served", || {
@@ -424,7 +425,7 @@ impl Load {
         });
     }
 
-    /// Ends it, and gives the highest token that was seen.
+    /// Stops the client, and returns the highest token that it saw.
     pub(crate) fn finish(mut self) -> u64 {
         self.stop.store(true, Ordering::Relaxed);
         let thread = self.thread.take().expect("it runs");

@@ -1,4 +1,4 @@
-//! Owners on a real cell: what they hold they can acquire again, however they came to hold it.
+//! Reentrancy on a real cell: an owner can acquire a held lock again, however it first acquired it.
 
 use lockd::dev::DevCell;
 use lockd_client::{AcquireError, Client, Wait};
@@ -9,7 +9,7 @@ async fn connect(cell: &DevCell) -> Client {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_owner_enters_a_lock_again_that_came_with_others_and_the_last_guard_frees_it() {
+async fn owner_reenters_a_lock_acquired_with_others() {
     let cell = DevCell::start(None).expect("a cell");
     let (client, rival) = (connect(&cell).await, connect(&cell).await);
     let _taken = rival.lock("a").acquire().await.expect("free");

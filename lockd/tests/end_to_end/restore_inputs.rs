@@ -150,7 +150,7 @@ fn a_second_restore_gives_new_node_numbers() {
     succeed(&nodes, "restore backup first --without-locks");
     succeed(&nodes, "restore backup second --without-locks");
     assert!(at(&nodes, "second/node-201").exists());
-    // The copy has no note of these numbers, but a surviving node tells them.
+    // The copy has no record of these numbers, but a surviving node reports them.
     nodes.start_at(&at(&nodes, "second/node-203"), 203);
     wait_until("it listens", || nodes.log(203).contains("listening"));
     succeed(&nodes, "restore copy third --without-locks");

@@ -21,7 +21,7 @@ const MEASURED: u64 = 200;
 /// Number of waiters for the one lock.
 const WAITERS: u64 = 10_000;
 
-/// Connections that carry them.
+/// Connections that carry the waiters.
 const CONNECTIONS: u64 = 4;
 
 /// A cell, and where its leader answers clients.
@@ -90,10 +90,10 @@ fn ms(of: Duration) -> f64 {
     of.as_secs_f64() * 1e3
 }
 
-/// Lives of sessions of one TTL after their only renewal was sent, and after its answer.
+/// Measures how long sessions with this TTL live after their only renewal was sent, and after its
+/// answer.
 ///
-/// A session whose renewal came too late, because the machine was busy with the others, tells
-/// nothing and is left out.
+/// A session is left out if its renewal came too late because the machine was busy.
 async fn lives(raw: &mut Raw, nonce: u64, ttl: u64) -> Vec<(Duration, Duration)> {
     for n in 0..MEASURED {
         open(raw, nonce + n, ttl).await;
@@ -110,8 +110,8 @@ async fn lives(raw: &mut Raw, nonce: u64, ttl: u64) -> Vec<(Duration, Duration)>
             NodeFrame::KeptAlive { session, .. } => {
                 answered.insert(session, Instant::now());
             }
-            // A late renewal is answered with an end of its own, after the one that counts, and
-            // perhaps only when others are measured.
+            // A late renewal gets a second `SessionEnded`, after the one that counts, and perhaps
+            // only during the next measurement.
             NodeFrame::SessionEnded { session, reason }
                 if sent.contains_key(&session) && ended.insert(session) =>
             {
@@ -127,26 +127,26 @@ async fn lives(raw: &mut Raw, nonce: u64, ttl: u64) -> Vec<(Duration, Duration)>
 }
 
 #[tokio::test]
-async fn a_silent_session_lives_for_its_ttl_and_how_much_longer_is_measured() {
+async fn lifetime_of_a_silent_session_is_measured() {
     let leader = Leader::of_a_new_cell();
     let mut raw = leader.connect().await;
     println!("TTL ms | from sending the last renewal: least | from its answer: most | over TTL");
     for (n, ttl) in [500, 1_000, 3_000].into_iter().enumerate() {
         let lived = lives(&mut raw, 1 + n as u64 * MEASURED, ttl).await;
-        // Only the shortest lives may be over before their renewal comes.
+        // Only sessions with short TTLs may expire before their renewal arrives.
         assert!(ttl < 3_000 || lived.len() as u64 == MEASURED);
         let least = lived.iter().map(|(sent, _)| *sent).min().unwrap();
         let most = lived.iter().map(|(_, answered)| *answered).max().unwrap();
         let over = ms(most) - ttl as f64;
         println!("{ttl} | {:.1} | {:.1} | {over:.1}", ms(least), ms(most));
-        // The cell counts from the receipt, which came after the sending. How long the end takes to
-        // be told depends on how busy this machine is.
+        // The cell counts from the renewal's receipt, which follows its sending. There is no upper
+        // bound, because the delay of the notification depends on the machine's load.
         assert!(least >= Duration::from_millis(ttl), "{least:?}");
     }
 }
 
 #[tokio::test]
-async fn of_ten_thousand_waiters_on_a_real_cell_one_is_told_when_the_holder_dies() {
+async fn holder_death_wakes_one_of_ten_thousand_waiters() {
     let leader = Leader::of_a_new_cell();
     let mut holder = leader.connect().await;
     open(&mut holder, 0, 3_000).await;
@@ -185,7 +185,7 @@ async fn of_ten_thousand_waiters_on_a_real_cell_one_is_told_when_the_holder_dies
         }
         waiters.push(raw);
     }
-    // Nothing is heard of the holder any more.
+    // The holder stops renewing.
     loop {
         if let NodeFrame::SessionEnded { session, reason } = holder.hear().await.unwrap() {
             assert_eq!((session, reason), (dying, EndReason::Expired));
@@ -194,7 +194,7 @@ async fn of_ten_thousand_waiters_on_a_real_cell_one_is_told_when_the_holder_dies
     }
     let mut told = Vec::new();
     for raw in &mut waiters {
-        // What was sent before comes before the answer.
+        // Any notification sent earlier arrives before the answer to this query.
         let query = Query::Lock {
             lock: LockName::new("contract").unwrap(),
             skip_holders: 0,

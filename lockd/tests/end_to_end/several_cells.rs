@@ -42,7 +42,7 @@ fn assert_names_both(text: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_client_holds_locks_in_two_cells_and_the_end_of_one_leaves_the_others() {
+async fn losing_one_cell_spares_locks_in_the_other() {
     let home = DevCell::start(None).expect("a cell");
     let mut billing = DevCell::start(None).expect("a cell");
     give(&home.client_config(), "billing/", &billing.client_config());
@@ -54,7 +54,7 @@ async fn one_client_holds_locks_in_two_cells_and_the_end_of_one_leaves_the_other
     let locks = there.locks("").await.expect("answered");
     let names: Vec<&str> = locks.iter().map(|lock| lock.lock.as_str()).collect();
     assert_eq!(names, ["billing/1"]);
-    // Of another client that does not know where it belongs.
+    // A lock taken in the wrong cell, by a client that does not know the prefixes.
     let stray = there.lock("orders/2").acquire().await.expect("free");
     let locks = client.locks("").await.expect("answered");
     let names: Vec<&str> = locks.iter().map(|lock| lock.lock.as_str()).collect();
@@ -87,7 +87,7 @@ async fn one_client_holds_locks_in_two_cells_and_the_end_of_one_leaves_the_other
     (0..billing.len()).for_each(|node| billing.stop_node(node));
     assert_eq!(invoice.lost().await, LostReason::LeaseRanOut);
     first.check().expect("its cell goes on");
-    // Also for a client that starts now.
+    // The home cell also works for a client that starts now.
     let late = connect(&home.client_config()).await;
     let order = late.lock("orders/2").acquire().await.expect("free");
     let error = late.lock("billing/2").acquire().await;
@@ -160,7 +160,7 @@ impl Files {
 }
 
 #[test]
-fn a_wrong_prefix_is_told_with_file_line_and_field() {
+fn prefix_error_names_file_line_and_field() {
     for (names, said) in [
         ([""].as_slice(), "is empty"),
         (&["billing/", "billing/"], "is there twice"),
@@ -192,13 +192,13 @@ fn there_are_64_prefixes_at_most() {
 }
 
 #[test]
-fn a_file_with_prefixes_is_not_taken_for_that_of_one_cell() {
+fn single_cell_loader_refuses_prefixes() {
     let files = Files::new();
     give(&files.billing, "invoices/", &files.home);
     let problem = ClientConfig::load(&files.billing).expect_err("two cells");
     let problem = problem.to_string();
     assert!(problem.contains("`prefix`"), "{problem}");
-    // Nor in the table of another file.
+    // The file is also refused when another file's prefix table names it.
     give(&files.home, "billing/", &files.billing);
     assert_eq!(files.problem(), problem);
     Cells::load_own(&files.home).expect("good by itself");

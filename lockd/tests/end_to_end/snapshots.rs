@@ -4,18 +4,18 @@ use crate::cli_support::wait_until;
 use crate::nodes::Nodes;
 use crate::nodes::ledger::Holdings;
 
-/// So many entries make a snapshot due.
+/// Number of entries after which a snapshot is due.
 const ENTRIES: u64 = 50;
 
 #[test]
-fn a_new_cell_makes_its_first_snapshot_though_nothing_more_is_written() {
+fn idle_new_cell_takes_its_first_snapshot() {
     let mut nodes = Nodes::new();
     for node in 1..=3 {
         nodes.snapshot_after(node, ENTRIES);
         nodes.start(node);
     }
     let leader = nodes.leader();
-    // The last entry is the one that makes it due.
+    // The last entry is the one that makes the snapshot due.
     let mut holdings = Holdings::take(&nodes.layout.clients[0], 40);
     while nodes.applied(leader) < ENTRIES {
         holdings.take_one();

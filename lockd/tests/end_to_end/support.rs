@@ -1,4 +1,4 @@
-//! A raw QUIC client, which can send what no well-behaved client would.
+//! A raw QUIC client, which can send data that no well-behaved client would.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -91,7 +91,7 @@ impl Raw {
         }
     }
 
-    /// The reason with which the node says goodbye.
+    /// Reads until the node's `Bye`, and returns its reason.
     pub(crate) async fn farewell(&mut self) -> String {
         while let Some(frame) = self.hear().await {
             if let NodeFrame::Bye { reason } = frame {

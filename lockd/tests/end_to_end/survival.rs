@@ -1,5 +1,5 @@
-//! Three real processes under load from real clients: a byte flipped in each file of one node at
-//! rest, and that node replaced. Nothing is lost; what was damaged is reported and repaired.
+//! Three real processes under load from real clients. A byte is flipped in each file of one stopped
+//! node, and that node is later replaced. Nothing is lost, and the damage is reported and repaired.
 
 use std::path::PathBuf;
 
@@ -12,7 +12,7 @@ const REMOVED: i32 = 118;
 /// The node whose disk goes bad.
 const VICTIM: u64 = 3;
 
-/// How many bytes of each file are flipped, one after the other, before one in each at once.
+/// Bytes flipped in each file, one at a time, before a final round flips one in every file at once.
 const PARTS: usize = 3;
 
 /// A byte of a file.
@@ -22,8 +22,8 @@ struct Place {
 }
 
 impl Place {
-    /// In the middle of this part of what was written there; for the last one of a log, in its
-    /// newest entry. None in a file that is empty.
+    /// Chooses the middle of the given part of a file's data; for a log's last part, its newest
+    /// entry. Returns `None` for an empty file.
     fn of(file: PathBuf, part: usize) -> Option<Place> {
         let is_log = file.extension().is_some_and(|extension| extension == "seg");
         let newest = is_log && part + 1 == PARTS;
@@ -34,7 +34,7 @@ impl Place {
 }
 
 #[test]
-fn a_byte_flipped_in_each_file_and_a_node_replaced_under_load_lose_nothing() {
+fn corruption_and_node_replacement_lose_nothing() {
     let mut nodes = Nodes::new();
     for node in 1..=3 {
         nodes.snapshot_after(node, 300);
@@ -86,8 +86,8 @@ fn a_byte_flipped_in_each_file_and_a_node_replaced_under_load_lose_nothing() {
     holdings.release_all();
 }
 
-/// Flips bytes of the victim at rest, and waits until it has reported all of them, has caught up,
-/// and finds nothing wrong with its store any more. How many bytes, and what became of them.
+/// Flips bytes of the stopped victim, restarts it, and waits until it has reported all of them, has
+/// caught up, and scrubs clean. Returns the number of bytes, and how they were repaired.
 fn strike(
     nodes: &mut Nodes,
     crowd: &Crowd,
@@ -137,8 +137,8 @@ fn strike(
     (flips.len(), became)
 }
 
-/// How many places of the victim's store, which does not run, are still damaged, though that does
-/// no harm; and its files, without a snapshot that was given up.
+/// Returns the number of harmless damaged places left in the stopped victim's store, and its files
+/// except obsolete snapshots.
 fn at_rest(nodes: &Nodes) -> (u64, Vec<PathBuf>) {
     let store = nodes.store_at_rest(VICTIM);
     let report = store.report();
@@ -155,7 +155,7 @@ fn at_rest(nodes: &Nodes) -> (u64, Vec<PathBuf>) {
     (report.harmless + report.untold, in_use)
 }
 
-/// Log lines of a node that started with damage, and what they mean.
+/// Log lines of a node that started with damage, and their meanings.
 const REPAIRS: [(&str, &str); 5] = [
     ("damaged; the other nodes have a copy", "lost to this node"),
     (
@@ -173,7 +173,7 @@ const REPAIRS: [(&str, &str); 5] = [
     ("the damaged snapshot was replaced", "a new snapshot made"),
 ];
 
-/// What became of the damage that a node found when it started.
+/// Summarises how a node repaired the damage that it found at its start.
 fn repairs(log: &str) -> String {
     let met = REPAIRS.iter().filter(|(line, _)| log.contains(line));
     let met: Vec<&str> = met.map(|(_, became)| *became).collect();

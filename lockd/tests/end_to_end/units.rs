@@ -3,11 +3,11 @@
 use std::path::Path;
 use std::process::Command;
 
-/// Tenths of what systemd calls the exposure level, from 0 to 100.
+/// The highest allowed exposure level of `systemd-analyze security`, in tenths (0 to 100).
 const EXPOSURE_MAX: &str = "20";
 
 #[test]
-fn systemd_finds_little_that_the_units_leave_open() {
+fn units_have_a_low_systemd_exposure_level() {
     let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy");
     for unit in ["lockd@", "lockd-agent", "lockd-gateway"] {
         let said = Command::new("systemd-analyze")

@@ -1,5 +1,5 @@
-//! The first released program and today's in one cell: made by the one, upgraded node by node under
-//! load, and taken back in the same way.
+//! The first release and the current program in one cell: created by the first release, upgraded
+//! node by node under load, and downgraded in the same way.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,7 +12,7 @@ const RELEASED: &str = "LOCKD_RELEASED";
 
 #[test]
 #[ignore = "needs the released program in LOCKD_RELEASED: `cargo xtask test --long` builds it"]
-fn a_cell_is_upgraded_node_by_node_and_taken_back_and_nobody_loses_a_lock() {
+fn rolling_upgrade_and_downgrade_lose_no_lock() {
     let released = std::env::var_os(RELEASED).expect("LOCKD_RELEASED is set");
     let released = PathBuf::from(released).join("lockd");
     let today = PathBuf::from(env!("CARGO_BIN_EXE_lockd"));

@@ -25,7 +25,8 @@ fn deployed(file: &str) -> PathBuf {
     root.join("deploy/monitoring").join(file)
 }
 
-/// Not at 127.0.0.1, where an outgoing connection could take the port before it is used.
+/// Finds a free port on 127.0.0.2. On 127.0.0.1 an outgoing connection could take it before its
+/// use.
 fn free_address() -> String {
     let listener = TcpListener::bind("127.0.0.2:0").expect("a port");
     listener.local_addr().expect("bound").to_string()
@@ -38,7 +39,7 @@ struct Prometheus {
 }
 
 impl Prometheus {
-    /// Starts it with the documented configuration, for these nodes.
+    /// Starts Prometheus with the documented configuration, to scrape these nodes.
     fn start(nodes: &[String]) -> Prometheus {
         let dir = tempfile::tempdir().expect("a directory");
         let documented = r#"["10.0.0.1:9188", "10.0.0.2:9188", "10.0.0.3:9188"]"#;
@@ -71,7 +72,7 @@ impl Prometheus {
         write!(stream, "GET {path} HTTP/1.0\r\n\r\n").ok()?;
         let answer = std::io::read_to_string(stream).ok()?;
         let (_, body) = answer.split_once("\r\n\r\n")?;
-        // It is text until all is loaded.
+        // Prometheus answers in plain text until it has finished loading.
         let mut body: Value = serde_json::from_str(body).ok()?;
         assert_eq!(body["status"], "success", "{path}: {body}");
         Some(body["data"].take())
@@ -100,7 +101,7 @@ fn assert_documented(query: &str, what: &str) {
 }
 
 #[test]
-fn prometheus_takes_the_alerts_and_finds_what_the_dashboard_shows_of_a_cell() {
+fn alerts_and_dashboard_work_in_a_real_prometheus() {
     let addresses = [1, 2, 3].map(|_| free_address());
     let nodes = nodes_with_each(|node| format!("metrics = {:?}", addresses[node as usize - 1]));
     let prometheus = Prometheus::start(&addresses);
@@ -143,7 +144,7 @@ fn prometheus_takes_the_alerts_and_finds_what_the_dashboard_shows_of_a_cell() {
                 .replace("$gateway", ".*")
                 .replace("$__rate_interval", "1m");
             let found = prometheus.query(&query);
-            // A cell that is well has had no losses and refusals.
+            // A healthy cell has had no losses or refusals.
             let is_rare = query.contains("by (reason)");
             let is_of_cell = query.contains("lockd_node_");
             assert!(
@@ -155,7 +156,7 @@ fn prometheus_takes_the_alerts_and_finds_what_the_dashboard_shows_of_a_cell() {
 }
 
 #[test]
-fn each_alert_fires_when_its_trouble_has_lasted_and_not_before() {
+fn each_alert_fires_only_after_its_duration() {
     let tests =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/end_to_end/monitoring/alerts.yml");
     let output = Command::new("promtool")

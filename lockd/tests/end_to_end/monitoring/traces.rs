@@ -1,5 +1,5 @@
-//! Programs send traces if their environment names a collector. What is in them is tested with
-//! `lockd-otlp`.
+//! Programs send traces if their environment names a collector. The tests of `lockd-otlp` check the
+//! contents of the traces.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -12,7 +12,7 @@ use crate::nodes::Nodes;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Takes one request. Returns its body.
+/// Answers one request, and returns its body.
 fn take(mut stream: TcpStream) -> Vec<u8> {
     let mut reader = BufReader::new(&mut stream);
     let mut length = 0;
@@ -32,7 +32,7 @@ fn take(mut stream: TcpStream) -> Vec<u8> {
     body
 }
 
-/// A collector: the variable that names it, and what it is sent.
+/// Starts a collector. Returns the environment variable that names it, and the bodies it receives.
 fn collector() -> ((&'static str, String), Receiver<Vec<u8>>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("bound");
@@ -48,7 +48,7 @@ fn collector() -> ((&'static str, String), Receiver<Vec<u8>>) {
     ((variable, format!("http://{address}")), bodies)
 }
 
-/// Waits until all these words have come.
+/// Waits until the collector has received all these words.
 fn expect(bodies: &Receiver<Vec<u8>>, words: &[&str]) {
     let mut all = Vec::new();
     while !words.iter().all(|word| contains(&all, word)) {
@@ -64,7 +64,7 @@ fn contains(bytes: &[u8], word: &str) -> bool {
 }
 
 #[test]
-fn nodes_and_commands_send_traces_to_the_collector_that_the_environment_names() {
+fn nodes_and_commands_send_traces_to_a_collector() {
     let (variable, bodies) = collector();
     let mut nodes = Nodes::new();
     (1..=3).for_each(|node| nodes.start_with(node, slice::from_ref(&variable)));

@@ -1,4 +1,4 @@
-//! The files of a node's data directory, and bytes of them that change in their place.
+//! Lists and corrupts the files of a node's data directory.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use paxos::store::{FileStore, LogStore as _};
 
-/// All of them, by name.
+/// Returns all files of the data directory, sorted by name.
 pub(crate) fn of(home: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(home.join("data")).expect("a directory");
     let mut files: Vec<PathBuf> = entries
@@ -16,28 +16,29 @@ pub(crate) fn of(home: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Those with this extension.
+/// Returns the data files with this extension.
 pub(crate) fn with_extension(home: &Path, extension: &str) -> Vec<PathBuf> {
     let mut files = of(home);
     files.retain(|file| file.extension().is_some_and(|e| e == extension));
     files
 }
 
-/// The snapshot that a node at rest would start from; the others are given up.
+/// Returns the snapshot that a stopped node would start from; other snapshots are obsolete.
 pub(crate) fn snapshot_in_use(home: &Path, store: &FileStore) -> Option<PathBuf> {
     let meta = store.load().expect("readable").snapshot?;
     let name = format!("snapshot-{:020}.snap", meta.slot.0);
     Some(home.join("data").join(name))
 }
 
-/// How much of a file is in use: a log has room behind it.
+/// Returns the length of a file without its trailing zeros, which are spare room in a log.
 pub(crate) fn used(path: &Path) -> u64 {
     let bytes = fs::read(path).expect("a file");
     let last = bytes.iter().rposition(|byte| *byte != 0);
     last.map_or(0, |last| last as u64 + 1)
 }
 
-/// Where a byte was written that is in the middle of this one of so many parts of what was.
+/// Splits a file's non-zero bytes into `parts` parts, and returns the offset of the middle of
+/// `part`.
 pub(crate) fn written(path: &Path, part: usize, parts: usize) -> Option<u64> {
     let bytes = fs::read(path).expect("a file");
     let written: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
@@ -45,8 +46,8 @@ pub(crate) fn written(path: &Path, part: usize, parts: usize) -> Option<u64> {
     written.get(index).map(|at| *at as u64)
 }
 
-/// A byte of the newest entry of a segment, its checksum, if there is any entry (`paxos::store` has
-/// the format).
+/// Returns the offset of a checksum byte of a segment's newest entry, if there is an entry
+/// (`paxos::store` has the format).
 pub(crate) fn newest_entry(segment: &Path) -> Option<u64> {
     let bytes = fs::read(segment).expect("a file");
     let number = |at: usize| {
@@ -60,7 +61,7 @@ pub(crate) fn newest_entry(segment: &Path) -> Option<u64> {
     Some(newest as u64 + 128 + u64::from(number(newest + 44)) + 25)
 }
 
-/// Changes bytes in their place; once more, and they are what they were.
+/// Flips a bit in each of `bytes` bytes, in place. A second call undoes the damage.
 pub(crate) fn flip(path: &Path, offset: u64, bytes: u64) {
     let file = File::options().read(true).write(true).open(path);
     let file = file.expect("a file");

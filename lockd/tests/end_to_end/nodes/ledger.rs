@@ -1,5 +1,5 @@
-//! What clients were told, and whether it is still so: locks that are held under known tokens, and
-//! a crowd that takes locks from each other all the while.
+//! Clients that check the cell's promises: one that holds locks under known tokens, and a crowd
+//! that continuously competes for locks.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -39,7 +39,7 @@ pub(crate) struct Holdings {
 }
 
 impl Holdings {
-    /// Takes so many locks.
+    /// Takes `count` locks.
     pub(crate) fn take(config: &Path, count: usize) -> Holdings {
         let mut builder = Builder::new_multi_thread();
         let runtime = builder.worker_threads(1).enable_all().build();
@@ -61,7 +61,7 @@ impl Holdings {
         holdings
     }
 
-    /// Takes one more, which must get a token above all that were seen.
+    /// Takes one more lock, and asserts that its token is above all earlier ones.
     pub(crate) fn take_one(&mut self) {
         let name = format!("held/{}", self.guards.len());
         let lock = self.holder.lock(name.as_str()).wait(Wait::Try);
@@ -98,7 +98,7 @@ impl Holdings {
         self.guards.len()
     }
 
-    /// Locks whose release was confirmed have no holder.
+    /// Asserts that these released locks have no holder.
     pub(crate) fn are_free(&self, names: impl IntoIterator<Item = String>) {
         self.runtime.block_on(async {
             for name in names {
@@ -109,7 +109,7 @@ impl Holdings {
         });
     }
 
-    /// Asks for a lock on which the cell may not be able to decide within the time.
+    /// Requests a lock, and returns whether it was granted before the timeout `within`.
     pub(crate) fn try_within(&self, name: &str, within: Duration) -> bool {
         let lock = self.other.lock(name).wait(Wait::Forever);
         self.runtime.block_on(async {
@@ -118,7 +118,7 @@ impl Holdings {
         })
     }
 
-    /// Every release finds the grant that it names.
+    /// Releases all locks, and asserts that each was still held.
     pub(crate) fn release_all(self) {
         self.runtime.block_on(async {
             for guard in self.guards {
@@ -130,14 +130,14 @@ impl Holdings {
     }
 }
 
-/// Clients that take locks from each other, and that judge every grant.
+/// Clients that compete for locks, and check every grant.
 pub(crate) struct Crowd {
     stop: Arc<AtomicBool>,
     cycles: Arc<AtomicU64>,
     thread: Option<JoinHandle<Seen>>,
 }
 
-/// What a crowd was told.
+/// The grants that a crowd has observed.
 #[derive(Default)]
 pub(crate) struct Seen {
     /// The highest token that anyone was granted.
@@ -176,7 +176,7 @@ impl Seen {
 }
 
 impl Crowd {
-    /// So many clients, half of which want the same lock.
+    /// Starts `clients` clients, half of which want the same lock.
     pub(crate) fn start(config: &Path, clients: usize) -> Crowd {
         let (stop, cycles) = (Arc::<AtomicBool>::default(), Arc::<AtomicU64>::default());
         let (stopped, counted) = (stop.clone(), cycles.clone());
@@ -192,7 +192,7 @@ impl Crowd {
         crowd
     }
 
-    /// Waits until so many more grants were given and released.
+    /// Waits for `more` further grants and releases.
     pub(crate) fn go_on(&self, more: u64) {
         let until = self.cycles.load(Ordering::Relaxed) + more;
         wait_until("the crowd is served", || {
@@ -233,7 +233,7 @@ fn crowd(config: &Path, clients: usize, stop: &Arc<AtomicBool>, cycles: &Arc<Ato
     seen.take()
 }
 
-/// One of the crowd: takes its lock and gives it back, until told to stop.
+/// Runs one client of the crowd, which acquires and releases its lock until `stop` is set.
 async fn member(
     config: PathBuf,
     client: usize,

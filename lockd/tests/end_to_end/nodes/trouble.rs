@@ -1,5 +1,4 @@
-//! Real trouble for a real process: calls to the kernel that fail or never come back, and a file
-//! system that is full.
+//! Fault injection for real processes: system calls that fail or hang, and a full file system.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::path::{Path, PathBuf};
@@ -12,11 +11,11 @@ use crate::cli_support::pid;
 /// The thread of a node that writes its log.
 pub(crate) const DISK_THREAD: &str = "lockd-disk";
 
-/// A fault in the syncs of one thread of a process, until this is ended.
+/// A fault in the syncs of one thread of a process, until it is ended or dropped.
 pub(crate) struct SyncFault(Child);
 
 impl SyncFault {
-    /// What strace calls an injection, like `error=EIO:when=3`.
+    /// Injects `fault`, given in the syntax of strace, like `error=EIO:when=3`.
     pub(crate) fn inject(process: u32, thread: &str, fault: &str) -> SyncFault {
         let thread = thread_of(process, thread);
         let inject = format!("inject=fdatasync:{fault}");
@@ -32,12 +31,12 @@ impl SyncFault {
             line.contains("attached"),
             "strace must be allowed to trace (in a container: CAP_SYS_PTRACE): {line}"
         );
-        // What it goes on to say is of no use, but must not block it.
+        // Discard strace's further output, so that a full pipe does not block it.
         std::thread::spawn(move || std::io::copy(&mut said, &mut std::io::sink()));
         SyncFault(strace)
     }
 
-    /// The disk works again.
+    /// Ends the fault.
     pub(crate) fn end(mut self) {
         kill_process(pid(self.0.id()), Signal::TERM).expect("it runs");
         self.0.wait().expect("our child");
@@ -46,13 +45,13 @@ impl SyncFault {
 
 impl Drop for SyncFault {
     fn drop(&mut self) {
-        // Fails if it has ended already, with the process that it traced.
+        // Fails if strace has already exited together with the traced process.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// Has a command meet such a fault in all of its threads, from its start on.
+/// Wraps a command so that a sync fault applies to all its threads from the start.
 pub(crate) fn with_sync_fault(command: &Command, fault: &str) -> Command {
     let inject = format!("inject=fdatasync:{fault}");
     let mut strace = Command::new("strace");
@@ -91,7 +90,7 @@ fn thread_of(process: u32, name: &str) -> String {
     named.file_name().into_string().expect("a number")
 }
 
-/// Namespaces of our own, held by a process. What was set up in them is gone when this is dropped.
+/// New namespaces, kept alive by a process. They disappear with their contents on drop.
 pub(crate) struct Namespaces {
     holder: Child,
     kinds: &'static [&'static str],
@@ -129,7 +128,7 @@ impl Namespaces {
         Namespaces { holder, kinds }
     }
 
-    /// Has a command run there.
+    /// Wraps a command so that it runs in these namespaces.
     pub(crate) fn enter(&self, command: &Command) -> Command {
         let mut entered = Command::new("nsenter");
         entered.args(self.kinds);
@@ -148,8 +147,8 @@ impl Drop for Namespaces {
     }
 }
 
-/// A file system in memory in the place of a directory, with what was in it, seen only by processes
-/// that join it.
+/// A tmpfs mounted over a directory, with a copy of its contents. Only processes that enter its
+/// namespace see it.
 pub(crate) struct SmallDisk {
     mounted: Namespaces,
     at: PathBuf,
@@ -167,7 +166,7 @@ impl SmallDisk {
         }
     }
 
-    /// Has a command see this disk.
+    /// Wraps a command so that it sees this disk.
     pub(crate) fn enter(&self, command: &Command) -> Command {
         self.mounted.enter(command)
     }
