@@ -8,8 +8,8 @@ use std::process::{Command, Stdio};
 
 use crate::Failure;
 
-/// Packages of Debian and Ubuntu, and the programs that tests start from them or from what they
-/// depend on.
+/// Packages of Debian and Ubuntu, and the programs that tests start from them or from their
+/// dependencies.
 const PACKAGES: &[(&str, &[&str])] = &[
     (
         "postgresql",

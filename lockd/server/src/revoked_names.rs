@@ -1,5 +1,5 @@
-//! Revocation by name, for certificates whose serial numbers are unknown: those that are older than
-//! the register, or were issued after the backup that a cell was restored from.
+//! Revocation by name, for certificates whose serial numbers are unknown because they are older
+//! than the register, or were issued after the backup that a cell was restored from.
 //!
 //! Each client certificate has a *generation*, the number of times that its name had been revoked
 //! when it was issued. Revoking a name adds an entry to the ordinary revocation list, whose serial

@@ -279,7 +279,7 @@ fn explore(world: &World) -> u64 {
 }
 
 #[test]
-fn a_wait_that_is_given_up_at_any_moment_leaves_neither_an_orphan_nor_a_hole() {
+fn cancelled_wait_never_leaks_or_stalls_the_lock() {
     explore_all(&[Wait::Forever, Wait::Try]);
 }
 

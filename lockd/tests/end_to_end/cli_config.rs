@@ -58,7 +58,7 @@ fn config_error_names_file_line_and_field() {
 }
 
 #[test]
-fn an_encrypted_key_is_called_so() {
+fn encrypted_key_is_reported_as_encrypted() {
     let cell = Cell::start();
     let kind = |text: String| {
         text.replace("PRIVATE KEY", "ENCRYPTED PRIVATE KEY")
