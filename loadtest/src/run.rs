@@ -115,10 +115,7 @@ pub struct RunArgs {
 pub enum RunError {
     /// More connections than clients.
     #[error("--connections {connections} is more than --clients {clients}: give at most as many")]
-    Connections {
-        connections: u64,
-        clients: u64,
-    },
+    Connections { connections: u64, clients: u64 },
     /// The time of the kill lies outside of the run.
     #[error("--kill-leader-at lies after the end of the run: give less than --duration")]
     KillTooLate,

@@ -240,6 +240,7 @@ mod tests {
         let figures = Figures::new("http", Policy::Require);
         figures.admission(Outcome::Admitted, Duration::ZERO);
         figures.refused("FN001", "other");
+        figures.set_expiries(&BTreeMap::from([("cell", 1)]));
         let mut text = String::new();
         prometheus_text::encode(&mut text, figures.registry()).unwrap();
         let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));

@@ -9,7 +9,7 @@ use crate::server::{Home, LOG, Server, ServerError, Sign, at_free_ports, find, s
 ///
 /// ```sh
 /// LOCKD_MYSQLD=/usr/sbin/mysqld \
-///   cargo test -p gateway --test end_to_end mysql_ -- --test-threads 1
+///   cargo test -p gateway --test end_to_end mysql:: -- --test-threads 1
 /// ```
 pub const MYSQL_PROGRAM: &str = "LOCKD_MYSQLD";
 

@@ -52,10 +52,7 @@ pub enum ProcessError {
     },
     /// The process refused a command.
     #[error("{name} did not do what it was told: {answer}")]
-    Refused {
-        name: String,
-        answer: String,
-    },
+    Refused { name: String, answer: String },
     /// A signal could not be sent.
     #[error("cannot send a signal to {name}: {source}")]
     Signal {

@@ -313,8 +313,7 @@ mod tests {
     use tokio::net::UdpSocket;
 
     #[tokio::test]
-    async fn loopback_cut_drops_only_the_victims_datagrams()
-    {
+    async fn loopback_cut_drops_only_the_victims_datagrams() {
         let nowhere = Path::new("/nonexistent");
         let network = Network::start(Way::Loopback, 1, nowhere, nowhere).unwrap();
         let (known, own) = network.node(1);

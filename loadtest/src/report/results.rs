@@ -110,10 +110,7 @@ pub enum ReadError {
     TooLong { path: PathBuf },
     /// The file is not JSON, or has the wrong fields.
     #[error("{path} is no result of `loadtest run` or `loadtest compare`: {problem}")]
-    NotAResult {
-        path: PathBuf,
-        problem: String,
-    },
+    NotAResult { path: PathBuf, problem: String },
     /// The file has another schema version.
     #[error(
         "{path} has schema {found}, and this program reads {known}: use the loadtest that \

@@ -85,10 +85,7 @@ pub enum ServeError {
     Tls(#[from] TlsError),
     /// The key that signs tickets is wrong.
     #[error("{path}: {reason}")]
-    TicketKey {
-        path: PathBuf,
-        reason: String,
-    },
+    TicketKey { path: PathBuf, reason: String },
     /// The log cannot be opened.
     #[error("the node's log cannot be used: {0}")]
     Store(StoreError),

@@ -182,10 +182,7 @@ pub enum ConfigError {
     },
     /// The file is not TOML, or a field is missing, unknown or of the wrong type.
     #[error("{path}: {message}")]
-    Syntax {
-        path: PathBuf,
-        message: String,
-    },
+    Syntax { path: PathBuf, message: String },
     /// A field has an invalid value.
     #[error("{path}: `{field}`: {message}")]
     Field {

@@ -29,10 +29,7 @@ use super::ticket_seed;
 pub enum TlsError {
     /// A file is unreadable or has invalid contents.
     #[error("{path}: {reason}")]
-    File {
-        path: PathBuf,
-        reason: String,
-    },
+    File { path: PathBuf, reason: String },
     /// The certificate and the key do not match, or are unsuitable for TLS.
     #[error("the node's certificate cannot be used: {0}")]
     Unusable(String),

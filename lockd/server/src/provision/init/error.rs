@@ -45,10 +45,7 @@ pub enum InitError {
     },
     /// A file has invalid contents.
     #[error("{path} cannot be used: {reason}")]
-    Unusable {
-        path: PathBuf,
-        reason: String,
-    },
+    Unusable { path: PathBuf, reason: String },
     /// A file could not be written.
     #[error("cannot write {path}: {source}")]
     Write {
