@@ -23,40 +23,40 @@ pub(crate) struct Acceptor {
     /// The one ballot of the whole log.
     accepted: Ballot,
     log: Log,
-    /// The last slot that was ever accepted under `accepted`. Beyond the end of the log if the
-    /// disk damaged what was there: then this acceptor cannot say what it accepted.
+    /// The last slot ever accepted under `accepted`. Lies beyond the end of the log if the disk
+    /// damaged entries; this acceptor then cannot report its accepted log.
     claimed: Slot,
     /// The newest snapshot, durable.
     snapshot: Option<SnapshotMeta>,
     /// Entries before this slot are only in the snapshot.
     keep_from: Slot,
-    /// Snapshot, or membership, that the next write must tell the store of.
+    /// A snapshot or membership that the next write must pass to the store.
     news: News,
-    /// What the last write said of how much is decided.
+    /// The decided slot that the last write recorded.
     told_decided: Slot,
-    /// A decided stop entry whose epoch has not been left yet, and what it says.
+    /// The slot and next membership of a decided stop entry whose epoch has not been left yet.
     stopped: Option<(Slot, Membership)>,
     /// Entries of a newer ballot's log, under the ballot promised.
     stage: Stage,
     durable: Durable,
     /// The newest confirm round seen under the ballot promised.
     confirm: ConfirmNumber,
-    /// Decided and not yet handed out.
+    /// Decided entries not yet handed to the driver.
     decided: Vec<Entry>,
 }
 
-/// What the store does not know yet, beside ballots and entries.
+/// Changes not yet passed to the store, other than ballots and entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct News {
     snapshot: Option<SnapshotMeta>,
     membership: Option<Membership>,
 }
 
-/// How to answer a leader.
+/// The replies to a leader's message.
 pub(crate) struct Answer {
     /// May be sent at once.
     pub(crate) now: Option<Accepted>,
-    /// May be sent when everything that memory says now is durable.
+    /// May be sent once the current in-memory state is durable.
     pub(crate) durable: Option<Accepted>,
 }
 
@@ -118,7 +118,8 @@ impl Acceptor {
         self.keep_from
     }
 
-    /// A decided stop entry, once the log up to it is durable: the next epoch may begin here.
+    /// Returns the decided stop entry once the log up to it is durable, so the next epoch may
+    /// begin.
     pub(crate) fn stopped(&self) -> Option<&(Slot, Membership)> {
         let durable = self.durable.clean_end();
         let stopped = self.stopped.as_ref();
@@ -130,7 +131,7 @@ impl Acceptor {
         self.stopped.is_some()
     }
 
-    /// Up to here the log of the ballot promised is known here, if not yet as the own log.
+    /// Returns the last known slot of the promised ballot's log, including staged entries.
     pub(crate) fn staged_end(&self) -> Slot {
         self.stage.end(self.log.decided())
     }
@@ -144,7 +145,7 @@ impl Acceptor {
         self.durable.numbers_changed();
     }
 
-    /// What a candidate whose ballot is promised is told. To be held until it is durable.
+    /// Builds the `Promise` reply, which must be held until the promise is durable.
     pub(crate) fn describe(&self) -> Promise {
         Promise {
             ballot: self.promised,
@@ -163,18 +164,18 @@ impl Acceptor {
         self.append(entry);
     }
 
-    /// Takes in entries of the log that is to replace the own one, as far as they follow what is
-    /// staged. Those up to `decided` are decided.
+    /// Stages entries of the log that will replace the local one, as far as they are contiguous
+    /// with the stage. Entries up to `decided` are decided.
     pub(crate) fn stage(&mut self, entries: Vec<Entry>, decided: Slot) {
         for entry in entries {
             self.stage.offer(entry, self.log.decided());
-            // At once, so that what is decided takes no room.
+            // Learn at once, so that decided entries take no room in the stage.
             self.learn_staged(decided);
         }
         self.learn_staged(decided);
     }
 
-    /// Stages the own undecided entries: another log of the same ballot continues them.
+    /// Stages the local undecided entries, for a longer log of the same ballot to continue.
     pub(crate) fn stage_own(&mut self) {
         let decided = self.log.decided();
         for entry in self.log.suffix(decided.next()) {
@@ -182,8 +183,8 @@ impl Acceptor {
         }
     }
 
-    /// Puts what is staged in the place of everything undecided, as the log of the ballot
-    /// promised. One write carries all of it.
+    /// Replaces all undecided entries with the staged ones and accepts the log under the promised
+    /// ballot, in one write.
     pub(crate) fn adopt_stage(&mut self, ballot: Ballot) {
         let end = self.staged_end();
         while let Some(entry) = self.stage.pop_up_to(end) {
@@ -193,7 +194,7 @@ impl Acceptor {
         self.adopt_own(ballot);
     }
 
-    /// Makes the own log, as it is, the log of the ballot promised.
+    /// Accepts the local log, unchanged, under the promised ballot.
     pub(crate) fn adopt_own(&mut self, ballot: Ballot) {
         assert!(
             ballot == self.promised && ballot > self.accepted,
@@ -219,7 +220,7 @@ impl Acceptor {
         self.durable.numbers_changed();
     }
 
-    /// Takes in entries that are known to be decided, as far as they continue what is known.
+    /// Adds decided entries, as far as they continue the decided log.
     pub(crate) fn learn(&mut self, entries: Vec<Entry>) {
         for entry in entries {
             let next = entry.slot == self.log.decided().next();
@@ -242,10 +243,11 @@ impl Acceptor {
         }
     }
 
-    /// Whether the disk keeps up with what is learnt.
+    /// Whether the disk keeps up well enough to learn more entries.
     pub(crate) fn has_room_to_learn(&self) -> bool {
         let durable = self.durable.clean_end();
-        // What is decided stays in memory beyond its cache only until it is written, in one batch.
+        // Decided entries beyond the cache stay in memory only until they are written, in one
+        // batch.
         self.log.end().0.saturating_sub(durable.0) < OPEN_SLOTS_MAX
             && self.log.decided_bytes() < TAIL_CACHE_BYTES_MAX + WINDOW_BYTES_MAX
     }
@@ -257,7 +259,7 @@ impl Acceptor {
             if let Some(last) = newly.last()
                 && last.kind == EntryKind::Stop
                 && let Some(next) = Membership::decode(&last.payload)
-                // Else it was entered long ago: a log that the disk damaged is learnt again from
+                // Otherwise the epoch was entered long ago: a damaged log is learnt again from
                 // before the present epoch.
                 && next.epoch > self.promised.epoch
             {
@@ -268,7 +270,7 @@ impl Acceptor {
         }
     }
 
-    /// What has been decided since the last call.
+    /// Returns the entries decided since the last call.
     pub(crate) fn take_decided(&mut self) -> Vec<Entry> {
         std::mem::take(&mut self.decided)
     }
@@ -333,8 +335,8 @@ impl Acceptor {
         let end = self.log.end();
         let was = (self.durable.promised(), self.durable.accepted());
         let dirty = self.durable.begin(now, self.promised, self.accepted, end)?;
-        // A stop entry counts as decided on disk only together with the epoch that it begins: a
-        // restart would not look for it among what is decided.
+        // A stop entry is recorded as decided only together with the epoch that it begins, because
+        // a restart does not look for it among the decided entries.
         let decided = match &self.stopped {
             Some((stop, _)) => self.log.decided().min(stop.previous()),
             None => self.log.decided(),
@@ -353,8 +355,8 @@ impl Acceptor {
         };
         match dirty.what {
             Part::Repair(entries) => {
-                // Of what else has changed nothing is told yet, nor is anything cut: the snapshot
-                // behind which that may be done is news, too.
+                // A repair records no other change and cuts nothing: the snapshot that allows the
+                // cut may not be recorded yet either.
                 batch.decided = self.told_decided;
                 batch.keep_from = Slot::NONE;
                 batch.entries = entries;
@@ -377,14 +379,14 @@ impl Acceptor {
         Some(batch)
     }
 
-    /// The write is durable: the messages that waited for it, and what it put right.
+    /// Completes a write. Returns the messages that waited for it and the slots that it repaired.
     pub(crate) fn end_write(&mut self, id: PersistId) -> Finished {
         let finished = self.durable.finish(id);
         self.log.evict(self.durable.clean_end());
         finished
     }
 
-    /// Holds a message until all that memory says is durable; gives it back if it is.
+    /// Holds a message until the in-memory state is durable; returns it if no wait is needed.
     pub(crate) fn hold(&mut self, held: Held) -> Option<Held> {
         self.durable.hold(held)
     }
@@ -397,7 +399,7 @@ impl Acceptor {
         }
     }
 
-    /// How the log stands under a leader's ballot, as far as may be said at once.
+    /// Builds an `Accepted` reply that may be sent without waiting for the disk.
     fn standing(&self, ballot: Ballot, gap: bool) -> Accepted {
         let standing = if self.accepted == ballot {
             let received = self.log.end();
@@ -440,9 +442,9 @@ impl Acceptor {
         }
     }
 
-    /// Notes a confirm round of the ballot promised; whether it is a new one.
+    /// Records a confirm round of the promised ballot. Returns whether the round is new.
     ///
-    /// None is, once the entry that ends the epoch is in the log: the next epoch's leader may have
+    /// No round is new once the stop entry is in the log: the next epoch's leader may have
     /// restarted the leases that this echo would renew.
     fn saw_confirm(&mut self, confirm: ConfirmNumber, stops: bool) -> bool {
         if stops || self.log.stop().is_some() {
@@ -470,8 +472,8 @@ impl Acceptor {
         }
     }
 
-    /// Puts an entry into its slot. Where the log has another one there, it ends before it: what
-    /// follows an entry that was replaced belongs to a log that lost.
+    /// Puts an entry into its slot. A different entry there is truncated together with all later
+    /// ones, which belong to a superseded log.
     fn install(&mut self, entry: Entry) {
         if self.log.origin(entry.slot) == Some(entry.origin) {
             return;
@@ -488,8 +490,8 @@ impl Acceptor {
         self.forget_old_stop();
     }
 
-    /// What ended an earlier epoch says nothing of the present one. It is met again where a disk
-    /// lost it, or did not yet know that it was decided.
+    /// Forgets a stop entry of an earlier epoch. Such an entry reappears if the disk lost it, or
+    /// had not recorded it as decided.
     fn forget_old_stop(&mut self) {
         let stop = self.log.stop().and_then(|slot| self.log.origin(slot));
         if stop.is_some_and(|origin| origin.epoch < self.promised.epoch) {
@@ -497,8 +499,7 @@ impl Acceptor {
         }
     }
 
-    /// Ends the log before `from`: another one takes the place of the rest, also of what is
-    /// damaged and only claimed.
+    /// Truncates the log from `from` on, including damaged entries that are only claimed.
     fn replace_from(&mut self, from: Slot) {
         if from <= self.log.end() {
             self.log.truncate_from(from);

@@ -7,21 +7,21 @@ use crate::limits::LEARNERS_MAX;
 use crate::message::FetchChunk;
 use crate::types::{Ballot, LoadId, NodeId, Slot, Time};
 
-/// What is being read from the store, and for whom: at most one thing for each peer.
+/// Store reads in flight, at most one for each peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Loads {
     last_id: LoadId,
     open: BTreeMap<LoadId, (NodeId, Load)>,
 }
 
-/// What is being read.
+/// The subject of a store read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Load {
     Entries {
         first: Slot,
     },
     Chunk(FetchChunk),
-    /// For this replica itself: the own log behind what was damaged, as accepted under this ballot.
+    /// This replica's own entries after a damaged one, as accepted under `accepted`.
     Own {
         accepted: Ballot,
     },
@@ -32,7 +32,7 @@ pub(crate) enum Load {
 pub(crate) struct Learners(BTreeMap<NodeId, (Slot, Time)>);
 
 impl Loads {
-    /// A number for a new request, unless one for the same peer is open.
+    /// Returns the ID for a new read, or `None` if one for the same peer is in flight.
     pub(crate) fn begin(&mut self, node: NodeId, what: Load) -> Option<LoadId> {
         if self.open.values().any(|(open, _)| *open == node) {
             return None;
@@ -68,7 +68,7 @@ impl Learners {
         (*heard >= earliest).then_some(*durable)
     }
 
-    /// All of them, by node, and what each has durably.
+    /// Returns each learner with its last durable slot, ordered by node.
     pub(crate) fn all(&self) -> Vec<(NodeId, Slot)> {
         let each = self.0.iter();
         each.map(|(node, (durable, _))| (*node, *durable)).collect()
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn of_too_many_learners_the_one_that_was_silent_longest_is_forgotten() {
+    fn longest_silent_learner_is_evicted() {
         let mut learners = Learners::default();
         for node in 1..=LEARNERS_MAX as u64 + 1 {
             learners.heard(NodeId(node), Slot(node), Time(100 - node));

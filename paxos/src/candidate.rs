@@ -38,7 +38,7 @@ struct Fetching {
 
 #[cfg_attr(feature = "sim", planted::bugs)]
 impl Candidate {
-    /// Promises the ballot to itself. No peer is asked before that is durable.
+    /// Begins a campaign by promising `ballot` locally. No peer is asked before that is durable.
     pub(crate) fn begin(core: &mut Core, ballot: Ballot) -> Candidate {
         core.acceptor.promise(ballot);
         Candidate {
@@ -60,7 +60,7 @@ impl Candidate {
         self.next_resend
     }
 
-    /// A write ended: perhaps the own promise is durable now.
+    /// Handles a completed write, which may have made the candidate's own promise durable.
     pub(crate) fn on_persisted(&mut self, core: &mut Core) -> Option<Leader> {
         if self.prepared || core.acceptor.durable().promised() != self.ballot {
             return None;
@@ -105,14 +105,14 @@ impl Candidate {
         core.acceptor.stage(entries, best.decided);
         core.apply_decided();
         if core.acceptor.staged_end() == before {
-            // A repeated answer must not ask again: two of each would soon be a storm.
+            // A duplicate answer must not trigger another fetch, or duplicates would multiply.
             return None;
         }
         self.last_progress = core.now;
         self.fetch_or_lead(core)
     }
 
-    /// Decided entries came of the log that is being adopted.
+    /// Handles decided entries of the log that is being adopted.
     pub(crate) fn on_learned(
         &mut self,
         core: &mut Core,
@@ -137,13 +137,13 @@ impl Candidate {
         self.ballot
     }
 
-    /// Whether the log that is being adopted is this node's.
+    /// Whether the log that is being adopted comes from `node`.
     pub(crate) fn adopts_from(&self, node: NodeId) -> bool {
         let fetching = self.fetching.as_ref();
         fetching.is_some_and(|fetching| fetching.from == node)
     }
 
-    /// Sends again what may be lost; whether it is worth going on.
+    /// Resends requests that may be lost. Returns whether the campaign should continue.
     #[must_use]
     pub(crate) fn tick(&mut self, core: &mut Core) -> bool {
         if core.now < self.next_resend {
@@ -154,7 +154,7 @@ impl Candidate {
         }
         self.next_resend = core.now.plus_micros(core.timing.heartbeat_micros);
         if self.prepared {
-            // Also resend to peers that have promised: it tells them that the campaign goes on.
+            // Also resend to peers that have promised, so they know that the campaign continues.
             core.send_to_all(&Body::Prepare(Prepare {
                 ballot: self.ballot,
             }));
@@ -163,8 +163,8 @@ impl Candidate {
         true
     }
 
-    /// Whether to wait on. Promises wait for disks, which may be slower than a heartbeat's way;
-    /// while the own disk writes, its bound is the one that counts.
+    /// Whether to keep waiting. Promises wait for disks, which may be slower than the network.
+    /// While the candidate's own promise is being written, the disk timeout applies instead.
     fn is_patient(&self, core: &Core) -> bool {
         let silent = core.now.micros_since(self.last_progress);
         let own_write = !self.prepared && core.acceptor.durable().is_writing();
@@ -186,7 +186,7 @@ impl Candidate {
             return Some(Leader::begin(core, &self.promises));
         }
         if best.accepted == own.accepted {
-            // Of two logs of one ballot the shorter is the beginning of the longer.
+            // Of two logs with the same ballot, the shorter is a prefix of the longer.
             core.acceptor.stage_own();
         }
         self.fetching = Some(Fetching {
@@ -205,7 +205,7 @@ impl Candidate {
         Some(self.lead(core))
     }
 
-    /// Begins to lead with what is staged as the log.
+    /// Adopts the staged log and begins to lead.
     pub(crate) fn lead(&self, core: &mut Core) -> Leader {
         core.acceptor.adopt_stage(self.ballot);
         Leader::begin(core, &self.promises)

@@ -22,14 +22,14 @@ impl Confirm {
         self.sent
     }
 
-    /// Asks for one more round; the number it will have. Never a round that was already sent:
-    /// its echoes may be older than the question.
+    /// Requests another round and returns its number. A round already sent is never reused, because
+    /// its echoes may be older than the request.
     pub(crate) fn ask(&mut self) -> ConfirmNumber {
         self.wanted = true;
         ConfirmNumber(self.sent.0 + 1)
     }
 
-    /// Begins the round that was asked for, if not too many are on their way.
+    /// Begins the requested round, unless too many are in flight.
     pub(crate) fn begin(&mut self) -> bool {
         let begins = self.wanted && self.sent.0 - self.echoed.0 < INFLIGHT_CONFIRMS_MAX;
         if begins {
@@ -39,7 +39,7 @@ impl Confirm {
         begins
     }
 
-    /// A quorum has echoed this round.
+    /// Records that a quorum has echoed `round`.
     pub(crate) fn reached(&mut self, round: ConfirmNumber) {
         self.echoed = self.echoed.max(round);
     }
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_question_is_never_answered_by_a_round_that_was_sent_before_it() {
+    fn request_never_reuses_a_round_already_sent() {
         let mut confirm = Confirm::default();
         assert_eq!(confirm.ask(), ConfirmNumber(1));
         assert!(confirm.begin());
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn rounds_on_their_way_are_limited() {
+    fn rounds_in_flight_are_limited() {
         let mut confirm = Confirm::default();
         for _ in 0..INFLIGHT_CONFIRMS_MAX {
             confirm.ask();

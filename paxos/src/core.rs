@@ -20,7 +20,7 @@ pub(crate) struct Core {
     pub(crate) membership: Membership,
     pub(crate) peers: Vec<NodeId>,
     pub(crate) quorum: Quorum,
-    /// Whom to ask while no voter is known.
+    /// The nodes to ask while no voter is known.
     pub(crate) seeds: Vec<NodeId>,
     pub(crate) timing: Timing,
     pub(crate) now: Time,
@@ -63,17 +63,17 @@ impl Core {
         self.membership.contains(self.node)
     }
 
-    /// Whether this node can promise: its disk answers, and can give others what they lack.
+    /// Whether this node can promise: it is a member, and its disk is responsive and intact.
     pub(crate) fn can_vote(&self) -> bool {
         self.is_member() && self.disk_ok() && self.is_whole()
     }
 
-    /// Whether the disk has kept all that was acknowledged, or others have what it has not.
+    /// Whether the log is undamaged, or peers can supply the damaged entries.
     pub(crate) fn is_whole(&self) -> bool {
         self.acceptor.damaged().is_none() && !self.leaves_the_lead
     }
 
-    /// From now on these vote.
+    /// Switches to the voters of `membership`.
     pub(crate) fn set_membership(&mut self, membership: Membership) {
         self.quorum = Quorum::of(&membership);
         self.peers = others(&membership, self.node);
@@ -105,7 +105,7 @@ impl Core {
         }
     }
 
-    /// Sends a message once everything that memory says now is durable.
+    /// Sends a message once the current in-memory state is durable.
     pub(crate) fn send_when_durable(&mut self, to: NodeId, body: Body) {
         if let Some((to, body)) = self.acceptor.hold((to, body)) {
             self.send(to, body);
@@ -121,7 +121,7 @@ impl Core {
         }
     }
 
-    /// Hands out what has been decided.
+    /// Hands newly decided entries to the driver.
     pub(crate) fn apply_decided(&mut self) {
         let mut decided = self.acceptor.take_decided();
         while decided.len() > APPLY_ENTRIES_MAX {
@@ -133,7 +133,7 @@ impl Core {
         }
     }
 
-    /// Tells the driver of the role if it is another than was told last.
+    /// Reports the role to the driver if it has changed.
     pub(crate) fn announce(&mut self, role: Role) {
         if self.announced != role {
             self.announced = role;

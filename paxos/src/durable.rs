@@ -10,7 +10,7 @@ use crate::limits::REPAIRS_MAX;
 use crate::message::Body;
 use crate::types::{Ballot, Entry, NodeId, PersistId, Slot, Time};
 
-/// A message that may be sent once what it speaks of is durable.
+/// A message that may be sent once the state it describes is durable.
 pub(crate) type Held = (NodeId, Body);
 
 /// The difference between memory and disk.
@@ -18,7 +18,7 @@ pub(crate) type Held = (NodeId, Body);
 pub(crate) struct Durable {
     last_id: PersistId,
     in_flight: Option<InFlight>,
-    /// What the store will hold when every write given out is done.
+    /// The end of the stored log once all issued writes are done.
     written_end: Slot,
     /// Memory has a promise, an accepted ballot, a membership or a snapshot that no write has been
     /// given.
@@ -27,12 +27,12 @@ pub(crate) struct Durable {
     dirty_from: Option<Slot>,
     /// The log was cut here since the last write was given out.
     truncate_from: Option<Slot>,
-    /// The log was given up since then: it begins again after a snapshot.
+    /// The log was discarded since the last write, and restarts after a snapshot.
     restart: bool,
     /// Entries to be put back in the place of damaged ones. Each goes alone into a write.
     repairs: VecDeque<Entry>,
     waiting: Vec<Held>,
-    /// What the store is known to hold.
+    /// The promise that is known to be durable.
     promised: Ballot,
     accepted: Ballot,
     /// Up to here the log in the store is the log in memory.
@@ -50,7 +50,7 @@ struct InFlight {
     released: Vec<Held>,
 }
 
-/// What a write must carry.
+/// The ID and contents of the next write.
 #[derive(Debug)]
 pub(crate) struct Dirty {
     pub(crate) id: PersistId,
@@ -70,7 +70,7 @@ pub(crate) enum Part {
     Repair(Vec<Entry>),
 }
 
-/// What a write that is done has done.
+/// Messages released and slots repaired by a completed write.
 #[derive(Debug)]
 pub(crate) struct Finished {
     pub(crate) released: Vec<Held>,
@@ -78,8 +78,7 @@ pub(crate) struct Finished {
 }
 
 impl Durable {
-    /// The store holds these ballots and a log to `end`, of which everything up to `clean_end` can
-    /// be read.
+    /// Starts from a store with these ballots and a log up to `end`, readable up to `clean_end`.
     pub(crate) fn new(promised: Ballot, accepted: Ballot, clean_end: Slot, end: Slot) -> Durable {
         Durable {
             last_id: PersistId(0),
@@ -125,7 +124,7 @@ impl Durable {
             .map_or(0, |write| now.micros_since(write.since))
     }
 
-    /// The process stood still: the disk may have answered long ago.
+    /// Restarts the write's timer after a process stall: the disk may have answered long ago.
     pub(crate) fn forgive_stall(&mut self, now: Time) {
         if let Some(write) = &mut self.in_flight {
             write.since = now;
@@ -169,13 +168,13 @@ impl Durable {
         self.dirty_from = (first <= end).then_some(first);
     }
 
-    /// Everything up to here is in a snapshot, and what followed is forgotten: none of it is
-    /// written any more.
+    /// Records that a snapshot covers the log up to `slot` and later entries were dropped, so none
+    /// of them is written.
     pub(crate) fn covered(&mut self, slot: Slot) {
         self.dirty_from = self.dirty_from.filter(|dirty| *dirty > slot);
     }
 
-    /// Whether the entry of this slot is yet to be given to a write, with what precedes it.
+    /// Whether `slot` lies in the part of the log not yet passed to a write.
     pub(crate) fn is_unwritten(&self, slot: Slot) -> bool {
         self.dirty_from.is_some_and(|dirty| dirty <= slot)
     }
@@ -194,8 +193,7 @@ impl Durable {
             || writing.is_some_and(|write| write.repaired.contains(&slot))
     }
 
-    /// Holds a message until everything that memory says now is durable. Gives it back if it
-    /// already is.
+    /// Holds a message until the in-memory state is durable. Returns it if no wait is needed.
     pub(crate) fn hold(&mut self, held: Held) -> Option<Held> {
         let queue = if self.is_dirty() {
             &mut self.waiting
@@ -204,8 +202,8 @@ impl Durable {
         } else {
             return Some(held);
         };
-        // Repeated questions must not fill the queue while the disk is slow. Acknowledgements are
-        // cumulative, so of two that wait for the same write the later one says all.
+        // Repeated requests must not fill the queue while the disk is slow. Acknowledgements are
+        // cumulative, so a later one replaces an earlier one that waits for the same write.
         if let (Some((to, Body::Accepted(old))), Body::Accepted(new)) = (queue.last(), &held.1)
             && *to == held.0
             && old.ballot == new.ballot
@@ -266,8 +264,7 @@ impl Durable {
         })
     }
 
-    /// A write of nothing but entries to be put back: what else has changed goes into the next one,
-    /// whole.
+    /// Begins a write of repaired entries only. All other changes go into the next write together.
     fn begin_repair(&mut self, now: Time) -> Dirty {
         let mut entries: Vec<Entry> = self.repairs.pop_front().into_iter().collect();
         while let (Some(last), Some(next)) = (entries.last(), self.repairs.front())
@@ -291,7 +288,7 @@ impl Durable {
         }
     }
 
-    /// The write is done: what was held for it.
+    /// Completes the write in flight and releases the messages held for it.
     pub(crate) fn finish(&mut self, id: PersistId) -> Finished {
         let write = self
             .in_flight
@@ -310,7 +307,7 @@ impl Durable {
         }
     }
 
-    /// Whether memory and store are the same, as far as memory goes.
+    /// Whether the store matches memory, with no write in flight or pending.
     pub(crate) fn is_clean(&self) -> bool {
         self.in_flight.is_none() && !self.is_dirty() && self.repairs.is_empty()
     }
@@ -382,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_waits_for_the_write_in_flight_and_for_no_later_one() {
+    fn message_waits_only_for_the_write_in_flight() {
         let mut durable = fresh();
         durable.numbers_changed();
         let write = durable
@@ -425,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn an_acknowledgement_takes_the_place_of_an_earlier_one_to_the_same_node_and_ballot_only() {
+    fn ack_replaces_earlier_ack_of_same_node_and_ballot() {
         let to_another = (NodeId(3), acknowledgement(2).1);
         let (to, mut body) = acknowledgement(3);
         if let Body::Accepted(accepted) = &mut body {
@@ -448,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_tells_of_a_gap_is_not_replaced_by_a_later_one() {
+    fn gap_report_is_not_replaced_by_a_later_ack() {
         let mut durable = fresh();
         durable.appended(Slot(1));
         let (to, mut body) = acknowledgement(1);
@@ -463,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_snapshot_covers_is_not_written_any_more() {
+    fn entries_covered_by_a_snapshot_are_not_written() {
         let mut durable = fresh();
         durable.appended(Slot(3));
         durable.covered(Slot(2));
@@ -473,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn repairs_are_bounded_each_is_made_once_and_every_write_has_a_number_of_its_own() {
+    fn repairs_are_bounded_and_deduplicated() {
         let entry = |slot| Entry::new(Slot(slot), BALLOT, EntryKind::Command, Bytes::new());
         let mut durable = fresh();
         durable.appended(Slot(1));
@@ -493,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn a_truncation_during_a_write_takes_back_what_that_write_made_durable() {
+    fn truncation_during_a_write_lowers_the_durable_end() {
         let mut durable = fresh();
         durable.appended(Slot(1));
         let write = durable.begin(Time(0), BALLOT, BALLOT, Slot(3)).unwrap();
@@ -512,8 +509,8 @@ mod tests {
         ));
     }
 
-    /// What the next write says of the log: whether it begins again, where the old one is cut, and
-    /// from where on entries are written.
+    /// Completes the next write. Returns whether it restarts the log, the slot that it truncates
+    /// from, and the first slot that it writes.
     fn changes(durable: &mut Durable, end: u64) -> (bool, Option<Slot>, Option<Slot>) {
         let write = durable.begin(Time(0), BALLOT, BALLOT, Slot(end)).unwrap();
         durable.finish(write.id);
@@ -528,7 +525,7 @@ mod tests {
     }
 
     #[test]
-    fn the_store_is_told_to_cut_only_what_it_was_given() {
+    fn store_truncates_only_entries_it_was_given() {
         let mut durable = fresh();
         durable.appended(Slot(1));
         assert_eq!(changes(&mut durable, 9), (false, None, Some(Slot(1))));
@@ -540,7 +537,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_written_before_a_cut_still_is_if_the_cut_leaves_it() {
+    fn unwritten_entries_before_a_truncation_are_written() {
         let mut durable = fresh();
         durable.appended(Slot(1));
         changes(&mut durable, 1);
@@ -554,7 +551,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_begins_again_is_not_cut_as_well_and_is_written_if_there_is_any() {
+    fn restarted_log_is_written_without_truncation() {
         let mut durable = fresh();
         durable.appended(Slot(1));
         changes(&mut durable, 9);

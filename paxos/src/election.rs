@@ -22,7 +22,7 @@ pub(crate) struct Election {
     leader: Option<NodeId>,
     /// When the owner of the ballot promised was last heard.
     heard: Option<Time>,
-    /// Since when that has been heard without a long gap.
+    /// Since when the leader has been heard without a long gap.
     calm_since: Time,
     /// The highest round of any ballot heard of.
     highest_round: u64,
@@ -31,7 +31,7 @@ pub(crate) struct Election {
     round_micros: u64,
     /// An answer to a round that had ended has come.
     late: bool,
-    /// A round is on its way: the answers are about the present.
+    /// A round is in flight, so the answers are current.
     asking: bool,
     round_ends: Time,
     pongs: BTreeMap<NodeId, Pong>,
@@ -75,7 +75,7 @@ impl Election {
         self.heard.is_some_and(is_recent)
     }
 
-    /// For how many microseconds a leader may be silent that was last heard then.
+    /// Returns how long a leader that was last heard at `heard` may stay silent, in microseconds.
     fn timeout(&self, core: &Core, heard: Time) -> u64 {
         let (longest, enough) = (core.timing.leader_timeout_micros, core.timing.calm_micros);
         let calm = heard.micros_since(self.calm_since).min(enough);
@@ -120,7 +120,7 @@ impl Election {
         self.campaign_at = None;
     }
 
-    /// Another epoch has begun: its ballots begin again.
+    /// Resets the election for a new epoch, in which rounds start again.
     pub(crate) fn enter_epoch(&mut self, now: Time) {
         self.start_over();
         self.highest_round = 0;
@@ -165,7 +165,7 @@ impl Election {
         }
     }
 
-    /// A follower's turn: asks around if it hears no leader; whether to campaign now.
+    /// Pings the peers if no leader is heard. Returns whether to campaign now.
     #[must_use]
     pub(crate) fn tick(&mut self, core: &mut Core) -> bool {
         if self.is_happy(core) {
@@ -207,12 +207,13 @@ impl Election {
     fn evaluate(&mut self, core: &Core) {
         let able = 1 + self.pongs.values().filter(|pong| pong.can_vote).count();
         let unhappy = self.pongs.values().all(|pong| !pong.happy);
-        // To be elected takes one quorum, to lead the other.
+        // Election needs a prepare quorum, and leading needs an accept quorum.
         let enough = core.quorum.is_prepared_by(able) && core.quorum.is_accepted_by(able);
         if self.asking && unhappy && core.can_vote() && enough {
             let mut delay = self.jitter.below(core.timing.jitter_micros);
             if self.somebody_has_a_better_log(core) {
-                // It could lead at once, while this replica would first have to fetch.
+                // The peer with the better log could lead at once; this replica would have to
+                // fetch.
                 delay += core.timing.round_micros + core.timing.jitter_micros;
             }
             self.campaign_at.get_or_insert(core.now.plus_micros(delay));

@@ -20,8 +20,8 @@ use crate::stored::SnapshotMeta;
 use crate::types::{Epoch, NodeId, Slot, Time};
 
 impl Replica {
-    /// Proposes to end the present epoch and to go on with these voters. It has happened when
-    /// [`Output::Membership`] says so. `quorums` are majorities if not given.
+    /// Proposes to end the present epoch and continue with these voters. [`Output::Membership`]
+    /// reports the completed change. `quorums` default to majorities.
     ///
     /// # Errors
     ///
@@ -55,7 +55,7 @@ impl Replica {
         state.stop(&mut self.core, &next)
     }
 
-    /// Goes over to the next epoch if the present one is over and that is durable here.
+    /// Enters the next epoch once the present one's stop entry is decided and durable here.
     pub(crate) fn change_epoch(&mut self) {
         while let Some((_, next)) = self.core.acceptor.stopped().cloned() {
             let led = match &mut self.state {
@@ -75,7 +75,7 @@ impl Replica {
         }
     }
 
-    /// Puts a snapshot, which the driver has ready, in the place of the log.
+    /// Replaces the log with a snapshot that the driver has ready.
     pub(crate) fn install(&mut self, meta: SnapshotMeta) {
         // A disk that lost its snapshot may need one from before the present epoch.
         let lost = self.core.acceptor.damaged().is_some();
@@ -117,13 +117,13 @@ impl Replica {
         }
     }
 
-    /// A peer says that this node has been removed.
+    /// Handles a peer's report that this node has been removed.
     pub(crate) fn on_removed(&mut self, from: NodeId, epoch: Epoch) {
         let known = self.core.peers.contains(&from) || self.core.seeds.contains(&from);
         if let Some(removal) = &mut self.removal {
             removal.said_by(&mut self.core, from);
         } else if known && self.may_have_ended_before(epoch) {
-            // It asks how its epoch ended, and then goes as any that knows of its removal.
+            // First learn how the epoch ended, then leave like any other removed node.
             self.learning.offered(&mut self.core, from);
         } else if known && epoch > self.core.epoch() {
             // This node was away when it was removed, so no peer needs its log.

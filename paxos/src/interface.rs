@@ -1,4 +1,4 @@
-//! What passes between a replica and the driver around it: configuration, inputs, outputs, views.
+//! The interface between a replica and its driver: configuration, inputs, outputs and status.
 //!
 //! The driver owns everything that this crate may not touch: the clock, the network, the disk.
 
@@ -17,16 +17,14 @@ use crate::validate::is_whole;
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Config {
     pub node: NodeId,
-    /// Whom to ask for the log while this node is not a member of the cell, beside the members
-    /// that it knows of.
+    /// Nodes to ask for the log, besides the known members, while this node is not a member.
     pub seeds: Vec<NodeId>,
-    /// How long it waits for what.
     pub timing: Timing,
     /// Seeds the jitter of elections. Give every node and every start another one.
     pub seed: u64,
 }
 
-/// How long a replica waits for what. All in microseconds.
+/// A replica's timeouts and intervals, all in microseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Timing {
     /// A leader sends to every peer at least this often.
@@ -68,7 +66,7 @@ impl Default for Timing {
 #[derive(Debug, Error, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ConfigError {
-    /// The membership that the store remembers is none.
+    /// The stored membership is invalid.
     #[error("the store's membership: {0}")]
     Membership(#[from] MembershipError),
     /// Node 0 stands for "none" in ballots.
@@ -80,12 +78,12 @@ pub enum ConfigError {
          least three heartbeats"
     )]
     Timing,
-    /// What the store remembers contradicts itself.
+    /// The recovered state contradicts itself.
     #[error("the store is inconsistent: {what}; replace this node")]
     Inconsistent { what: &'static str },
 }
 
-/// What the driver tells a replica.
+/// An event that the driver passes to a replica.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Input {
     /// The time that `Replica::next_timer` named has come (harmless at any other time).
@@ -96,13 +94,13 @@ pub enum Input {
         from: NodeId,
         message: Message,
     },
-    /// The batch is durable. If it never will be, do not tell: end the process.
+    /// The batch is durable. If the write failed, end the process instead.
     Persisted(PersistId),
     /// The entries asked for by [`Output::Load`].
     Loaded {
         id: LoadId,
-        /// Contiguous from the first one asked for, but maybe not all. None if the store has none
-        /// of them: the first is damaged (tell that by [`Input::Damaged`] too), or cut off.
+        /// Contiguous from the first slot requested, but possibly incomplete. Empty if the first
+        /// entry is cut off or damaged (also report damage with [`Input::Damaged`]).
         entries: Vec<Entry>,
     },
     /// The decided entry of this slot cannot be read from the store. Another node is asked for it;
@@ -116,81 +114,82 @@ pub enum Input {
         /// As many as were asked for; empty if that snapshot is gone or cannot be read.
         bytes: Bytes,
     },
-    /// Of the snapshot that [`Output::StoreChunk`] is about, this many bytes are kept now, counted
-    /// from its beginning. May be less than was stored before; then it is sent again from there.
+    /// Reports how many bytes of the snapshot in [`Output::StoreChunk`] are stored, counted from
+    /// its start. If that is less than before, the transfer resumes from there.
     ChunkStored {
         meta: SnapshotMeta,
-        /// Length of what is kept.
+        /// The number of bytes stored.
         stored: u64,
     },
-    /// The snapshot that came from a peer is complete, durable, has the right checksum, and the
-    /// driver can put the state that it holds in the place of its own.
+    /// A peer's snapshot is complete, durable and verified, and the driver can replace its own
+    /// state with it.
     SnapshotReady(SnapshotMeta),
-    /// This leader stops and wants this replica to lead in its place, which need not wait until it
-    /// has missed the leader. Ignored if another one leads by now.
+    /// The leader is stopping and asks this replica to take over without waiting for the leader
+    /// timeout. Ignored if another node leads by now.
     TakeOver {
         /// The leader that stops.
         from: NodeId,
     },
-    /// The process of this peer has ended, as its machine says. If it led, the others need not wait
-    /// until they have missed it.
+    /// This peer's machine reports that its process has ended. If the peer led, the replica need
+    /// not wait for the leader timeout.
     PeerEnded(NodeId),
 }
 
-/// What a replica tells the driver.
+/// A request or notification from a replica to its driver.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Output {
-    /// Send it; losing it is allowed.
+    /// Send this message. It may be lost.
     Send { to: NodeId, message: Message },
-    /// Make it durable in one transaction, then say [`Input::Persisted`]. Never two at once.
+    /// Write the batch atomically and durably, then report [`Input::Persisted`]. At most one is in
+    /// flight.
     Persist(WriteBatch),
     /// These entries are decided: apply them. Each is given once, in order of slots.
     Apply(Vec<Entry>),
-    /// Everything that was told a number up to this one by `Replica::confirm` may be answered:
-    /// this was the leadership at some time after the number was given out, and all that was
-    /// decided before has been handed out by [`Output::Apply`].
+    /// Requests that got a number up to this one from `Replica::confirm` may be answered. This
+    /// replica led at some time after the number was issued, and all earlier decisions have been
+    /// handed out by [`Output::Apply`].
     Confirmed {
-        /// The leadership that it is about.
+        /// The leadership that was confirmed.
         leadership: Ballot,
         /// The highest number confirmed.
         number: ConfirmNumber,
     },
-    /// A snapshot of a peer is to be installed: the driver's state is to be what the snapshot
-    /// holds, which [`Input::SnapshotReady`] said is at hand. What is applied next follows it.
+    /// Replace the driver's state with the peer's snapshot reported by [`Input::SnapshotReady`].
+    /// The next entries to apply follow that snapshot.
     Install(SnapshotMeta),
-    /// Put these bytes of a peer's snapshot into a file, and say [`Input::ChunkStored`]; after the
-    /// last ones say [`Input::SnapshotReady`] too, once all of it is durable and checked, or
-    /// [`Input::ChunkStored`] with 0 if it is not right. A driver that still has a part of this
-    /// very snapshot may say so at once, whatever the offset. No bytes at offset 0 ask just that.
+    /// Write these bytes of a peer's snapshot to a file, and report [`Input::ChunkStored`]. Once
+    /// the whole snapshot is durable and verified, also report [`Input::SnapshotReady`]; if it is
+    /// invalid, report [`Input::ChunkStored`] with 0. A driver that still has part of this snapshot
+    /// may report its length at once, whatever the offset. Empty bytes at offset 0 ask only for
+    /// that length.
     StoreChunk {
-        /// Which snapshot. Another one than before: what there is of that is not needed any more.
+        /// The snapshot being fetched. If it changes, discard the parts of the previous one.
         meta: SnapshotMeta,
         /// Where the bytes begin.
         offset: u64,
         bytes: Bytes,
     },
-    /// Read bytes of an own snapshot for a peer, then say [`Input::ChunkLoaded`].
+    /// Read bytes of a local snapshot for a peer, then report [`Input::ChunkLoaded`].
     LoadChunk {
-        /// Given back in the answer.
+        /// Echoed in the answer.
         id: LoadId,
         slot: Slot,
         /// Where the bytes begin.
         offset: u64,
         bytes: usize,
     },
-    /// The membership is another now.
+    /// The membership has changed.
     Membership(Membership),
-    /// This node has been removed from the cell, which is in this epoch now. It helps others to
-    /// learn of that until [`Output::Retired`], also when it is started again: it may be the only
-    /// one that knows.
+    /// This node has been removed from the cell, which is now in this epoch. The node may be the
+    /// only one that knows, so it serves its peers until [`Output::Retired`], also after a restart.
     Removed(Epoch),
     /// No peer needs this removed node any more: end the process.
     Retired,
-    /// What was damaged in this node's store has been put right from the copies of others.
+    /// Damage in this node's store has been repaired from peers' copies.
     Repaired(Slot),
-    /// Read entries of the decided log from the store, then say [`Input::Loaded`].
+    /// Read entries of the decided log from the store, then report [`Input::Loaded`].
     Load {
-        /// Given back in the answer.
+        /// Echoed in the answer.
         id: LoadId,
         first: Slot,
         /// The last slot; fewer entries may be given.
@@ -198,26 +197,26 @@ pub enum Output {
         /// Bytes of entries at most, as `LogStore::read` counts them, but one entry in any case.
         bytes_max: usize,
     },
-    /// The role is another now.
+    /// The role has changed.
     RoleChanged(Role),
 }
 
-/// What a replica is in the cell.
+/// A replica's role in the cell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Role {
-    /// It has no vote: it learns what is decided, before it becomes a member or after.
+    /// Learns decided entries without a vote, before joining or after removal.
     Learner,
-    /// It votes and follows.
+    /// Votes and follows a leader.
     Follower {
         /// The leader, if it has been heard lately.
         leader: Option<NodeId>,
     },
-    /// It asks for promises.
+    /// Asks for promises.
     Candidate,
-    /// It leads: it takes proposals.
+    /// Leads and takes proposals.
     Leader {
         leadership: Ballot,
-        /// Its `NewLeader` entry is decided, so confirms can be given.
+        /// Whether the `NewLeader` entry is decided, so that confirms can be given.
         established: bool,
     },
 }
@@ -228,7 +227,7 @@ pub struct Status {
     pub role: Role,
     /// The highest ballot promised.
     pub promised: Ballot,
-    /// The ballot of its log.
+    /// The ballot of the log.
     pub ballot: Ballot,
     pub membership: Membership,
     /// The newest snapshot, if there is one.
@@ -240,27 +239,27 @@ pub struct Status {
     pub learners: Vec<(NodeId, Slot)>,
     /// The first slot that is held in memory; older ones are in the store.
     pub first: Slot,
-    /// The last slot of its log.
+    /// The last slot of the log.
     pub end: Slot,
     /// Everything up to here is known to be decided.
     pub decided: Slot,
-    /// On a leader, how its followers stand, by node.
+    /// On a leader, the progress of each follower, ordered by node.
     pub peers: Vec<PeerStatus>,
     /// A write has been given out and is not durable yet.
     pub write_in_flight: bool,
 }
 
-/// How a follower stands, as its leader knows.
+/// A follower's progress, as known to its leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerStatus {
     pub node: NodeId,
-    /// Its log has come under the leader's ballot.
+    /// Whether the follower's log is under the leader's ballot.
     pub synced: bool,
-    /// Its last slot known to be durable under the leader's ballot.
+    /// The follower's last slot known to be durable under the leader's ballot.
     pub persisted: Slot,
-    /// The next slot to be sent to it.
+    /// The next slot to send to the follower.
     pub next: Slot,
-    /// Microseconds since it was last heard, or since the leadership began.
+    /// Microseconds since the follower was last heard, or since the leadership began.
     pub silent_micros: u64,
 }
 
@@ -296,16 +295,16 @@ pub struct NotLeader {
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ReconfigureError {
-    /// Another node leads, or none does, or this one does not yet for sure.
+    /// This replica does not lead, or its leadership is not established yet.
     #[error(transparent)]
     NotLeader(#[from] NotLeader),
     /// Another change has begun.
     #[error("the membership is being changed already; retry when that is done")]
     Stopping,
-    /// The membership would be none.
+    /// The new membership is invalid.
     #[error(transparent)]
     Invalid(#[from] MembershipError),
-    /// It is the present membership.
+    /// The new membership equals the present one.
     #[error("nothing would change")]
     Unchanged,
     /// A node that is to join has a number that was given before.
@@ -325,7 +324,7 @@ pub enum ReconfigureError {
     )]
     NotCaughtUp {
         node: NodeId,
-        /// The last slot it is known to have.
+        /// The last slot that the node is known to have.
         durable: Slot,
         /// The last slot decided.
         decided: Slot,
@@ -333,7 +332,7 @@ pub enum ReconfigureError {
 }
 
 impl Config {
-    /// Checks the configuration by itself and against what the store remembers.
+    /// Checks the configuration by itself and against the recovered state.
     pub(crate) fn validate(&self, recovered: &Recovered) -> Result<(), ConfigError> {
         if self.node == NodeId(0) {
             return Err(ConfigError::NodeZero);

@@ -23,8 +23,8 @@ use crate::{serve, spare};
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Leader {
     ballot: Ballot,
-    /// The slot of its first entry. What was adopted lies before it. None if the log that was
-    /// adopted ends its epoch: nothing follows that, so this leadership only completes it.
+    /// The slot of this leadership's first entry, which follows the adopted log. `None` if the
+    /// adopted log ends its epoch: the leader then only gets that log decided.
     new_leader: Option<Slot>,
     established: bool,
     peers: BTreeMap<NodeId, Progress>,
@@ -32,7 +32,7 @@ pub(crate) struct Leader {
     next_heartbeat: Time,
     /// When entries are due that wait for a spare follower.
     next_spare: Option<Time>,
-    /// When the process went on after its last stall.
+    /// When the process resumed after its last stall.
     forgiven_at: Time,
 }
 
@@ -173,8 +173,8 @@ impl Leader {
         Ok(slot)
     }
 
-    /// The number of a confirm round yet to be sent; none once the entry that ends the epoch is in
-    /// the log, because the next epoch's leader may already answer.
+    /// Returns the number of a confirm round yet to be sent. Returns `None` once the stop entry is
+    /// in the log, because the next epoch's leader may already be answering.
     pub(crate) fn confirm(&mut self, core: &Core) -> Option<ConfirmNumber> {
         if core.acceptor.log().stop().is_some() {
             return None;
@@ -189,7 +189,7 @@ impl Leader {
         }
     }
 
-    /// The last slot that every follower has that was heard lately.
+    /// Returns the last slot that all recently heard followers have.
     pub(crate) fn slowest_live(&self, core: &Core) -> Option<Slot> {
         let live = |peer: &&Progress| self.may_be_live(core, peer);
         self.peers
@@ -215,10 +215,10 @@ impl Leader {
         }
     }
 
-    /// Heartbeats, and whether this leadership can go on.
+    /// Sends heartbeats when due. Returns whether this leadership can continue.
     #[must_use]
     pub(crate) fn tick(&mut self, core: &mut Core) -> bool {
-        // They leave with the next outputs.
+        // Entries that waited for a spare follower leave with the next outputs.
         self.next_spare.take_if(|due| *due <= core.now);
         if core.now < self.next_heartbeat {
             return true;
@@ -244,7 +244,7 @@ impl Leader {
         true
     }
 
-    /// The process stood still: answers may wait unread, so no follower counts as silent yet.
+    /// Handles a process stall: answers may wait unread, so no follower counts as silent yet.
     pub(crate) fn forgive_stall(&mut self, now: Time) {
         self.forgiven_at = now;
     }
@@ -276,13 +276,13 @@ impl Leader {
         progress.last_heard = core.now;
         progress.echoed = progress.echoed.max(accepted.confirm);
         match accepted.standing {
-            // Only a late one: a log that came under the ballot stays under it.
+            // A late answer: a log that came under the ballot stays under it.
             Standing::Unsynced { .. } if progress.synced => {}
-            // It has been told, or will be with the next heartbeat.
+            // The empty `Sync` has been sent, or will be with the next heartbeat.
             Standing::Unsynced { .. } if progress.lacks_ballot(received) => {}
             Standing::Unsynced { .. } => {
                 progress.heard(received, settled, accepted.gap);
-                // What it has learnt from others meanwhile need not be exchanged any more.
+                // Entries that the follower has learnt from others need not be exchanged.
                 let exchanged = progress.sync_end.map_or(end, |end| end.max(received));
                 progress.sync_end = progress.sync_end.map(|_| exchanged);
                 if received == exchanged {
@@ -302,7 +302,7 @@ impl Leader {
         self.advance(core);
     }
 
-    /// Decides what a quorum has made durable, and confirms what a quorum has echoed.
+    /// Decides the slots that a quorum has made durable, and confirms the rounds it has echoed.
     pub(crate) fn advance(&mut self, core: &mut Core) {
         let ballot = self.ballot();
         let own = core
@@ -375,7 +375,7 @@ impl Leader {
         core.send(peer, Body::Accept(accept));
     }
 
-    /// Sends entries to a peer as long as it may be sent more; whether any were.
+    /// Sends entries to a peer while its window has room. Returns whether any were sent.
     fn send_entries(&mut self, core: &mut Core, peer: NodeId) -> bool {
         let ballot = self.ballot;
         let confirm = self.confirm.sent();
@@ -395,7 +395,8 @@ impl Leader {
             let sent = match entries.last() {
                 Some(entry) => entry.slot,
                 None if progress.lacks_ballot(last) => last,
-                // Only what is in memory is sent; with the next heartbeat it is told to ask.
+                // Only entries in memory are sent. The next heartbeat tells the peer to ask for
+                // older ones.
                 None => break,
             };
             let decided = log.decided();

@@ -20,7 +20,7 @@ use crate::stored::SnapshotMeta;
 use crate::transfer::Transfer;
 use crate::types::{Entry, NodeId, Slot, Time};
 
-/// The questions of one replica.
+/// A replica's catch-up state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(not(feature = "model"), derive(Hash))]
 pub(crate) struct Learning {
@@ -44,11 +44,11 @@ pub(crate) struct Learning {
     /// The damaged slot that was asked for last, and the peers that do not know that it was
     /// decided.
     unknown: (Slot, BTreeSet<NodeId>),
-    /// Where the readable log ended when the store was last asked for what follows.
+    /// The end of the readable log when the store was last asked for the entries after it.
     reread_at: Slot,
 }
 
-/// The question that is open.
+/// The request in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Asked {
     node: NodeId,
@@ -95,7 +95,7 @@ impl Learning {
         }
     }
 
-    /// A peer knows more than this replica.
+    /// Handles a hint that `from` has decided more than this replica.
     pub(crate) fn offered(&mut self, core: &mut Core, from: NodeId) {
         self.helper = Some(from).filter(|from| !self.avoids(core, *from));
         if self.asked.is_none() && self.transfer.is_none() {
@@ -123,7 +123,8 @@ impl Learning {
             return;
         }
         if core.acceptor.durable().is_unwritten(slot) {
-            // What is there is an older log's. A copy must not go ahead of what precedes it.
+            // The disk still has an older log's entry here. Do not repair it before the pending
+            // writes.
             return;
         }
         let kept = core.acceptor.keep_from() <= slot && slot <= core.acceptor.log().decided();
@@ -135,7 +136,7 @@ impl Learning {
         }
     }
 
-    /// An entry that was damaged is whole again.
+    /// Records that a damaged entry has been repaired.
     pub(crate) fn repaired(&mut self, slot: Slot) {
         self.damaged.remove(&slot);
     }
@@ -211,7 +212,7 @@ impl Learning {
         }
     }
 
-    /// The snapshot is complete and checked: whether it was fetched.
+    /// Ends the transfer of a complete, verified snapshot. Returns whether it was being fetched.
     pub(crate) fn on_ready(&mut self, meta: &SnapshotMeta) -> bool {
         let fetched = self.transfer.take_if(|transfer| transfer.meta() == meta);
         self.helper = fetched.as_ref().map(Transfer::from).or(self.helper);
@@ -223,32 +224,32 @@ impl Learning {
         self.damaged.range(..=slot).next_back().copied()
     }
 
-    /// Entries up to here are not needed any more: those of them that were damaged.
+    /// Removes and returns the damaged slots up to `last`, which are no longer needed.
     pub(crate) fn dispense_with(&mut self, last: Slot) -> BTreeSet<Slot> {
         let needed = self.damaged.split_off(&last.next());
         std::mem::replace(&mut self.damaged, needed)
     }
 
-    /// Whether a snapshot that is not newer than the log is still of use: others have cut off what
-    /// is damaged here.
+    /// Whether a snapshot covers damaged entries, which makes it useful even if it is not newer
+    /// than the log.
     fn mends(&self, core: &Core, meta: &SnapshotMeta) -> bool {
         let own = core.acceptor.snapshot().map_or(Slot::NONE, |own| own.slot);
         meta.slot > own && self.damaged_up_to(meta.slot).is_some()
     }
 
-    /// Asks on where it was interrupted: by a full disk queue, or by the end of an epoch.
+    /// Resumes catch-up after a full disk queue or the end of an epoch interrupted it.
     pub(crate) fn go_on(&mut self, core: &mut Core) {
         if self.helper.is_some() && self.asked.is_none() && self.transfer.is_none() {
             self.ask_for_more(core);
         }
     }
 
-    /// What was read of the own log came while something was being written, and was no use.
+    /// Retries a read of the local log whose result was discarded because of a concurrent write.
     pub(crate) fn read_again(&mut self) {
         self.reread_at = Slot::NONE;
     }
 
-    /// Reads the own log on behind an entry that has been put right.
+    /// Reads the stored entries that follow a repaired one.
     pub(crate) fn reread(&mut self, core: &mut Core) {
         let end = core.acceptor.log().end();
         if let Some(claimed) = core.acceptor.damaged()
@@ -309,8 +310,8 @@ impl Learning {
     /// Whether this node has to let others lead: it cannot read an entry that it knows to be
     /// decided, and the peers unaware of that decision form both quorums by themselves.
     ///
-    /// Those of them that have it have it undecided, which they cannot give away. A new leader that
-    /// is elected among them adopts it and decides it again.
+    /// Those peers cannot serve the entry while they consider it undecided. A new leader elected
+    /// among them adopts it and decides it again.
     pub(crate) fn leaves_the_lead(&self, core: &Core) -> bool {
         let (slot, nodes) = &self.unknown;
         let others = nodes.iter().filter(|node| core.peers.contains(node));
@@ -335,8 +336,8 @@ impl Learning {
         }
     }
 
-    /// Puts copies of damaged entries back. A decided slot has one value, so any copy is right.
-    /// Whether there was a copy of any.
+    /// Repairs damaged slots from `entries` and returns whether any matched. A decided slot has one
+    /// value, so any copy is right.
     fn repair_with(&mut self, core: &mut Core, entries: &[Entry]) -> bool {
         let damaged = entries
             .iter()

@@ -30,16 +30,16 @@ pub const WINDOW_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// their `NewLeader` to what the one before left open.
 pub const OPEN_SLOTS_MAX: u64 = 2 * WINDOW_SLOTS_MAX;
 
-/// Messages with entries that are on their way to one peer, unacknowledged, at most.
+/// Most unacknowledged messages with entries in flight to one peer.
 pub const INFLIGHT_MESSAGES_MAX: usize = 4;
 
-/// Confirm rounds that are on their way at most. The next begins when one of them has ended.
+/// Most confirm rounds in flight.
 pub const INFLIGHT_CONFIRMS_MAX: u64 = 2;
 
 /// Bytes of decided entries that are kept in memory for peers that are a little behind.
 pub const TAIL_CACHE_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// Entries that are kept in memory for the same purpose at most.
+/// Most decided entries kept in memory for peers that are a little behind.
 pub const TAIL_CACHE_ENTRIES_MAX: usize = 64 * 1024;
 
 /// Most entries of one [`Output::Apply`](crate::Output::Apply).
@@ -48,13 +48,13 @@ pub const APPLY_ENTRIES_MAX: usize = 1024;
 /// Bytes of a snapshot in one message.
 pub const CHUNK_BYTES_MAX: usize = 56 * 1024;
 
-/// Bytes of a snapshot that came and are not stored yet at most.
+/// Most bytes of a snapshot that are received but not yet stored.
 pub const CHUNKS_UNSTORED_MAX: u64 = 8 * CHUNK_BYTES_MAX as u64;
 
 /// How many entries a node may lack that is to become a member.
 pub const LEARNER_LAG_MAX: u64 = WINDOW_SLOTS_MAX;
 
-/// Nodes without a vote that a replica keeps account of.
+/// Most learners that a replica tracks.
 pub const LEARNERS_MAX: usize = 8;
 
 /// Entries before a snapshot that are kept for peers that are a little behind.

@@ -1,13 +1,13 @@
 //! The in-memory part of the log: all undecided entries, and a tail of the decided ones.
 //!
-//! Knows nothing of disks or peers; what it forgets can be read from the store.
+//! Knows nothing of disks or peers; evicted entries can be read from the store.
 
 use std::collections::VecDeque;
 
 use crate::limits::{Bounds, ENTRY_OVERHEAD_BYTES, MESSAGE_ENTRIES_MAX, TAIL_CACHE_BYTES_MAX};
 use crate::types::{Ballot, Entry, EntryKind, Slot};
 
-/// A contiguous end of the log.
+/// A contiguous suffix of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Log {
     /// The slot of the first entry in memory, or the one after `end` if there is none.
@@ -67,12 +67,12 @@ impl Log {
         self.stop
     }
 
-    /// The epoch that the stop entry ended is over.
+    /// Forgets the stop entry once its epoch is over.
     pub(crate) fn forget_stop(&mut self) {
         self.stop = None;
     }
 
-    /// Everything up to `decided` is known by other means: the log is empty and begins after it.
+    /// Empties the log and restarts it after `decided`.
     pub(crate) fn restart(&mut self, decided: Slot) {
         assert!(decided > self.decided, "a log restarts further on only");
         *self = Log {
@@ -125,7 +125,7 @@ impl Log {
         self.stop = self.stop.filter(|stop| *stop < from);
     }
 
-    /// Marks everything up to `to` as decided; the entries that were not before.
+    /// Marks everything up to `to` as decided. Returns the newly decided entries.
     pub(crate) fn decide(&mut self, to: Slot) -> Vec<Entry> {
         assert!(to <= self.end(), "only what is known can be decided");
         let mut newly = Vec::new();
@@ -193,7 +193,7 @@ impl Log {
     }
 }
 
-/// What an entry counts for in every bound that is in bytes.
+/// Returns an entry's size as counted by all byte limits.
 pub(crate) fn size(entry: &Entry) -> usize {
     entry.payload.len() + ENTRY_OVERHEAD_BYTES
 }
@@ -244,7 +244,7 @@ mod tests {
         large.evict(Slot(400));
         assert!(large.bytes <= TAIL_CACHE_BYTES_MAX);
         assert!(large.bytes + size(&entry(1, PAYLOAD_BYTES_MAX)) > TAIL_CACHE_BYTES_MAX);
-        // What is undecided is no part of the tail, and takes no room in it.
+        // Undecided entries do not count towards the tail.
         let one = size(&entry(1, PAYLOAD_BYTES_MAX));
         let fits = TAIL_CACHE_BYTES_MAX / one;
         let mut half = log(2 * fits as u64, PAYLOAD_BYTES_MAX);
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_undecided_or_not_written_is_kept_whatever_the_bounds() {
+    fn undecided_and_unwritten_entries_are_never_evicted() {
         let mut log = log(400, PAYLOAD_BYTES_MAX);
         log.evict(Slot(400));
         assert_eq!(log.first(), Slot(1), "nothing is decided");

@@ -12,16 +12,15 @@ use crate::types::{Epoch, NodeId};
 /// The voters of one epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Membership {
-    /// Counts memberships. 0 if this is not yet one: a node that is to join knows no voters.
+    /// Counts memberships. 0 on a joining node that knows no voters yet.
     pub epoch: Epoch,
     /// The voters, ascending.
     pub members: Vec<NodeId>,
     /// The highest number that any member ever had. A number is given once, and a new member's is
     /// above this one, so a non-member with a lower number has been removed.
     pub newest: NodeId,
-    /// How many of them it takes.
     pub quorums: Quorums,
-    /// What the driver wants everyone to know of them, say addresses. Not looked at.
+    /// Opaque data that the driver shares with all nodes, such as addresses.
     pub context: Bytes,
 }
 
@@ -102,7 +101,7 @@ impl Membership {
         Ok(membership)
     }
 
-    /// What a node knows that is to join: nothing yet.
+    /// Returns the empty membership with which a joining node starts.
     #[must_use]
     pub fn none() -> Membership {
         Membership {
@@ -122,7 +121,7 @@ impl Membership {
         self.members.contains(&node)
     }
 
-    /// Whether `node` has been a member and is none any more.
+    /// Whether `node` is a former member.
     #[must_use]
     pub fn has_removed(&self, node: NodeId) -> bool {
         node <= self.newest && !self.contains(node)
@@ -132,7 +131,7 @@ impl Membership {
     ///
     /// # Errors
     ///
-    /// What is wrong.
+    /// Returns the first violated rule.
     pub fn validate(&self) -> Result<(), MembershipError> {
         let count = self.members.len();
         if !(1..=MEMBERS_MAX).contains(&count) {
@@ -169,7 +168,7 @@ impl Membership {
         Ok(())
     }
 
-    /// As the payload of a stop entry, or a record on disk.
+    /// Encodes the membership for a stop entry or a record on disk.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let encoded = postcard::to_allocvec(self);
@@ -218,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn members_are_some_named_once_and_from_1() {
+    fn members_must_be_nonempty_unique_and_nonzero() {
         assert_eq!(
             Membership::first([]),
             Err(MembershipError::Count { count: 0 })
@@ -246,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn who_had_a_number_and_is_no_member_has_been_removed() {
+    fn former_member_counts_as_removed() {
         let later = Membership {
             members: [1, 3].map(NodeId).to_vec(),
             newest: NodeId(4),
@@ -290,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_membership_survives_its_encoding_and_nothing_else_is_decoded() {
+    fn only_valid_memberships_are_decoded() {
         let three = Membership {
             context: Bytes::from_static(b"where they are"),
             ..membership(2, 2, 3)

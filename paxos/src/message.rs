@@ -9,7 +9,7 @@ use bytes::Bytes;
 use crate::stored::SnapshotMeta;
 use crate::types::{Ballot, ConfirmNumber, Entry, Epoch, Slot};
 
-/// A message: the membership it was sent under, and what it says.
+/// A message body and the epoch in which it was sent.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Message {
     /// The newest membership that the sender knows. A receiver with an older one asks the sender
@@ -18,12 +18,12 @@ pub struct Message {
     pub body: Body,
 }
 
-/// What a message says.
+/// The kind and contents of a message.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Body {
     /// A candidate asks for a promise.
     Prepare(Prepare),
-    /// An acceptor promises, and says how its log stands.
+    /// An acceptor promises, and describes its log.
     Promise(Promise),
     /// A candidate asks for entries of the log that it adopts.
     Fetch(Fetch),
@@ -33,7 +33,7 @@ pub enum Body {
     Sync(Sync),
     /// A leader appends to a follower's log; empty, it is a heartbeat.
     Accept(Accept),
-    /// How a follower's log stands under the leader's ballot.
+    /// A follower reports its progress under the leader's ballot.
     Accepted(Accepted),
     /// A higher ballot was promised.
     Reject(Reject),
@@ -41,13 +41,13 @@ pub enum Body {
     Ping(Ping),
     /// The answer to a [`Ping`].
     Pong(Pong),
-    /// What the receiver lacks is not in the sender's memory: it may ask for it.
+    /// The entries that the receiver lacks are not in the sender's memory; it may ask with `Learn`.
     Behind(Behind),
     /// A replica that is behind, or has no vote, or whose disk damaged something, asks for decided
     /// entries.
     Learn(Learn),
     Learned(Learned),
-    /// What was asked for has been cut off the log: it is in this snapshot.
+    /// The requested entries have been cut off the log; this snapshot covers them.
     Offer(Offer),
     /// Asks for a part of a snapshot.
     FetchChunk(FetchChunk),
@@ -59,7 +59,7 @@ pub enum Body {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Behind {
-    /// What the sender knows to be decided.
+    /// The last slot that the sender knows to be decided.
     pub decided: Slot,
 }
 
@@ -77,7 +77,7 @@ pub struct Learn {
 pub struct Learned {
     /// Contiguous from the first slot asked for, all decided. None if there are none yet.
     pub entries: Vec<Entry>,
-    /// What the sender knows to be decided.
+    /// The last slot that the sender knows to be decided.
     pub decided: Slot,
 }
 
@@ -90,7 +90,7 @@ pub struct Offer {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct FetchChunk {
     pub slot: Slot,
-    /// Its checksum: snapshots of the same slot need not be made of the same bytes.
+    /// The snapshot's checksum: snapshots of the same slot may differ in their bytes.
     pub crc: u32,
     /// Where the part begins, bytes.
     pub offset: u64,
@@ -114,13 +114,13 @@ pub struct Prepare {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Promise {
-    /// What is promised: to accept nothing below this.
+    /// The promised ballot. No lower one will be accepted.
     pub ballot: Ballot,
     /// The ballot of the acceptor's log.
     pub accepted: Ballot,
-    /// Its last slot, durable.
+    /// The last slot of the acceptor's log, which is durable.
     pub end: Slot,
-    /// How much of it is known to be decided.
+    /// The last slot that the acceptor knows to be decided.
     pub decided: Slot,
 }
 
@@ -151,7 +151,7 @@ pub struct Sync {
     pub entries: Vec<Entry>,
     /// With everything up to here the follower's log comes under the ballot, at once.
     pub end: Slot,
-    /// What the leader knows to be decided.
+    /// The last slot that the leader knows to be decided.
     pub decided: Slot,
     /// The newest confirm round of this leadership.
     pub confirm: ConfirmNumber,
@@ -164,7 +164,7 @@ pub struct Accept {
     pub first: Slot,
     /// A contiguous part of the leader's log.
     pub entries: Vec<Entry>,
-    /// What the leader knows to be decided.
+    /// The last slot that the leader knows to be decided.
     pub decided: Slot,
     /// The newest confirm round of this leadership.
     pub confirm: ConfirmNumber,
@@ -174,15 +174,15 @@ pub struct Accept {
 pub struct Accepted {
     /// The leader's ballot, promised.
     pub ballot: Ballot,
-    /// How far the log has come under it.
+    /// The follower's progress under `ballot`.
     pub standing: Standing,
-    /// Entries between what the follower has and what it was sent are missing.
+    /// Whether entries are missing between the follower's log and the entries sent.
     pub gap: bool,
     /// The newest confirm round seen of this leadership.
     pub confirm: ConfirmNumber,
 }
 
-/// How a follower's log stands under a leader's ballot.
+/// A follower's progress under a leader's ballot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Standing {
     /// Still under an older ballot.
@@ -202,13 +202,13 @@ pub enum Standing {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Reject {
     pub ballot: Ballot,
-    /// What was promised instead.
+    /// The higher ballot that the sender has promised.
     pub promised: Ballot,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Ping {
-    /// Given back in the answer, so that a late one is not taken for a new one.
+    /// Echoed in the answer, so that a late answer is not mistaken for a new one.
     pub round: u64,
 }
 
@@ -216,7 +216,7 @@ pub struct Ping {
 pub struct Pong {
     /// The round of the [`Ping`].
     pub round: u64,
-    /// What the sender has promised, so that a candidate begins above it.
+    /// The sender's promise, so that a candidate can begin above it.
     pub promised: Ballot,
     /// The ballot of the sender's log.
     pub accepted: Ballot,
@@ -224,16 +224,15 @@ pub struct Pong {
     pub end: Slot,
     /// Whether the sender leads or hears a leader.
     pub happy: bool,
-    /// Whether the sender's disk answers in time and has kept what was acknowledged, without which
-    /// it could not promise.
+    /// Whether the sender could promise: its disk is responsive and has lost no acknowledged entry.
     pub can_vote: bool,
 }
 
-/// Why bytes are no message.
+/// Why a message could not be decoded.
 #[derive(Debug, Error, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DecodeError {
-    /// It was not even tried.
+    /// The input exceeds the size limit and was not parsed.
     #[error("message of {bytes} bytes; at most {MESSAGE_BYTES_MAX} are allowed")]
     TooLong { bytes: usize },
     /// The bytes do not follow the encoding.
@@ -253,7 +252,7 @@ impl Message {
             .expect("data made of numbers, bytes and sequences has an encoding");
     }
 
-    /// The message that `bytes` hold, all of them. Its entries are not yet checked.
+    /// Decodes a message that fills `bytes` exactly. Its entries are not yet checked.
     ///
     /// # Errors
     ///

@@ -1,10 +1,10 @@
-//! What a node remembers of its peers' disks, so that a disk that was set back does not vote.
+//! A node's memory of its peers' disks, which keeps a rolled-back disk from voting.
 //!
-//! A disk that was set back as a whole looks honest to its own node. But every write adds a frame
-//! to the log, also one that promises, truncates or repairs, and no frame is ever taken away. So
-//! each node tells its peers how many frames it has, and a node that starts with fewer than it once
-//! told has forgotten something. Ballots and the end of the log would not do: an honest log gets
-//! shorter when a snapshot replaces entries that lost.
+//! A disk that was rolled back as a whole looks valid to its own node. But every write adds a frame
+//! to the log, even one that promises, truncates or repairs, and the count never drops. So each
+//! node reports its frame count to its peers, and a node that starts with fewer frames than it once
+//! reported has lost data. Ballots and the end of the log would not do: a valid log gets shorter
+//! when a snapshot replaces superseded entries.
 //!
 //! Knows no file: `store/peers.rs` keeps the memory.
 
@@ -14,21 +14,21 @@ use thiserror::Error;
 
 use crate::types::{Incarnation, NodeId};
 
-/// What a node says of its disk.
+/// A node's report on the state of its disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskMark {
     pub incarnation: Incarnation,
-    /// How often the node was started with it, this start included.
+    /// How often the node was started with this disk, this start included.
     pub starts: u64,
     /// A random number of this start.
     pub boot: u64,
-    /// Frames in the log at this start; `None` if the node's release does not tell.
+    /// Frames in the log at this start; `None` if the node's release does not report them.
     pub frames_at_start: Option<u64>,
     /// Frames that are durable now.
     pub frames: u64,
 }
 
-/// The furthest state of a peer's disk that its node has told.
+/// The most advanced disk state that a peer has reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Remembered {
     pub(crate) incarnation: Incarnation,
@@ -37,14 +37,14 @@ pub(crate) struct Remembered {
     pub(crate) frames: u64,
 }
 
-/// How far the disks of peers were.
+/// The most advanced known state of each peer's disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerMemory(pub(crate) BTreeMap<NodeId, Remembered>);
 
-/// A disk is in an older state than its node once told.
+/// A disk is in an older state than its node once reported.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub enum SetBack {
-    /// Its count of starts is too low.
+    /// The count of starts is too low.
     #[error(
         "start {starts} of node {node} comes after its start {known}: its data directory was \
          copied or set back"
@@ -52,10 +52,10 @@ pub enum SetBack {
     Starts {
         node: NodeId,
         starts: u64,
-        /// What it said once.
+        /// The count of starts reported earlier.
         known: u64,
     },
-    /// Its log is too short.
+    /// The log is too short.
     #[error(
         "node {node} started with {frames} writes in its log, and had {known} before: its disk was \
          set back, or lost acknowledged writes"
@@ -63,16 +63,17 @@ pub enum SetBack {
     Log {
         node: NodeId,
         frames: u64,
-        /// What it said once.
+        /// The count of frames reported earlier.
         known: u64,
     },
 }
 
 impl PeerMemory {
-    /// Compares what a node says of its disk with what it said before, and remembers the newer.
+    /// Compares a node's report on its disk with its earlier ones, and remembers the newer state.
     ///
     /// # Errors
-    /// If the disk was set back. The memory stays as it was.
+    ///
+    /// If the disk was rolled back. The memory is then unchanged.
     pub fn meet(&mut self, node: NodeId, mark: &DiskMark) -> Result<(), SetBack> {
         let same_disk = |known: &&Remembered| known.incarnation == mark.incarnation;
         let known = self.0.get(&node).filter(same_disk).copied();
@@ -99,14 +100,14 @@ impl PeerMemory {
             incarnation: mark.incarnation,
             starts: mark.starts,
             boot: mark.boot,
-            // What a node says on two streams may arrive in any order.
+            // Reports on two streams may arrive in any order.
             frames: mark.frames.max(known.map_or(0, |known| known.frames)),
         };
         self.0.insert(node, newest);
         Ok(())
     }
 
-    /// The same memory, of these nodes only.
+    /// Returns a copy restricted to the nodes that `nodes` accepts.
     #[must_use]
     pub fn of(&self, nodes: impl Fn(NodeId) -> bool) -> PeerMemory {
         let known = self.0.iter().filter(|(node, _)| nodes(**node));
@@ -137,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_starts_with_all_that_it_told_is_believed() {
+    fn node_with_all_reported_frames_is_accepted() {
         let mut memory = PeerMemory::default();
         for mark in [
             mark(1, 1, 1),
@@ -152,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_was_set_back_is_noticed_however_much_it_writes_afterwards() {
+    fn rollback_is_detected_despite_later_writes() {
         let mut memory = PeerMemory::default();
         memory.meet(NODE, &mark(2, 40, 50)).unwrap();
         let again = memory.meet(NODE, &mark(3, 49, 99));
@@ -175,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_release_that_does_not_tell_its_frames_is_believed_and_nothing_is_forgotten_meanwhile() {
+    fn missing_frame_count_is_accepted_and_erases_nothing() {
         let mut memory = PeerMemory::default();
         memory.meet(NODE, &mark(2, 40, 50)).unwrap();
         let older_release = DiskMark {
@@ -188,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn another_disk_begins_anew() {
+    fn new_disk_starts_a_new_record() {
         let mut memory = PeerMemory::default();
         memory.meet(NODE, &mark(2, 40, 50)).unwrap();
         let other = DiskMark {

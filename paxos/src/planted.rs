@@ -4,7 +4,7 @@
 
 use std::cell::Cell;
 
-/// Declares the enumeration, what each is in words, and where the mistake was made before.
+/// Declares the enum of bugs, each with a description and a record of where it occurred before.
 macro_rules! planted {
     ($($name:ident = $doc:literal, $record:literal;)+) => {
         /// A classic mistake of a Paxos implementation, or one that was made here once.
@@ -25,7 +25,8 @@ macro_rules! planted {
                 }
             }
 
-            /// Who has made the mistake, or warned of it; empty if it is one of this crate's own.
+            /// Returns who made this mistake or warned of it; empty if it is one of this crate's
+            /// own.
             #[must_use]
             pub fn record(self) -> &'static str {
                 match self {
@@ -146,15 +147,15 @@ planted! {
 }
 
 impl Planted {
-    /// Rules whose loss another rule makes up for, as the model checker says: nothing finds these.
+    /// Bugs that no test finds, because another rule compensates, as the model checker shows.
     pub const SECOND_LINES: &[Planted] = &[
         Planted::AskedAfterStop,
         Planted::EchoAfterStop,
         Planted::EpochNotDurable,
     ];
 
-    /// Bugs that chance heals, or seldom brings about, each with the file and the name of a test
-    /// that plants it and shows what it costs.
+    /// Bugs that random simulation heals or rarely triggers, each with the file and name of a test
+    /// that plants it and shows the harm.
     pub const SHOWN_BY_TESTS: &[(Planted, &str, &str)] = &[
         (
             Planted::LearnerUnheard,
@@ -199,8 +200,8 @@ thread_local! {
     static PLANTED: Cell<Option<Planted>> = const { Cell::new(None) };
 }
 
-/// Plants a bug, or none, in all replicas and stores that run on this thread, until what this
-/// returns is dropped.
+/// Plants a bug, or none, in all replicas and stores on this thread, until the returned guard is
+/// dropped.
 #[must_use]
 pub fn plant(bug: Option<Planted>) -> Planting {
     Planting {
@@ -208,7 +209,7 @@ pub fn plant(bug: Option<Planted>) -> Planting {
     }
 }
 
-/// As long as it lives, a bug is planted.
+/// A guard that keeps a bug planted until it is dropped.
 #[derive(Debug)]
 pub struct Planting {
     before: Option<Planted>,

@@ -1,4 +1,4 @@
-//! How far one follower has come, as its leader knows, and what may be sent to it next.
+//! A leader's record of one follower's progress, and flow control for the entries sent to it.
 
 use std::collections::VecDeque;
 
@@ -9,31 +9,31 @@ use crate::types::{ConfirmNumber, Slot, Time};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[cfg_attr(not(feature = "model"), derive(Hash))]
 pub(crate) struct Progress {
-    /// Its log has come under the leader's ballot.
+    /// Whether the follower's log is under the leader's ballot.
     pub(crate) synced: bool,
-    /// Its last slot known to be durable under the leader's ballot.
+    /// The follower's last slot known to be durable under the leader's ballot.
     pub(crate) persisted: Slot,
     /// When `persisted` rose last.
     pub(crate) persisted_at: Time,
-    /// When entries were sent to it last.
+    /// When entries were last sent to the follower.
     pub(crate) sent_at: Time,
     /// The next slot to be sent.
     pub(crate) next: Slot,
     /// While not synced: where the part of the log that is exchanged at once ends, once chosen.
     pub(crate) sync_end: Option<Slot>,
-    /// The newest confirm round that it has echoed.
+    /// The newest confirm round that the follower has echoed.
     pub(crate) echoed: ConfirmNumber,
     pub(crate) last_heard: Time,
-    /// Something was sent to it since the last heartbeat was due.
+    /// Whether the follower was sent anything since the last heartbeat was due.
     pub(crate) sent_lately: bool,
     mode: Mode,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Mode {
-    /// What it has is not known for sure: one message at a time, sent again with every heartbeat.
+    /// The follower's position is uncertain: one message at a time, resent with every heartbeat.
     Probe { start: Slot, sent: bool },
-    /// Messages follow each other without waiting; the last slots of those that are on their way.
+    /// Messages are pipelined. `inflight` has the last slot of each message in flight.
     Replicate { inflight: VecDeque<Slot> },
 }
 
@@ -72,8 +72,8 @@ impl Progress {
         }
     }
 
-    /// The follower says that it has everything up to `received`, of which `settled` needs no
-    /// room on the way any more, and whether it misses something between that and what it got.
+    /// Handles a follower's report that it has all entries up to `received`. Messages up to
+    /// `settled` no longer count as in flight. `gap` means that it missed entries after `received`.
     pub(crate) fn heard(&mut self, received: Slot, settled: Slot, gap: bool) {
         match &mut self.mode {
             Mode::Replicate { inflight } => {
@@ -81,7 +81,7 @@ impl Progress {
                     inflight.pop_front();
                 }
                 if received >= self.next {
-                    // It has learnt from others what it was not sent.
+                    // The follower has learnt from others entries that it was not sent.
                     self.replicate_from(received.next());
                 } else if gap && received.next() < self.next {
                     self.probe_from(received.next());
@@ -91,21 +91,21 @@ impl Progress {
                 if received.next() >= self.next {
                     self.replicate_from(received.next());
                 } else if received.next() != *start && (gap || received >= *start) {
-                    // It has lost something since, or taken a part of what was sent.
+                    // The follower has lost entries since, or taken only part of the probe.
                     self.probe_from(received.next());
                 }
             }
         }
     }
 
-    /// Its log has come under the leader's ballot, and ends at `received`.
+    /// Records that the follower's log is under the leader's ballot and ends at `received`.
     pub(crate) fn came_under(&mut self, received: Slot) {
         self.synced = true;
         self.replicate_from(received.next());
     }
 
-    /// It has all entries and its log is still an older ballot's: it learnt them from others. One
-    /// message without entries brings it under the ballot; that may be lost too.
+    /// Records that the follower learnt all entries from others, but under an older ballot. One
+    /// empty message brings its log under the leader's ballot; that message may be lost too.
     pub(crate) fn lacks_only_the_ballot(&mut self) {
         self.probe_from(self.next);
     }
@@ -116,14 +116,14 @@ impl Progress {
         !self.synced && probing
     }
 
-    /// A heartbeat is due: what a probe sent may be lost, so it is sent again.
+    /// Resends the probe, which may be lost. Called when a heartbeat is due.
     pub(crate) fn retry(&mut self) {
         if let Mode::Probe { start, sent: true } = self.mode {
             self.probe_from(start);
         }
     }
 
-    /// Whether it is being sent what it lacks one message at a time.
+    /// Whether the follower is sent one message at a time.
     pub(crate) fn is_probing(&self) -> bool {
         matches!(self.mode, Mode::Probe { .. })
     }
@@ -146,8 +146,8 @@ impl Progress {
     }
 }
 
-/// Not how many messages are on their way, since no model has as many slots as there may be; nor
-/// what the next heartbeat would leave out, since a checker's heartbeats leave out nothing.
+/// Omits the messages in flight, since no model has enough slots to reach their limit, and
+/// `sent_lately`, since a checker's heartbeats skip no follower.
 #[cfg(feature = "model")]
 impl std::hash::Hash for Progress {
     fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_messages_than_the_limit_are_on_their_way() {
+    fn messages_in_flight_are_limited() {
         let mut progress = replicating(1);
         for last in 1..=INFLIGHT_MESSAGES_MAX as u64 {
             assert!(progress.may_send());
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_that_learnt_from_others_is_sent_what_follows() {
+    fn probe_skips_entries_learnt_from_others() {
         let mut progress = replicating(1);
         progress.sent(Slot(4));
         progress.heard(Slot(9), Slot(2), false);
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_probe_that_was_taken_in_part_goes_on_from_there() {
+    fn partly_accepted_probe_resumes_after_that_part() {
         let mut progress = Progress::new(Slot(5), Time(0));
         progress.sent(Slot(9));
         progress.heard(Slot(2), Slot(2), false);
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_an_exchange_is_kept_until_it_is_reached_or_anything_is_lost() {
+    fn sync_end_is_kept_until_reached_or_a_loss() {
         let mut progress = Progress::new(Slot(5), Time(0));
         progress.sync_end = Some(Slot(9));
         progress.heard(Slot(4), Slot(4), false);
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_that_lost_what_it_had_is_probed_from_further_back() {
+    fn follower_that_lost_entries_is_probed_further_back() {
         let mut progress = replicating(10);
         progress.sent(Slot(12));
         progress.heard(Slot(9), Slot(9), true);

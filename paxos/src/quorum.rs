@@ -1,4 +1,4 @@
-//! How many of the members make a quorum, and what a quorum has reached.
+//! Quorum sizes, and the highest value that a quorum has reached.
 //!
 //! Counts nodes, never messages: a node that reports twice still counts once.
 
@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_quorum_has_reached_does_not_depend_on_the_order_of_the_values() {
+    fn quorum_value_is_independent_of_order() {
         let three = quorum(2, 2, 3);
         for values in [[1, 5, 9], [9, 5, 1], [5, 9, 1]] {
             assert_eq!(three.accepted(values.to_vec()), 5);
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_accept_quorum_decides_with_fewer_and_a_leader_needs_more() {
+    fn small_accept_quorum_needs_a_larger_prepare_quorum() {
         let four = quorum(3, 2, 4);
         assert_eq!(four.accepted(vec![1, 2, 3, 4]), 3);
         assert!(four.is_accepted_by(2) && !four.is_accepted_by(1));

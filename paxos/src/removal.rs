@@ -6,8 +6,8 @@ use crate::core::Core;
 use crate::interface::Output;
 use crate::types::{Epoch, NodeId};
 
-/// A node that was removed stays until enough of the others know what it knows. It asks them for
-/// more, as any node without a vote does, and those that know of its removal say so.
+/// The state of a removed node, which stays until enough members know of its removal. It keeps
+/// asking them for entries like any learner, and informed members answer `Removed`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Removal {
     /// The nodes that have said that this one is removed.

@@ -1,6 +1,6 @@
 //! The replica: takes inputs, hands each to the part that it concerns, and moves between roles.
 //!
-//! Dispatch only; what the parts do is in their files.
+//! This file only dispatches; the logic of each part is in that part's file.
 
 use std::cmp::Ordering;
 
@@ -35,7 +35,7 @@ pub struct Replica {
     pub(crate) learning: Learning,
     pub(crate) removal: Option<Removal>,
     pub(crate) state: State,
-    /// What the disk had damaged, until all of it is replaced.
+    /// The last slot that the disk had damaged, until all damage is repaired.
     damaged: Option<Slot>,
 }
 
@@ -48,7 +48,7 @@ pub(crate) enum State {
 
 #[cfg_attr(feature = "sim", planted::bugs)]
 impl Replica {
-    /// A replica that goes on where `recovered` ended.
+    /// Builds a replica that resumes from `recovered`.
     ///
     /// # Errors
     ///
@@ -75,8 +75,8 @@ impl Replica {
         self.core.acceptor.tighten(bounds);
     }
 
-    /// Takes one input. Any number of inputs may be taken before the outputs are drained; what
-    /// they cause together then goes out together.
+    /// Handles one input. Any number of inputs may be handled before the outputs are drained; their
+    /// effects are then batched.
     pub fn handle(&mut self, now: Time, input: Input) {
         self.pass_time(now);
         match input {
@@ -115,7 +115,7 @@ impl Replica {
         self.core.announce(self.role());
     }
 
-    /// Proposes a payload; the slot that it has if it is decided. It is decided if the entry that
+    /// Proposes a payload and returns its slot. The proposal is decided if the entry that
     /// [`Output::Apply`] hands out for this slot has this leadership's ballot as its origin.
     ///
     /// # Errors
@@ -150,7 +150,7 @@ impl Replica {
         if let Some(output) = self.core.pop_output() {
             return Some(output);
         }
-        // All inputs are in: one write and one message to each peer carry what they caused.
+        // All inputs are handled: one write, and one message to each peer, carry their effects.
         if let Some(batch) = self.core.acceptor.begin_write(self.core.now) {
             self.core.output(Output::Persist(batch));
         }
@@ -173,7 +173,7 @@ impl Replica {
         learning.map_or(role, |learning| learning.min(role))
     }
 
-    /// What this replica is now.
+    /// Returns this replica's current role.
     #[must_use]
     pub fn role(&self) -> Role {
         match &self.state {
@@ -277,7 +277,7 @@ impl Replica {
         self.learning.tick(&mut self.core);
     }
 
-    /// Tells when what the disk had damaged is whole again, and durable.
+    /// Reports the repair once all damaged entries are replaced and durable.
     fn tell_repaired(&mut self) {
         let acceptor = &self.core.acceptor;
         let whole = acceptor.damaged().is_none() && acceptor.durable().is_clean();
@@ -346,7 +346,8 @@ impl Replica {
                 if let State::Candidate(candidate) = &mut self.state
                     && candidate.adopts_from(from)
                 {
-                    // What it lacks is in no log: it has to catch up before it can lead.
+                    // The missing entries are in no log, so the candidate must catch up before it
+                    // can lead.
                     self.step_down();
                     self.learning.offered(&mut self.core, from);
                 } else {
@@ -419,7 +420,7 @@ impl Replica {
         }
     }
 
-    /// Whether what comes under `ballot` may be taken; if so, the ballot is promised now.
+    /// Returns whether a message under `ballot` may be handled, and if so promises the ballot.
     fn admit(&mut self, from: NodeId, ballot: Ballot) -> bool {
         self.election.saw_ballot(ballot);
         let promised = self.core.acceptor.promised();
@@ -551,7 +552,7 @@ impl Replica {
         {
             keep_after = keep_after.min(slowest.max(cap));
         }
-        // Of damaged entries that it contains none is needed any more.
+        // Damaged entries that the snapshot covers are no longer needed.
         if let Some(damaged) = self.learning.damaged_up_to(meta.slot) {
             keep_after = keep_after.max(damaged);
         }
@@ -559,7 +560,7 @@ impl Replica {
         self.dispense_with_damaged(keep_after);
     }
 
-    /// Entries up to here are not needed any more: those that were damaged are not asked for.
+    /// Reports damaged entries up to `last` as repaired, because they are no longer needed.
     pub(crate) fn dispense_with_damaged(&mut self, last: Slot) {
         for slot in self.learning.dispense_with(last) {
             self.core.output(Output::Repaired(slot));

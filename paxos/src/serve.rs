@@ -12,7 +12,7 @@ use crate::limits::CHUNK_BYTES_MAX;
 use crate::message::{Behind, Body, Chunk, FetchChunk, Learn, Learned, Offer};
 use crate::types::{Entry, Epoch, LoadId, NodeId, Slot};
 
-/// Says that this replica has what the other one lacks.
+/// Sends `Behind` to tell a peer that this replica has entries that the peer lacks.
 pub(crate) fn hint(core: &mut Core, to: NodeId) {
     let decided = core.acceptor.log().decided();
     core.send(to, Body::Behind(Behind { decided }));
@@ -27,7 +27,7 @@ pub(crate) fn on_learn(core: &mut Core, from: NodeId, epoch: Epoch, learn: Learn
         if epoch >= core.epoch() {
             return;
         }
-        // It may have to know how its epoch ended before it may go.
+        // A removed node may have to learn how its epoch ended before it can leave.
     }
     if !removed && !core.membership.contains(from) {
         let now = core.now;
@@ -94,8 +94,8 @@ fn send_chunk(core: &mut Core, to: NodeId, fetch: FetchChunk, bytes: Bytes) {
     core.send(to, Body::Chunk(chunk));
 }
 
-/// Entries came from the store. None if they cannot be read there: another peer may have them.
-/// `false`: they are the own ones, and came at a wrong time.
+/// Handles entries read from the store; `entries` is empty if they were unreadable. Returns `false`
+/// if they were read for this replica itself and arrived at the wrong time.
 #[must_use]
 pub(crate) fn on_loaded(core: &mut Core, id: LoadId, entries: &[Entry]) -> bool {
     match core.loads.finish(id) {
@@ -118,7 +118,7 @@ pub(crate) fn on_loaded(core: &mut Core, id: LoadId, entries: &[Entry]) -> bool 
     true
 }
 
-/// Reads what the own store holds behind an entry that was damaged and has been put right.
+/// Requests the stored entries that follow a repaired one.
 pub(crate) fn load_own(core: &mut Core, last: Slot) {
     let first = core.acceptor.log().end().next();
     let what = Load::Own {
@@ -187,7 +187,7 @@ mod tests {
         [(2, Body::Learned(Learned { entries, decided }))]
     }
 
-    /// What is to be read from the store.
+    /// Returns the store reads that the core has requested.
     fn loads(core: &mut Core) -> Vec<(LoadId, u64, u64)> {
         let outputs = std::iter::from_fn(|| core.pop_output());
         let loads = outputs.filter_map(|output| match output {
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_asked_for_comes_from_memory_as_far_as_it_is_decided() {
+    fn decided_entries_are_served_from_memory() {
         let mut core = with_nine();
         assert_eq!(core.acceptor.log().first(), Slot(7));
         assert_eq!(asks(&mut core, 7, 8), learned(commands(7..=8, 1)));
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_in_memory_is_read_from_the_store() {
+    fn evicted_entries_are_read_from_the_store() {
         let mut core = with_nine();
         on_learn(&mut core, PEER, Epoch(1), learn(2, 20));
         let read = loads(&mut core);
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_cut_off_is_offered_as_a_snapshot() {
+    fn cut_entries_are_offered_as_a_snapshot() {
         let mut core = with_nine();
         core.acceptor.snapshot_taken(snapshot(5, 1), Slot(4));
         let meta = snapshot(5, 1);
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn only_nodes_without_a_vote_are_noted_as_learners_and_removed_ones_are_told() {
+    fn learners_are_tracked_and_removed_nodes_informed() {
         let mut core = with_nine();
         asks(&mut core, 9, 9);
         assert_eq!(core.learners.all(), []);
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_node_that_is_behind_in_epochs_is_told_how_its_epoch_ended() {
+    fn removed_node_is_told_how_its_epoch_ended() {
         let mut core = with_nine();
         core.membership.newest = NodeId(4);
         let mut told = |epoch| {
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_is_read_part_by_part_and_answered_by_nothing_if_it_is_not_there() {
+    fn snapshot_is_served_in_chunks_while_it_exists() {
         let mut core = with_nine();
         let bytes = CHUNK_BYTES_MAX as u64 + 10;
         let meta = SnapshotMeta {

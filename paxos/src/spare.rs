@@ -11,7 +11,7 @@ use crate::core::Core;
 use crate::progress::Progress;
 use crate::types::{NodeId, Time};
 
-/// Until when the entries for this follower wait, if it has any that do.
+/// Returns when the entries held back for `follower` are due, if any are held back.
 pub(crate) fn waits_until(
     core: &Core,
     followers: &BTreeMap<NodeId, Progress>,

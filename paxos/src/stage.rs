@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_staged_is_bounded_in_slots_and_in_bytes() {
+    fn stage_is_bounded_in_slots_and_bytes() {
         let mut many = Stage::default();
         (1..=OPEN_SLOTS_MAX + 5).for_each(|slot| many.offer(entry(slot, 0), Slot::NONE));
         assert_eq!(many.end(Slot::NONE), Slot(OPEN_SLOTS_MAX));

@@ -5,10 +5,10 @@ use serde::{Deserialize, Serialize};
 use crate::membership::Membership;
 use crate::types::{Ballot, Entry, PersistId, Slot};
 
-/// What one write makes durable, all or nothing, with one sync.
+/// The changes that one write makes durable, atomically and with one sync.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct WriteBatch {
-    /// Given back in `Input::Persisted`.
+    /// Echoed in `Input::Persisted`.
     pub id: PersistId,
     /// The highest ballot promised, if it rose.
     pub promised: Option<Ballot>,
@@ -25,21 +25,21 @@ pub struct WriteBatch {
     pub keep_from: Slot,
     /// Remove this slot and all after it before the entries are written.
     pub truncate_from: Option<Slot>,
-    /// Contiguous. The first follows what is left of the log, or, to repair damaged entries, lies
-    /// within it: those after the last one then stay.
+    /// Contiguous entries that continue the log after truncation. In a repair they lie within the
+    /// log, and later entries stay.
     pub entries: Vec<Entry>,
     /// Everything up to here is known to be decided. A hint: it may lag, but never lead.
     pub decided: Slot,
 }
 
-/// A state of the cell, written to a file of its own: what all decided entries up to `slot` made.
+/// Describes a snapshot: the state after all entries up to `slot`, stored in a separate file.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct SnapshotMeta {
-    /// The last slot whose entry is in it.
+    /// The last slot that the snapshot covers.
     pub slot: Slot,
-    /// The ballot under which that entry was first proposed; with the slot, its identity.
+    /// The ballot under which the entry at `slot` was first proposed; with the slot, its identity.
     pub origin: Ballot,
-    /// The membership after that entry.
+    /// The membership after the entry at `slot`.
     pub membership: Membership,
     /// Length of the state, bytes.
     pub bytes: u64,
@@ -47,7 +47,7 @@ pub struct SnapshotMeta {
     pub crc: u32,
 }
 
-/// What a store remembers.
+/// The state that a store recovers at startup.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Recovered {
     /// The voters, as far as this node knows.
@@ -71,7 +71,7 @@ pub struct Recovered {
 }
 
 impl Recovered {
-    /// What a store that nothing was ever written to remembers.
+    /// Returns the state of a store that was never written to.
     #[must_use]
     pub fn fresh(membership: Membership) -> Recovered {
         let floor = Ballot::floor(membership.epoch);

@@ -1,5 +1,4 @@
-//! What the tests of single parts share: a cell of three, its ballots and entries, and the core of
-//! node 1 to act on.
+//! Fixtures for unit tests: a cell of three, its ballots and entries, and the core of node 1.
 
 use bytes::Bytes;
 
@@ -71,7 +70,7 @@ pub(crate) fn recovered(entries: Vec<Entry>, round: u64) -> Recovered {
     }
 }
 
-/// Node 1, started from this.
+/// Builds the core of node 1 from `recovered`.
 pub(crate) fn core(recovered: Recovered) -> Core {
     let config = Config {
         node: OWN,
@@ -82,7 +81,7 @@ pub(crate) fn core(recovered: Recovered) -> Core {
     Core::new(&config, recovered, Time(0))
 }
 
-/// What the core has sent since the last call.
+/// Returns the messages that the core has sent since the last call.
 pub(crate) fn sent(core: &mut Core) -> Vec<(u64, Body)> {
     let outputs = std::iter::from_fn(|| core.pop_output());
     let sends = outputs.filter_map(|output| match output {
@@ -92,7 +91,7 @@ pub(crate) fn sent(core: &mut Core) -> Vec<(u64, Body)> {
     sends.collect()
 }
 
-/// Gives out the next write and ends it.
+/// Begins and completes the next write.
 pub(crate) fn write(core: &mut Core) -> WriteBatch {
     let batch = core
         .acceptor
@@ -105,7 +104,7 @@ pub(crate) fn write(core: &mut Core) -> WriteBatch {
     batch
 }
 
-/// Of every core here.
+/// Returns the timing of all cores in unit tests.
 pub(crate) fn timing() -> Timing {
     Timing::default()
 }

@@ -1,7 +1,7 @@
-//! A snapshot on its way from a peer: asked for part by part, resumed where it was interrupted.
+//! A resumable download of a peer's snapshot, part by part.
 //!
-//! The driver keeps the parts. Each question waits for the answer before, so a snapshot never
-//! stands in the way of what a leader sends.
+//! The driver stores the parts. Only one request is in flight at a time, so a snapshot never delays
+//! a leader's messages.
 
 #[cfg(test)]
 mod tests;
@@ -20,7 +20,7 @@ use crate::types::{NodeId, Time};
 pub(crate) struct Transfer {
     from: NodeId,
     meta: SnapshotMeta,
-    /// What came so far; unknown until the driver has said what it still has.
+    /// Bytes received so far; `None` until the driver has reported how many it still has.
     fetched: Option<u64>,
     stored: u64,
     asked: bool,
@@ -29,7 +29,7 @@ pub(crate) struct Transfer {
 }
 
 impl Transfer {
-    /// Asks the driver what it has of this snapshot.
+    /// Begins a transfer by asking the driver how much of the snapshot it already has.
     pub(crate) fn begin(core: &mut Core, from: NodeId, meta: SnapshotMeta) -> Transfer {
         let transfer = Transfer {
             from,
@@ -52,7 +52,7 @@ impl Transfer {
         &self.meta
     }
 
-    /// Takes a part; whether the transfer can go on.
+    /// Handles a part. Returns whether the transfer can continue.
     #[must_use]
     pub(crate) fn on_chunk(&mut self, core: &mut Core, from: NodeId, chunk: Chunk) -> bool {
         let this = from == self.from && (chunk.slot, chunk.crc) == (self.meta.slot, self.meta.crc);
@@ -78,7 +78,7 @@ impl Transfer {
         true
     }
 
-    /// The driver keeps so much. Where that is less than came, the rest is fetched again.
+    /// Handles the driver's count of stored bytes. Received bytes that it lost are fetched again.
     pub(crate) fn on_stored(&mut self, core: &mut Core, meta: &SnapshotMeta, stored: u64) {
         if *meta != self.meta || stored > self.meta.bytes {
             return;
@@ -101,7 +101,7 @@ impl Transfer {
         self.asked_at.plus_micros(core.timing.leader_timeout_micros)
     }
 
-    /// Asks again when there is no answer; whether it is worth going on.
+    /// Retries after a timeout. Returns whether the transfer should continue.
     #[must_use]
     pub(crate) fn tick(&mut self, core: &mut Core) -> bool {
         let timeout = core.timing.leader_timeout_micros;
@@ -117,7 +117,7 @@ impl Transfer {
         if !complete && self.fetched.is_some() {
             self.ask(core);
         } else if stands_still {
-            // The driver may take its time to store and to check, but it may have lost it, too.
+            // The driver may be slow to store and verify, but it may also have lost the snapshot.
             self.progress_at = core.now;
             (self.fetched, self.stored) = (None, 0);
             self.ask_what_is_stored(core);

@@ -45,7 +45,7 @@ impl Slot {
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Ballot {
-    /// The membership it is for.
+    /// The epoch that the ballot belongs to.
     pub epoch: Epoch,
     /// Rises with every attempt.
     pub round: u64,
@@ -85,7 +85,7 @@ impl Epoch {
     }
 }
 
-/// Microseconds since an arbitrary origin, on a monotonic clock that goes on during suspend.
+/// Microseconds since an arbitrary origin, on a monotonic clock that includes suspend.
 ///
 /// The driver reads the clock; this crate never does.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -127,17 +127,17 @@ impl fmt::Debug for CellId {
 )]
 pub struct Incarnation(pub u64);
 
-/// Whom a store belongs to.
+/// The cell, node and disk that a store belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     pub cell: CellId,
     /// The member of the cell.
     pub node: NodeId,
-    /// This disk of that member.
+    /// The member's present disk.
     pub incarnation: Incarnation,
 }
 
-/// What an entry of the log is for.
+/// The purpose of a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum EntryKind {
     /// The first entry of a leadership: everything after it, up to the next one, is its leader's.
@@ -179,9 +179,8 @@ impl EntryKind {
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Entry {
     pub slot: Slot,
-    /// The ballot under which it was first proposed.
+    /// The ballot under which the entry was first proposed.
     pub origin: Ballot,
-    /// What it is for.
     pub kind: EntryKind,
     /// The driver's bytes; empty for [`EntryKind::NewLeader`].
     pub payload: Bytes,
@@ -249,7 +248,7 @@ pub struct PersistId(pub u64);
 #[cfg_attr(not(feature = "model"), derive(Hash))]
 pub struct LoadId(pub u64);
 
-// To a model checker the names of requests say nothing: states that differ only in them are one.
+// Request IDs are not hashed, so a model checker merges states that differ only in them.
 #[cfg(feature = "model")]
 impl std::hash::Hash for PersistId {
     fn hash<H: std::hash::Hasher>(&self, _: &mut H) {}
@@ -303,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn ballots_are_ordered_by_epoch_and_then_by_round_and_then_by_node() {
+    fn ballots_are_ordered_by_epoch_round_and_node() {
         let ballot = |epoch, round, node| Ballot {
             epoch: Epoch(epoch),
             round,

@@ -11,7 +11,7 @@ use crate::types::{Ballot, Entry, EntryKind, Epoch, NodeId, Slot};
 /// Beyond this no log grows; it keeps arithmetic on slots far from its end.
 const SLOT_END: u64 = 1 << 62;
 
-/// The epoch whose voters a message is for. None if anyone may say it to anyone.
+/// Returns the epoch whose voters a message is for, or `None` if any node may send and receive it.
 pub(crate) fn epoch_of(message: &Message) -> Option<Epoch> {
     let ballot = match &message.body {
         Body::Prepare(prepare) => prepare.ballot,
@@ -34,7 +34,7 @@ pub(crate) fn epoch_of(message: &Message) -> Option<Epoch> {
     Some(ballot.epoch)
 }
 
-/// Whether the message is one that a right sender may have sent to `node`.
+/// Whether a correct sender could have sent this message to `node`.
 pub(crate) fn is_sound(node: NodeId, from: NodeId, message: &Message) -> bool {
     let theirs = |ballot: Ballot| ballot.node == from;
     let ours = |ballot: Ballot| ballot.node == node;
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn questions_for_entries_go_forward_from_the_first_slot_on() {
+    fn requested_ranges_must_be_valid() {
         let fetch = |first, last| {
             Body::Fetch(Fetch {
                 ballot: ballot(PEER),

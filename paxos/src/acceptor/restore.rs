@@ -13,7 +13,7 @@ impl Acceptor {
         (self.claimed > self.log.end()).then_some(self.claimed)
     }
 
-    /// A snapshot of the own state is durable and checked: the log may be cut before `keep_from`.
+    /// Records a durable, verified local snapshot. The log may then be cut before `keep_from`.
     pub(crate) fn snapshot_taken(&mut self, meta: SnapshotMeta, keep_from: Slot) {
         self.keep_from = keep_from.max(self.keep_from);
         self.news.snapshot = Some(meta.clone());
@@ -21,8 +21,8 @@ impl Acceptor {
         self.durable.numbers_changed();
     }
 
-    /// Puts a newer snapshot in the place of the log. Entries that follow it stay if the log has
-    /// the snapshot's last entry: else they followed another one, and lost.
+    /// Replaces the log with a newer snapshot. Later entries stay only if the log contains the
+    /// snapshot's last entry; otherwise they belong to a superseded log.
     pub(crate) fn install_snapshot(&mut self, meta: SnapshotMeta) {
         let slot = meta.slot;
         assert!(
@@ -34,11 +34,11 @@ impl Acceptor {
         if self.log.origin(slot) == Some(meta.origin) {
             let _ = self.log.decide(slot);
             if self.durable.is_unwritten(slot) && self.damaged().is_none() {
-                // What the store has ends before the snapshot.
+                // The stored log ends before the snapshot.
                 self.durable.restarted_before(slot.next(), self.log.end());
             }
         } else if self.damaged().is_some_and(|damaged| damaged > slot) {
-            // The store keeps what cannot be read, because it was acknowledged.
+            // The store keeps the unreadable entries, because they were acknowledged.
             self.log.restart(slot);
             self.durable.covered(slot);
         } else {
@@ -49,15 +49,15 @@ impl Acceptor {
         self.snapshot_taken(meta, slot.next());
     }
 
-    /// Puts the right copy of a damaged entry back. What is in memory is never damaged.
+    /// Writes an intact copy of a damaged entry to disk. Entries in memory are never damaged.
     pub(crate) fn repair(&mut self, entry: Entry) {
         if entry.slot >= self.keep_from && entry.slot <= self.log.decided() {
             self.durable.repair(entry);
         }
     }
 
-    /// Takes back into memory what the store holds behind an entry that was damaged: this acceptor
-    /// accepted it under this ballot.
+    /// Loads the stored entries that follow a repaired one back into memory. They were accepted
+    /// under `accepted`.
     pub(crate) fn reread(&mut self, accepted: Ballot, entries: &[Entry]) {
         for entry in entries {
             let next = entry.slot == self.log.end().next() && entry.slot <= self.claimed;
@@ -80,7 +80,7 @@ mod tests {
     use bytes::Bytes;
 
     #[test]
-    fn a_snapshot_of_entries_that_are_yet_to_be_written_takes_their_place_in_the_next_write() {
+    fn snapshot_replaces_unwritten_entries_in_next_write() {
         let membership = Membership::first((1..=3).map(NodeId)).unwrap();
         let ballot = Ballot {
             epoch: Epoch(1),

@@ -1,4 +1,4 @@
-//! An acceptor by itself: what it takes in, what it says of it, and what it has written.
+//! Unit tests of the acceptor: the entries it takes, its replies, and its writes.
 
 use super::*;
 use crate::limits::{OPEN_SLOTS_MAX, PAYLOAD_BYTES_MAX, WINDOW_BYTES_MAX};
@@ -10,7 +10,7 @@ fn fresh() -> Acceptor {
     Acceptor::new(Recovered::fresh(membership(1)))
 }
 
-/// With a log of these entries under this round, all of it durable.
+/// Builds an acceptor with a durable log of `entries`, accepted in `round`.
 fn with_log(entries: Vec<Entry>, round: u64) -> Acceptor {
     Acceptor::new(recovered(entries, round))
 }
@@ -52,7 +52,7 @@ fn unsynced(answer: &Answer) -> (Slot, bool) {
     }
 }
 
-/// Gives out the next write and ends it.
+/// Begins and completes the next write.
 fn write(acceptor: &mut Acceptor) -> WriteBatch {
     let batch = acceptor.begin_write(Time(0)).expect("something to write");
     acceptor.end_write(batch.id);
@@ -60,7 +60,7 @@ fn write(acceptor: &mut Acceptor) -> WriteBatch {
 }
 
 #[test]
-fn a_log_is_exchanged_only_when_all_of_it_has_come_and_then_in_one_write() {
+fn complete_log_is_exchanged_in_one_write() {
     let mut acceptor = with_log(commands(1..=3, 1), 1);
     acceptor.promise(ballot(2));
     write(&mut acceptor);
@@ -77,7 +77,7 @@ fn a_log_is_exchanged_only_when_all_of_it_has_come_and_then_in_one_write() {
 }
 
 #[test]
-fn what_is_decided_of_a_log_that_is_on_its_way_does_not_wait_for_the_rest() {
+fn decided_entries_do_not_wait_for_the_whole_sync() {
     let mut acceptor = fresh();
     acceptor.promise(ballot(2));
     let part = acceptor.on_sync(sync(2, commands(1..=3, 1), 4, 2));
@@ -86,7 +86,7 @@ fn what_is_decided_of_a_log_that_is_on_its_way_does_not_wait_for_the_rest() {
 }
 
 #[test]
-fn what_follows_the_end_of_a_new_leaders_log_is_removed() {
+fn sync_truncates_entries_past_the_leaders_log() {
     for last in [command(2, 2), command(2, 1)] {
         let mut acceptor = with_log(commands(1..=9, 1), 1);
         acceptor.promise(ballot(2));
@@ -97,7 +97,7 @@ fn what_follows_the_end_of_a_new_leaders_log_is_removed() {
 }
 
 #[test]
-fn a_part_that_does_not_continue_what_came_is_told_as_a_gap() {
+fn non_contiguous_sync_is_reported_as_a_gap() {
     let mut acceptor = fresh();
     acceptor.promise(ballot(2));
     let early = acceptor.on_sync(sync(2, commands(3..=4, 2), 4, 0));
@@ -113,7 +113,7 @@ fn a_part_that_does_not_continue_what_came_is_told_as_a_gap() {
 }
 
 #[test]
-fn a_part_of_one_ballots_log_is_not_continued_by_another_ballots() {
+fn staged_entries_are_not_continued_by_another_ballot() {
     let mut acceptor = fresh();
     acceptor.promise(ballot(2));
     let first = acceptor.on_sync(sync(2, commands(1..=2, 2), 5, 0));
@@ -150,7 +150,7 @@ fn an_accept_that_contradicts_the_log_appends_nothing() {
 }
 
 #[test]
-fn behind_a_gap_nothing_is_appended_and_the_gap_is_told() {
+fn accept_after_a_gap_only_reports_the_gap() {
     let mut acceptor = with_log(commands(1..=3, 1), 1);
     let answer = acceptor.on_accept(accept(1, 5, commands(5..=6, 1), 0));
     assert_eq!(answer.durable, None);
@@ -162,7 +162,7 @@ fn behind_a_gap_nothing_is_appended_and_the_gap_is_told() {
 }
 
 #[test]
-fn what_is_open_is_bounded_whatever_a_leader_sends() {
+fn undecided_entries_are_bounded() {
     let mut acceptor = with_log(Vec::new(), 1);
     for first in (1..=2 * OPEN_SLOTS_MAX).step_by(1024) {
         acceptor.on_accept(accept(1, first, commands(first..=first + 1023, 1), 0));
@@ -171,7 +171,7 @@ fn what_is_open_is_bounded_whatever_a_leader_sends() {
 }
 
 #[test]
-fn a_confirm_round_that_comes_with_entries_is_echoed_once_before_they_are_durable() {
+fn confirm_is_echoed_once_before_entries_are_durable() {
     let mut acceptor = with_log(Vec::new(), 1);
     let answer = acceptor.on_accept(accept(1, 1, commands(1..=1, 1), 1));
     assert_eq!(answer.now.expect("an echo").confirm, ConfirmNumber(1));
@@ -181,7 +181,7 @@ fn a_confirm_round_that_comes_with_entries_is_echoed_once_before_they_are_durabl
 }
 
 #[test]
-fn the_entry_that_ends_the_epoch_silences_the_round_that_comes_with_it_and_all_later_ones() {
+fn stop_entry_silences_confirm_echoes() {
     let mut acceptor = with_log(Vec::new(), 1);
     acceptor.on_accept(accept(1, 1, commands(1..=1, 1), 1));
     let answer = acceptor.on_accept(accept(1, 2, vec![stop(2, 1)], 2));
@@ -214,7 +214,7 @@ fn a_write_carries_ballots_that_changed_and_no_others() {
 }
 
 #[test]
-fn a_decided_stop_entry_counts_as_decided_on_disk_with_the_epoch_that_it_begins() {
+fn stop_is_stored_as_decided_with_the_next_epoch() {
     let mut acceptor = with_log(Vec::new(), 1);
     let entries = vec![command(1, 1), stop(2, 1)];
     let decided = Slot(2);
@@ -234,7 +234,7 @@ fn a_decided_stop_entry_counts_as_decided_on_disk_with_the_epoch_that_it_begins(
 
 /// A disk that lost an old entry has the logs of several epochs behind it.
 #[test]
-fn the_end_of_an_earlier_epoch_that_is_met_again_ends_nothing() {
+fn stop_entry_of_an_earlier_epoch_is_ignored() {
     let floor = Ballot::floor(Epoch(2));
     let damaged = Recovered {
         promised: floor,
@@ -255,7 +255,7 @@ fn the_end_of_an_earlier_epoch_that_is_met_again_ends_nothing() {
 }
 
 #[test]
-fn the_end_of_the_present_epoch_is_remembered_over_a_restart_before_it_is_decided() {
+fn undecided_stop_entry_survives_a_restart() {
     let acceptor = with_log(vec![command(1, 1), stop(2, 1)], 1);
     assert_eq!(acceptor.log().stop(), Some(Slot(2)));
 }
@@ -271,7 +271,7 @@ fn an_acceptor_learns_no_faster_than_its_disk_writes() {
 }
 
 #[test]
-fn nor_does_it_learn_more_bytes_than_one_write_may_have() {
+fn acceptor_learns_at_most_one_write_of_bytes() {
     let mut acceptor = fresh();
     let payload = bytes::Bytes::from(vec![0; PAYLOAD_BYTES_MAX]);
     while acceptor.has_room_to_learn() {
@@ -286,7 +286,7 @@ fn nor_does_it_learn_more_bytes_than_one_write_may_have() {
 }
 
 #[test]
-fn what_follows_a_snapshot_stays_if_the_log_has_its_last_entry() {
+fn matching_snapshot_keeps_later_entries() {
     let mut acceptor = with_log(commands(1..=9, 1), 1);
     acceptor.install_snapshot(snapshot(5, 1));
     assert_eq!(acceptor.log().decided(), Slot(5));
@@ -295,7 +295,7 @@ fn what_follows_a_snapshot_stays_if_the_log_has_its_last_entry() {
 }
 
 #[test]
-fn what_followed_another_entry_than_the_snapshots_last_is_given_up() {
+fn conflicting_snapshot_drops_later_entries() {
     for (entries, round) in [(commands(1..=9, 1), 2), (commands(1..=3, 1), 1)] {
         let mut acceptor = with_log(entries, 1);
         acceptor.install_snapshot(snapshot(5, round));
@@ -306,7 +306,7 @@ fn what_followed_another_entry_than_the_snapshots_last_is_given_up() {
     }
 }
 
-/// A log of which the disk lost slot 2, and had four.
+/// Builds an acceptor whose disk lost slot 2 of four.
 fn damaged() -> Acceptor {
     Acceptor::new(Recovered {
         promised: ballot(1),
@@ -318,7 +318,7 @@ fn damaged() -> Acceptor {
 }
 
 #[test]
-fn what_a_disk_lost_behind_a_snapshot_is_not_forgotten_by_installing_it() {
+fn damage_after_a_snapshot_survives_its_install() {
     let mut acceptor = damaged();
     acceptor.install_snapshot(snapshot(3, 1));
     assert_eq!(acceptor.damaged(), Some(Slot(4)));
@@ -330,7 +330,7 @@ fn what_a_disk_lost_behind_a_snapshot_is_not_forgotten_by_installing_it() {
 }
 
 #[test]
-fn another_log_takes_the_place_of_what_a_disk_lost() {
+fn new_log_replaces_damaged_entries() {
     let mut acceptor = damaged();
     acceptor.promise(ballot(2));
     let answer = acceptor.on_sync(sync(2, commands(1..=2, 2), 2, 0));
@@ -340,7 +340,7 @@ fn another_log_takes_the_place_of_what_a_disk_lost() {
 }
 
 #[test]
-fn entries_are_taken_back_from_the_disk_only_as_the_log_that_was_accepted() {
+fn reread_entries_must_match_the_accepted_log() {
     let back = commands(3..=4, 1);
     let mended = |round: u64| {
         let mut acceptor = damaged();
@@ -370,7 +370,7 @@ fn entries_are_taken_back_from_the_disk_only_as_the_log_that_was_accepted() {
     assert_eq!(writing.log().end(), Slot(1), "something is to be written");
 }
 
-/// An acceptor that has a new snapshot and has not told its store of it.
+/// Builds an acceptor with a new snapshot that its store has not recorded yet.
 fn with_news_of_a_snapshot() -> Acceptor {
     let mut acceptor = with_log(Vec::new(), 1);
     let (decided, entries) = (Slot(5), commands(1..=5, 1));
@@ -384,7 +384,7 @@ fn with_news_of_a_snapshot() -> Acceptor {
 }
 
 #[test]
-fn a_repair_cuts_nothing_and_tells_nothing_but_the_entries() {
+fn repair_write_contains_only_entries() {
     let mut acceptor = with_news_of_a_snapshot();
     acceptor.repair(command(2, 1));
     acceptor.repair(command(6, 1));

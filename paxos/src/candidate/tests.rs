@@ -14,7 +14,7 @@ fn own() -> Ballot {
     }
 }
 
-/// A candidate and what it has. Takes answers of others, and says whether it leads then.
+/// A candidate and its core. The methods deliver answers and return whether it then leads.
 struct Campaign {
     core: Core,
     candidate: Candidate,
@@ -96,9 +96,9 @@ fn later(core: &mut Core, micros: u64) {
 }
 
 #[test]
-fn nobody_is_asked_before_the_own_promise_is_durable() {
+fn prepare_waits_until_own_promise_is_durable() {
     let mut core = core(recovered(commands(1..=1, 1), 1));
-    // A write from before the campaign is on its way.
+    // A write from before the campaign is in flight.
     core.acceptor.learn(vec![command(1, 1), command(2, 1)]);
     let before = core.acceptor.begin_write(core.now).expect("slot 2");
     let mut candidate = Candidate::begin(&mut core, own());
@@ -144,7 +144,7 @@ fn a_promise_counts_only_for_the_campaign_that_asked_for_it() {
 }
 
 #[test]
-fn the_log_of_the_highest_ballot_is_adopted_and_not_a_longer_one() {
+fn highest_ballot_beats_a_longer_log() {
     let mut it = Campaign::begin(recovered(commands(1..=5, 1), 1));
     assert!(!it.promised(2, promise(2, 1, 0)));
     assert_eq!(it.sent(), [(2, fetch(2, 1, 1))]);
@@ -164,7 +164,7 @@ fn a_candidate_whose_log_is_the_best_leads_at_once() {
 }
 
 #[test]
-fn of_a_log_of_the_own_ballot_only_what_is_missing_is_fetched() {
+fn only_missing_entries_of_same_ballot_are_fetched() {
     let mut it = Campaign::begin(recovered(commands(1..=2, 1), 1));
     assert!(!it.promised(3, promise(1, 4, 0)));
     assert_eq!(it.sent(), [(3, fetch(1, 3, 4))]);
@@ -173,7 +173,7 @@ fn of_a_log_of_the_own_ballot_only_what_is_missing_is_fetched() {
 }
 
 #[test]
-fn entries_count_only_from_who_was_asked_under_the_own_ballot_and_not_twice() {
+fn unrequested_and_duplicate_entries_are_ignored() {
     let mut it = Campaign::begin(recovered(Vec::new(), 1));
     assert!(!it.promised(2, promise(2, 3, 0)));
     it.sent();
@@ -187,7 +187,7 @@ fn entries_count_only_from_who_was_asked_under_the_own_ballot_and_not_twice() {
     assert_eq!(it.sent(), [(2, fetch(2, 2, 3))]);
     assert!(!it.fetched(2, entries(1..=1, 2)));
     assert_eq!(it.sent(), [], "a repeated answer asks for nothing");
-    // What lies behind the log that was described is not part of it.
+    // Entries past the end that the promise described are ignored.
     assert!(it.fetched(2, entries(2..=5, 2)));
     assert_eq!(it.core.acceptor.log().end(), Slot(4));
 }
@@ -203,7 +203,7 @@ fn a_promise_that_comes_while_a_log_is_fetched_changes_nothing() {
 }
 
 #[test]
-fn what_is_decided_of_the_log_that_is_adopted_is_learnt_first() {
+fn decided_entries_are_learnt_before_fetching() {
     let mut it = Campaign::begin(recovered(Vec::new(), 1));
     assert!(!it.candidate.adopts_from(NodeId(2)));
     assert!(!it.promised(2, promise(2, 4, 3)));
@@ -260,11 +260,11 @@ fn prepares_and_fetches_are_repeated_with_every_heartbeat() {
 }
 
 #[test]
-fn a_candidate_that_hears_nothing_new_for_two_timeouts_gives_up() {
+fn candidate_gives_up_after_two_idle_timeouts() {
     let mut it = Campaign::begin(recovered(Vec::new(), 1));
     let patience = 2 * it.core.timing.leader_timeout_micros;
     assert!(it.tick_after(patience));
-    // Anything new begins that anew.
+    // Any progress restarts the timeout.
     assert!(!it.promised(2, promise(2, 3, 0)));
     assert!(it.tick_after(patience));
     assert!(!it.fetched(2, entries(1..=1, 2)));
@@ -284,7 +284,7 @@ fn a_candidate_waits_for_its_own_disk_as_long_as_that_may_take() {
 }
 
 #[test]
-fn a_candidate_that_has_asked_is_not_made_patient_by_other_writes() {
+fn unrelated_writes_do_not_extend_a_campaign() {
     let mut it = Campaign::begin(recovered(Vec::new(), 1));
     it.core.acceptor.learn(vec![command(1, 1)]);
     it.core.acceptor.begin_write(it.core.now).expect("slot 1");
@@ -298,7 +298,7 @@ fn a_candidate_that_has_asked_is_not_made_patient_by_other_writes() {
 }
 
 #[test]
-fn who_lacks_promises_of_a_quorum_does_not_lead_however_often_one_node_promises() {
+fn repeated_promises_do_not_make_a_quorum() {
     let five = crate::membership::Membership::first((1..=5).map(NodeId)).unwrap();
     let mut it = Campaign::begin(Recovered::fresh(five));
     let fresh = Promise {

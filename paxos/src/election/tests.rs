@@ -16,7 +16,7 @@ fn start(recovered: Recovered) -> (Core, Election) {
     (core, election)
 }
 
-/// A node whose first round of questions is on its way.
+/// Builds a node whose first round of pings is in flight.
 fn asking() -> (Core, Election) {
     let (mut core, mut election) = start(recovered(commands(1..=3, 1), 1));
     assert!(!election.tick(&mut core));
@@ -51,7 +51,7 @@ fn campaigns(core: &mut Core, election: &mut Election) -> bool {
 }
 
 #[test]
-fn the_timeout_shrinks_to_half_while_the_leader_is_punctual_and_one_long_gap_restores_it() {
+fn leader_timeout_adapts_to_gaps_between_messages() {
     let (mut core, mut election) = start(recovered(Vec::new(), 1));
     core.timing = crate::Timing::default();
     let mut timeout_after = |gaps: u64, micros: u64| {
@@ -72,7 +72,7 @@ fn the_timeout_shrinks_to_half_while_the_leader_is_punctual_and_one_long_gap_res
 }
 
 #[test]
-fn a_node_that_hears_its_leader_asks_nobody_until_the_timeout_has_passed() {
+fn follower_sends_no_pings_before_the_timeout() {
     let (mut core, mut election) = start(recovered(Vec::new(), 1));
     election.heard(&core, Some(NodeId(2)));
     assert_eq!(election.leader(), Some(NodeId(2)));
@@ -94,7 +94,7 @@ fn a_node_that_hears_its_leader_asks_nobody_until_the_timeout_has_passed() {
 }
 
 #[test]
-fn a_candidate_that_was_heard_does_not_take_the_place_of_a_known_leader() {
+fn candidate_does_not_replace_a_known_leader() {
     let (core, mut election) = start(recovered(Vec::new(), 1));
     election.heard(&core, Some(NodeId(2)));
     election.heard(&core, None);
@@ -105,7 +105,7 @@ fn a_candidate_that_was_heard_does_not_take_the_place_of_a_known_leader() {
 }
 
 #[test]
-fn a_node_campaigns_when_a_quorum_has_answered_and_nobody_is_happy() {
+fn node_campaigns_when_a_quorum_has_no_leader() {
     let (mut core, mut election) = asking();
     election.on_pong(&core, NodeId(2), answer());
     assert!(campaigns(&mut core, &mut election));
@@ -113,7 +113,7 @@ fn a_node_campaigns_when_a_quorum_has_answered_and_nobody_is_happy() {
 }
 
 #[test]
-fn when_all_have_answered_the_end_of_the_round_is_not_waited_for() {
+fn round_ends_early_when_all_peers_answer() {
     let (mut core, mut election) = asking();
     election.on_pong(&core, NodeId(2), answer());
     assert_eq!(election.campaign_at, None);
@@ -127,7 +127,7 @@ fn when_all_have_answered_the_end_of_the_round_is_not_waited_for() {
 }
 
 #[test]
-fn a_leader_whose_process_has_ended_is_not_missed_first_and_not_asked() {
+fn ended_leader_is_neither_awaited_nor_pinged() {
     let (mut core, mut election) = start(recovered(commands(1..=3, 1), 1));
     election.heard(&core, Some(NodeId(2)));
     election.peer_ended(core.now, NodeId(3));
@@ -142,7 +142,7 @@ fn a_leader_whose_process_has_ended_is_not_missed_first_and_not_asked() {
 }
 
 #[test]
-fn nobody_campaigns_without_answers_or_against_one_who_is_happy() {
+fn no_campaign_without_answers_or_with_a_happy_peer() {
     let happy = Pong {
         happy: true,
         ..answer()
@@ -177,7 +177,7 @@ fn nobody_campaigns_without_answers_or_against_one_who_is_happy() {
 }
 
 #[test]
-fn nodes_whose_answers_take_longer_than_a_round_elect_a_leader_all_the_same() {
+fn leader_is_elected_despite_slow_answers() {
     let (mut core, mut election) = start(recovered(commands(1..=3, 1), 1));
     let distance = timing().leader_timeout_micros / 2;
     assert!(distance > timing().round_micros);
@@ -201,7 +201,7 @@ fn nodes_whose_answers_take_longer_than_a_round_elect_a_leader_all_the_same() {
 }
 
 #[test]
-fn to_campaign_takes_enough_nodes_to_be_elected_and_enough_to_lead() {
+fn campaign_needs_both_quorums() {
     for (prepare, accept) in [(3, 2), (2, 3)] {
         let first = Membership::first((1..=4).map(NodeId)).unwrap();
         let membership = Membership {
@@ -219,7 +219,7 @@ fn to_campaign_takes_enough_nodes_to_be_elected_and_enough_to_lead() {
 }
 
 #[test]
-fn answers_from_before_a_leader_was_heard_say_nothing_any_more() {
+fn hearing_a_leader_discards_earlier_answers() {
     let (mut core, mut election) = asking();
     election.on_pong(&core, NodeId(2), answer());
     election.heard(&core, Some(NodeId(3)));
@@ -231,7 +231,7 @@ fn answers_from_before_a_leader_was_heard_say_nothing_any_more() {
 }
 
 #[test]
-fn a_planned_campaign_is_dropped_when_the_next_round_says_otherwise() {
+fn later_round_can_cancel_a_planned_campaign() {
     let (mut core, mut election) = asking();
     election.on_pong(&core, NodeId(2), answer());
     election.on_pong(&core, NodeId(3), answer());
@@ -261,7 +261,7 @@ fn a_node_whose_disk_lost_something_does_not_campaign() {
 }
 
 #[test]
-fn whoever_has_a_better_log_is_given_precedence() {
+fn peer_with_a_better_log_campaigns_first() {
     let longer = Pong {
         end: Slot(4),
         ..answer()
@@ -315,7 +315,7 @@ fn a_ballot_is_above_all_that_were_heard_of_in_this_epoch() {
 }
 
 #[test]
-fn an_epoch_that_begins_is_asked_about_at_once() {
+fn new_epoch_starts_a_round_at_once() {
     let (mut core, mut election) = start(recovered(Vec::new(), 1));
     election.heard(&core, Some(NodeId(2)));
     later(&mut core, 10);

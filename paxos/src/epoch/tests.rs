@@ -1,11 +1,11 @@
-//! The step from one membership to the next, and what a node makes of its own removal.
+//! Changes of membership, and how a node handles its own removal.
 
 use super::*;
 use crate::interface::{Config, Timing};
 use crate::stored::Recovered;
 use crate::testing::{OWN, ballot, commands, membership, recovered, snapshot, stop};
 
-/// Node 1 in the second epoch of three members, with so much decided.
+/// Builds the state of node 1 of three in the second epoch, decided up to `decided`.
 fn second(decided: u64) -> Recovered {
     Recovered {
         decided: Slot(decided),
@@ -54,7 +54,7 @@ fn a_snapshot_brings_its_epoch_with_it() {
 }
 
 #[test]
-fn a_snapshot_of_an_earlier_epoch_is_only_for_a_disk_that_lost_something() {
+fn only_a_damaged_node_installs_an_old_epochs_snapshot() {
     let mut whole = replica(second(3));
     whole.install(of_epoch(9, 1));
     assert_eq!(outputs(&mut whole), []);
@@ -85,7 +85,7 @@ fn retired(replica: &mut Replica) -> bool {
 }
 
 #[test]
-fn a_node_that_was_removed_is_needed_until_a_quorum_of_the_others_knows() {
+fn removed_node_stays_until_a_quorum_knows() {
     let mut replica = replica(recovered(commands(1..=3, 1), 1));
     replica.enter_epoch(without_own());
     assert!(outputs(&mut replica).contains(&Output::Removed(Epoch(2))));
@@ -100,14 +100,14 @@ fn a_node_that_was_removed_is_needed_until_a_quorum_of_the_others_knows() {
 }
 
 #[test]
-fn a_node_that_was_removed_is_so_after_a_restart_too() {
+fn removal_survives_a_restart() {
     let mut replica = replica(Recovered::fresh(without_own()));
     assert!(outputs(&mut replica).contains(&Output::Removed(Epoch(2))));
     assert!(replica.removal.is_some());
 }
 
 #[test]
-fn a_node_that_was_away_when_it_was_removed_ends_when_a_member_or_a_seed_says_so() {
+fn absent_node_retires_when_told_of_its_removal() {
     let away = || replica(recovered(commands(1..=3, 1), 1));
     for (from, epoch, ends) in [(3, 2, true), (2, 2, true), (9, 2, false), (3, 1, false)] {
         let mut replica = away();
@@ -122,11 +122,11 @@ fn a_node_that_was_away_when_it_was_removed_ends_when_a_member_or_a_seed_says_so
 }
 
 #[test]
-fn a_node_that_accepted_the_end_of_its_epoch_asks_about_it_when_it_is_said_to_be_removed() {
+fn node_that_accepted_stop_asks_before_retiring() {
     let mut ending = commands(1..=3, 1);
     ending.push(stop(4, 1));
     let ended = recovered(ending, 1);
-    // What cannot be read any more may be such an end.
+    // An unreadable entry may be a stop entry.
     let damaged = Recovered {
         claimed: Slot(4),
         ..recovered(commands(1..=3, 1), 1)
@@ -141,14 +141,14 @@ fn a_node_that_accepted_the_end_of_its_epoch_asks_about_it_when_it_is_said_to_be
                 if matches!(message.body, Body::Learn(_)))
         });
         assert!(asked, "{said:?}");
-        // Voters of a later epoch have all that precedes them.
+        // Voters of a later epoch have all entries of the earlier ones.
         replica.on_removed(NodeId(3), Epoch(3));
         assert!(retired(&mut replica));
     }
 }
 
 #[test]
-fn entering_an_epoch_gives_up_what_was_open_and_promises_the_lowest_ballot() {
+fn new_epoch_resets_open_entries_and_promise() {
     let mut replica = replica(recovered(commands(1..=3, 1), 1));
     assert_eq!(replica.status().promised, ballot(1));
     replica.enter_epoch(membership(2));

@@ -1,5 +1,4 @@
-//! A leadership by itself: what counts as decided and confirmed, what is sent to whom, and when it
-//! ends.
+//! Unit tests of a leadership: decisions, confirms, messages to followers, and stepping down.
 
 mod spare;
 
@@ -83,7 +82,7 @@ fn propose(core: &mut Core, leader: &mut Leader) -> Slot {
     slot.expect("there is room")
 }
 
-/// Proposes so many commands and sends them as they come.
+/// Proposes `count` commands and replicates each at once.
 fn propose_many(core: &mut Core, leader: &mut Leader, count: usize) {
     for _ in 0..count {
         propose(core, leader);
@@ -99,7 +98,8 @@ fn later(core: &mut Core, micros: u64) {
     core.now = core.now.plus_micros(micros);
 }
 
-/// To whom, whether as an exchange of logs, the first slot and the last.
+/// Returns the receiver, whether it is a `Sync`, the first slot and the entry count of each message
+/// sent.
 fn slots_sent(core: &mut Core) -> Vec<(u64, bool, u64, usize)> {
     let sends = sent(core).into_iter().map(|(to, body)| match body {
         Body::Sync(sync) => (to, true, sync.first.0, sync.entries.len()),
@@ -110,7 +110,7 @@ fn slots_sent(core: &mut Core) -> Vec<(u64, bool, u64, usize)> {
 }
 
 #[test]
-fn a_leadership_begins_with_its_own_entry_and_with_what_promises_told() {
+fn leadership_starts_from_new_leader_and_promises() {
     let (core, leader) = leading_after(recovered(commands(1..=5, 1), 1), &[(2, 3)]);
     let first = core
         .acceptor
@@ -128,7 +128,7 @@ fn a_leadership_begins_with_its_own_entry_and_with_what_promises_told() {
 }
 
 #[test]
-fn nothing_is_put_behind_the_end_of_an_epoch_that_was_adopted() {
+fn nothing_is_appended_after_an_adopted_stop() {
     let log = vec![command(1, 1), stop(2, 1)];
     let (mut core, mut leader) = leading_after(recovered(log, 1), &[(2, 0)]);
     assert_eq!(core.acceptor.log().end(), Slot(2));
@@ -142,7 +142,7 @@ fn nothing_is_put_behind_the_end_of_an_epoch_that_was_adopted() {
 }
 
 #[test]
-fn a_slot_is_decided_when_a_quorum_of_disks_has_it_the_own_one_counted_like_others() {
+fn slot_is_decided_when_durable_on_any_quorum() {
     let (mut core, mut leader) = leading_after(recovered(Vec::new(), 1), &[(2, 0)]);
     leader.on_accepted(&mut core, NodeId(2), synced(1, 1, 0));
     assert_eq!(
@@ -162,7 +162,7 @@ fn a_slot_is_decided_when_a_quorum_of_disks_has_it_the_own_one_counted_like_othe
 }
 
 #[test]
-fn what_is_only_received_does_not_count() {
+fn entries_count_only_once_durable() {
     let (mut core, mut leader) = leading_after(recovered(Vec::new(), 1), &[(2, 0)]);
     write(&mut core);
     leader.on_accepted(&mut core, NodeId(2), unsynced(1, false));
@@ -171,7 +171,7 @@ fn what_is_only_received_does_not_count() {
 }
 
 #[test]
-fn an_answer_that_cannot_be_true_or_is_to_another_ballot_changes_nothing() {
+fn impossible_or_stale_acks_are_ignored() {
     let (mut core, mut leader) = leading_after(recovered(Vec::new(), 1), &[(2, 0)]);
     write(&mut core);
     leader.replicate(&mut core);
@@ -199,7 +199,7 @@ fn an_answer_that_cannot_be_true_or_is_to_another_ballot_changes_nothing() {
 }
 
 #[test]
-fn a_confirm_is_given_once_for_a_round_that_a_quorum_has_echoed() {
+fn round_echoed_by_a_quorum_is_confirmed_once() {
     let (mut core, mut leader) = established();
     assert_eq!(leader.confirm(&core), Some(ConfirmNumber(1)));
     leader.replicate(&mut core);
@@ -219,7 +219,7 @@ fn a_confirm_is_given_once_for_a_round_that_a_quorum_has_echoed() {
 }
 
 #[test]
-fn no_confirm_is_given_before_the_first_entry_of_the_leadership_is_decided() {
+fn no_confirm_before_new_leader_is_decided() {
     let (mut core, mut leader) = leading_after(recovered(Vec::new(), 1), &[(2, 0)]);
     assert_eq!(leader.confirm(&core), Some(ConfirmNumber(1)));
     leader.replicate(&mut core);
@@ -251,7 +251,7 @@ fn a_round_goes_with_entries_where_there_are_some() {
 }
 
 #[test]
-fn a_log_of_an_older_ballot_is_exchanged_up_to_an_end_that_stays_and_then_continued() {
+fn older_log_is_synced_to_a_fixed_end_then_continued() {
     let (mut core, mut leader) = leading_after(recovered(commands(1..=2, 1), 1), &[(2, 0)]);
     leader.replicate(&mut core);
     assert_eq!(slots_sent(&mut core), [(2, true, 1, 3), (3, true, 4, 0)]);
@@ -279,7 +279,7 @@ fn a_log_of_an_older_ballot_is_exchanged_up_to_an_end_that_stays_and_then_contin
 }
 
 #[test]
-fn who_has_learnt_all_entries_from_others_is_only_brought_under_the_ballot() {
+fn caught_up_follower_gets_an_empty_sync() {
     let (mut core, mut leader) = leading_after(recovered(Vec::new(), 1), &[(2, 0)]);
     leader.replicate(&mut core);
     assert_eq!(slots_sent(&mut core), [(2, true, 1, 1), (3, true, 2, 0)]);
@@ -298,7 +298,7 @@ fn who_has_learnt_all_entries_from_others_is_only_brought_under_the_ballot() {
 }
 
 #[test]
-fn who_has_learnt_all_that_was_exchanged_is_brought_under_the_ballot_though_the_log_goes_on() {
+fn caught_up_follower_syncs_while_log_grows() {
     let (mut core, mut leader) = leading_after(recovered(commands(1..=4, 1), 1), &[(2, 0), (3, 4)]);
     core.acceptor.tighten(Bounds {
         message_entries_bytes: 1,
@@ -311,7 +311,8 @@ fn who_has_learnt_all_that_was_exchanged_is_brought_under_the_ballot_though_the_
     leader.replicate(&mut core);
     propose(&mut core, &mut leader);
     outputs(&mut core);
-    // All of it is lost on the way, and learnt from node 3. Slot 6 belongs to no exchange yet.
+    // All messages are lost, and node 2 learns the entries from node 3. Slot 6 belongs to no
+    // exchange yet.
     leader.on_accepted(&mut core, NodeId(2), unsynced(5, false));
     leader.replicate(&mut core);
     let to_node_2 = slots_sent(&mut core).into_iter().find(|sent| sent.0 == 2);
@@ -319,7 +320,7 @@ fn who_has_learnt_all_that_was_exchanged_is_brought_under_the_ballot_though_the_
 }
 
 #[test]
-fn heartbeats_go_to_those_who_were_sent_nothing_lately() {
+fn heartbeats_go_only_to_idle_followers() {
     let (mut core, mut leader) = established();
     assert!(leader.tick(&mut core), "the first is due at once");
     outputs(&mut core);
@@ -342,7 +343,7 @@ fn heartbeats_go_to_those_who_were_sent_nothing_lately() {
 }
 
 #[test]
-fn who_lacks_what_is_not_in_memory_any_more_is_told_to_ask_and_nobody_else_is() {
+fn only_followers_behind_the_cache_are_told_to_ask() {
     let (mut core, mut leader) = established();
     core.acceptor.tighten(Bounds {
         tail_cache_entries: 3,
@@ -468,8 +469,8 @@ fn any_part_of_a_membership_may_be_changed_by_itself() {
     }
 }
 
-/// A change by which node 4 joins, when so much is decided and it has asked for more, with this
-/// much durable, so long ago.
+/// Proposes to add node 4 to a log decided up to `decided`. Node 4 reported `durable` slots
+/// `micros_ago`.
 fn joins(decided: u64, durable: u64, micros_ago: u64) -> Result<Slot, ReconfigureError> {
     let (mut core, mut leader) = established();
     let entries =
@@ -491,7 +492,7 @@ fn joins(decided: u64, durable: u64, micros_ago: u64) -> Result<Slot, Reconfigur
 }
 
 #[test]
-fn a_node_may_join_when_it_has_told_lately_that_it_has_nearly_all() {
+fn node_may_join_only_if_recently_caught_up() {
     let timeouts = 2 * timing().leader_timeout_micros;
     let far = LEARNER_LAG_MAX + 10;
     assert!(joins(10, 1, 0).is_ok());

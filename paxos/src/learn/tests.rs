@@ -1,4 +1,4 @@
-//! Learning by itself: whom a replica asks, for what, and what it makes of the answers.
+//! Unit tests of catch-up: the choice of peer, the requests, and the handling of answers.
 
 use super::*;
 use crate::interface::Output;
@@ -55,7 +55,7 @@ fn asked(core: &mut Core) -> Vec<(u64, u64, u64)> {
 }
 
 #[test]
-fn who_knows_more_is_asked_for_what_follows_and_one_question_is_open_at_a_time() {
+fn one_request_at_a_time_goes_to_a_peer_that_is_ahead() {
     let (mut core, mut learning) = voter();
     learning.offered(&mut core, NodeId(2));
     let learn = Learn {
@@ -69,7 +69,7 @@ fn who_knows_more_is_asked_for_what_follows_and_one_question_is_open_at_a_time()
 }
 
 #[test]
-fn an_answer_counts_only_from_who_was_asked_and_if_it_begins_where_it_was_asked_to() {
+fn answer_must_match_the_open_request() {
     let (mut core, mut learning) = voter();
     learning.offered(&mut core, NodeId(2));
     sent(&mut core);
@@ -83,7 +83,7 @@ fn an_answer_counts_only_from_who_was_asked_and_if_it_begins_where_it_was_asked_
 }
 
 #[test]
-fn who_has_given_something_and_has_more_is_asked_on() {
+fn helpful_peer_is_asked_for_more() {
     let (mut core, mut learning) = voter();
     learning.offered(&mut core, NodeId(2));
     sent(&mut core);
@@ -94,7 +94,7 @@ fn who_has_given_something_and_has_more_is_asked_on() {
 }
 
 #[test]
-fn who_cannot_give_what_it_knows_is_not_asked_when_it_offers_again() {
+fn offer_of_an_unhelpful_peer_is_ignored() {
     let (mut core, mut learning) = voter();
     learning.offered(&mut core, NodeId(2));
     sent(&mut core);
@@ -107,7 +107,7 @@ fn who_cannot_give_what_it_knows_is_not_asked_when_it_offers_again() {
 }
 
 #[test]
-fn a_peer_that_failed_to_help_is_asked_again_when_the_others_are_silent() {
+fn unhelpful_peer_is_retried_if_others_are_silent() {
     let (mut core, mut learning) = voter();
     learning.offered(&mut core, NodeId(2));
     learning.on_learned(&mut core, NodeId(2), answer(Vec::new(), 9));
@@ -177,15 +177,15 @@ fn every_peer_gets_its_turn_while_all_of_them_fail() {
 }
 
 #[test]
-fn only_who_does_not_give_what_it_knows_is_passed_over_when_it_offers_again() {
+fn only_unhelpful_peers_are_passed_over() {
     let (mut core, mut learning) = voter();
     learning.offered(&mut core, NodeId(2));
-    // It knows no more.
+    // Node 2 has decided nothing more.
     learning.on_learned(&mut core, NodeId(2), answer(Vec::new(), 3));
     sent(&mut core);
     learning.offered(&mut core, NodeId(2));
     assert_eq!(asked(&mut core)[0].0, 2);
-    // It gives some of what it knows, and then nothing is heard of it for a while.
+    // Node 2 sends some of its entries, and then stays silent for a while.
     learning.on_learned(&mut core, NodeId(2), answer(commands(4..=5, 1), 9));
     assert_eq!(asked(&mut core)[0].0, 2);
     later(&mut core, timing().leader_timeout_micros);
@@ -213,7 +213,7 @@ fn a_voter_that_gets_no_answer_waits_for_the_next_offer() {
 }
 
 #[test]
-fn who_offered_help_while_another_was_asked_is_the_next() {
+fn peer_that_offered_meanwhile_is_asked_next() {
     for (first, then) in [(2, 3), (3, 2)] {
         let (mut core, mut learning) = learner();
         learning.offered(&mut core, NodeId(first));
@@ -226,7 +226,7 @@ fn who_offered_help_while_another_was_asked_is_the_next() {
 }
 
 #[test]
-fn a_question_that_is_open_is_not_asked_again_before_its_time_is_over() {
+fn open_request_is_not_repeated_before_its_timeout() {
     let (mut core, mut learning) = learner();
     learning.tick(&mut core);
     assert_eq!(asked(&mut core).len(), 1);
@@ -236,7 +236,7 @@ fn a_question_that_is_open_is_not_asked_again_before_its_time_is_over() {
 }
 
 #[test]
-fn a_node_without_a_vote_asks_one_after_the_other_with_every_heartbeat() {
+fn learner_asks_the_next_peer_at_each_heartbeat() {
     let (mut core, mut learning) = learner();
     let mut turns = Vec::new();
     for _ in 0..4 {
@@ -261,7 +261,7 @@ fn a_node_without_a_vote_asks_one_after_the_other_with_every_heartbeat() {
 }
 
 #[test]
-fn a_node_that_wants_to_join_leaves_a_good_helper_now_and_then_so_that_the_leader_hears_it() {
+fn joining_node_rotates_helpers_to_reach_the_leader() {
     let (mut core, mut learning) = learner();
     learning.offered(&mut core, NodeId(2));
     let patience = 4 * timing().leader_timeout_micros;
@@ -298,7 +298,7 @@ fn a_learner_that_stays_with_a_good_helper_is_not_heard_by_the_leader() {
 }
 
 #[test]
-fn nothing_is_asked_for_while_the_disk_is_far_behind_or_an_epoch_ends() {
+fn no_requests_while_disk_lags_or_epoch_ends() {
     let (mut core, mut learning) = voter();
     core.acceptor.learn(commands(4..=4 + OPEN_SLOTS_MAX, 1));
     learning.offered(&mut core, NodeId(2));
@@ -322,7 +322,7 @@ fn a_damaged_entry_that_is_in_memory_is_written_again_from_there() {
 }
 
 #[test]
-fn damaged_entries_are_asked_for_together_and_put_right_with_any_copy() {
+fn damaged_entries_are_requested_together() {
     let (mut core, mut learning) = voter_from_disk();
     for slot in [1, 3, 4] {
         learning.note_damaged(&mut core, Slot(slot));
@@ -348,7 +348,7 @@ fn damaged_entries_are_asked_for_together_and_put_right_with_any_copy() {
 }
 
 #[test]
-fn damaged_entries_that_lie_far_apart_are_asked_for_one_after_the_other() {
+fn distant_damaged_entries_are_requested_separately() {
     let decided = Slot(1_000);
     let mut core = core(Recovered {
         decided,
@@ -366,7 +366,7 @@ fn damaged_entries_that_lie_far_apart_are_asked_for_one_after_the_other() {
 }
 
 #[test]
-fn others_are_to_lead_while_a_quorum_of_them_does_not_know_of_what_cannot_be_read_here() {
+fn node_yields_if_peers_cannot_repair_its_entry() {
     let (mut core, mut learning) = voter_from_disk();
     learning.note_damaged(&mut core, Slot(3));
     let mut told = |decided| {
@@ -389,7 +389,7 @@ fn others_are_to_lead_while_a_quorum_of_them_does_not_know_of_what_cannot_be_rea
 }
 
 #[test]
-fn damage_that_is_kept_account_of_is_bounded() {
+fn tracked_damage_is_bounded() {
     let decided = Slot(1_000);
     let mut core = core(Recovered {
         decided,
@@ -417,7 +417,7 @@ fn damage_that_the_own_snapshot_holds_is_cut_off() {
 }
 
 #[test]
-fn what_a_snapshot_makes_dispensable_is_not_missed() {
+fn damage_covered_by_a_snapshot_is_dropped() {
     let (mut core, mut learning) = voter_from_disk();
     for slot in 1..=3 {
         learning.note_damaged(&mut core, Slot(slot));
@@ -442,7 +442,7 @@ fn takes(core: &mut Core, learning: &mut Learning, from: u64, slot: u64) -> bool
 }
 
 #[test]
-fn a_snapshot_is_taken_from_who_was_asked_if_it_is_newer_than_the_log() {
+fn newer_snapshot_is_fetched_from_the_asked_peer() {
     let (mut core, mut learning) = voter();
     assert!(!takes(&mut core, &mut learning, 2, 9), "nobody was asked");
     learning.offered(&mut core, NodeId(2));
@@ -473,7 +473,7 @@ fn while_a_snapshot_comes_nothing_else_is_asked_for() {
 }
 
 #[test]
-fn a_snapshot_that_its_owner_cannot_read_is_asked_for_elsewhere_while_others_answer() {
+fn unreadable_snapshot_is_fetched_elsewhere() {
     let (mut core, mut learning) = voter();
     learning.offered(&mut core, NodeId(2));
     assert_eq!(asked(&mut core)[0].0, 2);
@@ -502,7 +502,7 @@ fn a_snapshot_that_its_owner_cannot_read_is_asked_for_elsewhere_while_others_ans
 }
 
 #[test]
-fn an_older_snapshot_is_of_use_where_it_holds_what_is_damaged() {
+fn older_snapshot_is_fetched_if_it_covers_damage() {
     let mending = |slot: u64, own: Option<u64>| {
         let (mut core, mut learning) = voter_from_disk();
         if let Some(own) = own {
@@ -519,7 +519,7 @@ fn an_older_snapshot_is_of_use_where_it_holds_what_is_damaged() {
 }
 
 #[test]
-fn the_own_log_is_read_on_once_for_each_end_and_only_when_all_is_written() {
+fn local_log_is_reread_once_per_end_when_clean() {
     let mut core = core(Recovered {
         claimed: Slot(9),
         ..recovered(commands(1..=3, 1), 1)

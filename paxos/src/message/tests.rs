@@ -1,4 +1,4 @@
-//! The encoding of messages: golden bytes, the largest message, and bytes that are none.
+//! The encoding of messages: golden bytes, the largest message, and malformed input.
 
 use bytes::Bytes;
 
@@ -192,7 +192,7 @@ fn messages_are_read_as_they_were_written() {
 }
 
 #[test]
-fn a_truncated_message_and_one_with_more_behind_it_are_refused() {
+fn truncated_or_padded_message_is_refused() {
     for (body, _) in one_of_each() {
         let mut bytes = encoded(&body);
         for length in 0..bytes.len() {

@@ -8,8 +8,8 @@ use crate::candidate::Candidate;
 use crate::types::{Ballot, NodeId, Time};
 
 impl Replica {
-    /// Campaigns, whatever role this replica has and whomever it hears, under a ballot of this
-    /// round; whether it may, which takes a higher ballot than any it has promised.
+    /// Campaigns in `round`, regardless of role and known leader. Returns `false` if this replica
+    /// cannot vote or the ballot is not above its promise.
     pub fn campaign_now(&mut self, now: Time, round: u64) -> bool {
         let (epoch, node) = (self.core.epoch(), self.core.node);
         let ballot = Ballot { epoch, round, node };
@@ -24,8 +24,8 @@ impl Replica {
         true
     }
 
-    /// Does what a leader does when a heartbeat is due, or a candidate when it is time to ask
-    /// again; whether this replica is one.
+    /// Fires a leader's heartbeat timer or a candidate's resend timer. Returns `false` on a
+    /// follower.
     pub fn heartbeat_now(&mut self, now: Time) -> bool {
         self.pass_time(now);
         match &mut self.state {
@@ -37,8 +37,8 @@ impl Replica {
         true
     }
 
-    /// Asks this node for what is decided, as if all questions before had remained unanswered and
-    /// it were the node's turn; whether it is another one.
+    /// Asks `node` for decided entries, as if all earlier requests had timed out. Returns `false`
+    /// if `node` is this replica.
     pub fn ask_now(&mut self, now: Time, node: NodeId) -> bool {
         if node == self.core.node {
             return false;
@@ -50,8 +50,9 @@ impl Replica {
     }
 }
 
-/// All that decides what the replica does next, as long as time stands still and the model checker
-/// says when it campaigns: not the election, nor what it told last. Outputs must be drained.
+/// Hashes the state that determines the replica's behaviour while time stands still and the checker
+/// triggers campaigns. Omits the election and the last report to the driver. Outputs must be
+/// drained.
 impl Hash for Replica {
     fn hash<H: Hasher>(&self, state: &mut H) {
         let core = &self.core;

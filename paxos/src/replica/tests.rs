@@ -27,7 +27,7 @@ fn replica(recovered: Recovered) -> Replica {
     Replica::new(config, recovered, Time(0)).expect("sound")
 }
 
-/// Gives a replica a message of node 2 in the first epoch; what it sends then.
+/// Delivers a message from node 2 in the first epoch, and returns the messages sent in response.
 fn gets(replica: &mut Replica, body: Body) -> Vec<(u64, Body)> {
     gets_from(replica, 2, Epoch::FIRST, body)
 }
@@ -109,7 +109,7 @@ fn campaigning(entries: Vec<Entry>) -> Replica {
     replica
 }
 
-/// A follower of a leading replica says that it has everything up to this slot.
+/// Delivers a follower's acknowledgement of all entries up to `slot`.
 fn accept(replica: &mut Replica, node: u64, slot: Slot) -> Vec<(u64, Body)> {
     let standing = Standing::Synced {
         persisted: slot,
@@ -125,7 +125,7 @@ fn accept(replica: &mut Replica, node: u64, slot: Slot) -> Vec<(u64, Body)> {
 }
 
 #[test]
-fn a_higher_ballot_is_promised_and_a_lower_one_is_told_so() {
+fn higher_ballot_is_promised_and_lower_is_rejected() {
     let mut replica = replica(recovered(commands(1..=3, 1), 1));
     let promise = Body::Promise(Promise {
         ballot: ballot(5),
@@ -172,7 +172,7 @@ fn a_disk_that_lost_something_promises_nothing() {
 }
 
 #[test]
-fn whoever_leads_or_campaigns_gives_way_to_a_higher_ballot() {
+fn leader_and_candidate_yield_to_a_higher_ballot() {
     for mut replica in [leading(Vec::new()), campaigning(Vec::new())] {
         gets(&mut replica, heartbeat(8));
         assert!(
@@ -186,7 +186,7 @@ fn whoever_leads_or_campaigns_gives_way_to_a_higher_ballot() {
 }
 
 #[test]
-fn a_refusal_ends_the_leadership_or_the_campaign_that_it_is_of() {
+fn reject_ends_only_the_ballot_it_refers_to() {
     let reject = |round: u64| {
         let (ballot, promised) = (ballot_of(round, 1), ballot(20));
         Body::Reject(Reject { ballot, promised })
@@ -205,7 +205,7 @@ fn a_refusal_ends_the_leadership_or_the_campaign_that_it_is_of() {
 }
 
 #[test]
-fn a_log_is_given_to_a_candidate_only_as_it_was_described_to_it() {
+fn fetch_is_served_only_from_the_promised_log() {
     let fetch = |round: u64, accepted: u64, first: u64, last: u64| {
         Body::Fetch(Fetch {
             ballot: ballot(round),
@@ -233,7 +233,7 @@ fn a_log_is_given_to_a_candidate_only_as_it_was_described_to_it() {
 }
 
 #[test]
-fn a_ping_is_answered_with_how_things_stand() {
+fn pong_reports_the_replicas_state() {
     let pong = |replica: &mut Replica| {
         let said = gets(replica, Body::Ping(Ping { round: 7 }));
         let mut pongs = said.into_iter().filter_map(|(to, body)| match body {
@@ -263,7 +263,7 @@ fn a_ping_is_answered_with_how_things_stand() {
 }
 
 #[test]
-fn who_is_of_an_earlier_epoch_is_told_and_who_is_of_a_later_one_is_asked() {
+fn older_epoch_is_informed_and_newer_epoch_is_asked() {
     let second = || {
         let next = Membership {
             members: vec![NodeId(1), NodeId(2)],
@@ -295,7 +295,7 @@ fn who_is_of_an_earlier_epoch_is_told_and_who_is_of_a_later_one_is_asked() {
 }
 
 #[test]
-fn a_hint_is_followed_only_if_it_promises_more_than_is_decided_here() {
+fn hint_is_followed_only_if_the_sender_is_ahead() {
     let behind = |decided: u64| {
         let decided = Slot(decided);
         Body::Behind(Behind { decided })
@@ -318,7 +318,7 @@ fn learned(entries: Vec<Entry>) -> Body {
 }
 
 #[test]
-fn a_leader_that_learns_what_a_later_one_decided_is_none_any_more() {
+fn leader_steps_down_on_learning_a_later_entry() {
     for (origin, leads) in [
         (ballot(8), true),
         (ballot_of(9, 1), true),
@@ -334,7 +334,7 @@ fn a_leader_that_learns_what_a_later_one_decided_is_none_any_more() {
 }
 
 #[test]
-fn a_candidate_for_whom_a_part_of_the_log_is_in_no_log_any_more_leaves_the_lead_to_others() {
+fn candidate_that_needs_a_snapshot_steps_down() {
     let offer = |replica: &mut Replica, from: u64| {
         let meta = snapshot(5, 1);
         gets_from(replica, from, Epoch::FIRST, Body::Offer(Offer { meta }))
@@ -359,7 +359,7 @@ fn a_candidate_for_whom_a_part_of_the_log_is_in_no_log_any_more_leaves_the_lead_
 }
 
 #[test]
-fn a_candidate_learns_what_is_decided_of_the_log_that_it_adopts_and_leads() {
+fn candidate_learns_decided_entries_then_leads() {
     let mut replica = campaigning(Vec::new());
     let promise = Promise {
         ballot: ballot_of(9, 1),
@@ -395,7 +395,7 @@ fn only_followers_without_a_vote_are_learners() {
 }
 
 #[test]
-fn who_is_no_member_of_a_cell_that_it_knows_only_learns() {
+fn non_member_only_learns() {
     let others = Membership::first((2..=4).map(NodeId)).expect("three nodes");
     let mut replica = replica(Recovered::fresh(others));
     let mut questions = 0;
@@ -413,7 +413,7 @@ fn who_is_no_member_of_a_cell_that_it_knows_only_learns() {
 }
 
 #[test]
-fn a_timer_is_due_when_a_role_or_the_learning_has_something_to_do() {
+fn next_timer_covers_role_and_catch_up() {
     let mut follower = replica(recovered(Vec::new(), 1));
     gets(&mut follower, heartbeat(1));
     let timeout = timing().leader_timeout_micros;
@@ -435,7 +435,7 @@ fn a_timer_is_due_when_a_role_or_the_learning_has_something_to_do() {
 }
 
 #[test]
-fn a_standstill_deposes_no_leader_and_hides_no_silence() {
+fn stall_deposes_no_leader_and_hides_no_silence() {
     let silent = |replica: &Replica| replica.status().peers[0].silent_micros;
     let half = timing().leader_timeout_micros / 2;
     let mut replica = leading(Vec::new());
@@ -453,7 +453,7 @@ fn a_standstill_deposes_no_leader_and_hides_no_silence() {
 }
 
 #[test]
-fn a_standstill_is_not_taken_for_a_disk_that_does_not_answer() {
+fn stall_is_not_mistaken_for_a_disk_timeout() {
     let mut replica = leading(Vec::new());
     let now = replica.core.now;
     replica
@@ -469,7 +469,7 @@ fn a_standstill_is_not_taken_for_a_disk_that_does_not_answer() {
 }
 
 #[test]
-fn a_decided_end_of_the_epoch_is_gone_over_and_the_old_leader_campaigns_at_once() {
+fn old_leader_campaigns_at_once_in_the_next_epoch() {
     let mut replica = leading(Vec::new());
     let members = vec![NodeId(1), NodeId(2), NodeId(3)];
     let context = Bytes::from_static(b"elsewhere");
@@ -491,7 +491,7 @@ fn a_decided_end_of_the_epoch_is_gone_over_and_the_old_leader_campaigns_at_once(
 }
 
 #[test]
-fn a_follower_that_goes_over_to_the_next_epoch_waits_for_others() {
+fn follower_does_not_campaign_on_entering_an_epoch() {
     let mut replica = replica(recovered(Vec::new(), 1));
     let accept = Accept {
         ballot: ballot(1),
@@ -506,7 +506,7 @@ fn a_follower_that_goes_over_to_the_next_epoch_waits_for_others() {
 }
 
 #[test]
-fn what_a_disk_had_damaged_is_told_as_repaired_when_all_of_it_is_written() {
+fn repair_is_reported_once_fully_written() {
     let mut replica = replica(Recovered {
         claimed: Slot(2),
         ..recovered(Vec::new(), 1)
@@ -542,7 +542,7 @@ fn what_a_disk_had_damaged_is_told_as_repaired_when_all_of_it_is_written() {
 }
 
 #[test]
-fn what_is_decided_is_handed_out_in_pieces() {
+fn decided_entries_are_applied_in_batches() {
     let mut replica = replica(recovered(Vec::new(), 1));
     let many = 2 * crate::limits::APPLY_ENTRIES_MAX as u64 + 1;
     replica.core.acceptor.learn(commands(1..=many, 1));
@@ -557,7 +557,7 @@ fn what_is_decided_is_handed_out_in_pieces() {
 }
 
 #[test]
-fn a_role_is_told_when_it_changes_and_not_again() {
+fn role_change_is_reported_once() {
     let mut replica = replica(recovered(Vec::new(), 1));
     let roles = |replica: &mut Replica| {
         let mut roles = Vec::new();

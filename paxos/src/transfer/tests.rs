@@ -5,7 +5,7 @@ use crate::limits::CHUNK_BYTES_MAX;
 use crate::testing::{core as core_of, recovered, snapshot, timing};
 use crate::types::Slot;
 
-/// A snapshot of a hundred parts of this many bytes.
+/// The size of each of the test snapshot's hundred parts.
 const PART: u64 = CHUNK_BYTES_MAX as u64;
 
 fn meta() -> SnapshotMeta {
@@ -25,7 +25,7 @@ fn transfer(stored: u64) -> (Core, Transfer) {
     (core, transfer)
 }
 
-/// What a transfer gives out.
+/// An output of a transfer.
 #[derive(Debug, PartialEq, Eq)]
 enum Said {
     /// So many bytes from this offset are to be stored.
@@ -67,7 +67,7 @@ fn later(core: &mut Core, micros: u64) {
 }
 
 #[test]
-fn the_first_part_that_is_missing_is_asked_for_and_then_the_next() {
+fn parts_are_requested_from_the_first_missing_one() {
     let (mut core, mut transfer) = transfer(7);
     assert_eq!(outputs(&mut core), [Said::Asked(7)]);
     assert!(gets(&mut core, &mut transfer, chunk(7, PART)));
@@ -145,7 +145,7 @@ fn no_more_is_fetched_than_the_driver_can_store_meanwhile() {
 }
 
 #[test]
-fn what_the_driver_has_lost_is_fetched_again() {
+fn bytes_lost_by_the_driver_are_fetched_again() {
     let (mut core, mut transfer) = transfer(3 * PART);
     gets(&mut core, &mut transfer, chunk(3 * PART, PART));
     outputs(&mut core);
@@ -158,7 +158,7 @@ fn what_the_driver_has_lost_is_fetched_again() {
 }
 
 #[test]
-fn what_the_driver_says_of_another_snapshot_or_beyond_the_end_is_not_heard() {
+fn invalid_driver_reports_are_ignored() {
     let (mut core, transfer) = transfer(0);
     outputs(&mut core);
     let mut after = transfer.clone();
@@ -170,7 +170,7 @@ fn what_the_driver_says_of_another_snapshot_or_beyond_the_end_is_not_heard() {
 }
 
 #[test]
-fn a_question_is_repeated_after_a_timeout_and_after_four_the_source_is_left() {
+fn transfer_retries_and_gives_up_after_four_timeouts() {
     let (mut core, mut transfer) = transfer(0);
     outputs(&mut core);
     let timeout = timing().leader_timeout_micros;
@@ -189,7 +189,7 @@ fn a_question_is_repeated_after_a_timeout_and_after_four_the_source_is_left() {
 }
 
 #[test]
-fn a_driver_that_says_nothing_of_what_it_has_is_asked_again() {
+fn silent_driver_is_asked_again() {
     let (mut core, mut transfer) = transfer(100 * PART);
     assert_eq!(outputs(&mut core), []);
     let timeout = timing().leader_timeout_micros;

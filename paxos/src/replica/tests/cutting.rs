@@ -50,7 +50,7 @@ fn a_log_is_cut_behind_a_snapshot_but_for_a_tail() {
 }
 
 #[test]
-fn a_snapshot_that_is_told_of_twice_cuts_once() {
+fn snapshot_reported_twice_cuts_once() {
     let mut replica = with_sixty(replica(recovered(Vec::new(), 1)));
     assert_eq!(takes_snapshot(&mut replica, 58), Slot(51));
     replica.core.acceptor.learn(commands(61..=70, 1));
@@ -59,7 +59,7 @@ fn a_snapshot_that_is_told_of_twice_cuts_once() {
 }
 
 #[test]
-fn a_snapshot_of_what_is_not_durable_cuts_nothing() {
+fn snapshot_of_unwritten_entries_cuts_nothing() {
     let mut replica = replica(recovered(Vec::new(), 1));
     replica.core.acceptor.learn(commands(1..=60, 1));
     assert_eq!(takes_snapshot(&mut replica, 30), Slot(1));
@@ -67,7 +67,7 @@ fn a_snapshot_of_what_is_not_durable_cuts_nothing() {
 }
 
 #[test]
-fn a_leader_keeps_more_for_a_slow_follower_but_not_without_end() {
+fn leader_keeps_a_bounded_log_for_a_slow_follower() {
     let leader = || with_sixty(leading(Vec::new()));
     let mut replica = leader();
     accept(&mut replica, 2, Slot(45));
@@ -79,7 +79,7 @@ fn a_leader_keeps_more_for_a_slow_follower_but_not_without_end() {
 }
 
 #[test]
-fn damaged_entries_that_a_snapshot_holds_are_cut_off_and_told_as_repaired() {
+fn damage_covered_by_a_snapshot_counts_as_repaired() {
     let mut replica = with_sixty(replica(recovered(Vec::new(), 1)));
     let now = replica.core.now;
     for slot in [53, 59] {
@@ -96,7 +96,7 @@ fn damaged_entries_that_a_snapshot_holds_are_cut_off_and_told_as_repaired() {
 }
 
 #[test]
-fn a_snapshot_that_was_fetched_is_installed_if_it_is_newer_than_what_is_decided() {
+fn fetched_snapshot_is_installed_only_if_newer() {
     for (slot, installed) in [(3, false), (4, true)] {
         let mut replica = replica(Recovered {
             decided: Slot(3),

@@ -4,7 +4,7 @@ use super::*;
 use crate::planted::{Planted, plant};
 
 #[test]
-fn a_follower_takes_over_at_once_from_the_leader_that_it_follows_and_from_no_other() {
+fn follower_takes_over_only_from_its_own_leader() {
     let mut replica = replica(recovered(commands(1..=3, 1), 1));
     let take_over = |replica: &mut Replica, from| {
         replica.handle(replica.core.now, Input::TakeOver { from });
@@ -31,7 +31,7 @@ fn the_follower_with_the_longest_log_succeeds() {
     assert_eq!(replica.successor(|_| true), None);
 }
 
-/// Without the rule that a candidate which is outbid gives way.
+/// Plants the bug that an outbid candidate does not give way.
 #[test]
 fn a_candidate_that_is_outbid_and_bids_higher_lets_nobody_lead() {
     let mut replica = campaigning(Vec::new());
