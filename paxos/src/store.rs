@@ -1,4 +1,4 @@
-//! What a replica's driver needs of a disk, and the store that provides it.
+//! The disk interface that a replica's driver needs, and the store that implements it.
 //!
 //! The one place in this crate that does I/O: an append-only log in segments, snapshot files, and
 //! an identity file, in one directory that one process has open.
@@ -203,18 +203,18 @@ const FORMAT_VERSION: u8 = 2;
 ///
 /// One thread at a time writes; others may read meanwhile.
 pub trait LogStore {
-    /// Why an operation failed. After a failed write the process must end: what reached the disk
-    /// is unknown, and trying again may seem to succeed without it.
+    /// Why an operation failed. After a failed write the process must end: the state of the disk is
+    /// unknown, and a retry may appear to succeed although data was lost.
     type Error: std::error::Error + Send + Sync + 'static;
 
-    /// What the store remembers: the state to start a replica with.
+    /// Returns the stored state to start a replica with.
     ///
     /// # Errors
     ///
     /// If the store cannot be read, or something is damaged that peers cannot repair.
     fn load(&self) -> Result<Recovered, Self::Error>;
 
-    /// Makes the batch durable, all of it or nothing. On return it is.
+    /// Writes the batch atomically. It is durable on return.
     ///
     /// # Errors
     ///
@@ -232,11 +232,11 @@ pub trait LogStore {
     fn read(&self, first: Slot, last: Slot, bytes_max: usize) -> Result<Read, Self::Error>;
 }
 
-/// Entries that were read. None, and none damaged: the log does not have the first.
+/// The result of a read. If both fields are empty, the log does not contain the first slot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Read {
     /// Contiguous from the first that was asked for.
     pub entries: Vec<Entry>,
-    /// The slot after them, if it is in the log but damaged.
+    /// The slot after `entries`, if it is in the log but damaged.
     pub damaged: Option<Slot>,
 }

@@ -10,7 +10,7 @@ use crate::store::FORMAT_VERSION;
 use crate::store::files::is_unreadable;
 use crate::types::{CellId, NodeId, Slot};
 
-/// Why the store could not do it.
+/// An error of the store.
 ///
 /// After [`StoreError::Io`] or [`StoreError::Full`] from a write it is unknown what reached the
 /// disk: the store refuses every later write with the same error, and the process must end.
@@ -24,7 +24,7 @@ pub enum StoreError {
          promises of the old one", path.display()
     )]
     Missing {
-        /// Where it was looked for.
+        /// The directory that was searched.
         path: PathBuf,
     },
     /// There is a store where one was to be created.
@@ -36,7 +36,7 @@ pub enum StoreError {
     /// Another process has the store open.
     #[error("{}: in use by another process; stop that one first", path.display())]
     InUse { path: PathBuf },
-    /// The data directory is not where it was created, so it may be an old copy.
+    /// The data directory is not at its original location, so it may be an old copy.
     #[error(
         "{}: this data directory was copied or restored from a backup ({what}); a node whose disk \
          went back in time must not vote: replace this node (if the directory was moved as a whole \
@@ -48,23 +48,23 @@ pub enum StoreError {
     #[error("the store belongs to cell {found}, not {expected}; check the data directory")]
     WrongCell {
         found: CellId,
-        /// Whose it should be.
+        /// The expected cell.
         expected: CellId,
     },
     /// The store belongs to another node.
     #[error("the store belongs to node {found}, not {expected}; check the data directory")]
     WrongNode {
         found: NodeId,
-        /// Whose it should be.
+        /// The expected node.
         expected: NodeId,
     },
     /// The store was written by another version.
     #[error("the store has format {found}; this program reads format {FORMAT_VERSION} only")]
     WrongVersion { found: u8 },
-    /// Something that cannot be had from the peers is damaged.
+    /// Data that peers cannot repair is damaged.
     #[error("the store's {what} is damaged; replace this node")]
     Damaged { what: &'static str },
-    /// A batch does not continue what the store holds: a mistake of the program.
+    /// A batch does not continue the stored log, which is a bug.
     #[error("a write begins with slot {first}, but the log ends with {end}")]
     NotContiguous {
         /// Where the batch begins.
@@ -72,14 +72,14 @@ pub enum StoreError {
         /// Where the log ends.
         end: Slot,
     },
-    /// A batch contradicts itself or the store: a mistake of the program.
+    /// A batch contradicts itself or the store, which is a bug.
     #[error("a write is inconsistent: {what}")]
     Inconsistent { what: &'static str },
-    /// There is no such snapshot, or not all of it is right.
+    /// The snapshot is missing or damaged.
     #[error("{}: {what}", path.display())]
     Snapshot {
         path: PathBuf,
-        /// What is wrong with it.
+        /// The defect found.
         what: &'static str,
     },
     /// The disk is full.
@@ -107,7 +107,7 @@ impl StoreError {
         matches!(self, StoreError::Io { source, .. } if is_unreadable(source))
     }
 
-    /// What a failed operation on `path` means.
+    /// Converts the I/O error of an operation on `path`.
     pub(super) fn io(path: PathBuf, source: io::Error) -> StoreError {
         match source.kind() {
             ErrorKind::StorageFull | ErrorKind::QuotaExceeded => StoreError::Full { path },

@@ -2,7 +2,7 @@
 
 use crate::types::{Ballot, Epoch, NodeId, Slot};
 
-/// What is left of a record.
+/// The unread rest of a record.
 pub(super) struct Fields<'a>(pub(super) &'a [u8]);
 
 impl<'a> Fields<'a> {

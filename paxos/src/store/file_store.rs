@@ -1,7 +1,7 @@
 //! The log store on files: one frame and one sync per batch.
 //!
-//! One writer and any number of readers: the writer has its own state and shows the others what
-//! it wrote, once that is durable, through the index.
+//! There is one writer and any number of readers. The writer keeps private state, and publishes
+//! each write through the index once it is durable.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -42,7 +42,7 @@ pub struct FileStore<F: Files = OsFiles> {
     _lock: F::Lock,
 }
 
-/// The numbers of an acceptor as the store has them durably, for checks and metrics.
+/// An acceptor's durable ballots and slots, for checks and metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoredNumbers {
     /// Nothing below this ballot may be accepted.
@@ -58,7 +58,7 @@ pub struct StoredNumbers {
 }
 
 impl FileStore<OsFiles> {
-    /// Creates the store of a new node in `directory`, once in its life. The directory may exist.
+    /// Creates the store of a new node in `directory`, which may already exist.
     ///
     /// # Errors
     /// If there is a store, or it cannot be written.
@@ -73,13 +73,12 @@ impl FileStore<OsFiles> {
     /// Opens the store of `node` in `cell`.
     ///
     /// # Errors
-    /// If there is none, or it is another's, of another version, copied, damaged, or in use.
+    /// If the store is missing, of another node or version, copied, damaged, or in use.
     pub fn open(directory: &Path, cell: CellId, node: NodeId) -> Result<FileStore, StoreError> {
         FileStore::open_in(OsFiles::new(directory), cell, node)
     }
 
-    /// What the node whose store is in this directory remembers of its peers' disks. The store may
-    /// be in use.
+    /// Reads the peer memory of the store in `directory`. The store may be in use.
     #[must_use]
     pub fn peers_in(directory: &Path) -> PeerMemory {
         peers::read(&OsFiles::new(directory)).unwrap_or_default()
@@ -121,7 +120,7 @@ impl<F: Files> FileStore<F> {
         let writer = Writer::create(&files, identity.incarnation, membership)?;
         let mut index = Index::new();
         index.add_segment(1, Arc::clone(writer.segment()));
-        // Last of all, so that a store without it was never finished.
+        // The identity file comes last, so a store without one is known to be unfinished.
         let record = Record::create(&files, identity)?;
         Ok(FileStore {
             snapshots: Snapshots::new(files.clone()),
@@ -140,7 +139,7 @@ impl<F: Files> FileStore<F> {
     /// As [`FileStore::open`], in any kind of files.
     ///
     /// # Errors
-    /// If there is none, or it is another's, of another version, copied, damaged, or in use.
+    /// If the store is missing, of another node or version, copied, damaged, or in use.
     pub fn open_in(files: F, cell: CellId, node: NodeId) -> Result<FileStore<F>, StoreError> {
         let (lock, mut record) = open_identity(&files)?;
         let identity = record.identity;
@@ -196,7 +195,7 @@ impl<F: Files> FileStore<F> {
         };
         match store.mark() {
             Err(error) if error.is_of_device() => Err(error),
-            // The last marker stays: less is noticed, and no honest store is refused.
+            // The last marker stays: it detects fewer rollbacks, but refuses no valid store.
             _ => Ok(store),
         }
     }
@@ -211,12 +210,12 @@ impl<F: Files> FileStore<F> {
         Marker::forget(files)
     }
 
-    /// Replaces the marker, by which an older state of this store is recognised. To be called now
-    /// and then while the log grows, but not on the thread that writes the log; and at the end.
+    /// Replaces the marker, which detects a rollback of this store. Call it periodically while the
+    /// log grows, off the log's thread, and at shutdown.
     ///
     /// # Errors
-    /// If it could not be written. The last one stays then, which is no harm unless
-    /// [`StoreError::is_of_device`] says so.
+    /// If the marker could not be written. The previous one stays, which is harmless unless
+    /// [`StoreError::is_of_device`] is true.
     pub fn mark(&self) -> Result<(), StoreError> {
         if !self.files.keeps_marker() {
             return Ok(());
@@ -231,50 +230,50 @@ impl<F: Files> FileStore<F> {
         .write(&self.files)
     }
 
-    /// How many frames were ever written to the log, durably. The number never falls, whatever is
-    /// truncated, so it says how far this disk is.
+    /// Returns how many frames were ever written durably. Truncation never lowers the count, so it
+    /// measures this disk's progress.
     #[must_use]
     pub fn frames(&self) -> u64 {
         self.writer().frames()
     }
 
-    /// What this node remembers of its peers' disks.
+    /// Reads this node's memory of its peers' disks.
     #[must_use]
     pub fn peers(&self) -> PeerMemory {
         peers::read(&self.files).unwrap_or_default()
     }
 
-    /// Keeps what this node remembers of its peers' disks: of the members, which are not too many.
+    /// Stores this node's memory of its peers' disks. Pass only the members, to bound its size.
     ///
     /// # Errors
-    /// If it could not be written. The last memory stays then, which is no harm unless
-    /// [`StoreError::is_of_device`] says so.
+    /// If the memory could not be written. The previous one stays, which is harmless unless
+    /// [`StoreError::is_of_device`] is true.
     pub fn remember(&self, memory: &PeerMemory) -> Result<(), StoreError> {
         peers::write(&self.files, memory)
     }
 
-    /// Begins a new segment whenever the present one has this length, if that is less than usual,
-    /// so that a test or a simulation has several of them with little work.
+    /// Lowers the length at which a new segment begins, so that a test or a simulation gets several
+    /// segments with little work.
     #[must_use]
     pub fn with_segment_bytes(self, bytes: u64) -> FileStore<F> {
         self.writer().set_segment_bytes(bytes);
         self
     }
 
-    /// Whom the store belongs to.
+    /// Returns the cell, node and disk that the store belongs to.
     #[must_use]
     pub fn identity(&self) -> Identity {
         self.identity
     }
 
-    /// How often the store was opened in its life, its creation and this time included. Durable,
-    /// so no two lives of a node have the same number.
+    /// Returns how often the store was opened, counting its creation and this time. The count is
+    /// durable, so no two runs of a node share it.
     #[must_use]
     pub fn starts(&self) -> u64 {
         self.starts
     }
 
-    /// What was found wrong when the store was opened.
+    /// Returns the damage found when the store was opened.
     #[must_use]
     pub fn report(&self) -> &Report {
         &self.report
@@ -298,14 +297,14 @@ impl<F: Files> FileStore<F> {
         }
     }
 
-    /// The snapshot that the log goes on from. Older ones are removed.
+    /// Returns the snapshot that the log continues from. Older ones are removed.
     #[must_use]
     pub fn snapshot(&self) -> Option<SnapshotMeta> {
         self.writer().base().snapshot.clone()
     }
 
     pub(super) fn index(&self) -> RwLockReadGuard<'_, Index<Arc<F::File>>> {
-        // Nothing that holds it panics half-way through a change.
+        // No holder of the lock panics halfway through a change.
         self.index.read().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -317,7 +316,7 @@ impl<F: Files> FileStore<F> {
         self.writer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Shows readers what was written, and removes what is needed no more.
+    /// Publishes a write to readers, and removes obsolete files.
     fn show(&self, written: &Written<F>, batch: &WriteBatch) -> Result<(), StoreError> {
         let mut unused = Vec::new();
         {
@@ -399,7 +398,7 @@ impl<F: Files> LogStore for FileStore<F> {
     }
 }
 
-/// What of a store there is in a directory.
+/// Whether a directory contains a store, and whether that is complete.
 enum Presence {
     None,
     Unfinished,

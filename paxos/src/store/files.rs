@@ -1,4 +1,4 @@
-//! The few things that the store asks of a file system, so that a simulated one can answer.
+//! The store's interface to a file system, which the simulator also implements.
 //!
 //! Names are those of files in one flat directory, the data directory of a node.
 
@@ -9,20 +9,20 @@ use std::path::PathBuf;
 /// Error number of a read or write that the device could not do; the same on every Unix.
 const EIO: i32 = 5;
 
-/// A directory of files. Clones are the same directory.
+/// A directory of files. Clones refer to the same directory.
 pub trait Files: Clone + Debug + Send + Sync + 'static {
     type File: DataFile;
     /// Keeps others from opening the directory, until it is dropped.
     type Lock: Debug + Send + Sync + 'static;
 
-    /// Where a file is, for messages; the directory itself for "".
+    /// Returns a file's path, for messages; the directory's own for "".
     fn path(&self, name: &str) -> PathBuf;
 
-    /// What tells this machine from others, if it has such a thing.
+    /// Returns this machine's ID, if it has one.
     fn machine(&self) -> Option<String>;
 
-    /// Whether a store in here keeps a marker. Most simulations go without, so that their seeds
-    /// stay what they are.
+    /// Whether a store in this directory keeps a marker. Most simulations have none, so that their
+    /// seeds stay stable.
     fn keeps_marker(&self) -> bool {
         true
     }
@@ -33,10 +33,10 @@ pub trait Files: Clone + Debug + Send + Sync + 'static {
     /// If it cannot be made.
     fn make_directory(&self) -> io::Result<()>;
 
-    /// Takes the directory for this process alone.
+    /// Locks the directory for this process.
     ///
     /// # Errors
-    /// [`ErrorKind::WouldBlock`] if another has it.
+    /// [`ErrorKind::WouldBlock`] if another process holds the lock.
     fn lock(&self) -> io::Result<Self::Lock>;
 
     /// The names of all files, in no particular order; none if there is no directory.
@@ -45,20 +45,19 @@ pub trait Files: Clone + Debug + Send + Sync + 'static {
     /// If the directory cannot be read.
     fn list(&self) -> io::Result<Vec<String>>;
 
-    /// A new empty file, to be read and written. Durable once the directory is synced.
+    /// Creates an empty file for reading and writing. Durable once the directory is synced.
     ///
     /// # Errors
     /// [`ErrorKind::AlreadyExists`] if there is one.
     fn create(&self, name: &str) -> io::Result<Self::File>;
 
-    /// A file that exists, to be read and written.
+    /// Opens an existing file for reading and writing.
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`] if there is none.
     fn open(&self, name: &str) -> io::Result<Self::File>;
 
-    /// Gives a file another name, in the place of the file that had it. Durable once the directory
-    /// is synced.
+    /// Renames a file, replacing any file named `to`. Durable once the directory is synced.
     ///
     /// # Errors
     /// If it could not be done.
@@ -70,18 +69,18 @@ pub trait Files: Clone + Debug + Send + Sync + 'static {
     /// [`ErrorKind::NotFound`] if there is none.
     fn remove(&self, name: &str) -> io::Result<()>;
 
-    /// Makes durable what was created, renamed and removed.
+    /// Makes all creations, renames and removals durable.
     ///
     /// # Errors
-    /// If it may not be durable. It is not to be tried again.
+    /// If they may not be durable. Do not retry.
     fn sync_directory(&self) -> io::Result<()>;
 }
 
 pub trait DataFile: Debug + Send + Sync + 'static {
-    /// Its length, bytes.
+    /// Returns the file's length in bytes.
     ///
     /// # Errors
-    /// If it cannot be had.
+    /// If the file's metadata cannot be read.
     fn length(&self) -> io::Result<u64>;
 
     /// Reads some bytes; fewer than asked for, or none at the end of the file.
@@ -90,29 +89,29 @@ pub trait DataFile: Debug + Send + Sync + 'static {
     /// If none could be read.
     fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<usize>;
 
-    /// Writes some bytes, maybe fewer than given. What lies between the file's end and `offset`
-    /// reads as zeros.
+    /// Writes some bytes, maybe fewer than given. A gap between the file's end and `offset` reads
+    /// as zeros.
     ///
     /// # Errors
     /// If none could be written.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<usize>;
 
-    /// Makes the file that long. What is added reads as zeros.
+    /// Sets the file's length. Added bytes read as zeros.
     ///
     /// # Errors
     /// If it could not be done.
     fn truncate(&self, length: u64) -> io::Result<()>;
 
-    /// Makes durable what was written, and the length.
+    /// Makes the file's contents and length durable.
     ///
     /// # Errors
-    /// If it may not be durable. It is not to be tried again: the next try may succeed without it.
+    /// If they may not be durable. Do not retry: a later sync may succeed although data was lost.
     fn sync(&self) -> io::Result<()>;
 
-    /// The number by which the file system knows the file. A copy has another one.
+    /// Returns the file's inode number. A copy has a different one.
     ///
     /// # Errors
-    /// If it cannot be had.
+    /// If the file's metadata cannot be read.
     fn inode(&self) -> io::Result<u64>;
 
     /// When the file was made, in seconds, if the file system keeps that.
@@ -120,8 +119,8 @@ pub trait DataFile: Debug + Send + Sync + 'static {
         None
     }
 
-    /// Lets go of what is kept of the file in memory, so that the next read comes from the disk.
-    /// Advice: what is not on the disk yet stays.
+    /// Advises the system to drop the file's cached pages, so that the next read comes from the
+    /// disk. Dirty pages stay.
     fn forget_cached(&self) {}
 
     /// Writes all of the bytes.
@@ -143,7 +142,7 @@ pub trait DataFile: Debug + Send + Sync + 'static {
         Ok(())
     }
 
-    /// Fills the buffer as far as the file goes; how far that is.
+    /// Fills the buffer as far as the file goes. Returns the number of bytes read.
     ///
     /// # Errors
     /// If the file could not be read.
@@ -161,7 +160,7 @@ pub trait DataFile: Debug + Send + Sync + 'static {
     }
 }
 
-/// Whether the device could not read this place. Other errors say nothing about what is there.
+/// Whether the device failed to read the location. Other errors say nothing about the data.
 pub(super) fn is_unreadable(error: &io::Error) -> bool {
     error.raw_os_error() == Some(EIO)
 }

@@ -1,4 +1,4 @@
-//! A frame: one batch as it lies in a segment. Encoding it, and taking it apart.
+//! Encoding and parsing of frames. A frame is one batch as stored in a segment.
 //!
 //! The module documentation of the store has the layout.
 
@@ -13,13 +13,13 @@ use crate::store::scramble::Scramble;
 use crate::stored::SnapshotMeta;
 use crate::types::{Ballot, Entry, EntryKind, Incarnation, Slot};
 
-/// What a disk writes whole or not at all, bytes.
+/// The unit that a disk writes atomically, bytes.
 pub(super) const SECTOR_BYTES: usize = 512;
 
 /// A header or a footer, bytes.
 pub(super) const HEADER_BYTES: usize = 128;
 
-/// Before the payload of an entry, bytes.
+/// The fields before an entry's payload, bytes.
 pub(super) const ENTRY_HEAD_BYTES: usize = 29;
 
 const HEADER_MAGIC: [u8; 4] = *b"PXFH";
@@ -32,7 +32,7 @@ pub(super) struct Numbers {
     pub(super) promised: Ballot,
     pub(super) accepted: Ballot,
     pub(super) decided: Slot,
-    /// Where the log begins. What is before is not needed any more.
+    /// The first slot of the log. Earlier entries are no longer needed.
     pub(super) first: Slot,
     /// Where the log ends.
     pub(super) end: Slot,
@@ -40,14 +40,14 @@ pub(super) struct Numbers {
     pub(super) base: u64,
 }
 
-/// What rarely changes and is too long for every header.
+/// State that rarely changes and is too long to repeat in every header.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Base {
     pub(super) membership: Membership,
     pub(super) snapshot: Option<SnapshotMeta>,
 }
 
-/// What the header of a frame says, and its footer says again.
+/// The contents of a frame's header, which its footer repeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Header {
     pub(super) incarnation: Incarnation,
@@ -71,18 +71,18 @@ pub(super) struct RecordAt {
     /// From the beginning of the frame.
     pub(super) offset: usize,
     pub(super) bytes: usize,
-    /// The entry's checksum, if what is there is the entry.
+    /// The entry's checksum, if the record is intact.
     pub(super) crc: Option<u32>,
 }
 
-/// A frame taken apart.
+/// A parsed frame.
 #[derive(Debug)]
 pub(super) struct Parts {
     /// The base record, if there is one and either copy of it is right.
     pub(super) base: Option<Base>,
-    /// As many as the header says.
+    /// One record for each entry that the header counts.
     pub(super) records: Vec<RecordAt>,
-    /// Something is damaged, be it of consequence or not.
+    /// Whether any part is damaged, even harmlessly.
     pub(super) damaged: bool,
 }
 
@@ -204,8 +204,8 @@ impl Base {
     }
 }
 
-/// Puts a frame together in `into`. The header's lengths are set here; where each entry's record
-/// lies is given back.
+/// Encodes a frame into `into` and sets the header's lengths. Returns the position of each entry's
+/// record.
 pub(super) fn encode(
     into: &mut Vec<u8>,
     header: &mut Header,
@@ -260,8 +260,7 @@ pub(super) fn bytes_of(entries: &[Entry]) -> usize {
     2 * HEADER_BYTES + entries.iter().map(record).sum::<usize>()
 }
 
-/// Takes apart a frame of which `header` is known. `frame` is unscrambled in place; it may be
-/// shorter than it should be.
+/// Parses a frame whose `header` is known. `frame` is unscrambled in place, and may be truncated.
 pub(super) fn take_apart(header: &Header, scramble: Scramble, frame: &mut [u8]) -> Parts {
     let whole = header.frame_bytes();
     let mut damaged = frame.len() < whole
@@ -339,7 +338,7 @@ fn table(bytes: Option<&[u8]>, count: usize) -> Option<&[u8]> {
 /// The entry of a slot, if this is its record and sound.
 pub(super) fn decode_entry(slot: Slot, record: &[u8]) -> Option<Entry> {
     let mut fields = Fields(record);
-    // The length is the reader's business: it found the record.
+    // Skip the length: the caller has already delimited the record.
     fields.u32()?;
     let kind = EntryKind::from_tag(fields.u8()?)?;
     let origin = fields.ballot()?;
@@ -455,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_whose_lengths_contradict_each_other_is_none() {
+    fn header_with_inconsistent_lengths_is_rejected() {
         let changes: [fn(&mut Header); 4] = [
             |header| header.count = 3,
             |header| header.base_bytes = 60,

@@ -1,7 +1,7 @@
 //! The identity file: whose store this is, where it was made, and how often it was opened.
 //!
-//! It is created last, so that a store without one was never finished; and it is written twice
-//! into itself, so that neither a damaged sector nor a crash while it is rewritten loses it.
+//! The file is created last, so a store without one is unfinished. It contains two copies of its
+//! record, so that neither a damaged sector nor a crash during a rewrite loses it.
 
 use crate::store::FORMAT_VERSION;
 use crate::store::error::StoreError;
@@ -18,34 +18,34 @@ pub(super) fn is_temporary(name: &str) -> bool {
     name == TEMPORARY_FILE
 }
 
-/// Where the copies are: not in one sector, whichever size the disk's have.
+/// Offsets of the two copies, in different sectors for any sector size.
 const COPIES_AT: [u64; 2] = [0, 4096];
 const MAGIC: [u8; 4] = *b"PXID";
 const RECORD_BYTES: usize = 256;
 const MACHINE_BYTES_MAX: usize = 64;
 
-/// Where a store belongs.
+/// The location that a store is bound to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Place {
-    /// The inode of its identity file.
+    /// The inode of the store's identity file.
     pub(super) inode: u64,
     /// CRC-32C of the machine's name.
     pub(super) machine: u32,
 }
 
-/// What the identity file says.
+/// The contents of the identity file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Record {
     pub(super) identity: Identity,
-    /// The number by which the file system knew this very file.
+    /// The inode of the identity file when the store was bound to it.
     inode: u64,
-    /// On which machine, if that has a name.
+    /// The ID of the machine that the store is bound to, if it has one.
     machine: String,
     /// How often the store was opened, its creation included.
     pub(super) starts: u64,
     /// How many frames the log had when it was last opened. It can only have grown since.
     pub(super) sequence: u64,
-    /// One of the copies was not right when this was read.
+    /// Whether one of the copies was damaged when the file was read.
     pub(super) damaged: bool,
 }
 
@@ -71,7 +71,7 @@ impl Record {
         Ok(record)
     }
 
-    /// What the file says, if it is there and one of its copies is right.
+    /// Reads the identity file. At least one of its copies must be intact.
     pub(super) fn read<F: Files>(files: &F) -> Result<Record, StoreError> {
         let path = files.path(IDENTITY_FILE);
         let failed = |source| StoreError::io(path.clone(), source);
@@ -94,8 +94,8 @@ impl Record {
         }
     }
 
-    /// Refuses a store whose disk may have gone back in time. One that was never started since it
-    /// was made has promised nothing: it belongs to where it is started first.
+    /// Refuses a store whose disk may have been rolled back. A store that was never started has
+    /// promised nothing, so it is bound to the place of its first start.
     pub(super) fn check_place<F: Files>(&mut self, files: &F) -> Result<(), StoreError> {
         if self.starts == 1 {
             self.inode = inode(files)?;
@@ -116,7 +116,7 @@ impl Record {
         Ok(())
     }
 
-    /// Where the store belongs, as this says.
+    /// Returns the location that the store is bound to.
     pub(super) fn place(&self) -> Place {
         Place {
             inode: self.inode,
@@ -148,8 +148,8 @@ impl Record {
             .map_err(|source| StoreError::io(files.path(IDENTITY_FILE), source))
     }
 
-    /// One copy after the other, so that one of them is whole at any time; therefore first the one
-    /// that an interrupted write may have spoilt before.
+    /// Writes one copy after the other, so that one is always intact. Begins with the copy that an
+    /// interrupted write may have damaged.
     fn write(&self, file: &impl DataFile) -> std::io::Result<()> {
         let starts = |offset| copy_at(file, offset)?.ok().map(|record| record.starts);
         let mut copies = COPIES_AT;
@@ -210,8 +210,7 @@ impl Record {
     }
 }
 
-/// What a copy says, or its version if that is another. One that cannot be read is no worse than
-/// one that is damaged.
+/// Reads one copy; `Err` has its version if that is unknown. An unreadable copy counts as damaged.
 fn copy_at(file: &impl DataFile, offset: u64) -> Option<Result<Record, u8>> {
     let mut bytes = [0; RECORD_BYTES];
     match file.read_full_at(offset, &mut bytes) {

@@ -1,7 +1,7 @@
 //! Where each entry of the log lies: 16 bytes of memory per slot.
 //!
-//! One place per slot, and not one range per frame: a truncation, a repair in the middle and a
-//! restart are then nothing but changes of places, and what no place uses can be removed.
+//! The index keeps one place per slot instead of one range per frame. Truncation, repair and
+//! restart then only change places, and a segment that no place refers to can be removed.
 
 use std::collections::VecDeque;
 
@@ -11,16 +11,16 @@ use crate::types::Slot;
 /// Where an entry's record lies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Place {
-    /// As [`Index::add_segment`] numbered it.
+    /// The segment's number from [`Index::add_segment`].
     pub(super) segment: u32,
     pub(super) offset: u32,
-    /// 0 if the entry cannot be had.
+    /// 0 if the entry is lost.
     pub(super) bytes: u32,
     pub(super) crc: u32,
 }
 
 impl Place {
-    /// The entry cannot be had.
+    /// The place of a lost entry.
     pub(super) const LOST: Place = Place {
         segment: 0,
         offset: 0,
@@ -36,15 +36,15 @@ impl Place {
 /// A segment, oldest first in the index.
 #[derive(Debug)]
 pub(super) struct Segment<H> {
-    /// The sequence number of its first frame, which names it.
+    /// The sequence number of the segment's first frame, which names the file.
     pub(super) sequence: u64,
-    /// What is needed to read it.
+    /// The handle for reading the segment.
     pub(super) handle: H,
-    /// How many places are in it.
+    /// How many places refer to the segment.
     live: u64,
 }
 
-/// The log's slots, from `first` to `end`. Those that have no place are lost.
+/// The log's slots, from `first` to `end`. A slot without a place is lost.
 #[derive(Debug)]
 pub(super) struct Index<H> {
     first: Slot,
@@ -77,7 +77,7 @@ impl<H> Index<H> {
         self.end
     }
 
-    /// Adds the newest segment; its number.
+    /// Adds the newest segment and returns its number.
     pub(super) fn add_segment(&mut self, sequence: u64, handle: H) -> u32 {
         self.segments.push_back(Segment {
             sequence,
@@ -136,7 +136,7 @@ impl<H> Index<H> {
         (lost <= self.end).then_some(lost)
     }
 
-    /// An entry of the slot was written, or is lost, there.
+    /// Sets the place of `slot`, which may be `Place::LOST`.
     pub(super) fn put(&mut self, slot: Slot, place: Place) {
         if self.places.is_empty() {
             self.start = slot;
@@ -173,7 +173,7 @@ impl<H> Index<H> {
         }
     }
 
-    /// What is after `slot` is lost.
+    /// Marks all entries after `slot` as lost.
     pub(super) fn forget_after(&mut self, slot: Slot) {
         while !self.places.is_empty() && self.behind().previous() > slot {
             if let Some(place) = self.places.pop_back() {
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_begins_far_away_takes_no_memory_for_what_is_between() {
+    fn distant_first_slot_takes_no_memory_for_the_gap() {
         let mut index = index(1..=3);
         let far = 1 << 60;
         index.put(Slot(far), at(0, 1));

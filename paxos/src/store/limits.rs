@@ -5,26 +5,26 @@ use crate::limits::{MEMBERSHIP_CONTEXT_BYTES_MAX, WINDOW_BYTES_MAX};
 /// A segment is followed by the next one when it has this length, bytes.
 pub(super) const SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
 
-/// So many zeros are written behind a frame at once, so that the next ones need not make the file
-/// longer: then the file system has nothing to do but to write them, in half the time.
+/// Zeros written ahead after a frame, bytes. The next frames then need not extend the file, which
+/// halves their write time.
 pub(super) const ZEROS_BYTES: u64 = 256 * 1024;
 
-/// Larger frames than this, bytes, gain nothing by that.
+/// Frames larger than this, bytes, gain nothing from zeros written ahead.
 pub(super) const FRAME_BYTES_WITH_ZEROS_MAX: usize = 32 * 1024;
 
 /// Largest frame, bytes; far more than a leader's window.
 pub(super) const FRAME_BYTES_MAX: usize = 256 * 1024 * 1024;
 
-/// Longer files, bytes, are none of the store's, and not read into memory.
+/// Longest segment file, bytes. A longer file is not the store's, and is not read into memory.
 pub(super) const SEGMENT_FILE_BYTES_MAX: u64 = SEGMENT_BYTES + FRAME_BYTES_MAX as u64;
 
 /// Longest base record, bytes: two memberships and some numbers.
 pub(super) const BASE_BYTES_MAX: usize = 2 * MEMBERSHIP_CONTEXT_BYTES_MAX + 1024;
 
-/// Slots without a place that are kept account of one by one, between such that have one.
+/// Longest gap of lost slots that the index tracks one by one.
 pub(super) const GAP_SLOTS_MAX: u64 = 64 * 1024;
 
-/// Most damaged places that are told one by one.
+/// Most damaged places that are reported one by one.
 pub(super) const DAMAGES_MAX: usize = 1000;
 
 /// Entries that lie this close together, bytes, are read at once.
@@ -33,8 +33,8 @@ pub(super) const READ_GAP_BYTES_MAX: u64 = 4096;
 /// Most bytes of several entries that are read at once.
 pub(super) const READ_BYTES_MAX: u64 = 1024 * 1024;
 
-/// A snapshot is synced after so many blocks of 64 KiB, so that no sync has much to do: the log's
-/// own syncs wait for what the disk is busy with.
+/// Blocks of 64 KiB that a snapshot writes between syncs. Small syncs keep the disk from delaying
+/// the log's own syncs.
 pub(super) const UNSYNCED_BLOCKS_MAX: u32 = 16;
 
 const _: () = assert!(FRAME_BYTES_MAX >= 4 * WINDOW_BYTES_MAX);

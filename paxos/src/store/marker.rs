@@ -5,7 +5,7 @@
 //! replaces. But its marker names the file that it was written to, and now lies in another one. If
 //! only the log was replaced, it ends before its marker.
 //!
-//! An honest store must never be refused: that would cost the cell a node, and after an upgrade
+//! A valid store must never be refused: that would cost the cell a node, and after an upgrade
 //! perhaps all of them. So a marker that is missing, empty, damaged or of another version is
 //! ignored. A failure to write one ends no node unless the device failed. The recorded inode counts
 //! only for the start that wrote it: a release that knows no markers may have run since.
@@ -25,13 +25,13 @@ const MAGIC: [u8; 4] = *b"PXMK";
 const VERSION: u8 = 1;
 const MARKER_BYTES: usize = 60;
 
-/// What a marker says.
+/// The contents of a marker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Marker {
     pub(super) incarnation: Incarnation,
-    /// Where the store belonged when this was written.
+    /// The location that the store was bound to when the marker was written.
     pub(super) place: Place,
-    /// Which start wrote it.
+    /// The number of the start that wrote the marker.
     pub(super) starts: u64,
     /// How many frames were durable in the log.
     pub(super) frames: u64,
@@ -41,11 +41,11 @@ pub(super) struct Marker {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Found {
     marker: Marker,
-    /// It lies in another file than it was written to.
+    /// Whether the marker is in a different file than it was written to.
     moved: bool,
 }
 
-/// There is a marker, and it is not what was written.
+/// The marker exists but is damaged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Damaged;
 
@@ -80,14 +80,14 @@ impl Marker {
 
     fn replace<F: Files>(&self, files: &F) -> io::Result<()> {
         remove(files, TEMPORARY_FILE)?;
-        // While the last marker is there, its inode is not given to this one.
+        // While the previous marker exists, the new one cannot get its inode.
         let file = files.create(TEMPORARY_FILE)?;
         let written_to = FileId::of(&file)?;
         file.write_all_at(0, &self.encode(written_to))?;
         file.sync()?;
         files.rename(TEMPORARY_FILE, MARKER_FILE)?;
         // Some network file systems give a renamed file the birth time of the one that it replaces.
-        // There a marker would accuse an honest store.
+        // There a marker would make a valid store look rolled back.
         let lies_in = FileId::of(&files.open(MARKER_FILE)?)?;
         if lies_in.differs_from(written_to) {
             files.remove(MARKER_FILE)?;
@@ -102,7 +102,7 @@ impl Marker {
             .map_err(|source| StoreError::io(files.path(MARKER_FILE), source))
     }
 
-    /// The marker of this store, if there is one that says something.
+    /// Reads this store's marker, if there is a usable one.
     pub(super) fn read<F: Files>(
         files: &F,
         incarnation: Incarnation,
@@ -140,7 +140,7 @@ impl Marker {
         bytes
     }
 
-    /// What these bytes say, and for which file; nothing if they are of another version.
+    /// Decodes a marker and the ID of the file it was written to; `None` for another version.
     fn decode(bytes: &[u8]) -> Result<Option<(Marker, FileId)>, Damaged> {
         let mut fields = Fields(bytes);
         let (magic, crc) = (fields.array(), fields.u32());
@@ -182,7 +182,8 @@ fn remove<F: Files>(files: &F, name: &str) -> io::Result<()> {
 }
 
 impl Found {
-    /// Why a store that belongs to `place` and was started so often is older than this marker.
+    /// Returns the reason, if any, why a store with this `place` and `starts` is older than the
+    /// marker.
     pub(super) fn contradicts_identity(&self, place: Place, starts: u64) -> Option<&'static str> {
         let Found { marker, moved } = self;
         if marker.starts == starts && marker.place == place && *moved {
@@ -191,7 +192,7 @@ impl Found {
         (marker.starts > starts).then_some("its identity file is older than its marker")
     }
 
-    /// Why a log of so many frames is older than this marker.
+    /// Returns the reason, if any, why a log of `frames` frames is older than the marker.
     pub(super) fn contradicts_log(&self, frames: u64) -> Option<&'static str> {
         (self.marker.frames > frames).then_some("its log is older than its marker")
     }

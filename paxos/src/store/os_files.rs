@@ -19,7 +19,7 @@ use crate::store::files::{DataFile, Files};
 /// The file that is locked while a store is open. It stays when the store is closed.
 const LOCK_FILE: &str = "lock";
 
-/// Where Linux keeps the number of the installation.
+/// The file in which Linux keeps the machine ID.
 const MACHINE_FILE: &str = "/etc/machine-id";
 
 /// A directory of the file system.
@@ -86,7 +86,7 @@ impl Files for OsFiles {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
             entries => entries?,
         };
-        // A name that is no UTF-8 is none of ours.
+        // The store creates only UTF-8 names.
         let name = |entry: io::Result<fs::DirEntry>| match entry {
             Ok(entry) => entry.file_name().into_string().ok().map(Ok),
             Err(error) => Some(Err(error)),
@@ -153,7 +153,7 @@ impl DataFile for File {
     }
 
     fn forget_cached(&self) {
-        // Where this is not heeded, a scrub finds damage only after the memory was needed.
+        // If the advice is ignored, a scrub finds damage only after the cached pages are evicted.
         let _ = rustix::fs::fadvise(self, 0, None, rustix::fs::Advice::DontNeed);
     }
 }

@@ -37,7 +37,7 @@ fn replace<F: Files>(files: &F, bytes: &[u8]) -> io::Result<()> {
     files.sync_directory()
 }
 
-/// What was written last, if it can be read.
+/// Reads the stored memory, if it is intact.
 pub(crate) fn read<F: Files>(files: &F) -> Option<PeerMemory> {
     let file = files.open(PEERS_FILE).ok()?;
     let mut bytes = [0; FILE_BYTES_MAX];
@@ -45,7 +45,7 @@ pub(crate) fn read<F: Files>(files: &F) -> Option<PeerMemory> {
     decode(&bytes[..read])
 }
 
-/// Whether there is one that cannot be read.
+/// Whether the file exists but cannot be decoded.
 pub(super) fn is_damaged<F: Files>(files: &F) -> bool {
     files.open(PEERS_FILE).is_ok() && read(files).is_none()
 }

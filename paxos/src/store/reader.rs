@@ -42,7 +42,7 @@ impl<F: Files> Run<F> {
 
 pub(super) struct Plan<F: Files> {
     runs: Vec<Run<F>>,
-    /// The slot at which it ends because its entry is lost.
+    /// The slot at which the read ends because its entry is lost.
     lost: Option<Slot>,
 }
 
@@ -86,7 +86,7 @@ pub(super) fn plan<F: Files>(
     Plan { runs, lost: None }
 }
 
-/// Reads what was planned. Files that were removed meanwhile can still be read.
+/// Reads the planned entries. Files that were removed meanwhile can still be read.
 pub(super) fn read<F: Files>(
     files: &F,
     scramble: Scramble,
@@ -105,7 +105,7 @@ pub(super) fn read<F: Files>(
     })
 }
 
-/// Reads a run; the first slot of it that is damaged.
+/// Reads a run, and returns its first damaged slot, if any.
 fn read_run<F: Files>(
     files: &F,
     scramble: Scramble,
@@ -137,7 +137,7 @@ fn read_run<F: Files>(
     Ok(None)
 }
 
-/// The device cannot read all of a run at once: as far as it can.
+/// Reads a run entry by entry, as far as possible, after the device failed to read it whole.
 fn read_singly<F: Files>(
     files: &F,
     scramble: Scramble,

@@ -32,9 +32,9 @@ pub(super) struct Recovery<F: Files> {
 /// How long a segment is, bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Extent {
-    /// Up to here there are frames.
+    /// The end of the frames.
     pub(super) used: u64,
-    /// Up to here there is a file. What is behind the frames is zeros.
+    /// The end of the file. The bytes after the frames are zeros.
     pub(super) length: u64,
 }
 
@@ -55,14 +55,14 @@ struct Replay<'a, F: Files> {
     report: Report,
 }
 
-/// A damaged place. Whether it matters is known in the end.
+/// A damaged place whose effect is known only at the end of the replay.
 struct Suspect {
     damage: Damage,
-    /// If any from `damage.slot` to this one is lost, this is why.
+    /// Any loss from `damage.slot` up to this slot is attributed to this damage.
     last: Slot,
 }
 
-/// Reads and replays the log of a store, and cuts off what was never finished.
+/// Reads and replays the log of a store, and cuts off a torn tail.
 pub(super) fn recover<F: Files>(
     files: &F,
     incarnation: Incarnation,
@@ -109,7 +109,7 @@ fn settle(file: &impl DataFile, frame: Range<u64>) -> io::Result<()> {
     let mut bytes = vec![0; (frame.end - frame.start) as usize];
     match file.read_full_at(frame.start, &mut bytes) {
         Ok(read) => file.write_all_at(frame.start, &bytes[..read])?,
-        // What cannot be read was told already, and nothing is better for being written.
+        // Unreadable sectors were already reported, and rewriting them would not help.
         Err(error) if is_unreadable(&error) => {}
         Err(error) => return Err(error),
     }

@@ -1,4 +1,4 @@
-//! Which snapshot a store goes on from, and what is left of the log if there is none.
+//! Chooses the snapshot that a store resumes from, and the remaining log if there is none.
 
 use crate::store::error::StoreError;
 use crate::store::files::Files;
@@ -8,12 +8,12 @@ use crate::store::snapshot::Snapshots;
 use crate::stored::SnapshotMeta;
 use crate::types::Slot;
 
-/// Finds the snapshot that the log goes on from, reading all of it. Whether it is another than the
-/// one that the log refers to.
+/// Finds and fully verifies the snapshot that the log continues from. Returns whether it differs
+/// from the one that the log refers to.
 ///
-/// If there is none, but the log was cut behind it, this node cannot make its state by itself: then
-/// nothing is known to be decided and the whole log counts as lost, for others to repair, and only
-/// what was promised and how far the log went is kept.
+/// If there is none although the log was cut, this node cannot rebuild its state alone. Nothing
+/// then counts as decided, and the whole log counts as lost until peers repair it. Only the
+/// promises and the end of the log are kept.
 pub(super) fn choose_snapshot<F: Files>(
     snapshots: &Snapshots<F>,
     recovery: &mut Recovery<F>,
@@ -67,8 +67,7 @@ pub(super) fn check_snapshot<F: Files>(
     })
 }
 
-/// The meta of a snapshot, if all of it is right, but perhaps for one of the two copies of its
-/// header; and whether that is damaged.
+/// Returns the meta of an intact snapshot, and whether one of its two headers is damaged.
 fn verified<F: Files>(
     snapshots: &Snapshots<F>,
     slot: Slot,

@@ -1,4 +1,4 @@
-//! Makes what is written look like noise, so that a sector of zeros is one that was not written.
+//! Scrambles written data into noise, so that a sector of zeros is known to be unwritten.
 //!
 //! This is not encryption: it only distinguishes payloads with long runs of zeros from sectors that
 //! never reached the disk. It also keeps clients from writing payloads that look like the store's
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_part_is_restored_by_itself_and_no_sector_of_zeros_stays_one() {
+    fn scrambling_is_seekable_and_leaves_no_zero_sector() {
         let scramble = Scramble::new(7);
         let plain: Vec<u8> = (0..4096_u32)
             .map(|at| if at < 2048 { 0 } else { at as u8 })

@@ -9,7 +9,7 @@ use crate::store::{LogStore, snapshot::SnapshotReader};
 use crate::stored::SnapshotMeta;
 use crate::types::Slot;
 
-/// How far a scrub has come. The default is at its beginning.
+/// The position of a scrub. The default is the start.
 #[derive(Debug)]
 pub struct Scrub<F: Files> {
     /// The next slot of the log; none before a pass has begun.
@@ -17,7 +17,7 @@ pub struct Scrub<F: Files> {
     snapshot: Option<(SnapshotReader<F>, u64)>,
 }
 
-/// What a step of a scrub found.
+/// The findings of one step of a scrub.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Scrubbed {
     /// Slots of the log whose entry cannot be read.
@@ -72,13 +72,13 @@ impl<F: Files> Scrub<F> {
         let meta = store.snapshot();
         let reading = self.snapshot.as_ref().map(|(snapshot, _)| snapshot.meta());
         if reading.is_some_and(|reading| Some(reading) != meta.as_ref()) {
-            // Another took its place, which was read when it was made, and this one is gone.
+            // A newer snapshot, verified when it was made, has replaced this one.
             found.complete = true;
         } else {
             match self.step_snapshot(store, meta.as_ref(), bytes) {
                 Ok((read, complete)) => (found.bytes, found.complete) = (read, complete),
                 Err(StoreError::Snapshot { .. }) => {
-                    // It may have gone since it was looked up.
+                    // The snapshot may have been removed since it was looked up.
                     found.snapshot_damaged = store.snapshot() == meta;
                     found.complete = true;
                 }
@@ -91,7 +91,7 @@ impl<F: Files> Scrub<F> {
         Ok(found)
     }
 
-    /// How many bytes were read, and whether those were the last.
+    /// Reads the next part of the snapshot. Returns the bytes read and whether it has ended.
     fn step_snapshot(
         &mut self,
         store: &FileStore<F>,

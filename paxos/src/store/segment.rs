@@ -6,10 +6,10 @@ use crate::store::files::{DataFile, is_unreadable};
 use crate::store::frame::{HEADER_BYTES, Header, SECTOR_BYTES};
 use crate::types::Incarnation;
 
-/// What stands for a sector that the device cannot read. Not zeros, which would look torn.
+/// The filler byte for an unreadable sector. Not zero, which would look torn.
 const UNREADABLE: u8 = 0xEE;
 
-/// Fewer bytes than these are not zero in a sector that was never written.
+/// A sector with fewer non-zero bytes than this counts as unwritten.
 const NOISE_BYTES_MIN: usize = 64;
 
 /// Segments are named by the sequence number of their first frame: slots repeat when a log is
@@ -75,8 +75,7 @@ pub(super) fn is_torn(frame: &[u8], header: &Header) -> bool {
     frame.len() < header.frame_bytes() || frame.chunks(SECTOR_BYTES).any(is_unwritten)
 }
 
-/// Whether what is left behind the last frame, without a header or a footer, does not begin like
-/// a frame that was written.
+/// Whether the bytes after the last frame, which have no header or footer, begin unwritten.
 pub(super) fn is_blank(rest: &[u8]) -> bool {
     rest.len() < HEADER_BYTES || is_unwritten(&rest[..rest.len().min(SECTOR_BYTES)])
 }
@@ -96,7 +95,7 @@ pub(super) fn written_bytes(part: &[u8]) -> usize {
     last.map_or(0, |last| (last + 1).next_multiple_of(SECTOR_BYTES))
 }
 
-/// The whole file. Sectors that the device cannot read are filled with something.
+/// Reads the whole file. Unreadable sectors are filled with `UNREADABLE`.
 pub(super) fn read_whole(file: &impl DataFile) -> io::Result<Vec<u8>> {
     let length = usize::try_from(file.length()?).map_err(|_| io::ErrorKind::FileTooLarge)?;
     let mut bytes = vec![0; length];

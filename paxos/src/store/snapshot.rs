@@ -1,7 +1,7 @@
 //! Snapshot files: the state up to a slot, checked block by block.
 //!
-//! A snapshot is written under another name, synced, read again, and only then renamed, so that a
-//! file that has the name of a snapshot was right once. The log refers to one by its meta.
+//! A snapshot is written under a temporary name, synced, read again, and only then renamed, so
+//! every snapshot file was once intact. The log refers to a snapshot by its meta.
 
 mod body;
 mod incoming;
@@ -30,7 +30,7 @@ const HEADER_BYTES: usize = 8 * 1024;
 /// Where the body begins.
 const BODY_AT: u64 = 16 * 1024;
 
-/// The snapshots of a store. Clones are the same.
+/// The snapshots of a store. Clones refer to the same files.
 #[derive(Clone, Debug)]
 pub struct Snapshots<F: Files> {
     files: F,
@@ -41,8 +41,8 @@ impl<F: Files> Snapshots<F> {
         Snapshots { files }
     }
 
-    /// Begins to write a snapshot of the state after `slot`, whose entry is of `origin`. One at a
-    /// time: what is left of an earlier one is removed.
+    /// Begins to write a snapshot of the state after `slot`, whose entry is of `origin`. Only one
+    /// is written at a time: any unfinished one is removed.
     ///
     /// # Errors
     /// If the file cannot be made.
@@ -56,8 +56,7 @@ impl<F: Files> Snapshots<F> {
         SnapshotWriter::create(self.files.clone(), slot, origin, membership)
     }
 
-    /// Begins, or goes on, to receive a snapshot from a peer. What was received of any other is
-    /// removed.
+    /// Begins or resumes receiving a snapshot from a peer. Parts of any other snapshot are removed.
     ///
     /// # Errors
     /// If the file cannot be made or read.
@@ -106,7 +105,7 @@ impl<F: Files> Snapshots<F> {
         Ok(())
     }
 
-    /// Removes what was being written and has no writer any more.
+    /// Removes unfinished snapshots that no longer have a writer.
     pub(super) fn remove_unfinished(&self) -> Result<(), StoreError> {
         for name in self.names()? {
             if parse_name(&name, ".tmp").is_some() {
@@ -204,13 +203,12 @@ fn write_headers(file: &impl DataFile, meta: &SnapshotMeta) -> std::io::Result<(
         .try_for_each(|offset| file.write_all_at(*offset, &header))
 }
 
-/// What the file says that it holds, if either copy of its header is right; and whether the other
-/// one is not.
+/// Returns the meta if either copy of the header is intact, and whether the other is damaged.
 fn read_headers(file: &impl DataFile) -> Result<Option<(SnapshotMeta, bool)>, StoreError> {
     let mut header = vec![0; HEADER_BYTES];
     let (mut right, mut other_version) = (Vec::new(), None);
     for offset in HEADERS_AT {
-        // A copy that cannot be read is no worse than one that is damaged.
+        // An unreadable copy counts as damaged.
         let read = file.read_full_at(offset, &mut header).unwrap_or(0);
         match decode_header(&header[..read]) {
             Some(Ok(meta)) => right.push(meta),

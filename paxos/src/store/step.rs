@@ -7,7 +7,7 @@ use crate::store::frame::{Base, Numbers, bytes_of};
 use crate::store::limits::FRAME_BYTES_MAX;
 use crate::stored::WriteBatch;
 
-/// The numbers after the batch, and the base if it is another then.
+/// Returns the numbers after the batch, and the base if it changes.
 pub(super) fn step(
     old: &Numbers,
     base: &Base,
@@ -38,7 +38,7 @@ pub(super) fn step(
         numbers.end = covered;
     }
     extend(&mut numbers, batch)?;
-    // What the snapshot does not hold is needed, whatever the batch says.
+    // Entries that the snapshot does not cover are kept, whatever the batch says.
     numbers.first = numbers.first.max(batch.keep_from.min(covered.next()));
     numbers.decided = batch.decided;
     if numbers.decided > numbers.end.max(covered) {

@@ -1,4 +1,4 @@
-//! The store on simulated files: what it remembers, what it refuses, what it survives.
+//! Tests of the store on simulated files: persistence, refusals, and recovery from faults.
 
 mod crashes;
 mod damage;
@@ -86,7 +86,7 @@ fn batch(entries: Vec<Entry>) -> WriteBatch {
     }
 }
 
-/// A promise by itself, of a round.
+/// Builds a batch that only promises `round`.
 fn promise(round: u64) -> WriteBatch {
     WriteBatch {
         promised: Some(ballot(round)),
@@ -94,7 +94,7 @@ fn promise(round: u64) -> WriteBatch {
     }
 }
 
-/// A batch that only says that so much is decided, and lets the log be cut.
+/// Builds a batch that only sets the decided slot and `keep_from`.
 fn decide(slot: u64, keep_from: u64) -> WriteBatch {
     WriteBatch {
         keep_from: Slot(keep_from),

@@ -1,7 +1,7 @@
 //! The store's writer: the acceptor's numbers, and the segment that frames are appended to.
 //!
-//! After a failure nothing more is written: what reached the disk is unknown, and another try may
-//! seem to succeed without it.
+//! After a failure nothing more is written: the state of the disk is unknown, and a retry may
+//! appear to succeed although data was lost.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ pub(super) struct Writer<F: Files> {
     scramble: Scramble,
     numbers: Numbers,
     base: Base,
-    /// The newest frame with a base has another one.
+    /// Whether the base differs from the last one written.
     base_changed: bool,
     /// The sequence number of the next frame.
     sequence: u64,
@@ -41,19 +41,19 @@ pub(super) struct Writer<F: Files> {
 /// A frame that is durable.
 pub(super) struct Written<F: Files> {
     pub(super) numbers: Numbers,
-    /// The segment that was begun with it.
+    /// The segment that this frame began, if any.
     pub(super) new_segment: Option<(u64, Arc<F::File>)>,
-    /// Where it begins in the newest segment.
+    /// The frame's offset in the newest segment.
     pub(super) offset: u64,
     pub(super) records: Vec<RecordAt>,
 }
 
-/// What becomes of a replayed log.
+/// The writer, index and report built from a replayed log.
 type GoneOn<F> = (Writer<F>, Index<Arc<<F as Files>::File>>, Report);
 
 #[cfg_attr(feature = "sim", planted::bugs)]
 impl<F: Files> Writer<F> {
-    /// Begins a log: one segment with one frame, that nothing was promised.
+    /// Begins a log with one segment and one frame, which records no promise.
     pub(super) fn create(
         files: &F,
         incarnation: Incarnation,
@@ -91,7 +91,7 @@ impl<F: Files> Writer<F> {
         Ok(writer)
     }
 
-    /// Goes on with a log that was replayed.
+    /// Resumes a log that was replayed.
     pub(super) fn go_on(
         recovery: Recovery<F>,
         incarnation: Incarnation,
@@ -143,17 +143,17 @@ impl<F: Files> Writer<F> {
         self.sequence - 1
     }
 
-    /// Whether anything may still be written.
+    /// Returns the error of an earlier failed write, if any.
     pub(super) fn check(&self) -> Result<(), StoreError> {
         self.failed.clone().map_or(Ok(()), Err)
     }
 
-    /// Nothing more is to be written.
+    /// Makes all later writes fail with `error`.
     pub(super) fn fail(&mut self, error: &StoreError) {
         self.failed = Some(error.clone());
     }
 
-    /// Makes a frame durable after which the numbers, and the base if it is given, are these.
+    /// Durably writes a frame that sets `numbers`, and the base if one is given.
     pub(super) fn write(
         &mut self,
         files: &F,

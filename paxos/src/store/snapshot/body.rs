@@ -18,7 +18,7 @@ pub(super) struct BodyWriter {
     slot: Slot,
     /// The next block's number.
     block: u64,
-    /// What is not a whole block yet.
+    /// Appended bytes that do not fill a block yet.
     rest: Vec<u8>,
     bytes: u64,
     crc: u32,
@@ -37,10 +37,11 @@ impl BodyWriter {
         }
     }
 
-    /// Goes on behind the whole blocks that are right in a file of a snapshot of `bytes` bytes.
+    /// Resumes after the intact whole blocks in the file of a snapshot of `bytes` bytes.
     ///
-    /// They are written once more: the process before may have ended because a sync failed. What it
-    /// was to make durable counts as written since, and can be read, until the machine loses power.
+    /// Those blocks are written again, because the previous process may have ended on a failed
+    /// sync. Data of a failed sync counts as written and stays readable until the machine loses
+    /// power.
     pub(super) fn resume(file: &impl DataFile, slot: Slot, bytes: u64) -> io::Result<BodyWriter> {
         let mut body = BodyWriter::new(slot);
         while body.bytes < bytes {
@@ -79,7 +80,7 @@ impl BodyWriter {
         Ok(())
     }
 
-    /// Writes what is left. The file is complete then, but not synced.
+    /// Writes the last, partial block. The file is then complete, but not synced.
     pub(super) fn finish(&mut self, file: &impl DataFile) -> io::Result<()> {
         if self.rest.is_empty() {
             return Ok(());
@@ -145,7 +146,7 @@ fn block_at(block: u64) -> u64 {
     BODY_AT.saturating_add(block.saturating_mul(BLOCK_BYTES as u64))
 }
 
-/// Names the snapshot and the block, so that neither can be taken for another.
+/// Returns a block's checksum. It covers the slot and block number, so a misplaced block fails.
 fn checksum(slot: Slot, block: u64, data: &[u8]) -> u32 {
     let mut head = [0; 16];
     head[..8].copy_from_slice(&slot.0.to_le_bytes());

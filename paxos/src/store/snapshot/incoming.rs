@@ -7,7 +7,7 @@ use crate::store::snapshot::writer::publish;
 use crate::store::snapshot::{read_headers, remove, write_headers};
 use crate::stored::SnapshotMeta;
 
-/// A snapshot of which a part is there. Dropped, that part stays, to go on from later.
+/// A partly received snapshot. Its file survives a drop, so the transfer can resume.
 #[derive(Debug)]
 pub struct IncomingSnapshot<F: Files> {
     files: F,
@@ -49,23 +49,23 @@ impl<F: Files> IncomingSnapshot<F> {
         })
     }
 
-    /// What it is a snapshot of.
+    /// Returns the snapshot's meta.
     #[must_use]
     pub fn meta(&self) -> &SnapshotMeta {
         &self.meta
     }
 
-    /// How many bytes are there, counted from the beginning. The next are to follow them.
+    /// Returns how many bytes are stored, which is the offset of the next part.
     #[must_use]
     pub fn stored(&self) -> u64 {
         self.body.bytes()
     }
 
-    /// Appends bytes that begin at `offset` of the state; how many there are then. Bytes that do
-    /// not follow those that are there are left out.
+    /// Appends bytes that begin at `offset` of the state, and returns the new length. Bytes at any
+    /// other offset than the current end are ignored.
     ///
     /// # Errors
-    /// If they could not be written. What has been received is lost then.
+    /// If the bytes could not be written. All received bytes are then lost.
     pub fn append(&mut self, offset: u64, bytes: &[u8]) -> Result<u64, StoreError> {
         let left = self.meta.bytes.saturating_sub(self.stored());
         if offset == self.stored() && bytes.len() as u64 <= left {
@@ -75,13 +75,13 @@ impl<F: Files> IncomingSnapshot<F> {
         Ok(self.stored())
     }
 
-    /// Whether all of it is there.
+    /// Whether all bytes have been received.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.stored() == self.meta.bytes
     }
 
-    /// Makes the snapshot durable and checks all of it. On return it is one of the store's.
+    /// Makes the snapshot durable, verifies it, and adds it to the store.
     ///
     /// # Errors
     /// If it could not be written, or is not what its meta says: then it is removed, and may be

@@ -58,7 +58,7 @@ impl<F: Files> SnapshotReader<F> {
         self.header_damaged
     }
 
-    /// What it is a snapshot of.
+    /// Returns the snapshot's meta.
     #[must_use]
     pub fn meta(&self) -> &SnapshotMeta {
         &self.meta
@@ -81,15 +81,15 @@ impl<F: Files> SnapshotReader<F> {
         Ok(read.into())
     }
 
-    /// Has it read from the disk, not from memory: see [`DataFile::forget_cached`].
+    /// Makes the next reads come from the disk: see [`DataFile::forget_cached`].
     pub(in crate::store) fn forget_cached(&self) {
         self.file.forget_cached();
     }
 
-    /// Reads all of it.
+    /// Reads and verifies the whole snapshot.
     ///
     /// # Errors
-    /// If anything of it cannot be read, or is damaged.
+    /// If any part is unreadable or damaged.
     pub fn verify(&self) -> Result<(), StoreError> {
         let (mut crc, mut offset) = (0, 0);
         while offset < self.meta.bytes {

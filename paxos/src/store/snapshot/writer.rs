@@ -1,4 +1,4 @@
-//! Writing a snapshot of one's own state.
+//! Writing a snapshot of the node's own state.
 
 use std::io::ErrorKind;
 
@@ -53,7 +53,7 @@ impl<F: Files> SnapshotWriter<F> {
         appended.map_err(|source| self.failed(source))
     }
 
-    /// Makes the snapshot durable and reads it again. On return it is there and was found right.
+    /// Makes the snapshot durable, verifies it by reading it again, and adds it to the store.
     ///
     /// # Errors
     /// If it could not be written, or is not right. This snapshot is lost then.
@@ -82,8 +82,8 @@ impl<F: Files> SnapshotWriter<F> {
     }
 }
 
-/// Reads a complete and synced file again, and gives it the name of a snapshot if it is right.
-/// Meanwhile the log's thread may remove a peer's, when it goes on from a newer one.
+/// Verifies a complete, synced file and renames it to a snapshot's name. Meanwhile the log's thread
+/// may remove a received file, if it moves on to a newer snapshot.
 pub(super) fn publish<F: Files>(
     files: &F,
     name: &str,

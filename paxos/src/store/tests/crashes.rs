@@ -3,7 +3,7 @@
 use super::*;
 use crate::sim::Dice;
 
-/// What a store should hold, kept the simple way.
+/// A simple model of a store's expected contents.
 #[derive(Clone, Debug, PartialEq)]
 struct Model {
     recovered: Recovered,
@@ -95,7 +95,7 @@ fn draw(dice: &mut Dice, model: &Model, store: &SimStore) -> WriteBatch {
         });
     }
     if dice.chance(0.03) {
-        // A snapshot of a peer, far ahead, or in the place of what is here.
+        // A peer's snapshot, far ahead of the log or replacing it.
         let slot = if dice.chance(0.5) {
             end + 5
         } else {
@@ -179,7 +179,7 @@ fn run(seed: u64, batches: usize) -> usize {
                 model = before;
             }
             if dice.chance(0.3) {
-                // Whatever a store has shown is there for good.
+                // State that a store has once reported must survive a crash.
                 drop(store);
                 files.crash();
                 store = open(&files).unwrap();
@@ -194,7 +194,7 @@ fn run(seed: u64, batches: usize) -> usize {
     crashes
 }
 
-/// What the store holds, as the model has it.
+/// Returns the store's contents as a `Model`.
 fn held(store: &SimStore) -> Model {
     let recovered = store.load().unwrap();
     let read = store.read(recovered.first, Slot(u64::MAX), usize::MAX);
@@ -217,7 +217,7 @@ fn reopen_after_crashes(files: &SimFiles, dice: &mut Dice) -> SimStore {
 }
 
 #[test]
-fn a_crash_leaves_the_store_with_or_without_the_batch_in_flight_and_all_before_it() {
+fn crash_loses_at_most_the_batch_in_flight() {
     let crashes: usize = (0..120).map(|seed| run(seed, 150)).sum();
     assert!(crashes > 1000, "{crashes}");
 }

@@ -3,14 +3,15 @@
 use super::*;
 use crate::store::Files;
 
-/// What a store may say after damage to one place.
+/// The acceptable outcomes of damage to one place.
 enum Outcome {
     Everything,
     UpToDamage,
     Refused,
 }
 
-/// A store with several segments, a snapshot, a truncation and a repair; and what it holds.
+/// Builds a store with several segments, a snapshot, a truncation and a repair. Also returns its
+/// contents.
 fn small_store() -> (SimFiles, Recovered, Vec<Entry>) {
     let files = SimFiles::new(1);
     let store = create(&files).with_segment_bytes(2048);
@@ -61,7 +62,7 @@ fn small_store() -> (SimFiles, Recovered, Vec<Entry>) {
     (files, whole, log)
 }
 
-/// Opens a damaged store and checks that it says nothing wrong.
+/// Opens a damaged store and checks that it returns no wrong data.
 fn check(files: &SimFiles, whole: &Recovered, log: &[Entry], told: &str) -> Outcome {
     let store = match open(files) {
         Ok(store) => store,
@@ -152,7 +153,7 @@ fn every_byte_that_is_changed_is_noticed_or_does_not_matter() {
 }
 
 #[test]
-fn many_changed_bits_at_once_make_no_wrong_entry_and_lower_no_promise() {
+fn many_flipped_bits_falsify_no_entry_or_promise() {
     let (files, whole, log) = small_store();
     let (mut everything, mut up_to_damage, mut refused) = (0, 0, 0);
     for seed in 0..3000 {
@@ -170,7 +171,7 @@ fn many_changed_bits_at_once_make_no_wrong_entry_and_lower_no_promise() {
 }
 
 #[test]
-fn every_sector_that_is_lost_or_unreadable_is_noticed_or_does_not_matter() {
+fn every_lost_sector_is_noticed_or_harmless() {
     let (files, whole, log) = small_store();
     let (newest, frames) = newest_segment(&files);
     let mut refused = 0;
@@ -214,7 +215,7 @@ fn a_log_that_is_cut_short_loses_its_last_frame_or_is_refused() {
         let refused = open(&cut).map(drop).unwrap_err().to_string();
         assert!(refused.contains("replace"), "{length}: {refused}");
     }
-    // One more frame, which may be torn: its loss is nothing that was acknowledged.
+    // One more frame, which may be torn, so its loss affects nothing acknowledged.
     let store = open(&files).unwrap();
     store
         .write(&WriteBatch {
@@ -302,7 +303,7 @@ fn a_damaged_entry_is_put_back_by_a_repair() {
 }
 
 #[test]
-fn a_lost_segment_takes_no_promise_with_it_and_leaves_no_entry_that_was_replaced() {
+fn lost_segment_loses_no_promise_and_revives_no_entry() {
     let files = SimFiles::new(1);
     let store = create(&files).with_segment_bytes(512);
     let first = WriteBatch {

@@ -24,7 +24,7 @@ fn a_failed_write_or_sync_stops_the_store_for_good() {
 }
 
 #[test]
-fn a_failed_directory_sync_stops_the_store_before_anything_is_acknowledged() {
+fn failed_directory_sync_stops_the_store_before_ack() {
     let files = SimFiles::new(1);
     let store = create(&files).with_segment_bytes(1);
     files.inject(DiskFault::DirectoryError, 0);
@@ -36,7 +36,7 @@ fn a_failed_directory_sync_stops_the_store_before_anything_is_acknowledged() {
 }
 
 #[test]
-fn what_a_restarted_process_was_shown_survives_a_crash_though_its_sync_failed() {
+fn state_recovered_after_failed_sync_survives_a_crash() {
     let mut shown = 0;
     for seed in 0..50 {
         let files = SimFiles::new(seed);
@@ -57,7 +57,7 @@ fn what_a_restarted_process_was_shown_survives_a_crash_though_its_sync_failed() 
 }
 
 #[test]
-fn a_full_disk_says_so_and_the_store_opens_again_when_there_is_room() {
+fn store_reopens_once_a_full_disk_has_room() {
     let files = SimFiles::new(1);
     let store = create(&files);
     files.set_capacity(12 * 1024);
@@ -80,7 +80,7 @@ fn a_full_disk_says_so_and_the_store_opens_again_when_there_is_room() {
 }
 
 #[test]
-fn short_reads_and_short_writes_are_gone_on_with() {
+fn short_reads_and_writes_are_continued() {
     let files = SimFiles::new(1);
     for after in 0..3 {
         files.inject(DiskFault::ShortWrite, after);
@@ -102,7 +102,7 @@ fn short_reads_and_short_writes_are_gone_on_with() {
 }
 
 #[test]
-fn an_entry_in_an_unreadable_sector_is_damaged_and_the_others_are_read() {
+fn unreadable_sector_damages_only_its_entry() {
     let files = SimFiles::new(1);
     let store = create(&files);
     store.write(&batch(entries(1..=30, 1))).unwrap();
@@ -140,7 +140,7 @@ fn an_entry_that_changes_under_a_running_store_is_never_returned() {
 }
 
 #[test]
-fn a_scrub_finds_what_nobody_reads() {
+fn scrub_finds_damage_in_unread_data() {
     let files = SimFiles::new(1);
     let store = create(&files);
     for slot in 1..=60 {
@@ -181,7 +181,7 @@ fn a_scrub_finds_what_nobody_reads() {
 }
 
 #[test]
-fn a_snapshot_that_is_replaced_during_a_scrub_is_not_reported_as_damaged() {
+fn snapshot_replaced_during_a_scrub_is_not_damage() {
     let files = SimFiles::new(1);
     let store = create(&files);
     store.write(&batch(entries(1..=60, 1))).unwrap();
@@ -209,7 +209,7 @@ fn a_snapshot_that_is_replaced_during_a_scrub_is_not_reported_as_damaged() {
 }
 
 #[test]
-fn reads_go_on_while_segments_are_written_and_removed() {
+fn reads_continue_while_segments_change() {
     let files = SimFiles::new(1);
     let store = create(&files);
     store.write(&batch(entries(1..=9, 1))).unwrap();

@@ -1,10 +1,10 @@
-//! Disks that say that they wrote and did not, or wrote somewhere else.
+//! Disks that acknowledge a write but drop or misdirect it.
 
 use super::*;
 use crate::sim::{Dice, DiskFault};
 
 #[test]
-fn a_sector_of_zeros_in_a_frame_that_another_follows_is_damage_and_no_torn_tail() {
+fn zero_sector_before_the_last_frame_is_damage() {
     let files = SimFiles::new(1);
     let store = create(&files).with_segment_bytes(1 << 20);
     store.write(&batch(entries(1..=2, 1))).unwrap();
@@ -32,7 +32,7 @@ fn a_sector_of_zeros_in_a_frame_that_another_follows_is_damage_and_no_torn_tail(
 }
 
 #[test]
-fn a_frame_in_a_wrong_place_is_not_taken_for_one() {
+fn misplaced_frame_is_ignored() {
     let files = SimFiles::new(1);
     let store = create(&files).with_segment_bytes(1 << 20);
     store.write(&batch(entries(1..=2, 1))).unwrap();
@@ -61,7 +61,7 @@ fn a_frame_in_a_wrong_place_is_not_taken_for_one() {
 }
 
 #[test]
-fn a_newest_frame_that_landed_on_the_one_before_is_not_taken_for_a_torn_tail() {
+fn frame_written_over_its_predecessor_is_not_torn() {
     let files = SimFiles::new(1);
     let store = create(&files).with_segment_bytes(1 << 20);
     store.write(&promise(3)).unwrap();
@@ -78,7 +78,7 @@ fn a_newest_frame_that_landed_on_the_one_before_is_not_taken_for_a_torn_tail() {
 }
 
 #[test]
-fn a_newest_frame_that_landed_in_an_older_segment_is_missed() {
+fn frame_misdirected_to_an_older_segment_is_noticed() {
     let files = SimFiles::new(1);
     let store = create(&files).with_segment_bytes(1024);
     for slot in 1..=5 {
@@ -104,7 +104,7 @@ fn a_newest_frame_that_landed_in_an_older_segment_is_missed() {
 }
 
 #[test]
-fn an_older_entry_of_the_same_slot_in_the_place_of_the_newer_is_not_returned() {
+fn stale_entry_of_the_same_slot_is_not_returned() {
     let files = SimFiles::new(1);
     let store = create(&files).with_segment_bytes(1024);
     store.write(&batch(entries(1..=1, 1))).unwrap();
@@ -130,8 +130,8 @@ fn an_older_entry_of_the_same_slot_in_the_place_of_the_newer_is_not_returned() {
     assert_eq!((read.entries, read.damaged), (vec![], Some(Slot(1))));
 }
 
-/// A few batches, one of which the disk does not write as it says; then others, a crash, and what
-/// the store says. Whether it was refused, and whether entries were lost.
+/// Writes batches, one of which suffers `fault`, then crashes and reopens the store. Returns
+/// whether it was refused, and whether entries were lost.
 fn run(seed: u64, fault: DiskFault) -> (bool, bool) {
     let mut dice = Dice::new(seed);
     let files = SimFiles::new(seed);
@@ -202,7 +202,7 @@ fn run(seed: u64, fault: DiskFault) -> (bool, bool) {
 }
 
 #[test]
-fn a_write_that_never_arrives_or_lands_elsewhere_is_noticed_once_others_follow() {
+fn lost_or_misdirected_write_is_noticed_after_others() {
     for fault in [DiskFault::LostWrite, DiskFault::MisdirectedWrite] {
         let outcomes: Vec<(bool, bool)> = (0..400).map(|seed| run(seed, fault)).collect();
         let refused = outcomes.iter().filter(|(refused, _)| *refused).count();

@@ -1,4 +1,4 @@
-//! What a store without faults remembers and refuses.
+//! Persistence and refusals of a store without faults.
 
 use tempfile::TempDir;
 
@@ -42,7 +42,7 @@ fn a_batch_is_remembered_after_reopening() {
 }
 
 #[test]
-fn a_truncation_and_what_replaces_it_are_one_batch() {
+fn truncation_and_new_entries_are_one_batch() {
     let files = SimFiles::new(1);
     let store = create(&files);
     store.write(&batch(entries(1..=5, 1))).unwrap();
@@ -61,7 +61,7 @@ fn a_truncation_and_what_replaces_it_are_one_batch() {
 }
 
 #[test]
-fn entries_that_lie_within_the_log_replace_those_and_no_others() {
+fn repair_replaces_only_its_own_slots() {
     let files = SimFiles::new(1);
     let store = create(&files);
     store.write(&batch(entries(1..=5, 1))).unwrap();
@@ -138,7 +138,7 @@ fn the_largest_payload_and_an_empty_one_are_kept_and_a_larger_one_is_refused() {
 }
 
 #[test]
-fn batches_that_do_not_fit_the_log_are_refused_and_change_nothing() {
+fn invalid_batches_are_refused_without_effect() {
     let files = SimFiles::new(1);
     let store = create(&files);
     let good = WriteBatch {
@@ -176,7 +176,7 @@ fn batches_that_do_not_fit_the_log_are_refused_and_change_nothing() {
 }
 
 #[test]
-fn a_log_that_is_cut_gives_its_segments_back_and_keeps_what_is_needed() {
+fn cutting_the_log_frees_only_unused_segments() {
     let files = SimFiles::new(1);
     let store = create(&files);
     for slot in 1..=200 {
@@ -286,7 +286,7 @@ fn a_real_directory_keeps_what_was_written() {
 }
 
 #[test]
-fn a_missing_store_is_not_created_and_the_message_says_to_replace_the_node() {
+fn missing_store_is_refused_with_advice_to_replace() {
     let directory = TempDir::new().unwrap();
     for path in [directory.path().to_owned(), directory.path().join("none")] {
         let missing = FileStore::open(&path, CELL, NODE).unwrap_err();
@@ -310,7 +310,7 @@ fn a_directory_in_use_is_refused() {
 }
 
 #[test]
-fn a_copied_directory_is_refused_until_it_is_adopted_and_a_moved_one_is_not() {
+fn copied_directory_needs_adoption_unlike_a_moved_one() {
     let directory = TempDir::new().unwrap();
     let [original, moved, copy] = ["a", "b", "c"].map(|name| directory.path().join(name));
     drop(FileStore::create(&original, IDENTITY, &membership()).unwrap());
@@ -346,7 +346,7 @@ fn a_disk_in_another_machine_and_a_restored_copy_are_refused() {
 }
 
 #[test]
-fn a_store_that_was_never_started_belongs_to_where_it_is_started_first() {
+fn store_is_bound_to_the_place_of_its_first_start() {
     let files = SimFiles::new(1);
     drop(create(&files));
     let carried = files.restored_copy(2);

@@ -1,4 +1,4 @@
-//! Older files in the place of newer ones are refused; an honest store never is.
+//! A store that was rolled back to older files is refused; a valid store never is.
 
 use tempfile::TempDir;
 
@@ -8,7 +8,7 @@ use crate::store::identity::Record;
 
 const MARKER: &str = "marker";
 
-/// A store that was started, has a backup of then, and has gone on since.
+/// Builds a store that has been written to since its backup. Returns both.
 fn with_backup() -> (SimFiles, SimFiles) {
     let files = SimFiles::new(1);
     let store = reopen(create(&files), &files);
@@ -30,7 +30,7 @@ fn is_refused(files: &SimFiles) -> bool {
 }
 
 #[test]
-fn old_files_that_were_copied_over_a_store_or_unpacked_there_are_refused() {
+fn old_files_restored_over_a_store_are_refused() {
     let (files, backup) = with_backup();
     assert!(!is_refused(&files), "nothing was done to it");
     files.restore(&backup);
@@ -50,7 +50,7 @@ fn an_operator_who_vouches_for_old_files_can_start_the_node() {
 }
 
 #[test]
-fn where_a_renamed_file_inherits_the_birth_of_another_an_honest_store_is_not_refused() {
+fn inherited_birth_time_does_not_refuse_a_store() {
     let (files, _) = with_backup();
     files.inherit_births();
     for _ in 0..3 {
@@ -61,7 +61,7 @@ fn where_a_renamed_file_inherits_the_birth_of_another_an_honest_store_is_not_ref
 }
 
 #[test]
-fn a_log_that_is_cut_or_replaced_by_a_snapshot_still_fits_its_marker() {
+fn cut_or_restarted_log_still_fits_its_marker() {
     let (files, _) = with_backup();
     let store = open(&files).unwrap();
     store.mark().unwrap();
@@ -104,7 +104,7 @@ fn a_log_that_ends_before_its_marker_is_refused() {
 }
 
 #[test]
-fn a_marker_that_says_nothing_is_no_reason_to_refuse_a_store() {
+fn unusable_marker_is_ignored() {
     let (files, _) = with_backup();
     let whole = files.contents(MARKER).unwrap();
     let mut other_version = whole.clone();
@@ -120,7 +120,7 @@ fn a_marker_that_says_nothing_is_no_reason_to_refuse_a_store() {
 }
 
 #[test]
-fn a_marker_that_a_crash_left_behind_is_no_reason_to_refuse_a_store() {
+fn marker_left_by_a_crash_does_not_refuse_a_store() {
     for seed in 0..30 {
         for after in 0..8 {
             let files = SimFiles::new(seed);
@@ -136,7 +136,7 @@ fn a_marker_that_a_crash_left_behind_is_no_reason_to_refuse_a_store() {
 }
 
 #[test]
-fn a_full_disk_keeps_its_last_marker_and_goes_on() {
+fn full_disk_keeps_the_last_marker() {
     let (files, _) = with_backup();
     let store = open(&files).unwrap();
     let used = |name: &String| files.contents(name).unwrap().len() as u64;
@@ -150,7 +150,7 @@ fn a_full_disk_keeps_its_last_marker_and_goes_on() {
 }
 
 #[test]
-fn a_store_that_a_program_without_markers_has_started_or_adopted_since_is_not_refused() {
+fn store_used_by_a_release_without_markers_opens() {
     let (files, _) = with_backup();
     let mut record = Record::read(&files).unwrap();
     record.count_start(&files, 1).unwrap();
@@ -161,7 +161,7 @@ fn a_store_that_a_program_without_markers_has_started_or_adopted_since_is_not_re
 }
 
 #[test]
-fn in_a_real_directory_a_backup_that_is_copied_back_is_refused_and_other_rights_are_not() {
+fn real_directory_refuses_a_restore_but_not_a_chmod() {
     use std::os::unix::fs::PermissionsExt;
 
     let directory = TempDir::new().unwrap();
@@ -176,7 +176,7 @@ fn in_a_real_directory_a_backup_that_is_copied_back_is_refused_and_other_rights_
     let store = FileStore::open(&data, CELL, NODE).unwrap();
     std::fs::create_dir(&backup).unwrap();
     copy(&data, &backup);
-    // While it is open, no later marker gets its inode.
+    // While the first marker is open, no later marker gets its inode.
     let _first_marker = std::fs::File::open(data.join("marker")).unwrap();
     store.write(&batch(entries(1..=3, 1))).unwrap();
     store.mark().unwrap();

@@ -32,7 +32,7 @@ fn a_snapshot_is_read_as_it_was_written() {
 }
 
 #[test]
-fn a_snapshot_that_was_not_finished_is_none() {
+fn unfinished_snapshot_is_ignored() {
     let files = SimFiles::new(1);
     let store = create(&files);
     let mut writer = store
@@ -54,7 +54,7 @@ fn a_snapshot_that_was_not_finished_is_none() {
 }
 
 #[test]
-fn a_snapshot_that_is_overtaken_by_a_peer_s_while_it_is_written_is_finished_all_the_same() {
+fn snapshot_overtaken_by_a_peers_still_finishes() {
     let files = SimFiles::new(1);
     let store = create(&files);
     store.write(&batch(entries(1..=9, 1))).unwrap();
@@ -74,7 +74,7 @@ fn a_snapshot_that_is_overtaken_by_a_peer_s_while_it_is_written_is_finished_all_
 }
 
 #[test]
-fn a_received_snapshot_that_a_newer_one_removes_while_it_is_checked_is_no_fault_of_the_disk() {
+fn snapshot_removed_during_its_check_is_no_disk_fault() {
     let files = SimFiles::new(1);
     let store = Arc::new(create(&files));
     store.write(&batch(entries(1..=9, 1))).unwrap();
@@ -161,7 +161,7 @@ fn a_snapshot_is_received_in_pieces_over_restarts_and_crashes() {
 }
 
 #[test]
-fn a_transfer_that_goes_on_after_a_failed_sync_does_not_rely_on_what_that_left_in_memory() {
+fn resumed_transfer_distrusts_data_of_a_failed_sync() {
     // So long that a part is synced before the end.
     let bytes = 20 * 65_532;
     let source = create(&SimFiles::new(1));
@@ -172,7 +172,7 @@ fn a_transfer_that_goes_on_after_a_failed_sync_does_not_rely_on_what_that_left_i
     files.inject(DiskFault::SyncError, 0);
     incoming.append(0, &state(9, bytes)).unwrap_err();
     drop(incoming);
-    // The process ends, and the machine goes on.
+    // The process ends, but the machine keeps running.
     let store = reopen(store, &files);
     let mut incoming = store.snapshots().receive(meta.clone()).unwrap();
     let begin = incoming.stored();
@@ -229,7 +229,7 @@ fn only_the_newest_snapshot_is_kept() {
 }
 
 #[test]
-fn a_node_without_a_sound_snapshot_keeps_its_promises_and_lets_its_peers_repair_it() {
+fn node_without_a_sound_snapshot_keeps_its_promises() {
     let files = SimFiles::new(1);
     let store = create(&files);
     let all = WriteBatch {
@@ -263,7 +263,7 @@ fn a_node_without_a_sound_snapshot_keeps_its_promises_and_lets_its_peers_repair_
         ..Recovered::fresh(membership())
     };
     assert_eq!(store.load().unwrap(), expected);
-    // It may go on writing, come up again, take entries from the beginning, or a snapshot.
+    // The store can still write, restart, and take entries from slot 1 or a snapshot.
     store.write(&promise(8)).unwrap();
     let store = reopen(store, &files);
     let expected = Recovered {
@@ -295,7 +295,7 @@ fn a_node_without_a_sound_snapshot_keeps_its_promises_and_lets_its_peers_repair_
 }
 
 #[test]
-fn a_damaged_snapshot_is_done_without_if_the_log_still_has_everything() {
+fn complete_log_makes_a_damaged_snapshot_harmless() {
     let files = SimFiles::new(1);
     let store = create(&files);
     store.write(&batch(entries(1..=9, 1))).unwrap();
@@ -350,7 +350,7 @@ fn a_snapshot_that_cannot_be_written_harms_nothing_else() {
 }
 
 #[test]
-fn a_damaged_header_beside_a_right_one_does_no_harm_and_is_told() {
+fn one_damaged_header_is_harmless_and_reported() {
     let files = SimFiles::new(1);
     let mut store = create(&files);
     store.write(&batch(entries(1..=30, 1))).unwrap();
