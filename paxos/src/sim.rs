@@ -58,20 +58,20 @@ use crate::sim::cluster::Cluster;
 
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// Everything else follows from it.
+    /// Determines all random choices of the run.
     pub seed: u64,
     /// How many nodes; the seed chooses between 1 and 5 if this is `None`.
     pub nodes: Option<usize>,
     /// A bug to plant in every node.
     pub planted: Option<Planted>,
-    /// Check only what users would notice (two values for a slot, different states, stale
-    /// confirms, no progress), not what each node says about its own disk. To see what a bug that
-    /// would be caught early leads to.
+    /// Check only outcomes that users would notice (two values for a slot, different states, stale
+    /// confirms, no progress), not each node's claims about its disk. Shows the consequences of a
+    /// bug that would otherwise be caught early.
     pub outcomes_only: bool,
 }
 
 impl Options {
-    /// Only the seed is given.
+    /// Builds the default options for `seed`.
     #[must_use]
     pub fn seed(seed: u64) -> Options {
         Options {
@@ -83,10 +83,10 @@ impl Options {
     }
 }
 
-/// What happened in a run, or in several.
+/// Statistics of one run, or of several.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// Differs if anything was different.
+    /// A hash of all steps, equal only for identical runs.
     pub trace_hash: u64,
     pub messages: u64,
     /// Messages lost or cut off.
@@ -103,7 +103,7 @@ pub struct Report {
     pub faults: u64,
     /// Writes to disks that were completed.
     pub writes: u64,
-    /// Reads of old entries from disks, for those that were behind.
+    /// Reads of old entries from disks, for lagging nodes.
     pub loads: u64,
     /// Simulated time, microseconds.
     pub simulated_micros: u64,

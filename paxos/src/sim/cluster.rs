@@ -39,7 +39,7 @@ pub(super) struct Cluster {
     /// If given, only this node's pings arrive, so no other node can campaign.
     pub(super) sole_candidate: Option<usize>,
     pub(super) seen: Seen,
-    /// No more faults, and the load is measured out by [`Cluster::recover`].
+    /// Faults have ended, and [`Cluster::recover`] controls the load.
     pub(super) healed: bool,
     queue: Queue<Event>,
 }
@@ -47,7 +47,7 @@ pub(super) struct Cluster {
 /// A change of the membership that is wanted.
 #[derive(Clone, Debug)]
 pub(super) struct Change {
-    /// The epoch that it ends.
+    /// The epoch that the change ends.
     pub(super) from: Epoch,
     pub(super) members: Vec<NodeId>,
     pub(super) quorums: Option<Quorums>,
@@ -85,7 +85,7 @@ impl Cluster {
         }
     }
 
-    /// Faults and load first; then health, a leader, and everyone up to date.
+    /// Runs faults and load, then heals the cell and waits for all nodes to catch up.
     pub(super) fn run(mut self) -> Result<Report, Violation> {
         self.begin()?;
         self.schedule_fault();
@@ -161,15 +161,15 @@ impl Cluster {
         Ok(())
     }
 
-    /// How many entries the node that is furthest behind has yet to get: what is decided, and what
-    /// some log has beyond that, and what will be proposed.
+    /// Returns how many entries the furthest-behind node still needs: decided ones, undecided ones
+    /// in any log, and the commands yet to be proposed.
     fn most_behind(&self) -> u64 {
         let end = |node: &Node| {
             let replica = node.replica.as_ref();
             replica.map_or(node.shadow.end(), |replica| replica.status().end)
         };
         let end = self.nodes.iter().map(end).max().unwrap_or_default();
-        // A new member may have to learn it all.
+        // A new member may have to learn the whole log.
         end.0 + LAST_COMMANDS
     }
 
@@ -184,7 +184,7 @@ impl Cluster {
         self.is_settled() && present.members.iter().all(equal)
     }
 
-    /// Which node stands where, for people.
+    /// Describes the state of each node, for error messages.
     fn how_it_is(&self) -> String {
         let present = self.invariants.epochs.newest();
         let mut how = format!("{:?} of {}", present.members, present.epoch);
@@ -210,7 +210,7 @@ impl Cluster {
         how
     }
 
-    /// Runs until `done` or the time `end`; whether it was done.
+    /// Runs until `done` holds or the time `end`. Returns whether `done` held.
     pub(super) fn run_until(
         &mut self,
         end: u64,

@@ -1,11 +1,11 @@
-//! What a simulated file holds, and what of it would be left after a crash.
+//! The contents of a simulated file, and the part that would survive a crash.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
 
 use crate::sim::dice::Dice;
 
-/// What a disk writes whole or not at all, bytes.
+/// The unit that a disk writes atomically, bytes.
 pub(super) const SECTOR_BYTES: usize = 512;
 
 /// The bytes of a file as a reader sees them, and how to go back to those on the disk.
@@ -14,12 +14,12 @@ pub(super) struct Content {
     bytes: Vec<u8>,
     /// The length on the disk.
     durable_length: usize,
-    /// What was done since the last sync, oldest first, and what never arrives.
+    /// Changes since the last sync, oldest first, and changes that never reach the disk.
     undo: Vec<Undo>,
     unreadable: BTreeSet<usize>,
-    /// When it was made; 0 if that is unknown.
+    /// The file's birth time; 0 if unknown.
     pub(super) born: u32,
-    /// How often it is open.
+    /// The number of open handles.
     pub(super) handles: u32,
 }
 
@@ -28,9 +28,9 @@ struct Undo {
     offset: usize,
     /// How much was changed.
     length: usize,
-    /// What was there before, as far as there was something.
+    /// The previous bytes, as far as the file reached.
     before: Vec<u8>,
-    /// It never reaches the disk, whatever is synced.
+    /// Whether the change never reaches the disk, even if synced.
     lost: bool,
 }
 
@@ -39,7 +39,7 @@ impl Undo {
         self.offset + self.length
     }
 
-    /// What is left of it beside another range.
+    /// Returns the parts of this change outside the range of `other`.
     fn beside(&self, other: &Undo) -> Vec<Undo> {
         let parts = [
             self.offset..self.end().min(other.offset),
@@ -68,7 +68,7 @@ impl Content {
         }
     }
 
-    /// Other bytes take the place of these, durably; it stays the same file.
+    /// Replaces the contents durably, keeping the file's identity.
     pub(super) fn replace(&mut self, bytes: Vec<u8>) {
         let born = self.born;
         *self = Content::durable(bytes);
@@ -97,7 +97,7 @@ impl Content {
         self.bytes.len() as u64
     }
 
-    /// How much was read; nothing if a sector cannot be read.
+    /// Returns the number of bytes read, or `None` if a sector is unreadable.
     pub(super) fn read(&self, offset: u64, into: &mut [u8]) -> Option<usize> {
         let offset = usize::try_from(offset).unwrap_or(usize::MAX);
         let there = self.bytes.get(offset..).unwrap_or_default();
@@ -135,7 +135,7 @@ impl Content {
         }
     }
 
-    /// Changes what is on the disk at once, within the file.
+    /// Overwrites bytes directly on the disk, without extending the file.
     pub(super) fn overwrite(&mut self, offset: u64, bytes: &[u8]) {
         let there = self.bytes.get_mut(offset as usize..).unwrap_or_default();
         let count = there.len().min(bytes.len());
@@ -160,7 +160,7 @@ impl Content {
             if undo.lost {
                 lost.push(undo);
             } else if !lost.is_empty() {
-                // What was lost has arrived where it was written once more.
+                // A later write makes the overlapping part of a lost one durable.
                 lost = lost.iter().flat_map(|lost| lost.beside(&undo)).collect();
             }
         }
@@ -168,7 +168,7 @@ impl Content {
         self.durable_length = self.bytes.len();
     }
 
-    /// What was to be synced counts as synced, and is not.
+    /// Simulates a failed sync: pending changes count as synced, but never reach the disk.
     pub(super) fn fail_sync(&mut self) {
         self.undo.iter_mut().for_each(|undo| undo.lost = true);
     }
@@ -209,7 +209,7 @@ impl Content {
             _ => {
                 let [low, high] = lengths.map(|length| (length / SECTOR_BYTES) as u64);
                 let between = dice.between(low.min(high), low.max(high)) as usize;
-                // No shorter than it was and shall be: that much is durable.
+                // The file is at least as long as the shorter of its old and new lengths.
                 let between = (between * SECTOR_BYTES).max(lengths[0].min(lengths[1]));
                 dice.pick(&[lengths[0], lengths[1], between])
             }

@@ -1,6 +1,6 @@
 //! Enumerations whose variants are counted, each with a few words for people.
 
-/// Declares such an enumeration.
+/// Declares an enum whose variants are counted and described.
 #[macro_export]
 macro_rules! counted {
     ($(#[$doc:meta])* $visible:vis $name:ident: $($variant:ident = $words:literal,)+) => {
@@ -12,12 +12,12 @@ macro_rules! counted {
         }
 
         impl $name {
-            /// All of them, in order.
+            /// All variants, in order.
             $visible const ALL: &[$name] = &[$($name::$variant,)+];
-            /// How many there are.
+            /// The number of variants.
             $visible const COUNT: usize = $name::ALL.len();
 
-            /// What it is, in a few words.
+            /// Returns a short description of the variant.
             #[must_use]
             $visible fn words(self) -> &'static str {
                 match self {

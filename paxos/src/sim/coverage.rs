@@ -1,5 +1,5 @@
-//! What a run really did: how often each fault fired, each invariant was checked, and each branch
-//! of the protocol was taken.
+//! Coverage of a run: how often each fault fired, each invariant was checked, and each branch of
+//! the protocol was taken.
 //!
 //! A simulator that never reaches a branch says nothing about it, so `cargo xtask seeds` fails if
 //! many seeds leave one of these at zero.
@@ -9,7 +9,7 @@ use std::fmt;
 use crate::sim::counted::counted;
 
 counted! {
-    /// An invariant; a file of its own in `invariants/` says what it means and where it is from.
+    /// An invariant. Its file in `invariants/` has its meaning and source.
     pub Check:
     OneValue = "one value is decided for each slot",
     Proposed = "what is decided was proposed, and is decided once",
@@ -35,7 +35,7 @@ counted! {
 }
 
 counted! {
-    /// A branch of the protocol, seen from outside: by what a replica sends, writes or says.
+    /// A branch of the protocol, inferred from a replica's messages, writes and outputs.
     pub Branch:
     Campaign = "a replica campaigned",
     CampaignLost = "a campaign ended without a leadership",
@@ -80,7 +80,7 @@ counted! {
     Happy = "a replica told one without a leader that it has one",
 }
 
-/// Counts of everything above.
+/// Counts of faults, checks and branches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Coverage {
     /// By [`Fault`](super::Fault).
@@ -130,7 +130,7 @@ impl Coverage {
         add(&mut self.branches, &other.branches);
     }
 
-    /// What was never seen, in words.
+    /// Describes the faults, checks and branches that never occurred.
     #[must_use]
     pub fn missing(&self) -> Vec<&'static str> {
         let never = self.rows().filter(|(_, _, count)| *count == 0);
@@ -153,7 +153,7 @@ impl Coverage {
     }
 }
 
-/// As a table, one line each.
+/// Formats the counts as a table.
 impl fmt::Display for Coverage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (kind, words, count) in self.rows() {

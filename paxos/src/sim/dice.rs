@@ -5,7 +5,7 @@
 pub struct Dice(u64);
 
 impl Dice {
-    /// Everything that it will throw follows from the seed.
+    /// Builds a generator whose whole output follows from `seed`.
     #[must_use]
     pub fn new(seed: u64) -> Dice {
         Dice(seed.wrapping_mul(0x2545_f491_4f6c_dd1d) ^ 0x9e37_79b9)
@@ -34,13 +34,13 @@ impl Dice {
         low + self.below(high.max(low) - low + 1)
     }
 
-    /// Whether something happens that has this probability. What is impossible throws nothing.
+    /// Returns `true` with this probability. A probability of 0 consumes no randomness.
     pub fn chance(&mut self, probability: f64) -> bool {
         let scale = (1_u64 << 53) as f64;
         probability > 0.0 && ((self.any() >> 11) as f64) < probability * scale
     }
 
-    /// Whether something happens that happens so often in a thousand.
+    /// Returns `true` with a probability given in thousandths.
     pub fn per_mille(&mut self, probability: u64) -> bool {
         probability > 0 && self.below(1000) < probability
     }
@@ -49,7 +49,7 @@ impl Dice {
         from[self.index(from.len())]
     }
 
-    /// The index of a weight, chosen as often as it is large; `None` if all are 0.
+    /// Draws an index in proportion to its weight; `None` if all weights are 0.
     pub fn weighted(&mut self, weights: &[u64]) -> Option<usize> {
         let total: u64 = weights.iter().sum();
         let mut drawn = (total > 0).then(|| self.between(1, total))?;

@@ -7,13 +7,13 @@ use std::io::{self, ErrorKind};
 use crate::sim::content::{Content, SECTOR_BYTES};
 use crate::sim::dice::Dice;
 
-/// The error number for what the device could not do.
+/// The error number of a device failure.
 pub(super) const EIO: i32 = 5;
 
-/// So many pieces of memory are kept for files to come.
+/// Most buffers of deleted files that are kept for reuse.
 const SPARE_MAX: usize = 4;
 
-/// Something that goes wrong once.
+/// A disk fault that happens once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskFault {
     /// A write seems to succeed, and to be synced, but never arrives. A crash shows it.
@@ -26,23 +26,23 @@ pub enum DiskFault {
     WriteError,
     /// There is no room for a write; some of it may have been done.
     Full,
-    /// A read gives only a part.
+    /// A read returns only a part.
     ShortRead,
     ReadError,
-    /// A sync of a file fails, and what was to be synced counts as written from then on; a crash
-    /// shows what was not.
+    /// A sync of a file fails, and the pending data counts as written from then on. A crash reveals
+    /// the loss.
     SyncError,
     /// A sync of the directory fails.
     DirectoryError,
 }
 
-/// A disk, and what will go wrong with it.
+/// A disk and its scheduled faults.
 pub(super) struct Disk {
     pub(super) dice: Dice,
     pub(super) files: BTreeMap<u64, Content>,
     pub(super) names: BTreeMap<String, u64>,
     pub(super) durable_names: BTreeMap<String, u64>,
-    /// What happened to names since the directory was synced.
+    /// Changes of names since the directory was synced.
     pub(super) changes: Vec<Change>,
     pub(super) next_inode: u64,
     pub(super) machine: String,
@@ -55,11 +55,11 @@ pub(super) struct Disk {
     pub(super) stops_after: Option<u64>,
     /// A store keeps a marker here.
     pub(super) marked: bool,
-    /// What files that are made now say of when they were made.
+    /// The birth time given to new files.
     pub(super) age: u32,
-    /// A file that replaces another by its name counts as made when that was.
+    /// A renamed file inherits the birth time of the file that it replaces.
     pub(super) inherits_birth: bool,
-    /// What another thread does just before the next file gets another name.
+    /// A hook that simulates another thread, run just before the next rename.
     pub(super) before_rename: Option<Box<dyn FnOnce() + Send>>,
     /// Memory of files that are gone, for the next ones.
     spare: Vec<Vec<u8>>,
@@ -106,7 +106,7 @@ impl Disk {
         inode
     }
 
-    /// A whole file, durably, in the place of one that has this name.
+    /// Creates or replaces the file `name` durably.
     pub(super) fn put(&mut self, name: &str, bytes: Vec<u8>) {
         let inode = self.next_inode;
         self.next_inode += 1;
@@ -122,7 +122,7 @@ impl Disk {
         self.forget_unnamed();
     }
 
-    /// What has no name and is not open is gone.
+    /// Deletes files that have no name and are not open.
     fn forget_unnamed(&mut self) {
         let (names, spare) = (&self.names, &mut self.spare);
         self.files.retain(|inode, content| {
@@ -176,8 +176,8 @@ impl Disk {
         Ok(())
     }
 
-    /// Counts an operation that changes something. The one with which the machine stops is still
-    /// done, unless it is one that makes something durable.
+    /// Counts a mutating operation. The operation at which the machine stops still takes effect,
+    /// unless it would make something durable.
     pub(super) fn count(&mut self, makes_durable: bool) -> io::Result<()> {
         self.check_running()?;
         if let Some(left) = &mut self.stops_after {
@@ -189,7 +189,7 @@ impl Disk {
         Ok(())
     }
 
-    /// All that is open is closed.
+    /// Closes all open files.
     pub(super) fn end_life(&mut self) {
         self.life += 1;
         self.locked = false;
@@ -296,8 +296,8 @@ impl Change {
     }
 }
 
-/// How much of a part of a write is done: file systems stop between blocks, never within a sector.
-/// None if that is nothing.
+/// Returns how much of a partial write is done, or `None` if nothing. File systems stop between
+/// blocks, never within a sector.
 fn up_to_sector(offset: u64, part: usize) -> Option<usize> {
     let offset = usize::try_from(offset).ok()?;
     let end = (offset + part) / SECTOR_BYTES * SECTOR_BYTES;

@@ -1,4 +1,4 @@
-//! What the driver of a simulated node does with its disk: writes, reads, snapshots, scrubbing.
+//! The disk operations of a simulated node's driver: writes, reads, snapshots, scrubbing.
 
 use bytes::Bytes;
 
@@ -19,7 +19,7 @@ use crate::types::{LoadId, PersistId, Slot};
 /// Bytes of a store that a scrub reads at once.
 const SCRUB_BYTES: usize = 16 * 1024;
 
-/// As many if what is wrong with a disk is to be found within a bound.
+/// Bytes that a scrub reads at once when damage must be found within a time bound.
 const SCRUB_BYTES_HURRIED: usize = 256 * 1024;
 
 impl Cluster {
@@ -63,7 +63,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Writes a batch to the node's store. Whether it is durable: if not, the process has ended.
+    /// Writes a batch to the node's store. Returns whether it is durable; if not, the process has
+    /// ended.
     pub(super) fn make_durable(
         &mut self,
         node: usize,
@@ -86,7 +87,7 @@ impl Cluster {
         let storage = &mut self.nodes[node].storage;
         storage.unnoticed = storage.unnoticed.map(|left| left.saturating_sub(1));
         let newest = batch.snapshot.as_ref().map_or(Slot::NONE, |meta| meta.slot);
-        // The store has removed what was received of an older snapshot.
+        // The store has removed the received parts of an older snapshot.
         storage
             .incoming
             .take_if(|incoming| incoming.meta().slot <= newest);
@@ -152,7 +153,7 @@ impl Cluster {
         odds > 0.0 && !self.healed && self.dice.chance(odds)
     }
 
-    /// What a store gives back is what was written.
+    /// Checks that an entry read from a store equals the one written.
     fn check_read(&mut self, node: usize, entry: &crate::types::Entry) -> Result<(), Violation> {
         self.invariants.coverage.check(Check::Store);
         let known = self.nodes[node].shadow.entry(entry.slot);
@@ -190,7 +191,7 @@ impl Cluster {
                 self.input(node, Input::SnapshotTaken(meta))
             }
             Ok(None) => Ok(()),
-            // What was written is not what is read: that snapshot is lost, and no more.
+            // Verification failed. Only this snapshot is lost.
             Err(StoreError::Snapshot { .. }) if self.nodes[node].storage.doubtful => Ok(()),
             Err(error) => self.disk_failed(node, &error),
         }
@@ -295,7 +296,7 @@ impl Cluster {
         ready: bool,
     ) -> Result<(), Violation> {
         let Some(incoming) = self.nodes[node].storage.incoming.take_if(|_| ready) else {
-            // What was complete is not needed any more: a newer one is there.
+            // The completed snapshot is obsolete, because a newer one exists.
             let stored = if ready { 0 } else { stored };
             return self.input(node, Input::ChunkStored { meta, stored });
         };
@@ -323,7 +324,7 @@ impl Cluster {
         }
     }
 
-    /// A peer's snapshot takes the place of the own state.
+    /// Replaces the node's state with a peer's snapshot.
     pub(super) fn install(&mut self, node: usize, meta: &SnapshotMeta) -> Result<(), Violation> {
         let id = self.nodes[node].id;
         self.story
@@ -354,7 +355,7 @@ impl Cluster {
         })
     }
 
-    /// Replaces the marker of the store, and tells the peers how far it is.
+    /// Replaces the store's marker, and reports the disk's state to the peers.
     pub(super) fn mark(&mut self, node: usize) -> Result<(), Violation> {
         let store = self.nodes[node].storage.store.as_ref();
         let mut marked = store.map_or(Ok(()), Store::mark);
@@ -392,7 +393,7 @@ impl Cluster {
         }
         if found.snapshot_damaged {
             self.report.coverage.branch(Branch::SnapshotDamaged);
-            // A new one takes its place.
+            // Replace the damaged snapshot with a new one.
             let machine = self.nodes[node].machine.clone();
             let newer = machine.applied > self.nodes[node].shadow.covered();
             if newer && machine.membership != Membership::none() {
@@ -402,7 +403,7 @@ impl Cluster {
         }
         let boot = self.nodes[node].boot;
         let every = match hurries {
-            // Each finds one damaged entry.
+            // Each step finds one damaged entry.
             true => self.plan.timing.heartbeat_micros / 16,
             false => self.plan.scrub_every_micros,
         };

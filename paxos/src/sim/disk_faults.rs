@@ -7,11 +7,11 @@ use crate::sim::event::Event;
 use crate::sim::fault::Fault;
 use crate::sim::invariants::Violation;
 
-/// Writes after one that was lost, by which the store can notice it.
+/// Writes that must follow a lost one before the store can notice the loss.
 const NOTICED_AFTER: u32 = 4;
 
 impl Cluster {
-    /// Damages a disk, if the budget allows it. Whether it was done.
+    /// Damages a disk if the budget allows it. Returns whether it did.
     pub(super) fn damage(
         &mut self,
         fault: Fault,
@@ -70,8 +70,8 @@ impl Cluster {
         Ok(true)
     }
 
-    /// Whether there is a backup that can be put in the place of a disk. What is put there some day
-    /// must be old, so if there is none, one is made.
+    /// Whether a backup exists that can replace the disk. A backup must be old when it is restored,
+    /// so if there is none, one is made for later.
     fn has_old_backup(&mut self, node: usize, fault: Fault) -> bool {
         let storage = &mut self.nodes[node].storage;
         if !storage.has_backup(&mut self.dice) {
@@ -88,7 +88,7 @@ impl Cluster {
         }
     }
 
-    /// Crashes the node if it is receiving a snapshot. Whether it was.
+    /// Crashes a node that is receiving a snapshot. Returns whether there was one.
     pub(super) fn interrupt_transfer(&mut self, until: u64) -> Result<bool, Violation> {
         let receives = |node: &crate::sim::node::Node| {
             node.replica.is_some() && node.storage.incoming.is_some()
@@ -113,7 +113,7 @@ impl Cluster {
         if let Some(machine) = self.nodes[node].snapshotting.take()
             && self.dice.chance(0.3)
         {
-            // A part of it is written, and stays behind.
+            // Leave a partly written snapshot behind.
             self.nodes[node].storage.files.stop_after(2);
             let _ = self.write_snapshot(node, &machine);
             power_lost = true;

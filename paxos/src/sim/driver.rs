@@ -1,5 +1,5 @@
-//! The drivers around the simulated replicas: what a server does, with a simulated network, disk
-//! and clock, and with a look at every output for the invariants.
+//! The drivers of the simulated replicas. They act like a server with a simulated network, disk and
+//! clock, and check every output against the invariants.
 
 use crate::interface::{Input, Output, Role};
 use crate::message::Message;
@@ -183,7 +183,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// What was held back for a node that leads again arrives within the next heartbeats.
+    /// Delivers the messages held back for a node that leads again, within the next heartbeats.
     fn deliver_late(&mut self, node: usize) {
         for event in std::mem::take(&mut self.nodes[node].late) {
             let delay = self.dice.around(self.plan.timing.heartbeat_micros);
@@ -250,7 +250,7 @@ impl Cluster {
             message,
         };
         if self.nodes[receiver].held_back_until > self.now && !times.is_empty() {
-            // It may arrive now, and in any case again.
+            // The message may arrive now, and arrives later in any case.
             self.nodes[receiver].late.push(deliver(message.clone()));
             if self.dice.chance(0.5) {
                 return Ok(());

@@ -1,4 +1,4 @@
-//! What happens in the simulated cell, and to which node.
+//! Events in the simulated cell.
 
 use bytes::Bytes;
 

@@ -74,8 +74,8 @@ counted! {
 }
 
 impl Fault {
-    /// Whether it happens at a time of its own. The others are conditions under which a whole run
-    /// goes, or belong to one of these.
+    /// Whether the fault is scheduled for a point in time. Other faults are conditions of a whole
+    /// run, or part of a timed fault.
     pub(super) fn is_timed(self) -> bool {
         !matches!(
             self,

@@ -20,7 +20,7 @@ impl Cluster {
             return Ok(());
         };
         let fault = Fault::ALL[fault];
-        // Leaders are worth most.
+        // Prefer leaders: their faults test the most.
         let leader = self.draw_leader().filter(|_| self.dice.chance(0.7));
         let node = leader.unwrap_or_else(|| self.dice.index(self.nodes.len()));
         let timeout = self.plan.timing.leader_timeout_micros;
@@ -86,7 +86,7 @@ impl Cluster {
             }
             Fault::HeldBack => {
                 self.nodes[node].held_back_until = until;
-                // Also over a restart, which forgets what was sent and not durable.
+                // Also across a restart, which loses entries that were sent but not durable.
                 if self.dice.chance(0.5) {
                     let up_again = until + self.plan.timing.heartbeat_micros;
                     return self.crash(node, up_again);
@@ -186,7 +186,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// A process goes on. What waits to be read is older than a question asked now.
+    /// Resumes a paused process. Its unread messages are older than a confirm requested now.
     pub(super) fn wake(&mut self, node: usize) -> Result<(), Violation> {
         if self.nodes[node].paused_until > self.now {
             return Ok(());
@@ -240,7 +240,7 @@ impl Cluster {
         self.schedule(until, Event::Wake { node });
     }
 
-    /// Longer than it takes the others to elect another leader.
+    /// Suspends a node for longer than the others need to elect a new leader.
     fn suspend(&mut self, node: usize, until: u64) {
         self.nodes[node].suspended = true;
         let timeout = self.plan.timing.leader_timeout_micros;

@@ -1,8 +1,8 @@
-//! Simulated files: what is synced survives a crash, what is not may or may not, sector by sector;
-//! and everything that disks and file systems are known to do wrong can be asked for.
+//! Simulated files. Synced data survives a crash; unsynced data may or may not, sector by sector.
+//! The known faults of disks and file systems can be injected.
 //!
-//! Nothing here waits: how long an operation takes is the caller's business. It is as quick as
-//! memory, so that a simulation can afford the real store.
+//! Operations never wait: the caller models their duration. They run at memory speed, so that a
+//! simulation can afford the real store.
 
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
@@ -12,11 +12,11 @@ use crate::sim::content::Content;
 use crate::sim::disk::{Change, Disk, DiskFault, EIO};
 use crate::store::{DataFile, Files};
 
-/// A directory of simulated files on a disk of its own. Clones are the same.
+/// A directory of simulated files on its own disk. Clones refer to the same disk.
 #[derive(Clone)]
 pub struct SimFiles(Arc<Mutex<Disk>>);
 
-/// An open simulated file. A crash ends it.
+/// An open simulated file. A crash invalidates it.
 pub struct SimFile {
     disk: SimFiles,
     inode: u64,
@@ -31,7 +31,7 @@ pub struct SimLock {
 }
 
 impl SimFiles {
-    /// An empty disk. All its chance comes from the seed.
+    /// Builds an empty disk whose randomness follows from `seed`.
     #[must_use]
     pub fn new(seed: u64) -> SimFiles {
         SimFiles(Arc::new(Mutex::new(Disk::new(seed))))
@@ -59,7 +59,7 @@ impl SimFiles {
         copy
     }
 
-    /// Another disk that is as this one is now, inodes included: a disk as it was before.
+    /// Returns an exact copy of this disk, inodes included, to simulate a rollback.
     #[must_use]
     pub fn snapshot_of_disk(&self, seed: u64) -> SimFiles {
         let copy = SimFiles::new(seed);
@@ -77,8 +77,8 @@ impl SimFiles {
         copy
     }
 
-    /// Copies the files of a backup over those that are here, which keep their inodes; what the
-    /// backup does not have stays.
+    /// Copies the files of a backup over the existing ones, which keep their inodes. Files that the
+    /// backup lacks stay.
     pub fn restore(&self, backup: &SimFiles) {
         let (mut here, backup) = (self.disk(), backup.disk());
         for (name, inode) in &backup.names {
@@ -91,8 +91,8 @@ impl SimFiles {
         }
     }
 
-    /// The same, as an archive is unpacked: each file is removed and made again, and gets the inode
-    /// that has just become free.
+    /// Restores a backup like unpacking an archive: each file is removed and created again, and
+    /// gets the inode that has just become free.
     pub fn unpack(&self, backup: &SimFiles) {
         self.restore(backup);
         let (mut here, backup) = (self.disk(), backup.disk());
@@ -105,8 +105,8 @@ impl SimFiles {
         }
     }
 
-    /// From now on a file that replaces another by its name counts as made when that was, as on
-    /// some network file systems; and time goes on.
+    /// Makes a renamed file inherit the birth time of the file that it replaces, as on some network
+    /// file systems. Also advances the disk's time.
     pub fn inherit_births(&self) {
         let mut disk = self.disk();
         disk.inherits_birth = true;
@@ -135,7 +135,7 @@ impl SimFiles {
         self.disk().capacity = bytes;
     }
 
-    /// Lets something go wrong once: after `after` more operations of the kind that it concerns.
+    /// Injects `fault` once, after `after` more operations of the kind that it affects.
     pub fn inject(&self, fault: DiskFault, after: u64) {
         self.disk().faults.push((fault, after));
     }
@@ -156,14 +156,13 @@ impl SimFiles {
         self.disk().stops_after = Some(operations);
     }
 
-    /// The machine loses its power and starts again: files are closed, and of what was not synced
-    /// some sectors are there and some are not.
+    /// Simulates a power loss and restart: files are closed, and some unsynced sectors are lost.
     pub fn crash(&self) {
         self.disk().crash();
     }
 
-    /// The process ends, and the machine goes on: files are closed, and what was not synced is
-    /// still there, until a crash.
+    /// Ends the process but not the machine: files are closed, and unsynced data stays until a
+    /// crash.
     pub fn end_process(&self) {
         self.disk().end_life();
     }
@@ -179,7 +178,7 @@ impl SimFiles {
         flipped.ok_or_else(|| ErrorKind::UnexpectedEof.into())
     }
 
-    /// Changes one bit of some file at rest; where, if there is any.
+    /// Flips one bit of a random file at rest. Returns the file and offset, if there is any data.
     pub fn flip_somewhere(&self) -> Option<(String, u64)> {
         let mut disk = self.disk();
         let (name, length) = disk.draw_file()?;
@@ -211,7 +210,7 @@ impl SimFiles {
         Ok(())
     }
 
-    /// What a file holds.
+    /// Returns a file's contents.
     ///
     /// # Errors
     /// If there is no such file.
@@ -219,7 +218,7 @@ impl SimFiles {
         Ok(self.disk().named(name)?.bytes().to_vec())
     }
 
-    /// Puts a whole file there, durably.
+    /// Creates or replaces the file `name` durably.
     pub fn put(&self, name: &str, bytes: Vec<u8>) {
         self.disk().put(name, bytes);
     }

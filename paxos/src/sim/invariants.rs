@@ -1,5 +1,5 @@
-//! What must hold in every run, one file each. They watch what replicas say and what is on disks,
-//! and know nothing of how replicas work.
+//! The invariants of every run, one per file. They observe replicas' outputs and disks, and know
+//! nothing of how replicas work.
 //!
 //! All of them are incremental: a step costs the same however long the run is.
 
@@ -146,7 +146,7 @@ impl Invariants {
             .on_disk(node, disk, &mut self.epochs, coverage)
     }
 
-    /// A node puts the state of a snapshot in the place of its own.
+    /// Checks a node's installation of a snapshot.
     pub(super) fn on_install(
         &mut self,
         node: NodeId,
@@ -179,7 +179,7 @@ impl Invariants {
         Ok(())
     }
 
-    /// A node has replayed what its disk knows to be decided.
+    /// Checks a node's state after it has replayed its decided entries.
     pub(super) fn on_replayed(
         &mut self,
         node: NodeId,
@@ -212,7 +212,7 @@ impl Invariants {
         self.confirm.on_confirmed(node, question, applied)
     }
 
-    /// A node starts from what its store recovered.
+    /// Checks the recovered state of a starting node.
     pub(super) fn on_start(&mut self, node: NodeId, disk: &Recovered) -> Result<(), Violation> {
         self.ballots.on_start(node);
         if self.outcomes_only {

@@ -1,4 +1,4 @@
-//! What clients do: they propose commands, and ask leaders to confirm themselves.
+//! The simulated clients' load: proposals and confirm requests.
 
 use std::sync::LazyLock;
 
@@ -68,7 +68,7 @@ impl Cluster {
         self.drain(node)
     }
 
-    /// Proposes what no replica may take.
+    /// Makes a proposal that every replica must refuse.
     pub(super) fn propose_too_much(&mut self, node: usize) -> Result<(), Violation> {
         let local = self.nodes[node].clock.local(self.now);
         let Some(replica) = &mut self.nodes[node].replica else {

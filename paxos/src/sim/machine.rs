@@ -6,17 +6,17 @@ use crate::membership::Membership;
 use crate::sim::invariants::same_state::StateHash;
 use crate::types::{Ballot, Entry, EntryKind, Slot};
 
-/// What makes the state of a snapshot longer.
+/// Padding that makes a snapshot longer.
 static PADDING: [u8; 50_000] = [0x5a; 50_000];
 
-/// A state, and what it is the state of.
+/// A state and its position in the log.
 #[derive(Clone, Debug)]
 pub(super) struct Machine {
     /// The last slot applied.
     pub(super) applied: Slot,
-    /// The ballot under which that entry was proposed.
+    /// The ballot under which the last applied entry was proposed.
     pub(super) origin: Ballot,
-    /// The voters after it; [`Membership::none`] if that is not known.
+    /// The voters after the last applied entry; [`Membership::none`] if unknown.
     pub(super) membership: Membership,
     pub(super) hash: StateHash,
 }
@@ -42,7 +42,7 @@ impl Machine {
         }
     }
 
-    /// Gives the state as a snapshot holds it, of this many bytes at least, in parts.
+    /// Encodes the state as a snapshot of at least `bytes` bytes, in parts.
     pub(super) fn encode<E>(
         &self,
         bytes: usize,

@@ -3,18 +3,18 @@
 use crate::sim::dice::Dice;
 use crate::sim::fault::Fault;
 
-/// Most nodes and clients that a run may ever have, those that came later included.
+/// Most nodes and clients in one run, including later additions.
 pub const ENDS_MAX: usize = 24;
 
 /// Delay of a healthy link, microseconds.
 pub const HEALTHY_DELAY_MICROS: u64 = 200;
 
-/// What links do to messages until they are healed.
+/// The faults that links apply to messages until they are healed.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LinkFaults {
     /// Probability that a message is lost.
     pub loss: f64,
-    /// Probability that it arrives twice.
+    /// Probability that a message arrives twice.
     pub duplication: f64,
     /// Messages of one link may overtake each other.
     pub reordering: bool,
@@ -22,7 +22,7 @@ pub struct LinkFaults {
     pub delay_micros: u64,
     /// Probability that a message comes very late.
     pub late: f64,
-    /// How late at most, microseconds.
+    /// The longest delay of a late message, microseconds.
     pub late_micros: u64,
 }
 
@@ -32,7 +32,7 @@ struct Link {
     cut_until: u64,
     /// If not 0: within `cut_until` the link is cut in every other period of this length.
     flapping_micros: u64,
-    /// What is sent before this arrives after it.
+    /// Messages sent before this time arrive after it.
     congested_until: u64,
     /// When the last message of the link arrives; on an ordered link none overtakes it.
     last_arrival: u64,
@@ -89,7 +89,7 @@ impl Network {
         &mut self.links[from * ENDS_MAX + to]
     }
 
-    /// Nothing gets through from now on.
+    /// Cuts a link from now until `until`.
     pub fn cut(&mut self, from: usize, to: usize, until: u64) {
         let link = self.link(from, to);
         link.cut_since = 0;
@@ -102,7 +102,7 @@ impl Network {
         (link.cut_since, link.cut_until) = (since, until);
     }
 
-    /// Cuts some links of one of so many nodes, all in the same direction.
+    /// Cuts some links of `node`, all in the same direction.
     pub fn cut_some(&mut self, dice: &mut Dice, nodes: usize, node: usize, until: u64) {
         let outwards = dice.chance(0.5);
         for peer in 0..nodes {
@@ -113,7 +113,7 @@ impl Network {
         }
     }
 
-    /// Cuts all links between so many nodes that lead from one to another that is apart from it.
+    /// Cuts each link among the first `nodes` nodes for which `apart` is true.
     pub fn separate(&mut self, nodes: usize, until: u64, apart: impl Fn(usize, usize) -> bool) {
         for from in 0..nodes {
             for to in 0..nodes {
@@ -140,7 +140,7 @@ impl Network {
         self.link(from, to).congested_until = until;
     }
 
-    /// Cuts the link, or joins it again, whatever else happens.
+    /// Cuts or restores a link, regardless of other faults.
     pub(super) fn sever(&mut self, from: usize, to: usize, severed: bool) {
         self.link(from, to).severed = severed;
     }
@@ -156,7 +156,7 @@ impl Network {
         self.healed = true;
     }
 
-    /// When copies of a message arrive. Tells which faults the message meets.
+    /// Draws the arrival times of a message's copies, and reports the faults that it meets.
     pub fn arrivals(
         &mut self,
         dice: &mut Dice,

@@ -17,39 +17,39 @@ pub(super) struct Node {
     pub(super) id: NodeId,
     pub(super) shadow: Shadow,
     pub(super) storage: Storage,
-    /// What its store was created with.
+    /// The membership that the node's store was created with.
     pub(super) founding: Membership,
     pub(super) replica: Option<Replica>,
-    /// It never starts again: it was removed, or its disk cannot be trusted.
+    /// The node never starts again: it was removed, or its disk cannot be trusted.
     pub(super) gone: bool,
-    /// Counts starts, so that what was on its way to an earlier life is not delivered to this one.
+    /// Counts starts, so that events for an earlier run of the node are not delivered to this one.
     pub(super) boot: u32,
     pub(super) clock: Clock,
     pub(super) machine: Machine,
-    /// What the replica last said that it is.
+    /// The role that the replica last reported.
     pub(super) role: Role,
-    /// It has fetched entries since it last became a candidate.
+    /// Whether the node has fetched entries since it last became a candidate.
     pub(super) fetched: bool,
-    /// The write given out and not done.
+    /// The write in flight.
     pub(super) writing: Option<WriteBatch>,
-    /// A write that a crash interrupted: it is there, or it is not.
+    /// A write that a crash interrupted, which may or may not be on disk.
     pub(super) torn: Option<WriteBatch>,
     /// The state of which a snapshot is being written.
     pub(super) snapshotting: Option<Machine>,
     pub(super) questions: Vec<Question>,
-    /// How far the disks of its peers were.
+    /// The node's memory of its peers' disks.
     pub(super) peers: PeerMemory,
-    /// It does nothing until then, though time goes on.
+    /// The node does nothing until this time.
     pub(super) paused_until: u64,
-    /// While it is paused, what is sent to it is lost.
+    /// Whether messages to the node are lost while it is paused.
     pub(super) suspended: bool,
-    /// What came while it was paused.
+    /// Events that arrived while the node was paused.
     held: Vec<Event>,
-    /// Until then the network keeps some of what is sent to it in `late`.
+    /// Until this time, the network keeps some messages to the node in `late`.
     pub(super) held_back_until: u64,
-    /// What arrives when it leads again.
+    /// Messages that arrive when the node leads again.
     pub(super) late: Vec<Event>,
-    /// When it comes up in this time, it crashes again at once.
+    /// If the node starts before this time, it crashes again at once.
     pub(super) storm_until: u64,
     /// When the timer that is set goes off, true time.
     pub(super) timer: u64,
@@ -58,7 +58,7 @@ pub(super) struct Node {
 /// A clock with an offset and a rate of its own.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Clock {
-    /// At this true time it showed `shown`.
+    /// The true time at which the clock showed `shown`.
     pub(super) since: u64,
     pub(super) shown: u64,
     pub(super) rate_ppm: i64,
@@ -79,7 +79,7 @@ impl Clock {
         self.since + passed as u64 + rounding
     }
 
-    /// From now on it runs at another rate.
+    /// Changes the clock's rate from `now` on.
     pub(super) fn set_rate(&mut self, now: u64, rate_ppm: i64) {
         *self = Clock {
             since: now,
@@ -123,20 +123,20 @@ impl Node {
         self.replica = None;
         self.snapshotting = None;
         self.role = Role::Follower { leader: None };
-        // What waits in the sockets of a process is lost with it.
+        // Unread messages are lost with the process.
         self.wake();
         self.timer = u64::MAX;
         self.writing.take()
     }
 
-    /// Keeps what came for a paused node.
+    /// Queues an event for a paused node.
     pub(super) fn hold(&mut self, event: Event) {
         if !(self.suspended && matches!(event, Event::Deliver { .. })) {
             self.held.push(event);
         }
     }
 
-    /// The node goes on: what came meanwhile.
+    /// Resumes the node, and returns the events that arrived meanwhile.
     pub(super) fn wake(&mut self) -> Vec<Event> {
         self.paused_until = 0;
         self.suspended = false;

@@ -6,10 +6,10 @@ use crate::sim::coverage::{Branch, Coverage};
 use crate::stored::{Recovered, WriteBatch};
 use crate::types::{Ballot, Entry, EntryKind, Slot};
 
-/// What was last seen of the protocol, for the moments that a scenario waits for.
+/// The latest observations of the protocol, for the moments that a scenario waits for.
 #[derive(Debug, Default)]
 pub(super) struct Seen {
-    /// What a node sent last, by kind.
+    /// The sender and kind of the last message.
     pub(super) last: Option<(usize, Kind)>,
 }
 
@@ -109,7 +109,7 @@ pub(super) fn restart(coverage: &mut Coverage, disk: &Recovered) {
     }
 }
 
-/// A number that differs if what is said is another, but for what entries hold.
+/// Hashes a message, except for the contents of its entries.
 pub(super) fn fingerprint(body: &Body) -> u64 {
     let of = |kind: u64, ballot: Ballot, a: u64, b: u64| {
         let who = u64::from(ballot.epoch.0) << 48 ^ ballot.round << 8 | ballot.node.0;

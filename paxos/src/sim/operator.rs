@@ -62,7 +62,7 @@ impl Cluster {
         (count - prepare.max(accept)).min(accept - 1)
     }
 
-    /// Whether one more disk may be damaged, which is this node's.
+    /// Whether the budget allows damaging this node's disk too.
     pub(super) fn may_damage(&self, node: usize) -> bool {
         let present = self.invariants.epochs.newest();
         let entered = |member: &NodeId| {
@@ -74,7 +74,7 @@ impl Cluster {
             return false;
         }
         if !present.contains(self.nodes[node].id) {
-            // Unless it is about to join, no member counts on it.
+            // No member counts on a non-member, unless it is about to join.
             return self.change.is_none();
         }
         let others = present
@@ -88,7 +88,7 @@ impl Cluster {
         self.change.is_none() && doubtful.count() < Cluster::disks_to_lose(present)
     }
 
-    /// Wants another membership, if the fault can be had now.
+    /// Requests a change of the membership, if the fault is allowed now.
     pub(super) fn want_change(&mut self, fault: Fault, node: usize) -> Result<bool, Violation> {
         let present = self.invariants.epochs.newest().clone();
         let doubtful = |member: &NodeId| {
@@ -136,7 +136,7 @@ impl Cluster {
         Ok(true)
     }
 
-    /// Quorums that meet. What is decided is always on two disks at least, if there are two.
+    /// Draws quorums that intersect. A decided entry is on at least two disks, if there are two.
     pub(super) fn draw_quorums(&mut self, members: usize) -> Quorums {
         // Avoid a quorum of all members: it would need a removed node while the others learn
         // of its removal.
@@ -168,7 +168,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// A new node, which knows no more than whom to ask.
+    /// Adds a new node, which knows only its seeds.
     fn add_node(&mut self) -> Result<Option<NodeId>, Violation> {
         if self.nodes.len() + 1 >= ENDS_MAX {
             return Ok(None);
@@ -231,7 +231,7 @@ impl Cluster {
     }
 }
 
-/// Each disk has an incarnation of its own, made of the seed that it has anyway.
+/// Builds a store's identity, deriving the incarnation from the disk's seed.
 pub(super) fn identity(node: NodeId, seed: u64) -> Identity {
     Identity {
         cell: CELL,

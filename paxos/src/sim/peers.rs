@@ -1,8 +1,8 @@
-//! What simulated nodes tell each other of their disks, and remember of it.
+//! The exchange of disk states between simulated nodes.
 //!
-//! A server tells it on each new connection and now and then after that, and a peer that remembers
-//! more closes the connection. Here a node that starts is compared with all memories at once: it
-//! has no vote that counts before that.
+//! A server reports its disk state on each new connection and periodically after that, and a peer
+//! that remembers a later state closes the connection. Here a starting node is compared with all
+//! memories at once, since none of its votes counts before that.
 
 use crate::peer_memory::{DiskMark, SetBack};
 use crate::planted::Planted;
@@ -11,8 +11,8 @@ use crate::store::StoreError;
 use crate::types::NodeId;
 
 impl Cluster {
-    /// Every other node that is up hears how far this one's disk is, unless that gets lost. This
-    /// one writes down what it has heard itself.
+    /// Reports this node's disk state to all running peers, with possible loss, and stores its own
+    /// memory of them.
     pub(super) fn tell_peers(&mut self, node: usize) -> Result<(), StoreError> {
         let Some(mark) = self.disk_mark(node) else {
             return Ok(());
@@ -29,8 +29,7 @@ impl Cluster {
         store.map_or(Ok(()), |store| store.remember(&this.peers))
     }
 
-    /// Compares the disk of a node that starts with what the others remember, and reads what it
-    /// remembers itself.
+    /// Compares a starting node's disk with its peers' memories, and loads its own memory.
     pub(super) fn meet_peers(&mut self, node: usize) -> Result<(), SetBack> {
         let Some(mark) = self.disk_mark(node) else {
             return Ok(());
@@ -41,7 +40,7 @@ impl Cluster {
             let met = match &peer.storage.store {
                 _ if peer.gone => Ok(()),
                 Some(_) => peer.peers.meet(id, &mark),
-                // It will have read its memory before this node's vote counts there.
+                // The peer will have read its memory before this node's vote counts there.
                 None => peer.storage.peers().meet(id, &mark),
             };
             if self.options.planted != Some(Planted::SetBackDiskVotes) {
@@ -52,8 +51,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Whether every other member remembers, also after a restart, that this node's disk was
-    /// further than its backup.
+    /// Whether every other member durably remembers a state of this node's disk later than its
+    /// backup.
     pub(super) fn peers_remember_more(&self, node: usize) -> bool {
         let this = &self.nodes[node];
         let remembers = |member: &NodeId| {

@@ -12,9 +12,9 @@ use crate::sim::network::LinkFaults;
 pub(crate) struct Plan {
     pub(crate) nodes: usize,
     pub(crate) timing: Timing,
-    /// Tight ones reach chunked messages, full windows and reads from disk with little work.
+    /// Tight bounds reach chunked messages, full windows and reads from disk with little work.
     pub(crate) bounds: Bounds,
-    /// How long faults go on, microseconds.
+    /// How long the phase with faults lasts, microseconds.
     pub(crate) faulty_micros: u64,
     /// Mean time from one fault to the next, microseconds.
     pub(crate) fault_every_micros: u64,
@@ -24,7 +24,7 @@ pub(crate) struct Plan {
     pub(crate) disk_micros: u64,
     /// Probability that a write which was in flight at a crash is on the disk all the same.
     pub(crate) kept: f64,
-    /// Probability that it is torn instead.
+    /// Probability that a write in flight at a crash is torn.
     pub(crate) torn: f64,
     /// Probability that a machine loses power when its process ends.
     pub(crate) power_loss: f64,
@@ -46,7 +46,7 @@ pub(crate) struct Plan {
     pub(crate) clock_rate_ppm: u64,
     /// Stores keep markers, and old files are copied over newer ones.
     pub(crate) marks: bool,
-    /// Nodes remember how far the disks of their peers were, and disks are set back as a whole.
+    /// Nodes remember the state of their peers' disks, and whole disks are rolled back.
     pub(crate) remembers: bool,
     /// Probability that a read for a peer fails in a way that the node can overcome alone.
     pub(crate) failed_reads: f64,
@@ -66,7 +66,8 @@ impl Plan {
         } = timing;
         let snapshot_bytes = dice.pick(&[8, 8, 500, 150_000]);
         let snapshot_every = match snapshot_bytes {
-            // As in a server, none is due while the log is still much shorter than the last one.
+            // As in a server, no snapshot is due while the log is much shorter than the last
+            // snapshot.
             150_000 => dice.pick(&[100, 500]),
             _ => dice.pick(&[0, 20, 100, 100, 500]),
         };
@@ -89,7 +90,7 @@ impl Plan {
                 reordering: dice.chance(0.5),
                 delay_micros,
                 late: sometimes(dice, 0, 100),
-                // Long enough for the receiver to lead anew meanwhile.
+                // Long enough for the receiver to lead again meanwhile.
                 late_micros: dice.pick(&[100 * delay_micros, 5 * leader_timeout_micros]),
             },
             disk_micros: dice.pick(&[
@@ -117,7 +118,7 @@ impl Plan {
         }
     }
 
-    /// These need runs of their own, or came later.
+    /// Faults drawn separately, because they need dedicated runs or were added later.
     const DRAWN_APART: [Fault; 4] = [
         Fault::RestoredDisk,
         Fault::SetBackDisk,
@@ -125,10 +126,9 @@ impl Plan {
         Fault::TakenForEnded,
     ];
 
-    /// Some runs have markers, and old files that are copied over newer ones; some have nodes that
-    /// remember each other's disks, and disks that are set back; some have leaders that
-    /// hand over, are taken for dead, or keep spare followers waiting.
-    /// The others draw what they drew before there was any of this.
+    /// Enables extra faults for some seeds: markers with restored old files; peer memory with
+    /// rolled-back disks; and leaders that hand over, are taken for dead, or keep spare followers
+    /// waiting. Other seeds keep the plans that they had before these faults existed.
     pub(super) fn draw_marks(&mut self, seed: u64) {
         if seed % 4 == 3 {
             self.timing.batch_micros = self.timing.heartbeat_micros / (2 + seed % 9);

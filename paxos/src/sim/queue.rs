@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-/// A priority queue whose heap holds small keys only; what they stand for does not move.
+/// A priority queue whose heap holds small keys only, so items never move.
 #[derive(Debug)]
 pub struct Queue<T> {
     heap: BinaryHeap<Reverse<Key>>,
@@ -37,7 +37,7 @@ impl<T> Queue<T> {
         self.pushed
     }
 
-    /// Puts something in that will happen at this time.
+    /// Schedules `item` for the time `at`.
     pub fn push(&mut self, at: u64, item: T) {
         self.pushed += 1;
         let index = self.free.pop().unwrap_or_else(|| {
@@ -63,7 +63,7 @@ impl<T> Queue<T> {
         Some((key.at, item))
     }
 
-    /// Takes out what is not wanted any more.
+    /// Removes the items for which `unwanted` is true.
     pub fn forget(&mut self, unwanted: impl Fn(&T) -> bool) {
         let (items, free) = (&mut self.items, &mut self.free);
         self.heap.retain(|Reverse(key)| {

@@ -18,39 +18,39 @@ use crate::types::{Ballot, Epoch};
 /// A moment of the protocol, at a node that is about to lead or does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Moment {
-    /// It has asked its peers how they are.
+    /// The node has pinged its peers.
     Asked,
-    /// Its own promise is being written.
+    /// The node's own promise is being written.
     Promising,
-    /// Its first `Prepare` was sent.
+    /// The node has sent its first `Prepare`.
     PrepareSent,
     /// Another acceptor has made its promise durable.
     PromiseDurable,
-    /// It fetches what it lacks of the log that it adopts.
+    /// The node fetches missing entries of the log that it adopts.
     Fetching,
-    /// It leads, and its `NewLeader` is not decided yet.
+    /// The node leads, and its `NewLeader` is not decided yet.
     Leads,
-    /// A follower is being brought under its ballot.
+    /// A follower is being brought under the node's ballot.
     Syncing,
-    /// Its `NewLeader` is decided.
+    /// The node's `NewLeader` is decided.
     Established,
     /// Entries have been sent and are not decided.
     Replicating,
-    /// Its own disk writes.
+    /// The node has a write in flight.
     Writing,
-    /// It was asked to confirm itself, and has not yet.
+    /// The node was asked for a confirm, and has not given it yet.
     Confirming,
-    /// It leads and has sent the entry that ends the epoch.
+    /// The node leads and has sent the entry that ends the epoch.
     Stopping,
-    /// It has entered the next epoch, and another has not.
+    /// The node has entered the next epoch, and another has not.
     StopDecided,
-    /// It campaigns in the next epoch.
+    /// The node campaigns in the next epoch.
     NextEpoch,
-    /// It leads, and offers a snapshot to a peer that lacks entries cut off the log.
+    /// The node leads, and offers a snapshot to a peer that lacks entries cut off the log.
     Offering,
-    /// A part of that is on its way.
+    /// A part of the node's snapshot is in flight to a peer.
     Transferring,
-    /// The other writes that the snapshot takes the place of its log.
+    /// A peer is writing the batch that replaces its log with the node's snapshot.
     Installing,
 }
 
@@ -82,7 +82,7 @@ pub struct Scenario {
     story: Story,
 }
 
-/// What a scenario came to.
+/// The result of a scenario's step.
 pub type Outcome<T> = Result<T, Violation>;
 
 impl Scenario {
@@ -95,7 +95,7 @@ impl Scenario {
         Scenario::with_plan(Plan::calm(nodes), seed, told)
     }
 
-    /// One whose logs are short, behind snapshots that take several messages.
+    /// Builds a calm cell with short logs, and snapshots that take several messages.
     ///
     /// # Errors
     ///
@@ -124,15 +124,15 @@ impl Scenario {
         Ok(Scenario { cluster, story })
     }
 
-    /// What was told so far, if anything.
+    /// Returns the story so far, if one is recorded.
     #[must_use]
     pub fn story(&self) -> Vec<String> {
         self.story.lines()
     }
 
-    /// The time that everything else is measured by, microseconds: how long it takes a cell in
-    /// health to replace a dead leader at most. A follower waits for the leader's timeout, a round
-    /// that it had begun before may have to end, one more asks, and the jitter passes.
+    /// Returns the scenarios' unit of time, microseconds: the longest that a healthy cell takes to
+    /// replace a dead leader. It is the sum of the leader timeout, the rest of a round in progress,
+    /// one more round, and the jitter.
     #[must_use]
     pub fn election_timeout_micros(&self) -> u64 {
         let timing = &self.cluster.plan.timing;
@@ -145,7 +145,7 @@ impl Scenario {
         self.cluster.now
     }
 
-    /// From now on only this node, or everyone if none is given, may find out that it may campaign.
+    /// Lets only `node` campaign from now on, or all nodes if `None`.
     pub fn only_candidate(&mut self, node: Option<usize>) {
         self.cluster.sole_candidate = node;
     }
@@ -170,7 +170,7 @@ impl Scenario {
         self.cluster.crash(node, until)
     }
 
-    /// The leader is asked to end the epoch, for another with the same members. Whether it began.
+    /// Asks the leader for a new epoch with the same members. Returns whether the change began.
     ///
     /// # Errors
     ///
@@ -188,7 +188,7 @@ impl Scenario {
         Ok(begun)
     }
 
-    /// Goes on for this long.
+    /// Runs for `micros`.
     ///
     /// # Errors
     ///
@@ -200,7 +200,7 @@ impl Scenario {
         Ok(())
     }
 
-    /// Goes on until the node comes to this moment, for so long at most; whether it came.
+    /// Runs until `node` reaches `moment`, for at most `micros`. Returns whether it did.
     ///
     /// # Errors
     ///
@@ -211,7 +211,7 @@ impl Scenario {
             .run_until(end, |cluster| is_at(cluster, node, moment))
     }
 
-    /// Goes on until `leader` leads and is established, for so long at most; whether it came.
+    /// Runs until `leader` is an established leader, for at most `micros`. Returns whether it is.
     ///
     /// # Errors
     ///

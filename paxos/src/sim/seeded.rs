@@ -7,15 +7,15 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use crate::sim::story::Story;
 use crate::sim::violation::Violation;
 
-/// A simulation that is the same whenever it is run.
+/// A deterministic simulation.
 pub trait Simulation: Copy {
-    /// What a run came to.
+    /// The result of a successful run.
     type Report;
 
-    /// Everything that happens by chance follows from it.
+    /// Returns the seed that determines all random choices.
     fn seed(&self) -> u64;
 
-    /// The command that replays it.
+    /// Returns the command that replays the run.
     fn command(&self) -> String;
 
     /// Simulates. A panic counts as a broken invariant, too.
@@ -30,7 +30,7 @@ pub trait Simulation: Copy {
 pub struct Failure<S> {
     pub options: S,
     pub violation: Violation,
-    /// What led to it, a line each.
+    /// The steps that led to the violation, one per line.
     pub story: Vec<String>,
 }
 
@@ -50,7 +50,7 @@ impl<S: Simulation> fmt::Display for Failure<S> {
 /// If an invariant was broken: which, and the story that led to it.
 pub fn run<S: Simulation>(options: S) -> Result<S::Report, Box<Failure<S>>> {
     run_quietly(options).map_err(|violation| {
-        // The same seed does the same again.
+        // The same seed repeats the run.
         let (again, story) = tell(options);
         let violation = again.err().unwrap_or(violation);
         Box::new(Failure {
@@ -76,7 +76,7 @@ pub fn run_quietly<S: Simulation>(options: S) -> Result<S::Report, Violation> {
     caught(options, &Story::silent())
 }
 
-/// The assertions of what is simulated are invariants, too.
+/// Runs a simulation, and treats a panic as a broken invariant.
 fn caught<S: Simulation>(options: S, story: &Story) -> Result<S::Report, Violation> {
     let run = AssertUnwindSafe(|| options.simulate(story));
     catch_unwind(run).unwrap_or_else(|panic| {

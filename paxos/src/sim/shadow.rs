@@ -1,5 +1,5 @@
-//! What the simulator knows to be durable on a node: every write that was completed, applied to
-//! plain memory. The invariants look here, and what the real store recovers is compared with it.
+//! An in-memory copy of a node's durable state, built from its completed writes. The invariants
+//! read it, and the real store's recovered state is compared with it.
 
 use std::collections::VecDeque;
 
@@ -16,7 +16,7 @@ pub(crate) struct Shadow {
     decided: Slot,
     /// The slot of the first entry, or the one after the snapshot if there is none.
     first: Slot,
-    /// None for what was accepted and the disk has lost.
+    /// `None` for an accepted entry that the disk has lost.
     log: VecDeque<Option<Entry>>,
     /// The disk was damaged once: its node may not know all that is here.
     damaged: bool,
@@ -58,7 +58,7 @@ impl Shadow {
         self.first
     }
 
-    /// Up to here the disk knows what is decided.
+    /// Returns the decided slot recorded on the disk.
     pub(crate) fn decided(&self) -> Slot {
         self.decided
     }
@@ -121,7 +121,7 @@ impl Shadow {
         }
     }
 
-    /// The disk was damaged: the node goes on from what its store recovered. Its promises stand.
+    /// Resets the shadow to the state recovered from a damaged disk. The promises stay.
     pub(crate) fn lose_to(&mut self, recovered: &Recovered) {
         self.damaged = true;
         self.snapshot = recovered.snapshot.clone();
@@ -133,7 +133,7 @@ impl Shadow {
         self.first = recovered.first;
     }
 
-    /// How what a store recovered differs from what was written; of an intact disk only.
+    /// Describes how the state recovered from an intact disk differs from the state written.
     pub(crate) fn differs_from(&self, recovered: &Recovered) -> Option<String> {
         let ours = (
             self.promised,

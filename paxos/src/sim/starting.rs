@@ -1,5 +1,5 @@
-//! How a simulated node starts: what its store recovers is compared with what was written to it,
-//! and whether a store may refuse depends on what was done to its disk.
+//! Startup of a simulated node. The recovered state is compared with the state written, and a store
+//! may refuse to open only if its disk suffered a fault.
 
 use std::fmt::Display;
 
@@ -99,7 +99,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// The planted mistakes: a wiped disk, or an old copy of one, is started from.
+    /// Starts from a wiped disk or an old copy, if that bug is planted.
     fn start_all_the_same(
         &mut self,
         node: usize,
@@ -120,7 +120,7 @@ impl Cluster {
         this.storage.open(self.plan.marks)
     }
 
-    /// The state that a driver makes of what is on disk.
+    /// Rebuilds the state machine from the disk, as a driver does.
     fn replay(&self, node: usize, recovered: &Recovered) -> Result<Machine, StoreError> {
         let this = &self.nodes[node];
         let mut machine = match &recovered.snapshot {
@@ -140,8 +140,8 @@ impl Cluster {
         }
     }
 
-    /// Whether what a store recovered is what was written to it. A write that a crash interrupted
-    /// is there or is not.
+    /// Checks that a store recovered the state written to it. A write that a crash interrupted may
+    /// or may not be included.
     fn check_recovered(&mut self, node: usize, recovered: &Recovered) -> Result<(), Violation> {
         let torn = self.nodes[node].torn.take();
         self.invariants.coverage.check(Check::Store);
@@ -182,7 +182,7 @@ impl Cluster {
         }
     }
 
-    /// The store would not open. That is right only if something was done to its disk.
+    /// Handles a store that refuses to open, which is correct only after a disk fault.
     fn refused(&mut self, node: usize, error: &StoreError) -> Result<(), Violation> {
         let id: NodeId = self.nodes[node].id;
         let io = matches!(error, StoreError::Io { .. } | StoreError::Full { .. });

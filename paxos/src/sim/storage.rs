@@ -15,7 +15,7 @@ use crate::store::{
 use crate::stored::{Recovered, SnapshotMeta, WriteBatch};
 use crate::types::{Identity, Slot};
 
-/// So many times as long a write takes on a slow disk.
+/// The factor by which a slow disk's writes take longer.
 const SLOWER: u64 = 20;
 
 /// The real store, on simulated files.
@@ -30,24 +30,24 @@ pub struct Storage {
     pub(super) files: SimFiles,
     /// Open while the node is up.
     pub(super) store: Option<Store>,
-    /// The disk as it was once, and a seed for what is made of it.
+    /// An earlier state of the disk, and a seed for copies of it.
     pub(super) backup: Option<(SimFiles, u64)>,
-    /// Frames in the log of that backup.
+    /// Frames in the log of the backup.
     pub(super) backup_frames: u64,
     /// Frames in the log when the process started.
     pub(super) frames_at_start: u64,
     pub(super) incoming: Option<IncomingSnapshot<SimFiles>>,
     pub(super) scrub: Scrub<SimFiles>,
-    /// Something was done to it that it may not have got over.
+    /// Whether the disk suffered a fault that it may not have recovered from.
     pub(super) doubtful: bool,
-    /// Everything was read since then, and nothing was found.
+    /// Whether a full scrub since the last fault found nothing.
     pub(super) scrubbed_since: bool,
     /// Writes that must be completed before a crash, so that the store can notice that one was
     /// lost; `None` if none was.
     pub(super) unnoticed: Option<u32>,
-    /// What is wrong with it shows only after the machine has lost power.
+    /// Whether the disk has damage that shows only after a power loss.
     pub(super) hidden: bool,
-    /// Faults have been asked for that make operations fail.
+    /// Whether faults were injected that make operations fail.
     pub(super) may_fail: bool,
     /// Writes take longer until this time.
     pub slow_until: u64,
@@ -86,8 +86,8 @@ impl Storage {
         })
     }
 
-    /// Opens the store, as a process does that starts. `marks`: it keeps a marker. Whether it may
-    /// refuse, [`Storage::explains`] tells.
+    /// Opens the store as a starting process does, with a marker if `marks` is set.
+    /// [`Storage::explains`] decides whether a refusal is justified.
     pub fn open(&mut self, marks: bool) -> Result<Recovered, StoreError> {
         let Identity { cell, node, .. } = self.identity;
         let files = self.files.clone();
@@ -106,14 +106,13 @@ impl Storage {
         self.store.as_ref().ok_or(down)
     }
 
-    /// What its node remembers of its peers, also when it is down.
+    /// Reads the node's memory of its peers, even while it is down.
     #[must_use]
     pub fn peers(&self) -> PeerMemory {
         peers::read(&self.files).unwrap_or_default()
     }
 
-    /// Whether there is an earlier state that can take the place of this one. If not, the present
-    /// one is kept for that.
+    /// Whether a backup exists. If not, the present state is kept as one.
     pub fn has_backup(&mut self, dice: &mut Dice) -> bool {
         if self.backup.is_some() {
             return true;
@@ -124,13 +123,13 @@ impl Storage {
         false
     }
 
-    /// Whether a peer remembers that this disk was further than its backup.
+    /// Whether a peer remembers a state of this disk later than its backup.
     #[must_use]
     pub fn was_further(&self, memory: &PeerMemory) -> bool {
         memory.frames(self.identity.node) > self.backup_frames
     }
 
-    /// The backup takes the place of a disk whose node is down.
+    /// Rolls the disk of a stopped node back to its backup.
     pub fn set_back(&mut self) {
         self.doubt();
         if let Some((backup, _)) = self.backup.take() {
@@ -146,7 +145,7 @@ impl Storage {
         newest.unwrap_or(Slot::NONE)
     }
 
-    /// What the node tells its peers of this disk in the life with this number.
+    /// Returns the disk state that the node reports to its peers in run number `boot`.
     #[must_use]
     pub fn mark(&self, boot: u64) -> Option<DiskMark> {
         let store = self.store.as_ref()?;
@@ -159,8 +158,8 @@ impl Storage {
         })
     }
 
-    /// A write is in flight when the process ends: it is lost, torn or there all the same, by these
-    /// probabilities. If it is torn, the machine has lost power, too.
+    /// Interrupts the write in flight as the process ends. The write is kept or torn with the given
+    /// probabilities, and otherwise lost. A torn write implies a power loss.
     pub fn interrupt(
         &mut self,
         dice: &mut Dice,
@@ -184,7 +183,7 @@ impl Storage {
         fault
     }
 
-    /// The process ends. If the machine does too, what was not synced may be lost.
+    /// Ends the process. If `power_lost`, unsynced data may be lost.
     pub fn close(&mut self, power_lost: bool) {
         self.incoming = None;
         self.scrub = Scrub::default();
@@ -195,7 +194,7 @@ impl Storage {
         }
     }
 
-    /// Whether something was done to the disk that it may not have got over.
+    /// Whether the disk suffered a fault that it may not have recovered from.
     #[must_use]
     pub fn is_doubtful(&self) -> bool {
         self.doubtful
@@ -207,10 +206,10 @@ impl Storage {
         self.hidden
     }
 
-    /// Whether an error is due to what was done to the disk. If not, the store or its user errs.
+    /// Whether an injected fault explains the error. If not, the store or its caller has a bug.
     #[must_use]
     pub fn explains(&self, error: &StoreError) -> bool {
-        // What contradicts itself is the replica's, whatever the disk has done.
+        // An inconsistent batch is the replica's bug, whatever the disk has done.
         let own = matches!(
             error,
             StoreError::NotContiguous { .. } | StoreError::Inconsistent { .. }
@@ -218,17 +217,17 @@ impl Storage {
         !own && (self.may_fail || self.doubtful)
     }
 
-    /// Something was done to it.
+    /// Marks the disk as doubtful after a fault.
     pub(super) fn doubt(&mut self) {
         self.doubtful = true;
         self.scrubbed_since = false;
         self.scrub = Scrub::default();
     }
 
-    /// Some file of the kind that the fault is about rots. Whether there was one.
+    /// Damages a file of the kind that `fault` concerns. Returns whether there was one.
     pub fn rot(&mut self, dice: &mut Dice, fault: Fault) -> bool {
         self.doubt();
-        // Damage to what is not read, such as an old record of the membership, shows at a restart.
+        // Damage to unread data, such as an old record of the membership, shows at a restart.
         self.hidden |= self.store.is_some();
         let mut names = self.files.list().unwrap_or_default();
         let is_log = |name: &str| name.ends_with(".seg");
@@ -274,7 +273,7 @@ impl Storage {
         (self.slow_until, self.stuck_until, self.spike_micros) = (0, 0, 0);
     }
 
-    /// How long a write takes now that takes about `mean` on a healthy disk, microseconds.
+    /// Draws a write's duration in microseconds, given the `mean` of a healthy disk.
     pub fn write_delay(&mut self, dice: &mut Dice, now: u64, mean: u64) -> u64 {
         let slower = if self.slow_until > now { SLOWER } else { 1 };
         let spike = std::mem::take(&mut self.spike_micros);
@@ -319,7 +318,7 @@ impl Storage {
         read.unwrap_or_default()
     }
 
-    /// Keeps a part of a peer's snapshot. Gives how many bytes are there now, and the snapshot once
+    /// Stores a part of a peer's snapshot. Returns the bytes stored so far, and the snapshot once
     /// it is complete.
     pub fn store_chunk(
         &mut self,

@@ -4,10 +4,10 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-/// How many of the last ordinary steps are told; the landmarks are told all.
+/// How many of the last ordinary steps a story keeps. It keeps all landmarks.
 const STEPS_TOLD: usize = 300;
 
-/// What is told of a run. Shared with the caller, so that it survives a panic of the run.
+/// The readable log of a run. Shared with the caller, so that it survives a panic of the run.
 #[derive(Clone, Debug)]
 pub struct Story(Option<Rc<RefCell<Lines>>>);
 
@@ -30,12 +30,12 @@ impl Story {
         Story(Some(Rc::default()))
     }
 
-    /// Tells an ordinary step, at this time in microseconds.
+    /// Records an ordinary step at `now`, in microseconds.
     pub fn step(&self, now: u64, line: impl FnOnce() -> String) {
         self.add(now, line, false);
     }
 
-    /// Tells something that explains what follows: a fault, a change of role, a grant.
+    /// Records a landmark that explains later steps: a fault, a change of role, a grant.
     pub fn landmark(&self, now: u64, line: impl FnOnce() -> String) {
         self.add(now, line, true);
     }

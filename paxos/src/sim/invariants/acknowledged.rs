@@ -11,14 +11,15 @@ use crate::sim::shadow::Shadow;
 use crate::stored::{Recovered, WriteBatch};
 use crate::types::{Ballot, NodeId, Slot};
 
-/// What each node has acknowledged.
+/// The latest acknowledgement of each node.
 #[derive(Debug, Default)]
 pub struct AcknowledgedSurvives {
     spoken: PerNode<(Ballot, Slot)>,
 }
 
 impl AcknowledgedSurvives {
-    /// A node sends a message: what it acknowledges must be on its disk. Whether it does so at all.
+    /// Checks that anything a message acknowledges is on the sender's disk. Returns whether it
+    /// acknowledges anything.
     pub(crate) fn on_send(
         &mut self,
         node: NodeId,
@@ -41,7 +42,7 @@ impl AcknowledgedSurvives {
         Ok(true)
     }
 
-    /// A node starts from what its store recovered.
+    /// Checks a starting node's recovered state against its acknowledgements.
     pub(crate) fn on_start(
         &mut self,
         node: NodeId,
@@ -53,9 +54,9 @@ impl AcknowledgedSurvives {
         check(node, spoken, there, decided)
     }
 
-    /// A write is about to reach a disk: it may not remove what is decided, unless it puts the same
-    /// back. A node may drop a learnt entry that its disk damaged if no peer counts on that copy:
-    /// the node has not acknowledged it and does not lead.
+    /// Checks that a write removes no decided entry, unless it puts the same one back. A node may
+    /// drop a learnt entry that its disk damaged if no peer counts on that copy: the node has not
+    /// acknowledged it and does not lead.
     pub(crate) fn on_write(
         &mut self,
         node: NodeId,

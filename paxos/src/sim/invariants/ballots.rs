@@ -16,7 +16,7 @@ pub struct BallotsAreUsedOnce {
 #[derive(Debug, Default)]
 struct Led {
     highest: Ballot,
-    /// In this life of the node.
+    /// The ballot led under since the node last started.
     now: Ballot,
 }
 

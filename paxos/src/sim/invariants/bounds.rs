@@ -1,4 +1,4 @@
-//! What a replica sends, writes and keeps undecided is bounded, whatever its peers and disks do.
+//! A replica's messages, writes and undecided entries are bounded, whatever its peers and disks do.
 //!
 //! (The limits are the crate's own; that there must be some, and that each is checked where it
 //! could be exceeded, is the rule "put a limit on everything": Holzmann, *The Power of Ten*, 2006.)
@@ -12,7 +12,7 @@ use crate::sim::shadow::Shadow;
 use crate::stored::WriteBatch;
 use crate::types::{Entry, NodeId};
 
-/// A node sends a message.
+/// Checks the size of a message.
 pub(crate) fn on_send(node: NodeId, body: &Body) -> Result<(), Violation> {
     let entries: &[Entry] = match body {
         Body::Entries(body) => &body.entries,

@@ -8,7 +8,7 @@ use crate::sim::coverage::Check;
 use crate::sim::invariants::Violation;
 use crate::types::{Ballot, ConfirmNumber, NodeId, Slot};
 
-/// What was true when a leader was asked to confirm itself.
+/// The state of the cell when a leader was asked for a confirm.
 #[derive(Clone, Copy, Debug)]
 pub struct Question {
     pub(crate) leadership: Ballot,

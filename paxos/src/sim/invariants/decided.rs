@@ -8,7 +8,7 @@ use crate::sim::coverage::Check;
 use crate::sim::invariants::{Violation, one_value::OneValue};
 use crate::types::{NodeId, Slot};
 
-/// How much a message says to be decided.
+/// Returns the slot up to which a message claims that the log is decided.
 pub(crate) fn claim(body: &Body) -> Option<Slot> {
     match body {
         Body::Promise(promise) => Some(promise.decided),

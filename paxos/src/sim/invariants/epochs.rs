@@ -46,7 +46,7 @@ impl Epochs {
         }
     }
 
-    /// A replica says that it goes by another membership now.
+    /// Checks the membership that a replica reports having entered.
     pub(crate) fn on_entered(
         &self,
         node: NodeId,
@@ -61,7 +61,7 @@ impl Epochs {
         Ok(())
     }
 
-    /// A node says something that others count on.
+    /// Checks that the sender of a vote may vote in its epoch.
     pub(crate) fn on_send(
         &self,
         node: NodeId,

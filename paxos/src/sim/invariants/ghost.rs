@@ -11,7 +11,7 @@ use crate::sim::shadow::Shadow;
 use crate::stored::WriteBatch;
 use crate::types::{Ballot, EntryKind, NodeId, Slot};
 
-/// Looks at what is written.
+/// Checks writes for ghost entries.
 #[derive(Debug, Default)]
 pub struct NoGhost;
 
@@ -33,7 +33,7 @@ impl NoGhost {
             .map(|meta| meta.origin)
             .or(disk.origin(before));
         let unknown = before > Slot::NONE && known.is_none();
-        // What lies before the first is not there any more: it is repaired, or sent again.
+        // The entry before the first is gone, because this write is a repair or a resend.
         let mut before = if unknown {
             first.origin
         } else {

@@ -14,13 +14,13 @@ use crate::sim::network::ENDS_MAX;
 use crate::sim::shadow::Shadow;
 use crate::types::{Ballot, Entry, EntryKind, NodeId, Slot};
 
-/// What has been decided.
+/// The decided entries, and the state needed to derive them from the disks.
 #[derive(Debug, Default)]
 pub struct OneValue {
     decided: Vec<Entry>,
     /// The logs of all ballots, the newest last.
     logs: Vec<BallotLog>,
-    /// What each node's disk had promised when it was last written to.
+    /// The promise on each node's disk after its last write.
     promised: PerNode<Ballot>,
     /// For each command proposed, the slot for which it was decided.
     proposed: Vec<Option<Slot>>,
@@ -31,9 +31,9 @@ pub struct OneValue {
 #[derive(Debug)]
 struct BallotLog {
     ballot: Ballot,
-    /// How far each node's disk has held it.
+    /// The last slot of this log that each node's disk has held.
     ends: [Slot; ENDS_MAX],
-    /// How far it has been counted as decided.
+    /// The last slot of this log that was counted as decided.
     counted: Slot,
 }
 
@@ -46,7 +46,7 @@ impl BallotLog {
         }
     }
 
-    /// What an accept quorum has held.
+    /// Returns the last slot that an accept quorum has held.
     fn held_by(&self, members: &Membership) -> Slot {
         let mut ends = [Slot::NONE; MEMBERS_MAX];
         for (end, member) in ends.iter_mut().zip(&members.members) {
@@ -79,7 +79,7 @@ impl OneValue {
         self.proposed.len() as u64
     }
 
-    /// It has been proposed.
+    /// Records that the next command has been proposed.
     pub(crate) fn proposed(&mut self) {
         self.proposed.push(None);
     }
@@ -106,7 +106,7 @@ impl OneValue {
         if before <= ballot {
             *end = held_under(ballot, disk, *end);
         }
-        // What a quorum holds, this disk may not hold all of: the rest is counted later.
+        // This disk may lack entries that a quorum holds; those are counted later.
         let own = (*end).min(disk.end());
         let decided = log.held_by(members).min(own);
         if decided <= log.counted {
@@ -114,10 +114,10 @@ impl OneValue {
         }
         let from = std::mem::replace(&mut log.counted, decided);
         self.highest = self.highest.max(ballot);
-        // What is not in the log is in a snapshot, which is checked for itself.
+        // Entries before the log are in a snapshot, which is checked separately.
         for slot in (from.0 + 1).max(disk.first().0)..=decided.0 {
             let Some(entry) = disk.entry(Slot(slot)) else {
-                // The disk has lost it since.
+                // The disk has lost the entry since.
                 continue;
             };
             coverage.check(Check::OneValue);
@@ -203,8 +203,8 @@ impl OneValue {
 
 /// How far a disk holds the log of its accepted ballot, of which it was known to hold `known`.
 ///
-/// A follower goes on learning what is decided under a later ballot before its log comes under
-/// that; once it has promised the later one, nothing more of its log was accepted under this.
+/// A follower keeps learning entries decided under a later ballot before its log comes under that
+/// ballot. Those entries do not count as accepted under `ballot`.
 fn held_under(ballot: Ballot, disk: &Shadow, known: Slot) -> Slot {
     let mut end = disk.end();
     while end > known && disk.origin(end).is_some_and(|origin| origin > ballot) {
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_follower_learns_of_a_later_ballot_was_not_accepted_under_an_earlier_one() {
+    fn learnt_entries_do_not_count_for_an_older_ballot() {
         let membership = Membership::first((1..=3).map(NodeId)).unwrap();
         let mut disk = Shadow::new(membership);
         write(&mut disk, 1, 1, log(1..=4, 1));

@@ -10,17 +10,17 @@ use crate::sim::shadow::Shadow;
 use crate::stored::WriteBatch;
 use crate::types::{Ballot, NodeId};
 
-/// What each node has promised.
+/// The promises of each node.
 #[derive(Debug, Default)]
 pub struct PromiseKept {
-    /// In the present life of the node.
+    /// The promise since the node last started.
     in_memory: PerNode<Ballot>,
-    /// What it has told others in a way that they may count on.
+    /// The promise that the node has sent to others.
     spoken: PerNode<Ballot>,
 }
 
 impl PromiseKept {
-    /// A replica gives out a write; whether it speaks of a promise at all.
+    /// Checks that a write does not lower the promise. Returns whether it contains one.
     pub(crate) fn on_batch(&mut self, node: NodeId, batch: &WriteBatch) -> Result<bool, Violation> {
         let Some(promised) = batch.promised else {
             return Ok(false);
@@ -33,8 +33,7 @@ impl PromiseKept {
         Ok(true)
     }
 
-    /// A node sends a message: what it promises in it must be on its disk. Whether it
-    /// promises at all.
+    /// Checks that a promise in a message is on the sender's disk. Returns whether there is one.
     pub(crate) fn on_send(
         &mut self,
         node: NodeId,
@@ -60,7 +59,7 @@ impl PromiseKept {
         Ok(true)
     }
 
-    /// A node starts, and this is what its disk says.
+    /// Checks that a starting node's disk has kept the promise that the node sent.
     pub(crate) fn on_start(&mut self, node: NodeId, promised: Ballot) -> Result<(), Violation> {
         let spoken = *self.spoken.of(node);
         *self.in_memory.of(node) = promised;

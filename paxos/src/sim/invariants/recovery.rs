@@ -18,7 +18,7 @@ pub(crate) fn bound_micros(plan: &Plan, entries_behind: u64) -> u64 {
     10 * attempt + 500_000 + entries_behind * entry
 }
 
-/// The bound passed without it.
+/// Builds the violation for a step of recovery that missed its bound.
 pub(crate) fn too_late(what: &str, bound: u64) -> Violation {
     Violation::of(Check::Recovery, format!("{what} within {bound} us"))
 }

@@ -34,7 +34,7 @@ pub struct SameState {
 }
 
 impl SameState {
-    /// Whether some replica has come as far.
+    /// Whether some replica has applied `slot`.
     pub(crate) fn knows(&self, slot: Slot) -> bool {
         slot.0 <= self.after.len() as u64
     }

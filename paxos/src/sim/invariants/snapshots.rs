@@ -26,7 +26,7 @@ pub(crate) fn on_install(
     check_meta(node, meta, decided)
 }
 
-/// A node writes: what it cuts off its log must be in a snapshot that is durable.
+/// Checks that a durable snapshot covers all entries that a write cuts off.
 pub(crate) fn on_batch(
     node: NodeId,
     batch: &WriteBatch,
@@ -52,8 +52,8 @@ pub(crate) fn on_batch(
     Ok(())
 }
 
-/// What stays in a log behind a snapshot has followed the snapshot's last entry there. A node that
-/// cannot read its own entry does not know, and keeps what it has acknowledged.
+/// Checks that the entries kept after a snapshot followed its last entry in this log. A node that
+/// cannot read that entry cannot tell, and keeps the entries that it acknowledged.
 fn check_tail(
     node: NodeId,
     meta: &SnapshotMeta,

@@ -9,7 +9,7 @@ use crate::sim::shadow::Shadow;
 use crate::stored::WriteBatch;
 use crate::types::{Entry, EntryKind, NodeId};
 
-/// A node writes; whether there was a stop entry to look behind.
+/// Checks that a write puts nothing after a stop entry in its epoch. Returns whether it saw one.
 pub(crate) fn on_batch(node: NodeId, batch: &WriteBatch, disk: &Shadow) -> Result<bool, Violation> {
     let Some(first) = batch.entries.first() else {
         return Ok(false);
