@@ -17,13 +17,13 @@ use paxos::sim::{Options, Report, Simulation as _, run_quietly, tell};
 /// Failing seeds that are listed at most.
 const FAILURES_LISTED_MAX: usize = 10;
 
-/// Every so many seeds, one is run twice.
+/// One in this many seeds is run twice.
 const TWICE_EVERY: u64 = 50;
 
-/// So many seeds must reach every fault, invariant and branch.
+/// The number of seeds that must together reach every fault, invariant and branch.
 const COVERING_SEEDS: u64 = 500;
 
-/// Why it failed, as a message for the user.
+/// An error message for the user.
 struct Failure(String);
 
 /// Runs seeds of the consensus simulator, or replays one and tells its story.
@@ -69,7 +69,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// The directory of the root manifest, for which cargo says where this package is.
+/// Returns the workspace's root, derived from this package's directory.
 fn workspace_root() -> PathBuf {
     let package = std::env::var_os("CARGO_MANIFEST_DIR");
     let package = package.unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
@@ -167,7 +167,7 @@ fn run_many(arguments: &Arguments) -> Result<(), Failure> {
     Err(Failure(message))
 }
 
-/// Runs a seed, and now and then once more, to see that it does the same again.
+/// Runs a seed, and some seeds a second time to check determinism.
 fn run_checked(options: Options) -> Result<Report, String> {
     let report = run_quietly(options).map_err(|violation| violation.to_string())?;
     if options.seed.is_multiple_of(TWICE_EVERY) {
@@ -179,7 +179,7 @@ fn run_checked(options: Options) -> Result<Report, String> {
     Ok(report)
 }
 
-/// Many seeds together reach everything that can be reached.
+/// Checks that a run of many seeds reached every fault, invariant and branch.
 fn check_coverage(arguments: &Arguments, report: &Report) -> Result<(), Failure> {
     let missing = report.coverage.missing();
     let special = arguments.nodes.is_some() || arguments.planted.is_some();

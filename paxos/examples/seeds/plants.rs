@@ -74,7 +74,7 @@ fn row(
     Ok(format!("| {} |", cells.join(" | ")))
 }
 
-/// What shows a bug that the simulator does not look for.
+/// Describes the check, if any, that covers a bug which the simulator does not look for.
 fn elsewhere(bug: Planted) -> Option<String> {
     if Planted::SECOND_LINES.contains(&bug) {
         return Some("nothing: another rule prevents the same".to_owned());
@@ -92,7 +92,7 @@ fn by_model(models: &str, bug: Planted) -> Option<String> {
     let begin = format!("| `{bug:?}`");
     let mut rows = models.lines().filter(|line| line.starts_with(&begin));
     let cells: Vec<&str> = rows.next()?.split('|').map(str::trim).collect();
-    // A second line has two cells only: the instance that is exhausted without finding anything.
+    // The row of a redundant rule has only two cells: the bug, and an instance that finds nothing.
     let steps = cells.get(4).filter(|_| cells.len() > 5)?;
     Some(format!("{}: {steps} steps", cells.get(2)?))
 }
@@ -131,7 +131,7 @@ fn read(path: &Path) -> Result<String, Failure> {
     std::fs::read_to_string(path).map_err(|error| Failure(format!("{}: {error}", path.display())))
 }
 
-/// Puts the table into the page, in the place of the one before.
+/// Replaces the table in the page.
 fn put(path: &Path, table: &str) -> Result<(), Failure> {
     let page = read(path)?;
     let parts = page.split_once(BEGIN);

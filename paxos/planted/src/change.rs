@@ -6,7 +6,7 @@ use proc_macro2::{Delimiter, Group, TokenStream, TokenTree};
 
 use crate::parse;
 
-/// What takes the place of a piece of code, always or while a bug is planted.
+/// A replacement for a piece of code, active always or while a bug is planted.
 pub(crate) struct Change {
     bug: Option<String>,
     pub(crate) place: Place,
@@ -46,7 +46,7 @@ pub(crate) fn read(text: &str) -> Result<Vec<Change>, String> {
                 changes.push(change.ok_or_else(|| format!("this is no change: {words}"))?);
             }
             TokenTree::Ident(word) => head.push(word.to_string()),
-            // Colons, and what the file says of itself: `#![doc = ".."]`.
+            // Skip colons and the file's own `#![doc = ".."]`.
             _ => {}
         }
     }
@@ -159,7 +159,7 @@ impl fmt::Display for Change {
     }
 }
 
-/// Whether two pieces of code say the same. A comma before a closing bracket does not count.
+/// Whether two pieces of code are equal, ignoring a comma before a closing bracket.
 fn alike(some: &[TokenTree], other: &[TokenTree]) -> bool {
     some.len() == other.len()
         && some.iter().zip(other).all(|pair| match pair {

@@ -4,7 +4,7 @@ use proc_macro2::{Delimiter, Group, TokenStream, TokenTree};
 
 use crate::change::{Change, Place};
 
-/// Makes those of the changes that are for this item.
+/// Applies the changes that target this item.
 pub(crate) fn change(
     item: TokenStream,
     changes: &[Change],
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
     use crate::change::read;
 
-    /// What becomes of an item, with single spaces.
+    /// Returns the changed item as text with single spaces.
     fn changed(item: &str, changes: &str) -> Result<String, String> {
         let item = item.parse().expect("an item");
         let changed = change(item, &read(changes)?, false)?;
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bug_takes_the_place_of_a_piece_of_code_while_it_is_planted() {
+    fn planted_bug_replaces_a_piece_of_code() {
         assert_changed(
             "impl<W: Copy> Queue<W> where W: Copy { fn next(&self) -> W { f(self.first(), 1) } }",
             "//! Bugs.\n Unfair in Queue::next { self.first() } => { self.last() }",
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_bug_remembers_is_always_there() {
+    fn change_without_a_bug_is_always_made() {
         assert_changed(
             "pub struct Job { done: bool }",
             "struct Job { done: bool } => { done: bool, times: u8 }",
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn code_that_is_not_there_or_there_twice_is_named() {
+    fn missing_or_ambiguous_code_is_reported() {
         let change = "Early in go { sync(); } => {}";
         for (item, times) in [("fn go() {}", 0), ("fn go() { sync(); sync(); }", 2)] {
             let error = changed(item, change).expect_err("it is not there once");
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_change_is_named() {
+    fn malformed_change_is_reported() {
         for text in [
             "Early in go { a } { b }",
             "Early in go",

@@ -57,12 +57,12 @@ pub fn bugs(_: proc_macro::TokenStream, item: proc_macro::TokenStream) -> proc_m
     tokens.into_iter().collect::<TokenStream>().into()
 }
 
-/// Code of this crate's own.
+/// Parses a code snippet written in this crate.
 fn parse(code: &str) -> TokenStream {
     code.parse().expect("code that can be read")
 }
 
-/// The brackets behind a macro's name, with a text in them.
+/// Builds a macro's parenthesised argument from a string.
 fn call(text: &str) -> TokenStream {
     let text = TokenTree::Literal(Literal::string(text));
     TokenTree::Group(proc_macro2::Group::new(

@@ -1,7 +1,7 @@
-//! Values under small numbers: every distinct one is kept once, so that a state of the whole cell
-//! is a handful of integers. And what was found out about them once.
+//! Interning: each distinct value is stored once under a small number, so that a state of the whole
+//! cell is a handful of integers. Also memoises results about those values.
 //!
-//! Values are told apart by 128 bits of hash; what a value's `Hash` leaves out does not count.
+//! Values are compared by a 128-bit hash, so fields that their `Hash` omits do not count.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -48,10 +48,10 @@ impl<T: Hash> Arena<T> {
     }
 }
 
-/// What was found out, by what it is about.
+/// A cache of computed results.
 pub(crate) type Memory<K, V> = RwLock<HashMap<K, V>>;
 
-/// What is remembered under `key`, or else what `find` finds.
+/// Returns the value cached under `key`, computing it with `find` if there is none.
 pub(crate) fn recall<K: Clone + Eq + Hash, V: Clone>(
     memory: &Memory<K, V>,
     key: &K,

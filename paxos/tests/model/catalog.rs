@@ -1,7 +1,7 @@
-//! Every distinct node, message and entry of an instance, and what each event does to each node.
+//! Every distinct node, message and entry of an instance, and each event's effect on each node.
 //!
-//! The production code is deterministic, so it runs once for every distinct (node, event). What it
-//! did is remembered, and most steps of the checker are look-ups of integers.
+//! The production code is deterministic, so it runs once for every distinct (node, event). The
+//! result is cached, and most steps of the checker are look-ups of integers.
 
 use std::hash::{Hash, Hasher};
 use std::sync::{Arc, PoisonError};
@@ -15,7 +15,7 @@ use crate::marks::Mark;
 use crate::network::{Label, Position};
 use crate::node::{Effects, Envelope, Event, Node, SetUp};
 
-/// A node, with what the checker asks of it all the time.
+/// A node, with the properties that the checker reads often.
 pub(crate) struct Known {
     node: Node,
     pub(crate) standing: Position,
@@ -28,17 +28,17 @@ pub(crate) struct Known {
     pub(crate) log: Vec<u32>,
 }
 
-/// A message, with what the checker asks of it all the time.
+/// A message, with the properties that the checker reads often.
 pub(crate) struct Sent {
     envelope: Envelope,
     pub(crate) label: Label,
 }
 
-/// What an event does to a node.
+/// The effect of an event on a node.
 pub(crate) struct Step {
     pub(crate) node: u32,
     pub(crate) sent: Vec<u32>,
-    /// The highest ballot that it says, in what is sent, to have promised.
+    /// The highest promise in the messages sent.
     pub(crate) spoken: Ballot,
     pub(crate) applied: Vec<u32>,
     pub(crate) replayed: Option<Vec<u32>>,
@@ -103,7 +103,7 @@ impl Catalog {
         (self.nodes.len(), steps.len())
     }
 
-    /// What the event does to the node; none if it cannot happen.
+    /// Returns the event's effect on the node, or `None` if it cannot happen.
     pub(crate) fn step(&self, node: u32, event: Event) -> Option<Arc<Step>> {
         recall(&self.steps, &(node, event), || {
             self.run(node, event).map(Arc::new)
@@ -189,7 +189,7 @@ fn spoken(body: &Body) -> Ballot {
     }
 }
 
-/// What is worth noting that a check has reached.
+/// Returns the coverage marks that a step reaches.
 fn marks(before: &Node, after: &Node, event: Event, message: Option<&Envelope>) -> Vec<Mark> {
     let mut marks = Vec::new();
     let mut mark = |mark, reached| {

@@ -39,7 +39,7 @@ pub(crate) struct Cell {
     pub(crate) instance: Instance,
     pub(crate) catalog: Catalog,
     pub(crate) marks: Marks,
-    /// A fault was found: the first is told, and nothing is looked for behind it.
+    /// Whether a fault was found. Only the first is reported, and the search stops there.
     found: AtomicBool,
 }
 
@@ -146,7 +146,7 @@ impl Cell {
             .collect()
     }
 
-    /// Notes what was reached.
+    /// Records the coverage marks that a step reaches.
     fn mark(&self, before: &State, action: Action, step: &Step, nodes: &[std::sync::Arc<Known>]) {
         for mark in &step.marks {
             self.marks.reach(*mark);
@@ -276,7 +276,7 @@ impl Model for Cell {
 }
 
 impl Cell {
-    /// False for the first state with this fault, so that the way to it is the one that is told.
+    /// Returns `false` only for the first state with this fault, so that its path is reported.
     fn holds(&self, state: &State, fault: Fault) -> bool {
         state.fault != Some(fault) || self.found.swap(true, Ordering::Relaxed)
     }

@@ -1,9 +1,9 @@
-//! What is durable on one node: whole batches, or nothing of them. No snapshots here, so the log
-//! begins with its first entry for ever.
+//! The durable state of one node. Batches are atomic. There are no snapshots, so the log is never
+//! cut.
 
 use paxos::{Ballot, Entry, Membership, Recovered, Slot, WriteBatch};
 
-/// What a disk holds.
+/// The contents of a disk.
 #[derive(Clone, Debug, Hash)]
 pub(crate) struct Disk {
     pub(crate) membership: Membership,
@@ -53,7 +53,7 @@ impl Disk {
         self.log[first.0 as usize - 1..last].to_vec()
     }
 
-    /// What a restarted node finds.
+    /// Returns the state that a restarted node recovers.
     pub(crate) fn recovered(&self) -> Recovered {
         Recovered {
             promised: self.promised,

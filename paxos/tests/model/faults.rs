@@ -1,4 +1,4 @@
-//! What must never happen, one name each.
+//! The safety violations that the checker looks for.
 
 use paxos::message::{Body, Standing};
 
@@ -16,11 +16,11 @@ pub(crate) enum Fault {
     NotDurable,
     /// An entry of an older ballot is applied behind the `NewLeader` of a later one.
     Ghost,
-    /// A node has promised less than it has said that it promised.
+    /// A node's promise is lower than one that it has sent.
     PromiseLowered,
-    /// A promise was spoken of that is not on disk.
+    /// A promise was sent before it was on disk.
     PromiseNotDurable,
-    /// An acceptance was spoken of that is not on disk.
+    /// An acceptance was sent before it was on disk.
     AcceptanceNotDurable,
     /// A node promises or accepts where it has no vote.
     NotAMember,

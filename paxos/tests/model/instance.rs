@@ -1,4 +1,4 @@
-//! Instances: what is bounded, and how far.
+//! Model instances and their bounds.
 
 use std::time::Instant;
 
@@ -9,7 +9,7 @@ use crate::cell::{Action, Cell, State};
 use crate::faults::Fault;
 use crate::marks::Mark;
 
-/// What is checked: everything that three nodes can do within these bounds.
+/// The bounds within which the checker explores every behaviour of the nodes.
 #[derive(Clone, Debug)]
 pub(crate) struct Instance {
     pub(crate) name: &'static str,
@@ -29,28 +29,28 @@ pub(crate) struct Instance {
     pub(crate) crashes: u8,
     pub(crate) confirms: u8,
     pub(crate) heartbeats: u8,
-    /// No write is ever in flight: what is to be durable is so at once.
+    /// Writes are durable at once, so none is ever in flight.
     pub(crate) instant_disks: bool,
-    /// But on node 1.
+    /// Exempts node 1 from `instant_disks`.
     pub(crate) first_disk_slow: bool,
-    /// Refusals are lost, and heartbeats that confirm nothing.
+    /// Drops refusals, and heartbeats that confirm nothing.
     pub(crate) quiet: bool,
-    /// If quiet, what a new leader sends first to nodes that have not promised is not lost. It is
-    /// empty, and brings forth an answer that tells what such a node lacks.
+    /// Exempts from `quiet` a new leader's first message to nodes that have not promised. The
+    /// message is empty, and its answer reveals the entries that such a node lacks.
     pub(crate) greetings: bool,
-    /// Else as many entries as there are go into one message.
+    /// Limits each message to one entry instead of all available ones.
     pub(crate) one_entry_per_message: bool,
     pub(crate) planted: Option<Planted>,
-    /// Only what users would notice counts as a fault.
+    /// Counts only faults that users would notice.
     pub(crate) outcomes_only: bool,
 }
 
-/// Above the lines that [`Instance::check`] prints.
+/// The header for the lines that [`Instance::check`] prints.
 pub(crate) const TABLE_HEAD: &str = "\
 | instance | distinct states | generated | depth | distinct nodes | runs of the code | seconds |
 |---|---|---|---|---|---|---|";
 
-/// What a check came to.
+/// The result of a check.
 pub(crate) struct Outcome {
     pub(crate) states: usize,
     pub(crate) fault: Option<(Fault, Vec<String>)>,
@@ -58,7 +58,7 @@ pub(crate) struct Outcome {
 }
 
 impl Instance {
-    /// The first membership with these ballots, and none of what can go wrong.
+    /// Builds an instance with this membership and these ballots, and no faults.
     pub(crate) fn new(name: &'static str, first: Membership, ballots: Vec<Vec<u64>>) -> Instance {
         Instance {
             name,

@@ -5,10 +5,11 @@ use paxos::{Membership, NodeId, Planted, Quorums};
 use crate::faults::Fault;
 use crate::instance::Instance;
 
-/// An instance by its figures: ballots by owner, slots, crashes, confirms, heartbeats, letters, and
-/// for a change of the membership the second one and the unprompted requests. Ballots of the second
-/// epoch follow a `-`. The letters: `i` instant disks, `s` all but node 1's, `q` quiet, `g`
-/// greetings, `1` one entry for each message, `f` four nodes of which three prepare and two accept.
+/// Parses an instance from its parameters: ballots by owner, slots, crashes, confirms, heartbeats,
+/// letters, and for a change of the membership the second one and the unprompted requests. Ballots
+/// of the second epoch follow a `-`. The letters: `i` instant disks, `s` all but node 1's, `q`
+/// quiet, `g` greetings, `1` one entry for each message, `f` four nodes of which three prepare and
+/// two accept.
 pub(crate) fn parse(spec: &str) -> Option<Instance> {
     let name: &'static str = spec.to_owned().leak();
     let mut parts = name.split('/');
@@ -68,7 +69,7 @@ fn all(specs: &[&str]) -> Vec<Instance> {
     specs.iter().map(instance).collect()
 }
 
-/// One membership: those of every test run.
+/// Returns the instances with one membership that every test run checks.
 pub(crate) fn one_membership() -> Vec<Instance> {
     all(&[
         "12/2/1/0/0/q",
@@ -85,7 +86,7 @@ pub(crate) fn one_membership() -> Vec<Instance> {
     ])
 }
 
-/// Two memberships, the second one named: those of every test run.
+/// Returns the instances with two memberships that every test run checks.
 pub(crate) fn two_memberships() -> Vec<Instance> {
     all(&[
         "12-12/1/0/1/0/iq/12",
@@ -98,7 +99,7 @@ pub(crate) fn two_memberships() -> Vec<Instance> {
     ])
 }
 
-/// Those of long runs.
+/// Returns the instances for long runs.
 pub(crate) fn large() -> Vec<Instance> {
     all(&[
         "12/1/0/0/0",
@@ -140,7 +141,7 @@ pub(crate) fn found_late() -> Vec<(Instance, Fault)> {
     ]
 }
 
-/// For each planted bug an instance that finds it, and as what.
+/// Returns, for each planted bug, an instance that finds it and the expected fault.
 pub(crate) fn found() -> Vec<(Instance, Fault)> {
     vec![
         find(Planted::PromiseNotSynced, "12/1/1/0/0/q", Fault::TwoValues),
@@ -205,7 +206,7 @@ pub(crate) fn found() -> Vec<(Instance, Fault)> {
     ]
 }
 
-/// Rules without which the protocol holds all the same, and instances that say so.
+/// Returns instances that each drop a redundant rule, and show that the protocol still holds.
 pub(crate) fn second_lines() -> Vec<Instance> {
     let holds = |planted, spec: &str| Instance {
         planted: Some(planted),

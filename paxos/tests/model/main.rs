@@ -37,18 +37,18 @@ fn no_order_of_events_breaks_a_property() {
 }
 
 #[test]
-fn no_order_of_events_breaks_a_property_while_the_membership_changes() {
+fn properties_hold_while_the_membership_changes() {
     check_all(instances::two_memberships(), Mark::needs_two_memberships);
 }
 
-/// Each has millions of states.
+/// Each large instance has millions of states.
 #[test]
 #[ignore = "takes long: cargo test -p paxos --test model -- --ignored large --nocapture"]
 fn no_order_of_events_breaks_a_property_in_large_instances() {
     check_all(instances::large(), |_| false);
 }
 
-/// Checks that the instances hold, and that together they reach what they are to reach.
+/// Checks that the instances hold, and together reach all marks that `reach` selects.
 fn check_all(instances: Vec<Instance>, reach: fn(&Mark) -> bool) -> usize {
     let _alone = ONE_AT_A_TIME.lock();
     println!("{TABLE_HEAD}");
@@ -90,7 +90,7 @@ fn find_all(planted: Vec<(Instance, Fault)>) {
     println!("{TABLE_HEAD}");
     for (instance, expected) in planted {
         let (bug, name) = (instance.planted, instance.name);
-        // One thread searches breadth first, so what it finds is shortest.
+        // One thread searches breadth first, so it finds a shortest path.
         let outcome = instance.check(1);
         let (fault, path) = outcome
             .fault
@@ -103,7 +103,7 @@ fn find_all(planted: Vec<(Instance, Fault)>) {
     }
 }
 
-/// The table of what was found is what a reader is told.
+/// Asserts that the table in `README.md` matches the finding.
 fn assert_documented(bug: &str, instance: &str, fault: Fault, steps: usize) {
     let document = include_str!("README.md");
     let begin = format!("| `{bug}`");
@@ -115,7 +115,7 @@ fn assert_documented(bug: &str, instance: &str, fault: Fault, steps: usize) {
     );
 }
 
-/// What these rules prevent, another rule prevents as well.
+/// Each dropped rule is backed up by another one.
 #[test]
 fn without_a_second_line_of_defence_the_first_one_holds() {
     let _alone = ONE_AT_A_TIME.lock();

@@ -11,7 +11,7 @@ pub(crate) enum Mark {
     LongerLogAdopted,
     /// Undecided entries of an older ballot are accepted again under a newer one.
     Reaccepted,
-    /// What a leader sent takes effect after another has led under a higher ballot.
+    /// A leader's message takes effect after another node has led under a higher ballot.
     LateMessage,
     /// A crash loses a write.
     WriteLost,

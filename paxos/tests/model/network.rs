@@ -1,5 +1,5 @@
-//! The network: every message ever sent is on its way for ever, so that it may be lost, late,
-//! repeated and overtaken. A message that can have no effect any more is forgotten.
+//! The network: every message ever sent stays in flight, so it may be lost, late, repeated or
+//! overtaken. A message that can no longer have an effect is forgotten.
 
 use paxos::message::Body;
 use paxos::{Ballot, NodeId, Slot};
@@ -34,7 +34,8 @@ impl Network {
     }
 }
 
-/// What decides whether a message to or from a node can still have an effect.
+/// The part of a node's state that decides whether a message to or from it can still have an
+/// effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Position {
     /// The ballot that the node campaigns or leads under.
@@ -57,13 +58,13 @@ impl Position {
     }
 }
 
-/// What a message is about, in short.
+/// A summary of a message.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Label {
     pub(crate) from: NodeId,
     pub(crate) to: NodeId,
     pub(crate) ballot: Ballot,
-    /// What it says, or wants to know, to be decided.
+    /// The decided slot that the message reports or asks about.
     pub(crate) decided: Slot,
     pub(crate) kind: Kind,
 }
@@ -71,15 +72,15 @@ pub(crate) struct Label {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Prepare,
-    /// Prepares aside, what a leader sends to a follower.
+    /// A leader's message to a follower, other than `Prepare`.
     Log,
     Fetch,
     ToCandidate,
     ToLeader,
     Reject,
-    /// It tells what is decided, or that something is.
+    /// A message that contains or announces decided entries.
     Fact,
-    /// It has no ballot, and is never known to be of no use.
+    /// A message without a ballot, which is never considered dead.
     Other,
 }
 
@@ -117,9 +118,9 @@ impl Label {
         }
     }
 
-    /// Whether it can never again change anything. Rests on what the replica guarantees without
-    /// any planted bug: a ballot is used by one campaign only, also over a restart, and a durable
-    /// promise and a durable ballot of a log only rise.
+    /// Whether the message can never again change anything. Relies on the replica's guarantees
+    /// without planted bugs: a ballot is used by one campaign only, even across a restart, and the
+    /// durable promised and accepted ballots only rise.
     pub(crate) fn is_dead(self, sender: Position, receiver: Position) -> bool {
         let answered_in_vain = sender.ballot != Some(self.ballot);
         match self.kind {

@@ -1,6 +1,6 @@
 //! One node: the production replica, its disk, and the driver between them.
 //!
-//! Time stands still; what a timer would do is an input of its own.
+//! Time stands still; each timer is a separate event.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -21,7 +21,7 @@ const NOW: Time = Time(1_000_000);
 /// How all nodes of an instance are set up.
 #[derive(Clone, Debug)]
 pub(crate) struct SetUp {
-    /// All nodes; those that are no members at first begin with nothing.
+    /// All nodes. Initial non-members start with no membership.
     pub(crate) nodes: Vec<NodeId>,
     pub(crate) first: Membership,
     /// The second membership, if a leader may end the first.
@@ -65,14 +65,14 @@ pub(crate) struct Node {
     pub(crate) id: NodeId,
     pub(crate) replica: Replica,
     pub(crate) disk: Disk,
-    /// The write that is given out and not known to be done.
+    /// The write in flight.
     pub(crate) writing: Option<WriteBatch>,
-    /// What is being read for a peer.
+    /// Reads in flight for peers.
     loads: Vec<(LoadId, Slot, Slot)>,
     pub(crate) applied: Slot,
 }
 
-/// What can happen to a node.
+/// An event at one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Event {
     /// A message comes: its number in the arena of envelopes.
@@ -87,19 +87,19 @@ pub(crate) enum Event {
     Confirm,
     /// A leader ends its epoch.
     Reconfigure,
-    /// It asks another node for what is decided, unprompted or because no peer answered.
+    /// The node asks `node` for decided entries, unprompted or because no peer answered.
     Ask {
         node: NodeId,
     },
     Persisted,
     Loaded,
-    /// Everything but the disk is lost; the write in flight is there all the same, or is not.
+    /// Everything but the disk is lost. `written` says whether the write in flight survives.
     Crash {
         written: bool,
     },
 }
 
-/// A message on its way.
+/// A message in flight.
 #[derive(Clone, Debug, Hash)]
 pub(crate) struct Envelope {
     pub(crate) from: NodeId,
@@ -107,12 +107,12 @@ pub(crate) struct Envelope {
     pub(crate) message: Message,
 }
 
-/// What an event did beside changing the node.
+/// The effects of an event, other than changes to the node.
 #[derive(Default)]
 pub(crate) struct Effects {
     pub(crate) sent: Vec<Envelope>,
     pub(crate) applied: Vec<Entry>,
-    /// After a crash: what the driver makes its state of.
+    /// After a crash: the entries from which the driver rebuilds its state.
     pub(crate) replayed: Option<Vec<Entry>>,
     pub(crate) asked: Option<(Ballot, ConfirmNumber)>,
     pub(crate) confirmed: Vec<(Ballot, ConfirmNumber)>,
@@ -153,7 +153,7 @@ impl Node {
         started.expect("a fresh disk is consistent")
     }
 
-    /// The node after an event, and what else it did; none if the event cannot happen to it.
+    /// Returns the node after an event and the event's effects, or `None` if it cannot happen.
     pub(crate) fn after(
         &self,
         event: Event,
@@ -163,7 +163,7 @@ impl Node {
         let _planted = plant(set_up.planted);
         let mut node = self.clone();
         let mut effects = Effects::default();
-        // An assertion of the replica is a finding too: caught, and told with the way to it.
+        // A failed assertion in the replica is a finding too, reported with its path.
         let run = catch_unwind(AssertUnwindSafe(|| {
             let happens = node.take(event, message, set_up, &mut effects);
             if happens {
@@ -191,7 +191,7 @@ impl Node {
         }
     }
 
-    /// The ballot that it campaigns or leads under.
+    /// Returns the ballot that the node campaigns or leads under.
     pub(crate) fn ballot(&self) -> Option<Ballot> {
         match self.replica.role() {
             Role::Follower { .. } | Role::Learner => None,
@@ -282,7 +282,7 @@ impl Node {
         true
     }
 
-    /// What a driver does with what the replica gives out.
+    /// Carries out the replica's outputs, as a driver does.
     fn drain(&mut self, set_up: &SetUp, effects: &mut Effects) {
         while let Some(output) = self.replica.poll_output() {
             match output {
@@ -317,7 +317,7 @@ impl Node {
     }
 
     fn send(&self, to: NodeId, message: Message, set_up: &SetUp, effects: &mut Effects) {
-        // They only plan campaigns, which here begin whenever they like.
+        // Pings and pongs only plan campaigns, which the checker starts at will.
         if matches!(message.body, Body::Ping(_) | Body::Pong(_)) {
             return;
         }

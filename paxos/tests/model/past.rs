@@ -1,4 +1,4 @@
-//! What must be remembered of the past to judge the present, and the judgement.
+//! The history needed to check each step, and the checks themselves.
 
 use std::sync::Arc;
 
@@ -7,19 +7,19 @@ use paxos::{Ballot, EntryKind, Slot};
 use crate::catalog::{Catalog, Known, Step};
 use crate::faults::Fault;
 
-/// What no node needs to know, but a judge.
+/// History that only the checker needs.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Past {
-    /// What was applied anywhere, by slot.
+    /// The entries applied by any node, by slot.
     applied: Vec<u32>,
     /// The highest ballot under which any node has led.
     highest_leader: Ballot,
-    /// The highest promise that each node has spoken of.
+    /// The highest promise that each node has sent.
     spoken: Vec<Ballot>,
     questions: Vec<Question>,
 }
 
-/// A confirm that was asked for and not given yet, and what was true when it was asked for.
+/// A pending confirm request, and the state of the cell when it was made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Question {
     ballot: Ballot,
@@ -42,7 +42,7 @@ impl Past {
         self.highest_leader
     }
 
-    /// Takes note of a step of `node`, and says what is wrong with it.
+    /// Records a step of `node`, and returns its fault, if any.
     pub(crate) fn judge(
         &mut self,
         catalog: &Catalog,
@@ -75,8 +75,8 @@ impl Past {
             .map(|(_, fault)| fault)
     }
 
-    /// The node applies these entries behind the first `before`; whether they contradict what was
-    /// applied in their slots.
+    /// Records entries applied after the first `before`. Returns whether they contradict earlier
+    /// entries in the same slots.
     fn apply(&mut self, before: usize, entries: &[u32]) -> bool {
         let mut contradicts = false;
         for (index, entry) in (before..).zip(entries) {

@@ -1,5 +1,4 @@
-//! Replicas that are far behind, or whose disks damaged something: logs that were cut, snapshots,
-//! and entries put right from the copies of others.
+//! Replicas that are far behind or damaged: cut logs, snapshots, and repairs from peers' copies.
 
 use paxos::message::Body;
 use paxos::{Input, Role, Slot, SnapshotMeta};
@@ -48,7 +47,7 @@ fn tighten(cell: &mut Cell) {
 }
 
 #[test]
-fn a_follower_that_missed_what_was_cut_off_is_given_a_snapshot() {
+fn follower_behind_the_cut_gets_a_snapshot() {
     let (mut cell, away) = one_far_behind();
     cell.cut.clear();
     cell.run_until(all_agree);
@@ -58,7 +57,7 @@ fn a_follower_that_missed_what_was_cut_off_is_given_a_snapshot() {
 }
 
 #[test]
-fn a_damaged_entry_that_an_installed_snapshot_holds_is_not_asked_for_any_more() {
+fn installed_snapshot_ends_requests_for_damage() {
     let (mut cell, away) = one_far_behind();
     cell.restart(away);
     cell.input(away, Input::Damaged(Slot(2)));
@@ -69,7 +68,7 @@ fn a_damaged_entry_that_an_installed_snapshot_holds_is_not_asked_for_any_more() 
 }
 
 #[test]
-fn what_is_in_no_memory_but_in_a_log_is_read_from_there() {
+fn evicted_entries_are_served_from_disk() {
     let (mut cell, leader) = Cell::with_leader();
     let away = (leader + 1) % 3;
     cell.isolate(away);
@@ -81,7 +80,7 @@ fn what_is_in_no_memory_but_in_a_log_is_read_from_there() {
 }
 
 #[test]
-fn accepts_go_on_while_a_snapshot_is_on_its_way() {
+fn accepts_continue_during_a_snapshot_transfer() {
     let (mut cell, away) = one_far_behind();
     let leader = cell.wait_for_leader();
     cell.cut.clear();
@@ -98,10 +97,10 @@ fn accepts_go_on_while_a_snapshot_is_on_its_way() {
 }
 
 #[test]
-fn an_interrupted_snapshot_goes_on_where_it_ended() {
+fn interrupted_snapshot_transfer_resumes() {
     let (mut cell, away, leader, meta) = half_way();
     assert_eq!(cell.nodes[away].installed, []);
-    // The half that is on disk outlives the process, and its source may be another one.
+    // The half on disk survives the restart, and another node may send the rest.
     cell.isolate(leader);
     cell.restart(away);
     cell.run_until(|cell| cell.nodes[away].applied.len() >= meta.slot.0 as usize);
@@ -153,7 +152,7 @@ fn a_leader_keeps_what_its_slowest_live_follower_lacks() {
 }
 
 #[test]
-fn a_damaged_entry_is_put_right_from_another_node() {
+fn damaged_entry_is_repaired_from_a_peer() {
     let (mut cell, leader) = Cell::with_leader();
     decide(&mut cell, 20);
     cell.run_for(100_000);
@@ -167,14 +166,14 @@ fn a_damaged_entry_is_put_right_from_another_node() {
 }
 
 #[test]
-fn damage_where_an_entry_is_yet_to_be_written_is_not_repaired_ahead_of_what_precedes_it() {
+fn repair_does_not_overtake_pending_writes() {
     let (mut cell, leader) = Cell::with_leader();
     let node = (leader + 1) % 3;
     cell.nodes[node].stuck = true;
     decide(&mut cell, 3);
     let last = cell.propose(leader, b"last");
     cell.run_until(|cell| cell.nodes[node].applied.len() as u64 == last.0);
-    // What is there now is an older log's.
+    // The disk still has an older log's entry in that slot.
     cell.input(node, Input::Damaged(last));
     cell.nodes[node].stuck = false;
     cell.run_for(1_000_000);
@@ -184,7 +183,7 @@ fn damage_where_an_entry_is_yet_to_be_written_is_not_repaired_ahead_of_what_prec
 }
 
 #[test]
-fn damage_found_at_the_start_is_put_right_by_any_node_that_knows_what_was_decided() {
+fn damage_found_at_start_is_repaired_by_any_peer() {
     for damaged in [2, 7, 20] {
         let (mut cell, leader) = Cell::with_leader();
         decide(&mut cell, 20);
@@ -251,7 +250,7 @@ fn damage_in_two_nodes_at_different_places_loses_nothing() {
 }
 
 #[test]
-fn damage_that_no_log_can_put_right_any_more_is_cut_off_behind_a_snapshot_of_another_node() {
+fn peers_snapshot_replaces_unrepairable_entries() {
     let (mut cell, leader) = Cell::with_leader();
     decide(&mut cell, 100);
     cell.run_for(100_000);
@@ -273,8 +272,8 @@ fn damage_that_no_log_can_put_right_any_more_is_cut_off_behind_a_snapshot_of_ano
     cell.run_until(all_agree);
 }
 
-/// A cell in which a large snapshot is on its way to a node, half of it there: the node, the
-/// leader that gives it, and what it is.
+/// Builds a cell in which a node has received half of a large snapshot. Also returns that node, the
+/// leader that sends the snapshot, and its meta.
 fn half_way() -> (Cell, usize, usize, SnapshotMeta) {
     let (mut cell, leader) = Cell::with_leader();
     let away = (leader + 1) % 3;
@@ -305,7 +304,7 @@ fn a_part_that_was_lost_is_asked_for_again() {
 }
 
 #[test]
-fn when_the_source_of_a_snapshot_falls_silent_another_one_goes_on() {
+fn transfer_moves_to_another_source_after_silence() {
     let (mut cell, away, leader, meta) = half_way();
     cell.isolate(leader);
     cell.run_until(|cell| !cell.nodes[away].installed.is_empty());
@@ -315,7 +314,7 @@ fn when_the_source_of_a_snapshot_falls_silent_another_one_goes_on() {
 }
 
 #[test]
-fn a_snapshot_that_was_replaced_on_its_way_is_given_up_for_the_newer_one() {
+fn transfer_restarts_when_the_snapshot_is_replaced() {
     let (mut cell, away, leader, _) = half_way();
     let newer = cell.nodes[leader].applied.len() as u64;
     cell.take_snapshot(leader);
@@ -349,7 +348,7 @@ fn parts_that_were_not_asked_for_are_dropped() {
 }
 
 #[test]
-fn who_cannot_give_what_it_knows_is_left_for_another() {
+fn unhelpful_peer_is_left_for_another() {
     let (mut cell, leader) = Cell::with_leader();
     let away = (leader + 1) % 3;
     cell.isolate(away);
@@ -368,7 +367,7 @@ fn who_cannot_give_what_it_knows_is_left_for_another() {
 }
 
 #[test]
-fn a_leader_that_cannot_read_what_only_it_knows_to_be_decided_leaves_the_lead_to_others() {
+fn leader_yields_if_it_lost_a_decision_only_it_knows() {
     let (mut cell, leader) = Cell::with_leader();
     decide(&mut cell, 5);
     cell.run_for(100_000);
@@ -388,7 +387,7 @@ fn a_leader_that_cannot_read_what_only_it_knows_to_be_decided_leaves_the_lead_to
     assert_eq!(decided(&cell, leader), last);
     assert!(decided(&cell, has_it) < last);
     assert_eq!(cell.nodes[has_it].replica.status().end, last);
-    // It leads again, without the other one's promise, and its own copy is in no memory.
+    // The leader is elected again without the promise of `has_it`, and has no copy in memory.
     cell.nodes[leader].disk.damaged.push(last);
     for way in [(leader, lacks_it), (lacks_it, leader)] {
         cell.cut.remove(&(way.0 as u64 + 1, way.1 as u64 + 1));
@@ -403,11 +402,11 @@ fn a_leader_that_cannot_read_what_only_it_knows_to_be_decided_leaves_the_lead_to
 }
 
 #[test]
-fn a_candidate_that_lacks_what_was_cut_off_leaves_the_lead_to_others() {
+fn candidate_behind_the_cut_lets_others_lead() {
     let (mut cell, away) = one_far_behind();
     let leader = cell.wait_for_leader();
     let other = 3 - leader - away;
-    // Only it can reach both of the others, so no other node can be elected at first.
+    // Only the lagging node reaches both others, so no other node can be elected at first.
     let (leader_number, other_number) = (leader as u64 + 1, other as u64 + 1);
     cell.cut.clear();
     cell.cut.insert((leader_number, other_number));

@@ -30,9 +30,9 @@ pub(crate) struct Node {
     pub(crate) replica: Replica,
     /// The process is gone.
     pub(crate) down: bool,
-    /// Its disk does not answer.
+    /// Whether the node's disk has stopped answering.
     pub(crate) stuck: bool,
-    /// What its state is made of: the snapshot that was installed, and what followed.
+    /// The entries that make up the node's state: the installed snapshot's, and later ones.
     pub(crate) applied: Vec<Entry>,
     pub(crate) confirmed: ConfirmNumber,
     pub(crate) disk: Disk,
@@ -67,7 +67,7 @@ impl Cell {
         }
     }
 
-    /// Starts a node with an empty disk that knows no membership; its index.
+    /// Starts a node with an empty disk and no membership. Returns its index.
     pub(crate) fn start_learner(&mut self) -> usize {
         let id = NodeId(self.nodes.len() as u64 + 1);
         let node = Node::new(id, Disk::new(Membership::none()), self.now);
@@ -167,7 +167,7 @@ impl Cell {
         }
     }
 
-    /// How everyone stands, a line each.
+    /// Describes each node's state, one per line.
     fn describe(&self) -> String {
         let line = |node: &Node| {
             let applied = node.applied.len();
@@ -187,7 +187,7 @@ impl Cell {
         }
     }
 
-    /// Delivers everything that is on its way, and what that causes.
+    /// Delivers all messages in flight, and the messages that they cause.
     pub(crate) fn settle(&mut self) {
         loop {
             for node in 0..self.nodes.len() {
@@ -201,7 +201,7 @@ impl Cell {
         }
     }
 
-    /// Like `run_until`, but looks after every single message.
+    /// Like `run_until`, but checks `done` after every message.
     pub(crate) fn run_steps_until(&mut self, done: impl Fn(&Cell) -> bool) {
         let end = self.now.plus_micros(PATIENCE_MICROS);
         while !done(self) {
@@ -212,7 +212,7 @@ impl Cell {
         }
     }
 
-    /// Delivers so many messages at most; whether there were as many.
+    /// Delivers up to `messages` messages. Returns whether there were that many.
     pub(crate) fn deliver(&mut self, messages: usize) -> bool {
         for _ in 0..messages {
             for node in 0..self.nodes.len() {
@@ -227,7 +227,7 @@ impl Cell {
         true
     }
 
-    /// Whatever is on its way is lost.
+    /// Drops all messages in flight.
     pub(crate) fn forget_messages(&mut self) {
         self.queue.clear();
     }

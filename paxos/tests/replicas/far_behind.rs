@@ -1,5 +1,5 @@
-//! A node that was away for a million entries, with real stores: it comes back while the others go
-//! on, through a snapshot and the log behind it.
+//! A node that missed a million entries catches up, with real stores and under load, through a
+//! snapshot and the log after it.
 
 #![allow(clippy::unwrap_used, reason = "whatever fails here fails the test")]
 
@@ -18,7 +18,7 @@ const MISSED: u64 = 1_000_000;
 /// Proposals that are made at once.
 const BATCH: u64 = 2_000;
 
-/// A state that says whether two nodes applied the same: how much, and what.
+/// A count and a hash of the applied entries, for comparing nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct State {
     applied: Slot,
@@ -32,7 +32,7 @@ impl State {
         self.hash = self.hash.rotate_left(5) ^ u64::from(entry.crc);
     }
 
-    /// Large enough to take many messages.
+    /// Encodes the state, padded so that it takes many messages.
     fn encode(&self) -> Vec<u8> {
         let mut bytes = self.applied.0.to_le_bytes().to_vec();
         bytes.extend(self.hash.to_le_bytes());
@@ -166,7 +166,7 @@ impl Node {
     }
 }
 
-/// All that is on its way arrives, and writes are done, until a turn of nothing.
+/// Delivers messages and completes writes until the cell is idle.
 fn settle(nodes: &mut [Node], now: Time) {
     let mut messages = VecDeque::new();
     loop {
@@ -227,7 +227,7 @@ fn propose(nodes: &mut [Node], leader: usize, now: Time, count: u64) {
 }
 
 #[test]
-fn a_node_that_was_away_for_a_million_entries_catches_up_under_load() {
+fn node_a_million_entries_behind_catches_up() {
     let directory = tempfile::tempdir().unwrap();
     let mut nodes: Vec<Node> = (1..=3).map(|id| Node::new(directory.path(), id)).collect();
     let mut now = Time(0);
@@ -251,7 +251,7 @@ fn a_node_that_was_away_for_a_million_entries_catches_up_under_load() {
     }
     assert!(nodes[away].state.applied < Slot(100));
     nodes[away].away = false;
-    // The others never wait for it: they take a batch between any two of its turns.
+    // The others never wait for the lagging node: they take a batch between any two of its turns.
     let mut meanwhile = 0;
     while nodes[away].state.applied.0 + 200 < nodes[leading].state.applied.0 {
         pass(&mut nodes, &mut now);

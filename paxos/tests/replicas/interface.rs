@@ -167,7 +167,7 @@ fn a_leader_whose_disk_is_stuck_steps_down_and_another_takes_over() {
 }
 
 #[test]
-fn what_a_deposed_leader_had_alone_is_replaced() {
+fn deposed_leaders_unreplicated_entries_are_replaced() {
     let (mut cell, leader) = Cell::with_leader();
     cell.isolate(leader);
     cell.propose(leader, b"never decided");
@@ -213,7 +213,7 @@ fn a_node_that_cannot_hear_does_not_disturb_the_others() {
 }
 
 #[test]
-fn losing_one_link_between_followers_and_leader_keeps_a_leader_that_reaches_a_quorum() {
+fn cell_keeps_a_leader_when_one_link_is_lost() {
     let (mut cell, leader) = Cell::with_leader();
     let cut_off = (leader + 1) % 3;
     let (one, two) = (leader as u64 + 1, cut_off as u64 + 1);
@@ -223,7 +223,7 @@ fn losing_one_link_between_followers_and_leader_keeps_a_leader_that_reaches_a_qu
 }
 
 #[test]
-fn after_a_standstill_of_the_process_a_leader_reads_its_answers_before_it_gives_up() {
+fn stalled_leader_reads_answers_before_stepping_down() {
     let (mut cell, leader) = Cell::with_leader();
     cell.now = cell.now.plus_micros(10_000_000);
     cell.input(leader, Input::Tick);
@@ -266,7 +266,7 @@ fn everything_decided_survives_a_restart_of_all() {
     assert!(applied.count() >= 1);
 }
 
-/// Two answers to one question once doubled the questions, and so on: a storm.
+/// Regression: each duplicate answer caused another request, so requests multiplied.
 #[test]
 fn a_repeated_answer_with_entries_asks_for_no_more() {
     let (mut candidate, ballot) = lone_candidate();
@@ -487,7 +487,7 @@ fn lone_candidate() -> (Replica, Ballot) {
     }
 }
 
-/// Hands a message of node 2 to a replica; how many questions for entries that caused.
+/// Delivers a message from node 2. Returns how many requests for entries it caused.
 fn receive(replica: &mut Replica, body: Body) -> usize {
     let message = Message {
         epoch: Epoch::FIRST,

@@ -1,4 +1,4 @@
-//! One membership after the other: nodes join, leave, are replaced, while everyone goes on.
+//! Changes of membership: nodes join, leave and are replaced while the cell keeps serving.
 
 use bytes::Bytes;
 use paxos::message::{Accept, Body};
@@ -30,7 +30,7 @@ fn members_agree(cell: &Cell) -> bool {
     })
 }
 
-/// A node that knows nothing, and has learnt what there is to learn.
+/// Starts a learner and waits until it has caught up.
 fn with_learner(cell: &mut Cell) -> usize {
     let learner = cell.start_learner();
     let leader = cell.wait_for_leader();
@@ -121,7 +121,7 @@ fn all_members_may_be_exchanged_at_once() {
 }
 
 #[test]
-fn a_leader_whose_epoch_is_about_to_end_takes_and_confirms_nothing() {
+fn stopping_leader_refuses_proposals_and_confirms() {
     let (mut cell, leader) = Cell::with_leader();
     cell.isolate(leader);
     let replica = &mut cell.nodes[leader].replica;
@@ -136,7 +136,7 @@ fn a_leader_whose_epoch_is_about_to_end_takes_and_confirms_nothing() {
 }
 
 #[test]
-fn an_acceptor_that_has_accepted_the_stop_entry_echoes_no_new_confirm() {
+fn acceptor_with_a_stop_entry_echoes_no_new_confirm() {
     let (mut cell, leader) = Cell::with_leader();
     let follower = (leader + 1) % 3;
     cell.run_for(100_000);
@@ -233,7 +233,7 @@ fn everyone_restarts_at_every_step_of_a_change() {
 }
 
 #[test]
-fn changes_that_would_not_do_are_refused() {
+fn invalid_changes_are_refused() {
     let (mut cell, leader) = Cell::with_leader();
     let follower = (leader + 1) % 3;
     let now = cell.now;
@@ -325,7 +325,7 @@ fn a_member_that_slept_through_several_epochs_finds_its_way() {
 }
 
 #[test]
-fn removed_nodes_that_alone_know_of_it_tell_the_others_also_after_a_restart() {
+fn removed_nodes_spread_their_removal_after_a_restart() {
     let mut cell = Cell::new();
     decide(&mut cell, 3);
     let leader = cell.wait_for_leader();
@@ -349,7 +349,7 @@ fn removed_nodes_that_alone_know_of_it_tell_the_others_also_after_a_restart() {
 }
 
 #[test]
-fn a_removed_node_that_missed_its_farewell_stays_until_a_quorum_has_what_it_decided() {
+fn uninformed_removed_node_stays_for_a_quorum() {
     let mut cell = Cell::new();
     decide(&mut cell, 3);
     let learner = with_learner(&mut cell);
@@ -370,10 +370,10 @@ fn a_removed_node_that_missed_its_farewell_stays_until_a_quorum_has_what_it_deci
     cell.forget_messages();
     assert!(!entered(&cell, gone));
     assert_eq!(cell.nodes[gone].replica.status().end, stop);
-    // The leader alone tells it that it is removed, again and again.
+    // Only the leader tells the node that it is removed, repeatedly.
     cell.run_for(3_000_000);
     assert!(!cell.nodes[gone].retired, "one of three knows");
-    // The leader is lost. All that was decided is there.
+    // The leader is lost, but all decided entries must survive.
     cell.kill(leader);
     cell.cut.clear();
     cell.run_until(|cell| cell.nodes[gone].retired);

@@ -10,7 +10,7 @@ use paxos::sim::{Options, run_quietly};
 
 const PAGE: &str = include_str!("../planted.md");
 
-/// More seeds than these no bug may take.
+/// Most seeds that catching one bug may take.
 const SEEDS_MAX: u64 = 2_000;
 
 /// How to bring the page up to date, which is due when the simulator has changed.
@@ -40,7 +40,7 @@ fn row(bug: Planted) -> Row {
     }
 }
 
-/// What is wrong with the row.
+/// Describes how the bug's row differs from the simulator's result, if it does.
 fn contradiction(bug: Planted) -> Option<String> {
     let Row { seed, breaks, .. } = row(bug);
     let seed = seed?;
@@ -56,7 +56,7 @@ fn contradiction(bug: Planted) -> Option<String> {
 }
 
 #[test]
-fn the_seeds_that_are_said_to_catch_the_bugs_do() {
+fn documented_seeds_catch_their_bugs() {
     let (next, wrong) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
     let work = || {
         while let Some(bug) = Planted::ALL.get(next.fetch_add(1, Ordering::Relaxed)) {
@@ -82,7 +82,7 @@ fn every_bug_is_caught_by_something() {
 }
 
 #[test]
-fn the_tests_that_are_said_to_show_what_a_bug_costs_plant_it() {
+fn documented_tests_plant_their_bugs() {
     for (bug, file, test) in Planted::SHOWN_BY_TESTS {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(file);
         let tests = std::fs::read_to_string(path).unwrap();

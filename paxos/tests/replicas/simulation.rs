@@ -10,11 +10,11 @@ use paxos::sim::{Failure, Options, Report, run, run_quietly};
 /// Seeds of the ordinary run. The long run is `cargo xtask seeds --count N`.
 const SEEDS: u64 = 600;
 
-/// Every so many seeds, one is run again.
+/// One in this many seeds is run twice.
 const TWICE_EVERY: u64 = 50;
 
 #[test]
-fn no_seed_breaks_an_invariant_and_together_they_reach_everything() {
+fn seeds_keep_all_invariants_with_full_coverage() {
     let next = AtomicU64::new(0);
     let result: Mutex<(Report, Option<Box<Failure<Options>>>)> = Mutex::default();
     let work = || {

@@ -1,7 +1,7 @@
-//! Which links work decides whether a cell can have a leader; that it then gets one, in bounded
-//! time and once, is shown here: every set of directed links among three nodes, from every moment
-//! of the protocol (elections, replication, ends of epochs, snapshots), and the topologies of
-//! Omni-Paxos among five (Ng, Haridi, Carbone, EuroSys 2023, sections 2 and 7).
+//! A cell whose links allow a leader elects one, once and in bounded time. The tests cover every
+//! set of directed links among three nodes, from every moment of the protocol (elections,
+//! replication, ends of epochs, snapshots), and the topologies of Omni-Paxos among five (Ng,
+//! Haridi, Carbone, EuroSys 2023, sections 2 and 7).
 
 use std::ops::Range;
 
@@ -15,16 +15,16 @@ const LINKS: [(usize, usize); 6] = [(0, 1), (1, 0), (0, 2), (2, 0), (1, 2), (2, 
 /// Omni-Paxos takes four where links fail both ways at once and no election is on its way.
 const TIMEOUTS_MAX: u64 = 4;
 
-/// For so long nothing changes any more, election timeouts.
+/// How long the cell must then stay stable, in election timeouts.
 const QUIET_TIMEOUTS: u64 = 12;
 
-/// What became of a cell after its links had changed.
+/// The outcome of a change of links.
 struct After {
     /// Election timeouts until the leader that stayed was established, and decided something new.
     timeouts: f64,
 }
 
-/// Goes on after the links were changed; says what is wrong if no leader stays, or not in time.
+/// Runs the cell after a change of links. Fails if no lasting leader is elected in time.
 fn settle(cell: &mut Scenario) -> Result<After, String> {
     let timeout = cell.election_timeout_micros();
     let begin = cell.now();
@@ -134,7 +134,7 @@ fn has_connected_pair(mask: u32) -> bool {
     (0..3).any(|pair| mask >> (2 * pair) & 3 == 3)
 }
 
-/// All masks from one moment; the worst time, in election timeouts.
+/// Tests all link masks from one moment. Returns the worst time, in election timeouts.
 fn all_masks_from(moment: Moment, seeds: Range<u64>, nodes: Range<usize>) -> f64 {
     let mut worst: f64 = 0.0;
     for seed in seeds {
@@ -202,7 +202,7 @@ macro_rules! moments {
         )+
 
         #[test]
-        fn every_moment_is_begun_from() {
+        fn every_moment_has_a_test() {
             assert_eq!([$(Moment::$moment,)+], Moment::ALL);
         }
     };
@@ -249,7 +249,7 @@ fn five(leader: usize, seed: u64, told: bool) -> Scenario {
     cell
 }
 
-/// Cuts every link that `works` says nothing of.
+/// Cuts every link for which `works` is false.
 fn keep(cell: &mut Scenario, works: impl Fn(usize, usize) -> bool) {
     for from in 0..5 {
         for to in (0..5).filter(|to| *to != from) {
@@ -258,7 +258,7 @@ fn keep(cell: &mut Scenario, works: impl Fn(usize, usize) -> bool) {
     }
 }
 
-/// From a leader 0 and some seeds, the cell settles after `change`; on whom.
+/// Checks for several seeds that a cell led by node 0 settles on one of `may_lead` after `change`.
 fn five_settle(change: impl Fn(&mut Scenario), may_lead: &[usize]) {
     let mut worst: f64 = 0.0;
     for seed in 0..20 {
@@ -287,7 +287,7 @@ fn both(a: usize, b: usize) -> impl Fn(usize, usize) -> bool {
 }
 
 #[test]
-fn a_leader_that_lost_its_quorum_gives_way_to_the_only_node_that_has_one() {
+fn leader_without_quorum_yields_to_the_node_with_one() {
     // Quorum loss: everyone reaches node 1 only; the leader, node 0, is alive and still heard.
     five_settle(|cell| keep(cell, |from, to| from == 1 || to == 1), &[1]);
 }
@@ -321,8 +321,8 @@ fn chain_with_the_leader_at_its_end(cell: &mut Scenario) {
 }
 
 #[test]
-fn a_chain_whose_ends_do_not_hear_the_leader_does_not_take_turns() {
-    // The other end must not depose it again and again.
+fn chain_does_not_alternate_leaders() {
+    // The other end must not depose the leader again and again.
     five_settle(chain_with_the_leader_at_its_end, &[0, 1, 2]);
 }
 
@@ -338,7 +338,7 @@ fn campaigns_against_happy_nodes_make_a_chain_take_turns() {
 }
 
 #[test]
-fn the_same_holds_where_links_fail_in_one_direction_only() {
+fn cell_settles_when_links_fail_one_way() {
     // Quorum loss: only node 1 has two-way links to the others; the leader is heard by all.
     let loss = |cell: &mut Scenario| {
         keep(cell, |from, to| from == 1 || to == 1 || from == 0);
@@ -347,7 +347,7 @@ fn the_same_holds_where_links_fail_in_one_direction_only() {
     // The old leader can only send, to everyone.
     let sender = |cell: &mut Scenario| keep(cell, |_, to| to != 0);
     five_settle(sender, &[1, 2, 3, 4]);
-    // It can only receive.
+    // The old leader can only receive.
     let receiver = |cell: &mut Scenario| keep(cell, |from, _| from != 0);
     five_settle(receiver, &[1, 2, 3, 4]);
     // A chain in which messages may also skip nodes, but only one way.
@@ -371,7 +371,7 @@ fn a_node_that_only_sends_or_only_receives_changes_no_leader() {
     }
 }
 
-/// Without the rule that a quorum must have answered.
+/// Drops the rule that a node campaigns only after a quorum has answered.
 #[test]
 fn campaigns_without_answers_let_a_node_that_only_sends_disturb_all() {
     for outcast in 1..5 {

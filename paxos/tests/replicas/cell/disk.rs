@@ -1,4 +1,4 @@
-//! A disk that keeps what a replica asks it to keep, and the driver's snapshots beside the log.
+//! An in-memory disk with a replica's log and its driver's snapshots.
 
 use std::collections::BTreeMap;
 
