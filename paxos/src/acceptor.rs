@@ -1,6 +1,6 @@
 //! The acceptor, which keeps a replica's promise and log in every role.
 //!
-//! The only writer of what must be durable. It decides nothing about roles and knows no clock.
+//! Only the acceptor writes durable state. It decides nothing about roles and knows no clock.
 
 mod restore;
 #[cfg(test)]

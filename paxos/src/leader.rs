@@ -1,7 +1,7 @@
 //! Phase 2: a leadership from its `NewLeader` entry to its end.
 //!
-//! It proposes, replicates, counts what a quorum has made durable, and confirms itself. It does
-//! not know how it was elected, and another part decides what follows when it steps down.
+//! A leader proposes, replicates, counts durable acknowledgements, and confirms itself. It does not
+//! know how it was elected, and the replica chooses the next role when it steps down.
 
 #[cfg(test)]
 mod tests;

@@ -52,7 +52,7 @@ impl Replica {
     ///
     /// # Errors
     ///
-    /// If the configuration contradicts itself or what was recovered.
+    /// If the configuration contradicts itself or the recovered state.
     pub fn new(config: Config, recovered: Recovered, now: Time) -> Result<Replica, ConfigError> {
         config.validate(&recovered)?;
         let mut core = Core::new(&config, recovered, now);

@@ -10,12 +10,12 @@
 //! a crash, which was never acknowledged, from damage to acknowledged data. A flipped bit costs one
 //! entry instead of a table, and the very same store runs in the simulator.
 //!
-//! # What a disk may do
+//! # Disk faults
 //!
-//! It may lose or tear what was not synced, by sectors of 512 bytes; flip bits, refuse to read
-//! sectors, bring an old sector to light or put one in a wrong place. The store then keeps its
-//! promises, names the entries that are lost so that peers put them back, or refuses to start and
-//! says that the node is to be replaced. A failed write or sync is final: nothing is tried again.
+//! A disk may lose or tear unsynced writes, by sectors of 512 bytes. It may flip bits, fail to read
+//! sectors, return a stale sector or misplace one. The store then either keeps its promises and
+//! reports the lost entries so that peers repair them, or refuses to start and asks for the node to
+//! be replaced. A failed write or sync is final and never retried.
 //!
 //! No store can notice two faults by itself: the loss of its very last write after the disk
 //! acknowledged it, and a rollback of the whole disk, as when a volume is restored from a snapshot.
@@ -53,7 +53,7 @@
 //! | any | zeros, so that the footer ends a sector |
 //! | 128 | footer: the header again, but for its magic |
 //!
-//! What is between header and footer is scrambled (XOR with a fixed noise), so that a sector of
+//! The bytes between header and footer are scrambled (XOR with a fixed noise), so that a sector of
 //! zeros is one that was never written, whatever the payloads are.
 //!
 //! Behind the newest frame up to 256 KiB of zeros are written ahead: a write that does not make
@@ -78,10 +78,10 @@
 //! | 112 | last slot of the log |
 //! | 120 | sequence number of the frame with the newest base `u64` |
 //!
-//! So every frame tells the whole state, twice: to find it, the newest is enough.
+//! So every frame records the whole state twice, and the newest frame is enough to recover it.
 //!
 //! A base record is its checksum `u32` and, in postcard, the membership and the meta of the
-//! snapshot that the log goes on from. It is in a frame that changes it and in the first of every
+//! snapshot that the log continues from. It is in a frame that changes it and in the first of every
 //! segment, so that older segments can be removed.
 //!
 //! | entry at | what |
@@ -92,7 +92,7 @@
 //! | 25 | the entry's own checksum `u32`, which covers its slot, too |
 //! | 29 | payload |
 //!
-//! There is no checksum of a frame: every part has its own, and so it is known which is damaged.
+//! A frame has no overall checksum: each part has its own, which shows which part is damaged.
 //!
 //! # Torn or damaged
 //!
@@ -102,9 +102,9 @@
 //! cut off before anything else is written. Otherwise it is damaged as well. Half of every sector
 //! is noise at least, so a few flipped bits never make the one look like the other.
 //!
-//! Damaged entries stay part of the log: the log is not shorter for them. If all of a frame is
-//! lost, what it may have replaced is lost as well: everything that was not decided before it.
-//! If it was the last one, there is no telling what was promised, and the store refuses to open.
+//! Damaged entries stay part of the log and do not shorten it. If a whole frame is lost, so are all
+//! entries that it may have replaced: those not decided before it. If the last frame is lost, the
+//! promise is unknown, and the store refuses to open.
 //!
 //! On opening, the newest frame is written and synced once more before the node relies on it: the
 //! process that wrote it may have ended before its sync, or because of a failed one.

@@ -1,15 +1,15 @@
 //! The kinds of faults that a run may have.
 //!
-//! *The budget.* Faults of processes, clocks and the network are not limited: the cell may lose
-//! its service for their time, never its safety. A fault that takes away what a disk said it had
-//! (a damaged, lost or rolled-back disk) is only injected while a majority of the members' disks,
-//! more exactly one of every quorum, is whole: Paxos promises nothing beyond that. A disk counts
-//! as doubtful from the fault until all of it has been read again without finding anything, or
-//! until its node was replaced. While a disk is doubtful the membership is changed only to replace
-//! a lost node, and while it is being changed no disk is damaged. A write that a disk acknowledged
-//! and lost can be noticed only by a later one, so a node that crashes before is not started again.
-//! A disk that is set back as a whole looks honest, so that happens only when every other member
-//! remembers durably that it was further.
+//! *The budget.* Faults of processes, clocks and the network are not limited: the cell may lose its
+//! service for their time, never its safety. A fault that destroys acknowledged data (a damaged,
+//! lost or rolled-back disk) is only injected while a majority of the members' disks, more exactly
+//! one of every quorum, is whole: Paxos promises nothing beyond that. A disk counts as doubtful
+//! from the fault until all of it has been read again without finding anything, or until its node
+//! was replaced. While a disk is doubtful the membership is changed only to replace a lost node,
+//! and while it is being changed no disk is damaged. A write that a disk acknowledged and lost can
+//! be noticed only by a later one, so a node that crashes before is not started again. A disk that
+//! is rolled back as a whole looks valid, so that happens only when every other member durably
+//! remembers a later state.
 
 use crate::sim::counted::counted;
 

@@ -1,5 +1,5 @@
-//! The disk of a simulated node: simulated files, the real store on them while the node is up, how
-//! they fail, and what the simulator knows about their health.
+//! The disk of a simulated node: simulated files, the real store on them while the node is up,
+//! their faults, and the simulator's record of their health.
 
 use bytes::Bytes;
 

@@ -27,7 +27,7 @@ pub(crate) enum Fault {
     /// A leader confirms, though a higher ballot led before it was asked, or without knowing all
     /// that had been applied then.
     StaleConfirm,
-    /// An assertion of the replica, or of what its driver may expect, failed.
+    /// An assertion failed in the replica, or on its contract with the driver.
     Panicked,
 }
 

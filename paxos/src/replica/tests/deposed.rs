@@ -37,7 +37,7 @@ fn no_entry_of_a_deposed_leader_follows_a_snapshot() {
 }
 
 #[test]
-fn a_candidate_that_learns_an_entry_of_a_later_leader_does_not_lead() {
+fn candidate_that_learns_a_later_entry_does_not_lead() {
     let mut replica = campaigning(Vec::new());
     let promise = Promise {
         ballot: ballot_of(9, 1),

@@ -84,8 +84,8 @@ impl<F: Files> IncomingSnapshot<F> {
     /// Makes the snapshot durable, verifies it, and adds it to the store.
     ///
     /// # Errors
-    /// If it could not be written, or is not what its meta says: then it is removed, and may be
-    /// received again.
+    /// If the snapshot could not be written or does not match its meta. It is then removed, and may
+    /// be received again.
     pub fn finish(mut self) -> Result<SnapshotMeta, StoreError> {
         let finished = self.complete();
         if finished.is_err() {

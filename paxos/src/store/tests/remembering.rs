@@ -123,7 +123,7 @@ fn a_read_gives_what_fits_and_at_least_one_entry() {
 }
 
 #[test]
-fn the_largest_payload_and_an_empty_one_are_kept_and_a_larger_one_is_refused() {
+fn largest_payload_is_kept_and_a_larger_one_refused() {
     let files = SimFiles::new(1);
     let store = create(&files);
     let sized = |slot, bytes| {
