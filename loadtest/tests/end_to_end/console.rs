@@ -151,6 +151,15 @@ impl Browser {
         ));
     }
 
+    /// Presses Tab until the element with this text has the focus, and returns that condition.
+    fn tab_to(&self, text: &str) -> String {
+        let focused = format!("document.activeElement.textContent === {text:?}");
+        let tabs = (0..20).take_while(|_| self.run(&format!("return {focused}")) != true);
+        tabs.for_each(|_| self.press(TAB));
+        self.wait_until(&focused);
+        focused
+    }
+
     /// Presses keys, which go to the element that has the focus.
     fn press(&self, keys: &str) {
         let press = |key: char| {
@@ -228,15 +237,16 @@ async fn operator_breaks_a_lock_by_keyboard_in_a_browser() {
     browser.wait_for("fences", ORDER);
     browser.wait_for("refusals", "FN001");
 
-    let focused = format!("document.activeElement.textContent === {NAME:?}");
-    let tabs = (0..10).take_while(|_| browser.run(&format!("return {focused}")) != true);
-    tabs.for_each(|_| browser.press(TAB));
+    let focused = browser.tab_to(NAME);
     browser.press(ENTER);
     browser.wait_for("queue", "waits, 1.");
     browser.press("it hangs");
     browser.press(TAB);
     // Tick the "At once" checkbox.
     browser.press(" ");
+    browser.tab_to("Choose");
+    browser.press(ENTER);
+    browser.tab_to(&format!("Break token {}", holder.token()));
     browser.press(ENTER);
     browser.wait_for("said", "It has moved.");
     let next = waiter.await.unwrap();

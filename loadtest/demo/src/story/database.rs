@@ -135,10 +135,10 @@ impl Database {
         )
     }
 
-    /// URL of the administrator.
+    /// Returns the administrator's URL without its database, which is not the demo's.
     #[must_use]
-    pub fn admin_url(&self) -> &str {
-        &self.admin_url
+    pub fn admin_url(&self) -> String {
+        without_database(&self.admin_url)
     }
 
     /// Drops the database and the roles that the demo created.
@@ -204,6 +204,13 @@ fn parse(url: &str) -> Result<tokio_postgres::Config, String> {
     url.parse().map_err(wrong)
 }
 
+fn without_database(url: &str) -> String {
+    let (location, query) = url.split_at(url.find('?').unwrap_or(url.len()));
+    let server = location.rsplit_once('/');
+    let server = server.filter(|(server, _)| !server.ends_with('/'));
+    format!("{}{query}", server.map_or(location, |(server, _)| server))
+}
+
 /// `host:port` of the server.
 fn address(url: &str) -> Result<String, String> {
     let config = parse(url)?;
@@ -233,6 +240,13 @@ mod tests {
         assert_eq!(of("postgres://u@[::1]/x"), Ok("[::1]:5432".into()));
         assert!(of("postgres://u@/x?host=/tmp").is_err());
         assert!(of("nonsense").is_err());
+    }
+
+    #[test]
+    fn the_database_is_removed_from_the_url() {
+        let removed = without_database("postgres://u@h:1/x?sslmode=disable");
+        assert_eq!(removed, "postgres://u@h:1?sslmode=disable");
+        assert_eq!(without_database("postgres://u@h"), "postgres://u@h");
     }
 
     #[test]

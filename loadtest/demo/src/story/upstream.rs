@@ -306,7 +306,7 @@ impl Starter {
         let settings = database.gateway_settings(&self.locks.name("orders/%"));
         let config = self.configure(&settings)?;
         if let gateway::config::Upstream::Postgres(postgres) = &config.upstream {
-            install(postgres, Some(database.admin_url()))
+            install(postgres, Some(&database.admin_url()))
                 .await
                 .map_err(|error| UpstreamError::Postgres(error.to_string()))?;
         }
