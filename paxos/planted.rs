@@ -40,7 +40,7 @@ AckOfOlderBallot in Leader::on_accepted { accepted.ballot != self.ballot() } => 
     let other = self.ballot != accepted.ballot;
     if other
         && let Some(progress) = self.peers.get_mut(&from)
-        && let Standing::Synced { persisted, .. } = accepted.standing
+        && let SyncState::Synced { persisted, .. } = accepted.standing
         && persisted <= core.acceptor.log().end()
     {
         progress.persisted = progress.persisted.max(persisted);
@@ -239,7 +239,7 @@ EchoBelowPromise in Replica::on_message { self.admit_leader(from, accept.ballot)
     if accept.ballot < self.core.acceptor.promised() {
         let echo = crate::message::Accepted {
             ballot: accept.ballot,
-            standing: crate::message::Standing::Unsynced {
+            standing: crate::message::SyncState::Unsynced {
                 received: Slot::NONE,
             },
             gap: false,

@@ -163,7 +163,7 @@ impl Server {
         };
         if let Some(metrics) = &metrics {
             let bound = metrics.address()?;
-            tracing::info!(%bound, "figures can be read at /metrics");
+            tracing::info!(%bound, "metrics can be read at /metrics");
         }
         if let Some(standing) = gateway.standing() {
             standing.begin(known.clone());
@@ -435,7 +435,7 @@ impl Server {
         // Sessions still open at the limit are cut off when the process exits.
         let limit = config.drain_timeout + GRACE;
         if tokio::time::timeout(limit, all).await.is_err() {
-            let sessions = gateway.telemetry().figures.connections.get();
+            let sessions = gateway.telemetry().metrics.connections.get();
             tracing::warn!(sessions, "open sessions are broken off");
         }
     }

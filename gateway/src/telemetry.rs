@@ -33,14 +33,14 @@ pub use self::refusals::{Cause, Listed};
 pub(crate) use self::spans::Work;
 
 use self::carriers::Carriers;
-use self::metrics::Figures;
+use self::metrics::Metrics;
 use self::refusals::Refusals;
 use crate::config::Policy;
 use crate::limits::{FENCES_LISTED_MAX, REFUSALS_LOG_WINDOW, RULES_COUNTED_MAX};
 
 /// The metrics, refusals and ticket holders of one gateway.
 pub struct Telemetry {
-    pub(crate) figures: Figures,
+    pub(crate) metrics: Metrics,
     refusals: Mutex<Refusals>,
     carriers: Carriers,
     rules: RwLock<Vec<Rule>>,
@@ -99,7 +99,7 @@ impl Telemetry {
         rules: impl IntoIterator<Item = (String, String)>,
     ) -> Arc<Telemetry> {
         let telemetry = Telemetry {
-            figures: Figures::new(kind, policy),
+            metrics: Metrics::new(kind, policy),
             refusals: Mutex::default(),
             carriers: Carriers::default(),
             rules: RwLock::default(),
@@ -117,23 +117,23 @@ impl Telemetry {
             .map(|(resource, locks)| Rule { resource, locks })
             .collect();
         for locks in rules.iter().map(|rule| rule.locks.as_str()).chain([OTHER]) {
-            self.figures.expect_stale(locks);
+            self.metrics.expect_stale(locks);
         }
         *self.rules.write().unwrap_or_else(PoisonError::into_inner) = rules;
     }
 
     /// Counts a client connection until the returned guard is dropped.
     pub(crate) fn connected(&self) -> Connected {
-        self.figures.accepted.inc();
-        self.figures.connections.inc();
-        Connected(self.figures.connections.clone())
+        self.metrics.accepted.inc();
+        self.metrics.connections.inc();
+        Connected(self.metrics.connections.clone())
     }
 
     /// Counts a refusal, and logs it unless many of its kind were logged just now.
     pub(crate) fn refused(&self, who: &Who, refused: Refused<'_>) {
         let rules = self.rules();
         let pattern = pattern(&rules, refused);
-        self.figures.refused(refused.code, pattern);
+        self.metrics.refused(refused.code, pattern);
         let cause = Cause {
             code: refused.code.to_owned(),
             resource: refused.resource.to_owned(),

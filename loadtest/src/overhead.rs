@@ -106,7 +106,7 @@ pub async fn measure(arguments: &OverheadArgs, program: &Path) -> Result<Overhea
     };
     for &database in databases {
         eprintln!("starting {}", database.name());
-        let place = Place {
+        let place = BedSetup {
             program,
             gateway: arguments.gateway.as_deref(),
             directory: directory.path(),
@@ -126,7 +126,7 @@ pub async fn measure(arguments: &OverheadArgs, program: &Path) -> Result<Overhea
 async fn measure_one(
     arguments: &OverheadArgs,
     database: Database,
-    place: &Place<'_>,
+    place: &BedSetup<'_>,
     overhead: &mut Overhead,
 ) -> Result<(), String> {
     let bed = match database {
@@ -156,7 +156,7 @@ async fn measure_one(
 }
 
 /// The programs, files and ticket needed to set up a [`Bed`].
-pub struct Place<'a> {
+pub struct BedSetup<'a> {
     /// This executable, which also runs the gateway and the servers' keepers.
     pub program: &'a Path,
     /// A separate gateway executable to use instead.
@@ -170,7 +170,7 @@ pub struct Place<'a> {
     pub ticket: &'a str,
 }
 
-impl Place<'_> {
+impl BedSetup<'_> {
     async fn keep(&self, kept: Kept) -> Result<Keeper, String> {
         let options = KeepOptions {
             // Leave room for connections besides the tool's.

@@ -10,7 +10,7 @@ use crate::durable::{Durable, Finished, Held, Part};
 use crate::limits::{OPEN_SLOTS_MAX, TAIL_CACHE_BYTES_MAX, WINDOW_BYTES_MAX};
 use crate::log::Log;
 use crate::membership::Membership;
-use crate::message::{Accept, Accepted, Promise, Standing, Sync};
+use crate::message::{Accept, Accepted, Promise, Sync, SyncState};
 use crate::stage::Stage;
 use crate::stored::{Recovered, SnapshotMeta, WriteBatch};
 use crate::types::{Ballot, ConfirmNumber, Entry, EntryKind, PersistId, Slot, Time};
@@ -404,14 +404,14 @@ impl Acceptor {
         let standing = if self.accepted == ballot {
             let received = self.log.end();
             match self.durable.end_under(ballot) {
-                Some(persisted) => Standing::Synced {
+                Some(persisted) => SyncState::Synced {
                     persisted,
                     received,
                 },
-                None => Standing::Unsynced { received },
+                None => SyncState::Unsynced { received },
             }
         } else {
-            Standing::Unsynced {
+            SyncState::Unsynced {
                 received: self.staged_end(),
             }
         };
@@ -426,7 +426,7 @@ impl Acceptor {
     /// The acknowledgement of the log as it is in memory.
     fn acknowledge(&self, ballot: Ballot) -> Answer {
         let end = self.log.end();
-        let standing = Standing::Synced {
+        let standing = SyncState::Synced {
             persisted: end,
             received: end,
         };

@@ -330,7 +330,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::message::{Accepted, Promise, Standing};
+    use crate::message::{Accepted, Promise, SyncState};
     use crate::types::{ConfirmNumber, EntryKind, Epoch};
 
     const BALLOT: Ballot = Ballot {
@@ -344,7 +344,7 @@ mod tests {
     }
 
     fn acknowledgement(end: u64) -> Held {
-        let standing = Standing::Synced {
+        let standing = SyncState::Synced {
             persisted: Slot(end),
             received: Slot(end),
         };

@@ -15,7 +15,7 @@ use crate::core::Core;
 use crate::interface::{Output, PeerStatus, ProposeError, ReconfigureError, Role};
 use crate::limits::{LEARNER_LAG_MAX, PAYLOAD_BYTES_MAX, WINDOW_BYTES_MAX};
 use crate::membership::Membership;
-use crate::message::{Accept, Accepted, Body, Promise, Standing, Sync};
+use crate::message::{Accept, Accepted, Body, Promise, Sync, SyncState};
 use crate::progress::Progress;
 use crate::types::{Ballot, ConfirmNumber, Entry, EntryKind, NodeId, Slot, Time};
 use crate::{serve, spare};
@@ -263,8 +263,8 @@ impl Leader {
         };
         let end = core.acceptor.log().end();
         let (received, settled) = match accepted.standing {
-            Standing::Unsynced { received } => (received, received),
-            Standing::Synced {
+            SyncState::Unsynced { received } => (received, received),
+            SyncState::Synced {
                 persisted,
                 received,
             } => (received, persisted),
@@ -277,10 +277,10 @@ impl Leader {
         progress.echoed = progress.echoed.max(accepted.confirm);
         match accepted.standing {
             // A late answer: a log that came under the ballot stays under it.
-            Standing::Unsynced { .. } if progress.synced => {}
+            SyncState::Unsynced { .. } if progress.synced => {}
             // The empty `Sync` has been sent, or will be with the next heartbeat.
-            Standing::Unsynced { .. } if progress.lacks_ballot(received) => {}
-            Standing::Unsynced { .. } => {
+            SyncState::Unsynced { .. } if progress.lacks_ballot(received) => {}
+            SyncState::Unsynced { .. } => {
                 progress.heard(received, settled, accepted.gap);
                 // Entries that the follower has learnt from others need not be exchanged.
                 let exchanged = progress.sync_end.map_or(end, |end| end.max(received));
@@ -289,7 +289,7 @@ impl Leader {
                     progress.lacks_only_the_ballot();
                 }
             }
-            Standing::Synced { persisted, .. } => {
+            SyncState::Synced { persisted, .. } => {
                 if persisted > progress.persisted {
                     (progress.persisted, progress.persisted_at) = (persisted, core.now);
                 }

@@ -175,7 +175,7 @@ pub struct Accepted {
     /// The leader's ballot, promised.
     pub ballot: Ballot,
     /// The follower's progress under `ballot`.
-    pub standing: Standing,
+    pub standing: SyncState,
     /// Whether entries are missing between the follower's log and the entries sent.
     pub gap: bool,
     /// The newest confirm round seen of this leadership.
@@ -184,7 +184,7 @@ pub struct Accepted {
 
 /// A follower's progress under a leader's ballot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Standing {
+pub enum SyncState {
     /// Still under an older ballot.
     Unsynced {
         /// Up to here the leader's entries are decided and known, or wait for the rest.

@@ -115,7 +115,7 @@ mod tests {
     use super::*;
     use crate::message::{
         Accept, Accepted, Chunk, Entries, Fetch, Learn, Learned, Offer, Prepare, Promise, Reject,
-        Standing, Sync,
+        Sync, SyncState,
     };
     use crate::stored::SnapshotMeta;
     use crate::types::ConfirmNumber;
@@ -266,7 +266,7 @@ mod tests {
         let accepted = |node| {
             Body::Accepted(Accepted {
                 ballot: ballot(node),
-                standing: Standing::Unsynced {
+                standing: SyncState::Unsynced {
                     received: Slot::NONE,
                 },
                 gap: false,

@@ -19,7 +19,7 @@ use lockd_protocol::types::Token;
 
 /// How a presented token compares with a fence's mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum TokenOrder {
     /// Lower than the mark: a newer holder has been admitted.
     Stale { needed: Token },
     /// Equal to the mark: the token was admitted before.
@@ -30,11 +30,11 @@ pub enum Standing {
 
 /// Compares a presented token with the highest one admitted so far, if any.
 #[must_use]
-pub fn standing(mark: Option<Token>, shown: Token) -> Standing {
+pub fn standing(mark: Option<Token>, shown: Token) -> TokenOrder {
     match mark {
-        Some(needed) if shown < needed => Standing::Stale { needed },
-        Some(mark) if shown == mark => Standing::Current,
-        _ => Standing::Newer,
+        Some(needed) if shown < needed => TokenOrder::Stale { needed },
+        Some(mark) if shown == mark => TokenOrder::Current,
+        _ => TokenOrder::Newer,
     }
 }
 
@@ -44,10 +44,10 @@ mod tests {
 
     #[test]
     fn only_the_mark_itself_is_current() {
-        assert_eq!(standing(None, Token(1)), Standing::Newer);
-        assert_eq!(standing(Some(Token(5)), Token(5)), Standing::Current);
-        assert_eq!(standing(Some(Token(5)), Token(6)), Standing::Newer);
-        let stale = Standing::Stale { needed: Token(5) };
+        assert_eq!(standing(None, Token(1)), TokenOrder::Newer);
+        assert_eq!(standing(Some(Token(5)), Token(5)), TokenOrder::Current);
+        assert_eq!(standing(Some(Token(5)), Token(6)), TokenOrder::Newer);
+        let stale = TokenOrder::Stale { needed: Token(5) };
         assert_eq!(standing(Some(Token(5)), Token(4)), stale);
     }
 }

@@ -34,7 +34,7 @@ use lockd_protocol::types::{LockName, Token};
 
 use super::admission::Era;
 use super::set::{Shown, TicketSet};
-use super::{Standing, standing};
+use super::{TokenOrder, standing};
 use crate::limits::LANES_MAX;
 
 /// Identifies a request while it is in flight.
@@ -252,7 +252,7 @@ impl Order {
         for shown in set.tickets() {
             match self.lanes.get(&shown.lock).map(|lane| lane.mark) {
                 Some(mark) => {
-                    if let Standing::Stale { needed } = standing(Some(mark), shown.token) {
+                    if let TokenOrder::Stale { needed } = standing(Some(mark), shown.token) {
                         return Some(Verdict::Stale {
                             lock: shown.lock.clone(),
                             shown: shown.token,

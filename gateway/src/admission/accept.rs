@@ -75,7 +75,7 @@ pub(crate) async fn serve<F, Served>(
             }
         };
         let counted = telemetry.connected();
-        let stream = stream.of_client(&telemetry.figures.traffic, phases.clone());
+        let stream = stream.of_client(&telemetry.metrics.traffic, phases.clone());
         let served = converse(stream, peer);
         let session = tokio::spawn(async move {
             let _place = (place, counted);

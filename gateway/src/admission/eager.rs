@@ -177,7 +177,7 @@ impl<E: Epochs> Follower<E> {
         tokio::spawn(async move {
             let _place = place;
             match close(epochs.as_ref(), shown.clone()).await {
-                Ok(true) => epochs.telemetry().figures.closed_early(granted.elapsed()),
+                Ok(true) => epochs.telemetry().metrics.closed_early(granted.elapsed()),
                 // Nothing was there to close, or a newer holder has closed it.
                 Ok(false) | Err(Refusal::Stale { .. }) => {}
                 Err(error) => tracing::warn!(

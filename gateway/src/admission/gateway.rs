@@ -26,7 +26,7 @@ use crate::net::upstream::CallError;
 use crate::net::wire::Wire;
 use crate::rules::{Guard, LockPattern};
 use crate::telemetry::endpoint::{Listing, Looking, Watched};
-use crate::telemetry::health::Standing;
+use crate::telemetry::health::FenceHealth;
 use crate::telemetry::{LockFence, Telemetry};
 
 /// A kind of server that has a fence, with the gateway's state for that kind.
@@ -96,7 +96,7 @@ pub struct Gateway<S: Fenced> {
     pub(crate) handshake_timeout: Duration,
     admission_timeout: Duration,
     pub(crate) telemetry: Arc<Telemetry>,
-    pub(crate) standing: Arc<Standing>,
+    pub(crate) standing: Arc<FenceHealth>,
     pub(crate) primary: Arc<Primary>,
     newest: Arc<Mutex<Option<Newest<S>>>>,
 }
@@ -152,7 +152,7 @@ impl<S: Fenced> Gateway<S> {
         section: &S::Section,
         tickets: Tickets,
         cell: Arc<dyn Cell>,
-        (telemetry, standing): (Arc<Telemetry>, Arc<Standing>),
+        (telemetry, standing): (Arc<Telemetry>, Arc<FenceHealth>),
     ) -> Result<Gateway<S>, TlsError> {
         let tls = match &config.tls {
             Some(files) => Some(TlsAcceptor::from(tls::acceptor(files, S::ALPN)?)),
@@ -324,7 +324,7 @@ impl<S: Fenced> Watched for Gateway<S> {
         })
     }
 
-    fn standing(&self) -> Option<&Arc<Standing>> {
+    fn standing(&self) -> Option<&Arc<FenceHealth>> {
         Some(&self.standing)
     }
 

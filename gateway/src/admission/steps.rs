@@ -114,8 +114,8 @@ pub(crate) async fn admit<F: Fence + Sync>(
         Ok(outcome) => *outcome,
         Err(refusal) => Outcome::Refused(refusal.code()),
     };
-    let figures = &fence.telemetry().figures;
-    figures.admission(outcome, begun.elapsed());
+    let metrics = &fence.telemetry().metrics;
+    metrics.admission(outcome, begun.elapsed());
     admitted.map(drop)
 }
 
@@ -147,7 +147,7 @@ async fn perform<F: Fence + Sync>(
             let left = fence.evict(session, set).await.map_err(by_server)?;
             still_there.store(left, Ordering::Relaxed);
             if F::ENDS_WRITERS {
-                fence.telemetry().figures.evictions.inc();
+                fence.telemetry().metrics.evictions.inc();
                 tracing::info!(left, "ended writers that were in the way of a newer ticket");
             }
             Event::Evicted

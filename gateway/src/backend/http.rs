@@ -218,8 +218,8 @@ impl Watched for Gateway {
     fn look(&self) -> Looking<'_> {
         Box::pin(async {
             let quarantined = i64::try_from(self.proxy.lanes().quarantined());
-            let figures = &self.telemetry().figures;
-            figures.quarantined.set(quarantined.unwrap_or(i64::MAX));
+            let metrics = &self.telemetry().metrics;
+            metrics.quarantined.set(quarantined.unwrap_or(i64::MAX));
             self.proxy.look().await
         })
     }

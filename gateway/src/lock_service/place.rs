@@ -15,7 +15,7 @@ use super::{CellError, Hold};
 use crate::limits::{ACTIVE_TTL, HOLD_RENEWALS_PER_TTL, HOLD_WAIT_PAUSE};
 
 /// A place in a lock's queue, kept for as long as it is renewed. Dropping it gives it up.
-pub(super) trait Place: Send + Sync + 'static {
+pub(super) trait QueuePlace: Send + Sync + 'static {
     /// The reason reported if the place was not renewed in time.
     const LATE: &'static str;
     /// The reason reported if the place was removed from the queue.
@@ -44,7 +44,10 @@ struct Held {
 }
 
 /// Waits for the lock without a timeout. `until` is the place's earliest possible expiry.
-pub(super) async fn hold<P: Place>(place: P, mut until: Time) -> Result<Box<dyn Hold>, CellError> {
+pub(super) async fn hold<P: QueuePlace>(
+    place: P,
+    mut until: Time,
+) -> Result<Box<dyn Hold>, CellError> {
     loop {
         // Use a fresh token, not the place's own number: other gateways have admitted higher tokens
         // during the wait.
@@ -63,7 +66,7 @@ pub(super) async fn hold<P: Place>(place: P, mut until: Time) -> Result<Box<dyn 
 }
 
 /// Renews the place until the lock is lost. A lost lock is never regained.
-async fn keep<P: Place>(place: P, mut until: Time, state: watch::Sender<State>) {
+async fn keep<P: QueuePlace>(place: P, mut until: Time, state: watch::Sender<State>) {
     let lost = loop {
         tokio::time::sleep(ACTIVE_TTL / HOLD_RENEWALS_PER_TTL).await;
         let renewed = place.renew().await;

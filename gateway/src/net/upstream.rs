@@ -13,14 +13,14 @@ use crate::fence::refusal::Refusal;
 use crate::limits::{ADMIN_CALL_TIMEOUT, UPSTREAM_CONNECT_TIMEOUT};
 use crate::net::stream::Stream;
 use crate::net::tls::{self, TlsError};
-use crate::net::wire::{Place, Wire};
+use crate::net::wire::{Location, Wire};
 
 /// A server's address and TLS settings.
 #[derive(Clone)]
 pub(crate) struct Target {
     /// The kind of server, for messages.
     server: &'static str,
-    place: Place,
+    place: Location,
     tls: Option<(TlsConnector, ServerName<'static>)>,
 }
 
@@ -122,7 +122,7 @@ impl Target {
     /// Builds the target for a server of this kind. `ca` is for the TLS modes that verify.
     pub(crate) fn new(
         server: &'static str,
-        place: Place,
+        place: Location,
         host: &str,
         tls: UpstreamTls,
         ca: Option<&Path>,
@@ -136,7 +136,7 @@ impl Target {
 
     /// Dials this address instead of resolving the host. TLS still verifies the host's name.
     pub(crate) fn at(mut self, address: Option<IpAddr>) -> Target {
-        if let (Place::Tcp(host, _), Some(address)) = (&mut self.place, address) {
+        if let (Location::Tcp(host, _), Some(address)) = (&mut self.place, address) {
             *host = address.to_string();
         }
         self

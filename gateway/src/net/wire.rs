@@ -16,24 +16,24 @@ use crate::net::phase::Phases;
 
 /// Where a server listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Place {
+pub(crate) enum Location {
     Tcp(String, u16),
     Unix(PathBuf),
 }
 
-impl Place {
+impl Location {
     /// Builds an address. A host that begins with `/` means a Unix socket, whose path `file`
     /// derives from host and port.
-    pub(crate) fn new(host: &str, port: u16, file: impl Fn(&Path, u16) -> PathBuf) -> Place {
+    pub(crate) fn new(host: &str, port: u16, file: impl Fn(&Path, u16) -> PathBuf) -> Location {
         match host.starts_with('/') {
-            true => Place::Unix(file(Path::new(host), port)),
-            false => Place::Tcp(host.to_owned(), port),
+            true => Location::Unix(file(Path::new(host), port)),
+            false => Location::Tcp(host.to_owned(), port),
         }
     }
 
     pub(crate) async fn connect(&self) -> io::Result<Wire> {
         match self {
-            Place::Tcp(host, port) => {
+            Location::Tcp(host, port) => {
                 let stream = TcpStream::connect((host.as_str(), *port)).await?;
                 prepare(&stream)?;
                 // Not for clients: the limit also ends a peer that merely stops reading.
@@ -41,16 +41,16 @@ impl Place {
                 sockopt::set_tcp_user_timeout(&stream, millis)?;
                 Ok(stream.into())
             }
-            Place::Unix(path) => UnixStream::connect(path).await.map(Wire::from),
+            Location::Unix(path) => UnixStream::connect(path).await.map(Wire::from),
         }
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Place::Tcp(host, port) => write!(f, "{host}:{port}"),
-            Place::Unix(path) => path.display().fmt(f),
+            Location::Tcp(host, port) => write!(f, "{host}:{port}"),
+            Location::Unix(path) => path.display().fmt(f),
         }
     }
 }
@@ -239,7 +239,7 @@ mod tests {
     async fn a_peer_that_has_vanished_is_noticed_on_both_legs() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
-        let place = Place::new("127.0.0.1", port, |_, _| PathBuf::new());
+        let place = Location::new("127.0.0.1", port, |_, _| PathBuf::new());
         let listener = Listener::from(listener);
         let (to_server, from_client) = tokio::join!(place.connect(), listen::accept(&listener));
         let to_server = to_server.unwrap();

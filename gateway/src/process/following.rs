@@ -159,7 +159,7 @@ impl Server {
         if is_same_server {
             self.replace(next, Phase::Replaced);
         } else {
-            next.telemetry().figures.primary_changes.inc();
+            next.telemetry().metrics.primary_changes.inc();
             self.replace(next, self.stopping());
         }
         self.take_findings(findings);

@@ -57,7 +57,7 @@ pub struct PathRules {
 
 /// The result of matching a write's path against the rules.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Standing<'a> {
+pub(crate) enum PathMatch<'a> {
     /// A guarded path, with the value of `{id}`.
     Guarded(&'a PathGuard, String),
     /// An ancestor of a guarded path; a write here can affect that path.
@@ -293,7 +293,7 @@ impl PathRules {
         }
         let rules = PathRules { guards, free };
         for free in &rules.free {
-            if let Standing::Guarded(guard, _) = rules.standing("", &free.segments) {
+            if let PathMatch::Guarded(guard, _) = rules.standing("", &free.segments) {
                 return Err(format!("{:?} covers a path that is to be free", guard.text));
             }
         }
@@ -327,19 +327,19 @@ impl PathRules {
     }
 
     /// Matches a write's method and path against the rules.
-    pub(crate) fn standing(&self, method: &str, names: &[String]) -> Standing<'_> {
+    pub(crate) fn standing(&self, method: &str, names: &[String]) -> PathMatch<'_> {
         for guard in &self.guards {
             if let Some(id) = guard.id(names) {
-                return Standing::Guarded(guard, id);
+                return PathMatch::Guarded(guard, id);
             }
         }
         let is_free = |free: &Free| free.method == method && free.segments == names;
         if self.free.iter().any(is_free) {
-            return Standing::Free;
+            return PathMatch::Free;
         }
         match self.guards.iter().find(|guard| guard.is_below(names)) {
-            Some(guard) => Standing::Above(guard),
-            None => Standing::Free,
+            Some(guard) => PathMatch::Above(guard),
+            None => PathMatch::Free,
         }
     }
 }
@@ -363,7 +363,7 @@ mod tests {
     /// Returns the id under which a path is guarded.
     fn id(rules: &PathRules, path: &str) -> Option<String> {
         match rules.standing("PUT", &path::segments(path).unwrap()) {
-            Standing::Guarded(_, id) => Some(id),
+            PathMatch::Guarded(_, id) => Some(id),
             _ => None,
         }
     }
@@ -375,7 +375,7 @@ mod tests {
             assert_eq!(id(&rules, path).as_deref(), Some(""), "{path}");
         }
         assert_eq!(id(&rules, "/files/orders2"), None);
-        let Standing::Guarded(guard, id) =
+        let PathMatch::Guarded(guard, id) =
             rules.standing("PUT", &["files".into(), "orders".into()])
         else {
             panic!()
@@ -406,7 +406,7 @@ mod tests {
         .unwrap();
         let standing = |method: &str, path: &str| {
             let names = path::segments(path).unwrap();
-            matches!(rules.standing(method, &names), Standing::Free)
+            matches!(rules.standing(method, &names), PathMatch::Free)
         };
         for path in ["/", "/files", "/files/orders"] {
             assert!(!standing("DELETE", path), "{path}");

@@ -52,7 +52,7 @@ pub(crate) async fn watch(config: Config, telemetry: Arc<Telemetry>) {
                 *until = validity.timestamp().min(*until);
             }
         }
-        telemetry.figures.set_expiries(&earliest);
+        telemetry.metrics.set_expiries(&earliest);
         // Either a change or the pause is a reason to report again.
         drop(tokio::time::timeout(EXPIRY_REPORT_PAUSE, reloads.next()).await);
     }

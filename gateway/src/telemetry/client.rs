@@ -62,7 +62,7 @@ impl Client {
     pub(crate) fn carries(&mut self, set: &TicketSet) {
         self.carries_nothing();
         self.listed = Some(self.telemetry.carriers.enter(&self.who, set));
-        self.telemetry.figures.sessions.inc();
+        self.telemetry.metrics.sessions.inc();
         self.carried = set.clone();
     }
 
@@ -70,7 +70,7 @@ impl Client {
     pub(crate) fn carries_nothing(&mut self) {
         if let Some(number) = self.listed.take() {
             self.telemetry.carriers.leave(number);
-            self.telemetry.figures.sessions.dec();
+            self.telemetry.metrics.sessions.dec();
             self.carried = TicketSet::default();
         }
     }

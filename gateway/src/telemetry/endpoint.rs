@@ -14,7 +14,7 @@ use crate::lock_service::Cell;
 use crate::net::draining::{Draining, Progress};
 use crate::net::listen::Listener;
 use crate::net::topology::Primary;
-use crate::telemetry::health::Standing;
+use crate::telemetry::health::FenceHealth;
 use crate::telemetry::{LockFence, Telemetry};
 
 const PATHS: &[&str] = &[
@@ -36,7 +36,7 @@ pub(crate) trait Watched: Send + Sync {
     fn fences(&self) -> Listing<'_>;
 
     /// Returns the fence's health, for backends whose fence can be changed from outside.
-    fn standing(&self) -> Option<&Arc<Standing>> {
+    fn standing(&self) -> Option<&Arc<FenceHealth>> {
         None
     }
 
@@ -95,7 +95,7 @@ pub(crate) async fn serve(
 }
 
 async fn watch(watched: &dyn Watched, cell: &dyn Cell, seen: &Seen) {
-    let figures = &watched.telemetry().figures;
+    let metrics = &watched.telemetry().metrics;
     loop {
         let changed = watched.primary().map(|primary| primary.changed());
         let server = tokio::time::timeout(PROBE_TIMEOUT, async {
@@ -109,8 +109,8 @@ async fn watch(watched: &dyn Watched, cell: &dyn Cell, seen: &Seen) {
             server: server.unwrap_or_else(late).err(),
             cell: cell.unwrap_or_else(late).err(),
         };
-        figures.server_up.set(i64::from(found.server.is_none()));
-        figures.cell_up.set(i64::from(found.cell.is_none()));
+        metrics.server_up.set(i64::from(found.server.is_none()));
+        metrics.cell_up.set(i64::from(found.cell.is_none()));
         *seen.lock().unwrap_or_else(PoisonError::into_inner) = Some(found);
         match changed {
             Some(changed) => drop(tokio::time::timeout(PROBE_PAUSE, changed).await),
@@ -135,7 +135,7 @@ fn progress(watched: &dyn Watched, draining: &Draining) -> Page {
     let progress = Progress {
         draining: !draining.is_serving(),
         closed: draining.is_closed(),
-        connections: watched.telemetry().figures.connections.get(),
+        connections: watched.telemetry().metrics.connections.get(),
     };
     Page::json(json!(progress).to_string())
 }
@@ -154,7 +154,7 @@ async fn fences(watched: &dyn Watched) -> Page {
 fn page(path: &str, watched: &dyn Watched, seen: &Seen) -> Page {
     let telemetry = watched.telemetry();
     match path {
-        "/metrics" => Page::figures(telemetry.figures.registry()),
+        "/metrics" => Page::metrics(telemetry.metrics.registry()),
         "/clients" => match serde_json::to_string(&telemetry.report()) {
             Ok(report) => Page::json(report),
             Err(error) => Page::state(false, error.to_string()),

@@ -12,18 +12,18 @@ use crate::telemetry::findings::{Finding, Severity};
 
 /// The findings of the last check of the fence.
 #[derive(Debug)]
-pub(crate) struct Standing {
+pub(crate) struct FenceHealth {
     findings: watch::Sender<Vec<Finding>>,
 }
 
-impl Default for Standing {
-    fn default() -> Standing {
+impl Default for FenceHealth {
+    fn default() -> FenceHealth {
         let (findings, _) = watch::channel(Vec::new());
-        Standing { findings }
+        FenceHealth { findings }
     }
 }
 
-impl Standing {
+impl FenceHealth {
     /// Returns the reason to refuse all clients, if writes would bypass the fence.
     pub(crate) fn objection(&self) -> Option<String> {
         objection(&self.findings.borrow())
@@ -43,9 +43,9 @@ impl Standing {
     pub(crate) fn update(&self, found: Vec<Finding>, telemetry: &Telemetry) {
         let problems = found.iter().filter(|f| f.severity == Severity::Problem);
         let problems = i64::try_from(problems.count()).unwrap_or(i64::MAX);
-        telemetry.figures.problems.set(problems);
+        telemetry.metrics.problems.set(problems);
         let is_open = objection(&found).is_some();
-        telemetry.figures.fence_open.set(i64::from(is_open));
+        telemetry.metrics.fence_open.set(i64::from(is_open));
         self.findings.send_if_modified(|last| {
             if *last == found {
                 return false;
@@ -109,7 +109,7 @@ mod tests {
 
     #[test]
     fn only_a_finding_that_opens_the_fence_keeps_clients_out() {
-        let (standing, telemetry) = (Standing::default(), telemetry());
+        let (standing, telemetry) = (FenceHealth::default(), telemetry());
         let harmless = Finding::problem("no pooler", "start it").harmless();
         standing.update(vec![harmless], &telemetry);
         assert_eq!(standing.objection(), None);
@@ -126,7 +126,7 @@ mod tests {
 
     #[tokio::test]
     async fn sessions_end_when_the_fence_is_opened_and_not_before() {
-        let (standing, telemetry) = (Standing::default(), telemetry());
+        let (standing, telemetry) = (FenceHealth::default(), telemetry());
         let mut changes = standing.changes();
         standing.update(vec![Finding::note("an owner can log in", None)], &telemetry);
         let open = Finding::problem("orders is not under guard", "install");

@@ -53,7 +53,7 @@ impl Outcome {
     }
 }
 
-pub(crate) struct Figures {
+pub(crate) struct Metrics {
     registry: Registry,
     pub(crate) connections: Gauge,
     pub(crate) accepted: Counter,
@@ -88,8 +88,8 @@ fn times() -> Histogram {
     Histogram::new(exponential_buckets(0.0001, 2.0, 19))
 }
 
-impl Figures {
-    pub(super) fn new(kind: &'static str, policy: Policy) -> Figures {
+impl Metrics {
+    pub(super) fn new(kind: &'static str, policy: Policy) -> Metrics {
         let policy = match policy {
             Policy::Require => "require",
             Policy::Observe => "observe",
@@ -97,7 +97,7 @@ impl Figures {
         let labels = [("upstream", kind), ("policy", policy)];
         let labels = labels.map(|(name, value)| (Cow::Borrowed(name), Cow::Borrowed(value)));
         let registry = Registry::with_prefix_and_labels("lockd_gateway", labels.into_iter());
-        let mut figures = Figures {
+        let mut metrics = Metrics {
             registry,
             connections: Gauge::default(),
             accepted: Counter::default(),
@@ -117,11 +117,11 @@ impl Figures {
             doubts: Counter::default(),
             quarantined: Gauge::default(),
         };
-        figures.register();
+        metrics.register();
         if kind == "http" {
-            figures.register_order();
+            metrics.register_order();
         }
-        figures
+        metrics
     }
 
     fn register(&mut self) {
@@ -237,12 +237,12 @@ mod tests {
     #[test]
     fn the_metrics_match_the_documentation() {
         // Only the HTTP backend registers every metric.
-        let figures = Figures::new("http", Policy::Require);
-        figures.admission(Outcome::Admitted, Duration::ZERO);
-        figures.refused("FN001", "other");
-        figures.set_expiries(&BTreeMap::from([("cell", 1)]));
+        let metrics = Metrics::new("http", Policy::Require);
+        metrics.admission(Outcome::Admitted, Duration::ZERO);
+        metrics.refused("FN001", "other");
+        metrics.set_expiries(&BTreeMap::from([("cell", 1)]));
         let mut text = String::new();
-        prometheus_text::encode(&mut text, figures.registry()).unwrap();
+        prometheus_text::encode(&mut text, metrics.registry()).unwrap();
         let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
         let names = types.filter_map(|line| line.split(' ').next());
         let printed: BTreeSet<_> = names.map(str::to_owned).collect();

@@ -7,7 +7,7 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 use tokio::task::JoinSet;
 
-use super::Place;
+use super::BedSetup;
 use super::ticket::Ticket;
 use crate::machine::{latencies, nanoseconds};
 use crate::run::latency::{self, Latency};
@@ -51,7 +51,7 @@ pub struct Advances {
 /// If a step fails, or a session of an old holder is not refused.
 pub async fn measure<S: Session>(
     times: u32,
-    place: &Place<'_>,
+    place: &BedSetup<'_>,
     connect: impl AsyncFn() -> Result<S, String>,
 ) -> Result<Advances, String> {
     let mut newcomer = connect().await?;
@@ -106,7 +106,7 @@ pub async fn measure<S: Session>(
 /// Passes the lock to its next holder and presents the new ticket.
 async fn pass_on<S: Session>(
     held: Ticket,
-    place: &Place<'_>,
+    place: &BedSetup<'_>,
     newcomer: &mut S,
     took: &mut Histogram<u64>,
 ) -> Result<Ticket, String> {

@@ -11,7 +11,7 @@ use tokio::process::Command;
 
 use super::ticket::LOCK_PATTERN;
 use super::tool::{Bed, Load, Measured, Way, number_after, output};
-use super::{Database, Place, words};
+use super::{BedSetup, Database, words};
 
 /// One row by its key, read or updated.
 const LOADS: &[Load] = &[
@@ -39,7 +39,7 @@ const SCRIPT_FILE: &str = "statement.lua";
 ///
 /// # Errors
 /// If a program is missing or the setup fails.
-pub async fn start(place: &Place<'_>) -> Result<Bed, String> {
+pub async fn start(place: &BedSetup<'_>) -> Result<Bed, String> {
     let keeper = place.keep(Kept::Mariadb).await?;
     let url = keeper.url();
     let server = fill(url).await.map_err(words)?;

@@ -14,7 +14,7 @@ use tokio_postgres::NoTls;
 
 use super::ticket::LOCK_PATTERN;
 use super::tool::{Bed, Load, Measured, Way, number_after, output};
-use super::{Database, Place, words};
+use super::{BedSetup, Database, words};
 
 /// pgbench's built-in `select-only` (one row by key) and `simple-update` (update, read and insert
 /// in a transaction of five statements), and our single-statement update.
@@ -69,7 +69,7 @@ const POOLER: &str = "auth_type = trust\nauth_file = users\npool_mode = session\
 ///
 /// # Errors
 /// If a program is missing or the setup fails.
-pub async fn start(place: &Place<'_>, flush_delay: Option<Duration>) -> Result<Bed, String> {
+pub async fn start(place: &BedSetup<'_>, flush_delay: Option<Duration>) -> Result<Bed, String> {
     let keeper = place.keep(Kept::Postgres).await?;
     let url = keeper.url();
     let server = port_of(url)?;

@@ -11,7 +11,7 @@ use tokio::process::Command;
 
 use super::ticket::LOCK_PATTERN;
 use super::tool::{Bed, Load, Measured, Way, output};
-use super::{Database, Place, words};
+use super::{BedSetup, Database, words};
 
 /// Commands, and how many are sent at a time.
 const LOADS: &[Load] = &[
@@ -54,7 +54,7 @@ async fn administrator(url: &str) -> ::redis::RedisResult<()> {
 ///
 /// # Errors
 /// If a program is missing or the setup fails.
-pub async fn start(place: &Place<'_>) -> Result<Bed, String> {
+pub async fn start(place: &BedSetup<'_>) -> Result<Bed, String> {
     let keeper = place.keep(Kept::Redis).await?;
     let url = keeper.url();
     let port = url.rsplit(':').next().and_then(|port| port.parse().ok());

@@ -32,7 +32,7 @@ pub enum Background {
 
 /// Where the background task runs: a [`Background`], or a test kit's executor.
 #[derive(Clone, Debug)]
-pub(crate) enum Place {
+pub(crate) enum TaskRunner {
     Real(Background),
     #[cfg(feature = "test-kit")]
     Kit(crate::test_kit::Edges),
@@ -46,31 +46,31 @@ pub(crate) trait Opening:
 
 impl<F: Future<Output = Result<(Task, Option<Link>), ConnectError>> + Send> Opening for F {}
 
-impl Place {
+impl TaskRunner {
     /// Validates the configuration.
     pub(crate) fn check(&self, config: &ClientConfig) -> Result<(), ConfigError> {
         match self {
-            Place::Real(_) => config.check(),
+            TaskRunner::Real(_) => config.check(),
             // There are no certificates in memory.
             #[cfg(feature = "test-kit")]
-            Place::Kit(_) => Ok(()),
+            TaskRunner::Kit(_) => Ok(()),
         }
     }
 
     pub(crate) fn clock(&self) -> Clock {
         match self {
-            Place::Real(_) => Clock::Boot,
+            TaskRunner::Real(_) => Clock::Boot,
             #[cfg(feature = "test-kit")]
-            Place::Kit(edges) => Clock::Manual(edges.clock.clone()),
+            TaskRunner::Kit(edges) => Clock::Manual(edges.clock.clone()),
         }
     }
 
     /// Creates the dialer. Call this on the task's runtime, which then drives the socket.
     pub(crate) fn dialer(&self, config: &ClientConfig) -> Result<Dialer, ConnectError> {
         match self {
-            Place::Real(_) => Dialer::new(config),
+            TaskRunner::Real(_) => Dialer::new(config),
             #[cfg(feature = "test-kit")]
-            Place::Kit(edges) => Ok(Dialer::in_memory(config, edges)),
+            TaskRunner::Kit(edges) => Ok(Dialer::in_memory(config, edges)),
         }
     }
 
@@ -83,14 +83,14 @@ impl Place {
         let (ready, begun) = oneshot::channel();
         let work = Box::pin(work(opening, ready));
         let handle = match self {
-            Place::Real(Background::OwnThread) => Some(on_a_thread(work)?),
-            Place::Real(Background::CallersRuntime) => {
+            TaskRunner::Real(Background::OwnThread) => Some(on_a_thread(work)?),
+            TaskRunner::Real(Background::CallersRuntime) => {
                 let runtime = Handle::try_current().map_err(|_| no_runtime())?;
                 runtime.spawn(work);
                 Some(runtime)
             }
             #[cfg(feature = "test-kit")]
-            Place::Kit(edges) => {
+            TaskRunner::Kit(edges) => {
                 (edges.spawn)(work);
                 Handle::try_current().ok()
             }

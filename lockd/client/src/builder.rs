@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tracing::{Instrument as _, field};
 
-use crate::background::{Background, Place};
+use crate::background::{Background, TaskRunner};
 use crate::cells::Cells;
 use crate::client::Client;
 use crate::clock::Clock;
@@ -35,7 +35,7 @@ pub struct ClientBuilder {
     connect_timeout: Duration,
     request_timeout: Duration,
     open_session: bool,
-    place: Place,
+    place: TaskRunner,
 }
 
 impl Client {
@@ -53,7 +53,7 @@ impl ClientBuilder {
             connect_timeout: CONNECT_TIMEOUT_DEFAULT,
             request_timeout: REQUEST_TIMEOUT_DEFAULT,
             open_session: true,
-            place: Place::Real(Background::default()),
+            place: TaskRunner::Real(Background::default()),
         }
     }
 
@@ -139,14 +139,14 @@ impl ClientBuilder {
     /// Sets where the background task that renews the sessions runs; on a dedicated thread by
     /// default. See [`Background`] for the trade-off.
     pub fn background(mut self, background: Background) -> ClientBuilder {
-        self.place = Place::Real(background);
+        self.place = TaskRunner::Real(background);
         self
     }
 
     /// Replaces the real clock, network and executor with a test kit's.
     #[cfg(feature = "test-kit")]
     pub fn edges(mut self, edges: crate::test_kit::Edges) -> ClientBuilder {
-        self.place = Place::Kit(edges);
+        self.place = TaskRunner::Kit(edges);
         self
     }
 
@@ -221,9 +221,9 @@ impl ClientBuilder {
     /// Returns where the background task will run, or `None` with a test kit.
     pub(crate) fn background_chosen(&self) -> Option<Background> {
         match self.place {
-            Place::Real(background) => Some(background),
+            TaskRunner::Real(background) => Some(background),
             #[cfg(feature = "test-kit")]
-            Place::Kit(_) => None,
+            TaskRunner::Kit(_) => None,
         }
     }
 

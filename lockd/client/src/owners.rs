@@ -13,10 +13,10 @@ use crate::error::AcquireError;
 
 /// The owners that hold a lock or wait for one.
 #[derive(Debug, Default)]
-pub(crate) struct Owners(Mutex<HashMap<String, Place>>);
+pub(crate) struct Owners(Mutex<HashMap<String, CellUse>>);
 
 #[derive(Debug)]
-struct Place {
+struct CellUse {
     cell: CellId,
     /// Number of acquisitions that are granted or waiting.
     acquisitions: usize,
@@ -38,7 +38,7 @@ impl Owners {
         map: &CellMap,
     ) -> Result<Owned, AcquireError> {
         let mut places = self.places();
-        let place = places.entry(owner.to_owned()).or_insert(Place {
+        let place = places.entry(owner.to_owned()).or_insert(CellUse {
             cell,
             acquisitions: 0,
         });
@@ -58,7 +58,7 @@ impl Owners {
         })
     }
 
-    fn places(&self) -> MutexGuard<'_, HashMap<String, Place>> {
+    fn places(&self) -> MutexGuard<'_, HashMap<String, CellUse>> {
         // Nothing can panic while the mutex is held.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

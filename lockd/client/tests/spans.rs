@@ -21,7 +21,7 @@ type Fields = BTreeMap<&'static str, String>;
 struct Spans(Arc<Mutex<Vec<(&'static str, Fields)>>>);
 
 /// A span's index in `Spans`.
-struct Place(usize);
+struct SpanIndex(usize);
 
 struct Into<'a>(&'a mut Fields);
 
@@ -40,14 +40,14 @@ impl<S: tracing::Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Spans {
             attributes.record(&mut Into(&mut fields));
             let mut spans = self.0.lock().expect("no panic");
             let span = context.span(id).expect("it is new");
-            span.extensions_mut().insert(Place(spans.len()));
+            span.extensions_mut().insert(SpanIndex(spans.len()));
             spans.push((attributes.metadata().name(), fields));
         }
     }
 
     fn on_record(&self, id: &Id, values: &Record<'_>, context: Context<'_, S>) {
         let span = context.span(id).expect("it is open");
-        if let Some(Place(place)) = span.extensions().get() {
+        if let Some(SpanIndex(place)) = span.extensions().get() {
             let mut spans = self.0.lock().expect("no panic");
             values.record(&mut Into(&mut spans[*place].1));
         }

@@ -65,7 +65,7 @@ use paxos::{
 
 use crate::limits::{LEADER_DOUBT, QUERIES_PER_TURN_MAX};
 use crate::state::{Effect, State};
-use address_book::Whereabouts;
+use address_book::AddressBook;
 use answers::OwnQuestion;
 use clients::{Clients, ConnectionId, Outgoing};
 use compaction::{CompactFailure, Compaction, CompactionBounds};
@@ -143,7 +143,7 @@ pub struct Core {
     replica: Replica,
     membership: Membership,
     members: Members,
-    whereabouts: Whereabouts,
+    address_book: AddressBook,
     /// Disk incarnation that each learner reported.
     seen: BTreeMap<NodeId, u64>,
     state: State,
@@ -195,7 +195,7 @@ impl Core {
             replica,
             members: members::decode_members(&status.membership),
             membership: status.membership,
-            whereabouts: Whereabouts::default(),
+            address_book: AddressBook::default(),
             seen: BTreeMap::new(),
             state: replay.state,
             applied: replay.slot,

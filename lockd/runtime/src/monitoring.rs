@@ -59,7 +59,7 @@ impl Page {
 
     /// Encodes metrics in the Prometheus text format.
     #[must_use]
-    pub fn figures(registry: &Registry) -> Page {
+    pub fn metrics(registry: &Registry) -> Page {
         let mut text = String::new();
         match prometheus_text::encode(&mut text, registry) {
             Ok(()) => Page {

@@ -42,7 +42,7 @@ use tokio::task::JoinSet;
 
 use self::answer::Answer;
 use self::credentials::Credentials;
-use self::figures::Figures;
+use self::figures::Metrics;
 use self::hangups::{ConnectionId, Hangups};
 use self::keeping::Keeping;
 use self::request::{Asked, Refusal, Wanted};
@@ -130,7 +130,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
             reloads,
             current: cells.own().clone(),
         };
-        let figures = Figures::new();
+        let figures = Metrics::new();
         credentials.report_expiry(&figures);
         let builder = Client::builder().cells(cells).ttl(args.ttl);
         let builder = builder.description(description());
@@ -179,7 +179,7 @@ struct Agent {
     tell_every: Duration,
     keeping: Keeping,
     hangups: Arc<Hangups>,
-    figures: Figures,
+    figures: Metrics,
 }
 
 impl Agent {

@@ -16,20 +16,20 @@ const VICTIM: u64 = 3;
 const PARTS: usize = 3;
 
 /// A byte of a file.
-struct Place {
+struct FileByte {
     file: PathBuf,
     offset: u64,
 }
 
-impl Place {
+impl FileByte {
     /// Chooses the middle of the given part of a file's data; for a log's last part, its newest
     /// entry. Returns `None` for an empty file.
-    fn of(file: PathBuf, part: usize) -> Option<Place> {
+    fn of(file: PathBuf, part: usize) -> Option<FileByte> {
         let is_log = file.extension().is_some_and(|extension| extension == "seg");
         let newest = is_log && part + 1 == PARTS;
         let newest = newest.then(|| files::newest_entry(&file)).flatten();
         let offset = newest.or_else(|| files::written(&file, part, PARTS))?;
-        Some(Place { file, offset })
+        Some(FileByte { file, offset })
     }
 }
 
@@ -51,7 +51,7 @@ fn corruption_and_node_replacement_lose_nothing() {
             told.push(strike(&mut nodes, &crowd, |all| {
                 count = all.len();
                 let file = all.into_iter().nth(nth);
-                Vec::from_iter(file.and_then(|file| Place::of(file, part)))
+                Vec::from_iter(file.and_then(|file| FileByte::of(file, part)))
             }));
             nth += 1;
         }
@@ -59,7 +59,8 @@ fn corruption_and_node_replacement_lose_nothing() {
     }
     told.push(strike(&mut nodes, &crowd, |all| {
         let all = all.into_iter();
-        all.filter_map(|file| Place::of(file, PARTS - 1)).collect()
+        all.filter_map(|file| FileByte::of(file, PARTS - 1))
+            .collect()
     }));
     let flipped: usize = told.iter().map(|(bytes, _)| bytes).sum();
     assert!(
@@ -91,7 +92,7 @@ fn corruption_and_node_replacement_lose_nothing() {
 fn strike(
     nodes: &mut Nodes,
     crowd: &Crowd,
-    choose: impl FnOnce(Vec<PathBuf>) -> Vec<Place>,
+    choose: impl FnOnce(Vec<PathBuf>) -> Vec<FileByte>,
 ) -> (usize, String) {
     wait_until("it has a snapshot", || {
         nodes
@@ -102,7 +103,7 @@ fn strike(
     nodes.kill(VICTIM);
     let (left, in_use) = at_rest(nodes);
     let flips = choose(in_use);
-    for Place { file, offset } in &flips {
+    for FileByte { file, offset } in &flips {
         files::flip(file, *offset, 1);
     }
     let before = nodes.log(VICTIM).len();
@@ -199,7 +200,7 @@ fn replace(nodes: &mut Nodes, crowd: &Crowd) {
     println!("node {VICTIM} was replaced by node {new}");
 }
 
-impl std::fmt::Display for Place {
+impl std::fmt::Display for FileByte {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let name = self.file.file_name().unwrap_or_default();
         write!(f, "byte {} of {}", self.offset, name.display())

@@ -9,25 +9,25 @@ use crate::parse;
 /// A replacement for a piece of code, active always or while a bug is planted.
 pub(crate) struct Change {
     bug: Option<String>,
-    pub(crate) place: Place,
+    pub(crate) place: Site,
     old: Vec<TokenTree>,
     new: Vec<TokenTree>,
 }
 
 /// Where a change is made.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Place {
+pub(crate) enum Site {
     Function(String),
     Method(String, String),
     Structure(String),
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for Site {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Place::Function(name) => write!(f, "{name}"),
-            Place::Method(owner, name) => write!(f, "{owner}::{name}"),
-            Place::Structure(name) => write!(f, "struct {name}"),
+            Site::Function(name) => write!(f, "{name}"),
+            Site::Method(owner, name) => write!(f, "{owner}::{name}"),
+            Site::Structure(name) => write!(f, "struct {name}"),
         }
     }
 }
@@ -72,9 +72,9 @@ impl Change {
             ref place => (None, place.to_vec()),
         };
         let place = match place[..] {
-            ["struct", name] => Place::Structure(name.to_owned()),
-            [owner, name] => Place::Method(owner.to_owned(), name.to_owned()),
-            [name] => Place::Function(name.to_owned()),
+            ["struct", name] => Site::Structure(name.to_owned()),
+            [owner, name] => Site::Method(owner.to_owned(), name.to_owned()),
+            [name] => Site::Function(name.to_owned()),
             _ => return None,
         };
         (arrow == ("=".to_owned(), ">".to_owned())).then(|| Change {

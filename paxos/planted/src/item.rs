@@ -2,7 +2,7 @@
 
 use proc_macro2::{Delimiter, Group, TokenStream, TokenTree};
 
-use crate::change::{Change, Place};
+use crate::change::{Change, Site};
 
 /// Applies the changes that target this item.
 pub(crate) fn change(
@@ -31,11 +31,11 @@ pub(crate) fn change(
             methods(group.stream(), &owner, changes, lenient)?
         }
         "fn" => {
-            let place = Place::Function(name(kind + 1));
+            let place = Site::Function(name(kind + 1));
             at_place(group.stream(), &place, changes, lenient)?
         }
         _ => {
-            let place = Place::Structure(name(kind + 1));
+            let place = Site::Structure(name(kind + 1));
             at_place(group.stream(), &place, changes, lenient)?
         }
     };
@@ -45,7 +45,7 @@ pub(crate) fn change(
 
 fn at_place(
     code: TokenStream,
-    place: &Place,
+    place: &Site,
     changes: &[Change],
     lenient: bool,
 ) -> Result<TokenStream, String> {
@@ -65,7 +65,7 @@ fn methods(
     while let Some(token) = tokens.next() {
         if token.to_string() == "fn" {
             let name = tokens.peek().map_or_else(String::new, TokenTree::to_string);
-            place = Some(Place::Method(owner.to_owned(), name));
+            place = Some(Site::Method(owner.to_owned(), name));
         }
         let token = match (&token, place.take_if(|_| is_body(&token))) {
             (TokenTree::Group(body), Some(place)) => {

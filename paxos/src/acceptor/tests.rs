@@ -38,8 +38,8 @@ fn accept(round: u64, first: u64, entries: Vec<Entry>, confirm: u64) -> Accept {
 
 fn synced(accepted: Option<Accepted>) -> Slot {
     match accepted.expect("an acknowledgement").standing {
-        Standing::Synced { persisted, .. } => persisted,
-        Standing::Unsynced { .. } => panic!("the log has not come under the ballot"),
+        SyncState::Synced { persisted, .. } => persisted,
+        SyncState::Unsynced { .. } => panic!("the log has not come under the ballot"),
     }
 }
 
@@ -47,8 +47,8 @@ fn unsynced(answer: &Answer) -> (Slot, bool) {
     assert_eq!(answer.durable, None, "nothing is acknowledged");
     let now = answer.now.expect("an answer");
     match now.standing {
-        Standing::Unsynced { received } => (received, now.gap),
-        Standing::Synced { .. } => panic!("the log has come under the ballot"),
+        SyncState::Unsynced { received } => (received, now.gap),
+        SyncState::Synced { .. } => panic!("the log has come under the ballot"),
     }
 }
 

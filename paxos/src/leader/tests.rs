@@ -54,7 +54,7 @@ fn established() -> (Core, Leader) {
 fn synced(persisted: u64, received: u64, confirm: u64) -> Accepted {
     Accepted {
         ballot: own(),
-        standing: Standing::Synced {
+        standing: SyncState::Synced {
             persisted: Slot(persisted),
             received: Slot(received),
         },
@@ -65,7 +65,7 @@ fn synced(persisted: u64, received: u64, confirm: u64) -> Accepted {
 
 fn unsynced(received: u64, gap: bool) -> Accepted {
     let received = Slot(received);
-    let standing = Standing::Unsynced { received };
+    let standing = SyncState::Unsynced { received };
     Accepted {
         standing,
         gap,

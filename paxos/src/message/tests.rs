@@ -24,11 +24,11 @@ fn entry(slot: u64) -> Entry {
 
 fn one_of_each() -> Vec<(Body, &'static str)> {
     let ballot = ballot(300, 2);
-    let synced = Standing::Synced {
+    let synced = SyncState::Synced {
         persisted: Slot(4),
         received: Slot(5),
     };
-    let unsynced = Standing::Unsynced { received: Slot(5) };
+    let unsynced = SyncState::Unsynced { received: Slot(5) };
     let confirm = ConfirmNumber(6);
     let accepted = |standing| Accepted {
         ballot,

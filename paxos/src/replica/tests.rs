@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::*;
 use crate::interface::Timing;
 use crate::membership::Membership;
-use crate::message::{Accept, Accepted, Behind, Learned, Offer, Promise, Standing};
+use crate::message::{Accept, Accepted, Behind, Learned, Offer, Promise, SyncState};
 use crate::testing::{
     OWN, ballot, ballot_of, commands, membership, recovered, snapshot, stop, timing,
 };
@@ -111,7 +111,7 @@ fn campaigning(entries: Vec<Entry>) -> Replica {
 
 /// Delivers a follower's acknowledgement of all entries up to `slot`.
 fn accept(replica: &mut Replica, node: u64, slot: Slot) -> Vec<(u64, Body)> {
-    let standing = Standing::Synced {
+    let standing = SyncState::Synced {
         persisted: slot,
         received: slot,
     };

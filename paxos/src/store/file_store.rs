@@ -11,7 +11,7 @@ use crate::membership::Membership;
 use crate::peer_memory::PeerMemory;
 use crate::store::error::StoreError;
 use crate::store::files::Files;
-use crate::store::identity::{IDENTITY_FILE, Place, Record, is_temporary};
+use crate::store::identity::{IDENTITY_FILE, Record, StoreLocation, is_temporary};
 use crate::store::index::{self, Index};
 use crate::store::marker::Marker;
 use crate::store::os_files::OsFiles;
@@ -31,7 +31,7 @@ use crate::types::{Ballot, CellId, Identity, NodeId, Slot};
 pub struct FileStore<F: Files = OsFiles> {
     files: F,
     identity: Identity,
-    place: Place,
+    place: StoreLocation,
     starts: u64,
     scramble: Scramble,
     snapshots: Snapshots<F>,

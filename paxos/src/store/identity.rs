@@ -26,7 +26,7 @@ const MACHINE_BYTES_MAX: usize = 64;
 
 /// The location that a store is bound to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct StoreLocation {
     /// The inode of the store's identity file.
     pub(super) inode: u64,
     /// CRC-32C of the machine's name.
@@ -117,8 +117,8 @@ impl Record {
     }
 
     /// Returns the location that the store is bound to.
-    pub(super) fn place(&self) -> Place {
-        Place {
+    pub(super) fn place(&self) -> StoreLocation {
+        StoreLocation {
             inode: self.inode,
             machine: crc32c::crc32c(self.machine.as_bytes()),
         }

@@ -15,7 +15,7 @@ use std::io::{self, ErrorKind};
 use crate::store::error::StoreError;
 use crate::store::fields::Fields;
 use crate::store::files::{DataFile, Files};
-use crate::store::identity::Place;
+use crate::store::identity::StoreLocation;
 use crate::types::Incarnation;
 
 const MARKER_FILE: &str = "marker";
@@ -30,7 +30,7 @@ const MARKER_BYTES: usize = 60;
 pub(super) struct Marker {
     pub(super) incarnation: Incarnation,
     /// The location that the store was bound to when the marker was written.
-    pub(super) place: Place,
+    pub(super) place: StoreLocation,
     /// The number of the start that wrote the marker.
     pub(super) starts: u64,
     /// How many frames were durable in the log.
@@ -161,7 +161,7 @@ fn decode_body(mut fields: Fields<'_>) -> Option<(Marker, FileId)> {
         inode: fields.u64()?,
         born: fields.u32()?,
     };
-    let place = Place {
+    let place = StoreLocation {
         inode: fields.u64()?,
         machine: fields.u32()?,
     };
@@ -184,7 +184,11 @@ fn remove<F: Files>(files: &F, name: &str) -> io::Result<()> {
 impl Found {
     /// Returns the reason, if any, why a store with this `place` and `starts` is older than the
     /// marker.
-    pub(super) fn contradicts_identity(&self, place: Place, starts: u64) -> Option<&'static str> {
+    pub(super) fn contradicts_identity(
+        &self,
+        place: StoreLocation,
+        starts: u64,
+    ) -> Option<&'static str> {
         let Found { marker, moved } = self;
         if marker.starts == starts && marker.place == place && *moved {
             return Some("its marker is another file now");
@@ -206,7 +210,7 @@ mod tests {
     fn the_marker_on_disk_stays_as_it_is() {
         let marker = Marker {
             incarnation: Incarnation(9),
-            place: Place {
+            place: StoreLocation {
                 inode: 77,
                 machine: 5,
             },

@@ -6,7 +6,7 @@
 use std::hash::{Hash, Hasher};
 use std::sync::{Arc, PoisonError};
 
-use paxos::message::{Body, Standing};
+use paxos::message::{Body, SyncState};
 use paxos::{Ballot, Entry, EntryKind, Epoch, Slot};
 
 use crate::arena::{Arena, Memory, recall};
@@ -182,7 +182,7 @@ fn spoken(body: &Body) -> Ballot {
     match body {
         Body::Prepare(prepare) => prepare.ballot,
         Body::Promise(promise) => promise.ballot,
-        Body::Accepted(accepted) if matches!(accepted.standing, Standing::Synced { .. }) => {
+        Body::Accepted(accepted) if matches!(accepted.standing, SyncState::Synced { .. }) => {
             accepted.ballot
         }
         _ => Ballot::NONE,

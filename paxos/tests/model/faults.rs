@@ -1,6 +1,6 @@
 //! The safety violations that the checker looks for.
 
-use paxos::message::{Body, Standing};
+use paxos::message::{Body, SyncState};
 
 use paxos::NodeId;
 
@@ -89,7 +89,7 @@ impl Fault {
             }
             Body::Accepted(accepted) => match accepted.standing {
                 // Under a higher promise, decided entries may replace the end of an older log.
-                Standing::Synced { persisted, .. }
+                SyncState::Synced { persisted, .. }
                     if disk.promised <= accepted.ballot && disk.end() < persisted
                         || disk.accepted < accepted.ballot =>
                 {

@@ -33,7 +33,7 @@ impl OwnName {
     /// Returns the part of a URL after this server's authority. Returns `None` if the URL is
     /// relative or names another server.
     fn rest<'a>(&self, address: &'a str) -> Option<&'a str> {
-        let own = Place::new(self.scheme, self.authority.to_str().ok()?);
+        let own = HostAndPort::new(self.scheme, self.authority.to_str().ok()?);
         let (place, rest) = split(address, self.scheme)?;
         (place == own).then_some(rest)
     }
@@ -41,13 +41,13 @@ impl OwnName {
 
 /// A normalised host and port.
 #[derive(Debug, PartialEq, Eq)]
-struct Place {
+struct HostAndPort {
     host: String,
     port: String,
 }
 
-impl Place {
-    fn new(scheme: &str, authority: &str) -> Place {
+impl HostAndPort {
+    fn new(scheme: &str, authority: &str) -> HostAndPort {
         let named = authority.rsplit_once('@').map_or(authority, |(_, at)| at);
         // In `[::1]` the last colon does not introduce a port.
         let is_port = |(_, port): &(&str, &str)| port.bytes().all(|byte| byte.is_ascii_digit());
@@ -57,7 +57,7 @@ impl Place {
             Some((host, port)) => (host, port),
             None => (named, default),
         };
-        Place {
+        HostAndPort {
             host: host.to_ascii_lowercase(),
             port: port.to_owned(),
         }
@@ -66,7 +66,7 @@ impl Place {
 
 /// Splits `http://server/a` or `//server/a` into its authority and the rest. `scheme` applies to
 /// the second form.
-fn split<'a>(address: &'a str, scheme: &str) -> Option<(Place, &'a str)> {
+fn split<'a>(address: &'a str, scheme: &str) -> Option<(HostAndPort, &'a str)> {
     let (scheme, behind) = match address.split_once("//")? {
         ("", behind) => (scheme, behind),
         (said, behind) if said.eq_ignore_ascii_case("http:") => ("http", behind),
@@ -75,7 +75,7 @@ fn split<'a>(address: &'a str, scheme: &str) -> Option<(Place, &'a str)> {
     };
     let end = behind.find(['/', '?', '#']).unwrap_or(behind.len());
     let (authority, rest) = behind.split_at_checked(end)?;
-    Some((Place::new(scheme, authority), rest))
+    Some((HostAndPort::new(scheme, authority), rest))
 }
 
 /// Rewrites the server's own URLs in a response to paths, so that they resolve to the gateway under
@@ -104,7 +104,7 @@ pub(super) fn to_server(headers: &mut HeaderMap, client_host: &HeaderValue, orig
     let there = |address: &str| {
         let (place, rest) = split(address, "http")?;
         let scheme = address.split_once(':').map_or("http", |(scheme, _)| scheme);
-        (place == Place::new(scheme, host)).then(|| format!("{origin}{rest}"))
+        (place == HostAndPort::new(scheme, host)).then(|| format!("{origin}{rest}"))
     };
     rewrite(headers, &IF, |conditions| in_brackets(conditions, there));
 }

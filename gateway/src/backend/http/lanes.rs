@@ -129,7 +129,7 @@ impl Lanes {
             order,
             ended: watch::Sender::new(()),
         });
-        self.telemetry.figures.active.set(1);
+        self.telemetry.metrics.active.set(1);
         drop(state);
         self.changed();
     }
@@ -141,7 +141,7 @@ impl Lanes {
             // The order advances its era when it forgets lanes, so continue from its count.
             state.era = active.order.era().0;
         }
-        self.telemetry.figures.active.set(0);
+        self.telemetry.metrics.active.set(0);
         drop(state);
         self.changed();
     }
@@ -373,7 +373,7 @@ impl Drop for Lease {
         }
         drop(state);
         if self.is_sent {
-            self.lanes.telemetry.figures.doubts.inc();
+            self.lanes.telemetry.metrics.doubts.inc();
             tracing::warn!("a write's outcome is unknown: newer tokens of its locks have to wait");
         }
         self.lanes.changed();

@@ -21,7 +21,7 @@ use crate::lock_service::Cell;
 use crate::lock_service::tickets::Tickets;
 use crate::net::listen::Peer;
 use crate::rules::LockPattern;
-use crate::rules::http::{PathRules, Standing};
+use crate::rules::http::{PathMatch, PathRules};
 use crate::rules::path::Reading;
 use crate::telemetry::{Telemetry, Who, Work};
 
@@ -175,8 +175,8 @@ impl Proxy {
             };
             let resource = || format!("/{}", names.join("/"));
             match self.rules.standing(parts.method.as_str(), &names) {
-                Standing::Free => {}
-                Standing::Guarded(guard, id) => {
+                PathMatch::Free => {}
+                PathMatch::Guarded(guard, id) => {
                     is_guarded = true;
                     let shown = set.tickets().iter();
                     let mut locks = shown.map(|ticket| &ticket.lock);
@@ -188,7 +188,7 @@ impl Proxy {
                         }));
                     }
                 }
-                Standing::Above(guard) => {
+                PathMatch::Above(guard) => {
                     return Err(NotDone::from(Refusal::NoTicket {
                         resource: resource(),
                         wanted: format!(

@@ -10,7 +10,7 @@ use crate::config::{HttpConfig, UpstreamTls};
 use crate::net::stream::Stream;
 use crate::net::tls::TlsError;
 use crate::net::upstream::{self, DialError};
-use crate::net::wire::Place;
+use crate::net::wire::Location;
 
 /// The server's address and connection settings.
 #[derive(Clone)]
@@ -28,7 +28,7 @@ impl Target {
             UpstreamTls::Require | UpstreamTls::VerifyCa | UpstreamTls::VerifyFull => "https",
         };
         let (host, ca) = (&config.host, config.ca.as_deref());
-        let place = Place::Tcp(host.clone(), config.port);
+        let place = Location::Tcp(host.clone(), config.port);
         Ok(Target {
             server: upstream::Target::new("HTTP", place, host, config.tls, ca)?,
             name: OwnName::new(scheme, config.authority.clone()),

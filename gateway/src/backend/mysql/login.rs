@@ -19,7 +19,7 @@ use crate::limits::{MYSQL_LOGIN_PACKET_BYTES_MAX, UPSTREAM_CONNECT_TIMEOUT};
 use crate::net::stream::Stream;
 use crate::net::tls::TlsError;
 use crate::net::upstream::{DialError, Target};
-use crate::net::wire::{Place, Wire};
+use crate::net::wire::{Location, Wire};
 
 /// A login that the server has accepted. The final OK has not been sent to the client yet.
 pub(super) struct LoggedIn {
@@ -248,7 +248,7 @@ fn tell(client: Stream, header: Header, reason: impl ToString) -> LoginError {
 
 /// Builds the dial target for a configuration's server.
 pub(super) fn target(config: &MysqlConfig) -> Result<Target, TlsError> {
-    let place = Place::new(&config.host, config.port, |path: &Path, _| path.into());
+    let place = Location::new(&config.host, config.port, |path: &Path, _| path.into());
     let ca = config.ca.as_deref();
     Ok(Target::new("MariaDB", place, &config.host, config.tls, ca)?.at(config.address))
 }

@@ -163,7 +163,7 @@ impl Session {
             match gateway.admin.clear_way(thread, gave_up).await {
                 Ok(0) => {}
                 Ok(ended) => {
-                    gateway.telemetry.figures.evictions.inc();
+                    gateway.telemetry.metrics.evictions.inc();
                     tracing::info!(ended, "ended older holders who held up a newer one");
                 }
                 Err(error) => tracing::warn!(

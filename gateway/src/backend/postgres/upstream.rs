@@ -8,7 +8,7 @@ use crate::config::PostgresConfig;
 use crate::net::stream::Stream;
 use crate::net::tls::TlsError;
 use crate::net::upstream::{DialError, Target};
-use crate::net::wire::Place;
+use crate::net::wire::Location;
 
 /// The code of an SSLRequest.
 pub(super) const SSL_REQUEST: u32 = 80_877_103;
@@ -54,8 +54,8 @@ pub(super) async fn dial(target: &Target) -> Result<Stream, DialError> {
 
 /// A host that begins with `/` is the directory of the server's socket, as everywhere with
 /// PostgreSQL.
-fn place(host: &str, port: u16) -> Place {
-    Place::new(host, port, |dir: &Path, port| {
+fn place(host: &str, port: u16) -> Location {
+    Location::new(host, port, |dir: &Path, port| {
         dir.join(format!(".s.PGSQL.{port}"))
     })
 }

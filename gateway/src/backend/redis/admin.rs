@@ -18,7 +18,7 @@ use crate::config::RedisConfig;
 use crate::fence::admission::{Admitted, Era};
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{Shown, TicketSet};
-use crate::fence::{Standing, standing};
+use crate::fence::{TokenOrder, standing};
 use crate::limits::ADMIN_CALL_TIMEOUT;
 use crate::net::upstream::{CallError, Target};
 use crate::telemetry::Telemetry;
@@ -141,12 +141,12 @@ impl Admin {
         let mut tickets = set.tickets().iter().zip(state.marks);
         Ok(tickets.find_map(
             |(ticket, mark)| match standing(Some(mark?.token), ticket.token) {
-                Standing::Stale { needed } => Some(Refusal::Stale {
+                TokenOrder::Stale { needed } => Some(Refusal::Stale {
                     lock: ticket.lock.clone(),
                     shown: ticket.token,
                     needed: Some(needed),
                 }),
-                Standing::Current | Standing::Newer => None,
+                TokenOrder::Current | TokenOrder::Newer => None,
             },
         ))
     }

@@ -21,13 +21,13 @@ pub(super) struct Command {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Keys {
     /// The keys' position. `None` if they follow a keyword or the position is not described.
-    at: Option<Place>,
+    at: Option<KeyPosition>,
     /// The server's access list requires write access to these keys.
     wants_writing: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Place {
+enum KeyPosition {
     /// The index of the key.
     Word(usize),
     /// The index of the number of keys, and the index of the first key.
@@ -113,8 +113,8 @@ impl Keys {
         let index = number(specification.member("begin_search"), "index");
         let at = index.map(
             |index| match (number(find, "keynumidx"), number(find, "firstkey")) {
-                (Some(count), Some(first)) => Place::Counted(index + count, index + first),
-                _ => Place::Word(index),
+                (Some(count), Some(first)) => KeyPosition::Counted(index + count, index + first),
+                _ => KeyPosition::Word(index),
             },
         );
         Some(Keys {
@@ -146,9 +146,10 @@ impl Command {
             "georadius" => words.extend([key, "0", "0", "1", "m", "STORE", key]),
             "georadiusbymember" => words.extend([key, "m", "1", "m", "STORE", key]),
             _ => {
-                let places: Vec<Place> = self.keys.iter().filter_map(|keys| keys.at).collect();
+                let places: Vec<KeyPosition> =
+                    self.keys.iter().filter_map(|keys| keys.at).collect();
                 let ends = places.iter().map(|place| match place {
-                    Place::Word(at) | Place::Counted(_, at) => at + 1,
+                    KeyPosition::Word(at) | KeyPosition::Counted(_, at) => at + 1,
                 });
                 // Use the shortest form, in which the server may miss a key. Modules need not
                 // declare their arity.
@@ -159,7 +160,7 @@ impl Command {
                 // The arity comes from a module, so it needs a bound.
                 words.resize(least.min(WORDS_MAX).max(words.len()), key);
                 for place in places {
-                    if let Place::Counted(count, _) = place
+                    if let KeyPosition::Counted(count, _) = place
                         && let Some(word) = words.get_mut(count)
                     {
                         *word = "1";

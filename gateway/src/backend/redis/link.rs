@@ -14,7 +14,7 @@ use crate::limits::ADMIN_REPLY_BYTES_MAX;
 use crate::net::stream::Stream;
 use crate::net::tls::TlsError;
 use crate::net::upstream::{CallError, Target};
-use crate::net::wire::Place;
+use crate::net::wire::Location;
 
 impl From<std::io::Error> for CallError {
     fn from(error: std::io::Error) -> CallError {
@@ -32,7 +32,7 @@ impl From<Malformed> for CallError {
 /// certificate does so on clients' connections too; [`Link::identify`] drops any login that the
 /// certificate brings.
 pub(super) fn target(config: &RedisConfig) -> Result<Target, TlsError> {
-    let place = Place::new(&config.host, config.port, |path: &Path, _| path.into());
+    let place = Location::new(&config.host, config.port, |path: &Path, _| path.into());
     let ca = config.ca.as_deref();
     Target::new("Redis", place, &config.host, config.tls, ca)?
         .at(config.address)

@@ -21,7 +21,7 @@ use super::{module_writes, rule_change};
 use crate::config::RedisConfig;
 use crate::fence::admission::{Admitted, Era};
 use crate::fence::set::TicketSet;
-use crate::fence::{Standing, standing};
+use crate::fence::{TokenOrder, standing};
 use crate::net::upstream::CallError;
 use crate::rules::redis::FENCE_KEY;
 
@@ -191,7 +191,7 @@ fn unfit(set: &TicketSet, state: &State, era: Era, horizon: Token) -> Option<Adm
         .find_map(|(ticket, mark)| {
             let mark = mark.as_ref();
             let stale = standing(mark.map(|mark| mark.token), ticket.token);
-            if let Standing::Stale { needed } = stale {
+            if let TokenOrder::Stale { needed } = stale {
                 return Some(Admitted::Stale {
                     lock: ticket.lock.clone(),
                     shown: ticket.token,

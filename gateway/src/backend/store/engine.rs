@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::database::Reopenable;
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{Shown, TicketSet};
-use crate::fence::{Standing, standing};
+use crate::fence::{TokenOrder, standing};
 use crate::limits::{
     FENCES_LISTED_MAX, STORE_BATCH_BYTES_MAX, STORE_BATCH_MAX, STORE_QUEUE_MAX, STORE_REOPEN_PAUSE,
 };
@@ -185,7 +185,7 @@ impl Store {
             let mark = marks
                 .get(ticket.lock.as_str())?
                 .map(|mark| Token(mark.value()));
-            if standing(mark, ticket.token) != Standing::Current {
+            if standing(mark, ticket.token) != TokenOrder::Current {
                 return Ok(false);
             }
         }
@@ -310,7 +310,7 @@ fn raise(marks: &mut Table<'_, &str, u64>, tickets: &TicketSet) -> Result<(), St
     for ticket in tickets.tickets() {
         let lock = ticket.lock.as_str();
         let mark = marks.get(lock)?.map(|mark| Token(mark.value()));
-        if standing(mark, ticket.token) == Standing::Newer {
+        if standing(mark, ticket.token) == TokenOrder::Newer {
             marks.insert(lock, ticket.token.0)?;
         }
     }
@@ -332,8 +332,8 @@ fn check_one(
         .get(ticket.lock.as_str())?
         .map(|mark| Token(mark.value()));
     Ok(match standing(mark, ticket.token) {
-        Standing::Stale { needed } => Err(stale(&ticket.lock, ticket.token, needed)),
-        Standing::Current | Standing::Newer => Ok(()),
+        TokenOrder::Stale { needed } => Err(stale(&ticket.lock, ticket.token, needed)),
+        TokenOrder::Current | TokenOrder::Newer => Ok(()),
     })
 }
 

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::{EtcdCell, encoded, number};
 use crate::limits::ACTIVE_TTL;
-use crate::lock_service::place::{self, Place};
+use crate::lock_service::place::{self, QueuePlace};
 use crate::lock_service::{CellError, Hold};
 
 /// A key under the lock's name, for as long as its lease is renewed.
@@ -61,7 +61,7 @@ pub(super) async fn hold(etcd: EtcdCell, lock: &LockName) -> Result<Box<dyn Hold
     place::hold(place, end(asked, granted.seconds)).await
 }
 
-impl Place for OwnKey {
+impl QueuePlace for OwnKey {
     const LATE: &'static str = "its lease in etcd was not renewed in time";
     const GONE: &'static str = "its key in etcd is not there any more";
 

@@ -9,7 +9,7 @@ use lockd_protocol::types::Token;
 use super::message::{Kind, Refused, Reply, Request};
 use super::session::{Ensemble, Session, barrier};
 use crate::limits::ACTIVE_TTL;
-use crate::lock_service::place::{self, Place};
+use crate::lock_service::place::{self, QueuePlace};
 use crate::lock_service::{CellError, Hold};
 
 /// The share of a session's timeout that the gateway relies on, in thirds. A server reports its
@@ -58,7 +58,7 @@ fn is_missing_parent(replies: &[Reply]) -> bool {
     replies.iter().any(is_missing)
 }
 
-impl Place for Node {
+impl QueuePlace for Node {
     const LATE: &'static str = "its session in ZooKeeper was not renewed in time";
     const GONE: &'static str = "its node in ZooKeeper is not there any more";
 

@@ -5,7 +5,7 @@ use lockd_fence::admission::{Admission, Event as Came, Step};
 use lockd_fence::refusal::Refusal;
 use lockd_fence::set::{Shown, TicketSet};
 use lockd_fence::tickets;
-use lockd_fence::{Standing, standing};
+use lockd_fence::{TokenOrder, standing};
 use lockd_protocol::client::{Acquire, Operation, Query, Wait};
 use lockd_protocol::planted::{self, Planted};
 use lockd_protocol::{LockName, Mode, Token};
@@ -64,7 +64,7 @@ impl World {
     fn admit_from_memory(&mut self, gateway: usize, key: SessionKey, set: &TicketSet) -> Verdict {
         let marks = &mut self.gateways[gateway].marks;
         for shown in set.tickets() {
-            if let Standing::Stale { needed } =
+            if let TokenOrder::Stale { needed } =
                 standing(marks.get(&shown.lock).copied(), shown.token)
             {
                 let why = format!("{shown:?}, needed {needed}");

@@ -11,7 +11,7 @@ use super::members::Members;
 /// The address book: node addresses from sources other than the log. Covers at most the members and
 /// the configured nodes.
 #[derive(Clone, Debug, Default)]
-pub struct Whereabouts {
+pub struct AddressBook {
     configured: BTreeMap<NodeId, HostPort>,
     /// The address at which each node is connected, or to which an operator has since moved it.
     reached: BTreeMap<NodeId, HostPort>,
@@ -24,14 +24,14 @@ pub struct Whereabouts {
     expects_another: bool,
 }
 
-impl Whereabouts {
+impl AddressBook {
     /// Creates an address book from the configured addresses.
     #[must_use]
-    pub fn new(configured: BTreeMap<NodeId, HostPort>) -> Whereabouts {
+    pub fn new(configured: BTreeMap<NodeId, HostPort>) -> AddressBook {
         let reachable = |(_, address): &(NodeId, HostPort)| address.is_reachable();
-        Whereabouts {
+        AddressBook {
             configured: configured.into_iter().filter(reachable).collect(),
-            ..Whereabouts::default()
+            ..AddressBook::default()
         }
     }
 
@@ -67,7 +67,7 @@ impl Whereabouts {
 impl super::Core {
     /// Resets the address book to these configured addresses, which supplement the log's.
     pub fn look_at(&mut self, configured: BTreeMap<NodeId, HostPort>) {
-        self.whereabouts = Whereabouts::new(configured);
+        self.address_book = AddressBook::new(configured);
     }
 
     /// Returns the nodes to dial: the members and a joining node, plus the configured nodes while
@@ -77,30 +77,30 @@ impl super::Core {
         let own = self.settings.node;
         let mut peers: BTreeSet<NodeId> = self.members.keys().copied().collect();
         if !peers.remove(&own) {
-            peers.extend(self.whereabouts.configured.keys().filter(|id| **id != own));
+            peers.extend(self.address_book.configured.keys().filter(|id| **id != own));
         }
-        peers.extend(self.whereabouts.expected.iter().map(|(id, _)| *id));
+        peers.extend(self.address_book.expected.iter().map(|(id, _)| *id));
         peers
     }
 
     /// Records the address of a node that is about to join.
     pub(super) fn expect(&mut self, node: NodeId, address: HostPort) {
         let expected = Some((node, address));
-        if self.whereabouts.expected != expected {
-            self.whereabouts.expected = expected;
-            self.whereabouts.expects_another = true;
+        if self.address_book.expected != expected {
+            self.address_book.expected = expected;
+            self.address_book.expects_another = true;
         }
     }
 
     /// Whether [`Core::expect`] has named another node since this was asked last.
     pub(super) fn expects_another(&mut self) -> bool {
-        std::mem::take(&mut self.whereabouts.expects_another)
+        std::mem::take(&mut self.address_book.expects_another)
     }
 
     /// Returns the addresses to try for a node, best first.
     #[must_use]
     pub fn to_dial(&self, node: NodeId) -> Vec<HostPort> {
-        self.whereabouts.to_dial(node, &self.members)
+        self.address_book.to_dial(node, &self.members)
     }
 
     /// A node was reached at this address.
@@ -118,13 +118,13 @@ impl super::Core {
         self.learn(node, |known| known.announced.insert(node, address));
     }
 
-    fn learn(&mut self, node: NodeId, change: impl FnOnce(&mut Whereabouts) -> Option<HostPort>) {
+    fn learn(&mut self, node: NodeId, change: impl FnOnce(&mut AddressBook) -> Option<HostPort>) {
         let Some(member) = self.members.get(&node) else {
             return;
         };
-        let before = self.whereabouts.told(node, &member.address);
-        change(&mut self.whereabouts);
-        if self.whereabouts.told(node, &member.address) != before {
+        let before = self.address_book.told(node, &member.address);
+        change(&mut self.address_book);
+        if self.address_book.told(node, &member.address) != before {
             self.tell_all_members();
         }
     }
@@ -132,13 +132,13 @@ impl super::Core {
     /// Updates the address book after the members changed from `before`. An operator's move
     /// overrides an observed address.
     pub(super) fn relocate(&mut self, before: &Members) {
-        self.whereabouts.forget_all_but(&self.members);
+        self.address_book.forget_all_but(&self.members);
         for (node, member) in &self.members {
             let moved = before
                 .get(node)
                 .is_some_and(|old| old.address != member.address);
             if moved && let Ok(address) = member.address.parse() {
-                self.whereabouts.reached.insert(*node, address);
+                self.address_book.reached.insert(*node, address);
             }
         }
     }
@@ -163,7 +163,7 @@ mod tests {
 
     #[test]
     fn configured_address_is_tried_before_the_logged_one() {
-        let known = Whereabouts::new([(NodeId(2), address("node-2:7400"))].into());
+        let known = AddressBook::new([(NodeId(2), address("node-2:7400"))].into());
         let to_dial = |log: &str| known.to_dial(NodeId(2), &members(log));
         let both = [address("node-2:7400"), address("10.0.0.2:7400")];
         assert_eq!(to_dial("10.0.0.2:7400"), both);
@@ -173,10 +173,10 @@ mod tests {
 
     #[test]
     fn clients_get_the_most_reliable_known_address() {
-        let told = |known: &Whereabouts| known.told(NodeId(2), "log:1");
-        let mut known = Whereabouts::default();
+        let told = |known: &AddressBook| known.told(NodeId(2), "log:1");
+        let mut known = AddressBook::default();
         assert_eq!(told(&known), "log:1");
-        known = Whereabouts::new([(NodeId(2), address("file:1"))].into());
+        known = AddressBook::new([(NodeId(2), address("file:1"))].into());
         assert_eq!(told(&known), "file:1");
         known.announced.insert(NodeId(2), address("own:1"));
         assert_eq!(told(&known), "own:1");
@@ -188,11 +188,11 @@ mod tests {
 
     #[test]
     fn joining_node_is_dialled_until_the_members_change() {
-        let mut known = Whereabouts {
+        let mut known = AddressBook {
             expected: Some((NodeId(5), address("new:1"))),
-            ..Whereabouts::default()
+            ..AddressBook::default()
         };
-        let to_dial = |known: &Whereabouts| known.to_dial(NodeId(5), &members("log:1"));
+        let to_dial = |known: &AddressBook| known.to_dial(NodeId(5), &members("log:1"));
         assert_eq!(to_dial(&known), [address("new:1")]);
         known.forget_all_but(&members("log:1"));
         assert!(to_dial(&known).is_empty());
@@ -200,7 +200,7 @@ mod tests {
 
     #[test]
     fn wildcard_address_is_never_advertised() {
-        let known = Whereabouts::new([(NodeId(2), address("0.0.0.0:7400"))].into());
+        let known = AddressBook::new([(NodeId(2), address("0.0.0.0:7400"))].into());
         assert_eq!(known.told(NodeId(2), "10.0.0.2:7400"), "10.0.0.2:7400");
         let only = [address("10.0.0.2:7400")];
         assert_eq!(known.to_dial(NodeId(2), &members("10.0.0.2:7400")), only);

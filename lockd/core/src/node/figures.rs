@@ -152,7 +152,7 @@ impl Counts {
 
 /// A snapshot of a node's metrics.
 #[derive(Clone, Debug)]
-pub struct Figures {
+pub struct Metrics {
     /// The status that operators' queries also return.
     pub status: Status,
     /// Whether the node leads and can commit.
@@ -190,7 +190,7 @@ impl Core {
 
     /// Returns this node's current metrics.
     #[must_use]
-    pub fn figures(&self, now: Time) -> Figures {
+    pub fn figures(&self, now: Time) -> Metrics {
         let status = self.status(now);
         let leading = self.leading.as_ref();
         let known = match leading {
@@ -198,7 +198,7 @@ impl Core {
             None => status.decided.max(self.counts.heard_decided.0),
         };
         let (snapshot_bytes, log_bytes) = self.compaction.bytes();
-        Figures {
+        Metrics {
             established: self.is_established(),
             pause: self.pause_left(now),
             counts: self.counts,

@@ -108,7 +108,7 @@ impl Core {
     /// Where clients find a member.
     pub(super) fn address_of(&self, node: NodeId) -> Option<String> {
         let member = self.members.get(&node)?;
-        Some(self.whereabouts.told(node, &member.address))
+        Some(self.address_book.told(node, &member.address))
     }
 
     /// Begins a membership change, or returns the refusal.

@@ -21,7 +21,7 @@ use crate::limits::{
     WATCH_PAGES_PER_TURN_MAX, WATCH_SCANS_PER_TURN_MAX, WATCH_TOLD_PER_TURN_MAX, WATCHES_MAX,
 };
 use crate::state::State;
-use crate::state::holders::Place;
+use crate::state::holders::GrantCursor;
 
 /// A watch: its connection, and its number there.
 type Key = (ConnectionId, u64);
@@ -60,7 +60,7 @@ struct Watch {
 #[cfg_attr(feature = "model", derive(Clone))]
 enum Listed {
     Nothing,
-    UpTo(Place),
+    UpTo(GrantCursor),
     All,
 }
 

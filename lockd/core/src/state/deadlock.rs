@@ -28,15 +28,15 @@ use super::lock::{Hold, Waiter};
 use crate::limits::{DEADLOCK_HOLDERS_MAX, DEADLOCK_STEPS_MAX};
 
 /// Identifies a wait by its place in the queues.
-type Place = u64;
+type WaitId = u64;
 
 /// The waits that must end before a want can be granted.
 #[derive(Debug, Default)]
 struct Need {
     /// All of these waits have to end.
-    every: Vec<Place>,
+    every: Vec<WaitId>,
     /// One of these waits has to end, if there are any.
-    some: Vec<Place>,
+    some: Vec<WaitId>,
 }
 
 /// A waiter and its dependencies at each lock.
@@ -48,7 +48,7 @@ struct Wait<'a> {
 
 impl State {
     /// Returns the cycle that the new wait at `place` closes, if any.
-    pub(super) fn circle(&self, place: Place) -> Option<Vec<InCircle>> {
+    pub(super) fn circle(&self, place: WaitId) -> Option<Vec<InCircle>> {
         let waiter = self.waiters.get(&place)?;
         waiter.owner()?;
         match self.may_be_stuck(waiter) {
@@ -92,7 +92,7 @@ impl State {
     }
 
     /// Returns the cycle that the wait at `place` closes, by examining every wait ahead of it.
-    pub(super) fn search_circle(&self, place: Place) -> Option<Vec<InCircle>> {
+    pub(super) fn search_circle(&self, place: WaitId) -> Option<Vec<InCircle>> {
         let waits = self.waits_from(place)?;
         let stuck = stuck(&waits);
         stuck.contains(&place).then(|| tell(place, &waits, &stuck))
@@ -100,7 +100,7 @@ impl State {
 
     /// Collects every wait on which the one at `place` depends. Returns `None` if there are too
     /// many.
-    fn waits_from(&self, place: Place) -> Option<BTreeMap<Place, Wait<'_>>> {
+    fn waits_from(&self, place: WaitId) -> Option<BTreeMap<WaitId, Wait<'_>>> {
         let (mut waits, mut holders) = (BTreeMap::new(), BTreeMap::new());
         let mut steps = 0;
         let mut look = vec![place];
@@ -131,9 +131,9 @@ impl State {
     /// holders, because both holders and waiters may be many.
     fn need<'a>(
         &self,
-        place: Place,
+        place: WaitId,
         want: &'a Want,
-        holders: &mut BTreeMap<&'a LockName, Vec<Place>>,
+        holders: &mut BTreeMap<&'a LockName, Vec<WaitId>>,
     ) -> Need {
         let mut need = Need::default();
         let Some(lock) = self.locks.get(&want.lock) else {
@@ -174,7 +174,7 @@ impl State {
 
     /// Returns the wait that keeps a holder from releasing. An owner with several waits at once is
     /// not really sequential, so it counts as unblocked.
-    fn waits_meanwhile(&self, hold: &Hold) -> Option<Place> {
+    fn waits_meanwhile(&self, hold: &Hold) -> Option<WaitId> {
         let owner = hold.owner()?;
         let owned = self.sessions.get(&hold.session)?.owned(owner)?;
         let place = *owned.places.first()?;
@@ -183,15 +183,15 @@ impl State {
 }
 
 /// Returns the waits that remain after all satisfiable ones are removed.
-fn stuck(waits: &BTreeMap<Place, Wait<'_>>) -> BTreeSet<Place> {
-    let mut waited_for: BTreeMap<Place, Vec<Place>> = BTreeMap::new();
+fn stuck(waits: &BTreeMap<WaitId, Wait<'_>>) -> BTreeSet<WaitId> {
+    let mut waited_for: BTreeMap<WaitId, Vec<WaitId>> = BTreeMap::new();
     for (place, wait) in waits {
         for other in wait.others() {
             waited_for.entry(other).or_default().push(*place);
         }
     }
-    let mut stuck: BTreeSet<Place> = waits.keys().copied().collect();
-    let mut look: Vec<Place> = waits.keys().copied().collect();
+    let mut stuck: BTreeSet<WaitId> = waits.keys().copied().collect();
+    let mut look: Vec<WaitId> = waits.keys().copied().collect();
     while let Some(place) = look.pop() {
         let ends = waits.get(&place).is_some_and(|wait| wait.can_end(&stuck));
         if ends && stuck.remove(&place) {
@@ -203,12 +203,12 @@ fn stuck(waits: &BTreeMap<Place, Wait<'_>>) -> BTreeSet<Place> {
 
 impl Wait<'_> {
     /// Returns the waits on which this one depends.
-    fn others(&self) -> impl Iterator<Item = Place> {
+    fn others(&self) -> impl Iterator<Item = WaitId> {
         let needs = self.needs.iter().map(|(_, need)| need);
         needs.flat_map(|need| need.every.iter().chain(&need.some).copied())
     }
 
-    fn can_end(&self, stuck: &BTreeSet<Place>) -> bool {
+    fn can_end(&self, stuck: &BTreeSet<WaitId>) -> bool {
         let mut needs = self.needs.iter().map(|(_, need)| need.can_be_met(stuck));
         match self.waiter.acquire.wants {
             Wants::Any(_) => needs.any(|met| met),
@@ -226,15 +226,19 @@ impl Wait<'_> {
 }
 
 impl Need {
-    fn can_be_met(&self, stuck: &BTreeSet<Place>) -> bool {
+    fn can_be_met(&self, stuck: &BTreeSet<WaitId>) -> bool {
         let some = self.some.is_empty() || self.some.iter().any(|place| !stuck.contains(place));
         some && self.every.iter().all(|place| !stuck.contains(place))
     }
 }
 
 /// Returns the shortest cycle through `start` among the stuck waits.
-fn tell(start: Place, waits: &BTreeMap<Place, Wait<'_>>, stuck: &BTreeSet<Place>) -> Vec<InCircle> {
-    let mut came_from: BTreeMap<Place, (Place, InCircle)> = BTreeMap::new();
+fn tell(
+    start: WaitId,
+    waits: &BTreeMap<WaitId, Wait<'_>>,
+    stuck: &BTreeSet<WaitId>,
+) -> Vec<InCircle> {
+    let mut came_from: BTreeMap<WaitId, (WaitId, InCircle)> = BTreeMap::new();
     let mut look = VecDeque::from([start]);
     while let Some(place) = look.pop_front() {
         let Some(wait) = waits.get(&place) else {

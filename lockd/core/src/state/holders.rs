@@ -11,7 +11,7 @@ use super::lock::Lock;
 use crate::limits::LISTED_LOCKS_PER_PAGE_MAX;
 
 /// A cursor: the grant after which a listing continues. Grants are ordered by lock and token.
-pub type Place = (LockName, Token);
+pub type GrantCursor = (LockName, Token);
 
 /// Some of the grants in a scope.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -19,7 +19,7 @@ pub struct HoldersPage {
     /// The grants, in order.
     pub holders: Vec<Holder>,
     /// The cursor for the next page; `None` on the last page.
-    pub next: Option<Place>,
+    pub next: Option<GrantCursor>,
     bytes: usize,
 }
 
@@ -27,7 +27,7 @@ impl State {
     /// Returns one page of the grants in `scope` after a cursor, scanning a bounded number of
     /// locks.
     #[must_use]
-    pub fn holders_page(&self, scope: &Scope, after: Option<&Place>) -> HoldersPage {
+    pub fn holders_page(&self, scope: &Scope, after: Option<&GrantCursor>) -> HoldersPage {
         let mut page = HoldersPage::default();
         let of_first = |name: &LockName| match after {
             Some((lock, token)) if lock == name => *token,

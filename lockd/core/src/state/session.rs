@@ -60,7 +60,7 @@ pub(super) enum Acquisition {
 }
 
 impl Acquisition {
-    /// Place in the queues; `None` once held.
+    /// GrantCursor in the queues; `None` once held.
     pub(super) fn place(&self) -> Option<u64> {
         match self {
             Acquisition::Queued(place) => Some(*place),

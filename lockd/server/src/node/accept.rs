@@ -20,7 +20,7 @@ use tokio::task::{JoinSet, spawn_local, yield_now};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::dial::{expired, is_of_tls};
-use super::handshake_queue::{Crowd, Guests};
+use super::handshake_queue::{Guests, HandshakeQueue};
 use super::incarnations::Refusal;
 use super::revoked::{close_as_revoked, close_when_any_is_revoked, serials_of};
 use super::shell::Shell;
@@ -37,7 +37,7 @@ use crate::limits::{
 /// requests, so if all ran concurrently, none would finish before its client times out.
 pub(super) async fn accept_connections(shell: Rc<Shell>, endpoint: Endpoint) {
     let turns = Arc::new(Semaphore::new(HANDSHAKES_AT_ONCE_MAX));
-    let mut crowd = Crowd::default();
+    let mut crowd = HandshakeQueue::default();
     let mut guests = Guests::default();
     loop {
         tokio::select! {

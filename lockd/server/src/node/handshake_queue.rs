@@ -12,15 +12,15 @@ const SECOND: Duration = Duration::from_secs(1);
 
 /// The queue of waiting connections, with their arrival times.
 #[derive(Debug)]
-pub(super) struct Crowd<T>(VecDeque<(Instant, T)>);
+pub(super) struct HandshakeQueue<T>(VecDeque<(Instant, T)>);
 
-impl<T> Default for Crowd<T> {
-    fn default() -> Crowd<T> {
-        Crowd(VecDeque::new())
+impl<T> Default for HandshakeQueue<T> {
+    fn default() -> HandshakeQueue<T> {
+        HandshakeQueue(VecDeque::new())
     }
 }
 
-impl<T> Crowd<T> {
+impl<T> HandshakeQueue<T> {
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -63,7 +63,7 @@ mod tests {
 
     #[test]
     fn queue_is_fifo_and_drops_timed_out_entries() {
-        let mut crowd = Crowd::default();
+        let mut crowd = HandshakeQueue::default();
         let start = Instant::now();
         for one in 1..=4 {
             let since = start + CROWD_WAIT_MAX * one / 2;
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn full_queue_evicts_the_oldest() {
-        let mut crowd = Crowd::default();
+        let mut crowd = HandshakeQueue::default();
         let now = Instant::now();
         for one in 0..CROWD_MAX {
             assert_eq!(crowd.join(now, one), None);

@@ -16,7 +16,7 @@ use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
 use std::time::{Instant, SystemTime};
 
-use lockd_core::node::figures::Figures;
+use lockd_core::node::figures::Metrics;
 use lockd_runtime::listen::{Address, Listener};
 use lockd_runtime::monitoring::{Page, Site, serve};
 use on_request::OnRequest;
@@ -45,7 +45,7 @@ pub(super) struct Monitoring(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    figures: OnRequest<Figures>,
+    figures: OnRequest<Metrics>,
     log_writes: Histogram,
     /// Expiry of the certificates in use, seconds since 1970.
     certificates: Family<Label, Gauge>,
@@ -65,7 +65,7 @@ impl Monitoring {
     }
 
     /// Copies the metrics if a request is pending. The loop calls this on every turn.
-    pub(super) fn turned(&self, figures: impl FnOnce() -> Figures) {
+    pub(super) fn turned(&self, figures: impl FnOnce() -> Metrics) {
         self.0.figures.turned(figures);
     }
 
@@ -104,7 +104,7 @@ impl Monitoring {
             );
         };
         match path {
-            "/metrics" => Page::figures(&figures::registry(&figures, &self.0)),
+            "/metrics" => Page::metrics(&figures::registry(&figures, &self.0)),
             "/readyz" => ready(&figures),
             _ => Page::state(true, "ok\n".to_owned()),
         }
@@ -112,7 +112,7 @@ impl Monitoring {
 }
 
 /// A node is ready if it knows a leader, which may be itself, and has applied the decided entries.
-fn ready(figures: &Figures) -> Page {
+fn ready(figures: &Metrics) -> Page {
     let status = &figures.status;
     // A leader can commit only once its first entry is decided.
     let leader = status
@@ -179,7 +179,7 @@ fn listen(
     let listened = runtime.block_on(async {
         let listener = Listener::bind(address, SOCKET_MODE).await?;
         let address = listener.address()?;
-        tracing::info!(%address, "figures can be read at /metrics");
+        tracing::info!(%address, "metrics can be read at /metrics");
         let _ = tell.send(Ok(()));
         let page = move |path: &'static str| monitoring.clone().page(path);
         tokio::select! {

@@ -7,7 +7,7 @@ use lockd_client::{Client, ClientConfig};
 use lockd_runtime::reload::Reloads;
 use lockd_runtime::validity::Validity;
 
-use super::figures::Figures;
+use super::figures::Metrics;
 use crate::cli::config::ConfigArgs;
 use crate::cli::exit::Failure;
 
@@ -23,7 +23,7 @@ pub(super) struct Credentials<'a> {
 
 impl Credentials<'_> {
     /// Applies each valid new configuration to the client.
-    pub(super) async fn keep_current(mut self, client: &Client, figures: &Figures) -> Infallible {
+    pub(super) async fn keep_current(mut self, client: &Client, figures: &Metrics) -> Infallible {
         loop {
             let due = tokio::time::timeout(WARNING_INTERVAL, self.reloads.next()).await;
             if due.is_ok() {
@@ -46,7 +46,7 @@ impl Credentials<'_> {
         Ok(())
     }
 
-    pub(super) fn report_expiry(&self, figures: &Figures) {
+    pub(super) fn report_expiry(&self, figures: &Metrics) {
         let ClientConfig {
             certificate, ca, ..
         } = &self.current;

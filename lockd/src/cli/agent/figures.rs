@@ -21,7 +21,7 @@ const PATHS: &[&str] = &["/metrics", "/healthz", "/readyz"];
 
 /// An agent's metrics. Clones share the values.
 #[derive(Clone, Debug)]
-pub(super) struct Figures {
+pub(super) struct Metrics {
     connections: Gauge,
     accepted: Counter,
     holds: Gauge,
@@ -49,9 +49,9 @@ impl Drop for Present {
     }
 }
 
-impl Figures {
-    pub(super) fn new() -> Figures {
-        Figures {
+impl Metrics {
+    pub(super) fn new() -> Metrics {
+        Metrics {
             connections: Gauge::default(),
             accepted: Counter::default(),
             holds: Gauge::default(),
@@ -132,7 +132,7 @@ impl Figures {
         let Some((listener, address)) = metrics else {
             return std::future::pending().await;
         };
-        tracing::info!(%address, "figures can be read at /metrics");
+        tracing::info!(%address, "metrics can be read at /metrics");
         let registry = Arc::new(self.registry());
         let seen = Arc::new(Seen::default());
         let looking = look_again_and_again(&client, &self.cell_up, &seen);
@@ -140,7 +140,7 @@ impl Figures {
             let seen = seen.clone();
             move |path: &'static str| {
                 let page = match path {
-                    "/metrics" => Page::figures(&registry),
+                    "/metrics" => Page::metrics(&registry),
                     "/readyz" => ready(&seen),
                     _ => Page::state(true, "ok\n".to_owned()),
                 };

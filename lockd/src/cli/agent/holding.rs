@@ -12,7 +12,7 @@ use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::answer::{self, Answer};
-use super::figures::Figures;
+use super::figures::Metrics;
 use super::hangups::Lasting;
 
 /// Streams the grant, then periodic confirmations, and finally the loss of the lock, if any.
@@ -21,7 +21,7 @@ pub(super) fn answer(
     guard: LockGuard,
     lasting: Lasting,
     tell_every: Duration,
-    figures: Figures,
+    figures: Metrics,
 ) -> Response<Answer> {
     let (lines, body) = mpsc::channel(1);
     // The channel is empty, so the first line is sent together with the headers.
@@ -40,7 +40,7 @@ async fn hold(
     guard: LockGuard,
     tell_every: Duration,
     lines: mpsc::Sender<Bytes>,
-    figures: Figures,
+    figures: Metrics,
 ) {
     loop {
         let lost = tokio::select! {

@@ -20,7 +20,7 @@ use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 
 use super::answer::{self, Answer};
-use super::figures::Figures;
+use super::figures::Metrics;
 use super::request::{PATH, Refusal, Wanted};
 use crate::limits::AGENT_KEPT_MAX;
 
@@ -37,7 +37,7 @@ const PATIENCE: Duration = Duration::from_secs(3);
 #[derive(Clone)]
 pub(super) struct Keeping {
     kept: Arc<Mutex<HashMap<String, mpsc::Sender<Request>>>>,
-    figures: Figures,
+    figures: Metrics,
 }
 
 /// A later request about a kept lock.
@@ -47,7 +47,7 @@ enum Request {
 }
 
 impl Keeping {
-    pub(super) fn new(figures: Figures) -> Keeping {
+    pub(super) fn new(figures: Metrics) -> Keeping {
         let kept = Arc::default();
         Keeping { kept, figures }
     }
@@ -163,7 +163,7 @@ struct Kept {
     hold: Duration,
     /// The time until which the program was promised the lock.
     until: Time,
-    figures: Figures,
+    figures: Metrics,
 }
 
 impl Kept {
@@ -262,7 +262,7 @@ mod tests {
         let client = client.await.expect("the cell runs");
         let first = client.lock("a").acquire().await.expect("free");
 
-        let keeping = Keeping::new(Figures::new());
+        let keeping = Keeping::new(Metrics::new());
         let wanted = serde_json::from_value(json!({ "lock": "a" })).expect("a request");
         let late = keeping.acquire(client.session(), wanted, AGENT_HOLD_MAX, "late".to_owned());
         let others = async {

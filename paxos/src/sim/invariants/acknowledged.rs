@@ -4,7 +4,7 @@
 //! (Liskov, Cowling, *Viewstamped Replication Revisited*, 2012, section 4: what a quorum has is
 //! in every later view.)
 
-use crate::message::{Body, Standing};
+use crate::message::{Body, SyncState};
 use crate::sim::coverage::Check;
 use crate::sim::invariants::{PerNode, Violation, one_value::OneValue};
 use crate::sim::shadow::Shadow;
@@ -30,8 +30,8 @@ impl AcknowledgedSurvives {
         let spoken = match body {
             Body::Promise(promise) => (promise.accepted, promise.end),
             Body::Accepted(accepted) => match accepted.standing {
-                Standing::Synced { persisted, .. } => (accepted.ballot, persisted),
-                Standing::Unsynced { .. } => return Ok(false),
+                SyncState::Synced { persisted, .. } => (accepted.ballot, persisted),
+                SyncState::Unsynced { .. } => return Ok(false),
             },
             _ => return Ok(false),
         };

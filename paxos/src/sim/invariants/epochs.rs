@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use crate::membership::Membership;
-use crate::message::{Body, Standing};
+use crate::message::{Body, SyncState};
 use crate::sim::coverage::{Check, Coverage};
 use crate::sim::invariants::Violation;
 use crate::sim::shadow::Shadow;
@@ -73,8 +73,8 @@ impl Epochs {
             Body::Prepare(prepare) => prepare.ballot,
             Body::Promise(promise) => promise.ballot,
             Body::Accepted(accepted) => match accepted.standing {
-                Standing::Synced { .. } => accepted.ballot,
-                Standing::Unsynced { .. } => return Ok(()),
+                SyncState::Synced { .. } => accepted.ballot,
+                SyncState::Unsynced { .. } => return Ok(()),
             },
             _ => return Ok(()),
         };

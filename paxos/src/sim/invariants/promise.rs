@@ -3,7 +3,7 @@
 //! (Lamport, *Paxos Made Simple*, 2001, section 2.5: an acceptor remembers the highest promise
 //! and acceptance even if it fails and restarts.)
 
-use crate::message::{Body, Standing};
+use crate::message::{Body, SyncState};
 use crate::sim::coverage::Check;
 use crate::sim::invariants::{PerNode, Violation};
 use crate::sim::shadow::Shadow;
@@ -44,8 +44,8 @@ impl PromiseKept {
             Body::Prepare(prepare) => prepare.ballot,
             Body::Promise(promise) => promise.ballot,
             Body::Accepted(accepted) => match accepted.standing {
-                Standing::Synced { .. } => accepted.ballot,
-                Standing::Unsynced { .. } => return Ok(false),
+                SyncState::Synced { .. } => accepted.ballot,
+                SyncState::Unsynced { .. } => return Ok(false),
             },
             _ => return Ok(false),
         };

@@ -1,10 +1,10 @@
 //! Tests of a node's metrics.
 
 use super::*;
-use crate::node::figures::{Figures, RefusalKind};
+use crate::node::figures::{Metrics, RefusalKind};
 
 impl Cell {
-    fn figures(&self, node: NodeId) -> Figures {
+    fn figures(&self, node: NodeId) -> Metrics {
         self.cores[&node].figures(self.now)
     }
 }

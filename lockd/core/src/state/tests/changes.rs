@@ -1,7 +1,7 @@
 //! Changes of holds: each is reported once, in order, under the next number.
 
 use super::*;
-use crate::state::holders::Place;
+use crate::state::holders::GrantCursor;
 
 #[test]
 fn release_is_reported_before_the_next_grant() {
@@ -98,7 +98,7 @@ fn a_retry_changes_nothing() {
 /// Every grant in a scope, page by page.
 fn all(state: &State, scope: &Scope) -> (Vec<(String, u64)>, usize) {
     let (mut holders, mut pages) = (Vec::new(), 0);
-    let mut after: Option<Place> = None;
+    let mut after: Option<GrantCursor> = None;
     loop {
         let page = state.holders_page(scope, after.as_ref());
         pages += 1;

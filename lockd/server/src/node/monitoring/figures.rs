@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 use std::time::SystemTime;
 
-use lockd_core::node::figures::{Figures, RefusalKind};
+use lockd_core::node::figures::{Metrics, RefusalKind};
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
@@ -14,7 +14,7 @@ use prometheus_client::registry::{Registry, Unit};
 use super::{Label, Shared};
 
 /// Builds a registry with the current values of all metrics.
-pub(super) fn registry(figures: &Figures, shared: &Shared) -> Registry {
+pub(super) fn registry(figures: &Metrics, shared: &Shared) -> Registry {
     let status = &figures.status;
     let labels = [
         ("cell", status.cell.to_string()),
@@ -57,7 +57,7 @@ pub(super) fn registry(figures: &Figures, shared: &Shared) -> Registry {
 /// Name, help and value.
 type Row = (&'static str, &'static str, u64);
 
-fn states(figures: &Figures) -> Vec<Row> {
+fn states(figures: &Metrics) -> Vec<Row> {
     let status = &figures.status;
     let leader = status.leader.map_or(0, |node| node.0);
     let log = (status.log_end + 1).saturating_sub(status.log_first);
@@ -102,7 +102,7 @@ fn states(figures: &Figures) -> Vec<Row> {
     ]
 }
 
-fn sizes(figures: &Figures) -> [Row; 3] {
+fn sizes(figures: &Metrics) -> [Row; 3] {
     [
         (
             "pending_commands",
@@ -118,7 +118,7 @@ fn sizes(figures: &Figures) -> [Row; 3] {
     ]
 }
 
-fn counts(figures: &Figures) -> Vec<Row> {
+fn counts(figures: &Metrics) -> Vec<Row> {
     let (status, counts) = (&figures.status, &figures.counts);
     vec![
         ("accepted", "Client connections so far", figures.accepted),
@@ -163,7 +163,7 @@ fn counts(figures: &Figures) -> Vec<Row> {
     ]
 }
 
-fn losses(figures: &Figures) -> Family<Label, Counter> {
+fn losses(figures: &Metrics) -> Family<Label, Counter> {
     let counts = &figures.counts;
     let reasons = [
         ("expired", counts.expired_grants),
@@ -172,7 +172,7 @@ fn losses(figures: &Figures) -> Family<Label, Counter> {
     counters("reason", reasons)
 }
 
-fn refusals(figures: &Figures) -> Family<Label, Counter> {
+fn refusals(figures: &Metrics) -> Family<Label, Counter> {
     let count = |kind: RefusalKind| (kind.word(), figures.refusals.count(kind));
     counters("reason", RefusalKind::ALL.map(count))
 }
@@ -190,7 +190,7 @@ fn counters<const N: usize>(
 }
 
 /// Registers the lag and the silence of each peer, as seen by the leader.
-fn register_peers(all: &mut Registry, figures: &Figures) {
+fn register_peers(all: &mut Registry, figures: &Metrics) {
     let status = &figures.status;
     let lag = Family::<Label, Gauge>::default();
     let silence = Family::<Label, Gauge<f64, std::sync::atomic::AtomicU64>>::default();
