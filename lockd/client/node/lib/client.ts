@@ -100,11 +100,11 @@ export class Client {
     const lock = await this.lock(name, options);
     try {
       const result = await work(lock);
-      await lock.release();
+      await lock.endBlock();
       return result;
     } finally {
       // What `work` has thrown says more than a release that fails. A second one does nothing.
-      await lock.release().catch(() => {});
+      await lock.endBlock().catch(() => {});
     }
   }
 

@@ -7,7 +7,7 @@ import { checked, InvalidArgument, LockLost } from './errors.js';
 import { fenced, type Work } from './fenced.js';
 import type { Grant } from './grant.js';
 import { type Connection, show } from './tickets.js';
-import { begin, type Transaction } from './transaction.js';
+import { OpenTransactions, type Transaction } from './transaction.js';
 
 /** A lock is held until it is released, not until the garbage collector finds it. */
 const held = new Set<Lock>();
@@ -31,6 +31,7 @@ export class Lock {
   readonly slot: number;
 
   readonly #grant: Grant;
+  readonly #transactions: OpenTransactions;
   #lost: AbortController | undefined;
 
   /** @internal */
@@ -41,6 +42,7 @@ export class Lock {
     this.ticket = grant.held.ticket;
     this.slot = grant.held.slot;
     this.#grant = grant;
+    this.#transactions = new OpenTransactions(grant);
     held.add(this);
   }
 
@@ -108,7 +110,7 @@ export class Lock {
     if (third !== undefined) {
       throw new InvalidArgument('`fenced` takes the function before the options');
     }
-    return await begin(this.#grant, database, optionsOf(second));
+    return await this.#transactions.begin(database, optionsOf(second));
   }
 
   /**
@@ -134,9 +136,27 @@ export class Lock {
     await this.#grant.release();
   }
 
-  async [Symbol.asyncDispose](): Promise<void> {
+  /**
+   * Releases the lock at the end of its block. Rolls back the transactions that the block left
+   * open, which would hold the lock and their connections indefinitely, and then throws.
+   *
+   * @internal
+   */
+  async endBlock(): Promise<void> {
+    const leftOpen = await this.#transactions.abandon();
     try {
       await this.release();
+    } catch (error) {
+      throw leftOpen ?? error;
+    }
+    if (leftOpen !== undefined) {
+      throw leftOpen;
+    }
+  }
+
+  async [Symbol.asyncDispose](): Promise<void> {
+    try {
+      await this.endBlock();
     } catch (error) {
       // The block may end with the same error: JavaScript would hide both in a `SuppressedError`.
       if (!(this.#grant.isTold && error instanceof LockLost)) {

@@ -1,7 +1,7 @@
 /** `fenced` for `await using`: the callback form, suspended until the block decides. */
 
 import type { TransactionOptions } from './drivers/driver.js';
-import { DefiniteError } from './errors.js';
+import { DefiniteError, InvalidArgument } from './errors.js';
 import { fenced } from './fenced.js';
 import type { Grant } from './grant.js';
 
@@ -56,30 +56,81 @@ export class Transaction<C> {
   }
 }
 
-/** @internal */
-export function begin<C>(
-  grant: Grant,
-  target: object,
-  options: TransactionOptions,
-): Promise<Transaction<C>> {
-  return new Promise((begun, failed) => {
-    let transactional = true;
-    const suspend = (connection: object) =>
-      new Promise<void>((commit, rollBack) => {
-        const end = async (commits: boolean) => {
-          if (commits) {
-            commit();
-            return await running;
+/**
+ * The transactions that one lock has begun without a callback and that the program has not ended.
+ * An enclosing transaction that the lock has only joined belongs to the lock that began it.
+ *
+ * @internal
+ */
+export class OpenTransactions {
+  readonly #grant: Grant;
+  readonly #open = new Set<Entry>();
+
+  constructor(grant: Grant) {
+    this.#grant = grant;
+  }
+
+  begin<C>(target: object, options: TransactionOptions): Promise<Transaction<C>> {
+    const entry: Entry = { transactional: true };
+    this.#open.add(entry);
+    return new Promise((begun, failed) => {
+      const suspend = (connection: object) =>
+        new Promise<void>((commit, rollBack) => {
+          if (!this.#open.has(entry)) {
+            throw this.#leftOpen(entry);
           }
-          rollBack(new RolledBack('a nested `fenced` block was rolled back'));
-          // A rollback that fails closes the connection, which has the same effect.
-          await running.catch(() => {});
-        };
-        begun(new Transaction(connection as C, transactional, end));
+          const end = async (commits: boolean) => {
+            this.#open.delete(entry);
+            if (commits) {
+              commit();
+              return await running;
+            }
+            rollBack(new RolledBack('a nested `fenced` block was rolled back'));
+            // A rollback that fails closes the connection, which has the same effect.
+            await running.catch(() => {});
+          };
+          const transaction = new Transaction(connection as C, entry.transactional, end);
+          entry.transaction = transaction;
+          begun(transaction);
+        });
+      const running = fenced(this.#grant, target, suspend, options, (it) => {
+        entry.transactional = it;
       });
-    const running = fenced(grant, target, suspend, options, (it) => {
-      transactional = it;
+      running.catch((error) => {
+        this.#open.delete(entry);
+        failed(error);
+      });
     });
-    running.catch(failed);
-  });
+  }
+
+  /**
+   * Rolls all back, innermost first, and returns the error to report if any was open. A transaction
+   * that still waits for its connection rolls back later, as the caller may occupy the pool.
+   */
+  async abandon(): Promise<InvalidArgument | undefined> {
+    const entries = [...this.#open].reverse();
+    this.#open.clear();
+    for (const { transaction } of entries) {
+      await transaction?.rollback();
+    }
+    const reported = entries.find((entry) => entry.transactional) ?? entries[0];
+    return reported && this.#leftOpen(reported);
+  }
+
+  #leftOpen({ transactional }: Entry): InvalidArgument {
+    const outcome = transactional
+      ? 'was rolled back'
+      : 'was closed (Redis has no rollback, so its commands have taken effect)';
+    return new InvalidArgument(
+      `lock ${this.#grant.name}: a \`fenced\` transaction was still open at the end of the ` +
+        `lock's block, and ${outcome}: use \`await lock.fenced(database, work)\`, or ` +
+        'declare the transaction with `await using` and call `commit()`',
+    );
+  }
+}
+
+interface Entry {
+  transactional: boolean;
+  /** Missing until the transaction has begun. */
+  transaction?: Transaction<unknown>;
 }

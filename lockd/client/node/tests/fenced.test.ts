@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { once } from 'node:events';
 import { describe, type TestContext, test } from 'node:test';
 import { Redis } from 'ioredis';
-import { InvalidArgument, LockLost, NoGateway } from 'lockd';
+import { currentLock, InvalidArgument, type Lock, LockLost, NoGateway } from 'lockd';
 import { startCell } from 'lockd/testing';
 import mysql from 'mysql2';
 import pg from 'pg';
@@ -70,6 +70,33 @@ for (const [name, [server, connect]] of Object.entries(LIBRARIES)) {
       }
       await assertNoTicket(library, order);
       assert.deepEqual(await library.ledger(order), [...unlessRolledBack([1n]), 2n]);
+    });
+
+    test('the end of a lock rolls back a transaction left open', async (test) => {
+      const [library, order] = [await open(test), ++lastOrder];
+      const name = `orders/${order}`;
+      const leak = async (lock: Lock) => {
+        const transaction = await lock.fenced(library.target);
+        await library.appendOn(transaction.connection)(order, 1n);
+      };
+      const dispose = async () => {
+        await using lock = await own.lock(name);
+        await leak(lock);
+      };
+      const fail = (lock: Lock) => leak(lock).then(() => Promise.reject(new Error('no disk')));
+      const advice = server === 'redis' ? /taken effect.*await using/ : /rolled back.*await using/;
+      // There are more blocks than the pool has connections, so each must return its own.
+      for (const [block, error] of [
+        [() => own.withLock(name, {}, leak), advice],
+        [own.locked(name)(() => leak(currentLock())), advice],
+        [dispose, advice],
+        [() => own.withLock(name, {}, fail), /no disk/],
+      ] as const) {
+        await assert.rejects(block, error);
+        assert.deepEqual((await own.who(name)).holders, []);
+      }
+      await assertNoTicket(library, order);
+      assert.deepEqual(await library.ledger(order), unlessRolledBack([1n, 1n, 1n, 1n]));
     });
 
     for (const hasWritten of [false, true]) {
@@ -171,6 +198,46 @@ test('a failure of a nested block rolls everything back', async (test) => {
   await assert.rejects(work, /no disk/);
   const { rows } = await pool.query('SELECT 1 FROM ledger WHERE order_id = $1', [outer.order]);
   assert.deepEqual(rows, []);
+});
+
+test('a nested block leaves the enclosing transaction open', async (test) => {
+  const [pool, { lock }, inner] = [pgPool(ports.postgres), await lockOrder(), ++lastOrder];
+  test.after(() => pool.end());
+  const name = `orders/${inner}`;
+  await using transaction = await lock.fenced(pool);
+  await own.withLock(name, {}, async (nested) => {
+    await using joined = await nested.fenced(transaction.connection);
+    await joined.connection.query(insert(inner));
+    await joined.commit();
+  });
+  assert.equal((await own.who(name)).holders.length, 1);
+  await transaction.commit();
+  assert.equal((await own.who(name)).holders.length, 0);
+  assert.equal((await pool.query('SELECT 1 FROM ledger WHERE order_id = $1', [inner])).rowCount, 1);
+});
+
+test('a nested transaction left open prevents the commit', async (test) => {
+  const [pool, { lock }] = [pgPool(ports.postgres), await lockOrder()];
+  test.after(() => pool.end());
+  const name = `orders/${++lastOrder}`;
+  const leak = () => own.withLock(name, {}, (nested) => nested.fenced(pool));
+  const work = lock.fenced(pool, () => assert.rejects(leak, /still open/));
+  await assert.rejects(work, /nested `fenced` block was rolled back/);
+  assert.deepEqual((await own.who(name)).holders, []);
+});
+
+test('a transaction that begins after its lock ends rolls back', async (test) => {
+  const [pool, { lock }] = [pgPool(ports.postgres), await lockOrder()];
+  test.after(() => pool.end());
+  const occupied = [await pool.connect(), await pool.connect()];
+  const late = assert.rejects(lock.fenced(pool), /still open/);
+  await assert.rejects(lock[Symbol.asyncDispose](), /still open/);
+  for (const connection of occupied) {
+    connection.release();
+  }
+  await late;
+  assert.equal(pool.idleCount, 2);
+  assert.deepEqual((await own.who(lock.name)).holders, []);
 });
 
 test('a statement in `await using` throws LockLost', async (test) => {
