@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from databases import Server
 
 SQL = [kind for kind in libraries.ALL if kind.kind != "redis"]
+POSTGRES = [kind for kind in libraries.ALL if kind.kind == "postgres"]
 ASYNC = [kind for kind in libraries.ALL if issubclass(kind, libraries.Async)]
 
 
@@ -186,3 +187,56 @@ def test_a_nested_lock_is_kept_until_the_commit(
 
     library.run(scenario())
     assert [written(server, order) for order in (first, second, third)] == [[1], [2], []]
+
+
+@pytest.mark.parametrize("kind", POSTGRES)
+def test_an_ignored_error_is_reported(client: lockd.Client, server: Server, library: Any) -> None:
+    order = next(ORDERS)
+    aborted = pytest.raises(lockd.DefiniteError, match="ignored the error")
+
+    async def ignore_an_error(lock: lockd.Lock, outer: object = None) -> None:
+        with aborted:
+            async with library.fenced(lock, outer) as handle:
+                await library.execute(handle, library.insert(order, 1))
+                with pytest.raises(Exception, match="division by zero"):
+                    await library.execute(handle, "select 1 / 0")
+
+    async def scenario() -> None:
+        async with library.lock(client, order) as lock:
+            await ignore_an_error(lock)
+            async with library.fenced(lock) as handle:
+                await ignore_an_error(lock, handle)
+                await library.execute(handle, library.insert(order, 2))
+
+    library.run(scenario())
+    assert written(server, order) == [2]
+
+
+@pytest.mark.parametrize("kind", [it for it in ASYNC if it in SQL])
+def test_a_child_task_joins_only_by_the_handle(
+    client: lockd.Client, server: Server, library: Any
+) -> None:
+    order = next(ORDERS)
+
+    async def write(lock: lockd.Lock, token: int, outer: object = None) -> None:
+        async with library.fenced(lock, outer) as handle:
+            await library.execute(handle, library.insert(order, token))
+
+    async def write_later(lock: lockd.Lock, has_ended: asyncio.Event) -> None:
+        await has_ended.wait()
+        await write(lock, 3)
+
+    async def scenario() -> None:
+        has_ended = asyncio.Event()
+        async with library.lock(client, order) as lock:
+            with pytest.raises(KeyError):
+                async with library.fenced(lock) as handle:
+                    await asyncio.create_task(write(lock, 1))
+                    await asyncio.create_task(write(lock, 2, handle))
+                    background = asyncio.create_task(write_later(lock, has_ended))
+                    raise KeyError
+            has_ended.set()
+            await background
+
+    library.run(scenario())
+    assert written(server, order) == [1, 3]

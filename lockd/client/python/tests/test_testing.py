@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING
 
 import pytest
 import sqlalchemy
+import sqlalchemy.orm
 
 import lockd
 import lockd.testing
@@ -102,3 +105,41 @@ def test_a_decorator_reports_misuse_at_import() -> None:
         client.lock("job")(lambda: (yield))
     with pytest.raises(TypeError, match="name of a lock is a str"):
         client.lock(lambda: None)
+
+
+def test_the_testing_module_loads_on_first_use() -> None:
+    source = "import lockd, sys; assert 'pytest' not in sys.modules; lockd.testing.Cell().close()"
+    subprocess.run([sys.executable, "-c", source], check=True)
+    assert not hasattr(lockd, "tseting")
+
+
+def test_another_client_finds_a_kept_lock_taken(lockd_cell: Cell) -> None:
+    engine = sqlalchemy.create_engine("sqlite://")
+    with sqlalchemy.orm.Session(engine) as session, session.begin():
+        with client.lock("job") as lock, lock.fenced(session):
+            pass
+        with pytest.raises(lockd.NotAvailable):
+            lockd_cell.client().lock("job", wait=0).acquire()
+    engine.dispose()
+
+
+def test_an_acquisition_fences_with_its_own_lock(lockd_cell: Cell) -> None:
+    engine, lock = sqlalchemy.create_engine("sqlite://"), client.lock("job")
+    with lock, lock.fenced(engine) as session:
+        session.execute(sqlalchemy.text("create table jobs as select 1 as id"))
+    with pytest.raises(RuntimeError, match="does not hold the lock"):
+        lock.fenced(engine)
+    lock.acquire()
+    with lock.fenced(engine) as session:
+        assert session.scalar(sqlalchemy.text("select id from jobs")) == 1
+    lockd_cell.lose("job")
+    with ThreadPoolExecutor(1) as successor:
+        with pytest.raises(RuntimeError, match="does not hold the lock"):
+            successor.submit(lock.fenced, engine).result()
+        successor.submit(lock.acquire).result()
+        with pytest.raises(lockd.LockLost), lock.fenced(engine):
+            pytest.fail("the block has run")
+        successor.submit(lock.release).result()
+    with pytest.raises(lockd.LockLost):
+        lock.release()
+    engine.dispose()

@@ -10,6 +10,9 @@ Methods that wait have an async twin whose name begins with `a`; `with` and `asy
 same locks.
 """
 
+from importlib import import_module
+from typing import TYPE_CHECKING
+
 from lockd._acquisition import Acquisition
 from lockd._client import Client, connect
 from lockd._election import Election, Leader
@@ -53,3 +56,13 @@ __all__ = [
     "Who",
     "connect",
 ]
+
+if TYPE_CHECKING:
+    from lockd import testing as testing
+else:
+
+    def __getattr__(name: str) -> object:
+        # Imported at its first use, because it imports pytest.
+        if name == "testing":
+            return import_module("lockd.testing")
+        raise AttributeError(f"module 'lockd' has no attribute {name!r}")

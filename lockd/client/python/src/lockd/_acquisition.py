@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterator, Mapping
 
     from lockd import _lockd
+    from lockd._fenced import Fenced
     from lockd._sessions import Sessions
 
 T = TypeVar("T")
@@ -44,7 +45,9 @@ class Acquisition:
         self._sessions = sessions
         self._wanted = wanted
         self._options = options
+        # The lock of the `with` block, and the thread or task that entered the block.
         self._hold: Hold | None = None
+        self._entered_by: object = None
         # Held from before the lock is waited for until the end of the block.
         self._block = threading.Lock()
         # The results of `acquire()` and `await`, each with the thread or task that asked.
@@ -64,6 +67,18 @@ class Acquisition:
 
     async def arelease(self) -> None:
         await self._take_kept().arelease()
+
+    def fenced(self, database: object) -> Fenced:
+        """Call `Lock.fenced` on the lock that this thread or task has acquired."""
+        actor = current_actor()
+        # Never another actor's lock: a late holder would write under its successor's ticket.
+        for hold, its_actor in [(self._hold, self._entered_by), *self._kept.copy().items()][::-1]:
+            if hold is not None and its_actor is actor and not hold.is_released:
+                return Lock(hold).fenced(database)
+        raise RuntimeError(
+            "this thread or task does not hold the lock: call `acquire()` first, or call `fenced` "
+            "on the lock that `acquire()` returned"
+        )
 
     def __call__(self, function: Callable[..., T]) -> Callable[..., T]:
         """Decorate a function or coroutine function, so that each call holds the lock.
@@ -131,7 +146,7 @@ class Acquisition:
     def _request(self, session: _lockd.Session) -> _lockd.Operation[_lockd.Held]:
         begin, names, shared, is_any = self._wanted
         if not is_any and self._options.get("owner") is None:
-            check_not_deferred([*names, *shared])
+            check_not_deferred(session, [*names, *shared])
         return begin(session, names, shared).acquire(**self._options)
 
     def _keep(self, hold: Hold) -> Lock:
@@ -165,6 +180,7 @@ class Acquisition:
         """Refuse other blocks, whose lock would take the place of this one's."""
         if not self._block.acquire(blocking=False):
             raise RuntimeError("it is in use: call `client.lock(..)` again for each `with` block")
+        self._entered_by = current_actor()
         try:
             yield
         except BaseException:

@@ -11,7 +11,8 @@ import contextlib
 from typing import TYPE_CHECKING, Any
 
 from lockd import _lockd
-from lockd._errors import Error
+from lockd._errors import Error, LockLost
+from lockd._refusals import is_stale, lock_lost, may_be_fence
 from lockd._waiting import current_actor
 
 if TYPE_CHECKING:
@@ -30,12 +31,41 @@ class Transaction:
         self.blocks: list[Block] = []
         # The keys of this transaction in `_OPEN`.
         self.keys = keys
+        # Whether the program has committed a part of its work inside the block.
+        self.has_committed = False
+
+    @property
+    def holds(self) -> list[Hold]:
+        return list(dict.fromkeys(block.hold for block in self.blocks))
 
     def tickets(self) -> str:
         holds = [block.hold for block in self.blocks if not block.hold.is_test]
         # A reentrant lock has the same token in each of its holds.
         unique = {(hold.name, hold.tokens[hold.name]): hold.held.ticket for hold in holds}
         return " ".join(unique.values())
+
+    def check(self) -> None:
+        """Raise `LockLost` if one of the locks is lost."""
+        for hold in self.holds:
+            if (reason := hold.lost.reason) is not None:
+                raise self._lost(f"lock {hold.name}: {reason}")
+
+    def loss(self, error: BaseException, holds: list[Hold]) -> LockLost | None:
+        """Return the `LockLost` that replaces a driver's error, if the fence caused the error."""
+        if is_stale(error) or (may_be_fence(error) and any(it.is_taken_away() for it in holds)):
+            return self._lost(str(lock_lost(holds, error)))
+        return None
+
+    async def loss_async(self, error: BaseException, holds: list[Hold]) -> LockLost | None:
+        if is_stale(error) or (
+            may_be_fence(error) and any([await it.is_taken_away_async() for it in holds])
+        ):
+            return self._lost(str(lock_lost(holds, error)))
+        return None
+
+    def _lost(self, message: str) -> LockLost:
+        kept = "; the work before the block's last `commit()` stays committed"
+        return LockLost(message + kept if self.has_committed else message)
 
     def end(self) -> None:
         _release(self.close())
@@ -85,8 +115,7 @@ class Block:
 
     @property
     def holds(self) -> list[Hold]:
-        holds = [block.hold for block in self.transaction.blocks]
-        return list(dict.fromkeys([*holds, self.hold]))
+        return list(dict.fromkeys([*self.transaction.holds, self.hold]))
 
     def tickets(self) -> str:
         """Return the tickets to present. They are empty for the locks of a test cell."""
@@ -102,8 +131,8 @@ class Block:
                 _OPEN[_key(handle)] = self.transaction
 
     def check(self) -> None:
-        for hold in self.holds:
-            hold.check_not_lost()
+        self.transaction.check()
+        self.hold.check_not_lost()
 
     def withdraw(self) -> None:
         """Take this block's tickets out of the set, because no uncommitted write needs them."""

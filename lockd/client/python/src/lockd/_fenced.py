@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from lockd import _drivers
 from lockd._block import Block
-from lockd._refusals import is_stale, lock_lost, may_be_fence
+from lockd._refusals import hiding_tickets
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
@@ -66,15 +66,13 @@ def _fenced(hold: Hold, target: object) -> Iterator[Any]:
         raise TypeError(f"{type(target)} belongs to asyncio: use `async with lock.fenced(..)`")
     block = Block(hold, *driver.resolve(target))
     try:
-        with driver.transaction(block.target, block) as handle:
+        with hiding_tickets(), driver.transaction(block.target, block) as handle:
             block.begin(handle)
             yield handle
             block.check()
     except Exception as error:
-        if is_stale(error) or (
-            may_be_fence(error) and any(it.is_taken_away() for it in block.holds)
-        ):
-            raise lock_lost(block.holds, error) from error
+        if lost := block.transaction.loss(error, block.holds):
+            raise lost from error
         raise
     finally:
         block.end()
@@ -87,15 +85,14 @@ async def _fenced_async(hold: Hold, target: object) -> AsyncIterator[Any]:
         raise TypeError(f"{type(target)} does not belong to asyncio: use `with lock.fenced(..)`")
     block = Block(hold, *driver.resolve(target))
     try:
-        async with driver.transaction_async(block.target, block) as handle:
-            block.begin(handle)
-            yield handle
-            block.check()
+        with hiding_tickets():
+            async with driver.transaction_async(block.target, block) as handle:
+                block.begin(handle)
+                yield handle
+                block.check()
     except Exception as error:
-        if is_stale(error) or (
-            may_be_fence(error) and any([await it.is_taken_away_async() for it in block.holds])
-        ):
-            raise lock_lost(block.holds, error) from error
+        if lost := await block.transaction.loss_async(error, block.holds):
+            raise lost from error
         raise
     finally:
         await block.end_async()

@@ -36,7 +36,7 @@ class Hold:
         self.is_released = False
         # Whether `show` has presented the ticket on some connection.
         self.is_shown = False
-        self._session = session
+        self.session = session
         # The end of the program closes the sessions as long as a lock refers to them.
         self._sessions = sessions
         self._pins: set[object] = set()
@@ -81,13 +81,13 @@ class Hold:
         """Ask the cell, because the database may notice a new holder before this client does."""
         with contextlib.suppress(Error, TimeoutError):
             if not self.lost.is_set():
-                return self._is_missing(who(wait(self._session.who(self.name), QUERY_SECONDS_MAX)))
+                return self._is_missing(who(wait(self.session.who(self.name), QUERY_SECONDS_MAX)))
         return self.lost.is_set()
 
     async def is_taken_away_async(self) -> bool:
         with contextlib.suppress(Error, asyncio.TimeoutError):
             if not self.lost.is_set():
-                query = wait_async(self._session.who(self.name))
+                query = wait_async(self.session.who(self.name))
                 return self._is_missing(who(await asyncio.wait_for(query, QUERY_SECONDS_MAX)))
         return self.lost.is_set()
 
@@ -96,10 +96,11 @@ class Hold:
         return found is None or all(it.token != self.tokens[self.name] for it in found.holders)
 
 
-def check_not_deferred(names: Iterable[str]) -> None:
+def check_not_deferred(session: Session, names: Iterable[str]) -> None:
     """Refuse a wait for a lock that only the caller's own open transaction keeps."""
     for hold, actor in _DEFERRED.copy().items():
-        if actor is current_actor() and any(it in hold.tokens for it in names):
+        is_own = hold.session is session and actor is current_actor()
+        if is_own and any(it in hold.tokens for it in names):
             raise Deadlock(
                 f"lock {hold.name} is kept until the enclosing transaction ends, because `fenced` "
                 "used it there: acquire it once for the whole transaction"

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from lockd import _drivers
 from lockd._fenced import Fenced
+from lockd._refusals import hiding_tickets
 from lockd._waiting import wait, wait_async
 
 if TYPE_CHECKING:
@@ -68,7 +69,8 @@ class Lock:
         self.check()
         if not self._hold.is_test:
             self._hold.is_shown = True
-            driver.show(connection, self._hold)
+            with hiding_tickets():
+                driver.show(connection, self._hold)
 
     async def ashow(self, connection: object) -> None:
         """Do the same as `show` for asyncpg, or the asyncio classes of the other libraries."""
@@ -78,7 +80,8 @@ class Lock:
         self.check()
         if not self._hold.is_test:
             self._hold.is_shown = True
-            await driver.show_async(connection, self._hold)
+            with hiding_tickets():
+                await driver.show_async(connection, self._hold)
 
     def check(self) -> None:
         """Raise `LockLost` unless the lock is held: for work in steps."""

@@ -1,7 +1,9 @@
-"""Recognizes the fence's refusals among the errors of database libraries."""
+"""Recognizes the fence's refusals among the errors of database libraries, and hides tickets."""
 
 from __future__ import annotations
 
+import re
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from lockd import _drivers
@@ -20,6 +22,9 @@ _POSTGRES_ENDED = ("57P01", "40001")
 # Closed, changed since last read, interrupted, killed, server gone, and lost during a query.
 _MYSQL_ENDED = (0, 1020, 1317, 1927, 2006, 2013)
 _MYSQL_REFUSED = 1644
+
+# Also matches the start of a ticket, because Redis truncates the arguments that it quotes.
+_TICKET = re.compile(r"\blk1\.[\w.-]+")
 
 
 def is_stale(error: BaseException) -> bool:
@@ -55,6 +60,30 @@ def lock_lost_and_driver_error(hold: Hold, error: BaseException) -> BaseExceptio
     both.args = error.args
     vars(both).update(vars(error))
     return both
+
+
+@contextmanager
+def hiding_tickets() -> Iterator[None]:
+    """Remove tickets from a library's errors, which may quote a statement and its parameters."""
+    try:
+        yield
+    except Exception as error:
+        for found in _driver_errors(error):
+            found.args = _hide(found.args)
+            # SQLAlchemy builds its message from these attributes.
+            for name in vars(found).keys() & {"statement", "params"}:
+                setattr(found, name, _hide(getattr(found, name)))
+        raise
+
+
+def _hide(value: Any) -> Any:
+    if isinstance(value, str) and _TICKET.search(value):
+        return _TICKET.sub("<hidden>", value)
+    if type(value) is tuple:
+        return tuple(map(_hide, value))
+    if type(value) is dict:
+        return {key: _hide(it) for key, it in value.items()}
+    return value
 
 
 def _driver_errors(error: BaseException) -> Iterator[BaseException]:

@@ -35,9 +35,19 @@ async def transaction_async(target: Any, block: Block) -> AsyncIterator[Any]:
         if tickets := block.tickets():
             sql.require(sql.postgres_accepted(await target.fetchval(_PRESENT, tickets)))
         yield target
+        await _check_not_aborted(target)
         await transaction.commit()
     except BaseException:
         await _roll_back(target, transaction, block)
+        raise
+
+
+async def _check_not_aborted(connection: Any) -> None:
+    try:
+        await connection.execute(sql.POSTGRES_PROBE)
+    except Exception as error:
+        if getattr(error, "sqlstate", None) == sql.POSTGRES_ABORTED:
+            raise sql.aborted() from None
         raise
 
 

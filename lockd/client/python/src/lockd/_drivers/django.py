@@ -13,7 +13,7 @@ from lockd._shown import forget
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from lockd._block import Block
+    from lockd._block import Block, Transaction
     from lockd._hold import Hold
 
 _db = import_module("django.db")
@@ -41,8 +41,17 @@ def transaction(connection: Any, block: Block) -> Iterator[Any]:
             _present(connection, tickets)
         if joins:
             block.is_joined = True
-            _after_transaction(connection, block.transaction.end)
+            _follow_transaction(connection, block.transaction)
         yield connection
+        if _is_aborted(connection):
+            raise sql.aborted()
+
+
+def _is_aborted(connection: Any) -> bool:
+    """Return whether the atomic block would end in a rollback without an error."""
+    if connection.needs_rollback or connection.closed_in_transaction:
+        return True
+    return connection.vendor == "postgresql" and sql.postgres_is_aborted(connection.connection)
 
 
 def _present(connection: Any, tickets: str) -> None:
@@ -53,8 +62,11 @@ def _present(connection: Any, tickets: str) -> None:
         sql.require(present[connection.vendor](cursor, tickets))
 
 
-def _after_transaction(connection: Any, call: Callable[[], None]) -> None:
-    """Call once when the enclosing transaction ends. Django has a hook only for commits."""
+def _follow_transaction(connection: Any, joined: Transaction) -> None:
+    """Check the locks before the enclosing transaction commits, and end `joined` with it.
+
+    This replaces methods of the connection, because Django's only hook runs after a commit.
+    """
     originals = {name: getattr(connection, name) for name in ("commit", "rollback", "close")}
     patched = {name: it for name, it in vars(connection).items() if name in originals}
 
@@ -63,16 +75,25 @@ def _after_transaction(connection: Any, call: Callable[[], None]) -> None:
             vars(connection).pop(name, None)
         vars(connection).update(patched)
 
+    def commit() -> None:
+        try:
+            with sql.committing(originals["commit"], originals["rollback"], originals["close"]):
+                joined.check()
+        except _db.Error as error:
+            if lost := joined.loss(error, joined.holds):
+                raise lost from error
+            raise
+
     def ending(name: str) -> Callable[[], None]:
         def end() -> None:
             # Inside an atomic block, Django refuses the other two and the transaction continues.
             is_end = name == "close" or not connection.in_atomic_block
             try:
-                originals[name]()
+                (commit if is_end and name == "commit" else originals[name])()
             finally:
                 if is_end:
                     restore()
-                    call()
+                    joined.end()
 
         return end
 

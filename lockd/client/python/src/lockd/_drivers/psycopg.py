@@ -95,7 +95,7 @@ def _is_idle(connection: Any) -> bool:
 
 
 def _check_not_aborted(connection: Any) -> None:
-    if connection.info.transaction_status == TransactionStatus.INERROR:
+    if sql.postgres_is_aborted(connection):
         raise sql.aborted()
 
 

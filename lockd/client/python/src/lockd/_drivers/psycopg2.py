@@ -37,7 +37,7 @@ def transaction(target: Any, block: Block) -> Iterator[Any]:
             with _cursor(target) as cursor:
                 sql.require(sql.present_postgres(cursor, tickets))
         yield target
-        if target.get_transaction_status() == _extensions.TRANSACTION_STATUS_INERROR:
+        if sql.postgres_is_aborted(target):
             raise sql.aborted()
 
 

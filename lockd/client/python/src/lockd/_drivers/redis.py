@@ -17,6 +17,7 @@ import redis
 import redis.asyncio
 
 from lockd._drivers import sql
+from lockd._refusals import hiding_tickets
 from lockd._shown import Shown, claim
 
 if TYPE_CHECKING:
@@ -222,10 +223,10 @@ async def _send_async(connection: Any, tickets: str) -> None:
 @contextmanager
 def _through_gateway() -> Iterator[None]:
     try:
-        yield
+        with hiding_tickets():
+            yield
     except redis.ResponseError as error:
         if "unknown command" in str(error):
-            # The server's message repeats the ticket.
             raise sql.no_gateway("Redis") from None
         raise
 
@@ -234,11 +235,20 @@ def _through_gateway() -> Iterator[None]:
 _CARRIERS: WeakKeyDictionary[object, list[Shown]] = WeakKeyDictionary()
 
 
+class _Ticket(str):
+    """Hides a ticket from the error of a pipeline, which quotes the failed command."""
+
+    __slots__ = ()
+
+    def __str__(self) -> str:
+        return "<hidden>"
+
+
 def show(client: Any, hold: Hold) -> None:
     pool = _shared_pool(client)
     tickets = claim(_carrier(client), hold)
     if pool is None:
-        client.execute_command("FENCE", "TICKET", *tickets.split())
+        client.execute_command("FENCE", "TICKET", *map(_Ticket, tickets.split()))
         return
     _hook(pool, is_async=False)
     connection = pool.get_connection(*_COMMAND)
@@ -253,7 +263,7 @@ async def show_async(client: Any, hold: Hold) -> None:
     pool = _shared_pool(client)
     tickets = claim(_carrier(client), hold)
     if pool is None:
-        await client.execute_command("FENCE", "TICKET", *tickets.split())
+        await client.execute_command("FENCE", "TICKET", *map(_Ticket, tickets.split()))
         return
     _hook(pool, is_async=True)
     connection = await pool.get_connection(*_COMMAND)

@@ -16,7 +16,17 @@ if TYPE_CHECKING:
 POSTGRES_RESET = "RESET fence.ticket"
 # A gateway keeps the session's tickets from the server, so only a bare server returns them.
 POSTGRES_ECHO = "SELECT current_setting('fence.ticket', true)"
+# Fails with `POSTGRES_ABORTED` after an error, for drivers that do not report that state.
+POSTGRES_PROBE = "SELECT 1"
+POSTGRES_ABORTED = "25P02"
 MYSQL_RESET = "SET @fence_ticket = ''"
+
+_PQTRANS_INERROR = 3
+
+
+def postgres_is_aborted(connection: Any) -> bool:
+    """Return whether COMMIT would roll back on a connection of psycopg or psycopg2."""
+    return bool(connection.info.transaction_status == _PQTRANS_INERROR)
 
 
 def postgres_for_transaction(placeholder: str) -> str:
@@ -78,8 +88,8 @@ def in_transaction_block() -> InvalidArgument:
 
 def aborted() -> DefiniteError:
     return DefiniteError(
-        "the fenced transaction was rolled back, because a statement failed and the block ignored "
-        "the error: let it propagate, or put the statement in a savepoint"
+        "the fenced block's uncommitted work was rolled back, because a statement failed and the "
+        "block ignored the error: let it propagate, or put the statement in a savepoint"
     )
 
 

@@ -4,17 +4,21 @@ from __future__ import annotations
 
 from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
 
-from sqlalchemy import event, orm, text, util
+from sqlalchemy import event, exc, orm, text, util
 from sqlalchemy.engine import Connection, Engine
 
 from lockd import _drivers
 from lockd._drivers import sql
 from lockd._errors import InvalidArgument
+from lockd._refusals import hiding_tickets
 from lockd._shown import forget
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterator
+    from collections.abc import AsyncIterator, Iterator
+
+    from sqlalchemy.engine import ExceptionContext
 
     from lockd._block import Block, Transaction
     from lockd._hold import Hold
@@ -23,6 +27,9 @@ _PRESENT = text(sql.postgres_for_transaction(":tickets"))
 
 # The key under which this module keeps its state in the `info` of sessions and connections.
 _INFO = "lockd"
+
+# The connections of callers' transactions that a block has joined.
+_JOINED: WeakKeyDictionary[Connection, Transaction] = WeakKeyDictionary()
 
 
 def resolve(target: Any) -> tuple[object, bool]:
@@ -35,7 +42,7 @@ def resolve(target: Any) -> tuple[object, bool]:
 @contextmanager
 def transaction(target: Any, block: Block) -> Iterator[Any]:
     if isinstance(target, (orm.Session, Connection)):
-        with _fence(target, block, block.transaction.end):
+        with _fence(target, block):
             yield target
         return
     # Objects stay readable after the block, when their session is closed.
@@ -57,7 +64,7 @@ async def transaction_async(target: Any, block: Block) -> AsyncIterator[Any]:
             yield session
         return
     inner = target.sync_session if isinstance(target, AsyncSession) else target.sync_connection
-    fence = _fence(inner, block, lambda: util.await_only(block.transaction.end_async()))
+    fence = _fence(inner, block)
     await target.run_sync(lambda _: fence.__enter__())
     try:
         yield target
@@ -68,12 +75,12 @@ async def transaction_async(target: Any, block: Block) -> AsyncIterator[Any]:
 
 
 @contextmanager
-def _fence(target: Any, block: Block, end: Callable[[], None]) -> Iterator[None]:
+def _fence(target: Any, block: Block) -> Iterator[None]:
     if isinstance(target, Connection):
         with _fence_connection(target, block):
             yield
     else:
-        with _fence_session(target, block, end):
+        with _fence_session(target, block):
             yield
 
 
@@ -85,20 +92,23 @@ def _fence_connection(connection: Connection, block: Block) -> Iterator[None]:
     with sql.committing(ends.commit, ends.rollback, connection.invalidate):
         _present(connection, block.tickets())
         yield
+        _check_not_aborted(connection)
 
 
 @contextmanager
-def _fence_session(session: orm.Session, block: Block, end: Callable[[], None]) -> Iterator[None]:
+def _fence_session(session: orm.Session, block: Block) -> Iterator[None]:
     if block.is_nested or _has_explicit_transaction(session):
         # Before the savepoint, which flushes pending changes.
-        _present(session.connection(), block.tickets())
+        connection = session.connection()
+        _present(connection, block.tickets())
         if not block.is_nested:
             block.is_joined = True
-            _Listener.of(session).on_end = end
+            _Listener.of(session).join(connection, block.transaction)
         savepoint = session.begin_nested()
         with sql.committing(savepoint.commit, savepoint.rollback, session.invalidate):
             session.expire_all()
             yield
+            _check_session(session, connection if savepoint.is_active else None)
         return
     bind = session.bind
     is_external = isinstance(bind, Connection) and bind.in_transaction()
@@ -112,12 +122,41 @@ def _fence_session(session: orm.Session, block: Block, end: Callable[[], None]) 
         session.expire_all()
         listener = _Listener.of(session)
         listener.presenting = connection.engine, block.transaction
+        listener.connection = connection
         try:
             yield
+            _check_session(session, listener.connection)
             # After a commit in the block, this may begin the last transaction.
             session.flush()
         finally:
-            listener.presenting = None
+            listener.presenting = listener.connection = None
+
+
+def _check_session(session: orm.Session, connection: Connection | None) -> None:
+    # A failed flush deactivates the session.
+    if not session.is_active:
+        raise sql.aborted()
+    if connection is not None:
+        _check_not_aborted(connection)
+
+
+def _check_not_aborted(connection: Connection) -> None:
+    """Raise an error if PostgreSQL would turn the COMMIT into a ROLLBACK."""
+    if connection.dialect.name != "postgresql" or not connection.in_transaction():
+        return
+    if connection.invalidated:
+        raise sql.aborted()
+    inner = connection.connection.driver_connection
+    if _drivers.package_of(inner) in ("psycopg", "psycopg2"):
+        if sql.postgres_is_aborted(inner):
+            raise sql.aborted()
+        return
+    try:
+        connection.exec_driver_sql(sql.POSTGRES_PROBE).close()
+    except exc.DBAPIError as error:
+        if getattr(error.orig, "sqlstate", None) == sql.POSTGRES_ABORTED:
+            raise sql.aborted() from None
+        raise
 
 
 def _has_explicit_transaction(session: orm.Session) -> bool:
@@ -133,7 +172,10 @@ class _Listener:
     def __init__(self) -> None:
         # Set during a block, so that it can continue after `session.commit()`.
         self.presenting: tuple[Engine, Transaction] | None = None
-        self.on_end: Callable[[], None] | None = None
+        # The connection of that block's current transaction.
+        self.connection: Connection | None = None
+        # Set from a block inside the caller's transaction until that transaction ends.
+        self.joined: tuple[Connection, Transaction] | None = None
 
     @staticmethod
     def of(session: orm.Session) -> _Listener:
@@ -141,19 +183,57 @@ class _Listener:
         if listener is None:
             listener = session.info[_INFO] = _Listener()
             event.listen(session, "after_begin", listener.began)
+            event.listen(session, "before_commit", listener.committing)
+            event.listen(session, "after_commit", listener.committed)
             event.listen(session, "after_transaction_end", listener.ended)
         return listener
 
+    def join(self, connection: Connection, joined: Transaction) -> None:
+        self.joined = connection, joined
+        _JOINED[connection] = joined
+        if not event.contains(connection.dialect, "handle_error", _translate):
+            event.listen(connection.dialect, "handle_error", _translate, retval=True)
+
     def began(self, _: object, begun: orm.SessionTransaction, connection: Connection) -> None:
         if self.presenting and self.presenting[0] is connection.engine and not begun.nested:
+            self.connection = connection
             _present(connection, self.presenting[1].tickets())
 
+    def committing(self, session: orm.Session) -> None:
+        if current := self.presenting or self.joined:
+            current[1].check()
+        if self.connection is not None and not session.in_nested_transaction():
+            _check_not_aborted(self.connection)
+
+    def committed(self, session: orm.Session) -> None:
+        if self.presenting and not session.in_nested_transaction():
+            self.presenting[1].has_committed = True
+
     def ended(self, _: object, ended: orm.SessionTransaction) -> None:
-        if ended.parent is None and self.on_end is not None:
-            end, self.on_end = self.on_end, None
-            end()
+        if ended.parent is not None:
+            return
+        self.connection = None
+        if self.joined is not None:
+            (connection, joined), self.joined = self.joined, None
+            _JOINED.pop(connection, None)
+            if connection.dialect.is_async:
+                util.await_only(joined.end_async())
+            else:
+                joined.end()
 
 
+def _translate(context: ExceptionContext) -> BaseException | None:
+    """Return `LockLost` for the fence's errors in a joined transaction, also after its block."""
+    joined = None if context.connection is None else _JOINED.get(context.connection)
+    if joined is None:
+        return None
+    error = context.original_exception
+    if context.dialect.is_async:
+        return util.await_only(joined.loss_async(error, joined.holds))
+    return joined.loss(error, joined.holds)
+
+
+@hiding_tickets()
 def _present(connection: Connection, tickets: str) -> None:
     if not tickets:
         return
