@@ -241,7 +241,7 @@ mod tests {
         let found = findings(&[
             ("paxos", &[("redb", None), ("paxos", Some("dev"))]),
             ("lockd", &[("paxos", None), ("tokio", None)]),
-            ("gateway", &[("lockd", None)]),
+            ("gateway", &[("lockd-protocol", None)]),
         ]);
         assert_eq!(found, Vec::<String>::new());
     }
