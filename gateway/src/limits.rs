@@ -250,6 +250,9 @@ pub const DRAIN_NOTICE: Duration = Duration::from_secs(5);
 /// Pause between two checks that the fence still holds while the gateway serves.
 pub const RECHECK_PAUSE: Duration = Duration::from_secs(15);
 
+/// Pause between two checks while the fence is open and clients are waiting for its repair.
+pub const RECHECK_OPEN_PAUSE: Duration = Duration::from_secs(1);
+
 /// Timeout of one periodic check of the fence.
 pub const RECHECK_TIMEOUT: Duration = Duration::from_secs(10);
 

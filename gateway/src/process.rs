@@ -223,8 +223,10 @@ impl Server {
     /// Serves until the future is dropped.
     async fn serve(&mut self) {
         let mut hangups = signals::hangups();
-        let mut next_look = Instant::now() + RECHECK_PAUSE;
+        let mut last_look = Instant::now();
         loop {
+            let health = self.gateway.standing();
+            let next_look = last_look + health.map_or(RECHECK_PAUSE, |it| it.recheck_pause());
             let hangup = async {
                 match &mut hangups {
                     Some(hangups) => hangups.recv().await,
@@ -249,7 +251,7 @@ impl Server {
                 // A server that has vanished must not delay the switch to its successor.
                 let changed = Following::changed(self.following.as_ref());
                 tokio::select! {
-                    () = self.look_again() => next_look = Instant::now() + RECHECK_PAUSE,
+                    () = self.look_again() => last_look = Instant::now(),
                     () = changed => {}
                 }
             }

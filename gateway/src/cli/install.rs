@@ -19,14 +19,11 @@ pub(super) fn run(file: &Path, print: bool, admin: Option<&str>) -> Result<(), F
         Upstream::Postgres(config) if print => print!("{}", postgres::sql::install(&config)),
         Upstream::Postgres(config) => {
             print_findings(&into_postgres(&config, admin)?);
-            let tables = config.guards.len();
             match config.policy {
-                Policy::Require if config.guards.iter().any(TableRule::has_schema_pattern) => {
-                    println!("installed; {tables} guard rules hold");
-                }
-                Policy::Require => println!("installed; {tables} tables are under guard"),
+                Policy::Require => print_installed(&config.guards),
                 Policy::Observe => println!(
-                    "installed; the fence only OBSERVES {tables} guard rules, and refuses nothing"
+                    "installed; the fence only OBSERVES {} guard rules, and refuses nothing",
+                    config.guards.len()
                 ),
             }
         }
@@ -34,7 +31,7 @@ pub(super) fn run(file: &Path, print: bool, admin: Option<&str>) -> Result<(), F
         Upstream::Mysql(config) => {
             let notes = runtime()?.block_on(mysql::install::install(&config, admin))?;
             print_findings(&notes);
-            println!("installed; {} tables are under guard", config.guards.len());
+            print_installed(&config.guards);
         }
         Upstream::Redis(config) if print => print!("{}", redis::install::text(&config)),
         Upstream::Redis(config) => {
@@ -45,6 +42,15 @@ pub(super) fn run(file: &Path, print: bool, admin: Option<&str>) -> Result<(), F
         Upstream::Store(_) | Upstream::Http(_) => return Err(nothing_to_install(file)),
     }
     Ok(())
+}
+
+/// Prints the final status. A rule with a pattern stands for any number of tables.
+fn print_installed(rules: &[TableRule]) {
+    if rules.iter().any(TableRule::has_schema_pattern) {
+        println!("installed; {} guard rules hold", rules.len());
+    } else {
+        println!("installed; {} tables are under guard", rules.len());
+    }
 }
 
 pub(super) fn into_postgres(

@@ -5,8 +5,11 @@
 //! `serve` refuses to start, and a running gateway ends its sessions and refuses new ones until the
 //! fence is mended.
 
+use std::time::Duration;
+
 use tokio::sync::watch;
 
+use crate::limits::{RECHECK_OPEN_PAUSE, RECHECK_PAUSE};
 use crate::telemetry::Telemetry;
 use crate::telemetry::findings::{Finding, Severity};
 
@@ -27,6 +30,14 @@ impl FenceHealth {
     /// Returns the reason to refuse all clients, if writes would bypass the fence.
     pub(crate) fn objection(&self) -> Option<String> {
         objection(&self.findings.borrow())
+    }
+
+    /// Returns the pause between the last check and the next one.
+    pub(crate) fn recheck_pause(&self) -> Duration {
+        match self.objection() {
+            Some(_) => RECHECK_OPEN_PAUSE,
+            None => RECHECK_PAUSE,
+        }
     }
 
     /// Subscribes to changes of the findings.
@@ -122,6 +133,16 @@ mod tests {
         );
         standing.update(Vec::new(), &telemetry);
         assert_eq!(standing.objection(), None);
+    }
+
+    #[test]
+    fn only_an_open_fence_is_checked_every_second() {
+        let (health, telemetry) = (FenceHealth::default(), telemetry());
+        let open = Finding::problem("orders is not under guard", "install");
+        health.update(vec![open.clone()], &telemetry);
+        assert_eq!(health.recheck_pause(), Duration::from_secs(1));
+        health.update(vec![open.harmless()], &telemetry);
+        assert_eq!(health.recheck_pause(), RECHECK_PAUSE);
     }
 
     #[tokio::test]

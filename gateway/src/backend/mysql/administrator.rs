@@ -15,6 +15,9 @@ use crate::net::upstream::InstallError;
 /// Another session uses the object: a lock wait timed out, or lost a deadlock.
 const IN_USE: [u16; 2] = [1205, 1213];
 
+/// The account lacks a privilege: on a database, a table or a routine, or a global one like SUPER.
+const DENIED: [u16; 5] = [1044, 1142, 1227, 1370, 1419];
+
 /// For this long a change only takes its lock if it is free. A waiting change holds up all later
 /// statements, and deadlocks with a transaction that has read the table and then writes it. MySQL
 /// has no such mode, and always waits for a second.
@@ -97,7 +100,7 @@ impl Administrator {
         parameters: impl Into<Params>,
     ) -> Result<Vec<T>, InstallError> {
         let rows = connection::ask(&mut self.conn, sql, parameters.into()).await;
-        let rows = rows.map_err(|error| server_error(&error))?;
+        let rows = rows.map_err(|error| refused(&error))?;
         let read = |row: Row| {
             T::from_row_opt(row)
                 .map_err(|_| InstallError::Missing(format!("unexpected answer to: {sql}")))
@@ -119,7 +122,7 @@ impl Administrator {
                 Err(Error::Server(error)) if IN_USE.contains(&error.code) => {}
                 done => {
                     self.wait_at_most(1).await?;
-                    return Ok(done.map_err(|error| server_error(&error))?);
+                    return done.map_err(|error| refused(&error));
                 }
             }
             // A procedure may have stopped within its transaction.
@@ -190,6 +193,18 @@ impl Administrator {
              Use the configuration of the server that you mean"
                 .into(),
         ))
+    }
+}
+
+/// Reports a missing privilege as such. For the gateway's own calls it means a missing fence.
+fn refused(error: &Error) -> InstallError {
+    match error {
+        Error::Server(reason) if DENIED.contains(&reason.code) => InstallError::Missing(format!(
+            "this account lacks the rights to change the fence ({}); name an administrator in \
+             --admin, as mysql://user:password@host",
+            reason.message
+        )),
+        other => server_error(other).into(),
     }
 }
 

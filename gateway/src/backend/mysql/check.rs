@@ -6,7 +6,6 @@ use mysql_async::{Conn, Params, Row};
 
 use super::connection::{self, field, server_error};
 use super::guard::{self, EVENTS, Trigger, is_own_schema};
-use super::install::guard_sql;
 use super::script::{VERSION, VERSION_PREFIX};
 use super::topology::{self, Settings};
 use crate::config::{MysqlConfig, UpstreamTls};
@@ -248,14 +247,22 @@ impl Checked {
             );
             return Ok(tables);
         }
+        let mut has_match = false;
         for row in &self
             .rows("call fence.look_at_schemas(?)", (&rule.table,))
             .await?
         {
             let schema: String = field(row, 0)?;
-            if !is_own_schema(&schema) && rule_for(rules, &schema, &rule.table) == Some(rule) {
+            if is_own_schema(&schema) {
+                continue;
+            }
+            has_match |= rule.matches(&schema, &rule.table);
+            if rule_for(rules, &schema, &rule.table) == Some(rule) {
                 tables.push((rule.in_schema(&schema), !field::<bool>(row, 1)?));
             }
+        }
+        if !has_match {
+            self.findings.push(guard::unmatched_pattern(rule));
         }
         Ok(tables)
     }
@@ -268,11 +275,17 @@ impl Checked {
             // Version 3 does not tell a dropped table from a view.
             let was_guarded = self.ever_guarded.iter().any(|table| names(rule, table));
             if was_guarded && self.version == VERSION {
-                let what = format!("{rule} was under guard and has been dropped");
-                self.harmless(what, "remove its guard rule");
+                let what = format!("{rule} was under guard and has been dropped or renamed");
+                self.harmless(
+                    what,
+                    "remove its guard rule, or change it and run `gateway install`",
+                );
             } else {
                 let what = format!("there is no table {rule}, or it is not under guard");
-                self.problem(what, guard_sql(rule));
+                self.problem(
+                    what,
+                    format!("check the name in its guard rule, and {INSTALL}"),
+                );
             }
             return Ok(false);
         };
@@ -285,12 +298,6 @@ impl Checked {
             };
             EVENTS.iter().all(has)
         };
-        if is_new && !all(Trigger::enforces) {
-            // A new tenant must not end the sessions of all others.
-            let what = format!("{rule} matches a pattern and is not under guard yet");
-            self.harmless(what, INSTALL);
-            return Ok(false);
-        }
         if field::<String>(first, 5).is_ok_and(|kind| kind == "VIEW") {
             let what =
                 format!("{rule} is a view, and writes through it pass no guard of this rule");
@@ -298,6 +305,13 @@ impl Checked {
                 what,
                 "name the table behind it in the rule, and run `gateway install`",
             );
+            return Ok(false);
+        }
+        if is_new && !all(Trigger::enforces) {
+            // The grants that the fence can list do not prove that nobody can write the table:
+            // they omit column privileges, and views and routines with a definer's rights.
+            let what = format!("{rule} matches a pattern and is not under guard yet");
+            self.problem(what, INSTALL);
             return Ok(false);
         }
         let engine: Option<String> = field(first, 0)?;
@@ -310,9 +324,10 @@ impl Checked {
         }
         if !all(Trigger::enforces) {
             let what = format!("{rule} is not under guard, or not as its rule says");
-            self.problem(what, guard_sql(rule));
+            self.problem(what, INSTALL);
         } else if !all(Trigger::is_current) {
-            let what = format!("the guard of {rule} has another version or migration lock");
+            let what =
+                format!("the guard of {rule} has another version, table name or migration lock");
             self.harmless(what, INSTALL);
         }
         Ok(true)

@@ -148,6 +148,13 @@ pub(super) fn renewal(
         }
     }
     statements.extend(has_stand_in.then(|| drop_trigger(&rule.schema, &stand_in)));
+    // A renamed table keeps the triggers of its former name, which would outlive a change of its
+    // rule. Some servers ignore the case of a trigger's name.
+    let own = [guard, stand_in].map(|name| name.to_lowercase());
+    let former = present
+        .iter()
+        .filter(|it| it.event == event && !own.contains(&it.name.to_lowercase()));
+    statements.extend(former.map(|it| drop_trigger(&rule.schema, &it.name)));
     statements
 }
 
@@ -176,6 +183,12 @@ pub(super) fn columns(lock: &TableLock) -> Vec<&str> {
         Piece::Text(_) => None,
     });
     columns.collect()
+}
+
+/// Reports a pattern of schemas that matches no table, because it may be misspelt.
+pub(super) fn unmatched_pattern(rule: &TableRule) -> Finding {
+    let remedy = "correct the guard rule, unless its tables are yet to be created";
+    Finding::note(format!("no table matches {rule}"), Some(remedy.into()))
 }
 
 /// Warns of a key column in which different texts are equal, because each text names its own lock.

@@ -41,8 +41,7 @@ pub fn sql(config: &MysqlConfig) -> String {
 }
 
 /// Returns the script that puts one table under guard.
-#[must_use]
-pub fn guard_sql(rule: &TableRule) -> String {
+fn guard_sql(rule: &TableRule) -> String {
     let triggers = EVENTS.iter().flat_map(|event| guard::replace(rule, event));
     let statements = guard::grants(rule).into_iter().chain(triggers);
     statements.map(|statement| statement + DELIMITER).collect()

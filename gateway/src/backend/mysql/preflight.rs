@@ -70,10 +70,13 @@ pub(super) async fn plan(
             continue;
         }
         let sql = "select table_schema from information_schema.tables where table_name = ?";
-        for schema in admin.rows::<String>(sql, (&rule.table,)).await? {
-            if !is_own_schema(&schema)
-                && rule_for(&config.guards, &schema, &rule.table) == Some(rule)
-            {
+        let mut schemas: Vec<String> = admin.rows(sql, (&rule.table,)).await?;
+        schemas.retain(|schema| !is_own_schema(schema) && rule.matches(schema, &rule.table));
+        if schemas.is_empty() {
+            plan.notes.push(guard::unmatched_pattern(rule));
+        }
+        for schema in schemas {
+            if rule_for(&config.guards, &schema, &rule.table) == Some(rule) {
                 plan.add(admin, rule.in_schema(&schema)).await?;
             }
         }

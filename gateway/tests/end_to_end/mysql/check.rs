@@ -112,6 +112,37 @@ async fn the_check_says_how_to_free_an_unlisted_table() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_commands_report_a_pattern_without_tables() {
+    let mut bed = MysqlBed::alone().await;
+    bed.add_rule("tennant_*.orders", "orders/%");
+    write_config(&bed, &bed.config_text());
+    let url = bed.server.url("root", "");
+    for command in [&["install", "--admin", &url][..], &["check"]] {
+        let (code, text) = gateway(&bed, command);
+        let has_note = text.contains("note: no table matches tennant_*.orders");
+        assert!(
+            code == Some(0) && has_note && text.contains("3 guard rules"),
+            "{text}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn uninstall_without_rights_asks_for_an_administrator() {
+    let bed = MysqlBed::alone().await;
+    write_config(&bed, &bed.config_text());
+    let url = bed.server.url("app", "");
+    for command in [&["uninstall", "--admin", &url][..], &["uninstall"]] {
+        let (code, text) = gateway(&bed, command);
+        assert!(
+            code == Some(1) && text.contains("lacks the rights"),
+            "{text}"
+        );
+    }
+    assert_eq!(gateway(&bed, &["check"]).0, Some(0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_commands_report_a_missing_or_broken_fence() {
     let bed = MysqlBed::on(Arc::new(start_server(&[]))).await;
     write_config(&bed, &bed.config_text());
@@ -125,7 +156,10 @@ async fn the_commands_report_a_missing_or_broken_fence() {
         .await
         .unwrap();
     let (code, text) = gateway(&bed, &["check"]);
-    assert!(code == Some(1) && text.contains("fence_d_orders"), "{text}");
+    assert!(
+        code == Some(1) && text.contains("as its rule says\n    run `gateway install`\n"),
+        "{text}"
+    );
     let (code, text) = gateway(&bed, &["serve"]);
     assert!(code == Some(1) && text.contains("gateway check"), "{text}");
     // The printed script, run by the command-line client, installs the same fence.

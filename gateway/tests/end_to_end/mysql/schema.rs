@@ -111,7 +111,7 @@ const FINDINGS: [(&str, &str, Class, &str); 19] = [
     ),
     (
         "drop table stock",
-        "stock was under guard and has been dropped",
+        "stock was under guard and has been dropped or renamed",
         Class::Harmless,
         "",
     ),
@@ -302,7 +302,7 @@ async fn a_pattern_guards_every_matching_schema() {
     let config = bed.mysql();
     assert_eq!(
         found(&config, "tenant_b.bills matches").await,
-        (Class::Harmless, false)
+        (Class::Stops, true)
     );
     bed.install().await;
     let mut app = bed.bypass().await;
@@ -330,6 +330,70 @@ async fn a_pattern_guards_every_matching_schema() {
         found(&config, "tenant_b.bills is not under guard").await,
         (Class::Stops, true)
     );
+}
+
+/// Returns the statements of the manual's first SQL block that contains these words.
+fn recipe(words: &str) -> Vec<&'static str> {
+    let manual = include_str!("../../../../docs/gateway/mariadb.md");
+    let mut blocks = manual
+        .split("```")
+        .filter_map(|it| it.strip_prefix("sql\n"));
+    let block = blocks.find(|block| block.contains(words)).expect(words);
+    block.split_terminator(";\n").collect()
+}
+
+/// Asserts that gateways keep serving, and that only the current holder can write row 1.
+async fn assert_fenced(bed: &MysqlBed, table: &str, token: u64) {
+    let findings = check(&bed.mysql()).await.unwrap();
+    assert!(findings.iter().all(|it| !it.opens), "{findings:#?}");
+    let gateway = bed.gateway().await;
+    let (mut old, mut new) = (bed.app(&gateway).await, bed.app(&gateway).await);
+    let write = format!("replace into {table} (id) values (1)");
+    assert_eq!(code(&mut old, &write).await, "FN002");
+    run_all(&mut old, &[&bed.show(&[("orders/1", token)])]).await;
+    run_all(&mut new, &[&bed.show(&[("orders/1", token + 1)]), &write]).await;
+    assert_eq!(code(&mut old, &write).await, "FN001");
+}
+
+/// Installs with one more rule, which the serving configuration does not get.
+async fn install_also(bed: &mut MysqlBed, table: &str, lock: &str) {
+    let rules = bed.rules.clone();
+    bed.add_rule(table, lock);
+    bed.install().await;
+    bed.rules = rules;
+}
+
+#[tokio::test]
+async fn the_manuals_new_tenant_has_no_gap_or_outage() {
+    let mut bed = MysqlBed::alone().await;
+    let mut admin = bed.admin().await;
+    run_all(&mut admin, &["grant all on `tenant\\_%`.* to app"]).await;
+    bed.add_rule("tenant_*.orders", "orders/{id}");
+    bed.install().await;
+    run_all(&mut admin, &recipe("create database tenant_g")).await;
+    let findings = check(&bed.mysql()).await.unwrap();
+    assert!(findings.iter().all(|it| !it.opens), "{findings:#?}");
+    install_also(&mut bed, "tenant_g.orders_new", "orders/{id}").await;
+    run_all(&mut admin, &recipe("rename table tenant_g")).await;
+    assert_fenced(&bed, "tenant_g.orders", 10).await;
+    bed.install().await;
+    run_all(&mut admin, &recipe("revoke select, trigger")).await;
+    assert_fenced(&bed, "tenant_g.orders", 20).await;
+}
+
+#[tokio::test]
+async fn the_manuals_table_swap_has_no_gap_or_outage() {
+    let mut bed = MysqlBed::alone().await;
+    let mut admin = bed.admin().await;
+    run_all(&mut admin, &["create table orders_new like orders"]).await;
+    install_also(&mut bed, "orders_new", "orders/%").await;
+    run_all(&mut admin, &recipe("orders to orders_old")).await;
+    assert_fenced(&bed, "orders", 10).await;
+    bed.install().await;
+    assert_fenced(&bed, "orders", 20).await;
+    let triggers = "select count(*) from information_schema.triggers \
+                    where event_object_table = 'orders'";
+    assert_eq!(number(&mut admin, triggers).await, 3);
 }
 
 #[tokio::test]

@@ -207,6 +207,33 @@ async fn another_gateways_password_is_never_changed() {
     }
 }
 
+#[tokio::test]
+async fn a_password_blocked_by_a_detached_table_names_unguard() {
+    let access = "host all fence_gateway 127.0.0.1/32 scram-sha-256".to_owned();
+    let server = Arc::new(start_server_with(|options| options.access.push(access)));
+    let bed = Bed::on(server).await;
+    let admin = bed.admin().await;
+    let events = "create table events (id int) partition by list (id);
+        create table e3 partition of events for values in (3)";
+    admin.batch_execute(events).await.unwrap();
+    let rules = rule("events", "events/%") + "[cell]";
+    let mut config = parsed(&bed, &bed.config_text().replace("[cell]", &rules));
+    config.password = Some("first".into());
+    try_install(&bed, &config).await.unwrap();
+    let detach = "alter table events detach partition e3";
+    admin.batch_execute(detach).await.unwrap();
+    config.password = Some("second".into());
+    let refusal = try_install(&bed, &config).await.unwrap_err().to_string();
+    assert!(
+        refusal.contains("public.e3") && refusal.contains("fence.unguard("),
+        "{refusal}"
+    );
+    let unguard = "select fence.unguard('public.e3')";
+    admin.batch_execute(unguard).await.unwrap();
+    try_install(&bed, &config).await.unwrap();
+    assert_no_problem(&config).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn an_admin_url_of_another_place_stops_both_commands() {
     let (bed, copy) = (Bed::new().await, Bed::on(Arc::new(start_server())).await);

@@ -50,6 +50,7 @@ declare
      where p.oid = 'fence.identify'::regproc and a.grantee <> p.proowner);
   login name;
   shared text;
+  leftover text;
 begin
   select * into known from pg_roles r where r.rolname = gateway;
   if not found then
@@ -70,6 +71,9 @@ begin
      where gateway = any (others) and coalesce(n.rule ->> 'gateway' = gateway,
        cardinality(others) = 1)
   ) s (place);
+  leftover := case when shared like '%the table %' then
+    'If no gateway has a rule for such a table, as for a detached partition, run '
+    'select fence.unguard(''schema.table''); and install again.' end;
   if shared is not null or made is distinct from (
     select shobj_description(r.oid, 'pg_authid') from pg_roles r where r.rolname = gateway)
   then
@@ -77,12 +81,12 @@ begin
     if current_setting('fence.password_fails', true) = 'true' then
       raise exception 'the role % has another password than the configuration, and %', gateway,
           coalesce('is also that of the gateway for ' || shared, 'was not created by `install`')
-        using errcode = 'object_in_use', hint = format('Configure that password, or a role of '
-          'this gateway''s own. To change it for all who use it: alter role %I password ''..'';',
-          gateway);
+        using errcode = 'object_in_use', hint = concat(leftover || ' Otherwise: ', format(
+          'Configure that password, or a role of this gateway''s own. To change it for all who '
+          'use it: alter role %I password ''..'';', gateway));
     elsif shared is not null and password <> '' then
       perform fence.tell(format('the password of the role %s is left as it is: the gateway for %s '
-        'uses it too', gateway, shared));
+        'uses it too%s', gateway, shared, '. ' || leftover));
     end if;
   elsif password <> '' then
     begin
