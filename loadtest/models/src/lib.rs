@@ -6,8 +6,13 @@
 //!
 //! Locks are independent, so each has its own history. Linearizability is closed under prefixes, so
 //! a long history is checked by its prefix.
+//!
+//! The feature `checker` adds the module of that name: the harness for model checks of the
+//! production code.
 
 pub mod check;
+#[cfg(feature = "checker")]
+pub mod checker;
 pub mod lock;
 #[cfg(test)]
 mod tests;

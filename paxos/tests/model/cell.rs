@@ -2,15 +2,15 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use lockd_models::checker::{Checked, Coverage, Kind, Network};
 use paxos::limits::Bounds;
 use paxos::{Ballot, EntryKind};
 use stateright::{Model, Property};
 
 use crate::catalog::{Catalog, Known, Step};
 use crate::faults::Fault;
+use crate::goals::Goal;
 use crate::instance::Instance;
-use crate::marks::{Mark, Marks};
-use crate::network::{Kind, Network};
 use crate::node::{Event, SetUp};
 use crate::past::Past;
 
@@ -39,7 +39,7 @@ pub(crate) struct Action {
 pub(crate) struct Cell {
     pub(crate) instance: Instance,
     pub(crate) catalog: Catalog,
-    pub(crate) marks: Marks,
+    pub(crate) coverage: Coverage<Goal>,
     /// Whether a safety violation was found. Only the first is reported, and the search stops
     /// there.
     found: AtomicBool,
@@ -65,7 +65,7 @@ impl Cell {
         Cell {
             instance,
             catalog: Catalog::new(set_up),
-            marks: Marks::default(),
+            coverage: Coverage::default(),
             found: AtomicBool::new(false),
         }
     }
@@ -85,10 +85,10 @@ impl Cell {
                 offer(Event::Ask { node: *other });
             }
         }
-        if known.standing.ballot.is_some() && state.heartbeats < self.instance.heartbeats {
+        if known.position.ballot.is_some() && state.heartbeats < self.instance.heartbeats {
             offer(Event::Heartbeat);
         }
-        if known.standing.leads {
+        if known.position.leads {
             if known.end.0 < self.instance.slots {
                 for value in 1..=self.instance.values {
                     offer(Event::Propose { value });
@@ -119,25 +119,16 @@ impl Cell {
             next.network.insert(*message);
         }
         if !self.instance.keeps_dead_messages() {
-            self.forget_dead(&mut next, node);
+            let positions: Vec<_> = self
+                .known(&next)
+                .iter()
+                .map(|known| known.position)
+                .collect();
+            self.catalog
+                .tables
+                .forget_dead(&mut next.network, node, &positions);
         }
         next
-    }
-
-    fn forget_dead(&self, state: &mut State, node: usize) {
-        let standings: Vec<_> = self
-            .known(state)
-            .iter()
-            .map(|known| known.standing)
-            .collect();
-        for number in state.network.clone().messages() {
-            let label = self.catalog.message(number).label;
-            let (from, to) = (label.from.0 as usize - 1, label.to.0 as usize - 1);
-            let concerned = from == node || to == node;
-            if concerned && label.is_dead(standings[from], standings[to]) {
-                state.network.remove(number);
-            }
-        }
     }
 
     fn known(&self, state: &State) -> Vec<std::sync::Arc<Known>> {
@@ -148,47 +139,67 @@ impl Cell {
             .collect()
     }
 
-    /// Records the coverage cases that a step of the model reaches.
-    fn mark(&self, before: &State, action: Action, step: &Step, nodes: &[std::sync::Arc<Known>]) {
-        for mark in &step.marks {
-            self.marks.reach(*mark);
+    /// Records the coverage goals that a step of the model reaches.
+    fn cover(&self, before: &State, action: Action, step: &Step, nodes: &[std::sync::Arc<Known>]) {
+        for goal in &step.goals {
+            self.coverage.reach(*goal);
         }
-        if nodes.iter().filter(|known| known.standing.leads).count() > 1 {
-            self.marks.reach(Mark::TwoLeaders);
+        if nodes.iter().filter(|known| known.position.leads).count() > 1 {
+            self.coverage.reach(Goal::TwoLeaders);
         }
-        let leading = nodes.iter().filter(|known| known.standing.leads);
+        let leading = nodes.iter().filter(|known| known.position.leads);
         let mut epochs = leading.map(|known| known.epoch);
         if let Some(epoch) = epochs.next()
             && epochs.any(|other| other != epoch)
         {
-            self.marks.reach(Mark::BothEpochsLed);
+            self.coverage.reach(Goal::BothEpochsLed);
         }
         let joiner = action.node >= self.instance.first.members.len();
         if joiner && step.spoken > Ballot::NONE {
-            self.marks.reach(Mark::JoinerVotes);
+            self.coverage.reach(Goal::JoinerVotes);
         }
         for entry in &step.applied {
             let entry = self.catalog.entry(*entry);
             if entry.origin.epoch > self.instance.first.epoch {
-                self.marks.reach(Mark::SecondEpochDecided);
+                self.coverage.reach(Goal::SecondEpochDecided);
             }
             if entry.kind == EntryKind::Command {
-                self.marks.reach(Mark::CommandApplied);
+                self.coverage.reach(Goal::CommandApplied);
             }
         }
         if let Event::Deliver(message) = action.event {
             let label = self.catalog.message(message).label;
             let late = label.kind == Kind::Log && label.ballot < before.past.highest_leader();
             if late && step.node != before.nodes[action.node] {
-                self.marks.reach(Mark::LateMessage);
+                self.coverage.reach(Goal::LateMessage);
             }
         }
         for (ballot, _) in &step.confirmed {
-            self.marks.reach(Mark::Confirmed);
+            self.coverage.reach(Goal::Confirmed);
             if ballot.round > 1 {
-                self.marks.reach(Mark::ConfirmedBySuccessor);
+                self.coverage.reach(Goal::ConfirmedBySuccessor);
             }
         }
+    }
+}
+
+impl Checked for Cell {
+    type Goal = Goal;
+
+    fn name(&self) -> &str {
+        self.instance.name
+    }
+
+    fn bugs(&self) -> Option<String> {
+        self.instance.planted.map(|bug| format!("{bug:?}"))
+    }
+
+    fn coverage(&self) -> &Coverage<Goal> {
+        &self.coverage
+    }
+
+    fn sizes(&self) -> (usize, usize) {
+        self.catalog.tables.sizes()
     }
 }
 
@@ -238,7 +249,7 @@ impl Model for Cell {
             _ => {}
         }
         let nodes = self.known(&next);
-        self.mark(state, action, &step, &nodes);
+        self.cover(state, action, &step, &nodes);
         let fault = next.past.judge(&self.catalog, node, &step, &nodes);
         next.fault = step
             .fault
@@ -251,7 +262,7 @@ impl Model for Cell {
         format!(
             "node {} {}",
             action.node + 1,
-            self.catalog.tell(action.event)
+            self.catalog.tables.describe(action.event)
         )
     }
 

@@ -1,10 +1,9 @@
 //! The safety violations that the checker looks for.
 
+use lockd_models::checker::Disk;
+use paxos::NodeId;
 use paxos::message::{Body, SyncState};
 
-use paxos::NodeId;
-
-use crate::disk::Disk;
 use crate::node::SetUp;
 
 /// A safety property that a state of the model violates.
@@ -32,18 +31,6 @@ pub(crate) enum Fault {
 }
 
 impl Fault {
-    pub(crate) const ALL: [Fault; 9] = [
-        Fault::TwoValues,
-        Fault::NotDurable,
-        Fault::Ghost,
-        Fault::PromiseLowered,
-        Fault::PromiseNotDurable,
-        Fault::AcceptanceNotDurable,
-        Fault::NotAMember,
-        Fault::StaleConfirm,
-        Fault::Panicked,
-    ];
-
     /// Returns the name of the safety property, phrased as a statement that must hold.
     pub(crate) const fn property(self) -> &'static str {
         match self {

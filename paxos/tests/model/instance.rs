@@ -1,13 +1,8 @@
 //! The configurations that the model checker explores, and their bounds.
 
-use std::time::Instant;
-
 use paxos::{Membership, NodeId, Planted};
-use stateright::{Checker, HasDiscoveries, Model, Path};
 
-use crate::cell::{Action, Cell, State};
 use crate::faults::Fault;
-use crate::marks::Mark;
 
 /// The bounds within which the checker explores every behaviour of the nodes.
 #[derive(Clone, Debug)]
@@ -43,18 +38,6 @@ pub(crate) struct Instance {
     pub(crate) planted: Option<Planted>,
     /// Whether the checker reports only violations that users would notice.
     pub(crate) outcomes_only: bool,
-}
-
-/// The header for the lines that [`Instance::check`] prints.
-pub(crate) const TABLE_HEAD: &str = "\
-| instance | distinct states | generated | depth | distinct nodes | runs of the code | seconds |
-|---|---|---|---|---|---|---|";
-
-/// The result of model-checking one instance.
-pub(crate) struct Outcome {
-    pub(crate) states: usize,
-    pub(crate) fault: Option<(Fault, Vec<String>)>,
-    pub(crate) unreached: Vec<Mark>,
 }
 
 impl Instance {
@@ -107,48 +90,4 @@ impl Instance {
     pub(crate) fn minds(&self, fault: Fault) -> bool {
         !self.outcomes_only || fault.is_outcome()
     }
-
-    /// Explores every state of the model, or stops at the first violation, and prints one line of a
-    /// table.
-    pub(crate) fn check(self, threads: usize) -> Outcome {
-        let started = Instant::now();
-        let name = self.name;
-        let checker = Cell::new(self)
-            .checker()
-            .threads(threads)
-            .finish_when(HasDiscoveries::AnyFailures)
-            .spawn_bfs()
-            .join();
-        let cell = checker.model();
-        let discoveries = checker.discoveries();
-        let found = Fault::ALL.into_iter().find_map(|fault| {
-            let path = discoveries.get(fault.property())?;
-            Some((fault, tell(cell, path)))
-        });
-        let (nodes, runs) = cell.catalog.sizes();
-        println!(
-            "| {name} | {} | {} | {} | {nodes} | {runs} | {:.1} |",
-            checker.unique_state_count(),
-            checker.state_count(),
-            checker.max_depth(),
-            started.elapsed().as_secs_f64(),
-        );
-        let unreached = Mark::ALL
-            .into_iter()
-            .filter(|mark| !cell.marks.reached(*mark));
-        Outcome {
-            states: checker.unique_state_count(),
-            fault: found,
-            unreached: unreached.collect(),
-        }
-    }
-}
-
-/// Describes the steps of a path through the model, one line each.
-fn tell(cell: &Cell, path: &Path<State, Action>) -> Vec<String> {
-    let actions = path.clone().into_actions();
-    actions
-        .iter()
-        .map(|action| cell.format_action(action))
-        .collect()
 }

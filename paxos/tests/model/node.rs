@@ -5,6 +5,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use bytes::Bytes;
+use lockd_models::checker::{Disk, Envelope, NodeEvent};
 use paxos::limits::Bounds;
 use paxos::message::{Accept, Body};
 use paxos::planted::{Planted, plant};
@@ -13,7 +14,6 @@ use paxos::{
     NodeId, Output, Replica, Role, Slot, Time, Timing, WriteBatch,
 };
 
-use crate::disk::Disk;
 use crate::faults::Fault;
 
 const NOW: Time = Time(1_000_000);
@@ -100,12 +100,13 @@ pub(crate) enum Event {
     },
 }
 
-/// A message in flight.
-#[derive(Clone, Debug, Hash)]
-pub(crate) struct Envelope {
-    pub(crate) from: NodeId,
-    pub(crate) to: NodeId,
-    pub(crate) message: Message,
+impl NodeEvent for Event {
+    fn delivered(self) -> Option<u32> {
+        match self {
+            Event::Deliver(message) => Some(message),
+            _ => None,
+        }
+    }
 }
 
 /// The effects of an event, other than changes to the node.

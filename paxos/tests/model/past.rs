@@ -123,11 +123,11 @@ impl Past {
         let leading = |ballot| {
             nodes
                 .iter()
-                .any(|known| known.standing.ballot == Some(ballot))
+                .any(|known| known.position.ballot == Some(ballot))
         };
         self.questions.retain(|asked| leading(asked.ballot));
-        let leaders = nodes.iter().filter(|known| known.standing.leads);
-        let highest = leaders.filter_map(|known| known.standing.ballot).max();
+        let leaders = nodes.iter().filter(|known| known.position.leads);
+        let highest = leaders.filter_map(|known| known.position.ballot).max();
         self.highest_leader = self.highest_leader.max(highest.unwrap_or(Ballot::NONE));
     }
 

@@ -19,7 +19,12 @@ struct Allowed {
 
 const ALLOWED: &[Allowed] = &[
     allowed("planted", &[]),
-    allowed("paxos", &["planted"]),
+    Allowed {
+        package: "paxos",
+        on: &["planted"],
+        // The model check of the replica shares its harness with that of leases.
+        tests_on: &["lockd-models"],
+    },
     allowed("lockd-protocol", &["planted"]),
     allowed("lockd-session", &["planted", "lockd-protocol"]),
     Allowed {
@@ -32,7 +37,7 @@ const ALLOWED: &[Allowed] = &[
         package: "lockd-core",
         on: &["planted", "paxos", "lockd-protocol"],
         // The models of leases need the client's side of a session as well as the node's.
-        tests_on: &["lockd-session"],
+        tests_on: &["lockd-session", "lockd-models"],
     },
     Allowed {
         package: "lockd",
@@ -83,7 +88,7 @@ const ALLOWED: &[Allowed] = &[
         // The gateway's tests need these packages to start cells and databases.
         tests_on: &["lockd", "lockd-servers"],
     },
-    allowed("lockd-models", &[]),
+    allowed("lockd-models", &["paxos"]),
     allowed("lockd-servers", &[]),
     allowed(
         "lockd-sim",

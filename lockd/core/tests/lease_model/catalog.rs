@@ -1,26 +1,23 @@
-//! Interns every distinct node, client and message of an instance, and memoizes their transitions.
-//!
-//! The production code is deterministic, so it runs once for every distinct (node, event). The
-//! result is cached, and most steps of the checker are look-ups of integers.
+//! Runs the production code on the model's interned nodes and clients, and records the results in
+//! the form that the model checker reads.
 
 use std::hash::{Hash, Hasher};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use lockd_core::node::replay::apply_entry;
 use lockd_core::state::command::{self, Command};
 use lockd_core::state::{Effect, State};
+use lockd_models::checker::{Arena, Memory, Position, Sent, Tables, recall};
 use lockd_protocol::planted;
 use paxos::{Ballot, Entry, EntryKind, Epoch};
 
-use crate::arena::{Arena, Memory, recall};
 use crate::client::{Client, ClientEvent, SESSION};
-use crate::network::{Label, Position};
-use crate::node::{Effects, Envelope, Event, Node, SetUp, first_membership};
+use crate::node::{Event, Node, SetUp, first_membership};
 
 /// A node of the model, with cached properties that the model checker reads often.
 pub(crate) struct Known {
     pub(crate) node: Node,
-    pub(crate) standing: Position,
+    pub(crate) position: Position,
     pub(crate) promised: Ballot,
     pub(crate) epoch: Epoch,
     pub(crate) established: bool,
@@ -49,12 +46,6 @@ pub(crate) struct KnownClient {
     pub(crate) left: u64,
     /// Whether none of the client's lease has elapsed yet.
     pub(crate) is_fresh: bool,
-}
-
-/// An interned message between nodes, with its cached classification for the model checker.
-pub(crate) struct Sent {
-    envelope: Envelope,
-    pub(crate) label: Label,
 }
 
 /// The cached result of applying one event to a node of the model.
@@ -87,11 +78,8 @@ pub(crate) struct Catalog {
     pub(crate) set_up: SetUp,
     /// The number of KeepAlives that the model's client may send.
     renewals: u8,
-    nodes: Arena<Known>,
+    pub(crate) tables: Tables<Known, Event, Step>,
     clients: Arena<KnownClient>,
-    messages: Arena<Sent>,
-    entries: Arena<Entry>,
-    steps: Memory<(u32, Event), Option<Arc<Step>>>,
     client_steps: Memory<(u32, ClientEvent), ClientStep>,
     fates: Memory<Vec<u32>, Fate>,
 }
@@ -108,22 +96,13 @@ impl Hash for KnownClient {
     }
 }
 
-impl Hash for Sent {
-    fn hash<H: Hasher>(&self, state: &mut H) {
-        self.envelope.hash(state);
-    }
-}
-
 impl Catalog {
     pub(crate) fn new(set_up: SetUp, renewals: u8) -> Catalog {
         Catalog {
             set_up,
             renewals,
-            nodes: Arena::new(),
-            clients: Arena::new(),
-            messages: Arena::new(),
-            entries: Arena::new(),
-            steps: Memory::default(),
+            tables: Tables::default(),
+            clients: Arena::default(),
             client_steps: Memory::default(),
             fates: Memory::default(),
         }
@@ -157,7 +136,7 @@ impl Catalog {
     }
 
     pub(crate) fn node(&self, number: u32) -> Arc<Known> {
-        self.nodes.get(number)
+        self.tables.nodes.get(number)
     }
 
     pub(crate) fn client(&self, number: u32) -> Arc<KnownClient> {
@@ -165,47 +144,20 @@ impl Catalog {
     }
 
     pub(crate) fn message(&self, number: u32) -> Arc<Sent> {
-        self.messages.get(number)
-    }
-
-    /// Returns how many distinct node states the model checker has seen, and how often the
-    /// production code ran.
-    pub(crate) fn sizes(&self) -> (usize, usize) {
-        let steps = self.steps.read().unwrap_or_else(PoisonError::into_inner);
-        (self.nodes.len(), steps.len())
+        self.tables.messages.get(number)
     }
 
     /// Returns the result of an event at a node, or `None` if the event is not enabled.
     pub(crate) fn step(&self, node: u32, event: Event) -> Option<Arc<Step>> {
-        recall(&self.steps, &(node, event), || {
-            self.run(node, event).map(Arc::new)
-        })
-    }
-
-    fn run(&self, number: u32, event: Event) -> Option<Step> {
-        let before = self.node(number);
-        let message = match event {
-            Event::Deliver(message) => Some(self.message(message)),
-            _ => None,
-        };
-        let envelope = message.as_ref().map(|sent| &sent.envelope);
-        let (after, effects) = before.node.after(event, envelope, &self.set_up)?;
-        let Effects {
-            sent,
-            told,
-            read,
-            panicked,
-        } = effects;
-        let number = |envelope: Envelope| {
-            let label = Label::of(&envelope);
-            self.messages.number(Sent { envelope, label })
-        };
-        Some(Step {
-            node: self.know(after),
-            sent: sent.into_iter().map(number).collect(),
-            told,
-            read,
-            panicked,
+        self.tables.step(node, event, |before, envelope| {
+            let (after, effects) = before.node.after(event, envelope, &self.set_up)?;
+            Some(Step {
+                node: self.know(after),
+                sent: self.tables.intern_messages(effects.sent),
+                told: effects.told,
+                read: effects.read,
+                panicked: effects.panicked,
+            })
         })
     }
 
@@ -222,10 +174,9 @@ impl Catalog {
 
     fn know(&self, node: Node) -> u32 {
         let status = node.core.replica().status();
-        let log = node.disk.log.iter().cloned();
         let renewing = (1..=self.renewals).filter(|n| node.core.is_renewing((*n).into()));
-        self.nodes.number(Known {
-            standing: Position::of(&node),
+        self.tables.nodes.number(Known {
+            position: Position::new(node.ballot(), node.leads(), &node.disk),
             promised: status.promised,
             epoch: status.membership.epoch,
             established: node.core.is_established(),
@@ -240,7 +191,7 @@ impl Catalog {
             renewing: renewing.fold(0, |all, number| all | 1 << number),
             sessions: node.core.state().session_count() as u8,
             accepted: node.disk.accepted,
-            log: log.map(|entry| self.entries.number(entry)).collect(),
+            log: self.tables.intern_entries(&node.disk.log),
             node,
         })
     }
@@ -269,7 +220,7 @@ impl Catalog {
         let mut fate = Fate::default();
         let is_open = |state: &State| state.session_ttl(SESSION).is_some();
         for number in log {
-            let entry = self.entries.get(*number);
+            let entry = self.tables.entries.get(*number);
             let before = is_open(&state);
             let mut effects: Vec<Effect> = Vec::new();
             apply_entry(&mut state, &entry, &mut effects).expect("entries of this program");
@@ -277,18 +228,6 @@ impl Catalog {
             fate.stale |= before && is_open(&state) && expires(&entry);
         }
         fate
-    }
-
-    /// Describes a model event in words, for a counterexample.
-    pub(crate) fn tell(&self, event: Event) -> String {
-        match event {
-            Event::Deliver(message) => {
-                let sent = self.message(message);
-                let Envelope { from, message, .. } = &sent.envelope;
-                format!("gets from {from}: {:?}", message.body)
-            }
-            other => format!("{other:?}"),
-        }
     }
 }
 

@@ -3,15 +3,15 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use lockd_models::checker::{Checked, Coverage, Network};
 use lockd_protocol::planted::{self, Planted};
 use stateright::{Model, Property};
 
 use crate::catalog::{Catalog, Known, KnownClient, Step};
 use crate::client::ClientEvent;
 use crate::clock::{Clocks, Pace, Tick};
+use crate::goals::Goal;
 use crate::instance::Instance;
-use crate::marks::{Mark, Marks};
-use crate::network::Network;
 use crate::node::{Event, SetUp, first_membership};
 use crate::past::{Fault, Past};
 
@@ -48,7 +48,7 @@ pub(crate) enum Action {
 pub(crate) struct Cell {
     pub(crate) instance: Instance,
     pub(crate) catalog: Catalog,
-    pub(crate) marks: Marks,
+    pub(crate) coverage: Coverage<Goal>,
     /// Whether the model checker has found a violation. Only the first one is reported.
     found: AtomicBool,
 }
@@ -68,7 +68,7 @@ impl Cell {
         Cell {
             catalog: Catalog::new(set_up, instance.renewals),
             instance,
-            marks: Marks::default(),
+            coverage: Coverage::default(),
             found: AtomicBool::new(false),
         }
     }
@@ -94,10 +94,10 @@ impl Cell {
             offer(Event::Crash { written: false });
             offer(Event::Crash { written: true });
         }
-        if known.standing.ballot.is_some() && state.heartbeats < instance.heartbeats {
+        if known.position.ballot.is_some() && state.heartbeats < instance.heartbeats {
             offer(Event::Heartbeat);
         }
-        let leads = known.standing.leads;
+        let leads = known.position.leads;
         let leads_or_lies = leads || instance.has(Planted::FollowerAnswers);
         for number in (1..=instance.renewals).filter(|_| leads_or_lies) {
             let taken = state.taken[node][usize::from(number)];
@@ -150,9 +150,12 @@ impl Cell {
             _ => {}
         }
         if !self.instance.keeps_dead_messages() {
-            self.forget_dead(&mut next, node);
+            let positions = self.known(&next).map(|known| known.position);
+            self.catalog
+                .tables
+                .forget_dead(&mut next.network, node, &positions);
         }
-        let ballot = |number| self.catalog.node(number).standing.ballot;
+        let ballot = |number| self.catalog.node(number).position.ballot;
         if ballot(step.node) != ballot(state.nodes[node]) {
             next.taken[node] = [0; 4];
         } else if let Event::KeepAlive { number } = event
@@ -161,18 +164,6 @@ impl Cell {
             next.taken[node][usize::from(number)] += 1;
         }
         next
-    }
-
-    fn forget_dead(&self, state: &mut State, node: usize) {
-        let standings = self.known(state).map(|known| known.standing);
-        for number in state.network.clone().messages() {
-            let label = self.catalog.message(number).label;
-            let (from, to) = (label.from.0 as usize - 1, label.to.0 as usize - 1);
-            let concerned = from == node || to == node;
-            if concerned && label.is_dead(standings[from], standings[to]) {
-                state.network.remove(number);
-            }
-        }
     }
 
     /// Drops requests and answers that cannot move the client's deadline: they could only prolong
@@ -211,7 +202,7 @@ impl Cell {
         let early = changed && next.past.look(&self.catalog, &nodes, ticks.unwrap_or(0));
         fault = fault.or(early.then_some(Fault::ExpiredEarly));
         next.fault = step.panicked.then_some(Fault::Panicked).or(fault);
-        self.mark(state, &next, (node, event), &step, &before);
+        self.cover(state, &next, (node, event), &step, &before);
         Some(next)
     }
 
@@ -240,41 +231,40 @@ impl Cell {
     }
 
     /// Records which of the situations that the check must cover a step has reached.
-    fn mark(&self, state: &State, next: &State, at: (usize, Event), step: &Step, before: &Known) {
+    fn cover(&self, state: &State, next: &State, at: (usize, Event), step: &Step, before: &Known) {
         let (node, event) = at;
-        let marks = &self.marks;
-        let mark = |mark, reached| {
+        let reach = |goal, reached| {
             if reached {
-                marks.reach(mark);
+                self.coverage.reach(goal);
             }
         };
         let nodes = self.known(next);
         let established = nodes.iter().filter(|known| known.established);
-        mark(Mark::TwoEstablished, established.count() > 1);
+        reach(Goal::TwoEstablished, established.count() > 1);
         let ended = next.past.ended && !state.past.ended;
-        mark(Mark::Ended, ended);
-        mark(
-            Mark::EndedInNextEpoch,
+        reach(Goal::Ended, ended);
+        reach(
+            Goal::EndedInNextEpoch,
             ended && nodes[node].accepted.epoch.0 > 1,
         );
-        mark(Mark::StaleExpiry, next.past.stale);
+        reach(Goal::StaleExpiry, next.past.stale);
         let crashed = matches!(event, Event::Crash { .. });
-        mark(Mark::LeaderCrashed, crashed && before.standing.leads);
-        let Some(ballot) = before.standing.ballot else {
+        reach(Goal::LeaderCrashed, crashed && before.position.leads);
+        let Some(ballot) = before.position.ballot else {
             return;
         };
         let later = |known: &&Arc<Known>| {
-            let leads = known.standing.ballot.filter(|_| known.standing.leads);
+            let leads = known.position.ballot.filter(|_| known.position.leads);
             leads > Some(ballot)
         };
         let deposed = nodes.iter().any(|known| later(&known));
         let read = step.read.iter().any(Option::is_some);
-        mark(Mark::Read, read);
-        mark(Mark::ReadFromDeposed, read && deposed);
-        let adopts = nodes[node].standing.leads && !before.standing.leads;
+        reach(Goal::Read, read);
+        reach(Goal::ReadFromDeposed, read && deposed);
+        let adopts = nodes[node].position.leads && !before.position.leads;
         let undecided = &nodes[node].log[..];
-        mark(
-            Mark::ExpiryAdopted,
+        reach(
+            Goal::ExpiryAdopted,
             adopts && !next.past.ended && self.catalog.fate(undecided).ended,
         );
         let told = step.told & !1;
@@ -282,23 +272,23 @@ impl Cell {
             return;
         }
         let first_epoch = ballot.epoch.0 == 1;
-        mark(Mark::RenewedByFirst, first_epoch && ballot.round == 1);
-        mark(Mark::RenewedBySecond, first_epoch && ballot.round == 2);
-        mark(Mark::RenewedByThird, first_epoch && ballot.round == 3);
-        mark(Mark::RenewedByDeposed, deposed);
+        reach(Goal::RenewedByFirst, first_epoch && ballot.round == 1);
+        reach(Goal::RenewedBySecond, first_epoch && ballot.round == 2);
+        reach(Goal::RenewedByThird, first_epoch && ballot.round == 3);
+        reach(Goal::RenewedByDeposed, deposed);
         let elsewhere = |other: &usize| *other != node && nodes[*other].renewing & told != 0;
-        mark(Mark::RenewedAtTwo, (0..3).any(|other| elsewhere(&other)));
-        mark(Mark::RenewedInNextEpoch, !first_epoch);
-        mark(
-            Mark::RenewedWhileStopping,
+        reach(Goal::RenewedAtTwo, (0..3).any(|other| elsewhere(&other)));
+        reach(Goal::RenewedInNextEpoch, !first_epoch);
+        reach(
+            Goal::RenewedWhileStopping,
             first_epoch && nodes[node].stopping,
         );
     }
 
     /// Records whether a late answer moved the client's deadline.
-    fn mark_client(&self, before: &KnownClient, after: &KnownClient) {
+    fn cover_client(&self, before: &KnownClient, after: &KnownClient) {
         if before.believes && after.believes && before.left < after.left && !after.is_fresh {
-            self.marks.reach(Mark::LateAnswer);
+            self.coverage.reach(Goal::LateAnswer);
         }
     }
 
@@ -306,6 +296,29 @@ impl Cell {
     /// that the path to that state is the one reported.
     fn holds(&self, state: &State, fault: Fault) -> bool {
         state.fault != Some(fault) || self.found.swap(true, Ordering::Relaxed)
+    }
+}
+
+impl Checked for Cell {
+    type Goal = Goal;
+
+    fn name(&self) -> &str {
+        &self.instance.name
+    }
+
+    fn bugs(&self) -> Option<String> {
+        let bugs = self.instance.bugs.iter().map(|bug| format!("{bug:?}"));
+        let in_replica = self.instance.replica_bug.map(|bug| format!("{bug:?}"));
+        bugs.chain(in_replica)
+            .reduce(|all, bug| format!("{all}, {bug}"))
+    }
+
+    fn coverage(&self) -> &Coverage<Goal> {
+        &self.coverage
+    }
+
+    fn sizes(&self) -> (usize, usize) {
+        self.catalog.tables.sizes()
     }
 }
 
@@ -374,7 +387,7 @@ impl Model for Cell {
                 next.client = step.client;
                 next.asked |= step.sent;
                 let client = |number| self.catalog.client(number);
-                self.mark_client(&client(state.client), &client(step.client));
+                self.cover_client(&client(state.client), &client(step.client));
                 next
             }
             Action::Pass(tick) => self.pass(state, tick),
@@ -390,7 +403,7 @@ impl Model for Cell {
     fn format_action(&self, action: &Action) -> String {
         match action {
             Action::Node { node, event } => {
-                format!("node {} {}", node + 1, self.catalog.tell(*event))
+                format!("node {} {}", node + 1, self.catalog.tables.describe(*event))
             }
             Action::Client(event) => format!("client {event:?}"),
             Action::Pass(Tick::All) => "time passes".to_owned(),

@@ -1,15 +1,12 @@
 //! Instances of the lease model: the bounds within which it is checked.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use lockd_protocol::planted::Planted;
-use stateright::{Checker, HasDiscoveries, Model, Path};
 
 use crate::catalog::Known;
-use crate::cell::{Action, Cell, State};
+use crate::cell::{Action, Cell};
 use crate::clock::Pace;
-use crate::marks::Mark;
 use crate::past::Fault;
 
 /// A filter that restricts the model checker's steps, to guide it towards one particular violation.
@@ -54,18 +51,6 @@ pub(crate) struct Instance {
     pub(crate) steer: Option<Steer>,
 }
 
-/// The table header for the rows that [`Instance::check`] prints.
-pub(crate) const TABLE_HEAD: &str = "\
-| instance | distinct states | generated | depth | distinct nodes | runs of the code | seconds |
-|---|---|---|---|---|---|---|";
-
-/// The result of model checking one instance.
-pub(crate) struct Outcome {
-    pub(crate) states: usize,
-    pub(crate) fault: Option<(Fault, Vec<String>)>,
-    pub(crate) unreached: Vec<Mark>,
-}
-
 impl Instance {
     /// Returns the deliberate bugs to enable for this instance. Unless `notes` is set, one of them
     /// disables the logging of silent sessions, which leaves far fewer states to explore.
@@ -92,7 +77,7 @@ impl Instance {
     }
 
     /// Returns whether a deliberate bug gives effect to messages that the checker would otherwise
-    /// drop as obsolete (`Label::is_dead`).
+    /// drop as obsolete.
     pub(crate) fn keeps_dead_messages(&self) -> bool {
         self.replica_bug == Some(paxos::Planted::EchoOfOlderBallot)
     }
@@ -100,48 +85,4 @@ impl Instance {
     pub(crate) fn minds(&self, fault: Fault) -> bool {
         self.only.is_none_or(|only| only == fault)
     }
-
-    /// Checks every state of the model, or those up to the first violation, and prints the result
-    /// as one row of a table.
-    pub(crate) fn check(self, threads: usize) -> Outcome {
-        let started = Instant::now();
-        let name = self.name.clone();
-        let checker = Cell::new(self)
-            .checker()
-            .threads(threads)
-            .finish_when(HasDiscoveries::AnyFailures)
-            .spawn_bfs()
-            .join();
-        let cell = checker.model();
-        let discoveries = checker.discoveries();
-        let found = Fault::ALL.into_iter().find_map(|fault| {
-            let path = discoveries.get(fault.property())?;
-            Some((fault, tell(cell, path)))
-        });
-        let (nodes, runs) = cell.catalog.sizes();
-        println!(
-            "| `{name}` | {} | {} | {} | {nodes} | {runs} | {:.1} |",
-            checker.unique_state_count(),
-            checker.state_count(),
-            checker.max_depth(),
-            started.elapsed().as_secs_f64(),
-        );
-        let unreached = Mark::ALL.into_iter();
-        Outcome {
-            states: checker.unique_state_count(),
-            fault: found,
-            unreached: unreached
-                .filter(|mark| !cell.marks.reached(*mark))
-                .collect(),
-        }
-    }
-}
-
-/// Describes the steps of a counterexample, one line each.
-fn tell(cell: &Cell, path: &Path<State, Action>) -> Vec<String> {
-    let actions = path.clone().into_actions();
-    actions
-        .iter()
-        .map(|action| cell.format_action(action))
-        .collect()
 }

@@ -226,7 +226,7 @@ fn towards_an_old_echo(cell: &Cell, nodes: &[Arc<Known>; 3], action: &Action) ->
     let Action::Node { node, event } = action else {
         return false;
     };
-    let first = nodes[0].standing.ballot.map_or(0, |ballot| ballot.round);
+    let first = nodes[0].position.ballot.map_or(0, |ballot| ballot.round);
     match event {
         Event::Deliver(message) => {
             let label = cell.catalog.message(*message).label;

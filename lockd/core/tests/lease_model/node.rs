@@ -14,6 +14,7 @@ use lockd_core::node::members::{Member, Members, encode_members};
 use lockd_core::node::quota::Quotas;
 use lockd_core::node::replay::Replay;
 use lockd_core::node::{Core, Fatal, Settings};
+use lockd_models::checker::{Disk, Envelope, NodeEvent};
 use lockd_protocol::client::{About, Answer, ClientFrame, Labels, MemberChange, NodeFrame, Query};
 use lockd_protocol::frame::Decoder;
 use lockd_protocol::planted::{self, Planted};
@@ -26,7 +27,6 @@ use paxos::{
 
 use crate::client::{NONCE, SESSION};
 use crate::clock::TTL;
-use crate::disk::Disk;
 
 const CELL: CellId = CellId([7; 16]);
 
@@ -131,12 +131,13 @@ pub(crate) enum Event {
     },
 }
 
-/// A message in flight.
-#[derive(Clone, Debug, Hash)]
-pub(crate) struct Envelope {
-    pub(crate) from: NodeId,
-    pub(crate) to: NodeId,
-    pub(crate) message: Message,
+impl NodeEvent for Event {
+    fn delivered(self) -> Option<u32> {
+        match self {
+            Event::Deliver(message) => Some(message),
+            _ => None,
+        }
+    }
 }
 
 /// The messages and answers that a node produced in response to one event.

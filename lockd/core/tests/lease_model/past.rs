@@ -22,13 +22,6 @@ pub(crate) enum Fault {
 }
 
 impl Fault {
-    pub(crate) const ALL: [Fault; 4] = [
-        Fault::TwoHolders,
-        Fault::ExpiredEarly,
-        Fault::StaleRead,
-        Fault::Panicked,
-    ];
-
     /// Returns the name of the safety property that this violation breaks.
     pub(crate) const fn property(self) -> &'static str {
         match self {

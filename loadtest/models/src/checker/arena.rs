@@ -8,21 +8,23 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, PoisonError, RwLock};
 
 /// An interning table: distinct values, numbered in the order in which they were first seen.
-pub(crate) struct Arena<T>(RwLock<Content<T>>);
+pub struct Arena<T>(RwLock<Content<T>>);
 
 struct Content<T> {
     ids: HashMap<u128, u32>,
     values: Vec<Arc<T>>,
 }
 
-impl<T: Hash> Arena<T> {
-    pub(crate) fn new() -> Arena<T> {
+impl<T> Default for Arena<T> {
+    fn default() -> Arena<T> {
         let (ids, values) = (HashMap::new(), Vec::new());
         Arena(RwLock::new(Content { ids, values }))
     }
+}
 
+impl<T: Hash> Arena<T> {
     /// Interns a value, and returns its number.
-    pub(crate) fn number(&self, value: T) -> u32 {
+    pub fn number(&self, value: T) -> u32 {
         let digest = digest(&value);
         let content = self.0.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(id) = content.ids.get(&digest) {
@@ -37,22 +39,22 @@ impl<T: Hash> Arena<T> {
         })
     }
 
-    pub(crate) fn get(&self, id: u32) -> Arc<T> {
+    pub fn get(&self, id: u32) -> Arc<T> {
         let content = self.0.read().unwrap_or_else(PoisonError::into_inner);
         Arc::clone(&content.values[id as usize])
     }
 
-    pub(crate) fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         let content = self.0.read().unwrap_or_else(PoisonError::into_inner);
         content.values.len()
     }
 }
 
 /// A cache of computed results.
-pub(crate) type Memory<K, V> = RwLock<HashMap<K, V>>;
+pub type Memory<K, V> = RwLock<HashMap<K, V>>;
 
 /// Returns the value cached under `key`, computing it with `find` if there is none.
-pub(crate) fn recall<K: Clone + Eq + Hash, V: Clone>(
+pub fn recall<K: Clone + Eq + Hash, V: Clone>(
     memory: &Memory<K, V>,
     key: &K,
     find: impl FnOnce() -> V,

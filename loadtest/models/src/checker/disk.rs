@@ -5,16 +5,16 @@ use paxos::{Ballot, Entry, Membership, Recovered, Slot, WriteBatch};
 
 /// The contents of a node's disk in the model.
 #[derive(Clone, Debug, Hash)]
-pub(crate) struct Disk {
-    pub(crate) membership: Membership,
-    pub(crate) promised: Ballot,
-    pub(crate) accepted: Ballot,
-    pub(crate) decided: Slot,
-    pub(crate) log: Vec<Entry>,
+pub struct Disk {
+    pub membership: Membership,
+    pub promised: Ballot,
+    pub accepted: Ballot,
+    pub decided: Slot,
+    pub log: Vec<Entry>,
 }
 
 impl Disk {
-    pub(crate) fn fresh(membership: Membership) -> Disk {
+    pub fn fresh(membership: Membership) -> Disk {
         let floor = Ballot::floor(membership.epoch);
         Disk {
             membership,
@@ -25,12 +25,12 @@ impl Disk {
         }
     }
 
-    pub(crate) fn end(&self) -> Slot {
+    pub fn end(&self) -> Slot {
         Slot(self.log.len() as u64)
     }
 
     /// Applies a write batch to the model's disk, atomically and durably.
-    pub(crate) fn write(&mut self, batch: &WriteBatch) {
+    pub fn write(&mut self, batch: &WriteBatch) {
         assert!(batch.snapshot.is_none() && !batch.restart, "no snapshots");
         self.promised = batch.promised.unwrap_or(self.promised);
         self.accepted = batch.accepted.unwrap_or(self.accepted);
@@ -48,13 +48,13 @@ impl Disk {
         assert!(self.decided <= self.end(), "what is decided is in the log");
     }
 
-    pub(crate) fn read(&self, first: Slot, last: Slot) -> Vec<Entry> {
+    pub fn read(&self, first: Slot, last: Slot) -> Vec<Entry> {
         let last = (last.0 as usize).min(self.log.len());
         self.log[first.0 as usize - 1..last].to_vec()
     }
 
     /// Returns the state that a restarted node recovers.
-    pub(crate) fn recovered(&self) -> Recovered {
+    pub fn recovered(&self) -> Recovered {
         Recovered {
             promised: self.promised,
             accepted: self.accepted,

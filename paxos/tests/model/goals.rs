@@ -1,11 +1,10 @@
-//! Records the cases that a model check reached, so that a check that explored nothing is not
-//! trusted.
+//! The situations that the model check must reach, so that a vacuous check is not trusted.
 
-use std::sync::atomic::{AtomicU32, Ordering};
+use lockd_models::checker;
 
-/// A coverage case that some explored run must reach, or the model check proves little.
+/// A coverage goal that some explored run must reach, or the model check proves little.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mark {
+pub(crate) enum Goal {
     /// Two nodes lead at the same time.
     TwoLeaders,
     /// A candidate fetches a better log than its own, and leads with it.
@@ -43,46 +42,35 @@ pub(crate) enum Mark {
     LeaderRemoved,
 }
 
-impl Mark {
-    pub(crate) const ALL: [Mark; 18] = [
-        Mark::TwoLeaders,
-        Mark::LongerLogAdopted,
-        Mark::Reaccepted,
-        Mark::LateMessage,
-        Mark::WriteLost,
-        Mark::WriteKept,
-        Mark::LeaderCrashed,
-        Mark::Loaded,
-        Mark::EntryReplaced,
-        Mark::CommandApplied,
-        Mark::Confirmed,
-        Mark::ConfirmedBySuccessor,
-        Mark::SecondEpochDecided,
-        Mark::BothEpochsLed,
-        Mark::StopAdopted,
-        Mark::StopReplaced,
-        Mark::JoinerVotes,
-        Mark::LeaderRemoved,
+impl checker::Goal for Goal {
+    const ALL: &'static [Goal] = &[
+        Goal::TwoLeaders,
+        Goal::LongerLogAdopted,
+        Goal::Reaccepted,
+        Goal::LateMessage,
+        Goal::WriteLost,
+        Goal::WriteKept,
+        Goal::LeaderCrashed,
+        Goal::Loaded,
+        Goal::EntryReplaced,
+        Goal::CommandApplied,
+        Goal::Confirmed,
+        Goal::ConfirmedBySuccessor,
+        Goal::SecondEpochDecided,
+        Goal::BothEpochsLed,
+        Goal::StopAdopted,
+        Goal::StopReplaced,
+        Goal::JoinerVotes,
+        Goal::LeaderRemoved,
     ];
 
-    pub(crate) fn needs_two_memberships(&self) -> bool {
-        *self as u32 >= Mark::SecondEpochDecided as u32
+    fn index(self) -> u32 {
+        self as u32
     }
 }
 
-/// The set of coverage cases that the model check has reached.
-#[derive(Debug, Default)]
-pub(crate) struct Marks(AtomicU32);
-
-impl Marks {
-    pub(crate) fn reach(&self, mark: Mark) {
-        let bit = 1 << mark as u32;
-        if self.0.load(Ordering::Relaxed) & bit == 0 {
-            self.0.fetch_or(bit, Ordering::Relaxed);
-        }
-    }
-
-    pub(crate) fn reached(&self, mark: Mark) -> bool {
-        self.0.load(Ordering::Relaxed) & (1 << mark as u32) != 0
+impl Goal {
+    pub(crate) fn needs_two_memberships(&self) -> bool {
+        *self as u32 >= Goal::SecondEpochDecided as u32
     }
 }

@@ -1,28 +1,50 @@
 //! The network: every message ever sent stays in flight, so it may be lost, late, repeated or
 //! overtaken. A message that can no longer have an effect is forgotten.
 
-use paxos::message::Body;
-use paxos::{Ballot, NodeId, Slot};
+use std::hash::{Hash, Hasher};
 
-use crate::node::{Envelope, Node};
+use paxos::message::Body;
+use paxos::{Ballot, Message, NodeId, Slot};
+
+use super::disk::Disk;
 
 /// The most distinct messages that one model instance may produce.
 const MESSAGES_MAX: usize = 1024;
 
+/// A message in flight.
+#[derive(Clone, Debug, Hash)]
+pub struct Envelope {
+    pub from: NodeId,
+    pub to: NodeId,
+    pub message: Message,
+}
+
+/// An interned message, with the fields that the model checker reads often.
+pub struct Sent {
+    pub(super) envelope: Envelope,
+    pub label: Label,
+}
+
+impl Hash for Sent {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.envelope.hash(state);
+    }
+}
+
 /// A set of messages in flight, identified by their interned numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct Network([u64; MESSAGES_MAX / 64]);
+pub struct Network([u64; MESSAGES_MAX / 64]);
 
 impl Network {
-    pub(crate) fn insert(&mut self, message: u32) {
+    pub fn insert(&mut self, message: u32) {
         self.0[message as usize / 64] |= 1 << (message % 64);
     }
 
-    pub(crate) fn remove(&mut self, message: u32) {
+    pub(super) fn remove(&mut self, message: u32) {
         self.0[message as usize / 64] &= !(1 << (message % 64));
     }
 
-    pub(crate) fn messages(&self) -> impl Iterator<Item = u32> + '_ {
+    pub fn messages(&self) -> impl Iterator<Item = u32> + '_ {
         self.0.iter().zip(0u32..).flat_map(|(word, index)| {
             let mut rest = *word;
             std::iter::from_fn(move || {
@@ -37,23 +59,23 @@ impl Network {
 /// The part of a node's state that decides whether a message to or from it can still have an
 /// effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Position {
+pub struct Position {
     /// The ballot that the node campaigns or leads under.
-    pub(crate) ballot: Option<Ballot>,
-    pub(crate) leads: bool,
-    pub(crate) durably_promised: Ballot,
-    pub(crate) durably_accepted: Ballot,
-    pub(crate) durably_decided: Slot,
+    pub ballot: Option<Ballot>,
+    pub leads: bool,
+    pub durably_promised: Ballot,
+    pub durably_accepted: Ballot,
+    pub durably_decided: Slot,
 }
 
 impl Position {
-    pub(crate) fn of(node: &Node) -> Position {
+    pub fn new(ballot: Option<Ballot>, leads: bool, disk: &Disk) -> Position {
         Position {
-            ballot: node.ballot(),
-            leads: node.leads(),
-            durably_promised: node.disk.promised,
-            durably_accepted: node.disk.accepted,
-            durably_decided: node.disk.decided,
+            ballot,
+            leads,
+            durably_promised: disk.promised,
+            durably_accepted: disk.accepted,
+            durably_decided: disk.decided,
         }
     }
 }
@@ -61,17 +83,17 @@ impl Position {
 /// The fields of a message from which the model checker decides whether it can still have an
 /// effect.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Label {
-    pub(crate) from: NodeId,
-    pub(crate) to: NodeId,
-    pub(crate) ballot: Ballot,
+pub struct Label {
+    pub from: NodeId,
+    pub to: NodeId,
+    pub ballot: Ballot,
     /// The decided slot that the message reports or asks about.
-    pub(crate) decided: Slot,
-    pub(crate) kind: Kind,
+    pub decided: Slot,
+    pub kind: Kind,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub enum Kind {
     Prepare,
     /// A leader's message to a follower, other than `Prepare`.
     Log,
@@ -86,7 +108,7 @@ pub(crate) enum Kind {
 }
 
 impl Label {
-    pub(crate) fn of(envelope: &Envelope) -> Label {
+    pub(super) fn of(envelope: &Envelope) -> Label {
         let (ballot, kind) = match &envelope.message.body {
             Body::Prepare(prepare) => (prepare.ballot, Kind::Prepare),
             Body::Promise(promise) => (promise.ballot, Kind::ToCandidate),
@@ -122,7 +144,7 @@ impl Label {
     /// Whether the message can never again change anything. Relies on the replica's guarantees
     /// without planted bugs: a ballot is used by one campaign only, even across a restart, and the
     /// durable promised and accepted ballots only rise.
-    pub(crate) fn is_dead(self, sender: Position, receiver: Position) -> bool {
+    pub(super) fn is_dead(self, sender: Position, receiver: Position) -> bool {
         let answered_in_vain = sender.ballot != Some(self.ballot);
         match self.kind {
             // A node that does not campaign under the ballot now never will again.

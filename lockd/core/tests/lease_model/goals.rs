@@ -1,10 +1,10 @@
-//! Records the situations that a model check reached, so that a vacuous check is not trusted.
+//! The situations that the model check must reach, so that a vacuous check is not trusted.
 
-use std::sync::atomic::{AtomicU32, Ordering};
+use lockd_models::checker;
 
 /// A situation that at least one run of the model must reach; otherwise the checks prove little.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mark {
+pub(crate) enum Goal {
     /// A log entry that ends the session is decided.
     Ended,
     /// A session expiry is decided in the log but has no effect, because it was issued under
@@ -42,40 +42,27 @@ pub(crate) enum Mark {
     LeaderCrashed,
 }
 
-impl Mark {
-    pub(crate) const ALL: [Mark; 16] = [
-        Mark::Ended,
-        Mark::StaleExpiry,
-        Mark::TwoEstablished,
-        Mark::RenewedByFirst,
-        Mark::RenewedBySecond,
-        Mark::RenewedByThird,
-        Mark::RenewedByDeposed,
-        Mark::RenewedAtTwo,
-        Mark::ExpiryAdopted,
-        Mark::LateAnswer,
-        Mark::Read,
-        Mark::ReadFromDeposed,
-        Mark::RenewedInNextEpoch,
-        Mark::EndedInNextEpoch,
-        Mark::RenewedWhileStopping,
-        Mark::LeaderCrashed,
+impl checker::Goal for Goal {
+    const ALL: &'static [Goal] = &[
+        Goal::Ended,
+        Goal::StaleExpiry,
+        Goal::TwoEstablished,
+        Goal::RenewedByFirst,
+        Goal::RenewedBySecond,
+        Goal::RenewedByThird,
+        Goal::RenewedByDeposed,
+        Goal::RenewedAtTwo,
+        Goal::ExpiryAdopted,
+        Goal::LateAnswer,
+        Goal::Read,
+        Goal::ReadFromDeposed,
+        Goal::RenewedInNextEpoch,
+        Goal::EndedInNextEpoch,
+        Goal::RenewedWhileStopping,
+        Goal::LeaderCrashed,
     ];
-}
 
-/// The set of required situations that the model checker has reached.
-#[derive(Debug, Default)]
-pub(crate) struct Marks(AtomicU32);
-
-impl Marks {
-    pub(crate) fn reach(&self, mark: Mark) {
-        let bit = 1 << mark as u32;
-        if self.0.load(Ordering::Relaxed) & bit == 0 {
-            self.0.fetch_or(bit, Ordering::Relaxed);
-        }
-    }
-
-    pub(crate) fn reached(&self, mark: Mark) -> bool {
-        self.0.load(Ordering::Relaxed) & (1 << mark as u32) != 0
+    fn index(self) -> u32 {
+        self as u32
     }
 }
