@@ -11,7 +11,7 @@
 //! - [`driver`]: the interface between a workload and a lock service.
 //! - [`machine`]: CPU, memory and disk of the machine.
 //!
-//! The crate `demo` has the demo, and starts nodes, clients and servers as child processes.
+//! The crates `demo` and `lockd-servers` start nodes, clients and servers as child processes.
 //! Nothing here is part of the product; the product knows nothing of this crate.
 
 pub mod bench;

@@ -18,10 +18,9 @@ pub mod zookeeper;
 
 use std::collections::HashSet;
 use std::fmt::Display;
-use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -34,6 +33,7 @@ use lockd_protocol::ticket::{Signer, Verifier};
 use lockd_protocol::types::{CellId, LockName, Mode, SessionId, Token};
 use lockd_servers::Server;
 use lockd_servers::postgres::{self, Options};
+use lockd_servers::process::Process;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -137,12 +137,12 @@ impl Drop for Running {
 /// A gateway in a process of its own.
 pub struct GatewayProcess {
     pub address: SocketAddr,
-    child: Child,
+    process: Process,
 }
 
 impl GatewayProcess {
     pub fn pid(&self) -> rustix::process::Pid {
-        rustix::process::Pid::from_child(&self.child)
+        rustix::process::Pid::from_raw(self.process.pid().cast_signed()).unwrap()
     }
 
     pub fn signal(&self, signal: rustix::process::Signal) {
@@ -151,17 +151,12 @@ impl GatewayProcess {
 
     /// Waits for the process and returns its exit code.
     pub fn wait(&mut self) -> Option<i32> {
-        self.child.wait().unwrap().code()
+        self.process.wait(PATIENCE).unwrap().code()
     }
 }
 
-impl Drop for GatewayProcess {
-    fn drop(&mut self) {
-        // The process may have exited already; a second wait is harmless.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
+/// A timeout longer than any wait in these tests takes, so that only a hang reaches it.
+pub const PATIENCE: Duration = Duration::from_secs(60);
 
 const TABLES: &str = "
     create table orders (id int primary key, v text, hi bigint default 0, bad int default 0,
@@ -365,22 +360,15 @@ pub fn start_gateway(file: &Path) -> GatewayProcess {
 
 /// Starts a gateway process from a custom command, and waits until it listens.
 pub fn start_with(mut command: Command) -> GatewayProcess {
-    let mut child = command
-        .env("RUST_LOG", "warn")
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
-    let mut line = String::new();
-    BufReader::new(child.stdout.take().unwrap())
-        .read_line(&mut line)
-        .unwrap();
+    command.env("RUST_LOG", "warn").stdout(Stdio::piped());
+    let mut process = Process::spawn_without_log("the gateway", &mut command).unwrap();
+    let line = process.read_line(PATIENCE).unwrap();
     let address = line
-        .trim()
         .strip_prefix("listening on ")
         .expect(&line)
         .parse()
         .unwrap();
-    GatewayProcess { address, child }
+    GatewayProcess { address, process }
 }
 
 /// Runs `gateway`, and returns its exit code and all its output.
@@ -409,7 +397,7 @@ pub fn in_time<T>(work: impl Future<Output = T>) -> impl Future<Output = T> {
     let caller = std::panic::Location::caller();
     let work = Box::pin(work);
     async move {
-        let done = tokio::time::timeout(Duration::from_secs(60), work).await;
+        let done = tokio::time::timeout(PATIENCE, work).await;
         done.unwrap_or_else(|_| panic!("timed out after a minute of waiting at {caller}"))
     }
 }

@@ -4,11 +4,9 @@
 //! - [`story`]: a lock holder is paused past its lease, and its late write is refused.
 //! - [`command`]: the command line, and the hidden subcommands for child processes.
 //! - [`actor`]: clients as child processes.
-//! - [`cell`]: nodes as child processes, which can be paused and killed.
 //! - [`keeper`]: private servers of other projects.
 
 pub mod actor;
-pub mod cell;
 pub mod command;
 pub mod keeper;
 pub mod names;

@@ -13,11 +13,11 @@ pub mod upstream;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use lockd_servers::cell::{CellError, OwnCell};
 use lockd_servers::process::ProcessError;
 use serde::Serialize;
 
 use crate::actor::{Actor, Answer, Order};
-use crate::cell::{CellError, OwnCell};
 use application::ACTOR_COMMAND;
 use target::{Target, TargetError, Writer};
 use timeline::{Event, Style, Timeline, Tone, Who};

@@ -5,10 +5,12 @@
 //! - [`postgres`], [`mariadb`], [`redis`], [`nginx`], [`pgbouncer`], [`etcd`], [`zookeeper`]: each
 //!   has a `start`, whose error names the package to install if the server is missing.
 //! - [`Pair`]: a primary and a replica that fail over, for each of the three databases.
+//! - [`cell`]: a lockd cell whose nodes can be paused, killed and restarted.
 //! - [`process`]: any other program that is to be paused, killed or talked to.
 //!
-//! Nothing here knows lockd, and no published crate depends on this one except for its tests.
+//! No published crate depends on this one except for its tests.
 
+pub mod cell;
 pub mod etcd;
 pub mod mariadb;
 pub mod nginx;

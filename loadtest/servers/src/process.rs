@@ -1,8 +1,10 @@
 //! Child processes that can be paused, killed and sent commands. Often a program starts itself in
 //! another role, so that one binary provides nodes, gateway and clients.
 //!
-//! A child never outlives its parent, however the parent exits: dropping a [`Process`] kills it by
-//! its pid, and each child holds a [`lifeline`] to its parent.
+//! Dropping a [`Process`] kills it by its pid. A child that holds a [`lifeline`] also ends when its
+//! parent is killed.
+
+mod blocking;
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -31,7 +33,7 @@ const LOG_TAIL_BYTES: usize = 2000;
 
 pub struct Process {
     name: String,
-    log: PathBuf,
+    log: Option<PathBuf>,
     child: Child,
     output: Option<Lines<BufReader<ChildStdout>>>,
 }
@@ -48,6 +50,14 @@ pub enum ProcessError {
         status: ExitStatus,
         /// The end of the process's log.
         log: String,
+    },
+    /// The process's output ended, or the next line did not arrive in time.
+    #[error("no line from {name} after {partial:?}: {source}")]
+    NoLine {
+        name: String,
+        /// The beginning of the line, as far as it has arrived.
+        partial: String,
+        source: io::Error,
     },
     /// The process refused a command.
     #[error("{name} did not do what it was told: {answer}")]
@@ -114,14 +124,27 @@ impl Process {
         log: &Path,
     ) -> Result<Process, ProcessError> {
         let errors = File::options().create(true).append(true).open(log);
-        let child = errors.and_then(|errors| command.stderr(errors).spawn());
-        let child = child.map_err(|source| ProcessError::Start {
+        let errors = errors.map_err(|source| ProcessError::Start {
+            name: name.to_owned(),
+            source,
+        })?;
+        let mut process = Process::spawn_without_log(name, command.stderr(errors))?;
+        process.log = Some(log.to_owned());
+        Ok(process)
+    }
+
+    /// Starts a command with the standard streams that the caller has set.
+    ///
+    /// # Errors
+    /// [`ProcessError::Start`].
+    pub fn spawn_without_log(name: &str, command: &mut Command) -> Result<Process, ProcessError> {
+        let child = command.spawn().map_err(|source| ProcessError::Start {
             name: name.to_owned(),
             source,
         })?;
         Ok(Process {
             name: name.to_owned(),
-            log: log.to_owned(),
+            log: None,
             child,
             output: None,
         })
@@ -143,18 +166,22 @@ impl Process {
     /// # Errors
     /// [`ProcessError::Ended`] with the end of its log.
     pub fn check(&mut self) -> Result<(), ProcessError> {
-        match self.child.try_wait() {
-            Ok(None) => Ok(()),
-            Ok(Some(status)) => Err(ProcessError::Ended {
+        match self.exit_status()? {
+            None => Ok(()),
+            Some(status) => Err(ProcessError::Ended {
                 name: self.name.clone(),
                 status,
                 log: self.log_tail(),
             }),
-            Err(source) => Err(ProcessError::Start {
-                name: self.name.clone(),
-                source,
-            }),
         }
+    }
+
+    /// Returns the exit status, or `None` while the process runs.
+    ///
+    /// # Errors
+    /// [`ProcessError::Start`].
+    pub fn exit_status(&mut self) -> Result<Option<ExitStatus>, ProcessError> {
+        self.child.try_wait().map_err(|source| self.failed(source))
     }
 
     /// Sends SIGSTOP, and waits until the process is stopped.
@@ -213,10 +240,8 @@ impl Process {
 
     /// Asks the process to stop, and kills it if it does not.
     pub fn stop(&mut self) {
-        let asked = self.ask_to_stop().is_ok();
-        let start = Instant::now();
-        while asked && start.elapsed() < STOP_GRACE && self.check().is_ok() {
-            std::thread::sleep(LOOK_INTERVAL);
+        if self.ask_to_stop().is_ok() {
+            let _ = self.wait(STOP_GRACE);
         }
         self.kill();
     }
@@ -224,12 +249,13 @@ impl Process {
     /// Closes the input of the process, which tells it to clean up and end, and kills it if it
     /// does not.
     pub fn close(&mut self) {
-        drop(self.child.stdin.take());
-        let start = Instant::now();
-        while start.elapsed() < CLOSE_GRACE && self.check().is_ok() {
-            std::thread::sleep(LOOK_INTERVAL);
-        }
+        self.close_input();
+        let _ = self.wait(CLOSE_GRACE);
         self.kill();
+    }
+
+    pub fn close_input(&mut self) {
+        drop(self.child.stdin.take());
     }
 
     /// Waits for the first line that the process prints.
@@ -273,14 +299,19 @@ impl Process {
     /// # Errors
     /// [`ProcessError::Start`], if the pipe is closed.
     pub fn tell(&mut self, line: &str) -> Result<(), ProcessError> {
-        let told = match &mut self.child.stdin {
-            Some(input) => input.write_all(format!("{line}\n").as_bytes()),
+        self.write(format!("{line}\n").as_bytes())
+    }
+
+    /// Writes bytes to the process's input. Assumes that the pipe has room.
+    ///
+    /// # Errors
+    /// [`ProcessError::Start`], if the pipe is closed.
+    pub fn write(&mut self, bytes: &[u8]) -> Result<(), ProcessError> {
+        let written = match &mut self.child.stdin {
+            Some(input) => input.write_all(bytes),
             None => Err(io::ErrorKind::BrokenPipe.into()),
         };
-        told.map_err(|source| ProcessError::Start {
-            name: self.name.clone(),
-            source,
-        })
+        written.map_err(|source| self.failed(source))
     }
 
     /// Builds the error for a refused command.
@@ -307,7 +338,8 @@ impl Process {
     /// Returns the end of the process's log.
     #[must_use]
     pub fn log_tail(&self) -> String {
-        let log = std::fs::read(&self.log).unwrap_or_default();
+        let log = self.log.as_ref().and_then(|log| std::fs::read(log).ok());
+        let log = log.unwrap_or_default();
         let tail = &log[log.len().saturating_sub(LOG_TAIL_BYTES)..];
         String::from_utf8_lossy(tail).trim().to_owned()
     }
@@ -323,7 +355,12 @@ impl Process {
         }
     }
 
-    fn signal(&mut self, signal: Signal) -> Result<(), ProcessError> {
+    fn failed(&self, source: io::Error) -> ProcessError {
+        let name = self.name.clone();
+        ProcessError::Start { name, source }
+    }
+
+    pub(crate) fn signal(&mut self, signal: Signal) -> Result<(), ProcessError> {
         let sent = match self.child.try_wait() {
             // The child has not been reaped, so its pid cannot have been reused.
             Ok(None) => rustix::process::kill_process(Pid::from_child(&self.child), signal),
@@ -425,18 +462,28 @@ mod tests {
     }
 
     #[test]
+    fn blocking_waits_time_out() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut process = sleeper(directory.path());
+        let error = process.read_line(LOOK_INTERVAL).unwrap_err().to_string();
+        assert!(error.ends_with("timed out"), "{error}");
+        let error = process.wait(LOOK_INTERVAL).unwrap_err();
+        assert!(matches!(error, ProcessError::TooSlow { .. }), "{error}");
+        process.write(b"one\ntwo\n").unwrap();
+        assert_eq!(process.read_line(CLOSE_GRACE).unwrap(), "one");
+        process.close_input();
+        assert_eq!(process.output(CLOSE_GRACE).unwrap().stdout, b"two\n");
+    }
+
+    #[test]
     fn a_process_that_ended_is_reported_with_its_log() {
         let directory = tempfile::tempdir().unwrap();
         let log = directory.path().join("log");
         let script = ["-c", "echo broken >&2; read x; exit 3"];
         let mut process = Process::start("sh", Path::new("sh"), &script, &log).unwrap();
-        process.child.stdin.take();
-        let error = loop {
-            if let Err(error) = process.check() {
-                break error.to_string();
-            }
-            std::thread::sleep(LOOK_INTERVAL);
-        };
+        process.close_input();
+        process.wait(CLOSE_GRACE).unwrap();
+        let error = process.check().unwrap_err().to_string();
         assert!(error.contains("sh ended (exit status: 3)"), "{error}");
         assert!(error.contains("broken"), "{error}");
     }

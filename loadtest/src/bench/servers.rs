@@ -4,10 +4,10 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use lockd_demo::cell::OwnCell;
 use lockd_demo::keeper::{Fate, KeepOptions, Keeper, Kept};
 use lockd_demo::story::upstream::Locks;
 use lockd_protocol::NodeId;
+use lockd_servers::cell::OwnCell;
 use lockd_servers::process::ProcessError;
 
 use super::peer::Service;

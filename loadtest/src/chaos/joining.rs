@@ -1,12 +1,10 @@
 //! Replaces a node with a new one as an operator would, with the `lockd` commands.
 
-use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
-use lockd_demo::cell::{NODE_COMMAND, listen_at};
 use lockd_protocol::NodeId;
-use lockd_servers::process::Process;
+use lockd_servers::cell::{Node, listen_at, node_command};
 use tokio::time::sleep;
 
 use super::network::Network;
@@ -21,9 +19,7 @@ pub(super) struct Joined {
     pub(super) old: NodeId,
     pub(super) new: NodeId,
     pub(super) machine: u8,
-    pub(super) config: PathBuf,
-    pub(super) program: PathBuf,
-    pub(super) process: Process,
+    pub(super) node: Node,
 }
 
 pub(super) struct Joining {
@@ -55,23 +51,15 @@ impl Joining {
         listen_at(&config, own).map_err(|error| text(&error))?;
         let program = self.network.program(Host::Node(self.machine), &[]);
         let program = program.map_err(|error| text(&error))?;
-        let log = cell.join(format!("node-{new}.log"));
-        let arguments = [
-            NODE_COMMAND.as_ref(),
-            "--config".as_ref(),
-            config.as_os_str(),
-        ];
-        let process = Process::start(&format!("node {new}"), &program, &arguments, &log);
-        let process = process.map_err(|error| text(&error))?;
+        let node = Node::start(self.new, node_command(&program, &config), cell);
+        let node = node.map_err(|error| text(&error))?;
         let replace = ["replace", &old, "--with", &new, "--address", &address];
         self.operate(&replace).await?;
         Ok(Joined {
             old: self.old,
             new: self.new,
             machine: self.machine,
-            config,
-            program,
-            process,
+            node,
         })
     }
 

@@ -8,9 +8,9 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use lockd_client::{ClientConfig, probe};
-use lockd_demo::cell::{CellOptions, OwnCell};
 use lockd_demo::story::upstream::{Upstream, UpstreamChoice};
 use lockd_protocol::NodeId;
+use lockd_servers::cell::{CellOptions, OwnCell};
 use lockd_servers::process::ProcessError;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -223,8 +223,7 @@ impl Stage {
             }
         }
         self.gone.insert(joined.old);
-        self.cell
-            .take_in(joined.config, joined.program, joined.process);
+        self.cell.take_in(joined.node);
         Ok(())
     }
 
@@ -241,7 +240,9 @@ impl Stage {
             ),
             ..CellOptions::default()
         };
-        let adopted = self.cell.adopt_restored(directory, first, options);
+        let adopted = self
+            .cell
+            .adopt_restored(&self.program, directory, first, &options);
         adopted.map_err(reason)?;
         self.gone.extend(&self.members);
         self.members = (first.0..).take(machines.len()).map(NodeId).collect();

@@ -3,7 +3,7 @@
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -11,6 +11,7 @@ use gateway::config::Config;
 use gateway::process;
 use lockd::dev::DevCell;
 use lockd_client::LockGuard;
+use lockd_servers::process::Process;
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 
@@ -28,27 +29,15 @@ const TAB: &str = "\u{e004}";
 const ENTER: &str = "\u{e007}";
 const ESCAPE: &str = "\u{e00c}";
 
-/// A child process that is killed on drop.
-struct Program(Child);
-
-impl Program {
-    /// Starts the command, waits for a line with the prefix `announces`, and returns the rest of
-    /// it.
-    fn start(command: &mut Command, announces: &str) -> (Program, String) {
-        let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
-        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        let announced = lines.find_map(|line| {
-            let line = line.unwrap();
-            line.strip_prefix(announces).map(str::to_owned)
-        });
-        (Program(child), announced.expect("it says where it listens"))
-    }
-}
-
-impl Drop for Program {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+/// Starts the command, waits for a line with the prefix `announces`, and returns the rest of it.
+fn start(command: &mut Command, announces: &str) -> (Process, String) {
+    let name = format!("{command:?}");
+    let mut process = Process::spawn_without_log(&name, command.stdout(Stdio::piped())).unwrap();
+    loop {
+        let line = process.read_line(PATIENCE).unwrap();
+        if let Some(rest) = line.strip_prefix(announces) {
+            return (process, rest.to_owned());
+        }
     }
 }
 
@@ -56,7 +45,7 @@ impl Drop for Program {
 struct Browser {
     session: String,
     address: String,
-    _driver: Program,
+    _driver: Process,
     _profile: tempfile::TempDir,
 }
 
@@ -64,7 +53,7 @@ impl Browser {
     fn open(url: &str) -> Browser {
         let mut driver = Command::new("chromedriver");
         let announces = "ChromeDriver was started successfully on port ";
-        let (driver, port) = Program::start(driver.arg("--port=0"), announces);
+        let (driver, port) = start(driver.arg("--port=0"), announces);
         let profile = tempfile::tempdir().unwrap();
         let mut arguments = vec![
             format!("--user-data-dir={}", profile.path().display()),
@@ -231,7 +220,7 @@ async fn operator_breaks_a_lock_by_keyboard_in_a_browser() {
     let metrics = format!("unix:{}", dir.path().join("metrics").display());
     let mut console = Command::new(binaries().join("lockd"));
     console.args(["console", "--gateway", &metrics, "--config"]);
-    let (_console, url) = Program::start(console.arg(cell.operator_config()), "open ");
+    let (_console, url) = start(console.arg(cell.operator_config()), "open ");
     let browser = Browser::open(&url);
 
     browser.wait_for("state", "leads");

@@ -10,9 +10,9 @@ use loadtest::run::clients::run_clients;
 use loadtest::run::scene::Scene;
 use loadtest::run::workload::{Plan, Shape, Shared, Workload};
 use lockd_client::{AcquireError, Client, GuardState, LockGuard, ReleaseOutcome, Wait};
-use lockd_demo::cell::OwnCell;
 use lockd_demo::names::Named as _;
 use lockd_protocol::NodeId;
+use lockd_servers::cell::OwnCell;
 
 /// A session TTL longer than any of these tests, so that no session expires during a test.
 const TTL: Duration = Duration::from_secs(120);

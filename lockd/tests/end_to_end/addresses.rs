@@ -10,7 +10,7 @@ use lockd_protocol::frame::{self, Decoder};
 use lockd_protocol::limits::{PEER_ALPN, PEER_PROTOCOL_VERSION};
 use lockd_protocol::peer::PeerHello;
 
-use crate::cli_support::{Process, Said, lockd, wait_until, with_config};
+use crate::cli_support::{PATIENCE, Process, Said, wait_until, with_config};
 use crate::nodes::{Load, Nodes};
 use crate::support::dial;
 
@@ -101,19 +101,10 @@ fn moved_node_announces_its_new_address() {
 
 #[test]
 fn host_names_are_reported_unresolved() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let root = dir.path().join("cell");
     let named = ["--address", "localhost:0"].repeat(3);
-    let init = [&["init", root.to_str().expect("text")], &named[..]].concat();
-    let said = Said::of(Process::start(lockd(&init)).wait());
-    assert_eq!(said.code, 0, "{}", said.err);
-    let mut running = Vec::new();
-    for node in 1..=3 {
-        let mut command = lockd(&["serve", "--config"]);
-        command.arg(root.join(format!("node-{node}/node.toml")));
-        running.push(Process::start(command));
-    }
-    let config = root.join("client/client.toml");
+    let mut nodes = Nodes::made_by(env!("CARGO_BIN_EXE_lockd").as_ref(), &named);
+    (1..=3).for_each(|node| nodes.start(node));
+    let config = nodes.layout.clients[0].clone();
     let run = |arguments: &[&str]| Said::of(Process::start(with_config(&config, arguments)).wait());
     wait_until("the cell serves", || {
         run(&["lock", "a", "--", "true"]).code == 0
@@ -163,10 +154,10 @@ fn wait_flag_also_covers_an_unreachable_cell() {
         let command = ["lock", "a", "--wait", wait, "--", "true"];
         Process::start(with_config(&client, &command))
     };
-    let said = Said::of(lock("1500ms").wait());
+    let said = Said::of(lock("4500ms").wait());
     let line = said.one_line(122);
     assert!(
-        line.contains("within 1.5s") && line.contains("no program listens there"),
+        line.contains("within 4.5s") && line.contains("no program listens there"),
         "{line}"
     );
     let waiting = lock("60s");
@@ -205,7 +196,8 @@ async fn older_peer_is_answered_in_the_older_protocol() {
         if let Some(hello) = decoder.next::<PeerHello>().expect("a hello and no more") {
             break hello;
         }
-        let chunk = stream.read_chunk(65536, true).await.expect("open");
+        let chunk = tokio::time::timeout(PATIENCE, stream.read_chunk(65536, true));
+        let chunk = chunk.await.expect("an answer in time").expect("open");
         decoder.feed(&chunk.expect("more to come").bytes);
     };
     assert_eq!((theirs.node, theirs.cell), (NodeId(1), nodes.layout.cell));

@@ -6,6 +6,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::cli_support::{Cell, Process, Said, lockd, wait_until, with_config};
+use crate::nodes::Nodes;
 
 fn json(said: &Said) -> Value {
     assert_eq!(said.code, 0, "{}", said.err);
@@ -14,23 +15,13 @@ fn json(said: &Said) -> Value {
 
 #[test]
 fn cell_survives_the_death_of_its_leader() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let root = dir.path().join("cell");
+    let mut nodes = Nodes::made_by(env!("CARGO_BIN_EXE_lockd").as_ref(), &[]);
+    let root = nodes.root();
     let path = root.to_str().expect("text");
-    let init = Said::of(Process::start(lockd(&["init", path])).wait());
-    assert_eq!(init.code, 0, "{}", init.err);
     let again = Said::of(Process::start(lockd(&["init", path])).wait());
     assert!(again.one_line(2).contains("not empty"));
 
-    let start = |node: usize| {
-        let config = root.join(format!("node-{node}/node.toml"));
-        Process::start(lockd(&[
-            "serve",
-            "--config",
-            config.to_str().expect("text"),
-        ]))
-    };
-    let mut nodes: Vec<Option<Process>> = (1..=3).map(|node| Some(start(node))).collect();
+    (1..=3).for_each(|node| nodes.start(node));
     let client = root.join("client/client.toml");
     let run = |arguments: &[&str]| Said::of(Process::start(with_config(&client, arguments)).wait());
     wait_until("the cell has a leader", || run(&["status"]).code == 0);
@@ -40,11 +31,8 @@ fn cell_survives_the_death_of_its_leader() {
     let nodes_now = status.as_array().expect("nodes");
     let leading = nodes_now.iter().find(|node| node["role"] == "leader");
     let leader = leading.and_then(|node| node["node"].as_u64());
-    let leader = leader.expect("a leader") as usize;
-    if let Some(process) = nodes[leader - 1].take() {
-        process.signal(Signal::KILL);
-        process.wait();
-    }
+    let leader = leader.expect("a leader");
+    nodes.kill(leader);
     let after = run(&[
         "lock",
         "a",
@@ -64,9 +52,9 @@ fn cell_survives_the_death_of_its_leader() {
         .find(|line| line.starts_with(&format!("{leader} ")));
     assert!(dead.is_some_and(|line| line.ends_with("down")), "{table}");
 
-    for node in nodes.into_iter().flatten() {
-        node.signal(Signal::TERM);
-        assert!(node.wait().status.success(), "a node stops cleanly");
+    for node in (1..=3).filter(|node| *node != leader) {
+        nodes.ask_to_end(node);
+        assert_eq!(nodes.wait_for_end(node), 0, "a node stops cleanly");
     }
 }
 

@@ -1,17 +1,14 @@
-//! Test helpers that run cells and `lockd` commands as real processes, and kill each by its process
-//! id.
+//! Runs `lockd` commands as real processes. The helpers panic where `lockd-servers` returns errors.
 
-use std::io::{Read, Write as _};
-use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use lockd_servers::process;
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 /// The timeout for any single wait in these tests.
-const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// TTL for tests that wait for an expiry. `lockd lock` survives a stall of a third of its TTL.
 pub(crate) const SHORT_TTL: &str = "8s";
@@ -25,25 +22,29 @@ pub(crate) fn lockd(arguments: &[&str]) -> Command {
 }
 
 /// A process that does not outlive its test.
-pub(crate) struct Process(Child);
+pub(crate) struct Process(process::Process);
 
 impl Process {
     /// Starts the command, with its stdout and stderr piped.
-    pub(crate) fn start(mut command: Command) -> Process {
-        command.stdout(Stdio::piped()).stderr(Stdio::piped());
-        Process(command.spawn().expect("starts"))
+    pub(crate) fn start(command: Command) -> Process {
+        Process::with_stderr(command, Stdio::piped())
     }
 
     /// Starts the command with a stderr that has no reader, as after a terminal has closed.
-    pub(crate) fn start_unheard(mut command: Command) -> Process {
+    pub(crate) fn start_unheard(command: Command) -> Process {
         let (reader, writer) = std::io::pipe().expect("a pipe");
         drop(reader);
-        command.stdout(Stdio::piped()).stderr(writer);
-        Process(command.spawn().expect("starts"))
+        Process::with_stderr(command, writer.into())
+    }
+
+    fn with_stderr(mut command: Command, stderr: Stdio) -> Process {
+        let name = format!("{command:?}");
+        command.stdout(Stdio::piped()).stderr(stderr);
+        Process(process::Process::spawn_without_log(&name, &mut command).unwrap())
     }
 
     pub(crate) fn pid(&self) -> Pid {
-        pid(self.0.id())
+        pid(self.0.pid())
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
@@ -51,82 +52,32 @@ impl Process {
     }
 
     /// Reads the next line of the process's stdout.
+    #[track_caller]
     pub(crate) fn line(&mut self) -> String {
-        read_line(self.0.stdout.as_mut().expect("piped"))
+        self.0.read_line(PATIENCE).unwrap()
     }
 
     /// Reads the next line of the process's stderr.
+    #[track_caller]
     pub(crate) fn error_line(&mut self) -> String {
-        read_line(self.0.stderr.as_mut().expect("piped"))
+        self.0.read_error_line(PATIENCE).unwrap()
     }
 
     /// Writes to the process's piped stdin.
     pub(crate) fn write(&mut self, bytes: &[u8]) {
-        let stdin = self.0.stdin.as_mut().expect("piped");
-        stdin.write_all(bytes).expect("it reads");
+        self.0.write(bytes).unwrap();
     }
 
     /// Closes the process's stdin, if piped, and waits for its exit.
     pub(crate) fn wait(mut self) -> Output {
-        drop(self.0.stdin.take());
+        self.0.close_input();
         self.wait_open()
     }
 
     /// Waits for the process to exit, without closing its stdin.
     pub(crate) fn wait_open(self) -> Output {
-        let mut child = self;
-        let out = child.0.stdout.take().map(read_in_background);
-        let err = child.0.stderr.take().map(read_in_background);
-        let until = Instant::now() + PATIENCE;
-        let status = loop {
-            match child.0.try_wait().expect("our child") {
-                Some(status) => break status,
-                None if Instant::now() > until => panic!("the process does not end"),
-                None => std::thread::sleep(Duration::from_millis(5)),
-            }
-        };
-        let read = |reader: Option<std::thread::JoinHandle<Vec<u8>>>| {
-            reader.map_or_else(Vec::new, |reader| reader.join().expect("no panic"))
-        };
-        Output {
-            status,
-            stdout: read(out),
-            stderr: read(err),
-        }
+        self.0.output(PATIENCE).unwrap()
     }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        // Ignore the error: `kill` fails if the process has already exited.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-/// Reads a line one byte at a time, so that no bytes of later lines are consumed.
-fn read_line(mut from: impl Read + AsFd) -> String {
-    let patience = Timespec::try_from(PATIENCE).expect("short enough");
-    let mut line = Vec::new();
-    while line.last() != Some(&b'\n') {
-        let so_far = String::from_utf8_lossy(&line);
-        let mut ready = [PollFd::new(&from, PollFlags::IN)];
-        let count = poll(&mut ready, Some(&patience)).expect("a pipe");
-        assert_ne!(count, 0, "nothing more in {PATIENCE:?} after {so_far:?}");
-        let mut byte = [0];
-        let read = from.read(&mut byte).expect("readable");
-        assert_ne!(read, 0, "the output ends after {so_far:?}");
-        line.extend(byte);
-    }
-    String::from_utf8_lossy(&line).trim_end().to_owned()
-}
-
-fn read_in_background(mut from: impl Read + Send + 'static) -> std::thread::JoinHandle<Vec<u8>> {
-    std::thread::spawn(move || {
-        let mut all = Vec::new();
-        from.read_to_end(&mut all).expect("readable");
-        all
-    })
 }
 
 /// The exit code and the output of a finished command.

@@ -1,14 +1,14 @@
-//! A test cell of `lockd serve` processes, one directory each, and a client that checks that no
-//! lock is lost.
+//! A test cell of `lockd serve` processes, with the operator's commands, and a client that checks
+//! that no lock is lost. [`OwnCell`] manages the processes.
 
 pub(crate) mod files;
 pub(crate) mod ledger;
 pub(crate) mod trouble;
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, ExitStatus};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
@@ -18,13 +18,14 @@ use lockd::init::{CellLayout, InitOptions, any_port, init};
 use lockd::server::config::NodeConfig;
 use lockd_client::protocol::client::Status;
 use lockd_client::{AcquireError, Client, ClientConfig, GuardState, Wait, probe};
+use lockd_protocol::NodeId;
+use lockd_servers::cell::{OwnCell, edit_config};
+use lockd_servers::process;
 use paxos::store::FileStore;
-use paxos::{CellId, NodeId};
-use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::cli_support::{Process, Said, lockd, pid, wait_until, with_config};
+use crate::cli_support::{PATIENCE, Process, Said, lockd, wait_until, with_config};
 use trouble::SmallDisk;
 
 /// Lines of each node's log that are printed when a test fails.
@@ -32,21 +33,23 @@ const LOG_LINES_SHOWN: usize = 30;
 
 /// A test cell whose nodes run as separate processes.
 pub(crate) struct Nodes {
-    pub(crate) dir: TempDir,
-    pub(crate) layout: CellLayout,
-    running: BTreeMap<u64, Node>,
+    cell: OwnCell,
     /// The nodes that have a file system of their own.
     disks: BTreeMap<u64, SmallDisk>,
+    pub(crate) dir: TempDir,
 }
 
-/// A node's process, which is killed when its test ends.
-struct Node(Child);
+impl Deref for Nodes {
+    type Target = OwnCell;
 
-impl Drop for Node {
-    fn drop(&mut self) {
-        // Ignore the error: `kill` fails if the process has already exited.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+    fn deref(&self) -> &OwnCell {
+        &self.cell
+    }
+}
+
+impl DerefMut for Nodes {
+    fn deref_mut(&mut self) -> &mut OwnCell {
+        &mut self.cell
     }
 }
 
@@ -54,8 +57,8 @@ impl Drop for Nodes {
     /// Prints the end of each node's log if the test fails, because the directory is about to be
     /// removed.
     fn drop(&mut self) {
-        for node in self.running.keys().filter(|_| std::thread::panicking()) {
-            let log = fs::read_to_string(self.log_path(*node)).unwrap_or_default();
+        for (node, _) in self.running().filter(|_| std::thread::panicking()) {
+            let log = self.cell.log(node);
             let from = log.lines().count().saturating_sub(LOG_LINES_SHOWN);
             let end: Vec<&str> = log.lines().skip(from).collect();
             eprintln!("node {node} said at last:\n{}", end.join("\n"));
@@ -80,21 +83,15 @@ impl Nodes {
     pub(crate) fn made_with(options: &InitOptions) -> Nodes {
         let dir = tempfile::tempdir().expect("a directory");
         let layout = init(&dir.path().join("cell"), options).expect("a cell");
-        Nodes {
-            dir,
-            layout,
-            running: BTreeMap::new(),
-            disks: BTreeMap::new(),
-        }
+        Nodes::over(dir, layout)
     }
 
-    /// Creates the files of a cell of three nodes with another `lockd` binary, without starting
-    /// them.
-    pub(crate) fn made_by(program: &Path) -> Nodes {
+    /// Creates the files of a cell of three nodes with `program init`, without starting them.
+    pub(crate) fn made_by(program: &Path, flags: &[&str]) -> Nodes {
         let dir = tempfile::tempdir().expect("a directory");
         let root = dir.path().join("cell");
-        let made = Command::new(program).arg("init").arg(&root).output();
-        let made = made.expect("it starts");
+        let mut init = Command::new(program);
+        let made = init.arg("init").arg(&root).args(flags).output().unwrap();
         assert!(made.status.success(), "{made:?}");
         let identity = |name: &str| root.join(name).join("client.toml");
         let operator = identity("operator");
@@ -104,12 +101,14 @@ impl Nodes {
             clients: vec![identity("client"), identity("gateway")],
             operator,
         };
-        Nodes {
-            dir,
-            layout,
-            running: BTreeMap::new(),
-            disks: BTreeMap::new(),
-        }
+        Nodes::over(dir, layout)
+    }
+
+    fn over(dir: TempDir, layout: CellLayout) -> Nodes {
+        // The logs are outside the cell's directory, which some tests delete.
+        let cell = OwnCell::over(layout, &dir.path().join("cell"), dir.path());
+        let disks = BTreeMap::new();
+        Nodes { cell, disks, dir }
     }
 
     /// Starts a cell of three nodes, and waits for a leader.
@@ -126,17 +125,17 @@ impl Nodes {
     }
 
     pub(crate) fn root(&self) -> PathBuf {
-        self.dir.path().join("cell")
+        self.directory().to_owned()
     }
 
     pub(crate) fn home(&self, node: u64) -> PathBuf {
-        self.root().join(format!("node-{node}"))
+        self.cell.home(NodeId(node))
     }
 
     /// Opens the log store of a stopped node.
     pub(crate) fn store_at_rest(&self, node: u64) -> FileStore {
         let data = self.home(node).join("data");
-        let store = FileStore::open(&data, CellId(self.layout.cell.0), NodeId(node));
+        let store = FileStore::open(&data, paxos::CellId(self.id().0), paxos::NodeId(node));
         store.expect("a store that can be used")
     }
 
@@ -153,8 +152,7 @@ impl Nodes {
 
     fn configure(&self, node: u64, table: &str) {
         let path = self.home(node).join("node.toml");
-        let text = fs::read_to_string(&path).expect("a configuration");
-        fs::write(&path, format!("{text}\n{table}")).expect("written");
+        edit_config(&path, |text| format!("{text}\n{table}")).unwrap();
     }
 
     /// Gives a stopped node a file system of `bytes` bytes.
@@ -174,16 +172,14 @@ impl Nodes {
     }
 
     pub(crate) fn start(&mut self, node: u64) {
-        let child = self.spawn(&self.home(node), node);
-        self.running.insert(node, child);
+        self.start_with(node, &[]);
     }
 
     /// Starts a node with additional environment variables.
     pub(crate) fn start_with(&mut self, node: u64, environment: &[(&'static str, String)]) {
         let mut command = self.serve(&self.home(node), node);
         command.envs(environment.iter().cloned());
-        let child = self.spawn_as(node, command);
-        self.running.insert(node, child);
+        self.launch(NodeId(node), command).unwrap();
     }
 
     /// Starts a node with another `lockd` binary.
@@ -191,18 +187,13 @@ impl Nodes {
         let mut command = Command::new(program);
         command.args(["serve", "--config"]);
         command.arg(self.home(node).join("node.toml"));
-        let child = self.spawn_as(node, command);
-        self.running.insert(node, child);
+        self.launch(NodeId(node), command).unwrap();
     }
 
     /// Starts a node from the directory `home` instead of its usual one.
     pub(crate) fn start_at(&mut self, home: &Path, node: u64) {
-        let child = self.spawn(home, node);
-        self.running.insert(node, child);
-    }
-
-    fn spawn(&self, home: &Path, node: u64) -> Node {
-        self.spawn_as(node, self.serve(home, node))
+        let command = self.serve(home, node);
+        self.launch(NodeId(node), command).unwrap();
     }
 
     fn serve(&self, home: &Path, node: u64) -> Command {
@@ -214,72 +205,65 @@ impl Nodes {
         }
     }
 
-    fn spawn_as(&self, node: u64, mut command: Command) -> Node {
-        let path = self.log_path(node);
-        let log = File::options().create(true).append(true).open(path);
-        command.stdin(Stdio::null()).stdout(Stdio::null());
-        command.stderr(log.expect("a log"));
-        Node(command.spawn().expect("starts"))
-    }
-
-    /// Runs a node that is expected to exit, and returns its exit code.
+    /// Runs a node that is expected to exit, and returns its exit code. Another process of the same
+    /// node may run meanwhile.
     pub(crate) fn run_to_end(&mut self, home: &Path, node: u64) -> i32 {
-        wait_for_end(&mut self.spawn(home, node))
+        self.run_aside(node, self.serve(home, node))
     }
 
     /// Like [`Nodes::run_to_end`], with a fault in the node's syncs: see [`trouble::SyncFault`].
     pub(crate) fn run_to_end_with(&mut self, home: &Path, node: u64, fault: &str) -> i32 {
-        let command = trouble::with_sync_fault(&self.serve(home, node), fault);
-        wait_for_end(&mut self.spawn_as(node, command))
+        self.run_aside(
+            node,
+            trouble::with_sync_fault(&self.serve(home, node), fault),
+        )
+    }
+
+    fn run_aside(&self, node: u64, command: Command) -> i32 {
+        let mut aside = OwnCell::over(self.layout.clone(), self.directory(), self.dir.path());
+        aside.launch(NodeId(node), command).unwrap();
+        exit_code(process_of(&mut aside, node).wait(PATIENCE).unwrap())
     }
 
     pub(crate) fn kill(&mut self, node: u64) {
-        drop(self.running.remove(&node).expect("it runs"));
+        process_of(self, node).kill();
+        self.cell.kill(NodeId(node));
     }
 
     /// Returns the process id of a node.
     pub(crate) fn pid(&self, node: u64) -> u32 {
-        self.running[&node].0.id()
+        let found = self.running().find(|(id, _)| id.0 == node);
+        found.expect("the node was started").1.pid()
     }
 
     /// Kills all running nodes at once, and restarts them.
     pub(crate) fn restart_all(&mut self) {
-        let nodes: Vec<u64> = self.running.keys().copied().collect();
-        for node in self.running.values_mut() {
-            node.0.kill().expect("killed");
-        }
-        self.running.clear();
+        let nodes: Vec<u64> = self.running().map(|(node, _)| node.0).collect();
+        self.kill_all();
         nodes.into_iter().for_each(|node| self.start(node));
         self.wait_for_leader();
     }
 
     /// Signals a node to shut down, without waiting for it.
-    pub(crate) fn ask_to_end(&self, node: u64) {
-        let process = pid(self.pid(node));
-        kill_process(process, Signal::TERM).expect("it runs");
+    pub(crate) fn ask_to_end(&mut self, node: u64) {
+        process_of(self, node).ask_to_stop().unwrap();
     }
 
     /// Waits until a node exits by itself, and returns its exit code.
     pub(crate) fn wait_for_end(&mut self, node: u64) -> i32 {
-        let code = wait_for_end(self.running.get_mut(&node).expect("it runs"));
-        self.running.remove(&node);
-        code
+        let status = process_of(self, node).wait(PATIENCE).unwrap();
+        self.kill(node);
+        exit_code(status)
     }
 
     /// Returns a node's exit code; `None` while it is running.
     pub(crate) fn has_ended(&mut self, node: u64) -> Option<i32> {
-        let node = self.running.get_mut(&node).expect("it was started");
-        let ended = node.0.try_wait().expect("our child")?;
-        Some(ended.code().expect("not ended by a signal"))
+        process_of(self, node).exit_status().unwrap().map(exit_code)
     }
 
     /// Returns a node's stderr so far.
     pub(crate) fn log(&self, node: u64) -> String {
-        fs::read_to_string(self.log_path(node)).unwrap_or_default()
-    }
-
-    fn log_path(&self, node: u64) -> PathBuf {
-        self.dir.path().join(format!("node-{node}.log"))
+        self.cell.log(NodeId(node))
     }
 
     /// Runs a `lockd` command with the operator's identity, and waits for it to exit.
@@ -321,7 +305,7 @@ impl Nodes {
         let client = ClientConfig::load(&self.layout.operator).expect("a configuration");
         let runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = { runtime }.enable_all().build().expect("a runtime");
-        let asked = probe(&client, &address, Duration::from_secs(1));
+        let asked = probe(&client, &address, Duration::from_secs(4));
         runtime.block_on(asked).ok()
     }
 
@@ -376,14 +360,12 @@ impl Nodes {
     }
 }
 
-fn wait_for_end(node: &mut Node) -> i32 {
-    let mut ended = None;
-    wait_until("the node ends", || {
-        ended = node.0.try_wait().expect("our child");
-        ended.is_some()
-    });
-    let code = ended.expect("it was waited for").code();
-    code.expect("not ended by a signal")
+fn process_of(cell: &mut OwnCell, node: u64) -> &mut process::Process {
+    cell.process(NodeId(node)).expect("the node was started")
+}
+
+fn exit_code(status: ExitStatus) -> i32 {
+    status.code().expect("not ended by a signal")
 }
 
 /// A client that holds one lock throughout and repeatedly takes others, and panics if a lock is

@@ -16,7 +16,7 @@ fn rolling_upgrade_and_downgrade_lose_no_lock() {
     let released = std::env::var_os(RELEASED).expect("LOCKD_RELEASED is set");
     let released = PathBuf::from(released).join("lockd");
     let today = PathBuf::from(env!("CARGO_BIN_EXE_lockd"));
-    let mut nodes = Nodes::made_by(&released);
+    let mut nodes = Nodes::made_by(&released, &[]);
     for node in 1..=3 {
         nodes.start_as(&released, node);
     }

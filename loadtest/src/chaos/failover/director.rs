@@ -6,8 +6,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use lockd_client::Client;
-use lockd_demo::cell::OwnCell;
 use lockd_demo::story::upstream::{GATEWAY_COMMAND, Starter};
+use lockd_servers::cell::OwnCell;
 use lockd_servers::process::Process;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -50,7 +50,7 @@ const ALLOWED: &[Allowed] = &[
             "lockd-server",
         ],
         // Some tests use the session state machine to stop a client at any moment.
-        tests_on: &["lockd-session"],
+        tests_on: &["lockd-session", "lockd-servers"],
     },
     Allowed {
         package: "lockd-otlp",
@@ -89,7 +89,7 @@ const ALLOWED: &[Allowed] = &[
         tests_on: &["lockd", "lockd-servers"],
     },
     allowed("lockd-models", &["paxos"]),
-    allowed("lockd-servers", &[]),
+    allowed("lockd-servers", &["lockd-client", "lockd-server"]),
     allowed(
         "lockd-sim",
         &[
@@ -103,13 +103,7 @@ const ALLOWED: &[Allowed] = &[
     ),
     allowed(
         "demo",
-        &[
-            "lockd-protocol",
-            "lockd-client",
-            "lockd",
-            "gateway",
-            "lockd-servers",
-        ],
+        &["lockd-client", "lockd", "gateway", "lockd-servers"],
     ),
     allowed(
         "loadtest",

@@ -1,18 +1,23 @@
-//! A temporary cell: three nodes as child processes on this machine.
+//! A temporary cell whose nodes are child processes, for the demo, the load test and the tests of
+//! `lockd`.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant, SystemTime};
 
-use lockd::init::{CellLayout, InitError, InitOptions, init};
-use lockd::renewal::renew;
+use lockd_client::protocol::{CellId, NodeId};
 use lockd_client::{Client, ClientConfig, probe};
-use lockd_protocol::{CellId, NodeId};
-use lockd_servers::process::{Process, ProcessError};
+use lockd_server::provision::init::{CellLayout, InitError, InitOptions, init};
+use lockd_server::provision::renewal::renew;
+use rustix::process::Signal;
 
-/// The hidden subcommand that runs a node.
-pub const NODE_COMMAND: &str = "__node";
+use crate::process::{Process, ProcessError};
+
+/// The hidden subcommand with which `demo` and `loadtest` run a node.
+const NODE_COMMAND: &str = "__node";
 
 /// Timeout for a new or restarted cell to start serving.
 const START_GRACE: Duration = Duration::from_secs(15);
@@ -25,13 +30,19 @@ const NEARLY: u64 = 1000;
 
 /// A cell whose nodes are child processes. Dropping it kills them.
 pub struct OwnCell {
-    program: PathBuf,
+    /// The paths of the cell's configuration files.
+    pub layout: CellLayout,
     directory: PathBuf,
-    options: CellOptions,
-    layout: CellLayout,
-    /// The ID of the cell's first node. The other nodes' IDs follow without gaps.
-    first: u64,
-    nodes: Vec<Option<Process>>,
+    /// The directory of the nodes' logs.
+    logs: PathBuf,
+    nodes: BTreeMap<NodeId, Node>,
+}
+
+/// A node's command, and its process unless the node is stopped.
+pub struct Node {
+    id: NodeId,
+    command: Command,
+    process: Option<Process>,
 }
 
 /// Non-default settings of a cell.
@@ -63,8 +74,8 @@ pub enum CellError {
 }
 
 impl OwnCell {
-    /// Creates a cell in `directory` (new or empty), starts its nodes by running `program` (this
-    /// executable) with [`NODE_COMMAND`], and waits for a leader.
+    /// Creates a cell in `directory` (new or empty), starts its nodes by running `program` (see
+    /// [`node_command`]), and waits for a leader.
     ///
     /// # Errors
     /// [`CellError`].
@@ -97,19 +108,26 @@ impl OwnCell {
         options: &CellOptions,
     ) -> Result<OwnCell, CellError> {
         let directory = directory.join("cell");
-        let layout = match options.behind.as_slice() {
-            [] => init(&directory, &InitOptions::default())?,
-            behind => init_behind(&directory, behind)?,
-        };
-        let nodes = layout.nodes.iter().map(|_| None).collect();
-        Ok(OwnCell {
-            program: program.to_owned(),
-            directory,
-            options: options.clone(),
+        let mut settings = InitOptions::default();
+        if !options.behind.is_empty() {
+            let advertised = options.behind.iter().map(|(known, _)| (*known).into());
+            settings.addresses = advertised.collect();
+        }
+        let mut cell = OwnCell::over(init(&directory, &settings)?, &directory, &directory);
+        cell.prepare_nodes(program, NodeId(1), options)?;
+        Ok(cell)
+    }
+
+    /// Takes the existing files of a cell in `directory`. It has no nodes until
+    /// [`OwnCell::launch`] starts them, with their logs in `logs`.
+    #[must_use]
+    pub fn over(layout: CellLayout, directory: &Path, logs: &Path) -> OwnCell {
+        OwnCell {
             layout,
-            first: 1,
-            nodes,
-        })
+            directory: directory.to_owned(),
+            logs: logs.to_owned(),
+            nodes: BTreeMap::new(),
+        }
     }
 
     /// Path of `client.toml` for clients.
@@ -177,22 +195,49 @@ impl OwnCell {
         rewrite(std::slice::from_ref(&self.layout.operator), moved)
     }
 
+    /// Returns the running nodes with their processes.
+    pub fn running(&self) -> impl Iterator<Item = (NodeId, &Process)> {
+        let nodes = self.nodes.values();
+        nodes.filter_map(|node| Some((node.id, node.process.as_ref()?)))
+    }
+
     /// Returns the process IDs of the running nodes.
     #[must_use]
     pub fn pids(&self) -> Vec<u32> {
-        self.nodes.iter().flatten().map(Process::pid).collect()
+        self.running().map(|(_, process)| process.pid()).collect()
+    }
+
+    /// Returns the standard error of all runs of a node so far.
+    #[must_use]
+    pub fn log(&self, node: NodeId) -> String {
+        std::fs::read_to_string(log_of(node, &self.logs)).unwrap_or_default()
+    }
+
+    /// Starts a node with `command`, now and at its restarts.
+    ///
+    /// # Errors
+    /// [`CellError::Process`].
+    pub fn launch(&mut self, node: NodeId, command: Command) -> Result<(), CellError> {
+        let started = Node::start(node, command, &self.logs)?;
+        self.nodes.insert(node, started);
+        Ok(())
     }
 
     /// Kills a node as a power cut would.
     pub fn kill(&mut self, node: NodeId) {
         // Dropping the handle kills the node's process.
-        if let Some(slot) = self.slot(node) {
-            *slot = None;
+        if let Some(node) = self.nodes.get_mut(&node) {
+            node.process = None;
         }
     }
 
+    /// Kills all nodes at once.
     pub fn kill_all(&mut self) {
-        self.nodes.iter_mut().for_each(|node| *node = None);
+        for process in self.processes() {
+            // An error means that the process has already exited.
+            let _ = process.signal(Signal::KILL);
+        }
+        self.nodes.values_mut().for_each(|node| node.process = None);
     }
 
     /// Restarts all stopped nodes on their existing data.
@@ -200,12 +245,8 @@ impl OwnCell {
     /// # Errors
     /// [`CellError::Process`].
     pub fn restart(&mut self) -> Result<(), CellError> {
-        for index in 0..self.nodes.len() {
-            if self.nodes[index].is_none() {
-                self.start_node(index)?;
-            }
-        }
-        Ok(())
+        let mut nodes = self.nodes.values_mut();
+        nodes.try_for_each(|node| node.run(&self.logs))
     }
 
     /// Restarts a stopped node on its existing data.
@@ -213,22 +254,19 @@ impl OwnCell {
     /// # Errors
     /// [`CellError::Process`].
     pub fn start_again(&mut self, node: NodeId) -> Result<(), CellError> {
-        match self.slot(node) {
-            Some(None) => self.start_node((node.0 - self.first) as usize),
-            _ => Ok(()),
-        }
+        let node = self.nodes.get_mut(&node);
+        node.map_or(Ok(()), |node| node.run(&self.logs))
     }
 
     /// The process of a node, if it was started and not killed.
     pub fn process(&mut self, node: NodeId) -> Option<&mut Process> {
-        self.slot(node)?.as_mut()
+        self.nodes.get_mut(&node)?.process.as_mut()
     }
 
-    /// Adds to the cell a node that was created and started elsewhere, under the next node number.
-    pub fn take_in(&mut self, config: PathBuf, program: PathBuf, process: Process) {
-        self.layout.nodes.push(config);
-        self.options.programs.push(program);
-        self.nodes.push(Some(process));
+    /// Adds a node that was prepared in the cell's directory and started elsewhere.
+    pub fn take_in(&mut self, node: Node) {
+        self.layout.nodes.push(self.home(node.id).join("node.toml"));
+        self.nodes.insert(node.id, node);
     }
 
     /// Kills all nodes, and continues with those that `lockd restore` made in `directory`, numbered
@@ -238,17 +276,20 @@ impl OwnCell {
     /// [`CellError::Init`].
     pub fn adopt_restored(
         &mut self,
+        program: &Path,
         directory: &Path,
         first: NodeId,
-        options: CellOptions,
+        options: &CellOptions,
     ) -> Result<(), CellError> {
         let numbers = (first.0..).take(options.behind.len());
         let configs = numbers.map(|number| directory.join(format!("node-{number}/node.toml")));
-        self.layout.nodes = configs.collect();
-        self.layout.operator = directory.join("operator/client.toml");
-        self.nodes = self.layout.nodes.iter().map(|_| None).collect();
-        (self.directory, self.first, self.options) = (directory.to_owned(), first.0, options);
-        listen_behind(&self.layout, &self.options.behind)
+        let layout = CellLayout {
+            nodes: configs.collect(),
+            operator: directory.join("operator/client.toml"),
+            ..self.layout.clone()
+        };
+        *self = OwnCell::over(layout, directory, directory);
+        self.prepare_nodes(program, first, options)
     }
 
     /// Fails if a node that should run has ended.
@@ -256,8 +297,7 @@ impl OwnCell {
     /// # Errors
     /// [`CellError::Process`] with the end of its log.
     pub fn check(&mut self) -> Result<(), CellError> {
-        let mut nodes = self.nodes.iter_mut().flatten();
-        Ok(nodes.try_for_each(Process::check)?)
+        Ok(self.processes().try_for_each(Process::check)?)
     }
 
     /// Waits until the cell has a leader, and returns its ID.
@@ -303,64 +343,105 @@ impl OwnCell {
 
     /// Stops the nodes gracefully.
     pub fn stop(mut self) {
-        self.nodes.iter_mut().flatten().for_each(Process::stop);
+        self.processes().for_each(Process::stop);
     }
 
-    fn slot(&mut self, node: NodeId) -> Option<&mut Option<Process>> {
-        let index = usize::try_from(node.0.checked_sub(self.first)?).ok()?;
-        self.nodes.get_mut(index)
+    fn processes(&mut self) -> impl Iterator<Item = &mut Process> {
+        let nodes = self.nodes.values_mut();
+        nodes.filter_map(|node| node.process.as_mut())
     }
 
-    fn start_node(&mut self, index: usize) -> Result<(), CellError> {
-        let number = self.first + index as u64;
-        let name = format!("node {number}");
-        let log = self.directory.join(format!("node-{number}.log"));
-        let config = self.layout.nodes[index].as_os_str();
-        let arguments = [NODE_COMMAND.as_ref(), "--config".as_ref(), config];
-        let program = self.options.programs.get(index);
-        let program = program.unwrap_or(&self.program);
-        let environment = &self.options.environment;
-        let process = Process::start_in(&name, program, &arguments, environment, &log)?;
-        self.nodes[index] = Some(process);
+    /// Adds the nodes of the layout, numbered from `first`, without starting them.
+    fn prepare_nodes(
+        &mut self,
+        program: &Path,
+        first: NodeId,
+        options: &CellOptions,
+    ) -> Result<(), CellError> {
+        for (index, config) in self.layout.nodes.iter().enumerate() {
+            if let Some((_, own)) = options.behind.get(index) {
+                listen_at(config, *own)?;
+            }
+            let program = options.programs.get(index).map_or(program, |own| own);
+            let mut command = node_command(program, config);
+            command.envs(options.environment.iter().cloned());
+            let id = NodeId(first.0 + index as u64);
+            self.nodes.insert(id, Node::stopped(id, command));
+        }
         Ok(())
     }
 }
 
-/// Creates a cell whose nodes' listening addresses differ from their advertised ones.
-fn init_behind(
-    directory: &Path,
-    behind: &[(SocketAddr, SocketAddr)],
-) -> Result<CellLayout, CellError> {
-    let options = InitOptions {
-        addresses: behind.iter().map(|(known, _)| (*known).into()).collect(),
-        ..InitOptions::default()
-    };
-    let layout = init(directory, &options)?;
-    listen_behind(&layout, behind)?;
-    Ok(layout)
+impl Node {
+    /// Starts a node, with its log in the directory `logs`.
+    ///
+    /// # Errors
+    /// [`CellError::Process`].
+    pub fn start(id: NodeId, command: Command, logs: &Path) -> Result<Node, CellError> {
+        let mut node = Node::stopped(id, command);
+        node.run(logs)?;
+        Ok(node)
+    }
+
+    fn stopped(id: NodeId, command: Command) -> Node {
+        Node {
+            id,
+            command,
+            process: None,
+        }
+    }
+
+    /// Starts the node's process, unless it has one.
+    fn run(&mut self, logs: &Path) -> Result<(), CellError> {
+        if self.process.is_none() {
+            let (name, log) = (format!("node {}", self.id), log_of(self.id, logs));
+            // The piped input is the node's lifeline.
+            let command = self.command.stdin(Stdio::piped()).stdout(Stdio::null());
+            self.process = Some(Process::spawn(&name, command, &log)?);
+        }
+        Ok(())
+    }
 }
 
-fn listen_behind(
-    layout: &CellLayout,
-    behind: &[(SocketAddr, SocketAddr)],
-) -> Result<(), CellError> {
-    for (path, (_, own)) in layout.nodes.iter().zip(behind) {
-        let failed = |source| {
-            CellError::Init(InitError::Write {
-                path: path.clone(),
-                source,
-            })
-        };
-        listen_at(path, *own).map_err(failed)?;
-    }
-    Ok(())
+/// Builds the command with which `program`, which is `demo` or `loadtest`, runs a node.
+#[must_use]
+pub fn node_command(program: &Path, config: &Path) -> Command {
+    let mut command = Command::new(program);
+    command.args([NODE_COMMAND, "--config"]).arg(config);
+    command
 }
 
 /// Sets `listen` in a node's configuration, leaving its advertised address unchanged.
-pub fn listen_at(config: &Path, own: SocketAddr) -> io::Result<()> {
-    let text = std::fs::read_to_string(config)?;
+///
+/// # Errors
+/// [`CellError::Init`].
+pub fn listen_at(config: &Path, own: SocketAddr) -> Result<(), CellError> {
     // Top-level TOML keys must precede all tables.
-    std::fs::write(config, format!("listen = \"{own}\"\n{text}"))
+    edit_config(config, |text| format!("listen = \"{own}\"\n{text}"))
+}
+
+/// Replaces the text of a configuration file.
+///
+/// # Errors
+/// [`CellError::Init`].
+pub fn edit_config(path: &Path, edit: impl FnOnce(String) -> String) -> Result<(), CellError> {
+    let failed = |source| InitError::Write {
+        path: path.to_owned(),
+        source,
+    };
+    let text = edit(std::fs::read_to_string(path).map_err(failed)?);
+    // Replace the file atomically, so that a starting client never reads half of it. Overwrite it
+    // in place only if a stopped node's disk is too full for a second copy.
+    let new = path.with_extension("new");
+    let written = match std::fs::write(&new, &text) {
+        Err(error) if error.kind() == io::ErrorKind::StorageFull => std::fs::write(path, text),
+        written => written.and_then(|()| std::fs::rename(&new, path)),
+    };
+    Ok(written.map_err(failed)?)
+}
+
+fn log_of(node: NodeId, logs: &Path) -> PathBuf {
+    logs.join(format!("node-{node}.log"))
 }
 
 async fn leader_of(config: &Path) -> Result<NodeId, String> {
@@ -376,25 +457,9 @@ async fn leader_of(config: &Path) -> Result<NodeId, String> {
 
 /// Replaces old addresses with new ones in these configuration files.
 fn rewrite(paths: &[PathBuf], moved: &[(SocketAddr, SocketAddr)]) -> Result<(), CellError> {
-    for path in paths {
-        let failed = |source| {
-            CellError::Init(InitError::Write {
-                path: path.clone(),
-                source,
-            })
-        };
-        let mut text = std::fs::read_to_string(path).map_err(failed)?;
-        for (old, new) in moved {
-            text = text.replace(&format!("\"{old}\""), &format!("\"{new}\""));
-        }
-        // Replace the configuration file atomically, so that a starting client never reads half of
-        // it. Overwrite it in place only if a stopped node's disk is too full for a second copy.
-        let new = path.with_extension("new");
-        let written = match std::fs::write(&new, &text) {
-            Err(error) if error.kind() == io::ErrorKind::StorageFull => std::fs::write(path, text),
-            written => written.and_then(|()| std::fs::rename(&new, path)),
-        };
-        written.map_err(failed)?;
-    }
-    Ok(())
+    let replace = |text: String, (old, new): &(SocketAddr, SocketAddr)| {
+        text.replace(&format!("\"{old}\""), &format!("\"{new}\""))
+    };
+    let mut paths = paths.iter();
+    paths.try_for_each(|path| edit_config(path, |text| moved.iter().fold(text, replace)))
 }
