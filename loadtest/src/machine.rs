@@ -210,7 +210,54 @@ pub fn nanoseconds(duration: Duration) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::io::BufRead;
+    use lockd_servers::process::Process;
+
+    /// A timeout that only a hang reaches.
+    const PATIENCE: Duration = Duration::from_secs(60);
+
+    /// A shell whose child runs each line of the input as a command, and then prints `done`. The
+    /// shell prints `ended` after the child's exit. Other tests cannot disturb this process tree.
+    struct Family {
+        shell: Process,
+        child: u32,
+        _directory: tempfile::TempDir,
+    }
+
+    impl Family {
+        fn start() -> Family {
+            let directory = tempfile::tempdir().unwrap();
+            let script = r#"(while read -r line; do eval "$line"; echo done; done)
+                echo ended; read -r forever"#;
+            let log = directory.path().join("log");
+            let mut shell = Process::start("sh", Path::new("sh"), &["-c", script], &log).unwrap();
+            shell.tell(":").unwrap();
+            assert_eq!(shell.read_line(PATIENCE).unwrap(), "done");
+            let [_, child] = family_of(shell.pid())[..] else {
+                panic!("the shell must have exactly one child");
+            };
+            Family {
+                shell,
+                child,
+                _directory: directory,
+            }
+        }
+
+        /// Makes the child run a command, and returns the next line of output.
+        fn run(&mut self, command: &str) -> String {
+            self.shell.tell(command).unwrap();
+            self.shell.read_line(PATIENCE).unwrap()
+        }
+    }
+
+    /// Polls a condition. The kernel may add a process's CPU time only when it goes to sleep.
+    #[track_caller]
+    fn until(holds: impl Fn() -> bool) {
+        let start = Instant::now();
+        while !holds() {
+            assert!(start.elapsed() < PATIENCE, "timed out");
+            std::thread::sleep(Duration::from_millis(5));
+        }
+    }
 
     #[test]
     fn stat_is_parsed_with_any_program_name() {
@@ -223,57 +270,44 @@ mod tests {
 
     #[test]
     fn cpu_time_has_sub_tick_resolution() {
-        let own = std::process::id();
-        assert!(cpu_of(own) > Duration::ZERO);
-        // Leave out child processes, because other tests start and end them meanwhile.
-        let before = own_cpu_of(own);
-        // Reading the time costs far less than a tick, so this proves sub-tick resolution.
-        assert!(own_cpu_of(own) > before);
+        let mut family = Family::start();
+        let (shell, child) = (family.shell.pid(), family.child);
+        // Only the child runs. An empty command costs far less than a tick, so a count of ticks
+        // could not rise each time.
+        for _ in 0..5 {
+            let before = cpu_of(shell);
+            assert_eq!(family.run(":"), "done");
+            until(|| cpu_of(shell) > before);
+        }
+        until(|| cpu_of(shell) == own_cpu_of(shell).unwrap() + own_cpu_of(child).unwrap());
         assert_eq!(own_cpu_of(u32::MAX), None);
     }
 
     #[test]
     fn a_process_is_counted_with_its_children_and_their_children() {
-        let mut shell = std::process::Command::new("sh")
-            .args(["-c", "(read forever; exit $forever); exit $?"])
-            .stdin(std::process::Stdio::piped())
-            .spawn()
-            .unwrap();
+        let mut started = Family::start();
         let own = std::process::id();
-        // Poll until the child appears, because the shell forks it asynchronously.
-        let child = loop {
-            let family = family_of(shell.id());
-            if let [_, child] = family[..] {
-                break child;
-            }
-            assert_eq!(shell.try_wait().unwrap(), None);
-            std::thread::yield_now();
-        };
         let family = family_of(own);
         assert_eq!(family[0], own);
-        assert!(family.contains(&shell.id()) && family.contains(&child));
-        drop(shell.stdin.take());
-        shell.wait().unwrap();
-        assert!(!family_of(own).contains(&child));
+        assert!(family.contains(&started.shell.pid()) && family.contains(&started.child));
+        assert_eq!(started.run("exit"), "ended");
+        assert!(!family_of(own).contains(&started.child));
     }
 
     #[test]
     fn cpu_time_includes_exited_children() {
-        let count = "i=0; while [ $i -lt 300000 ]; do i=$((i+1)); done";
-        let mut shell = std::process::Command::new("sh")
-            .args(["-c", &format!("({count}); echo counted; read forever")])
-            .stdin(std::process::Stdio::piped())
-            .stdout(std::process::Stdio::piped())
-            .spawn()
-            .unwrap();
-        let mut said = String::new();
-        let mut output = std::io::BufReader::new(shell.stdout.take().unwrap());
-        output.read_line(&mut said).unwrap();
-        assert_eq!(said, "counted\n");
-        assert_eq!(family_of(shell.id()), [shell.id()]);
-        assert!(cpu_of(shell.id()) > Duration::ZERO);
-        drop(shell.stdin.take());
-        shell.wait().unwrap();
+        let mut family = Family::start();
+        let (shell, child) = (family.shell.pid(), family.child);
+        let count = "i=0; while [ $i -lt 20000 ]; do i=$((i+1)); done";
+        while own_cpu_of(child).unwrap() < ticks(10) {
+            assert_eq!(family.run(count), "done");
+        }
+        let with_child = cpu_of(shell);
+        assert!(with_child >= ticks(10));
+        assert_eq!(family.run("exit"), "ended");
+        assert_eq!(family_of(shell), [shell]);
+        // The kernel rounds an exited child's user time and its system time down to ticks.
+        assert!(cpu_of(shell) + ticks(2) >= with_child);
     }
 
     #[test]
