@@ -1,5 +1,7 @@
 //! `lockd status`: shows the status that each node of the cell reports.
 
+mod unreached;
+
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -11,6 +13,7 @@ use lockd_runtime::validity::Validity;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
+use self::unreached::Silences;
 use super::config::ConfigArgs;
 use super::exit::{self, Failure};
 use super::output::{self, Table};
@@ -60,16 +63,19 @@ fn pause_warning(nodes: &[Node]) -> Option<String> {
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let access = args.config.load()?;
-    let nodes = run_async(async {
+    let (nodes, silences) = run_async(async {
         Ok(match &args.node {
-            Some(address) => ask_all(&access, std::slice::from_ref(address)).await,
-            None => survey(&access).await,
+            Some(address) => {
+                let nodes = ask_all(&access, std::slice::from_ref(address)).await;
+                (nodes, Silences::default())
+            }
+            None => ask_cell(&access).await,
         })
     })?;
     match args.json {
-        true => output::print_json(&Value::Array(all_to_json(&nodes)))?,
+        true => output::print_json(&Value::Array(all_to_json(&nodes, &silences)))?,
         false => {
-            let mut text = to_text(&nodes, args.wide);
+            let mut text = to_text(&nodes, &silences, args.wide);
             text.extend(all_warnings(&nodes, &access.config));
             output::print(&text)?;
         }
@@ -83,13 +89,23 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
 
 /// Returns the status of all nodes as JSON.
 pub(super) async fn all(access: &NodeAccess) -> Vec<Value> {
-    all_to_json(&survey(access).await)
+    let (nodes, silences) = ask_cell(access).await;
+    all_to_json(&nodes, &silences)
 }
 
-fn all_to_json(nodes: &[Node]) -> Vec<Value> {
+async fn ask_cell(access: &NodeAccess) -> (Vec<Node>, Silences) {
+    let nodes = survey(access).await;
+    let silences = Silences::ask(access, &nodes).await;
+    (nodes, silences)
+}
+
+fn all_to_json(nodes: &[Node], silences: &Silences) -> Vec<Value> {
     let mut of_cell = differences(nodes);
     of_cell.extend(pause_warning(nodes));
-    nodes.iter().map(|node| to_json(node, &of_cell)).collect()
+    nodes
+        .iter()
+        .map(|node| to_json(node, silences, &of_cell))
+        .collect()
 }
 
 /// Returns lines about expiring certificates, and about credentials that differ between nodes.
@@ -186,21 +202,23 @@ fn verdict(nodes: Vec<Node>) -> Result<ExitCode, Failure> {
         .unwrap_or_else(|| Failure::usage("the configuration names no nodes")))
 }
 
-fn to_text(nodes: &[Node], wide: bool) -> String {
+fn to_text(nodes: &[Node], silences: &Silences, wide: bool) -> String {
     let table = match wide {
-        true => to_wide_table(nodes),
-        false => to_table(nodes),
+        true => to_wide_table(nodes, silences),
+        false => to_table(nodes, silences),
     };
     let mut text = table.render_for(wide);
     for node in nodes {
         if let Err(failure) = &node.status {
-            text.push_str(&format!("{}: {}\n", node.address, failure.message));
+            let plain = || format!("{}: {}", node.address, failure.message);
+            text.push_str(&silences.explain(node).unwrap_or_else(plain));
+            text.push('\n');
         }
     }
     text
 }
 
-fn to_table(nodes: &[Node]) -> Table {
+fn to_table(nodes: &[Node], silences: &Silences) -> Table {
     let mut table = Table::new([
         "NODE", "ADDRESS", "ROLE", "DECIDED", "APPLIED", "SESSIONS", "LOCKS", "UPTIME",
     ]);
@@ -216,13 +234,13 @@ fn to_table(nodes: &[Node]) -> Table {
                 status.locks.to_string(),
                 span_to_text(status.uptime),
             ]),
-            Err(failure) => table.row(silent(node, failure, nodes)),
+            Err(failure) => table.row(silent(node, failure, nodes, silences)),
         }
     }
     table
 }
 
-fn to_wide_table(nodes: &[Node]) -> Table {
+fn to_wide_table(nodes: &[Node], silences: &Silences) -> Table {
     let mut table = Table::new([
         "NODE",
         "ADDRESS",
@@ -264,26 +282,28 @@ fn to_wide_table(nodes: &[Node]) -> Table {
                     .map_or_else(|| "?".to_owned(), fingerprint),
                 node.revocations().unwrap_or_else(|| "?".to_owned()),
             ]),
-            Err(failure) => table.row(silent(node, failure, nodes)),
+            Err(failure) => table.row(silent(node, failure, nodes, silences)),
         }
     }
     table
 }
 
 /// Builds the row of a node that did not answer, with its number from the other nodes' membership.
-fn silent(node: &Node, failure: &Failure, nodes: &[Node]) -> [String; 3] {
+fn silent(node: &Node, failure: &Failure, nodes: &[Node], silences: &Silences) -> [String; 3] {
     let members = newest(nodes).into_iter().flat_map(|status| &status.members);
     let mut known = members.filter(|(_, address)| *address == node.address);
     let id = known.next().map(|(id, _)| id.to_string());
-    let how = match failure.code {
-        exit::UNREACHABLE => "down",
+    let how = match (failure.code, silences.is_heard(node)) {
+        (exit::UNREACHABLE, Some(true)) => "unreachable",
+        (exit::UNREACHABLE, Some(false)) => "down",
+        (exit::UNREACHABLE, None) => "no answer",
         _ => "refuses",
     };
     let id = id.unwrap_or_else(|| "?".to_owned());
     [id, node.address.clone(), how.to_owned()]
 }
 
-fn to_json(node: &Node, of_cell: &[String]) -> Value {
+fn to_json(node: &Node, silences: &Silences, of_cell: &[String]) -> Value {
     let mut warnings = Vec::from_iter(expiry_warning(node));
     warnings.extend_from_slice(of_cell);
     match &node.status {
@@ -315,7 +335,11 @@ fn to_json(node: &Node, of_cell: &[String]) -> Value {
             "pause_ms": pause(node).map(|left| left.0),
             "warnings": warnings,
         }),
-        Err(failure) => json!({ "address": node.address, "error": failure.message }),
+        Err(failure) => json!({
+            "address": node.address,
+            "error": silences.explain(node).unwrap_or_else(|| failure.message.clone()),
+            "heard_by_leader": silences.is_heard(node),
+        }),
     }
 }
 

@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use super::exit::Failure;
 
 /// The timeout for a node's answer.
-const PATIENCE: Duration = Duration::from_secs(3);
+pub(super) const PATIENCE: Duration = Duration::from_secs(3);
 
 /// Digits of a key or digest that are shown to people.
 const FINGERPRINT_DIGITS: usize = 8;
@@ -20,6 +20,8 @@ const FINGERPRINT_DIGITS: usize = 8;
 pub(super) struct Node {
     pub(super) address: String,
     pub(super) status: Result<Status, Failure>,
+    /// The address and the network's reason, if the node could not be reached.
+    pub(super) unreached: Option<String>,
     /// The expiry of the certificate that the node presented.
     pub(super) certificate: Option<Validity>,
     pub(super) facts: Facts,
@@ -164,8 +166,13 @@ async fn describe(address: String, probed: Result<(Status, NodeReader), ConnectE
     let (status, reader) = match probed {
         Ok(probed) => probed,
         Err(error) => {
+            let unreached = match &error {
+                ConnectError::Unreachable { tried, .. } => Some(tried.clone()),
+                _ => None,
+            };
             return Node {
                 address,
+                unreached,
                 status: Err(error.into()),
                 certificate: None,
                 facts: Facts::Unanswered,
@@ -186,6 +193,7 @@ async fn describe(address: String, probed: Result<(Status, NodeReader), ConnectE
     Node {
         address,
         status: Ok(status),
+        unreached: None,
         certificate,
         facts,
     }

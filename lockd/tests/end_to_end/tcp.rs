@@ -72,6 +72,43 @@ fn commands_work_through_one_port_of_a_follower() {
 }
 
 #[test]
+fn status_tells_an_unreachable_node_from_a_dead_one() {
+    let mut site = Site::start(3, "");
+    let leader = site.leader();
+    let (follower, third) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let port = Forwarder::to(&[site.address(follower)]);
+    let config = site.config("operator", port.address);
+    // After a stall of the machine, another node may lead, or the leader may report a silence.
+    wait_until("a healthy node is reported as unreachable", || {
+        let table = run(&config, &["status"]);
+        table.code == 0
+            && table.out.lines().any(|line| line.ends_with(" unreachable"))
+            && table.out.contains("answers the leader, but is unreachable")
+            && !table.out.contains("down")
+            && !table.out.contains("no node")
+    });
+    let heard = |json: &str| -> Vec<Value> {
+        let nodes: Vec<Value> = serde_json::from_str(json).unwrap();
+        let failed = nodes.iter().filter(|node| node["error"].is_string());
+        failed.map(|node| node["heard_by_leader"].clone()).collect()
+    };
+    let json = || run(&config, &["status", "--json"]).out;
+    wait_until("the leader hears it", || heard(&json()) == [true]);
+
+    site.nodes.kill(third);
+    wait_until("the leader does not hear it", || {
+        let heard = heard(&json());
+        assert!(!heard.contains(&true.into()), "the node is dead");
+        heard == [false]
+    });
+    let silence = format!("node {third} has not answered the leader");
+    wait_until("the dead node is reported as down", || {
+        let table = run(&config, &["status"]).out;
+        table.lines().any(|line| line.ends_with(" down")) && table.contains(&silence)
+    });
+}
+
+#[test]
 fn locks_survive_the_leaders_death_behind_one_port() {
     let mut site = Site::start(3, "");
     let leader = site.leader();
