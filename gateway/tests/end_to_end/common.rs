@@ -391,6 +391,17 @@ pub fn until(mut holds: impl AsyncFnMut() -> bool) -> impl Future<Output = ()> {
     })
 }
 
+/// A timeout that a test can wait out, and that a stall of the machine does not use up.
+pub const SHORT_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Sleeps until the gateway has acted on a [`SHORT_TIMEOUT`] that began earlier. The gateway must
+/// run on the caller's thread.
+pub async fn outlast_short_timeout() {
+    tokio::time::sleep(SHORT_TIMEOUT).await;
+    // After a stall, both timers fire together. A second sleep lets the gateway's task run first.
+    tokio::time::sleep(Duration::from_millis(100)).await;
+}
+
 /// Awaits `work`. Fails after a minute, with the caller's location.
 #[track_caller]
 pub fn in_time<T>(work: impl Future<Output = T>) -> impl Future<Output = T> {

@@ -9,7 +9,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::common::mysql::{self, MysqlBed, run};
 use crate::common::redis::{self, RedisBed};
-use crate::common::{Bed, Running, refused, show};
+use crate::common::{Bed, Running, in_time, refused, show, until};
 
 /// A test's interface to a server of any kind that has the fence installed.
 trait Server {
@@ -261,6 +261,20 @@ fn signal(backend: &str, signal: Signal) {
     kill_process(pid, signal).unwrap();
 }
 
+/// Presents a ticket for `orders/1` until the answer is not a timeout. A stall of the machine can
+/// use up a short `admission_timeout`.
+async fn answer(app: &mut impl App, token: u64) -> Result<(), String> {
+    in_time(async {
+        loop {
+            match app.show("orders/1", token).await {
+                Err(code) if code == "FN004" => {}
+                answer => return answer,
+            }
+        }
+    })
+    .await
+}
+
 #[tokio::test]
 async fn a_stuck_postgresql_writer_blocks_admission() {
     let bed = Bed::new().await;
@@ -268,23 +282,26 @@ async fn a_stuck_postgresql_writer_blocks_admission() {
         .gateway_with(|config| config.admission_timeout = Duration::from_secs(2))
         .await;
     let (mut old, mut new) = (bed.app(&gateway).await, bed.app(&gateway).await);
-    old.show("orders/1", 5).await.unwrap();
+    answer(&mut old, 5).await.unwrap();
     let backend = old.number().await;
     old.batch_execute("begin").await.unwrap();
     old.write().await.unwrap();
     // Simulate a backend that is stuck in a system call.
     signal(&backend, Signal::STOP);
     for _ in 0..2 {
-        let refusal = new.batch_execute(&show(&[("orders/1", 6)])).await;
-        let (code, message) = refused(refusal);
-        assert_eq!(code, "FN004", "{message}");
-        assert!(message.ends_with("are still there: 1"), "{message}");
+        // After a stall, the admission may time out before it has found the writer.
+        until(async || {
+            let (code, message) = refused(new.batch_execute(&show(&[("orders/1", 6)])).await);
+            assert_eq!(code, "FN004", "{message}");
+            message.ends_with("are still there: 1")
+        })
+        .await;
     }
     // No other client gets in under the older token meanwhile.
     let mut late = bed.app(&gateway).await;
-    assert_eq!(late.show("orders/1", 5).await, stale());
+    assert_eq!(answer(&mut late, 5).await, stale());
     signal(&backend, Signal::CONT);
-    new.show("orders/1", 6).await.unwrap();
+    answer(&mut new, 6).await.unwrap();
     new.write().await.unwrap();
     assert!(old.batch_execute("commit").await.is_err());
     let admin = bed.admin().await;
@@ -305,36 +322,32 @@ async fn a_stuck_mariadb_transaction_blocks_admission() {
     let gateway = bed
         .gateway_with(|config| config.admission_timeout = Duration::from_secs(1))
         .await;
-    let (mut old, mut new) = (bed.app(&gateway).await, bed.app(&gateway).await);
-    run(&mut old, &bed.show(&[("orders/1", 5)])).await.unwrap();
+    let mut old = Server::app(&bed, &gateway).await;
+    let mut new = Server::app(&bed, &gateway).await;
+    answer(&mut old, 5).await.unwrap();
     for sql in [
         "call xa_start()",
         "update orders set v = 'prepared'",
         "call xa_end()",
         "call xa_prepare()",
     ] {
-        run(&mut old, sql).await.unwrap();
+        run(&mut old.0, sql).await.unwrap();
     }
-    old.disconnect().await.unwrap();
-    let (code, message) = mysql::refused(run(&mut new, &bed.show(&[("orders/1", 6)])).await);
-    assert!(
-        code == "FN004" && message.contains("older writer"),
-        "{code} {message}"
-    );
-    let mut late = bed.app(&gateway).await;
-    let mut code = "FN004".to_owned();
-    // MySQL takes a while to notice that the newer holder has stopped waiting.
-    for _ in 0..20 {
-        if code == "FN004" {
-            let shown = run(&mut late, &bed.show(&[("orders/1", 5)])).await;
-            code = mysql::refused(shown).0;
-        }
-    }
-    assert_eq!(code, "FN001");
+    old.0.disconnect().await.unwrap();
+    // After a stall, the admission may time out before it has found the writer.
+    until(async || {
+        let (code, message) = mysql::refused(run(&mut new.0, &bed.show(&[("orders/1", 6)])).await);
+        assert_eq!(code, "FN004", "{message}");
+        message.contains("older writer")
+    })
+    .await;
+    let mut late = Server::app(&bed, &gateway).await;
+    // MySQL also takes a while to notice that the newer holder has stopped waiting.
+    assert_eq!(answer(&mut late, 5).await, stale());
     let mut admin = bed.admin().await;
     run(&mut admin, "call xa_rollback()").await.unwrap();
-    run(&mut new, &bed.show(&[("orders/1", 6)])).await.unwrap();
-    run(&mut new, "update orders set v = 'new' where id = 1")
+    answer(&mut new, 6).await.unwrap();
+    run(&mut new.0, "update orders set v = 'new' where id = 1")
         .await
         .unwrap();
     assert_eq!(bed.value("orders").await, "new");

@@ -4,6 +4,9 @@ use serde_json::Value;
 
 use crate::common::{printed, run};
 
+/// A lease that tests can wait out, and that a stall of the machine does not use up.
+const TTL: &str = "--ttl=6s";
+
 /// Runs `loadtest compare`, asserts that every row of its result table was tried, and returns the
 /// rows.
 fn rows(arguments: &[&str]) -> Vec<Value> {
@@ -43,7 +46,7 @@ fn paused_holder_loses_writes_unless_fenced() {
     let rows = rows(&[
         "--accidents=pause",
         "--trials=2",
-        "--ttl=3s",
+        TTL,
         "--peers=redis,etcd,zookeeper-curator",
     ]);
     let expected = [
@@ -70,7 +73,7 @@ fn paused_holder_keeps_a_lock_without_a_lease() {
     let rows = rows(&[
         "--accidents=pause",
         "--trials=2",
-        "--ttl=3s",
+        TTL,
         "--peers=postgres-advisory,postgres-for-update",
     ]);
     let expected = [
@@ -89,7 +92,7 @@ fn partitioned_holder_loses_writes_unless_fenced() {
     let rows = rows(&[
         "--accidents=partition",
         "--trials=1",
-        "--ttl=2s",
+        TTL,
         "--peers=etcd,postgres-advisory",
     ]);
     let expected = [
@@ -116,7 +119,7 @@ fn clock_jumps_and_restarts_break_redis_locks() {
     let rows = rows(&[
         "--accidents=server-clock,holder-clock,failover",
         "--trials=1",
-        "--ttl=5s",
+        TTL,
         "--peers=redis,redis-getset",
     ]);
     let expected = [

@@ -145,10 +145,13 @@ fn new_addresses_and_expired_certificates_are_safe() {
 fn faults_are_injected_on_loopback() {
     let faults = "gateway-kill,client-cut,client-kill,delay";
     let network = ["--network", "loopback"];
-    let arguments = ["--seed", "5", "--duration", "4s", "--faults", faults];
+    // This seed plans all four kinds, and each fault of the network several times, because a stall
+    // of the machine can leave one without packets.
+    let arguments = ["--seed", "53", "--duration", "10s", "--faults", faults];
     let (output, json) = chaos(&[&network[..], &arguments].concat());
     assert_eq!(json["network"], "loopback");
     assert_all_is_well(&output, &json);
+    assert_eq!(kinds(&json).len(), 4, "{json}");
 }
 
 #[test]

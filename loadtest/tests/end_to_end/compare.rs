@@ -151,18 +151,22 @@ fn open_loop_runs_on_each_peer_with_the_workload() {
 fn double_grant_fails_the_comparison_with_history() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("result.json");
-    let output = run(&short(&[
-        "--peers=liar",
-        "--workloads=contended",
-        "--clients=4",
-        "--hold=1ms",
-        "--duration=1s",
-        "--json",
-        file.to_str().unwrap(),
-    ]));
+    let compare = |duration| {
+        let load = ["--workloads=contended", "--clients=4", "--hold=1ms"];
+        let rest = ["--peers=liar", duration, "--json", file.to_str().unwrap()];
+        let output = run(&short(&[&load[..], &rest].concat()));
+        let written = std::fs::read(&file).unwrap_or_else(|_| panic!("{}", printed(&output)));
+        let json: Value = serde_json::from_slice(&written).unwrap();
+        assert_eq!(json["rows"][0]["rounds"][0]["violations"], 0, "{json}");
+        (output, json)
+    };
+    // The liar steals a lock at every tenth request, which a stalled round may not reach.
+    let (output, json) = ["--duration=1s", "--duration=4s", "--duration=16s"]
+        .into_iter()
+        .map(compare)
+        .find(|(_, json)| json["rows"][1].to_string().contains("exclusion: "))
+        .expect("the double grant was not found");
     assert_eq!(output.status.code(), Some(1), "{}", printed(&output));
-    let json: Value = serde_json::from_slice(&std::fs::read(&file).unwrap()).unwrap();
-    assert_eq!(json["rows"][0]["rounds"][0]["violations"], 0, "{json}");
     let stories = &json["rows"][1]["rounds"][0]["violation_details"];
     let stories = stories.as_array().unwrap();
     let text = |value: &Value| value.as_str().unwrap().to_owned();

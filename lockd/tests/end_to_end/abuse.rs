@@ -183,10 +183,11 @@ async fn flood_does_not_disrupt_another_client() {
         sent: Arc::clone(&sent),
     });
     let flood = abuse(abusers.collect());
-    let mut cycles = 0;
+    let (mut cycles, begun) = (0, std::time::Instant::now());
     // Continue until the well-behaved client has done enough lock cycles and the flood has sent
     // enough frames.
     while cycles < CYCLES || sent.load(Ordering::Relaxed) < 100_000 {
+        assert!(begun.elapsed().as_secs() < 900, "{sent:?} frames were sent");
         let name = format!("work/{}", cycles % 7);
         let work = client.lock(name).acquire().await;
         let work = work.unwrap_or_else(|error| panic!("{error}\n{}", nodes.all_logs()));

@@ -9,7 +9,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::cli_support::{Cell, Process, SHORT_TTL, Said, lockd, with_config};
+use crate::cli_support::{Cell, Process, SHORT_TTL, Said, lockd, wait_until, with_config};
 
 /// A running `lockd agent` process and its listening address.
 pub(crate) struct Agent {
@@ -180,12 +180,12 @@ fn a_lock_that_is_broken_moves_when_its_holder_has_hung_up() {
 fn break_lock(cell: &Cell, held: &mut Asked<TcpStream>) -> Value {
     let broken = cell.operate(&["break", "a", "--reason", "maintenance"]);
     assert_eq!(broken.code, 0, "{}", broken.err);
-    loop {
-        let told = held.next().expect("it is told");
-        if told["held"] == false {
-            return told;
-        }
-    }
+    let mut told = Value::Null;
+    wait_until("the holder is told of the loss", || {
+        told = held.next().expect("it is told");
+        told["held"] == false
+    });
+    told
 }
 
 #[test]

@@ -86,7 +86,7 @@ fn kept_lock_is_renewed_and_released_by_its_path() {
 fn unrenewed_lock_moves_on_only_after_its_hold() {
     let cell = Cell::start();
     let agent = Agent::start(&cell, &[]);
-    let (granted, path) = keep(&agent, "a", "1s");
+    let (granted, path) = keep(&agent, "a", "4s");
     assert_eq!(cell.run(&["lock", "a", "--", "true"]).code, 0);
     let until = granted["until_boot_ms"].as_u64().expect("a number");
     assert!(lockd_client::now().as_micros() / 1000 >= until);

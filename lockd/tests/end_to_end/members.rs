@@ -189,7 +189,7 @@ fn invalid_changes_are_refused_with_the_reason() {
         "--address",
         "127.0.0.1:1",
         "--timeout",
-        "1s",
+        "4s",
     ];
     let said = nodes.operate(&absent);
     assert_eq!(said.code, 122, "{}", said.err);

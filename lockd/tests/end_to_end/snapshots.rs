@@ -17,9 +17,13 @@ fn idle_new_cell_takes_its_first_snapshot() {
     let leader = nodes.leader();
     // Write just enough log entries that the last one makes a snapshot due.
     let mut holdings = Holdings::take(&nodes.layout.clients[0], 40);
-    while nodes.applied(leader) < ENTRIES {
-        holdings.take_one();
-    }
+    wait_until("a snapshot is due", || {
+        let is_due = nodes.applied(leader) >= ENTRIES;
+        if !is_due {
+            holdings.take_one();
+        }
+        is_due
+    });
     // The snapshot must be taken without further log entries: renewing the sessions writes none.
     wait_until("the leader has a snapshot", || {
         let status = nodes.status(leader);

@@ -5,6 +5,8 @@ use std::net::SocketAddr;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
+use super::in_time;
+
 const LONG_PASSWORD: u32 = 1;
 const CONNECT_WITH_DB: u32 = 1 << 3;
 const LOCAL_FILES: u32 = 1 << 7;
@@ -128,7 +130,7 @@ impl RawMysql {
             read.truncate(read.len() - tail);
             read
         };
-        tokio::join!(sending, reading).1
+        in_time(async { tokio::join!(sending, reading).1 }).await
     }
 
     /// Sends bytes and reads one packet.
@@ -141,9 +143,9 @@ impl RawMysql {
 /// Reads one MySQL packet and returns its payload.
 pub async fn read_packet(stream: &mut TcpStream) -> Vec<u8> {
     let mut header = [0; 4];
-    stream.read_exact(&mut header).await.unwrap();
+    in_time(stream.read_exact(&mut header)).await.unwrap();
     let length = u32::from_le_bytes([header[0], header[1], header[2], 0]);
     let mut payload = vec![0; length as usize];
-    stream.read_exact(&mut payload).await.unwrap();
+    in_time(stream.read_exact(&mut payload)).await.unwrap();
     payload
 }

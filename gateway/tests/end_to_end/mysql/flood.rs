@@ -122,7 +122,7 @@ async fn flood(bed: &MysqlBed, attempts: u64, broken: bool) -> Tally {
     let mut overwritten = 0;
     while tally.refused < attempts && (tally.stale == 0 || !broken) {
         assert!(
-            !broken || tally.rounds < BROKEN_ROUNDS,
+            tally.rounds < BROKEN_ROUNDS || (!broken && tally.refused >= tally.rounds),
             "nothing was found: {tally:?}"
         );
         let old = 100 + tally.rounds * 2;

@@ -9,7 +9,7 @@ use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row};
 
 use crate::common::mysql::{MysqlBed, connect, is_mysql, number, refused, run, start_server};
-use crate::common::until;
+use crate::common::{in_time, until};
 
 /// Ways to lock the next holder's rows without writing them.
 const HOLDS: [&[&str]; 7] = [
@@ -323,8 +323,8 @@ async fn many_lock_waiters_do_not_delay_admission() {
     run(&mut new, &bed.show(&[("stock/1", 4)])).await.unwrap();
     run(&mut new, "update stock set v = 'new'").await.unwrap();
     run(&mut admin, "commit").await.unwrap();
-    while let Some(written) = waiting.join_next().await {
-        written.unwrap().unwrap();
+    for written in in_time(waiting.join_all()).await {
+        written.unwrap();
     }
 }
 

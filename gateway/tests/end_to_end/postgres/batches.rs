@@ -1,15 +1,13 @@
 //! Tests of batched admissions in PostgreSQL: which tickets are batched, and gateways that fail in
 //! the middle of a batch.
 
-use std::time::Duration;
-
 use gateway::config::{Config, Unguarded, Upstream};
 use rustix::process::Signal;
 use tokio_postgres::Client;
 
 use crate::common::flood::mutate;
 use crate::common::raw::{msg, pbe, query, sync};
-use crate::common::{Bed, show, ticket, until};
+use crate::common::{Bed, SHORT_TIMEOUT, outlast_short_timeout, show, ticket, until};
 use crate::postgres::schema::{code, run};
 
 pub(crate) const WRITE: &str = "update orders set n = n + 1 where id = 1";
@@ -262,13 +260,12 @@ async fn a_gateway_paused_or_killed_in_a_batch_lets_no_stale_write_pass() {
 async fn a_batch_that_outlasts_its_admission_leaves_no_registration() {
     let bed = Bed::new().await;
     let gate = Gate::before(&bed, "admit_many", START, 5).await;
-    let timeout = Duration::from_millis(300);
-    let impatient = |config: &mut Config| config.admission_timeout = timeout;
+    let impatient = |config: &mut Config| config.admission_timeout = SHORT_TIMEOUT;
     let gateway = bed.gateway_with(impatient).await;
     let app = bed.app(&gateway).await;
     let open_late = async {
         gate.reached().await;
-        tokio::time::sleep(2 * timeout).await;
+        outlast_short_timeout().await;
         gate.open().await;
         until(async || !gate.calls().await.is_empty()).await;
     };

@@ -3,13 +3,12 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpSocket, TcpStream};
 
 use crate::common::raw::{Raw, bind, execute, msg, parse, pbe, query, sync};
-use crate::common::{Bed, connect, refused, show, try_connect, until};
+use crate::common::{Bed, SHORT_TIMEOUT, connect, in_time, refused, show, try_connect, until};
 
 fn copy_rows(rows: &[u32]) -> Vec<u8> {
     let mut bytes = Vec::new();
@@ -177,7 +176,7 @@ async fn a_cancel_request_reaches_its_statement_through_any_gateway() {
     raw.send(&query("select pg_sleep(60)")).await;
     let admin = bed.admin().await;
     let running = format!(
-        "select state = 'active' from pg_stat_activity where pid = {}",
+        "select wait_event is not distinct from 'PgSleep' from pg_stat_activity where pid = {}",
         raw.pid
     );
     until(async || {
@@ -225,9 +224,7 @@ async fn answer_to(address: SocketAddr, bytes: &[u8]) -> Vec<u8> {
     let mut answer = Vec::new();
     let reading = stream.read_to_end(&mut answer);
     // Ignore read errors: a connection reset counts as a close.
-    let _ = tokio::time::timeout(Duration::from_secs(20), reading)
-        .await
-        .expect("no end");
+    let _ = in_time(reading).await;
     answer
 }
 
@@ -235,9 +232,10 @@ async fn answer_to(address: SocketAddr, bytes: &[u8]) -> Vec<u8> {
 async fn hostile_bytes_end_their_own_session_only() {
     let bed = Bed::new().await;
     let gateway = bed
-        .gateway_with(|config| config.handshake_timeout = Duration::from_secs(2))
+        .gateway_with(|config| config.handshake_timeout = SHORT_TIMEOUT)
         .await;
     let mut witness = bed.raw(gateway.address).await;
+    let mut sessions = tokio::task::JoinSet::new();
     for (bytes, said) in [
         (&b"GET / HTTP/1.1\r\n\r\n"[..], "08P01"),
         (b"\xff\xff\xff\xff\0\x03\0\0", "08P01"),
@@ -252,7 +250,10 @@ async fn hostile_bytes_end_their_own_session_only() {
         (b"\0\0\0\x10\x04\xd2\x16\x2e\0\0\0\x01\0\0\0\x02", ""),
         (b"\x16\x03\x01\x02\0\x01", ""),
     ] {
-        let answer = answer_to(gateway.address, bytes).await;
+        let address = gateway.address;
+        sessions.spawn(async move { (answer_to(address, bytes).await, said) });
+    }
+    for (answer, said) in sessions.join_all().await {
         let text = String::from_utf8_lossy(&answer);
         assert!(
             text.contains(said) && (!said.is_empty() || answer.is_empty()),
@@ -293,7 +294,7 @@ async fn endless_pipelining_meets_backpressure() {
     let (mut read, mut write) = stream.into_split();
     let writer = tokio::spawn(async move { write.write_all(&bytes).await.map(|()| write) });
     let mut answers = vec![0; many * 6];
-    read.read_exact(&mut answers).await.unwrap();
+    in_time(read.read_exact(&mut answers)).await.unwrap();
     assert!(answers.chunks(6).all(|answer| answer == b"Z\0\0\0\x05I"));
     raw = bed.raw(gateway.address).await;
     assert_eq!(raw.outcome(&query("select 1"), 1).await, ["done SELECT 1"]);
@@ -323,7 +324,7 @@ async fn a_half_closed_client_gets_all_responses() {
     stream.write_all(&last).await.unwrap();
     stream.shutdown().await.unwrap();
     let mut answers = Vec::new();
-    stream.read_to_end(&mut answers).await.unwrap();
+    in_time(stream.read_to_end(&mut answers)).await.unwrap();
     assert!(String::from_utf8_lossy(&answers).contains("INSERT 0 1"));
 }
 
@@ -362,11 +363,10 @@ async fn clients_beyond_the_limit_wait_for_a_place() {
 #[tokio::test]
 async fn connection_failures_become_postgresql_errors() {
     let bed = Bed::new().await;
-    let nobody = TcpListener::bind("127.0.0.1:0")
-        .await
-        .unwrap()
-        .local_addr()
-        .unwrap();
+    // A bound socket that does not listen refuses connections, and keeps other tests off its port.
+    let closed = TcpSocket::new_v4().unwrap();
+    closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let nobody = closed.local_addr().unwrap();
     let gateway = bed
         .gateway_with(|config| {
             if let gateway::config::Upstream::Postgres(postgres) = &mut config.upstream {

@@ -288,7 +288,8 @@ async fn sweeps_beside_batches_refuse_every_stale_ticket_and_no_holder() {
             }
         });
     }
-    workers.join_all().await;
+    let done = tokio::time::timeout(Duration::from_secs(length(180)), workers.join_all());
+    done.await.expect("the sweeps did not begin enough eras");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

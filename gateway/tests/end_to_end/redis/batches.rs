@@ -5,7 +5,7 @@ use rustix::process::Signal;
 
 use crate::common::redis::{Client, RedisBed, assert_code, show};
 use crate::common::stall::Stall;
-use crate::common::{start_gateway, until};
+use crate::common::{SHORT_TIMEOUT, outlast_short_timeout, start_gateway, until};
 
 const CLIENTS: u64 = 12;
 
@@ -135,19 +135,18 @@ async fn a_connection_keeps_its_user_but_not_its_earlier_tickets() {
     until(async || !root.ask(&["ACL", "USERS"]).await.contains(&user)).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn an_admission_that_lands_after_its_timeout_leaves_no_rights() {
     let bed = RedisBed::new().await;
     let stall = Stall::start(bed.direct()).await;
     let text = stall.in_front(&bed.config_text(), bed.direct());
-    let timeout = std::time::Duration::from_secs(2);
-    let gateway = bed.gateway_of(&text, |it| it.admission_timeout = timeout);
+    let gateway = bed.gateway_of(&text, |it| it.admission_timeout = SHORT_TIMEOUT);
     let gateway = gateway.await;
     let mut client = bed.holder(gateway.address, &[("items/1", 1)]).await;
     stall.hold("EXEC");
     client.send(&show(&[("items/2", 1)])).await;
     stall.holds_one().await;
-    tokio::time::sleep(timeout + timeout / 2).await;
+    outlast_short_timeout().await;
     stall.release().await;
     assert_code(&client.reply().await, "FN004");
     for at in [1, 2] {

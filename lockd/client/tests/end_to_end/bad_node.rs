@@ -2,7 +2,6 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
 
 use lockd::init::{InitOptions, init};
 use lockd_client::protocol::client::NodeFrame;
@@ -13,6 +12,8 @@ use quinn::crypto::rustls::QuicServerConfig;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
+
+use crate::SHORT_TIMEOUT;
 
 /// Connects to a fake node that sends `bytes` to every client and then falls silent. Returns the
 /// client's error.
@@ -36,7 +37,7 @@ async fn connect_to_a_node_that_says(bytes: impl Fn(CellId) -> Vec<u8>) -> Conne
     let mut config = ClientConfig::load(&layout.clients[0]).expect("readable");
     config.nodes = vec![address.to_string()];
     let builder = Client::builder().config(config);
-    let connect = builder.connect_timeout(Duration::from_secs(1)).connect();
+    let connect = builder.connect_timeout(SHORT_TIMEOUT).connect();
     let error = connect.await.expect_err("nobody could serve this client");
     node.abort();
     error

@@ -11,7 +11,7 @@ use lockd_client::{
     LostReason, ReconfigureError, Wait,
 };
 
-use crate::{in_time, leader, operator, until};
+use crate::{SHORT_TIMEOUT, in_time, leader, operator, until};
 
 fn config(cell: &DevCell) -> ClientConfig {
     ClientConfig::load(cell.client_config()).expect("the cell's own configuration")
@@ -138,9 +138,7 @@ async fn a_cell_that_is_not_there_is_unreachable() {
     let config = config(&cell);
     drop(cell);
     let builder = Client::builder().config(config);
-    let connect = builder
-        .connect_timeout(Duration::from_millis(500))
-        .connect();
+    let connect = builder.connect_timeout(SHORT_TIMEOUT).connect();
     let error = connect.await.unwrap_err();
     assert!(matches!(error, ConnectError::Unreachable { .. }), "{error}");
     assert!(
@@ -158,8 +156,11 @@ async fn failed_lookup_is_reported() {
     let name = "x".repeat(64);
     config.nodes = vec![format!("{name}:7400")];
     let builder = Client::builder().config(config);
-    let limit = Duration::from_millis(500);
-    let error = builder.connect_timeout(limit).connect().await.unwrap_err();
+    let error = builder
+        .connect_timeout(SHORT_TIMEOUT)
+        .connect()
+        .await
+        .unwrap_err();
     assert!(
         error
             .to_string()
@@ -210,7 +211,7 @@ async fn without_a_majority_there_is_no_leader() {
     cell.stop_node(0);
     cell.stop_node(1);
     let builder = Client::builder().config(config(&cell));
-    let connect = builder.connect_timeout(Duration::from_secs(2)).connect();
+    let connect = builder.connect_timeout(SHORT_TIMEOUT).connect();
     let error = connect.await.unwrap_err();
     assert!(matches!(error, ConnectError::NoLeader { .. }), "{error}");
 }

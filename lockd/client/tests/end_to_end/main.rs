@@ -17,6 +17,9 @@ use std::time::Duration;
 use lockd::dev::DevCell;
 use lockd_client::Client;
 
+/// A timeout that a test can wait out, and that a stall of the machine does not use up.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(4);
+
 async fn connect(cell: &DevCell) -> Client {
     connect_with(cell.client_config()).await
 }

@@ -8,11 +8,11 @@ use lockd_client::{
 };
 use tokio::task::JoinSet;
 
-use crate::{connect, leader, operator, until};
+use crate::{connect, in_time, leader, operator, until};
 
 /// Expects an event as the next update, and returns its change, lock and metadata.
 async fn event(watch: &mut Watch) -> (Change, String, Option<String>) {
-    match watch.next().await.expect("the watch goes on") {
+    match in_time(watch.next()).await.expect("the watch goes on") {
         Update::Event(event) => {
             let metadata = event.holder.metadata.map(|it| it.value.to_text());
             (event.change, event.holder.lock.to_string(), metadata)
@@ -87,7 +87,7 @@ async fn watch_reports_a_snapshot_then_every_change() {
     let (a, b) = (connect(&cell).await, operator(&cell).await);
     let held = a.lock("s/1").metadata("one").acquire().await.expect("free");
     let mut watch = b.watch_prefix("s/");
-    let Update::Snapshot(state) = watch.next().await.expect("begins") else {
+    let Update::Snapshot(state) = in_time(watch.next()).await.expect("begins") else {
         panic!("the first one is the state");
     };
     assert_eq!(state.holders.len(), 1);
@@ -124,7 +124,10 @@ async fn watch_has_no_gap_when_the_leader_dies() {
     let mut cell = DevCell::start(None).expect("a cell");
     let (a, b) = (connect(&cell).await, connect(&cell).await);
     let mut watch = b.watch_prefix("job/");
-    assert!(matches!(watch.next().await, Ok(Update::Snapshot(_))));
+    assert!(matches!(
+        in_time(watch.next()).await,
+        Ok(Update::Snapshot(_))
+    ));
     let mut tokens = Vec::new();
     for n in 0..60 {
         if n == 20 || n == 40 {
@@ -145,7 +148,7 @@ async fn watch_has_no_gap_when_the_leader_dies() {
     let mut last = EventNumber(0);
     let mut seen = Vec::new();
     while seen.len() < 60 {
-        match watch.next().await.expect("the watch goes on") {
+        match in_time(watch.next()).await.expect("the watch goes on") {
             Update::Event(event) => {
                 assert!(event.number > last, "{event:?} after {last}");
                 last = event.number;
@@ -165,7 +168,7 @@ async fn slow_watcher_gets_a_resync() {
     let (a, b) = (connect(&cell).await, connect(&cell).await);
     let mut watch = b.watch("busy");
     let mut holders = Holders::default();
-    holders.apply(&watch.next().await.expect("begins"));
+    holders.apply(&in_time(watch.next()).await.expect("begins"));
     // Make far more changes than a watch's queue of updates can hold.
     let guard = a.lock("busy").acquire().await.expect("free");
     let guard = Arc::new(guard);
@@ -178,7 +181,7 @@ async fn slow_watcher_gets_a_resync() {
     guard.set_metadata("last").await.expect("held");
     let mut resyncs = 0;
     loop {
-        let update = watch.next().await.expect("the watch goes on");
+        let update = in_time(watch.next()).await.expect("the watch goes on");
         resyncs += usize::from(matches!(update, Update::Resync(_)));
         holders.apply(&update);
         let metadata = holders.iter().next().and_then(|it| it.metadata.as_ref());
@@ -207,7 +210,10 @@ async fn refused_watch_reports_the_reason() {
         watches.push(client.watch_prefix(""));
     }
     for watch in &mut watches {
-        assert!(matches!(watch.next().await, Ok(Update::Snapshot(_))));
+        assert!(matches!(
+            in_time(watch.next()).await,
+            Ok(Update::Snapshot(_))
+        ));
     }
     let refused = client.watch("a").next().await;
     let text = refused.expect_err("too many").to_string();
@@ -224,7 +230,7 @@ async fn observer_sees_terms_in_order() {
     let election = b.election("leader");
     assert_eq!(election.leader().await, Ok(None));
     let mut observer = election.observe();
-    assert_eq!(observer.next().await, Ok(None));
+    assert_eq!(in_time(observer.next()).await, Ok(None));
     let first = a
         .election("leader")
         .campaign("one")
@@ -254,7 +260,7 @@ async fn observer_sees_terms_in_order() {
     first.resign().await.expect("it led to the end");
     let second = second.await.expect("no panic").expect("its turn");
     loop {
-        let seen = observer.next().await.expect("goes on");
+        let seen = in_time(observer.next()).await.expect("goes on");
         assert!(
             seen.as_ref()
                 .is_none_or(|seen| seen.token >= second.token())
@@ -272,7 +278,10 @@ async fn a_watch_outlives_its_client_and_keeps_no_session_open() {
     let cell = DevCell::start(None).expect("a cell");
     let (a, b) = (connect(&cell).await, connect(&cell).await);
     let mut watch = b.watch("job");
-    assert!(matches!(watch.next().await, Ok(Update::Snapshot(_))));
+    assert!(matches!(
+        in_time(watch.next()).await,
+        Ok(Update::Snapshot(_))
+    ));
     let session = b.session_id().expect("open");
     drop(b);
     until(async || {
