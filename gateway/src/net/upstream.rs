@@ -67,9 +67,13 @@ pub enum CallError {
     /// The server refused the login or the call.
     #[error("the server says: {0}")]
     Server(String),
-    /// The connection broke, or the response was malformed.
+    /// The connection broke. The call may succeed on a new one.
     #[error("the connection to the server broke: {0}")]
     Broken(String),
+    /// The response violated the protocol or a size limit. The call is not retried, because it
+    /// would get the same response.
+    #[error("the connection to the server was dropped: {0}")]
+    Malformed(String),
     /// A driver that opens its own connections could not connect, or lost the connection.
     #[error("cannot talk to the server at {address}: {reason}")]
     Unreachable { address: String, reason: String },

@@ -2,6 +2,7 @@
 //! stays within its memory limits, and other clients continue.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use gateway::backend::mysql::admin::Admin;
@@ -16,11 +17,11 @@ use crate::common::mysql_raw::packet;
 use crate::common::raw::{msg, query};
 use crate::common::redis::RedisBed;
 use crate::common::tamper::{Answer, Tamper, once, without_end};
-use crate::common::{Bed, refused, show};
+use crate::common::{Bed, refused, show, until};
 
 /// A byte count above the most that the gateway's limits and the socket buffers can absorb, over
-/// all of the gateway's attempts: first in a batch, then alone.
-const ENOUGH: u64 = 256 << 20;
+/// all of the gateway's attempts.
+const ENOUGH: u64 = 128 << 20;
 
 /// The body of a PostgreSQL error message that lacks a SQLSTATE code.
 const NO_STATE: &[u8] = b"SERROR\0MNo\0\0";
@@ -184,6 +185,17 @@ async fn bad_mariadb_admin_replies_do_no_harm() {
     }
 }
 
+/// Wraps a forged response, and counts the requests that receive it.
+fn counted(answer: Answer) -> (Answer, Arc<AtomicUsize>) {
+    let requests = Arc::new(AtomicUsize::new(0));
+    let count = Arc::clone(&requests);
+    let answer = move |piece| {
+        count.fetch_add(usize::from(piece == 0), Ordering::SeqCst);
+        answer(piece)
+    };
+    (Arc::new(answer), requests)
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bad_redis_admin_replies_do_no_harm() {
     let bed = RedisBed::new().await;
@@ -197,6 +209,7 @@ async fn bad_redis_admin_replies_do_no_harm() {
         (once("$999999999999\r\n"), "understood"),
         (once("HTTP/1.1 200 OK\r\n\r\n"), "understood"),
     ] {
+        let (answer, requests) = counted(answer);
         let tamper = Tamper::start(bed.direct(), "m:tampered/1", answer).await;
         let port = |port: u16| format!("port = {port}\n");
         let (from, to) = (port(bed.server.port()), port(tamper.address.port()));
@@ -212,8 +225,12 @@ async fn bad_redis_admin_replies_do_no_harm() {
             refusal.starts_with("-FENCED FN004") && refusal.contains(said),
             "{refusal}"
         );
+        // One request admits the ticket, and one deletes the user that it may have created.
+        until(async || requests.load(Ordering::SeqCst) >= 2).await;
         assert!(tamper.said() < ENOUGH, "{} bytes were taken", tamper.said());
         assert_eq!(other.ask(&["SET", "orders:1", "v"]).await, "+OK");
         assert_eq!(app.show(&[("orders/1", 5)]).await, "+OK");
+        assert_eq!(requests.load(Ordering::SeqCst), 2, "a request was repeated");
+        assert!(tamper.said() < ENOUGH, "{} bytes were taken", tamper.said());
     }
 }

@@ -217,11 +217,19 @@ impl Admin {
         job: Job,
         alone: Request<'_>,
     ) -> Result<(), CallError> {
-        if batch::submit(self, job).await.flatten().is_none() {
+        if self.in_batch(job).await?.is_none() {
             self.queue.settled().await;
             self.call(alone).await?;
         }
         Ok(())
+    }
+
+    /// Runs a job in the next batch. Returns `None` if the job must be repeated alone.
+    pub(super) async fn in_batch(
+        self: &Arc<Admin>,
+        job: Job,
+    ) -> Result<Option<(Admitted, Era)>, CallError> {
+        batch::submit(self, job).await.flatten().transpose()
     }
 
     pub(super) async fn run_batch(&self, jobs: &[Job]) -> Result<Vec<Reply>, CallError> {
@@ -435,7 +443,7 @@ impl Fence for Registering<'_> {
         if let Some(new) = self.new {
             let (new, earlier) = (new.clone(), self.earlier.cloned());
             let job = Job::Admit { new, earlier };
-            if let Some((admitted, _)) = batch::submit(self.admin, job).await.flatten() {
+            if let Some((admitted, _)) = self.admin.in_batch(job).await? {
                 return Ok(admitted);
             }
         }

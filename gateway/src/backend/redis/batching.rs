@@ -31,8 +31,8 @@ pub(crate) enum Job {
 }
 
 /// The result of one job in a batch, with the era in which it ran: an admission's outcome, or
-/// `Done` for other jobs. `None` if the job must be repeated alone.
-pub(super) type Reply = Option<(Admitted, Era)>;
+/// `Done` for other jobs. `None` if the job must be repeated alone; an error is final.
+pub(super) type Reply = Option<Result<(Admitted, Era), CallError>>;
 
 impl Job {
     /// Returns the locks whose marks this admission or release reads.
@@ -79,9 +79,12 @@ impl Batching for Admin {
     }
 
     async fn call(&self, jobs: &[Job]) -> Vec<Reply> {
-        // The batch's error can be dropped: each job is then retried alone, and reports its own
-        // error.
-        self.run_batch(jobs).await.unwrap_or_default()
+        match self.run_batch(jobs).await {
+            Err(error @ CallError::Malformed(_)) if jobs.len() == 1 => vec![Some(Err(error))],
+            // Drop any other error: each job is then repeated alone, so that only the job that
+            // caused the error fails.
+            replies => replies.unwrap_or_default(),
+        }
     }
 }
 
@@ -116,7 +119,7 @@ pub(super) async fn run(
         for (job, locks) in jobs.iter().zip(&locks) {
             let marks = marks.by_ref().take(locks.len()).collect();
             let answer = plan.add(&mut transaction, job, locks, marks);
-            replies.push(answer.map(|answer| (answer, era)));
+            replies.push(answer.map(|answer| Ok((answer, era))));
         }
         if transaction.is_empty() {
             return Ok(replies);

@@ -24,7 +24,7 @@ impl From<std::io::Error> for CallError {
 
 impl From<Malformed> for CallError {
     fn from(error: Malformed) -> CallError {
-        CallError::Broken(error.to_string())
+        CallError::Malformed(error.to_string())
     }
 }
 

@@ -6,7 +6,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use lockd_protocol::types::Token;
 
 use super::{watch_key, watch_value};
-use crate::admission::batch;
 use crate::admission::steps::Fence;
 use crate::backend::redis::admin::Admin;
 use crate::backend::redis::batching::Job;
@@ -124,7 +123,7 @@ impl Fence for Admitting<'_> {
 
     async fn admit(&self, (): (), set: &TicketSet, _: i64) -> Result<Admitted, CallError> {
         let job = Job::AdmitToData(set.clone());
-        if let Some((admitted, era)) = batch::submit(self.admin, job).await.flatten() {
+        if let Some((admitted, era)) = self.admin.in_batch(job).await? {
             self.progress().era = Some(era);
             return Ok(admitted);
         }
