@@ -5,6 +5,7 @@
 #![cfg_attr(not(test), deny(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod admission;
+pub mod continuity;
 pub mod limits;
 pub mod order;
 pub mod refusal;

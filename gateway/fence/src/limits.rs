@@ -1,5 +1,7 @@
 //! Every bound of the fence, as a named constant.
 
+use std::time::Duration;
+
 /// Most tickets that one session may carry at once.
 pub const TICKETS_PER_SESSION_MAX: usize = 16;
 
@@ -10,3 +12,12 @@ pub const CELL_ROUNDS_MAX: u32 = 40;
 /// Maximum number of locks tracked for an HTTP upstream. Beyond that, idle locks are evicted, and
 /// their tickets are checked with the cell when they are presented again.
 pub const LANES_MAX: usize = 100_000;
+
+/// How long a probe vouches for a database server that accepts writes, counted from the request.
+pub const PROBE_LIFETIME: Duration = Duration::from_millis(900);
+
+/// How long a gateway waits before it uses a server that may have just replaced another one.
+pub const HANDOVER_WAIT: Duration = Duration::from_millis(1100);
+
+// The wait outlasts another gateway's probe, even if their clocks are 10 % off in opposite ways.
+const _: () = assert!(HANDOVER_WAIT.as_millis() * 9 >= PROBE_LIFETIME.as_millis() * 11);

@@ -4,6 +4,7 @@
 //! `fence.sql`.
 
 mod database;
+mod failback;
 mod faults;
 mod instance;
 mod instances;

@@ -1,0 +1,278 @@
+//! A model of switchovers between two servers that replicate no marks and never restart, with one
+//! lock and a gateway in front of each server.
+//!
+//! Neither gateway ever sees the other server accept writes, and either may be paused at any point.
+//! The production code decides when a gateway's term begins and ends.
+
+use std::time::Duration;
+
+use lockd_fence::continuity::{Continuity, Term};
+use stateright::{Checker, HasDiscoveries, Model, Property};
+
+const NO_STALE_WRITE: &str = "no write takes effect after a higher token was admitted";
+const HOLDER_IS_SERVED: &str = "the current holder is never refused";
+const HOLDER_CONTINUES: &str = "an open session writes again after a rollback";
+
+/// One step of the clock. A probe is valid at the next step, and the handover wait takes two.
+const TICK: Duration = Duration::from_millis(600);
+
+/// The time at which the model starts, with the first gateway's term in effect.
+const START: u8 = 2;
+
+/// A deliberate bug in the gateway, which the model checker must detect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Bug {
+    TrustsMarksAtStart,
+    KeepsHorizonInNewTerm,
+    SkipsOpenSessions,
+    WritesWithoutTerm,
+    CountsFromTheAnswer,
+    SkipsHandoverWait,
+    EndsAllSessionsInNewTerm,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Session {
+    token: u8,
+    /// The term in which the token was last checked.
+    term: Term,
+    /// False while the admission is on its way to the server.
+    is_admitted: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+struct Gateway {
+    continuity: Continuity,
+    /// The request time of a probe that found the server writable, and whose answer is in flight.
+    probe: Option<u8>,
+    horizon: Option<(Term, u8)>,
+    session: Option<Session>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+struct World {
+    now: u8,
+    /// The number of switchovers so far. Its parity is the server that accepts writes.
+    switchovers: u8,
+    has_restarted: bool,
+    granted: u8,
+    /// The highest token that either server has admitted.
+    admitted: u8,
+    marks: [u8; 2],
+    gateways: [Gateway; 2],
+    stale_write: bool,
+    holder_refused: bool,
+    holder_continued: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Action {
+    Tick,
+    Switch,
+    Grant,
+    /// The first gateway finds the second server in recovery, before its first promotion.
+    SeeStandby,
+    /// The first gateway is replaced by a new process.
+    Restart,
+    Probe(usize),
+    /// The first gateway sends a probe whose answer arrives at any later time.
+    ProbeSlowly,
+    ReceiveAnswer,
+    Present(usize, u8),
+    Admit(usize),
+    Write(usize),
+}
+
+#[derive(Clone, Copy)]
+struct Failback {
+    ticks: u8,
+    switchovers: u8,
+    bug: Option<Bug>,
+}
+
+fn time(tick: u8) -> Duration {
+    TICK * u32::from(tick)
+}
+
+impl World {
+    fn is_writable(&self, server: usize) -> bool {
+        usize::from(self.switchovers % 2) == server
+    }
+}
+
+impl Failback {
+    fn has(self, bug: Bug) -> bool {
+        self.bug == Some(bug)
+    }
+
+    fn saw_writable(self, world: &mut World, at: usize, asked: u8) {
+        let (continuity, now) = (&mut world.gateways[at].continuity, time(world.now));
+        if self.has(Bug::SkipsHandoverWait) {
+            continuity.saw_no_rival(now);
+        }
+        match self.has(Bug::CountsFromTheAnswer) {
+            true => continuity.saw_writable(now, now),
+            false => continuity.saw_writable(time(asked), now),
+        }
+    }
+
+    /// Returns whether a token is above the term's horizon, or still granted.
+    fn check(self, world: &mut World, at: usize, term: Term, token: u8) -> bool {
+        let horizon = &mut world.gateways[at].horizon;
+        let keeps = self.has(Bug::KeepsHorizonInNewTerm);
+        let kept = horizon.filter(|(of, _)| *of == term || keeps);
+        let trusts = self.has(Bug::TrustsMarksAtStart) && world.has_restarted && horizon.is_none();
+        let drawn = if trusts { 0 } else { world.granted };
+        let (_, horizon) = *horizon.insert(kept.unwrap_or((term, drawn)));
+        token > horizon || token == world.granted
+    }
+
+    fn write(self, world: &mut World, at: usize) -> Option<()> {
+        let gateway = world.gateways[at];
+        let session = gateway.session.filter(|it| it.is_admitted)?;
+        let term = gateway.continuity.term(time(world.now));
+        let term = term.or(self.has(Bug::WritesWithoutTerm).then_some(session.term))?;
+        let is_new = term != session.term && !self.has(Bug::SkipsOpenSessions);
+        if is_new {
+            let is_valid = self.check(world, at, term, session.token);
+            if !is_valid || self.has(Bug::EndsAllSessionsInNewTerm) {
+                world.holder_refused |= session.token == world.granted;
+                world.gateways[at].session = None;
+                return Some(());
+            }
+            world.gateways[at].session = Some(Session { term, ..session });
+        }
+        if world.is_writable(at) && world.marks[at] == session.token {
+            world.stale_write |= session.token < world.admitted;
+            world.holder_continued |= is_new && world.switchovers == 2;
+        }
+        Some(())
+    }
+}
+
+impl Model for Failback {
+    type State = World;
+    type Action = Action;
+
+    fn init_states(&self) -> Vec<World> {
+        let mut world = World {
+            now: START,
+            ..World::default()
+        };
+        for tick in 0..=START {
+            let continuity = &mut world.gateways[0].continuity;
+            continuity.saw_writable(time(tick), time(tick));
+        }
+        // The first gateway has drawn its horizon before any grant.
+        let term = world.gateways[0].continuity.term(time(START));
+        world.gateways[0].horizon = term.map(|term| (term, 0));
+        vec![world]
+    }
+
+    fn actions(&self, world: &World, actions: &mut Vec<Action>) {
+        let is_probing = world.gateways[0].probe.is_some();
+        let global = [
+            (world.now < START + self.ticks, Action::Tick),
+            (world.switchovers < self.switchovers, Action::Switch),
+            (world.granted < 2, Action::Grant),
+            (world.switchovers == 0, Action::SeeStandby),
+            (
+                !world.has_restarted && world.switchovers == 2,
+                Action::Restart,
+            ),
+            (!is_probing && world.switchovers == 0, Action::ProbeSlowly),
+            (is_probing, Action::ReceiveAnswer),
+        ];
+        actions.extend(global.iter().filter(|it| it.0).map(|it| it.1));
+        for at in 0..2 {
+            if world.is_writable(at) && world.gateways[at].probe.is_none() {
+                actions.push(Action::Probe(at));
+            }
+            actions.extend((1..=world.granted).map(|token| Action::Present(at, token)));
+            actions.extend([Action::Admit(at), Action::Write(at)]);
+        }
+    }
+
+    fn next_state(&self, before: &World, action: Action) -> Option<World> {
+        let (mut world, now) = (before.clone(), before.now);
+        match action {
+            Action::Tick => world.now += 1,
+            Action::Switch => world.switchovers += 1,
+            Action::Grant => world.granted += 1,
+            Action::SeeStandby => world.gateways[0].continuity.saw_no_rival(time(now)),
+            Action::Restart => {
+                (world.gateways[0], world.has_restarted) = (Gateway::default(), true)
+            }
+            Action::Probe(at) => self.saw_writable(&mut world, at, now),
+            Action::ProbeSlowly => world.gateways[0].probe = Some(now),
+            Action::ReceiveAnswer => {
+                let asked = world.gateways[0].probe.take()?;
+                self.saw_writable(&mut world, 0, asked);
+            }
+            Action::Present(at, token) => {
+                let term = world.gateways[at].continuity.term(time(now))?;
+                let is_valid = self.check(&mut world, at, term, token);
+                world.holder_refused |= !is_valid && token == world.granted;
+                world.gateways[at].session = is_valid.then_some(Session {
+                    token,
+                    term,
+                    is_admitted: false,
+                });
+            }
+            Action::Admit(at) => {
+                let session = world.gateways[at].session.as_mut()?;
+                if session.is_admitted || !before.is_writable(at) || session.token < world.marks[at]
+                {
+                    return None;
+                }
+                session.is_admitted = true;
+                world.marks[at] = session.token;
+                world.admitted = world.admitted.max(session.token);
+            }
+            Action::Write(at) => self.write(&mut world, at)?,
+        }
+        Some(world)
+    }
+
+    fn properties(&self) -> Vec<Property<Failback>> {
+        vec![
+            Property::always(NO_STALE_WRITE, |_, world: &World| !world.stale_write),
+            Property::always(HOLDER_IS_SERVED, |_, world: &World| !world.holder_refused),
+            Property::sometimes(HOLDER_CONTINUES, |_, world: &World| world.holder_continued),
+        ]
+    }
+}
+
+fn explore(ticks: u8, switchovers: u8, bug: Option<Bug>) -> impl Checker<Failback> {
+    let model = Failback {
+        ticks,
+        switchovers,
+        bug,
+    };
+    let checker = model.checker().finish_when(HasDiscoveries::AnyFailures);
+    checker.spawn_bfs().join()
+}
+
+#[test]
+fn no_order_of_events_lets_a_stale_write_follow_a_rollback() {
+    let checker = explore(5, 3, None);
+    println!("{} distinct states", checker.unique_state_count());
+    checker.assert_properties();
+}
+
+#[test]
+fn each_planted_bug_breaks_a_rollback() {
+    for (bug, property) in [
+        (Bug::TrustsMarksAtStart, NO_STALE_WRITE),
+        (Bug::KeepsHorizonInNewTerm, NO_STALE_WRITE),
+        (Bug::SkipsOpenSessions, NO_STALE_WRITE),
+        (Bug::WritesWithoutTerm, NO_STALE_WRITE),
+        (Bug::CountsFromTheAnswer, NO_STALE_WRITE),
+        (Bug::SkipsHandoverWait, NO_STALE_WRITE),
+        (Bug::EndsAllSessionsInNewTerm, HOLDER_IS_SERVED),
+    ] {
+        let path = explore(4, 2, Some(bug)).discovery(property);
+        let path = path.unwrap_or_else(|| panic!("{bug:?}: nothing breaks"));
+        println!("{bug:?}: {:?}", path.into_actions());
+    }
+}
