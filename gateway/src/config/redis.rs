@@ -43,6 +43,9 @@ pub struct RedisConfig {
     pub address: Option<IpAddr>,
     /// Further hosts that may be the primary.
     pub other_hosts: Vec<Endpoint>,
+    /// All hosts in `host`, if there are several. The list stays when the configuration is narrowed
+    /// to one node.
+    pub nodes: Vec<Endpoint>,
     pub sentinel: Option<Box<SentinelConfig>>,
     pub fence: RedisFence,
     /// User of the gateway's own connection.
@@ -233,12 +236,17 @@ impl Raw {
         keep_apart(&free, &guards)?;
         let free_globs = free_globs(&free, &guards)?;
         let rules = rules(&free, &guards);
+        let nodes = match other_hosts.is_empty() {
+            true => Vec::new(),
+            false => [vec![first.clone()], other_hosts.clone()].concat(),
+        };
         Ok(RedisConfig {
             ca: SECTION.authorities(dir, tls, self.ca)?,
             identity: SECTION.identity(dir, tls, self.certificate, self.key)?,
             host: first.host,
             port: first.port,
             address: None,
+            nodes,
             other_hosts,
             sentinel,
             fence: self.fence,

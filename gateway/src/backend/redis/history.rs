@@ -5,8 +5,9 @@
 //! promotion the old holders could write again. Three measures prevent that:
 //!
 //! - Before a gateway begins an era on a promoted primary, it revokes the registrations on that
-//!   primary's replicas. After `FAILOVER` the former primary is among them, so the server itself
-//!   refuses even a write that is already in flight.
+//!   primary's replicas, and on each configured node that is a replica but has not connected yet.
+//!   If the former primary is among them, the server itself refuses even a write that is already in
+//!   flight.
 //! - Each gateway calls [`confirm`] on its own server every [`WATCH_PAUSE`].
 //! - A relay forwards a holder's bytes only shortly after a successful [`confirm`]. This covers a
 //!   gateway that was paused or cut off during both changes of role.
@@ -35,6 +36,10 @@ const CONFIRMATION_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// How long the first admission after a promotion waits for an unreachable replica.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long the first admission after a promotion waits for a configured node that is not connected
+/// to the primary. Such a node is often the one that has failed.
+const DETACHED_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of a primary's replicas that the gateway connects to.
 const REPLICAS_MAX: usize = 64;
@@ -84,17 +89,22 @@ fn revocation(names: &[String]) -> Batch {
     batch
 }
 
-/// Deletes the temporary users of holders on each reachable replica of a primary.
+/// Deletes the temporary users of holders on each reachable replica, whether it is connected to
+/// the primary or only configured.
 pub(super) async fn revoke_on_replicas(
     primary: &mut Link,
     config: &RedisConfig,
 ) -> Result<(), CallError> {
     let info = primary.ask(&["INFO", "replication"]).await?;
     let mut visits = JoinSet::new();
-    for replica in replicas(info.text().unwrap_or_default()) {
+    let connected = replicas(info.text().unwrap_or_default());
+    let configured = config.nodes.iter().filter(|it| !connected.contains(it));
+    let configured = configured.map(|it| (it.clone(), DETACHED_TIMEOUT));
+    let connected = connected.iter().map(|it| (it.clone(), REPLICA_TIMEOUT));
+    for (replica, patience) in connected.chain(configured) {
         let node = config.of_node(&replica);
         visits.spawn(async move {
-            let visit = tokio::time::timeout(REPLICA_TIMEOUT, revoke_if_replica(&node)).await;
+            let visit = tokio::time::timeout(patience, revoke_if_replica(&node)).await;
             if let Err(error) = visit.unwrap_or(Err(CallError::Timeout)) {
                 tracing::warn!(%replica, %error, "cannot revoke registrations on a replica");
             }

@@ -4,7 +4,8 @@
 use rustix::process::Signal;
 
 use crate::common::redis::{REPLICATING, RedisBed, assert_code, command, show};
-use crate::common::{granted, start_gateway};
+use crate::common::stall::Stall;
+use crate::common::{granted, start_gateway, until};
 
 /// A primary and its replica, each with the fence.
 async fn pair() -> (RedisBed, RedisBed) {
@@ -82,6 +83,45 @@ async fn a_paused_gateway_forwards_nothing_to_another_history() {
     paused.signal(Signal::CONT);
     assert_eq!(old.reply().await, "closed");
     assert_eq!(one.root().await.ask(&["GET", "orders:1"]).await, "$new");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_delayed_write_is_refused_after_two_unseen_changes_of_roles() {
+    let (one, two) = pair().await;
+    let other = one.gateway().await;
+    one.holder(other.address, &[("stock/1", 1)]).await;
+    drop(other);
+    let network = Stall::start(one.direct()).await;
+    let file = one.dir.path().join("delayed.toml");
+    std::fs::write(&file, network.in_front(&one.config_text(), one.direct())).unwrap();
+    let paused = start_gateway(&file);
+    let mut old = one.holder(paused.address, &[("orders/1", 5)]).await;
+    network.hold("stale");
+    old.send(&command(&["SET", "orders:1", "stale"])).await;
+    network.holds_one().await;
+    paused.signal(Signal::STOP);
+
+    // The former primary has not connected to its successor when the next holder is admitted, so
+    // only the configuration names it.
+    let link = Stall::start(two.direct()).await;
+    link.hold("PING");
+    let follow = ["REPLICAOF", "127.0.0.1", &link.address.port().to_string()];
+    assert_eq!(one.root().await.ask(&follow).await, "+OK");
+    promote(&two).await;
+    let single = format!("host = \"127.0.0.1\"\nport = {}", two.server.port());
+    let both = format!("host = \"{},{}\"", two.direct(), one.direct());
+    let text = two.config_text().replace(&single, &both);
+    let gateway = two.gateway_of(&text, |_| {}).await;
+    let mut new = two.holder(gateway.address, &[("orders/1", 6)]).await;
+    assert_eq!(new.ask(&["SET", "orders:1", "new"]).await, "+OK");
+    link.release().await;
+    let mut root = one.root().await;
+    until(async || root.ask(&["GET", "orders:1"]).await == "$new").await;
+    promote(&one).await;
+
+    network.release().await;
+    assert_eq!(one.root().await.ask(&["GET", "orders:1"]).await, "$new");
+    assert!(!has_registrations(&one).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
