@@ -3,7 +3,8 @@
 //! `gateway` has the parts that PostgreSQL, MariaDB and Redis share, `accept` their client
 //! connections, and `session` the tickets of one client. `steps` runs one admission, and `eager`
 //! starts one as soon as a lock is granted. `batch` combines concurrent admissions into one call,
-//! and `sweep` removes old marks. `failback` checks tickets after a return to a former primary.
+//! and `sweep` removes old marks. `failback` checks tickets if a switchover may have been rolled
+//! back.
 
 pub(crate) mod accept;
 pub(crate) mod batch;

@@ -70,6 +70,9 @@ pub struct Config {
     pub drain_timeout: Duration,
     /// The pause between two cleanups of the fence's old marks, or `None` to keep all marks.
     pub sweep_interval: Option<Duration>,
+    /// Whether another PostgreSQL or MariaDB server can replace the primary. `None` infers that
+    /// from the number of configured addresses.
+    pub failover: Option<bool>,
     /// Certificate for clients, if they are to be served over TLS.
     pub tls: Option<TlsFiles>,
     /// Clients that connect over TCP without TLS are refused.
@@ -122,6 +125,11 @@ impl Upstream {
             Upstream::Http(http) => (&http.host, http.port, ""),
             Upstream::Store(_) => return None,
         })
+    }
+
+    /// Whether the server is PostgreSQL, MariaDB or MySQL.
+    pub(crate) fn is_sql(&self) -> bool {
+        matches!(self, Upstream::Postgres(_) | Upstream::Mysql(_))
     }
 
     /// Whether older tokens are shut out as soon as their lock is granted again.
@@ -254,6 +262,7 @@ struct Raw {
     admission_timeout: Option<String>,
     drain_timeout: Option<String>,
     sweep_interval: Option<String>,
+    failover: Option<bool>,
     tls: Option<RawTls>,
     postgres: Option<postgres::Raw>,
     mysql: Option<mysql::Raw>,
@@ -371,6 +380,9 @@ impl Raw {
         {
             return wrong("guard", "`path` is there with [http] only");
         }
+        if self.failover.is_some() && !upstream.is_sql() {
+            return wrong("failover", "is there with [postgres] and [mysql] only");
+        }
         let time = |field: &str, text: Option<String>, default| match text {
             None => Ok(default),
             Some(text) => humantime::parse_duration(&text)
@@ -388,6 +400,7 @@ impl Raw {
             },
             log_format: self.log_format,
             policy: self.policy,
+            failover: self.failover,
             threads: between("threads", self.threads.unwrap_or(1), 256)?,
             connections: between(
                 "connections",

@@ -54,12 +54,19 @@ pub const FORMER_PRIMARIES_MAX: usize = 64;
 /// failback. Further tickets are confirmed at each admission.
 pub const FAILBACK_TICKETS_MAX: usize = 10_000;
 
+/// Maximum number of tickets for single transactions that a busy session remembers, in order to
+/// check them again after a possible failback. A session with more ends at that check.
+pub const TRANSACTION_TICKETS_MAX: usize = 256;
+
 /// Pause between two rounds of probing the servers' roles while there is a primary.
 pub const SURVEY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Pause between two rounds of probing the servers while there is no primary, calls to it fail, or
 /// Sentinel is replacing it.
 pub const SURVEY_PAUSE_MIN: Duration = Duration::from_millis(200);
+
+/// Interval of the probes that show that the primary has accepted writes without interruption.
+pub const CONTINUITY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long a round of probes waits for a slow server before it decides without it.
 pub const SURVEY_PATIENCE: Duration = Duration::from_secs(1);

@@ -1,10 +1,10 @@
-//! Checks tickets with the lock service after a return to a former primary.
+//! Checks tickets with the lock service if another server may have been the primary meanwhile.
 //!
 //! A fence begins a new era when its server restarts, or finds that another server has written to
 //! it. Neither happens if a switchover is rolled back: the old primary was only read-only, and may
 //! have received nothing from its successor. Its marks then lack the holders that the successor
-//! admitted. The server cannot know that, but a gateway that has seen both changes does, and
-//! applies a horizon of its own.
+//! admitted. The server cannot know that, so the gateway applies a horizon of its own: after it has
+//! seen both changes, and in each [term](crate::fence::continuity).
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -16,8 +16,8 @@ use crate::fence::set::{Shown, TicketSet};
 use crate::limits::FAILBACK_TICKETS_MAX;
 use crate::lock_service::{Cell, CellError};
 
-/// The gateway's own horizon after a return to a former primary. The gateway starts with a new one
-/// whenever it moves to another server.
+/// The gateway's own horizon after a possible return to a former primary. The gateway starts with a
+/// new one in each term, and whenever it moves to another server.
 #[derive(Default)]
 pub(super) struct Failback {
     /// A token drawn from the lock service after the gateway returned to a former primary. The
@@ -31,11 +31,11 @@ pub(super) struct Failback {
 impl Failback {
     /// Refuses a ticket that predates the gateway's return to a former primary, unless the lock
     /// service still grants it.
-    pub(super) async fn check(&self, cell: &dyn Cell, set: &TicketSet) -> Result<(), Refusal> {
+    pub(super) async fn check(&self, cell: &dyn Cell, tickets: &[Shown]) -> Result<(), Refusal> {
         let unavailable = |error: CellError| Refusal::Unavailable(error.to_string());
         let horizon = self.horizon.get_or_try_init(|| cell.draw()).await;
         let horizon = *horizon.map_err(unavailable)?;
-        for shown in set.tickets() {
+        for shown in tickets {
             if shown.token > horizon || self.admitted().contains(shown) {
                 continue;
             }
@@ -87,12 +87,12 @@ mod tests {
             newest: Token(20),
         };
         let failback = Failback::default();
-        assert!(failback.check(&cell, &set(5)).await.is_err());
-        assert_eq!(failback.check(&cell, &set(8)).await, Ok(()));
+        assert!(failback.check(&cell, set(5).tickets()).await.is_err());
+        assert_eq!(failback.check(&cell, set(8).tickets()).await, Ok(()));
         (cell.granted, cell.newest) = (Default::default(), Token(30));
-        assert_eq!(failback.check(&cell, &set(21)).await, Ok(()));
-        assert!(failback.check(&cell, &set(8)).await.is_err());
+        assert_eq!(failback.check(&cell, set(21).tickets()).await, Ok(()));
+        assert!(failback.check(&cell, set(8).tickets()).await.is_err());
         failback.note_admitted(&set(8));
-        assert_eq!(failback.check(&cell, &set(8)).await, Ok(()));
+        assert_eq!(failback.check(&cell, set(8).tickets()).await, Ok(()));
     }
 }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use tokio::io::AsyncWriteExt;
 use tokio::sync::watch;
+use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
 use crate::admission::accept;
@@ -14,6 +15,7 @@ use crate::admission::failback::Failback;
 use crate::admission::steps::{self, Fence};
 use crate::admission::sweep::{self, Marks};
 use crate::config::{Config, Policy, Upstream};
+use crate::fence::continuity::Term;
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{Shown, TicketSet};
 use crate::limits::LOGIN_HOLD;
@@ -30,6 +32,10 @@ use crate::rules::{Guard, LockPattern};
 use crate::telemetry::endpoint::{Listing, Looking, Watched};
 use crate::telemetry::health::FenceHealth;
 use crate::telemetry::{LockFence, Outcome, Telemetry};
+
+/// The reason for refusing a ticket while no term is in effect.
+const NO_TERM: &str = "the server is read-only or answers the gateway's probes too slowly, so \
+    another server may have replaced it";
 
 /// A kind of server that has a fence, with the gateway's state for that kind.
 pub trait Fenced: Sized + Send + Sync + 'static {
@@ -102,7 +108,8 @@ pub struct Gateway<S: Fenced> {
     pub(crate) telemetry: Arc<Telemetry>,
     pub(crate) standing: Arc<FenceHealth>,
     pub(crate) primary: Arc<Primary>,
-    failback: Failback,
+    /// The gateway's own horizon, and the term in which it applies.
+    failback: Mutex<(Term, Arc<Failback>)>,
     newest: Arc<Mutex<Option<Newest<S>>>>,
 }
 
@@ -181,7 +188,7 @@ impl<S: Fenced> Gateway<S> {
             telemetry,
             standing,
             primary: Arc::default(),
-            failback: Failback::default(),
+            failback: Mutex::default(),
             newest: Arc::default(),
         })
     }
@@ -245,7 +252,7 @@ impl<S: Fenced> Gateway<S> {
         peer: Peer,
         beginning: impl Future<Output = Result<T, NoSession>>,
     ) -> Option<T> {
-        match tokio::time::timeout(self.handshake_timeout, beginning).await {
+        match timeout(self.handshake_timeout, beginning).await {
             Ok(Ok(session)) => return Some(session),
             Ok(Err(NoSession::Quiet(reason))) => tracing::debug!(%peer, reason, "no session"),
             Ok(Err(NoSession::Tell(client, message, reason))) => {
@@ -264,7 +271,7 @@ impl<S: Fenced> Gateway<S> {
             client.shutdown().await
         };
         // The connection ends whether or not the client reads the message.
-        let _ = tokio::time::timeout(self.handshake_timeout, told).await;
+        let _ = timeout(self.handshake_timeout, told).await;
     }
 
     /// Admits a session as [`steps::admit`] does.
@@ -279,32 +286,48 @@ impl<S: Fenced> Gateway<S> {
         if let Some(reason) = self.primary.absence() {
             return Err(Refusal::Unavailable(reason));
         }
-        if self.primary.has_returned() {
-            Box::pin(self.check_after_failback(set)).await?;
+        let mut failback = None;
+        if self.primary.vigil.is_required() || self.primary.has_returned() {
+            let begun = Instant::now();
+            let checked = Box::pin(self.check_for_failback(set.tickets())).await;
+            let (_, checked) = checked.inspect_err(|refusal| {
+                let outcome = Outcome::Refused(refusal.code());
+                self.telemetry.metrics.admission(outcome, begun.elapsed());
+            })?;
+            failback = Some(checked);
         }
         let admitted = steps::admit(fence, cell, session, set, registration, timeout).await;
-        match admitted {
-            Ok(()) => self.failback.note_admitted(set),
-            Err(Refusal::Unavailable(_)) => self.primary.suspect(),
-            Err(_) => {}
+        match (&admitted, failback) {
+            (Ok(()), Some(failback)) => failback.note_admitted(set),
+            (Err(Refusal::Unavailable(_)), _) => self.primary.suspect(),
+            _ => {}
         }
         admitted
     }
 
-    /// Runs [`Failback::check`] with the timeout and the metrics of an admission.
-    async fn check_after_failback(&self, set: &TicketSet) -> Result<(), Refusal> {
-        let begun = Instant::now();
-        let checking = self.failback.check(self.cell.as_ref(), set);
-        let checked = tokio::time::timeout(self.admission_timeout, checking).await;
-        let late = |_| {
-            Err(Refusal::Unavailable(
-                "the lock service does not answer".into(),
-            ))
+    /// Waits for a term if one is required, and runs [`Failback::check`] in it. Each of the two
+    /// steps has the timeout of an admission.
+    pub(super) async fn check_for_failback(
+        &self,
+        tickets: &[Shown],
+    ) -> Result<(Term, Arc<Failback>), Refusal> {
+        let (vigil, patience) = (&self.primary.vigil, self.admission_timeout);
+        let late = |reason: &str| Refusal::Unavailable(reason.into());
+        let term = match vigil.is_required() {
+            true => timeout(patience, vigil.wait_for_term()).await,
+            false => Ok(Term::default()),
         };
-        checked.unwrap_or_else(late).inspect_err(|refusal| {
-            let outcome = Outcome::Refused(refusal.code());
-            self.telemetry.metrics.admission(outcome, begun.elapsed());
-        })
+        let term = term.map_err(|_| late(NO_TERM))?;
+        let failback = {
+            let mut current = self.failback.lock().unwrap_or_else(PoisonError::into_inner);
+            if current.0 != term {
+                *current = (term, Arc::default());
+            }
+            Arc::clone(&current.1)
+        };
+        let checked = timeout(patience, failback.check(self.cell.as_ref(), tickets)).await;
+        checked.map_err(|_| late("the lock service does not answer"))??;
+        Ok((term, failback))
     }
 
     /// Removes old marks periodically, until the future is dropped.

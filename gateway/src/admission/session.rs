@@ -4,8 +4,10 @@
 use std::sync::Arc;
 
 use crate::admission::gateway::{Fenced, Gateway};
+use crate::fence::continuity::Term;
 use crate::fence::refusal::Refusal;
-use crate::fence::set::TicketSet;
+use crate::fence::set::{Shown, TicketSet};
+use crate::limits::TRANSACTION_TICKETS_MAX;
 use crate::net::upstream::CallError;
 use crate::telemetry::Client;
 
@@ -46,6 +48,10 @@ pub(crate) struct Session<W: Writer> {
     pub(crate) set: TicketSet,
     /// Releasing tickets failed, so the session may still be able to write under them.
     unsettled: bool,
+    /// The term in which the session's tickets were last checked against a failback.
+    term: Term,
+    /// The tickets that were admitted for single transactions since the session was last idle.
+    local: Vec<Shown>,
 }
 
 impl<W: Writer> Session<W> {
@@ -57,6 +63,8 @@ impl<W: Writer> Session<W> {
             carried: String::new(),
             set: TicketSet::default(),
             unsettled: false,
+            term: Term::default(),
+            local: Vec::new(),
         }
     }
 
@@ -92,6 +100,46 @@ impl<W: Writer> Session<W> {
         let released = self.writer.release(&self.gateway).await;
         self.unsettled = released.is_err();
         Ok(released?)
+    }
+
+    /// Records tickets under which the session may write until it is next idle outside a
+    /// transaction. The list stops growing just above its limit.
+    pub(crate) fn note_local(&mut self, set: &TicketSet) {
+        for shown in set.tickets() {
+            if self.local.len() <= TRANSACTION_TICKETS_MAX && !self.local.contains(shown) {
+                self.local.push(shown.clone());
+            }
+        }
+    }
+
+    /// Records whether the session is idle outside a transaction.
+    pub(crate) fn note_rest(&mut self, is_at_rest: bool) {
+        self.client.note_rest(is_at_rest);
+        if is_at_rest {
+            self.local.clear();
+        }
+    }
+
+    /// Whether [`Session::recheck`] must succeed before more of the client's input is forwarded,
+    /// because another server may have admitted a newer holder.
+    pub(crate) fn needs_recheck(&self) -> bool {
+        let vigil = &self.gateway.primary.vigil;
+        let has_tickets = !self.set.is_empty() || !self.local.is_empty();
+        has_tickets && vigil.is_required() && vigil.term() != Some(self.term)
+    }
+
+    /// Checks the session's tickets in the current term. After a refusal the session must end,
+    /// because the server would still accept its writes.
+    pub(crate) async fn recheck(&mut self) -> Result<(), Refusal> {
+        if self.local.len() > TRANSACTION_TICKETS_MAX {
+            let reason = "the server may have been replaced, and this session has presented too \
+                          many tickets without a pause to check them again";
+            return Err(Refusal::Unavailable(reason.into()));
+        }
+        let tickets = [self.set.tickets(), &self.local].concat();
+        let checked = Box::pin(self.gateway.check_for_failback(&tickets)).await;
+        (self.term, _) = checked.inspect_err(|refusal| self.client.refused(refusal, ""))?;
+        Ok(())
     }
 
     /// Forgets the session's tickets in the gateway, without removing them from the fence.

@@ -2,7 +2,8 @@
 //!
 //! Each kind of server supplies its hosts and a probe ([`Topology`]). `survey` probes every address
 //! of every host, `choice` decides from the answers, and the process builds a gateway for that one
-//! address. [`Primary`] tells sessions and monitoring whether there is a primary now.
+//! address. [`Primary`] tells sessions and monitoring whether there is a primary now, and
+//! [`Vigil`] whether it has accepted writes without interruption.
 //!
 //! The choice affects availability only. For safety each session asks on its own connection which
 //! server it has reached, and is admitted only over a connection to the same one.
@@ -10,6 +11,7 @@
 mod choice;
 mod primary;
 mod survey;
+mod vigil;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -17,6 +19,7 @@ use std::sync::Arc;
 pub(crate) use self::choice::{Choice, Found};
 pub(crate) use self::primary::Primary;
 pub(crate) use self::survey::{Survey, addresses};
+pub(crate) use self::vigil::Vigil;
 use crate::config::{Endpoint, Upstream};
 use crate::net::upstream::CallError;
 
@@ -64,6 +67,8 @@ pub(crate) struct Probe {
     /// server.
     pub(crate) incarnation: String,
     pub(crate) role: Role,
+    /// Whether the server is a PostgreSQL standby, whose promotion begins a new era.
+    pub(crate) is_in_recovery: bool,
 }
 
 /// Whether a server takes writes.

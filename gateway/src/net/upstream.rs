@@ -76,7 +76,12 @@ pub enum CallError {
     Malformed(String),
     /// A driver that opens its own connections could not connect, or lost the connection.
     #[error("cannot talk to the server at {address}: {reason}")]
-    Unreachable { address: String, reason: String },
+    Unreachable {
+        address: String,
+        reason: String,
+        /// Whether the host answered that nothing listens on the port.
+        is_closed: bool,
+    },
     /// The server did not answer the admin call before the timeout.
     #[error("the server did not answer within {} s", ADMIN_CALL_TIMEOUT.as_secs())]
     Timeout,
@@ -100,6 +105,17 @@ pub enum InstallError {
 }
 
 impl CallError {
+    /// Returns whether the host refused the connection, which shows that no server runs there.
+    pub(crate) fn is_port_closed(&self) -> bool {
+        match self {
+            CallError::Dial(DialError::Connect { source, .. }) => {
+                source.kind() == io::ErrorKind::ConnectionRefused
+            }
+            CallError::Unreachable { is_closed, .. } => *is_closed,
+            _ => false,
+        }
+    }
+
     /// Returns whether the server has left the call or the connection attempt unanswered.
     pub(crate) fn is_timeout(&self) -> bool {
         matches!(

@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::{ServeError, Server, check};
-use crate::config::{Config, Upstream};
+use crate::config::Config;
 use crate::limits::{RECHECK_TIMEOUT, SURVEY_PAUSE};
 use crate::net::phase::Phase;
 use crate::net::topology::{self, Choice, Found, Primary, Survey, Topology};
@@ -29,9 +29,13 @@ pub(super) struct Following {
 impl Following {
     /// Probes the servers once. Returns `None` for a kind of server whose failovers the gateway
     /// does not follow.
-    pub(super) async fn new(upstream: &Upstream) -> Option<Following> {
-        let topology = topology::of(upstream)?;
+    pub(super) async fn new(config: &Config) -> Option<Following> {
+        let topology = topology::of(&config.upstream)?;
         let mut survey = Survey::new(Arc::clone(&topology));
+        // Redis needs no terms, because each promotion changes its replication ID.
+        if config.upstream.is_sql() {
+            survey = survey.with_failover(config.failover);
+        }
         let choice = survey.first().await;
         let used = match &choice {
             Choice::Primary(found) => Some(found.clone()),

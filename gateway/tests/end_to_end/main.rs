@@ -6,6 +6,7 @@
 mod common;
 mod eager;
 mod edge_cases;
+mod failback;
 mod hostile_server;
 mod http;
 mod lock_service;

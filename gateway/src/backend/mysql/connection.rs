@@ -1,10 +1,13 @@
 //! One of the gateway's own connections to the server: login, one bounded query at a time, closing,
 //! and error messages. Knows nothing of the fence's procedures.
 
+use std::io::ErrorKind;
 use std::time::Duration;
 
 use mysql_async::prelude::{FromValue, Queryable};
-use mysql_async::{ClientIdentity, Conn, Error, Opts, OptsBuilder, Params, Row, SslOpts, Value};
+use mysql_async::{
+    ClientIdentity, Conn, Error, IoError, Opts, OptsBuilder, Params, Row, SslOpts, Value,
+};
 
 use crate::config::{MysqlConfig, UpstreamTls, current_password};
 use crate::limits::{
@@ -86,6 +89,8 @@ pub(super) async fn connect(opts: impl Into<Opts>) -> Result<Conn, CallError> {
         Ok(Err(error)) => Err(CallError::Unreachable {
             address,
             reason: error.to_string(),
+            is_closed: matches!(&error, Error::Io(IoError::Io(error))
+                if error.kind() == ErrorKind::ConnectionRefused),
         }),
         Err(_) => Err(CallError::Timeout),
     }
@@ -223,5 +228,17 @@ mod tests {
         };
         let opts = Opts::from(login(&config));
         assert_eq!(opts.tcp_keepalive(), Some(KEEPALIVE_IDLE));
+    }
+
+    #[tokio::test]
+    async fn a_refused_connection_is_reported_as_a_closed_port() {
+        // A socket that is bound but does not listen keeps other programs off the port.
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let port = socket.local_addr().unwrap().port();
+        let opts = OptsBuilder::default()
+            .ip_or_hostname("127.0.0.1")
+            .tcp_port(port);
+        assert!(connect(opts).await.unwrap_err().is_port_closed());
     }
 }

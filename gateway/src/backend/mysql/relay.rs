@@ -123,16 +123,30 @@ impl Relay {
                 }
                 continue;
             }
+            if self.needs_recheck()
+                && let Err(refusal) = self.session.recheck().await
+            {
+                return End::Told(refusal.to_string());
+            }
             if let Err(end) = poll_fn(|cx| self.poll_relay(cx)).await {
                 return end;
             }
         }
     }
 
+    /// Whether a holder's input is waiting, and its tickets must be checked against a failback
+    /// first.
+    fn needs_recheck(&self) -> bool {
+        !self.dialog.from_client.buffer.all_sent() && self.session.needs_recheck()
+    }
+
     /// Forwards bytes between client and server until the gateway has to intervene.
     fn poll_relay(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), End>> {
         let mut silent = Silent::default();
         loop {
+            if self.needs_recheck() {
+                return Poll::Ready(Ok(()));
+            }
             match self.poll_move(cx, &mut silent) {
                 Poll::Ready(moved) => moved?,
                 Poll::Pending => {

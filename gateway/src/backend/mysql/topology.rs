@@ -149,7 +149,11 @@ impl Prober for Probing {
                 (false, true) => Role::ReadOnly,
                 (false, false) => Role::Primary,
             };
-            Ok(Probe { incarnation, role })
+            Ok(Probe {
+                incarnation,
+                role,
+                is_in_recovery: false,
+            })
         })
     }
 }

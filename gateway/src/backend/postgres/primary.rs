@@ -88,7 +88,11 @@ impl Prober for Link {
                     _ => Role::Standby,
                 };
                 let incarnation = column(0)?.to_owned();
-                Some(Probe { incarnation, role })
+                Some(Probe {
+                    incarnation,
+                    role,
+                    is_in_recovery: column(1)? == "t",
+                })
             });
             probe.ok_or_else(|| CallError::Broken("the probe's answer has no row".into()))
         })

@@ -91,6 +91,12 @@ impl Relay {
             if let Err(end) = self.scan() {
                 return end;
             }
+            if self.needs_recheck() {
+                match self.recheck().await {
+                    Ok(()) => continue,
+                    Err(end) => return end,
+                }
+            }
             if self.injection.sync_due() && self.from_client.is_between_messages() {
                 self.injection.synced();
                 if let Err(end) = self.legs.tell_server(&messages::message(b'S', b"")).await {
@@ -108,6 +114,26 @@ impl Relay {
                 return end;
             }
         }
+    }
+
+    /// Whether a holder's input is waiting, and its tickets must be checked against a failback
+    /// first. A message that replaces the session's tickets needs no check.
+    fn needs_recheck(&self) -> bool {
+        let stop = self.from_client.stopped();
+        let is_held = stop.is_some_and(|stop| !matches!(stop, Stop::Show(_)));
+        let has_input = is_held || !self.from_client.buffer.all_sent();
+        has_input && !self.session.observes() && self.session.needs_recheck()
+    }
+
+    async fn recheck(&mut self) -> Result<(), End> {
+        let Err(refusal) = self.session.recheck().await else {
+            return Ok(());
+        };
+        if self.from_server.is_silent() {
+            let error = messages::refusal(Severity::Fatal, &refusal);
+            self.legs.tell_client(&error).await?;
+        }
+        Err(End::Told(refusal.to_string()))
     }
 
     fn scan(&mut self) -> Result<(), End> {
@@ -178,6 +204,9 @@ impl Relay {
     fn poll_relay(&mut self, cx: &mut Context<'_>, waits: bool) -> Poll<Result<(), End>> {
         let mut silent = Silent::default();
         loop {
+            if self.needs_recheck() {
+                return Poll::Ready(Ok(()));
+            }
             ready!(self.poll_move(cx, &mut silent))?;
             self.scan()?;
             let is_due = self.injection.sync_due() || self.from_client.will_stop();
@@ -197,7 +226,7 @@ impl Relay {
             end_server: !self.from_client.will_stop() && self.idle.has_room() && !owed,
             at_rest: self.idle.is_idle() && self.idle.transaction() == Transaction::None,
         };
-        self.session.client.note_rest(allowed.at_rest);
+        self.session.note_rest(allowed.at_rest);
         let (up, down) = (&mut self.from_client.buffer, &mut self.from_server.buffer);
         self.legs.poll_move(cx, up, down, allowed, silent)
     }

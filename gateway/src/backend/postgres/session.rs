@@ -149,6 +149,7 @@ impl Session {
         let mut writer = Writer::new(WriterIdentity::Injected, self.writer.server);
         if !set.is_empty() {
             writer.register(&self.gateway, &set).await?;
+            self.note_local(&set);
         }
         Ok((writer.told, set))
     }

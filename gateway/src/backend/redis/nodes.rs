@@ -181,7 +181,11 @@ impl Prober for Link {
                 false => Role::Standby,
             };
             let incarnation = self.run_id.clone();
-            Ok(Probe { incarnation, role })
+            Ok(Probe {
+                incarnation,
+                role,
+                is_in_recovery: false,
+            })
         })
     }
 }

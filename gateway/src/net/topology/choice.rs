@@ -135,7 +135,11 @@ mod tests {
 
     fn answer(incarnation: &str, role: Role) -> Report {
         let incarnation = incarnation.to_owned();
-        Report::Answered(Probe { incarnation, role })
+        Report::Answered(Probe {
+            incarnation,
+            role,
+            is_in_recovery: false,
+        })
     }
 
     /// Returns, for each round of probes, the port of the chosen primary or the reason why there is

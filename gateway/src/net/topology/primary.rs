@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout_at};
 
+use super::vigil::Vigil;
 use crate::limits::{FORMER_PRIMARIES_MAX, LOGIN_HOLD_OUTAGE_MAX};
 
 /// Whether the gateway has a primary now; initially it has one. A gateway shares this state with
@@ -21,6 +22,7 @@ pub(crate) struct Primary {
     /// time with several writable servers.
     history: Mutex<VecDeque<Option<String>>>,
     has_returned: AtomicBool,
+    pub(crate) vigil: Vigil,
 }
 
 #[derive(Clone, Debug)]

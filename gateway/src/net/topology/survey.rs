@@ -4,13 +4,14 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use lockd_client::boot_time;
 use tokio::net::lookup_host;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::choice::{Choice, Report, choose};
-use super::{Hosts, Primary, Probe, Prober, Topology};
+use super::{Hosts, Primary, Probe, Prober, Topology, Vigil};
 use crate::config::Endpoint;
 use crate::limits::{
     ADDRESSES_PER_HOST_MAX, HOSTS_MAX, SURVEY_PATIENCE, SURVEY_PAUSE, SURVEY_PAUSE_MIN,
@@ -26,6 +27,9 @@ pub(crate) struct Survey {
     /// Whether the failover manager is about to name another primary: see
     /// [`Hosts::is_failing_over`].
     is_failing_over: bool,
+    /// Whether another server can replace the primary without a new era there. `None` infers that
+    /// from the number of addresses.
+    failover: Option<bool>,
     candidates: Vec<Candidate>,
     probes: JoinSet<Probed>,
     last: Option<Choice>,
@@ -38,11 +42,14 @@ struct Candidate {
     is_in_flight: bool,
     /// Probes of this address time out, so a round of probes does not wait for it.
     is_silent: bool,
+    /// The time of the last probe's request, if it found the server down or in recovery.
+    was_down_at: Option<Duration>,
 }
 
 /// The result of one probe's task.
 struct Probed {
     endpoint: Endpoint,
+    asked: Duration,
     result: Result<(Link, Probe), CallError>,
 }
 
@@ -57,10 +64,16 @@ impl Survey {
             topology,
             hosts: 0,
             is_failing_over: false,
+            failover: Some(false),
             candidates: Vec::new(),
             probes: JoinSet::new(),
             last: None,
         }
+    }
+
+    /// Applies the configuration's `failover` setting.
+    pub(crate) fn with_failover(self, failover: Option<bool>) -> Survey {
+        Survey { failover, ..self }
     }
 
     /// Probes all addresses for the first time, and waits for each to answer or time out.
@@ -70,16 +83,58 @@ impl Survey {
 
     /// Probes the servers repeatedly until the future is dropped, and publishes each new choice of
     /// primary.
-    pub(crate) async fn follow(mut self, choices: watch::Sender<Choice>, primary: Arc<Primary>) {
+    pub(crate) fn follow(
+        self,
+        choices: watch::Sender<Choice>,
+        primary: Arc<Primary>,
+    ) -> impl Future<Output = ()> + Send {
+        // Do this before the future first runs, so that no client is admitted without a term.
+        self.inform(&primary.vigil);
+        let (topology, chosen) = (Arc::clone(&self.topology), choices.subscribe());
+        async move {
+            let vigil = primary.vigil.keep(topology.as_ref(), chosen);
+            tokio::join!(self.repeat(choices, &primary), vigil);
+        }
+    }
+
+    async fn repeat(mut self, choices: watch::Sender<Choice>, primary: &Primary) {
         loop {
             sleep(SURVEY_PAUSE_MIN).await;
             let pause = self.pause() - SURVEY_PAUSE_MIN;
             let is_suspected = timeout(pause, primary.suspected()).await.is_ok();
             let choice = self.round(is_suspected).await;
+            self.inform(&primary.vigil);
             if *choices.borrow() != choice {
                 choices.send_replace(choice);
             }
         }
+    }
+
+    /// Tells the primary's [`Vigil`] what the last round found about the other servers.
+    fn inform(&self, vigil: &Vigil) {
+        vigil.require(self.failover.unwrap_or_else(|| self.has_several_servers()));
+        if let Some(asked) = self.others_were_down_at() {
+            vigil.saw_no_rival(asked);
+        }
+    }
+
+    /// Whether the configuration names several servers. One IPv4 and one IPv6 address of a name
+    /// count as one server.
+    fn has_several_servers(&self) -> bool {
+        let addresses = self.candidates.iter().filter_map(|it| it.endpoint.address);
+        let (v4, v6): (Vec<_>, Vec<_>) = addresses.partition(IpAddr::is_ipv4);
+        self.hosts > 1 || v4.len() > 1 || v6.len() > 1
+    }
+
+    /// If all servers except the primary are down or in recovery, returns the time of the oldest
+    /// probe that showed it. Returns `None` for a single host, which may hide other servers.
+    fn others_were_down_at(&self) -> Option<Duration> {
+        let (Some(Choice::Primary(_)), 2..) = (&self.last, self.hosts) else {
+            return None;
+        };
+        let others = self.candidates.iter().filter(|it| !it.report.is_primary());
+        // `None` is less than any time, so one server that may be running decides the result.
+        others.map(|it| it.was_down_at).min()?
     }
 
     /// Returns the pause until the next round of probes. A failed call to the primary ends the
@@ -158,9 +213,14 @@ impl Survey {
             let (topology, endpoint) = (Arc::clone(&self.topology), candidate.endpoint.clone());
             let link = candidate.link.take().filter(is_kept);
             self.probes.spawn(async move {
+                let asked = boot_time();
                 let probed = timeout(SURVEY_TIMEOUT, probe(topology.as_ref(), &endpoint, link));
                 let result = probed.await.unwrap_or(Err(CallError::Timeout));
-                Probed { endpoint, result }
+                Probed {
+                    endpoint,
+                    asked,
+                    result,
+                }
             });
         }
     }
@@ -177,7 +237,12 @@ impl Survey {
                     .flatten(),
                 false => self.probes.try_join_next(),
             };
-            let Some(Ok(Probed { endpoint, result })) = done else {
+            let Some(Ok(Probed {
+                endpoint,
+                asked,
+                result,
+            })) = done
+            else {
                 break;
             };
             if let Some(candidate) = self
@@ -185,7 +250,7 @@ impl Survey {
                 .iter_mut()
                 .find(|it| it.endpoint == endpoint)
             {
-                candidate.record(result);
+                candidate.record(asked, result);
             }
         }
         for candidate in &mut self.candidates {
@@ -206,10 +271,16 @@ impl Candidate {
             report: Report::Late { was_primary: false },
             is_in_flight: false,
             is_silent: false,
+            was_down_at: None,
         }
     }
 
-    fn record(&mut self, probed: Result<(Link, Probe), CallError>) {
+    fn record(&mut self, asked: Duration, probed: Result<(Link, Probe), CallError>) {
+        let is_down = match &probed {
+            Ok((_, probe)) => probe.is_in_recovery,
+            Err(error) => error.is_port_closed(),
+        };
+        self.was_down_at = is_down.then_some(asked);
         self.is_in_flight = false;
         self.is_silent = probed.as_ref().is_err_and(CallError::is_timeout);
         self.report = match probed {
@@ -295,7 +366,41 @@ mod tests {
             Box::pin(std::future::ready(Ok(Probe {
                 incarnation: "one".to_owned(),
                 role: Role::Primary,
+                is_in_recovery: false,
             })))
+        }
+    }
+
+    #[test]
+    fn a_name_with_one_address_of_each_family_is_one_server() {
+        let mut survey = Survey::new(Arc::new(Healthy(false)));
+        survey.hosts = 1;
+        for (address, are_several) in [("10.0.0.1", false), ("::1", false), ("10.0.0.2", true)] {
+            survey.candidates.push(Candidate::new(Endpoint {
+                address: address.parse().ok(),
+                ..Endpoint::new("db", 1)
+            }));
+            assert_eq!(survey.has_several_servers(), are_several, "{address}");
+        }
+    }
+
+    #[tokio::test]
+    async fn only_a_closed_port_shows_that_another_server_is_down() {
+        let mut survey = Survey::new(Arc::new(Healthy(false)));
+        survey.first().await;
+        survey.hosts = 2;
+        survey
+            .candidates
+            .push(Candidate::new(Endpoint::new("b", 1)));
+        let asked = Duration::from_secs(7);
+        for is_closed in [true, false] {
+            let error = CallError::Unreachable {
+                address: "b:1".into(),
+                reason: String::new(),
+                is_closed,
+            };
+            survey.candidates[1].record(asked, Err(error));
+            assert_eq!(survey.others_were_down_at(), is_closed.then_some(asked));
         }
     }
 

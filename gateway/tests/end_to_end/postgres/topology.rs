@@ -158,9 +158,18 @@ async fn a_failover_behind_a_load_balancer_is_followed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn of_two_primaries_neither_is_used() {
     let pair = Pair::new().await;
-    let gateway = serve_at(&pair.bed, &pair.hosts()).await;
+    // With several hosts, the first admission needs the lock service.
+    let cell = DevCell::start(None).unwrap();
+    let locks = lockd_client::Client::builder().config_file(cell.client_config());
+    let locks = locks.unwrap().connect().await.unwrap();
+    let mut config = Config::load(&configure(&pair.bed, &pair.hosts(), "")).unwrap();
+    config.locks = LockService::Lockd(cell.gateway_config());
+    let gateway = serve(&config).await;
     let url = pair.bed.url("app", gateway.address);
-    let session = write(&url, &ticket("orders/1", 5)).await.unwrap();
+    let held = locks.lock("orders/1").acquire().await.unwrap();
+    let session = write(&url, &held.ticket().unwrap().to_string())
+        .await
+        .unwrap();
     pair.promote();
     page_says(&pair.bed, "/readyz", &[" 503 ", "several servers"]).await;
     until(async || session.is_closed()).await;

@@ -105,6 +105,7 @@ impl Links {
         CallError::Unreachable {
             address: format!("{}:{}", self.config.host, self.config.port),
             reason,
+            is_closed: false,
         }
     }
 

@@ -1,0 +1,243 @@
+//! A switchover that is rolled back although no remaining gateway saw the successor. The old
+//! primary was only read-only, so its marks lack the holder that the successor admitted.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+
+use lockd::dev::DevCell;
+use lockd_client::LockGuard;
+use lockd_servers::{Server, mariadb, postgres};
+use rustix::process::Signal;
+
+use crate::common::mysql::{self, MysqlBed};
+use crate::common::{self, Bed, GatewayProcess, start_gateway, until};
+
+/// A primary with the fence and a replica, in PostgreSQL or MariaDB.
+trait Pair {
+    type Session;
+
+    /// The statement that presents a ticket for a session, up to the ticket.
+    const PRESENT: &'static str;
+    /// The statement that presents a ticket for one transaction, up to the ticket.
+    const PRESENT_LOCALLY: &'static str;
+
+    fn servers(&mut self) -> (&Server, &mut Server);
+    /// Returns the gateway's configuration with the primary as its only host.
+    fn config_text(&self) -> String;
+    /// Returns the name of the lock `orders/<id>` under the test's guard rules.
+    fn lock(&self, id: u32) -> String;
+    async fn set_read_only(&self, is_read_only: bool);
+    fn promote(&self);
+    async fn connect(&self, gateway: SocketAddr) -> Result<Self::Session, String>;
+    async fn run(session: &mut Self::Session, sql: &str) -> Result<(), String>;
+
+    /// Opens a session that carries this ticket.
+    async fn holder(
+        &self,
+        gateway: &GatewayProcess,
+        ticket: &str,
+    ) -> Result<Self::Session, String> {
+        let mut session = self.connect(gateway.address).await?;
+        Self::run(&mut session, &format!("{} '{ticket}'", Self::PRESENT)).await?;
+        Ok(session)
+    }
+
+    /// Presents the ticket in a new session and writes, until the gateway gives a final answer.
+    async fn write(&self, gateway: &GatewayProcess, ticket: &str) -> Result<(), String> {
+        let mut written = Ok(());
+        until(async || {
+            written = match self.holder(gateway, ticket).await {
+                Ok(mut session) => Self::run(&mut session, WRITE).await,
+                Err(error) => Err(error),
+            };
+            written.as_ref().err().is_none_or(|it| it.contains("FN001"))
+        })
+        .await;
+        written
+    }
+}
+
+const WRITE: &str = "update orders set n = n + 1 where id = 1";
+
+struct Postgres(Bed, Server);
+
+impl Pair for Postgres {
+    type Session = tokio_postgres::Client;
+
+    const PRESENT: &'static str = "set fence.ticket =";
+    const PRESENT_LOCALLY: &'static str = "set local fence.ticket =";
+
+    fn servers(&mut self) -> (&Server, &mut Server) {
+        (&self.0.server, &mut self.1)
+    }
+
+    fn config_text(&self) -> String {
+        self.0.config_text()
+    }
+
+    fn lock(&self, id: u32) -> String {
+        format!("orders/{id}")
+    }
+
+    async fn set_read_only(&self, is_read_only: bool) {
+        let admin = self.0.admin().await;
+        let set = format!("alter system set default_transaction_read_only = {is_read_only}");
+        for sql in [set.as_str(), "select pg_reload_conf()"] {
+            admin.batch_execute(sql).await.unwrap();
+        }
+        let setting = "select current_setting('transaction_read_only')::boolean";
+        until(async || {
+            let row = self.0.admin().await.query_one(setting, &[]).await.unwrap();
+            row.get::<_, bool>(0) == is_read_only
+        })
+        .await;
+    }
+
+    fn promote(&self) {
+        postgres::replication::promote(&self.1).unwrap();
+    }
+
+    async fn connect(&self, gateway: SocketAddr) -> Result<Self::Session, String> {
+        let session = common::try_connect(&self.0.url("app", gateway)).await;
+        session.map_err(|error| format!("{error:?}"))
+    }
+
+    async fn run(session: &mut Self::Session, sql: &str) -> Result<(), String> {
+        let done = session.batch_execute(sql).await;
+        done.map_err(|error| format!("{error:?}"))
+    }
+}
+
+struct Mariadb(MysqlBed, Server);
+
+impl Pair for Mariadb {
+    type Session = mysql_async::Conn;
+
+    const PRESENT: &'static str = "set @fence_ticket =";
+    const PRESENT_LOCALLY: &'static str = "set @fence_transaction_ticket =";
+
+    fn servers(&mut self) -> (&Server, &mut Server) {
+        (&self.0.server, &mut self.1)
+    }
+
+    fn config_text(&self) -> String {
+        self.0.config_text()
+    }
+
+    fn lock(&self, id: u32) -> String {
+        format!("{}/orders/{id}", self.0.database)
+    }
+
+    async fn set_read_only(&self, is_read_only: bool) {
+        let set = format!("set global read_only = {is_read_only}");
+        mysql::run(&mut self.0.admin().await, &set).await.unwrap();
+    }
+
+    fn promote(&self) {
+        mariadb::replication::catch_up(&self.1, &self.0.server).unwrap();
+        mariadb::replication::promote(&self.1).unwrap();
+    }
+
+    async fn connect(&self, gateway: SocketAddr) -> Result<Self::Session, String> {
+        let session = mysql::try_connect(&self.0.url("app", gateway)).await;
+        session.map_err(|error| error.to_string())
+    }
+
+    async fn run(session: &mut Self::Session, sql: &str) -> Result<(), String> {
+        let done = mysql::run(session, sql).await;
+        done.map_err(|error| error.to_string())
+    }
+}
+
+fn ticket(guard: &LockGuard) -> String {
+    guard.ticket().unwrap().to_string()
+}
+
+fn serve(dir: &Path, name: &str, text: &str) -> GatewayProcess {
+    let file = dir.join(name);
+    std::fs::write(&file, text).unwrap();
+    start_gateway(&file)
+}
+
+/// Rolls a switchover back, and checks three gateways that never saw the successor: one that was
+/// paused, one that starts afterwards, and one that knows only the old primary's address.
+async fn roll_back_unseen<P: Pair>(mut pair: P) {
+    let (cell, dir) = (DevCell::start(None).unwrap(), tempfile::tempdir().unwrap());
+    let locks = lockd_client::Client::builder().config_file(cell.client_config());
+    let locks = locks.unwrap().connect().await.unwrap();
+    let (primary, replica) = pair.servers();
+    let (primary, replica) = (primary.address(), replica.address());
+    let cell_config = cell.gateway_config().display().to_string();
+    let single = pair.config_text().replace("client.toml", &cell_config);
+    let both = single.replace(&primary, &format!("{primary},{replica}"));
+    let paused = serve(dir.path(), "paused", &both);
+    let balanced = serve(
+        dir.path(),
+        "balanced",
+        &format!("failover = true\n{single}"),
+    );
+
+    let first = locks.lock(&pair.lock(1)).acquire().await.unwrap();
+    let kept = locks.lock(&pair.lock(2)).acquire().await.unwrap();
+    let stale = ticket(&first);
+    let mut valid = pair.holder(&paused, &ticket(&kept)).await.unwrap();
+    let mut idle = pair.holder(&paused, &stale).await.unwrap();
+    let mut behind_balancer = pair.holder(&balanced, &stale).await.unwrap();
+    let mut open = pair.connect(paused.address).await.unwrap();
+    let present = format!("{} '{stale}'", P::PRESENT_LOCALLY);
+    for sql in ["begin", &present, "update orders set n = 7 where id = 2"] {
+        P::run(&mut open, sql).await.unwrap();
+    }
+    paused.signal(Signal::STOP);
+
+    pair.set_read_only(true).await;
+    pair.promote();
+    first.release().await.unwrap();
+    let second = locks.lock(&pair.lock(1)).acquire().await.unwrap();
+    let witness = serve(dir.path(), "witness", &both);
+    pair.write(&witness, &ticket(&second)).await.unwrap();
+    drop(witness);
+    pair.servers().1.crash();
+    pair.set_read_only(false).await;
+
+    paused.signal(Signal::CONT);
+    let started = serve(dir.path(), "started", &both);
+    let late = [
+        ("open transaction", P::run(&mut open, "commit").await),
+        ("open session", P::run(&mut idle, WRITE).await),
+        (
+            "open session, one address",
+            P::run(&mut behind_balancer, WRITE).await,
+        ),
+        ("paused gateway", pair.write(&paused, &stale).await),
+        ("new gateway", pair.write(&started, &stale).await),
+        ("one address", pair.write(&balanced, &stale).await),
+    ];
+    let accepted: Vec<_> = late.iter().filter(|(_, result)| result.is_ok()).collect();
+    assert!(accepted.is_empty(), "stale writes: {accepted:?}");
+    // A holder whose lock did not change hands keeps its session.
+    P::run(&mut valid, WRITE).await.unwrap();
+    for gateway in [&paused, &started, &balanced] {
+        pair.write(gateway, &ticket(&second)).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_unseen_postgresql_successor_still_fences_old_holders() {
+    let bed = Bed::on(Arc::new(common::start_server())).await;
+    let standby = postgres::replica(&bed.server).unwrap();
+    Box::pin(roll_back_unseen(Postgres(bed, standby))).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_unseen_mariadb_successor_still_fences_old_holders() {
+    if mysql::is_mysql() {
+        return eprintln!("not with MySQL: the test sets replication up in MariaDB's way");
+    }
+    let start = |id: &str| mysql::start_server(&[id, "--log-slave-updates", "--gtid-strict-mode"]);
+    let (primary, replica) = (start("--server-id=1"), start("--server-id=2"));
+    mariadb::replication::follow(&replica, &primary).unwrap();
+    let bed = MysqlBed::on(Arc::new(primary)).await;
+    Box::pin(roll_back_unseen(Mariadb(bed, replica))).await;
+}
