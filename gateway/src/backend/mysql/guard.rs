@@ -19,11 +19,6 @@ pub(super) const EVENTS: [&str; 3] = ["insert", "update", "delete"];
 /// The account that the fence's triggers run as.
 const OWNER: &str = "fence_owner@localhost";
 
-/// The column types whose values have only one text form and so can be part of a lock name, as a
-/// regular expression for the server.
-pub(super) const KEY_TYPES: &str = "^((tiny|small|medium|big)?int|decimal|uuid|(var)?char|\
-    (tiny|medium|long)?text)([(][0-9,]+[)])?( unsigned)?$";
-
 /// Longest name of a trigger, bytes.
 const NAME_BYTES_MAX: usize = 64;
 

@@ -4,7 +4,8 @@ use mysql_async::{Conn, Error, ServerError};
 
 use super::administrator::Administrator;
 use super::connection;
-use super::guard::{self, KEY_TYPES, is_own_schema};
+use super::guard::{self, is_own_schema};
+use super::script::KEY_TYPES;
 use super::script::{VERSION, VERSION_PREFIX, identifier};
 use super::topology::{self, Settings};
 use crate::config::MysqlConfig;

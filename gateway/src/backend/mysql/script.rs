@@ -2,11 +2,15 @@
 
 use ring::digest;
 
-use super::guard::KEY_TYPES;
 use crate::config::MysqlConfig;
 
 /// The version of the fence's schema that this gateway installs.
 pub(super) const VERSION: u32 = 5;
+
+/// The column types whose values have only one text form and so can be part of a lock name, as a
+/// regular expression for the server.
+pub(super) const KEY_TYPES: &str = "^((tiny|small|medium|big)?int|decimal|uuid|(var)?char|\
+    (tiny|medium|long)?text)([(][0-9,]+[)])?( unsigned)?$";
 
 /// The comment of the table `fence.floor`, up to the number of the version.
 pub(super) const VERSION_PREFIX: &str = "lockd fence, version ";

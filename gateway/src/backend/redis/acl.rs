@@ -7,10 +7,7 @@
 //! before each command, each queued command of a transaction and each call of a script, so no write
 //! sent before a revocation takes effect after it.
 
-use lockd_protocol::types::LockName;
-
 use super::commands::Unusual;
-use super::profile::Profile;
 use super::resp::Value;
 use crate::config::{RedisConfig, RedisUser};
 use crate::rules::redis::without_words;
@@ -146,31 +143,10 @@ pub(super) fn survives_rule_change(registration: &str) -> bool {
     name_part(registration, 2).is_some_and(|random| random.starts_with(FOLLOWS_RULES))
 }
 
-/// Returns the rights of an application without a ticket.
-#[must_use]
-pub(super) fn reader(config: &RedisConfig, user: &RedisUser, profile: &Profile) -> Vec<String> {
-    writer(config, user, profile, [])
-}
-
-/// Returns the rights of an application's connection that holds these locks.
-#[must_use]
-pub(super) fn writer<'a>(
-    config: &RedisConfig,
-    user: &RedisUser,
-    profile: &Profile,
-    locks: impl IntoIterator<Item = &'a LockName>,
-) -> Vec<String> {
-    let mut keys = config.free_globs.clone();
-    for lock in locks {
-        keys.extend(config.guards.iter().flat_map(|guard| guard.covered(lock)));
-    }
-    profile.with_database_limit(&user.name, rights(user, &profile.unusual, &keys))
-}
-
 /// The user's root permissions only read. Selectors allow writes, and match only if all keys of a
 /// command are writable. A command whose key specification demands no access passes any pattern
 /// that matches its key, so only selectors of built-in commands may have `%R~*`.
-fn rights(user: &RedisUser, unusual: &Unusual, writable: &[String]) -> Vec<String> {
+pub(super) fn rights(user: &RedisUser, unusual: &Unusual, writable: &[String]) -> Vec<String> {
     let mut rules: Vec<String> = ["resetkeys", "resetchannels", "clearselectors", "-@all"]
         .map(str::to_owned)
         .into();

@@ -1,6 +1,6 @@
 //! `gateway install`: creates the fence's users. It changes nothing until all checks have passed.
 
-use super::acl::{self, restricted, serves_everybody};
+use super::acl::{restricted, serves_everybody};
 use super::hash::{Connected, note_rules};
 use super::link::{self, Batch, Link, fact, field, refused};
 use super::nodes::{Node, Nodes};
@@ -60,7 +60,7 @@ fn commands_for(config: &RedisConfig, profile: &Profile, runner: &str) -> Vec<Ve
         if let Some(password) = &user.password {
             command.extend(["resetpass".to_owned(), format!(">{password}")]);
         }
-        command.extend(acl::reader(config, user, profile));
+        command.extend(profile.rights(config, user, []));
         command
     }));
     if !serves_everybody(&config.users) {

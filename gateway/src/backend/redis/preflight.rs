@@ -73,7 +73,7 @@ pub(super) async fn rules_are_valid(
     let trial = format!("lockd:trial:{:032x}", rand::random::<u128>());
     for app in &config.users {
         let mut batch = Batch::default();
-        batch.set_user(&trial, &acl::reader(config, app, profile));
+        batch.set_user(&trial, &profile.rights(config, app, []));
         batch.add(&["ACL", "DELUSER", &trial]);
         if let Err(error) = link.send(&batch).await?.iter().try_for_each(refused) {
             let what = format!(

@@ -4,6 +4,8 @@
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
+use lockd_protocol::types::LockName;
+
 use super::acl;
 use super::commands::{self, Command, Unusual};
 use super::data::table::Table;
@@ -63,13 +65,28 @@ impl Profile {
     /// Returns the ACL rules that a configured application has without a ticket. The rules are
     /// cached, so `config` must be the same in every call.
     pub(super) fn reader(&self, config: &RedisConfig, app: &str) -> Option<&[String]> {
-        let of = |user: &RedisUser| (user.name.clone(), acl::reader(config, user, self));
+        let of = |user: &RedisUser| (user.name.clone(), self.rights(config, user, []));
         let all = || config.users.iter().map(of).collect();
         self.readers.get_or_init(all).get(app).map(Vec::as_slice)
     }
 
+    /// Returns the ACL rules of an application's connection that holds these locks.
+    #[must_use]
+    pub(super) fn rights<'a>(
+        &self,
+        config: &RedisConfig,
+        user: &RedisUser,
+        locks: impl IntoIterator<Item = &'a LockName>,
+    ) -> Vec<String> {
+        let mut keys = config.free_globs.clone();
+        for lock in locks {
+            keys.extend(config.guards.iter().flat_map(|guard| guard.covered(lock)));
+        }
+        self.with_database_limit(&user.name, acl::rights(user, &self.unusual, &keys))
+    }
+
     /// Adds an application's database limit to its rules, and to each selector among them.
-    pub(super) fn with_database_limit(&self, app: &str, mut rules: Vec<String>) -> Vec<String> {
+    fn with_database_limit(&self, app: &str, mut rules: Vec<String>) -> Vec<String> {
         let Some(databases) = self.databases.get(app) else {
             return rules;
         };

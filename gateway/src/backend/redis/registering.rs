@@ -187,7 +187,7 @@ impl Admission<'_> {
         // configured applications.
         if let Some((new, user)) = self.new.and_then(|new| Some((new, config.app(&new.app)?))) {
             let mut rules = vec!["reset".into(), "on".into(), format!(">{}", new.password)];
-            rules.extend(acl::writer(config, user, self.profile, locks(&new.set)));
+            rules.extend(self.profile.rights(config, user, locks(&new.set)));
             batch.set_user(&new.name, &rules);
         }
     }

@@ -224,6 +224,14 @@ impl Value {
     }
 }
 
+/// Encodes a reply that is an error or a simple string.
+pub(super) fn status(reply: &Value) -> Vec<u8> {
+    match reply {
+        Value::Error(text) => line('-', text),
+        other => line('+', other.text().unwrap_or_default()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -49,7 +49,7 @@ pub(super) async fn apply(
                 continue;
             };
             let locks = held.get(name).into_iter().flatten();
-            batch.set_user(name, &acl::writer(config, app, profile, locks));
+            batch.set_user(name, &profile.rights(config, app, locks));
             kept.push(name.as_str());
         }
         // Unblock waiting commands, because the server checked them against the previous rights.

@@ -4,15 +4,15 @@
 //! `EXEC` ends every `WATCH`. So the commands that watch and read the keys again are pipelined
 //! after each transaction, and the next transaction is sent only after their replies.
 
+use std::io;
 use std::time::{Duration, Instant};
 
 use super::Relay;
-use super::routing::{out_of_step, status};
 use crate::backend::redis::admin::OTHER_SERVER;
 use crate::backend::redis::data::watch_key;
 use crate::backend::redis::from_server::{Awaited, Stop};
 use crate::backend::redis::request::Request;
-use crate::backend::redis::resp::{self, Value};
+use crate::backend::redis::resp::{self, Value, status};
 use crate::fence::refusal::Refusal;
 use crate::limits::REQUEST_BYTES_MAX;
 use crate::net::legs::End;
@@ -424,3 +424,8 @@ impl Relay {
 }
 
 const MULTI: &[u8] = b"*1\r\n$5\r\nMULTI\r\n";
+
+/// Builds the reason for ending a connection whose replies no longer match its commands.
+pub(super) fn out_of_step() -> End {
+    End::ServerBroke(io::Error::other("replies cannot be told apart"))
+}

@@ -6,16 +6,15 @@
 
 use std::convert::Infallible;
 use std::future::poll_fn;
-use std::io;
 
-use super::guarded::{Transaction, Watch};
+use super::guarded::{Transaction, Watch, out_of_step};
 use super::{LAST_WORDS_WAIT, Relay, refused};
 use crate::backend::redis::data::WATCH_PREFIX;
 use crate::backend::redis::data::table::{Effect, blocking_timeout};
 use crate::backend::redis::from_server::{Awaited, Stop};
 use crate::backend::redis::intercept::Intercepted;
 use crate::backend::redis::request::{Request, Unreadable};
-use crate::backend::redis::resp::{self, Value};
+use crate::backend::redis::resp::{self, Value, status};
 use crate::fence::refusal::Refusal;
 use crate::limits::RELAY_BUFFER_BYTES;
 use crate::net::legs::End;
@@ -368,16 +367,4 @@ impl Relay {
         }
         Ok(())
     }
-}
-
-/// Encodes a reply that is an error or a simple string.
-pub(super) fn status(reply: &Value) -> Vec<u8> {
-    match reply {
-        Value::Error(text) => resp::line('-', text),
-        other => resp::line('+', other.text().unwrap_or_default()),
-    }
-}
-
-pub(super) fn out_of_step() -> End {
-    End::ServerBroke(io::Error::other("replies cannot be told apart"))
 }
