@@ -13,7 +13,7 @@
 //! | `relay`, `from_client`, `from_server`, `request` | move a client's bytes |
 //! | `intercept`, `hints` | answer some commands, and explain refusals |
 //! | `session`, [`admin`], `batching`, `registering`, `module_writes` | admit and release tickets |
-//! | `hash`, `mark`, `history`, `rule_change`, `sweeping` | keep the fence's state in the server |
+//! | `hash`, `mark`, `seal_user`, `history`, `rule_change`, `sweeping` | keep the fence's state |
 //! | [`keys`], `acl`, `commands`, `profile` | express guard rules as access rules |
 //! | [`install`], `preflight`, [`uninstall`], `saved_users` | create and remove the fence |
 //! | [`check`], `support`, `monitor` | find ways around the fence |
@@ -71,6 +71,7 @@ mod request;
 mod resp;
 mod rule_change;
 mod saved_users;
+mod seal_user;
 mod sentinel;
 mod session;
 pub(crate) mod support;

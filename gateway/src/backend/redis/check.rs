@@ -6,11 +6,12 @@
 
 use super::acl::REGISTRATION;
 use super::commands::{self, Command};
-use super::hash::{OTHER_RULES, OTHER_RULES_REMEDY, SEAL_USER, installed_rules};
+use super::hash::{OTHER_RULES, OTHER_RULES_REMEDY};
 use super::link::{Batch, Link, field, refused};
 use super::nodes::{self, Nodes};
 use super::profile::{self, Profile};
 use super::resp::Value;
+use super::seal_user::{SEAL_USER, installed_rules};
 use super::{data, install, support};
 use crate::config::RedisConfig;
 use crate::net::upstream::CallError;

@@ -20,10 +20,11 @@ use std::collections::BTreeSet;
 use lockd_protocol::types::{LockName, Token};
 
 use super::acl::{REGISTRATION, connection_of};
-use super::link::{Batch, Link, field, refused};
+use super::data;
+use super::link::{Batch, Link, field, refused, was_promoted};
 use super::mark::{Damaged, Eras, Mark};
 use super::resp::Value;
-use super::{data, history};
+use super::seal_user::{REVOKED_SEAL, SEAL_USER, installed_rules, revocation, sealed};
 use crate::config::RedisConfig;
 use crate::fence::admission::{Admitted, Era};
 use crate::fence::set::{Shown, TicketSet};
@@ -197,13 +198,13 @@ impl Connected {
         // primary's data refuses HMGET.
         if field(info, "role").is_some_and(|role| role != "master") {
             if !is_in_data {
-                history::revoke_all(self).await?;
+                self.revoke_all().await?;
             }
             let text = "this server is a replica: let the gateway connect to the primary";
             return Err(CallError::Server(text.into()));
         }
         replies.iter().try_for_each(refused)?;
-        let was_promoted = history::was_promoted(info);
+        let was_promoted = was_promoted(info);
         let replication_id = field(info, "master_replid");
         let has_history = replication_id.is_some();
         let run = format!("{} {}", self.link.run_id, replication_id.unwrap_or(""));
@@ -297,6 +298,13 @@ impl Connected {
                 return Ok(());
             }
         }
+    }
+
+    /// Deletes the temporary users of all holders on a replica, which closes their connections.
+    pub(super) async fn revoke_all(&mut self) -> Result<(), CallError> {
+        let names = self.registrations().await?;
+        let replies = self.link.send(&revocation(&names)).await?;
+        replies.iter().try_for_each(refused)
     }
 
     /// Begins an era, and deletes the temporary Redis users of all holders, whether the fence's
@@ -517,17 +525,6 @@ pub(super) fn unlist(batch: &mut Batch, registration: &Registration, marks: Vec<
     }
 }
 
-/// A disabled user that stores the seal as a key pattern, and the digest of the installed rules as
-/// a channel pattern.
-pub(super) const SEAL_USER: &str = FENCE_KEY;
-
-/// The value that invalidates the seal in the access list: it never equals the seal in the fence's
-/// hash.
-pub(super) const REVOKED_SEAL: &str = "revoked";
-
-/// Prefix of the channel pattern that records the installed rules.
-const RULES: &str = "&rules:";
-
 /// The error when a gateway's guard rules differ from the installed ones. Such a gateway admits no
 /// holder, who could otherwise write keys that only the installed rules guard.
 pub(super) const OTHER_RULES: &str =
@@ -550,26 +547,6 @@ pub(super) fn seal(batch: &mut Batch, rules: &Both) {
     batch.add(&["HSET", FENCE_KEY, "seal", &seal, "rules", rules]);
     let key = format!("~{seal}");
     batch.add(&["ACL", "SETUSER", SEAL_USER, "resetkeys", &key]);
-}
-
-/// Extracts the seal from the reply to `ACL GETUSER`.
-fn sealed(user: &Value) -> Option<String> {
-    let keys = user.member("keys")?.text()?;
-    Some(keys.strip_prefix('~')?.to_owned())
-}
-
-/// Builds the command that records which rules are installed.
-pub(super) fn note_rules(rules: &str) -> Vec<String> {
-    let channel = format!("{RULES}{rules}");
-    ["ACL", "SETUSER", SEAL_USER, "resetchannels", &channel]
-        .map(str::to_owned)
-        .to_vec()
-}
-
-/// Extracts the rules' digest from the reply to `ACL GETUSER`. The first release stored none.
-pub(super) fn installed_rules(user: &Value) -> Option<String> {
-    let channels = user.member("channels")?.text()?;
-    Some(channels.strip_prefix(RULES)?.to_owned())
 }
 
 pub(super) fn locks(set: &TicketSet) -> Vec<&LockName> {

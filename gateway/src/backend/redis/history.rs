@@ -17,8 +17,9 @@ use std::time::Duration;
 use lockd_client::{Time, now};
 use tokio::task::JoinSet;
 
-use super::hash::{Connected, REVOKED_SEAL, SEAL_USER};
-use super::link::{Batch, Link, field, refused};
+use super::hash::Connected;
+use super::link::Link;
+use super::seal_user::revocation;
 use crate::config::{Endpoint, RedisConfig};
 use crate::net::upstream::CallError;
 
@@ -70,25 +71,6 @@ pub(super) async fn confirm(server: &mut Connected) -> Result<bool, CallError> {
     }
 }
 
-/// Deletes the temporary users of all holders on a replica, which closes their connections.
-pub(super) async fn revoke_all(replica: &mut Connected) -> Result<(), CallError> {
-    let names = replica.registrations().await?;
-    let replies = replica.link.send(&revocation(&names)).await?;
-    replies.iter().try_for_each(refused)
-}
-
-/// Builds commands that delete these holders' users and invalidate the seal, so the next admission
-/// begins an era.
-fn revocation(names: &[String]) -> Batch {
-    let mut batch = Batch::default();
-    for name in names {
-        batch.add(&["ACL", "DELUSER", name]);
-    }
-    let seal = format!("~{REVOKED_SEAL}");
-    batch.add(&["ACL", "SETUSER", SEAL_USER, "resetkeys", &seal]);
-    batch
-}
-
 /// Deletes the temporary users of holders on each reachable replica, whether it is connected to
 /// the primary or only configured.
 pub(super) async fn revoke_on_replicas(
@@ -119,7 +101,7 @@ async fn revoke_if_replica(node: &RedisConfig) -> Result<(), CallError> {
     if link.is_primary().await? {
         return Ok(());
     }
-    revoke_all(&mut Connected::new(link, node)).await
+    Connected::new(link, node).revoke_all().await
 }
 
 /// Returns the replicas in the reply to `INFO replication`. Skips backup tools, which replicate too
@@ -134,12 +116,6 @@ pub(super) fn replicas(info: &str) -> Vec<Endpoint> {
     };
     let all = info.lines().filter_map(replica);
     all.take(REPLICAS_MAX).collect()
-}
-
-/// Whether the current replication ID was created by a promotion. A primary also gets a new ID when
-/// it creates or frees its backlog, but then it clears the previous ID.
-pub(super) fn was_promoted(info: &str) -> bool {
-    field(info, "master_replid2").is_some_and(|id| id.bytes().any(|digit| digit != b'0'))
 }
 
 #[cfg(test)]

@@ -1,11 +1,12 @@
 //! `gateway install`: creates the fence's users. It changes nothing until all checks have passed.
 
 use super::acl::{restricted, serves_everybody};
-use super::hash::{Connected, note_rules};
+use super::hash::Connected;
 use super::link::{self, Batch, Link, fact, field, refused};
 use super::nodes::{Node, Nodes};
 use super::profile::Profile;
 use super::resp::Value;
+use super::seal_user::note_rules;
 use super::{data, history, preflight, rule_change, saved_users, support};
 use crate::config::{RedisConfig, UpstreamTls};
 use crate::net::upstream::{CallError, InstallError};

@@ -259,3 +259,9 @@ pub(super) fn fact<'a>(client: &'a str, name: &str) -> Option<&'a str> {
     let mut facts = client.split(' ').filter_map(|fact| fact.split_once('='));
     facts.find_map(|(of, value)| (of == name).then_some(value))
 }
+
+/// Whether the replication ID in a reply to INFO was created by a promotion. A primary also gets a
+/// new ID when it creates or frees its backlog, but then it clears the previous ID.
+pub(super) fn was_promoted(info: &str) -> bool {
+    field(info, "master_replid2").is_some_and(|id| id.bytes().any(|digit| digit != b'0'))
+}

@@ -2,10 +2,10 @@
 
 use super::acl::{REGISTRATION, restricted};
 use super::data;
-use super::hash::SEAL_USER;
 use super::link::{Batch, Link, refused};
 use super::nodes::Nodes;
 use super::saved_users::{Before, KEPT, Users};
+use super::seal_user::SEAL_USER;
 use crate::config::RedisConfig;
 use crate::net::upstream::InstallError;
 use crate::rules::redis::FENCE_KEY;
