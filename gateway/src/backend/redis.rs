@@ -16,9 +16,9 @@
 //! | `hash`, `mark`, `seal_user`, `history`, `rule_change`, `sweeping` | keep the fence's state |
 //! | [`keys`], `acl`, `commands`, `profile` | express guard rules as access rules |
 //! | [`install`], `preflight`, [`uninstall`], `saved_users` | create and remove the fence |
-//! | [`check`], `support`, `monitor` | find ways around the fence |
+//! | [`check`], `report`, `support`, `monitor` | find ways around the fence |
 //! | `nodes`, `sentinel` | find the primary and its replicas |
-//! | [`link`], `resp` | the gateway's own connections |
+//! | [`link`], `administrator`, `resp` | the gateway's own connections |
 
 use std::sync::Arc;
 
@@ -45,6 +45,7 @@ use crate::telemetry::{Client, LockFence, Telemetry, Who};
 
 pub(crate) mod acl;
 pub mod admin;
+mod administrator;
 mod batching;
 pub mod check;
 mod commands;
@@ -67,6 +68,7 @@ mod preflight;
 mod profile;
 mod registering;
 mod relay;
+mod report;
 mod request;
 mod resp;
 mod rule_change;

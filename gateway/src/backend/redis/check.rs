@@ -10,6 +10,7 @@ use super::hash::{OTHER_RULES, OTHER_RULES_REMEDY};
 use super::link::{Batch, Link, field, refused};
 use super::nodes::{self, Nodes};
 use super::profile::{self, Profile};
+use super::report::Report;
 use super::resp::Value;
 use super::seal_user::{SEAL_USER, installed_rules};
 use super::{data, install, support};
@@ -60,15 +61,6 @@ async fn other_nodes(config: &RedisConfig, primary: &str) -> Outcome<Vec<Finding
         }
     }
     Ok(findings.into_iter().map(Finding::harmless).collect())
-}
-
-/// The result of checking one server.
-#[derive(Default)]
-pub(super) struct Report {
-    pub(super) run_id: String,
-    pub(super) findings: Vec<Finding>,
-    /// The server's properties that the fence depends on; `None` if the check ended early.
-    pub(super) profile: Option<Profile>,
 }
 
 /// Checks the configuration's first host.

@@ -5,7 +5,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::install::log_in;
+use super::administrator::log_in;
 use super::link::Link;
 use super::{history, sentinel};
 use crate::config::{Endpoint, RedisConfig, Upstream};

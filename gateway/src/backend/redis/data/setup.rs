@@ -3,11 +3,11 @@
 
 use super::table::Table;
 use super::{OTHER_FENCE, SEAL, WATCH_PREFIX};
-use crate::backend::redis::check::Report;
+use crate::backend::redis::administrator::log_in;
 use crate::backend::redis::hash::{OTHER_RULES, OTHER_RULES_REMEDY};
-use crate::backend::redis::install::log_in;
 use crate::backend::redis::link::{Batch, Link, field, refused};
 use crate::backend::redis::profile::Profile;
+use crate::backend::redis::report::Report;
 use crate::backend::redis::resp::{Malformed, Value};
 use crate::backend::redis::{commands, nodes, preflight, support};
 use crate::config::RedisConfig;
