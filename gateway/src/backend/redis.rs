@@ -12,7 +12,7 @@
 //! |---|---|
 //! | `relay`, `from_client`, `from_server`, `request` | move a client's bytes |
 //! | `intercept`, `hints` | answer some commands, and explain refusals |
-//! | `session`, [`admin`], `batching`, `registering`, `module_writes` | admit and release tickets |
+//! | `session`, `steps`, [`admin`], `batching`, `registering`, `module_writes` | admit tickets |
 //! | `hash`, `mark`, `seal_user`, `history`, `rule_change`, `sweeping` | keep the fence's state |
 //! | [`keys`], `acl`, `commands`, `profile` | express guard rules as access rules |
 //! | [`install`], `preflight`, [`uninstall`], `saved_users` | create and remove the fence |
@@ -23,13 +23,12 @@
 use std::sync::Arc;
 
 use self::admin::Admin;
-use self::data::admitting::Admitting;
 use self::intercept::Filter;
 use self::monitor::{Monitor, Unserved};
-use self::registering::Registering;
 use self::relay::Relay;
 use self::sentinel::emulation::Emulation;
 use self::session::{Session, Writer};
+use self::steps::{Admitting, Registering};
 use crate::admission::gateway::{self, Fenced};
 use crate::config::{Config, Endpoint, RedisConfig, Upstream};
 use crate::fence::refusal::Refusal;
@@ -76,6 +75,7 @@ mod saved_users;
 mod seal_user;
 mod sentinel;
 mod session;
+mod steps;
 pub(crate) mod support;
 mod sweeping;
 pub mod uninstall;

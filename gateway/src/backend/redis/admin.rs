@@ -7,17 +7,17 @@ use lockd_protocol::types::{LockName, Token};
 use tokio::sync::Mutex;
 
 use super::batching::{self, Job, Reply};
-use super::data::admitting::Admitting;
+use super::data::admitting;
 pub use super::hash::LockMark;
 use super::hash::{Connected, Page, Registration, State, locks};
 use super::history;
 use super::link::Link;
 use super::mark::Mark;
 use super::profile::Profile;
-use super::registering::{self, Registering};
-use super::sweeping::{self, Step};
-use crate::admission::batch::{self, Queue};
-use crate::admission::steps::Fence;
+use super::registering::{self, Admission};
+use super::sweeping::{self, STEP_MARKS, Step};
+use crate::admission::batch::{self, Batching, Queue};
+use crate::admission::sweep::Marks;
 use crate::config::RedisConfig;
 use crate::fence::admission::{Admitted, Era};
 use crate::fence::refusal::Refusal;
@@ -38,7 +38,7 @@ pub struct Admin {
     link: Mutex<Option<Connected>>,
     /// Admissions and releases that wait for the gateway's own Redis connection, so that they can
     /// share one transaction.
-    pub(super) queue: Queue<Job, Reply>,
+    queue: Queue<Job, Reply>,
     /// A separate connection for reading the fence, so that refused clients do not delay
     /// admissions.
     looking: Mutex<Option<Connected>>,
@@ -61,8 +61,13 @@ pub struct Admin {
 enum Request<'a> {
     Look(&'a [&'a LockName]),
     Confirm(Option<&'a str>),
-    Admit(&'a Registering<'a>, &'a TicketSet),
-    AdmitToData(&'a Admitting<'a>, &'a TicketSet),
+    Admit {
+        new: Option<&'a Registration>,
+        earlier: Option<&'a Registration>,
+        set: &'a TicketSet,
+    },
+    /// Admits tickets to the data fence. Also has those that the lock service has just confirmed.
+    AdmitToData(&'a TicketSet, &'a [Shown]),
     /// Reads the fence's current era.
     Era,
     Release(&'a Registration),
@@ -82,7 +87,7 @@ impl<'a> Request<'a> {
     fn run_id(self) -> Option<&'a str> {
         match self {
             Request::Confirm(run_id) => run_id,
-            Request::Admit(registering, _) => registering.new.map(|new| new.run_id.as_str()),
+            Request::Admit { new, .. } => new.map(|new| new.run_id.as_str()),
             Request::Release(of) | Request::Forget(of) => Some(&of.run_id),
             Request::Batch(jobs) => jobs.first()?.run_id(),
             _ => None,
@@ -94,6 +99,7 @@ impl<'a> Request<'a> {
 enum Answer {
     State(State),
     Admitted(Admitted),
+    AdmittedToData(Admitted, Option<Era>),
     Done,
     Era(Era),
     Replies(Vec<Reply>),
@@ -152,13 +158,27 @@ impl Admin {
         Ok(state.era.filter(|(now, _)| *now == era).map(|_| expiry))
     }
 
-    pub(super) async fn admit_to_data(
+    /// Admits tickets to the access-list fence, outside a batch.
+    pub(super) async fn admit(
         &self,
-        admitting: &Admitting<'_>,
+        new: Option<&Registration>,
+        earlier: Option<&Registration>,
         set: &TicketSet,
     ) -> Result<Admitted, CallError> {
-        match self.call(Request::AdmitToData(admitting, set)).await? {
+        match self.call(Request::Admit { new, earlier, set }).await? {
             Answer::Admitted(admitted) => Ok(admitted),
+            _ => Err(mismatched()),
+        }
+    }
+
+    /// Admits tickets to the data fence, outside a batch: see [`admitting::admit`].
+    pub(super) async fn admit_to_data(
+        &self,
+        set: &TicketSet,
+        confirmed: &[Shown],
+    ) -> Result<(Admitted, Option<Era>), CallError> {
+        match self.call(Request::AdmitToData(set, confirmed)).await? {
+            Answer::AdmittedToData(admitted, era) => Ok((admitted, era)),
             _ => Err(mismatched()),
         }
     }
@@ -232,7 +252,7 @@ impl Admin {
         batch::submit(self, job).await.flatten().transpose()
     }
 
-    pub(super) async fn run_batch(&self, jobs: &[Job]) -> Result<Vec<Reply>, CallError> {
+    async fn run_batch(&self, jobs: &[Job]) -> Result<Vec<Reply>, CallError> {
         match self.call(Request::Batch(jobs)).await? {
             Answer::Replies(replies) => Ok(replies),
             _ => Err(mismatched()),
@@ -241,14 +261,14 @@ impl Admin {
 
     /// Performs one step of the sweep that removes old marks from Redis, and returns the number of
     /// removed marks.
-    pub(super) async fn sweep(&self, step: Step<'_>) -> Result<u64, CallError> {
+    async fn sweep(&self, step: Step<'_>) -> Result<u64, CallError> {
         match self.call(Request::Sweep(step)).await? {
             Answer::Removed(removed) => Ok(removed),
             _ => Err(mismatched()),
         }
     }
 
-    pub(super) async fn marks_from(&self, cursor: u64) -> Result<Page, CallError> {
+    async fn marks_from(&self, cursor: u64) -> Result<Page, CallError> {
         match self.call(Request::Page(cursor)).await? {
             Answer::Page(page) => Ok(page),
             _ => Err(mismatched()),
@@ -356,11 +376,19 @@ impl Admin {
     async fn perform(&self, c: &mut Connected, request: Request<'_>) -> Result<Answer, CallError> {
         Ok(match request {
             Request::Look(locks) => Answer::State(c.look(locks).await?),
-            Request::Admit(registering, set) => {
-                Answer::Admitted(registering.admit_over(c, set).await?)
+            Request::Admit { new, earlier, set } => {
+                let profile = self.profile(&mut c.link).await?;
+                let admission = Admission {
+                    config: &self.config,
+                    profile: &profile,
+                    new,
+                    earlier,
+                };
+                Answer::Admitted(admission.admit_over(c, set).await?)
             }
-            Request::AdmitToData(admitting, set) => {
-                Answer::Admitted(admitting.admit_over(c, set).await?)
+            Request::AdmitToData(set, confirmed) => {
+                let (admitted, era) = admitting::admit(c, &self.config, set, confirmed).await?;
+                Answer::AdmittedToData(admitted, era)
             }
             Request::Era => Answer::State(c.look(&[]).await?),
             Request::Confirm(_) => {
@@ -373,7 +401,8 @@ impl Admin {
                 Answer::Done
             }
             Request::Release(registration) => {
-                registering::release(c, self, registration).await?;
+                let profile = self.profile(&mut c.link).await?;
+                registering::release(c, &self.config, &profile, registration).await?;
                 Answer::Done
             }
             Request::Forget(registration) => {
@@ -394,7 +423,13 @@ impl Admin {
                 c.seed(era, shown).await?;
                 Answer::Done
             }
-            Request::Batch(jobs) => Answer::Replies(batching::run(c, self, jobs).await?),
+            Request::Batch(jobs) => {
+                let profile = match self.config.is_in_data() {
+                    true => self.known_profile(),
+                    false => self.profile(&mut c.link).await?,
+                };
+                Answer::Replies(batching::run(c, &self.config, &profile, jobs).await?)
+            }
             Request::Sweep(step) => {
                 Answer::Removed(sweeping::perform(c, &self.config, step).await?)
             }
@@ -418,7 +453,7 @@ impl Admin {
 
     /// Returns the server's properties, such as its modules' commands, and reads them if no check
     /// has done so yet.
-    pub(super) async fn profile(&self, link: &mut Link) -> Result<Arc<Profile>, CallError> {
+    async fn profile(&self, link: &mut Link) -> Result<Arc<Profile>, CallError> {
         let known = self
             .profile
             .read()
@@ -431,44 +466,54 @@ impl Admin {
     }
 }
 
-impl Fence for Registering<'_> {
-    type Session = ();
-    type Error = CallError;
+impl Batching for Admin {
+    type Request = Job;
+    type Reply = Reply;
 
-    fn telemetry(&self) -> &Telemetry {
-        &self.admin.telemetry
+    fn queue(&self) -> &Queue<Job, Reply> {
+        &self.queue
     }
 
-    async fn admit(&self, (): (), set: &TicketSet, _: i64) -> Result<Admitted, CallError> {
-        if let Some(new) = self.new {
-            let (new, earlier) = (new.clone(), self.earlier.cloned());
-            let job = Job::Admit { new, earlier };
-            if let Some((admitted, _)) = self.admin.in_batch(job).await? {
-                return Ok(admitted);
-            }
+    fn conflict(first: &Job, second: &Job) -> bool {
+        first.conflicts_with(second)
+    }
+
+    async fn call(&self, jobs: &[Job]) -> Vec<Reply> {
+        match self.run_batch(jobs).await {
+            Err(error @ CallError::Malformed(_)) if jobs.len() == 1 => vec![Some(Err(error))],
+            // Drop any other error: each job is then repeated alone, so that only the job that
+            // caused the error fails.
+            replies => replies.unwrap_or_default(),
         }
-        match self.admin.call(Request::Admit(self, set)).await? {
-            Answer::Admitted(admitted) => Ok(admitted),
-            _ => Err(mismatched()),
+    }
+}
+
+impl Marks for Admin {
+    type Cursor = u64;
+
+    async fn page(&self, from: u64) -> Result<(Vec<Shown>, Option<u64>), CallError> {
+        let (marks, next) = self.marks_from(from).await?;
+        let shown = |(lock, mark): (String, Mark)| {
+            let (lock, token) = (LockName::new(&lock).ok()?, mark.token);
+            Some(Shown { lock, token })
+        };
+        Ok((marks.into_iter().filter_map(shown).collect(), next))
+    }
+
+    async fn raise_horizon(&self, to: Token) -> Result<(), CallError> {
+        self.sweep(Step::RaiseHorizon(to)).await.map(drop)
+    }
+
+    async fn remove(&self, ended: &[Shown]) -> Result<u64, CallError> {
+        let mut removed = 0;
+        for some in ended.chunks(STEP_MARKS) {
+            removed += self.sweep(Step::Remove(some)).await?;
         }
+        Ok(removed)
     }
 
-    /// There are no writers to terminate, because an admission in Redis shuts out older ones at
-    /// once.
-    async fn evict(&self, (): (), _: &TicketSet) -> Result<i32, CallError> {
-        Ok(0)
-    }
-
-    async fn begin_era(&self, (): ()) -> Result<Era, CallError> {
-        self.admin.begin_era().await
-    }
-
-    async fn set_horizon(&self, (): (), era: Era, horizon: Token) -> Result<(), CallError> {
-        self.admin.set_horizon(era, horizon).await
-    }
-
-    async fn seed(&self, (): (), era: Era, shown: &Shown) -> Result<(), CallError> {
-        self.admin.seed(era, shown).await
+    async fn compact(&self) -> Result<(), CallError> {
+        self.sweep(Step::RemoveUsers).await.map(drop)
     }
 }
 

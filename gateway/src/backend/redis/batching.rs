@@ -7,14 +7,13 @@
 
 use lockd_protocol::types::LockName;
 
-use super::admin::Admin;
 use super::data::admitting;
 use super::hash::{Connected, Registration, State, locks, seal, unlist};
 use super::link::Batch;
 use super::mark::Mark;
 use super::profile::Profile;
 use super::registering::{self, Admission};
-use crate::admission::batch::{Batching, Queue};
+use crate::config::RedisConfig;
 use crate::fence::admission::{Admitted, Era};
 use crate::fence::set::TicketSet;
 use crate::net::upstream::CallError;
@@ -53,6 +52,14 @@ impl Job {
         }
     }
 
+    /// Whether two jobs name the same lock or different servers, and so cannot share a batch.
+    pub(super) fn conflicts_with(&self, other: &Job) -> bool {
+        let mut tickets = self.sets().flat_map(TicketSet::tickets);
+        let others = || other.sets().flat_map(TicketSet::tickets);
+        self.run_id() != other.run_id()
+            || tickets.any(|ticket| others().any(|it| it.lock == ticket.lock))
+    }
+
     fn sets(&self) -> impl Iterator<Item = &TicketSet> {
         let (first, second) = match self {
             Job::Admit { new, earlier } => (&new.set, earlier.as_ref().map(|it| &it.set)),
@@ -63,55 +70,27 @@ impl Job {
     }
 }
 
-impl Batching for Admin {
-    type Request = Job;
-    type Reply = Reply;
-
-    fn queue(&self) -> &Queue<Job, Reply> {
-        &self.queue
-    }
-
-    fn conflict(first: &Job, second: &Job) -> bool {
-        let mut tickets = first.sets().flat_map(TicketSet::tickets);
-        let others = || second.sets().flat_map(TicketSet::tickets);
-        first.run_id() != second.run_id()
-            || tickets.any(|ticket| others().any(|other| other.lock == ticket.lock))
-    }
-
-    async fn call(&self, jobs: &[Job]) -> Vec<Reply> {
-        match self.run_batch(jobs).await {
-            Err(error @ CallError::Malformed(_)) if jobs.len() == 1 => vec![Some(Err(error))],
-            // Drop any other error: each job is then repeated alone, so that only the job that
-            // caused the error fails.
-            replies => replies.unwrap_or_default(),
-        }
-    }
-}
-
 pub(super) async fn run(
     c: &mut Connected,
-    admin: &Admin,
+    config: &RedisConfig,
+    profile: &Profile,
     jobs: &[Job],
 ) -> Result<Vec<Reply>, CallError> {
-    let is_in_data = admin.config.is_in_data();
-    let profile = match is_in_data {
-        true => admin.known_profile(),
-        false => admin.profile(&mut c.link).await?,
-    };
+    let is_in_data = config.is_in_data();
     if !is_in_data {
         c.sweep_if_due().await?;
     }
     let locks: Vec<_> = jobs.iter().map(Job::locks).collect();
     loop {
         let mut state = c.look(&locks.concat()).await?;
-        let has_own_rules = state.require_rules(&admin.config).is_ok() && !state.rules.differ();
+        let has_own_rules = state.require_rules(config).is_ok() && !state.rules.differ();
         let Some((era, _)) = state.era.filter(|_| has_own_rules && state.has_history) else {
             return Ok(Vec::new());
         };
         let mut marks = std::mem::take(&mut state.marks).into_iter();
         let plan = Plan {
-            admin,
-            profile: &profile,
+            config,
+            profile,
             state: &state,
             era,
         };
@@ -138,7 +117,7 @@ pub(super) async fn run(
 /// The fence's state and the configuration from which the Redis transaction for a batch of jobs is
 /// built.
 struct Plan<'a> {
-    admin: &'a Admin,
+    config: &'a RedisConfig,
     profile: &'a Profile,
     state: &'a State,
     era: Era,
@@ -154,7 +133,7 @@ impl Plan<'_> {
         locks: &[&LockName],
         marks: Vec<Option<Mark>>,
     ) -> Option<Admitted> {
-        let config = &self.admin.config;
+        let config = self.config;
         match job {
             Job::Admit { new, earlier } => {
                 let admission = Admission {

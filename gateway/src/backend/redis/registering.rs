@@ -7,12 +7,10 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use lockd_protocol::types::LockName;
 
 use super::acl::{self, app_of, connection_of};
-use super::admin::Admin;
 use super::hash::{Connected, Registration, locks, mark_field, seal, unlist};
 use super::link::{Batch, Link};
 use super::mark::{Mark, Registered};
@@ -23,73 +21,6 @@ use crate::fence::admission::{Admitted, Era};
 use crate::fence::set::TicketSet;
 use crate::net::upstream::CallError;
 use crate::rules::redis::FENCE_KEY;
-
-/// One admission in Redis. Without a `new` user for the holder, it only shuts out lower tokens.
-pub(super) struct Registering<'a> {
-    pub(super) admin: &'a Arc<Admin>,
-    pub(super) new: Option<&'a Registration>,
-    /// The Redis user and tickets from this connection's previous admission, which the new
-    /// admission replaces. Both admissions may use the same user.
-    pub(super) earlier: Option<&'a Registration>,
-}
-
-impl Registering<'_> {
-    /// Admits a set of tickets in a Redis transaction of its own. Used for the cases that a batch
-    /// of admissions does not handle.
-    pub(super) async fn admit_over(
-        &self,
-        c: &mut Connected,
-        set: &TicketSet,
-    ) -> Result<Admitted, CallError> {
-        let (config, profile) = (&self.admin.config, self.admin.profile(&mut c.link).await?);
-        let admission = Admission {
-            config,
-            profile: &profile,
-            new: self.new,
-            earlier: self.earlier,
-        };
-        c.sweep_if_due().await?;
-        let all = locks_of(set, self.earlier);
-        let (mut advances, mut drained) = (false, Vec::new());
-        loop {
-            let state = c.look(&all).await?;
-            state.require_rules(config)?;
-            if state.rules.differ() {
-                rule_change::apply(c, config, &profile).await?;
-                continue;
-            }
-            let Some((era, _)) = state.era else {
-                return Ok(Admitted::Unseeded);
-            };
-            // Check all tickets of the set before revoking any older holder's access.
-            if let Some(answer) = state.obstacle(set, &state.marks) {
-                return Ok(answer);
-            }
-            let mut change = admission.change(set, &all, state.marks.clone(), era)?;
-            change.below.retain(|one| !drained.contains(one));
-            let mut batch = closing(&mut c.link, config, &profile, &change.below).await?;
-            if profile.unusual.writes_late && !change.below.is_empty() {
-                // Raise the marks in the transaction that revokes access, because only the marks
-                // tell a refused client that it is stale.
-                raise_in(&mut batch, set, state.marks);
-                seal(&mut batch, &state.rules);
-                if c.transact(&batch).await? {
-                    let names: Vec<_> = change.below.iter().map(|one| one.name.as_str()).collect();
-                    module_writes::end(&mut c.link, &names).await?;
-                    drained.extend(change.below);
-                    advances |= change.raises;
-                }
-                continue;
-            }
-            admission.register_in(&mut batch, change.marks);
-            seal(&mut batch, &state.rules);
-            if c.transact(&batch).await? {
-                c.admitted();
-                return Ok(admitted(advances || change.raises));
-            }
-        }
-    }
-}
 
 /// Returns the locks of a ticket set, followed by the other locks from the connection's previous
 /// admission.
@@ -113,7 +44,8 @@ fn admitted(raises: bool) -> Admitted {
     }
 }
 
-/// Builds the Redis commands of one admission, without any I/O.
+/// Builds the Redis commands of one admission. Without a `new` user for the holder, it only shuts
+/// out lower tokens.
 pub(super) struct Admission<'a> {
     pub(super) config: &'a RedisConfig,
     pub(super) profile: &'a Profile,
@@ -122,6 +54,56 @@ pub(super) struct Admission<'a> {
 }
 
 impl Admission<'_> {
+    /// Admits a set of tickets in a Redis transaction of its own. Used for the cases that a batch
+    /// of admissions does not handle.
+    pub(super) async fn admit_over(
+        &self,
+        c: &mut Connected,
+        set: &TicketSet,
+    ) -> Result<Admitted, CallError> {
+        let (config, profile) = (self.config, self.profile);
+        c.sweep_if_due().await?;
+        let all = locks_of(set, self.earlier);
+        let (mut advances, mut drained) = (false, Vec::new());
+        loop {
+            let state = c.look(&all).await?;
+            state.require_rules(config)?;
+            if state.rules.differ() {
+                rule_change::apply(c, config, profile).await?;
+                continue;
+            }
+            let Some((era, _)) = state.era else {
+                return Ok(Admitted::Unseeded);
+            };
+            // Check all tickets of the set before revoking any older holder's access.
+            if let Some(answer) = state.obstacle(set, &state.marks) {
+                return Ok(answer);
+            }
+            let mut change = self.change(set, &all, state.marks.clone(), era)?;
+            change.below.retain(|one| !drained.contains(one));
+            let mut batch = closing(&mut c.link, config, profile, &change.below).await?;
+            if profile.unusual.writes_late && !change.below.is_empty() {
+                // Raise the marks in the transaction that revokes access, because only the marks
+                // tell a refused client that it is stale.
+                raise_in(&mut batch, set, state.marks);
+                seal(&mut batch, &state.rules);
+                if c.transact(&batch).await? {
+                    let names: Vec<_> = change.below.iter().map(|one| one.name.as_str()).collect();
+                    module_writes::end(&mut c.link, &names).await?;
+                    drained.extend(change.below);
+                    advances |= change.raises;
+                }
+                continue;
+            }
+            self.register_in(&mut batch, change.marks);
+            seal(&mut batch, &state.rules);
+            if c.transact(&batch).await? {
+                c.admitted();
+                return Ok(admitted(advances || change.raises));
+            }
+        }
+    }
+
     /// Adds all commands of this admission to a Redis transaction. `marks` are those of the locks
     /// in `all`, and must permit the admission. Adds nothing and returns `None` if the admission
     /// needs more than one transaction.
@@ -218,18 +200,18 @@ fn raise_in(batch: &mut Batch, set: &TicketSet, marks: Vec<Option<Mark>>) {
 /// rights.
 pub(super) async fn release(
     c: &mut Connected,
-    admin: &Admin,
+    config: &RedisConfig,
+    profile: &Profile,
     registration: &Registration,
 ) -> Result<(), CallError> {
-    let profile = admin.profile(&mut c.link).await?;
     loop {
         let state = c.look(&locks(&registration.set)).await?;
         let installed = state.rules.user.as_ref();
         let app = &registration.app;
-        let rights = match installed.is_some_and(|rules| *rules != admin.config.rules) {
+        let rights = match installed.is_some_and(|rules| *rules != config.rules) {
             // The configuration is outdated, and may list keys as free that are guarded now.
             true => installed_rights(&mut c.link, app).await?.into(),
-            false => reader_rights(&mut c.link, &admin.config, &profile, app).await?,
+            false => reader_rights(&mut c.link, config, profile, app).await?,
         };
         let mut batch = Batch::default();
         strip_in(&mut batch, &registration.name, &rights);

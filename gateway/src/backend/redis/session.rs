@@ -8,11 +8,10 @@ use lockd_client::{Time, now};
 
 use super::acl::{self, REGISTRATION};
 use super::admin::OTHER_SERVER;
-use super::data::admitting::Admitting;
 use super::data::watch_value;
 use super::hash::Registration;
-use super::registering::Registering;
 use super::resp::Value;
+use super::steps::{Admitting, Registering};
 use super::{Gateway, Redis, hints, resp};
 use crate::admission::session;
 use crate::fence::admission::Era;

@@ -9,18 +9,16 @@
 
 use lockd_protocol::types::{LockName, Token};
 
-use super::admin::Admin;
 use super::hash::{Connected, mark_field, seal};
 use super::link::{Batch, EARLIER_CONNECTION_NAME, fact};
-use super::mark::{Eras, Mark};
-use crate::admission::sweep::Marks;
+use super::mark::Eras;
 use crate::config::RedisConfig;
 use crate::fence::set::Shown;
 use crate::net::upstream::CallError;
 use crate::rules::redis::FENCE_KEY;
 
 /// Maximum number of old marks removed in one Redis transaction. Admissions wait while it runs.
-const STEP_MARKS: usize = 100;
+pub(super) const STEP_MARKS: usize = 100;
 
 /// Maximum attempts of a sweep's transaction that other gateways' writes keep aborting. The next
 /// sweep tries again.
@@ -32,35 +30,6 @@ pub(super) enum Step<'a> {
     RaiseHorizon(Token),
     Remove(&'a [Shown]),
     RemoveUsers,
-}
-
-impl Marks for Admin {
-    type Cursor = u64;
-
-    async fn page(&self, from: u64) -> Result<(Vec<Shown>, Option<u64>), CallError> {
-        let (marks, next) = self.marks_from(from).await?;
-        let shown = |(lock, mark): (String, Mark)| {
-            let (lock, token) = (LockName::new(&lock).ok()?, mark.token);
-            Some(Shown { lock, token })
-        };
-        Ok((marks.into_iter().filter_map(shown).collect(), next))
-    }
-
-    async fn raise_horizon(&self, to: Token) -> Result<(), CallError> {
-        self.sweep(Step::RaiseHorizon(to)).await.map(drop)
-    }
-
-    async fn remove(&self, ended: &[Shown]) -> Result<u64, CallError> {
-        let mut removed = 0;
-        for some in ended.chunks(STEP_MARKS) {
-            removed += self.sweep(Step::Remove(some)).await?;
-        }
-        Ok(removed)
-    }
-
-    async fn compact(&self) -> Result<(), CallError> {
-        self.sweep(Step::RemoveUsers).await.map(drop)
-    }
 }
 
 /// Performs one step of the sweep of old marks, and returns the number of removed marks.
