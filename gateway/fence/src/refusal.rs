@@ -18,7 +18,7 @@ pub enum Refusal {
         needed: Option<Token>,
     },
     /// `FN002`: a write that no ticket covers.
-    #[error("a write to {resource} needs a ticket of {wanted}, and none was shown")]
+    #[error("a write to {resource} needs a ticket of {wanted}, and has none")]
     NoTicket {
         /// The target of the write.
         resource: String,

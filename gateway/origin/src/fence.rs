@@ -53,7 +53,7 @@ impl fmt::Display for FenceError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             FenceError::NoTicket { wanted } => {
-                write!(f, "this needs a ticket of {wanted}, and none was shown")
+                write!(f, "this needs a ticket of {wanted}, and has none")
             }
             FenceError::BadTicket(reason) => write!(f, "bad ticket: {reason}"),
             FenceError::Misplaced => f.write_str("there are two headers Fencing-Token"),

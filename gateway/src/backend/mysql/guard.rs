@@ -323,7 +323,7 @@ fn wanted(rule: &TableRule, event: &str) -> Vec<(String, String)> {
                 LockPattern::Exact(name) => exactly(name.as_str()),
                 LockPattern::Prefix(prefix) => binary(&format!("\n{prefix}")),
             };
-            let told = format!("a write to {rule} needs a ticket of {pattern}, and none was shown");
+            let told = format!("a write to {rule} needs a ticket of {pattern}, and has none");
             return vec![(wanted, literal(&told))];
         }
     };

@@ -188,7 +188,7 @@ mod tests {
         };
         let text = "stale ticket: token 5 was shown, 7 is needed, of lock orders/1";
         assert_eq!(read("FN001", text).unwrap().lock, "orders/1");
-        let text = "a write to shop.orders needs a ticket of orders/%, and none was shown";
+        let text = "a write to shop.orders needs a ticket of orders/%, and has none";
         assert_eq!(read("FN002", text).unwrap().resource, "shop.orders");
         assert_eq!(read("45000", "a write to"), None);
     }

@@ -250,7 +250,7 @@ begin
     return;
   end if;
   perform fence.refuse(at_schema, at_table, needed,
-    format('a ticket of a lock that matches "%s", and none was shown', needed));
+    format('a ticket of a lock that matches "%s", and has none', needed));
 end $$;
 
 -- The trigger for tables in which any lock that matches a pattern covers all rows. It runs in every
