@@ -242,11 +242,17 @@ fn print_text(
                 token,
             } = holder;
             let stale = if token == fence.token { "" } else { ", stale" };
-            writeln!(
-                out,
-                "{token:>20}  {user} ({application}) at {client}{stale}"
-            )?;
+            let who = who(user, application);
+            writeln!(out, "{token:>20}  {who} at {client}{stale}")?;
         }
     }
     Ok(())
+}
+
+/// Formats a client's user, followed by its application's name if it has given one.
+pub(super) fn who(user: &str, application: &str) -> String {
+    match application {
+        "" => user.to_owned(),
+        _ => format!("{user} ({application})"),
+    }
 }

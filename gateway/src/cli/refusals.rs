@@ -101,8 +101,10 @@ fn print_text(
         };
         writeln!(
             out,
-            "{count:>9}  {last:<20}  {}  {} ({}){from}: {what}, lock {}",
-            cause.code, cause.user, cause.application, cause.lock
+            "{count:>9}  {last:<20}  {}  {}{from}: {what}, lock {}",
+            cause.code,
+            super::fences::who(&cause.user, &cause.application),
+            cause.lock
         )?;
     }
     Ok(())

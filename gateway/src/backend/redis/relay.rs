@@ -228,7 +228,7 @@ impl Relay {
         }
         self.is_identified = is_identified || self.identify().await?;
         let admitted = if self.is_identified {
-            self.session.show(tickets).await
+            self.admit(tickets).await
         } else {
             self.give_back().await?;
             let reason = "this user may not ask the server who it is";
@@ -250,6 +250,12 @@ impl Relay {
                 self.end_if_unsettled()
             }
         }
+    }
+
+    /// Admits the tickets, and lists them for operators under the client's current names.
+    async fn admit(&mut self, tickets: &str) -> Result<(), Refusal> {
+        self.client();
+        self.session.show(tickets).await
     }
 
     /// Asks Redis for the connection's client ID and user. Returns `false` if Redis refuses.
@@ -381,6 +387,7 @@ impl Relay {
     /// Returns the client's telemetry, updated with the names that it has given so far.
     fn client(&mut self) -> &Client {
         let (user, application) = self.from_client.names();
+        let user = if user.is_empty() { b"default" } else { user };
         let client = &mut self.session.client;
         client.is_known_as(user, application);
         client

@@ -233,7 +233,7 @@ impl Relay {
             }
             self.connection.is_logged_in = true;
         }
-        let admitted = match self.session.show(tickets).await {
+        let admitted = match self.admit(tickets).await {
             // Reading the watch keys proves that this connection has reached the right server.
             Ok(()) if !self.session.set.is_empty() => self.arm().await?,
             shown => shown,

@@ -5,10 +5,25 @@ use gateway::telemetry::findings::Severity;
 
 use super::command_of;
 use crate::common::redis::{Client, RedisBed};
-use crate::common::run_gateway;
+use crate::common::{run_gateway, start_gateway};
 
 fn gateway(bed: &RedisBed, arguments: &[&str]) -> (Option<i32>, String) {
     run_gateway(arguments, &bed.dir.path().join("gateway.toml"))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn fences_names_the_user_of_each_holder() {
+    let bed = RedisBed::new().await;
+    // Begin an era in this process, because the gateway process has no lock service.
+    let first = bed.gateway().await;
+    bed.holder(first.address, &[("stock/1", 1)]).await;
+    let file = bed.config_file();
+    let text = format!("metrics = \"unix:metrics\"\n{}", bed.config_text());
+    std::fs::write(&file, text).unwrap();
+    let running = start_gateway(&file);
+    let _holder = bed.holder(running.address, &[("orders/1", 5)]).await;
+    let (_, text) = gateway(&bed, &["fences"]);
+    assert!(text.contains("5  app at 127.0.0.1:"), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
