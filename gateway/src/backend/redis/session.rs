@@ -239,7 +239,9 @@ impl Session {
         Err(Refusal::Unavailable(OTHER_SERVER.into()))
     }
 
-    /// Explains why the server has refused a key.
+    /// Builds the fence error that replaces Redis's `NOPERM` reply to a write: `FN001` if one of
+    /// the session's tickets is stale, `FN002` if no ticket covers the key, or `FN004` if the marks
+    /// cannot be read.
     pub(super) async fn why_denied(&mut self) -> Refusal {
         if let Some(current) = self.writer.carried() {
             if let Some(stale) = &self.writer.stale {
