@@ -320,7 +320,7 @@ impl Core {
     /// Reports that the requested snapshot is durable and verified.
     pub fn snapshot_taken(&mut self, now: Time, meta: SnapshotMeta) {
         tracing::info!(slot = meta.slot.0, bytes = meta.bytes, "took a snapshot");
-        let mended = self.compaction.made(meta.clone());
+        let mended = self.compaction.made(now, meta.clone());
         self.snapshot_replaced(mended);
         self.replica.handle(now, Input::SnapshotTaken(meta));
     }

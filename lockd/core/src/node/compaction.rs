@@ -4,11 +4,19 @@
 //! `compactor`). It is due when the log has grown by the size of the last snapshot: the work of
 //! making snapshots is then in proportion to the work of writing the log, and the disk holds a
 //! small multiple of the state.
+//!
+//! Replaying the log costs as much as applying it did. So a small state whose snapshots follow each
+//! other quickly is copied from memory instead, except for a periodic replay that checks memory
+//! against the disk.
+
+use std::time::Duration;
 
 use paxos::{Ballot, Entry, EntryKind, Epoch, Membership, Slot, SnapshotMeta, Time};
 
 use super::replay::{Replay, entry_bytes};
-use crate::limits::{COMPACT_BYTES_MIN, COMPACT_ENTRIES_MIN, COMPACT_RETRY, COMPARED_ITEMS_MAX};
+use crate::limits::{
+    COMPACT_BYTES_MIN, COMPACT_CHECK_EVERY, COMPACT_ENTRIES_MIN, COMPACT_RETRY, COMPARED_ITEMS_MAX,
+};
 use crate::state::State;
 
 /// Thresholds for a new snapshot. One is due when the log reaches either threshold and is also
@@ -19,6 +27,8 @@ pub struct CompactionBounds {
     pub entries: u64,
     /// The bytes of log entries since the last snapshot at which a new one is due.
     pub bytes: u64,
+    /// For how long after a replayed snapshot a small state is copied from memory instead.
+    pub check_every: Duration,
 }
 
 impl Default for CompactionBounds {
@@ -26,6 +36,7 @@ impl Default for CompactionBounds {
         CompactionBounds {
             entries: COMPACT_ENTRIES_MIN,
             bytes: COMPACT_BYTES_MIN,
+            check_every: COMPACT_CHECK_EVERY,
         }
     }
 }
@@ -42,7 +53,8 @@ pub struct Compact {
     pub log_bytes: u64,
     /// The cell's membership after the snapshot's last entry, `to`.
     pub membership: Membership,
-    /// [`State::digest`] of the node's own state at `to`, if it was cheap to compute.
+    /// [`State::digest`] of the node's own state at `to`, if the state is small and the log is
+    /// replayed.
     pub digest: Option<u128>,
 }
 
@@ -53,8 +65,8 @@ pub enum Base {
     Nothing,
     /// Build the snapshot from the previous snapshot and the log after it.
     Snapshot(SnapshotMeta),
-    /// Build the snapshot from a copy of the node's in-memory state, because the previous snapshot
-    /// is damaged.
+    /// Build the snapshot from a copy of the node's in-memory state, because that is cheap or the
+    /// previous snapshot is damaged.
     State(Box<Replay>),
 }
 
@@ -91,6 +103,10 @@ pub(super) struct Compaction {
     /// A replacement for a damaged snapshot is in progress.
     mending: bool,
     not_before: Time,
+    /// Until this time, a small state is copied instead of replayed.
+    copies_until: Time,
+    /// The snapshot in progress is replayed from the disk and compared with memory.
+    checking: bool,
 }
 
 impl Compaction {
@@ -110,6 +126,8 @@ impl Compaction {
             damaged: false,
             mending: false,
             not_before: Time(0),
+            copies_until: Time(0),
+            checking: false,
         }
     }
 
@@ -146,11 +164,16 @@ impl Compaction {
         self.running = true;
         self.entries = 0;
         let log_bytes = std::mem::take(&mut self.bytes);
+        let items = state.session_count() + state.lock_count() + state.waiter_count();
+        let is_small = items <= COMPARED_ITEMS_MAX;
+        let is_ahead = self.newest.as_ref().is_some_and(|meta| meta.slot < slot);
+        // A damaged snapshot is replaced from a copy whatever the state's size. Copying a large
+        // state pauses the node, but avoids a restart.
+        self.mending = std::mem::take(&mut self.damaged);
+        let copies = self.mending || (is_small && is_ahead && now < self.copies_until);
+        self.checking = is_small && !copies;
         let base = match self.newest.clone() {
-            // Replace a damaged snapshot from a copy of the in-memory state. Copying pauses the
-            // node, but avoids a restart.
-            _ if std::mem::take(&mut self.damaged) => {
-                self.mending = true;
+            _ if copies => {
                 let (state, membership) = (state.clone(), Some(membership.clone()));
                 Base::State(Box::new(Replay::at(slot, origin, membership, state)))
             }
@@ -160,13 +183,12 @@ impl Compaction {
             }
             None => Base::Nothing,
         };
-        let items = state.session_count() + state.lock_count() + state.waiter_count();
         Some(Compact {
             base,
             to: slot,
             log_bytes,
             membership,
-            digest: (items <= COMPARED_ITEMS_MAX).then(|| state.digest()),
+            digest: self.checking.then(|| state.digest()),
         })
     }
 
@@ -184,8 +206,11 @@ impl Compaction {
     }
 
     /// Records a completed snapshot. Returns whether it replaces a damaged one.
-    pub(super) fn made(&mut self, meta: SnapshotMeta) -> bool {
+    pub(super) fn made(&mut self, now: Time, meta: SnapshotMeta) -> bool {
         self.running = false;
+        if self.checking {
+            self.copies_until = now.plus_micros(self.bounds.check_every.as_micros() as u64);
+        }
         self.replace(meta)
     }
 
@@ -261,6 +286,7 @@ mod tests {
         let bounds = CompactionBounds {
             entries: 3,
             bytes: 1000,
+            check_every: Duration::ZERO,
         };
         Compaction::new(bounds, newest, &Replay::default())
     }
@@ -299,6 +325,32 @@ mod tests {
     }
 
     #[test]
+    fn a_small_state_is_copied_between_checks() {
+        let mut compaction = compaction(None);
+        compaction.bounds.check_every = Duration::from_micros(100);
+        let mut is_checked = |now| {
+            compaction.applied(&entry(2000));
+            let due = order(&mut compaction, now).expect("due");
+            assert!(!compaction.made(Time(now), meta(1, 100)));
+            assert_eq!(due.digest.is_none(), matches!(due.base, Base::State(_)));
+            due.digest.is_some()
+        };
+        let checked = [0, 1, 99, 100, 150, 200].map(&mut is_checked);
+        assert_eq!(checked, [true, false, false, true, false, true]);
+    }
+
+    #[test]
+    fn a_failed_check_is_repeated() {
+        let mut compaction = compaction(Some(meta(1, 100)));
+        compaction.bounds.check_every = 2 * COMPACT_RETRY;
+        compaction.applied(&entry(2000));
+        order(&mut compaction, 0).expect("due");
+        compaction.failed(Time(0), &CompactFailure::Overtaken);
+        let again = order(&mut compaction, COMPACT_RETRY.as_micros() as u64);
+        assert!(again.expect("due again").digest.is_some());
+    }
+
+    #[test]
     fn failed_snapshot_is_retried_from_an_intact_base() {
         let mut compaction = compaction(Some(meta(1, 100)));
         compaction.applied(&entry(2000));
@@ -311,7 +363,10 @@ mod tests {
         compaction.failed(Time(later), &CompactFailure::DamagedSnapshot);
         let again = order(&mut compaction, 2 * later).expect("due again");
         assert!(matches!(again.base, Base::State(_)));
-        assert!(compaction.made(meta(9, 50)), "it replaces the damaged one");
+        assert!(
+            compaction.made(Time(0), meta(9, 50)),
+            "it replaces the damaged one"
+        );
         assert!(order(&mut compaction, 3 * later).is_none());
     }
 
@@ -333,7 +388,7 @@ mod tests {
         compaction.applied(&entry(2000));
         order(&mut compaction, 0).expect("due");
         compaction.replace(meta(8, 100));
-        compaction.made(meta(5, 100));
+        compaction.made(Time(0), meta(5, 100));
         compaction.applied(&entry(2000));
         let next = order(&mut compaction, 0).expect("due");
         assert!(matches!(next.base, Base::Snapshot(meta) if meta.slot == Slot(8)));
@@ -346,14 +401,14 @@ mod tests {
         compaction.snapshot_damaged();
         let again = order(&mut compaction, 0).expect("due");
         assert!(matches!(again.base, Base::State(_)));
-        assert!(compaction.made(meta(9, 100)));
+        assert!(compaction.made(Time(0), meta(9, 100)));
         assert!(order(&mut compaction, 0).is_none());
         // A snapshot that is already in progress also replaces a damaged snapshot, and so does a
         // snapshot from a peer.
         compaction.applied(&entry(2000));
         order(&mut compaction, 0).expect("due");
         compaction.snapshot_damaged();
-        assert!(compaction.made(meta(10, 100)));
+        assert!(compaction.made(Time(0), meta(10, 100)));
         assert!(order(&mut compaction, 0).is_none());
         compaction.snapshot_damaged();
         assert!(compaction.replace(meta(11, 100)));

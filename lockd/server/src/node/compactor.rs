@@ -3,7 +3,8 @@
 //!
 //! So the serving state is neither copied nor paused, and every pass also checks the old snapshot
 //! and the log, which are not read otherwise. A pass works in small steps with a pause after each
-//! (see [`schedule`]), and frees its state at the end.
+//! (see [`schedule`]), and frees its state at the end. If the core supplies a copy of its state
+//! instead, the pass only writes that copy.
 
 mod schedule;
 

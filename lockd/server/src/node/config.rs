@@ -91,7 +91,7 @@ pub struct SnapshotConfig {
 
 impl Default for SnapshotConfig {
     fn default() -> SnapshotConfig {
-        let CompactionBounds { entries, bytes } = CompactionBounds::default();
+        let CompactionBounds { entries, bytes, .. } = CompactionBounds::default();
         SnapshotConfig { entries, bytes }
     }
 }
@@ -105,6 +105,7 @@ impl SnapshotConfig {
         CompactionBounds {
             entries: self.entries,
             bytes: self.bytes,
+            ..CompactionBounds::default()
         }
     }
 }
