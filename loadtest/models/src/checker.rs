@@ -9,6 +9,7 @@ mod coverage;
 mod disk;
 mod explore;
 mod network;
+mod subsumption;
 mod tables;
 
 pub use arena::{Arena, Memory, recall};
@@ -16,4 +17,5 @@ pub use coverage::{Coverage, Goal};
 pub use disk::Disk;
 pub use explore::{Checked, Counterexample, check_all, find_all, probe};
 pub use network::{Envelope, Kind, Label, Network, Position, Sent};
+pub use subsumption::Subsumption;
 pub use tables::{NodeEvent, Tables};

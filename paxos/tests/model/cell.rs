@@ -1,8 +1,9 @@
 //! The whole cell as a state machine for `stateright`.
 
+use std::hash::Hash;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use lockd_models::checker::{Checked, Coverage, Kind, Network};
+use lockd_models::checker::{Checked, Coverage, Kind, Network, Subsumption};
 use paxos::limits::Bounds;
 use paxos::{Ballot, EntryKind};
 use stateright::{Model, Property};
@@ -28,6 +29,22 @@ pub(crate) struct State {
     fault: Option<Fault>,
 }
 
+impl State {
+    fn without_network(&self) -> impl Hash {
+        let State {
+            nodes,
+            network: _,
+            past,
+            crashes,
+            confirms,
+            heartbeats,
+            asks,
+            fault,
+        } = self;
+        (nodes, past, crashes, confirms, heartbeats, asks, fault)
+    }
+}
+
 /// One step of the model: an event that happens to one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Action {
@@ -40,6 +57,7 @@ pub(crate) struct Cell {
     pub(crate) instance: Instance,
     pub(crate) catalog: Catalog,
     pub(crate) coverage: Coverage<Goal>,
+    subsumption: Subsumption,
     /// Whether a safety violation was found. Only the first is reported, and the search stops
     /// there.
     found: AtomicBool,
@@ -66,6 +84,7 @@ impl Cell {
             instance,
             catalog: Catalog::new(set_up),
             coverage: Coverage::default(),
+            subsumption: Subsumption::default(),
             found: AtomicBool::new(false),
         }
     }
@@ -222,7 +241,7 @@ impl Model for Cell {
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
-        if state.fault.is_some() {
+        if state.fault.is_some() || self.is_superseded(state) {
             return;
         }
         for message in state.network.messages() {
@@ -258,6 +277,13 @@ impl Model for Cell {
         (next != *state).then_some(next)
     }
 
+    fn within_boundary(&self, state: &State) -> bool {
+        !self.instance.reduced
+            || self
+                .subsumption
+                .insert(&state.without_network(), &state.network)
+    }
+
     fn format_action(&self, action: &Action) -> String {
         format!(
             "node {} {}",
@@ -289,6 +315,16 @@ impl Model for Cell {
 }
 
 impl Cell {
+    /// Whether the search may skip a queued state. After a violation it may not, because the checker
+    /// replays the steps that led there.
+    fn is_superseded(&self, state: &State) -> bool {
+        let may_skip = self.instance.reduced && !self.found.load(Ordering::Relaxed);
+        may_skip
+            && self
+                .subsumption
+                .is_superseded(&state.without_network(), &state.network)
+    }
+
     /// Returns `false` only for the first state with this safety violation, so that the checker
     /// reports the path to it.
     fn holds(&self, state: &State, fault: Fault) -> bool {

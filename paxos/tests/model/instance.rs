@@ -35,6 +35,8 @@ pub(crate) struct Instance {
     pub(crate) greetings: bool,
     /// Limits each message to one entry instead of all available ones.
     pub(crate) one_entry_per_message: bool,
+    /// Whether the search skips a state if another differs only by more messages in flight.
+    pub(crate) reduced: bool,
     pub(crate) planted: Option<Planted>,
     /// Whether the checker reports only violations that users would notice.
     pub(crate) outcomes_only: bool,
@@ -59,8 +61,16 @@ impl Instance {
             quiet: false,
             greetings: false,
             one_entry_per_message: false,
+            reduced: false,
             planted: None,
             outcomes_only: false,
+        }
+    }
+
+    pub(crate) fn reduced(self) -> Instance {
+        Instance {
+            reduced: true,
+            ..self
         }
     }
 

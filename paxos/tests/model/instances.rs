@@ -9,7 +9,7 @@ use crate::instance::Instance;
 /// letters, and for a change of the membership the second one and the unprompted requests. Ballots
 /// of the second epoch follow a `-`. The letters: `i` instant disks, `s` all but node 1's, `q`
 /// quiet, `g` greetings, `1` one entry for each message, `f` four nodes of which three prepare and
-/// two accept.
+/// two accept, `r` the reduced search.
 pub(crate) fn parse(spec: &str) -> Option<Instance> {
     let name: &'static str = spec.to_owned().leak();
     let mut parts = name.split('/');
@@ -48,6 +48,7 @@ pub(crate) fn parse(spec: &str) -> Option<Instance> {
         first_disk_slow: letters.contains('s'),
         quiet: letters.contains('q'),
         greetings: letters.contains('g'),
+        reduced: letters.contains('r'),
         ..Instance::new(name, first, ballots)
     })
 }
@@ -99,7 +100,7 @@ pub(crate) fn two_memberships() -> Vec<Instance> {
     ])
 }
 
-/// Returns the large model instances, which only long runs check.
+/// Returns the large model instances, which only long runs check, with the reduced search.
 pub(crate) fn large() -> Vec<Instance> {
     all(&[
         "12/1/0/0/0",
@@ -118,6 +119,9 @@ pub(crate) fn large() -> Vec<Instance> {
         "12-24/1/0/0/0/iq/234/2",
         "1-4/1/0/0/0/iq/145/4",
     ])
+    .into_iter()
+    .map(Instance::reduced)
+    .collect()
 }
 
 fn find(planted: Planted, spec: &str, fault: Fault) -> (Instance, Fault) {

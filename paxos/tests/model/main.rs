@@ -12,8 +12,9 @@ mod instances;
 mod node;
 mod past;
 
-use lockd_models::checker::{self, Counterexample};
+use lockd_models::checker::{self, Checked as _, Counterexample};
 use paxos::Planted;
+use stateright::{Checker as _, Model as _};
 
 use cell::Cell;
 use faults::Fault;
@@ -36,11 +37,34 @@ fn properties_hold_while_the_membership_changes() {
     check_all(instances::two_memberships(), Goal::needs_two_memberships);
 }
 
-/// Checks the large model instances, each of which has millions of states.
 #[test]
 #[ignore = "takes long: cargo test -p paxos --test model -- --ignored large --nocapture"]
 fn no_order_of_events_breaks_a_property_in_large_instances() {
     check_all(instances::large(), |_| false);
+}
+
+/// Compares how many distinct node states, and events in them, the two searches reach.
+#[test]
+fn the_reduced_search_misses_no_step_of_a_node() {
+    let sizes = |instance| {
+        Cell::new(instance)
+            .checker()
+            .spawn_bfs()
+            .join()
+            .model()
+            .sizes()
+    };
+    for spec in ["12/2/0/0/0/i", "12/1/1/0/0/q", "1-2/1/0/1/0/sq/23"] {
+        let full = instances::parse(spec).expect("a valid name");
+        assert_eq!(sizes(full.clone().reduced()), sizes(full), "{spec}");
+    }
+}
+
+#[test]
+fn the_reduced_search_finds_every_planted_bug() {
+    let reduced =
+        |(instance, fault): (Instance, Fault)| (Cell::new(instance.reduced()), fault.property());
+    checker::find_all(instances::found().into_iter().map(reduced));
 }
 
 fn check_all(instances: Vec<Instance>, required: fn(&Goal) -> bool) -> usize {

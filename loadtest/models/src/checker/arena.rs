@@ -69,7 +69,7 @@ pub fn recall<K: Clone + Eq + Hash, V: Clone>(
     known.entry(key.clone()).or_insert(value).clone()
 }
 
-fn digest(value: &impl Hash) -> u128 {
+pub(super) fn digest(value: &impl Hash) -> u128 {
     let half = |salt: u64| {
         let mut hasher = DefaultHasher::new();
         salt.hash(&mut hasher);

@@ -44,6 +44,12 @@ impl Network {
         self.0[message as usize / 64] &= !(1 << (message % 64));
     }
 
+    /// Whether every message of `other` is also in this network.
+    pub(super) fn includes(&self, other: &Network) -> bool {
+        let mut words = self.0.iter().zip(&other.0);
+        words.all(|(own, other)| other & !own == 0)
+    }
+
     pub fn messages(&self) -> impl Iterator<Item = u32> + '_ {
         self.0.iter().zip(0u32..).flat_map(|(word, index)| {
             let mut rest = *word;
