@@ -54,7 +54,7 @@ const FOUND_BY: [(Planted, u64, &[&str]); 23] = [
     (Planted::TokenPerSession, 0, &["5 ", "19 "]),
     (Planted::RenewedAfterTheEnd, 0, &["9 ", "19 "]),
     (Planted::NoConfirmRound, 0, &["8 ", "9 "]),
-    (Planted::RenewedWhileExpiring, 2004, &["8 ", "9 "]),
+    (Planted::RenewedWhileExpiring, 3731, &["8 ", "9 "]),
     (Planted::TimersNotRestarted, 0, &["8 ", "9 "]),
     (Planted::FollowerAnswers, 0, &["8 ", "9 ", "19 "]),
     (Planted::LeaseFromReceipt, 310, &["6 ", "8 ", "18 "]),
@@ -67,7 +67,7 @@ const FOUND_BY: [(Planted, u64, &[&str]); 23] = [
     (Planted::WatchSkipsAfterReconnect, 0, &["20 "]),
     (Planted::GapUntold, 0, &["20 "]),
     (Planted::SlewedClock, 0, &["6 ", "8 ", "9 "]),
-    (Planted::SetBackDiskVotes, 4015, &["4 "]),
+    (Planted::SetBackDiskVotes, 4271, &["4 "]),
 ];
 
 fn find(bugs: &[(Planted, u64, &[&str])]) {
