@@ -241,3 +241,16 @@ async fn an_unseen_mariadb_successor_still_fences_old_holders() {
     let bed = MysqlBed::on(Arc::new(primary)).await;
     Box::pin(roll_back_unseen(Mariadb(bed, replica))).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_single_server_needs_no_lock_service_at_start() {
+    // The bed's client configuration names no running cell.
+    let bed = Bed::new().await;
+    let by_name = bed.server.address().replace("127.0.0.1", "localhost");
+    let text = bed.config_text().replace(&bed.server.address(), &by_name);
+    let gateway = serve(bed.dir.path(), "gateway.toml", &text);
+    let session = common::connect(&bed.url("app", gateway.address)).await;
+    for sql in [&common::show(&[("orders/1", 5)]), WRITE] {
+        session.batch_execute(sql).await.unwrap();
+    }
+}

@@ -118,12 +118,21 @@ impl Survey {
         }
     }
 
-    /// Whether the configuration names several servers. One IPv4 and one IPv6 address of a name
-    /// count as one server.
+    /// Whether the configuration names several servers. A single name counts as one server if all
+    /// its addresses reach the same one, or if it has at most one IPv4 and one IPv6 address and
+    /// they do not reach different ones.
     fn has_several_servers(&self) -> bool {
+        let answers = self.candidates.iter().filter_map(|it| match &it.report {
+            Report::Answered(probe) => Some(&probe.incarnation),
+            _ => None,
+        });
+        let answers: Vec<_> = answers.collect();
+        if self.hosts > 1 || answers.iter().any(|it| Some(it) != answers.first()) {
+            return true;
+        }
         let addresses = self.candidates.iter().filter_map(|it| it.endpoint.address);
         let (v4, v6): (Vec<_>, Vec<_>) = addresses.partition(IpAddr::is_ipv4);
-        self.hosts > 1 || v4.len() > 1 || v6.len() > 1
+        answers.len() < self.candidates.len() && (v4.len() > 1 || v6.len() > 1)
     }
 
     /// If all servers except the primary are down or in recovery, returns the time of the oldest
@@ -372,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_with_one_address_of_each_family_is_one_server() {
+    fn several_addresses_of_one_server_count_as_one() {
         let mut survey = Survey::new(Arc::new(Healthy(false)));
         survey.hosts = 1;
         for (address, are_several) in [("10.0.0.1", false), ("::1", false), ("10.0.0.2", true)] {
@@ -381,6 +390,16 @@ mod tests {
                 ..Endpoint::new("db", 1)
             }));
             assert_eq!(survey.has_several_servers(), are_several, "{address}");
+        }
+        for (servers, are_several) in [(["a", "a", "a"], false), (["a", "b", "a"], true)] {
+            for (candidate, server) in survey.candidates.iter_mut().zip(servers) {
+                candidate.report = Report::Answered(Probe {
+                    incarnation: server.to_owned(),
+                    role: Role::Primary,
+                    is_in_recovery: false,
+                });
+            }
+            assert_eq!(survey.has_several_servers(), are_several, "{servers:?}");
         }
     }
 
