@@ -131,3 +131,60 @@ impl NodeAccess {
         Dialer::new(&self.config, self.transport.unless_in_env()?)
     }
 }
+
+impl NodeReader {
+    /// Connects to the node at `address`, which need not be among `config.nodes`. `within` is the
+    /// timeout for connecting and for each query.
+    ///
+    /// # Errors
+    /// [`ConnectError`]; [`ConnectError::Unreachable`] if the node does not answer.
+    pub async fn connect(
+        config: &ClientConfig,
+        address: &str,
+        within: Duration,
+    ) -> Result<NodeReader, ConnectError> {
+        NodeAccess::from(config.clone())
+            .connect(address, within)
+            .await
+    }
+
+    /// Connects to the first node of the configuration that answers.
+    ///
+    /// # Errors
+    /// [`ConnectError`], [`ConnectError::Unreachable`] if none does.
+    pub async fn connect_any(
+        config: &ClientConfig,
+        within: Duration,
+    ) -> Result<NodeReader, ConnectError> {
+        NodeAccess::from(config.clone()).connect_any(within).await
+    }
+}
+
+/// Asks the node at `address` for its status. The node need not be among `config.nodes`.
+///
+/// # Errors
+/// [`ConnectError`], [`ConnectError::Unreachable`] if there is no answer within `within`.
+pub async fn probe(
+    config: &ClientConfig,
+    address: &str,
+    within: Duration,
+) -> Result<Status, ConnectError> {
+    let probed = probe_with_certificate(config, address, within).await;
+    probed.map(|(status, _)| status)
+}
+
+/// Asks a node for its status like [`probe`], and also returns the node's certificate as DER.
+///
+/// # Errors
+/// See [`probe`].
+pub async fn probe_with_certificate(
+    config: &ClientConfig,
+    address: &str,
+    within: Duration,
+) -> Result<(Status, Vec<u8>), ConnectError> {
+    let access = NodeAccess::from(config.clone());
+    let (status, reader) = access.probe(address, within).await?;
+    let certificate = reader.certificate().await;
+    reader.close().await;
+    Ok((status, certificate))
+}

@@ -13,13 +13,11 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::ask::{self, Ask, Page};
-use crate::config::ClientConfig;
 use crate::dial_error::{DialError, classify_dismissal, classify_gone};
 use crate::dialer::{Dialer, Route};
-use crate::error::{ConnectError, QueryError};
+use crate::error::QueryError;
 use crate::link::{Link, Received};
 use crate::name::NameArg;
-use crate::node_access::NodeAccess;
 
 /// A connection to one node, which answers queries from its own applied state.
 ///
@@ -44,32 +42,6 @@ impl std::fmt::Debug for NodeReader {
 }
 
 impl NodeReader {
-    /// Connects to the node at `address`, which need not be among `config.nodes`. `within` is the
-    /// timeout for connecting and for each query.
-    ///
-    /// # Errors
-    /// [`ConnectError`]; [`ConnectError::Unreachable`] if the node does not answer.
-    pub async fn connect(
-        config: &ClientConfig,
-        address: &str,
-        within: Duration,
-    ) -> Result<NodeReader, ConnectError> {
-        NodeAccess::from(config.clone())
-            .connect(address, within)
-            .await
-    }
-
-    /// Connects to the first node of the configuration that answers.
-    ///
-    /// # Errors
-    /// [`ConnectError`], [`ConnectError::Unreachable`] if none does.
-    pub async fn connect_any(
-        config: &ClientConfig,
-        within: Duration,
-    ) -> Result<NodeReader, ConnectError> {
-        NodeAccess::from(config.clone()).connect_any(within).await
-    }
-
     pub(crate) fn new(dialer: Dialer, link: Link, within: Duration) -> NodeReader {
         NodeReader {
             dialer,
@@ -265,33 +237,4 @@ async fn ask(link: &mut Link, id: u64, query: Query) -> Result<(Answer, Option<S
             }
         }
     }
-}
-
-/// Asks the node at `address` for its status. The node need not be among `config.nodes`.
-///
-/// # Errors
-/// [`ConnectError`], [`ConnectError::Unreachable`] if there is no answer within `within`.
-pub async fn probe(
-    config: &ClientConfig,
-    address: &str,
-    within: Duration,
-) -> Result<Status, ConnectError> {
-    let probed = probe_with_certificate(config, address, within).await;
-    probed.map(|(status, _)| status)
-}
-
-/// Asks a node for its status like [`probe`], and also returns the node's certificate as DER.
-///
-/// # Errors
-/// See [`probe`].
-pub async fn probe_with_certificate(
-    config: &ClientConfig,
-    address: &str,
-    within: Duration,
-) -> Result<(Status, Vec<u8>), ConnectError> {
-    let access = NodeAccess::from(config.clone());
-    let (status, reader) = access.probe(address, within).await?;
-    let certificate = reader.certificate().await;
-    reader.close().await;
-    Ok((status, certificate))
 }

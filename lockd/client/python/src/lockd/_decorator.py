@@ -6,23 +6,30 @@ import functools
 import inspect
 import re
 import string
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from lockd._errors import InvalidArgument
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
-    from lockd._acquisition import Acquisition
-
 # A decorated function's parameter of this name receives the held lock.
 LOCK = "lock"
+
+
+class _Acquisition(Protocol):
+    """Holds a lock for the duration of a `with` or `async with` block."""
+
+    def __enter__(self) -> object: ...
+    def __exit__(self, _: object, error: BaseException | None, __: object, /) -> None: ...
+    async def __aenter__(self) -> object: ...
+    async def __aexit__(self, _: object, error: BaseException | None, __: object, /) -> None: ...
 
 
 def decorate(
     function: Callable[..., Any],
     names: Iterable[str],
-    acquisition: Callable[[Mapping[str, object]], Acquisition],
+    acquisition: Callable[[Mapping[str, object]], _Acquisition],
 ) -> Callable[..., Any]:
     """Wrap `function`. `acquisition` fills the arguments of a call into the lock names."""
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):

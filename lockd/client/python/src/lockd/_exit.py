@@ -7,7 +7,7 @@ import contextlib
 import sys
 import threading
 import time
-from typing import TYPE_CHECKING
+from typing import Protocol
 from weakref import WeakSet
 
 from lockd import _lockd
@@ -15,14 +15,18 @@ from lockd._errors import Error
 from lockd._lost import abandon_at_exit, is_any_held
 from lockd._waiting import ending, wait
 
-if TYPE_CHECKING:
-    from lockd._sessions import Sessions
-
 # A program that ends waits at most this long for its loss callbacks, and as long again for the cell
 # to confirm the releases.
 EXIT_SECONDS_MAX = 1.0
 
-clients: WeakSet[Sessions] = WeakSet()
+
+class _Sessions(Protocol):
+    """A client's sessions, of which the one of this process is closed when the program ends."""
+
+    def current(self) -> _lockd.Session | None: ...
+
+
+clients: WeakSet[_Sessions] = WeakSet()
 
 # The processes for which `watch_this_process` has run.
 _WATCHED: set[int] = set()
