@@ -1,7 +1,8 @@
-//! The invariants of every run, one per file, numbered as in the design.
+//! The invariants of every run, one per file. Each name begins with a unique number, by which the
+//! tests of planted bugs identify the invariant.
 //!
-//! They watch the log, the frames and the database from outside, by true time, and know nothing
-//! of how nodes, clients and gateways work.
+//! The invariants watch the log, the frames and the database from outside, by true time, and know
+//! nothing of how nodes, clients and gateways work.
 
 pub(super) mod belief;
 pub(super) mod changes;

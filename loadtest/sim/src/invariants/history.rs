@@ -1,10 +1,10 @@
-//! Invariant 6: each lock's history is linearizable, as a fenced reentrant lock or as a semaphore.
+//! Invariant 13: each lock's history is linearizable, as a fenced reentrant lock or as a semaphore.
 
 use super::{Verdict, must};
 use crate::history::Histories;
 use lockd_models::LockModel;
 
-pub(crate) const NAME: &str = "6 the history of each lock is linearizable";
+pub(crate) const NAME: &str = "13 the history of each lock is linearizable";
 
 /// Checks all histories of a finished run. Returns the number of operations checked.
 pub(crate) fn judge(histories: &Histories) -> Result<u64, super::Violation> {

@@ -1,4 +1,4 @@
-//! Invariant 19: no client renews, uses or closes the session of another client.
+//! Invariant 22: no client renews, uses or closes the session of another client.
 //!
 //! Simulated clients try to, with sequence numbers that no session ever reaches. No such request
 //! may enter the log or be answered as if it came from the session's owner.
@@ -9,7 +9,7 @@ use lockd_protocol::client::{NodeFrame, Outcome};
 
 use super::{Verdict, must};
 
-pub(crate) const NAME: &str = "19 nobody uses another client's session";
+pub(crate) const NAME: &str = "22 nobody uses another client's session";
 
 /// The sequence or renewal number of every request made in another client's session.
 pub(crate) const STRANGE: u64 = 1_000_000;
