@@ -53,7 +53,8 @@ pub struct Refusal {
     pub ordered: usize,
     /// The lock's state after the longest valid order.
     pub state: LockState,
-    /// The candidates for the next operation, none of which can have had its recorded result.
+    /// The operations that could come next after the longest valid order, judged by their times. A
+    /// lock in the state reached by that order would not give any of them its recorded result.
     pub stuck: Vec<Operation>,
 }
 

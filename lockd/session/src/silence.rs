@@ -1,14 +1,18 @@
-//! Detects a node that has stopped responding. Sends nothing itself.
+//! Decides when a client gives up on the node that it is connected to, because the node has stopped
+//! responding. This module only computes deadlines; its caller sends the frames.
 //!
-//! An idle connection may be silent indefinitely. But a node that got a frame answers it, or its
-//! transport at least acknowledges the packet, within milliseconds. If nothing at all arrives for
-//! half a second after a frame was sent, the node is dead, stopped or cut off, and waiting for the
-//! connection's own timeout would only lengthen a failover. Before that, the node is *doubted*: its
-//! machine can be asked whether the process still runs. Over TCP, whose acknowledgements a program
-//! does not see, the client sends a ping then.
+//! An idle connection may be silent indefinitely, so the timeout starts when the client sends a
+//! frame. A live node answers the frame, or at least acknowledges its packet, within milliseconds.
+//! If no packet at all arrives within 500 ms, the client treats the node as dead and connects to
+//! another one. Waiting for the transport's own timeout would only lengthen a failover.
 //!
-//! Like the followers' timeout, the half second shrinks to half within a minute in which the node
-//! is never doubted.
+//! After 100 ms without a packet, the node is *doubted*, and the client probes it. Over QUIC, the
+//! client asks the node's host whether the node's process still runs. Over TCP, which hides its
+//! acknowledgements from programs, the client sends a ping.
+//!
+//! A node that always responds promptly can be given up sooner: over one minute in which the node
+//! is never doubted, the timeout falls from 500 ms to 250 ms. A node that was slow to accept the
+//! connection is busy, and gets longer before it is doubted or given up.
 
 use std::time::Duration;
 
