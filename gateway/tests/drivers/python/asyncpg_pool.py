@@ -26,9 +26,16 @@ async def main():
             raise AssertionError("no timeout")
         except asyncio.TimeoutError:
             pass
-    newer = await asyncpg.connect()
-    await newer.execute(SHOW_NEWER)
     async with pool.acquire() as conn:
+        # The pool has sent RESET ALL, which drops the ticket of the previous borrower.
+        try:
+            await conn.execute("UPDATE orders SET v = 'borrowed' WHERE id = 1")
+            raise AssertionError("a write without a ticket")
+        except asyncpg.PostgresError as error:
+            assert error.sqlstate == "FN002", error
+        await conn.execute(SHOW)
+        newer = await asyncpg.connect()
+        await newer.execute(SHOW_NEWER)
         try:
             await conn.execute("UPDATE orders SET v = 'late' WHERE id = 1")
             raise AssertionError("a stale write")

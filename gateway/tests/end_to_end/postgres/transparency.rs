@@ -450,8 +450,10 @@ async fn python_drivers_show_a_ticket_and_are_refused_when_it_is_stale() {
 async fn node_drivers_show_a_ticket_and_are_refused_when_it_is_stale() {
     let drivers = Drivers {
         directory: "node",
+        // The variables keep Prisma from sending telemetry and from downloading an unused engine.
         prepare: "npm install --silent --ignore-scripts \
-                  && npx prisma generate --schema schema.prisma",
+                  && CHECKPOINT_DISABLE=1 PRISMA_SCHEMA_ENGINE_BINARY=/bin/false \
+                  npx prisma generate --schema schema.prisma",
         run: "node",
         programs: &[
             "knex.js",
