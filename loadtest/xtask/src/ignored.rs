@@ -12,8 +12,8 @@ use crate::{Failure, packages};
 /// Environment variables that some ignored tests need, and that only the user can set.
 const VARIABLES: [&str; 4] = ["POSTGRES_SOURCE", "PROBE", "REDIS_SOURCE", "SUITE"];
 
-/// Programs that some ignored tests need, and that Debian does not package.
-const PROGRAMS: [&str; 2] = ["helm", "kube-apiserver"];
+/// Programs that some ignored tests need, and that xtask does not install.
+const PROGRAMS: [&str; 3] = ["helm", "kubectl", "kube-apiserver"];
 
 /// Runs the ignored tests of `selection`, a cargo command. Returns a line for each test that could
 /// not run.

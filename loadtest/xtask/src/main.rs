@@ -46,7 +46,11 @@ enum Command {
     /// Builds the Java client, and checks and tests it.
     Java,
     /// Unpacks other versions of the databases beside the installed ones, for tests.
-    Servers,
+    Servers {
+        /// The sets of databases to unpack.
+        #[arg(default_values = ["newest", "valkey", "postgres17", "mysql"])]
+        sets: Vec<servers::Set>,
+    },
     /// Compiles the programs and the client packages for macOS, without running them.
     Macos,
     /// Checks the rules that neither compiler nor formatter enforces: dependencies, sizes, headers,
@@ -73,7 +77,7 @@ fn main() -> ExitCode {
         Command::Python => test::package(python::check),
         Command::Node => test::package(node::check),
         Command::Java => test::package(java::check),
-        Command::Servers => servers::Set::ALL.into_iter().try_for_each(servers::provide),
+        Command::Servers { sets } => sets.into_iter().try_for_each(servers::provide),
         Command::Macos => macos::check(),
         Command::Tidy => tidy::run(&workspace_root()),
         Command::Bench(arguments) => bench::run(&arguments),

@@ -134,14 +134,20 @@ fn install(packages: &[&str]) -> Result<(), Failure> {
     }
     let install = [&["install", "-y", "--no-install-recommends"], packages].concat();
     // Update the package index only if the installation fails.
-    if has("apt-get") && (apt_get(&install) || (apt_get(&["update"]) && apt_get(&install))) {
+    let attempt = || apt_get(&install) || (apt_get(&["update"]) && apt_get(&install));
+    if has("apt-get") && can_be_root() && attempt() {
         return Ok(());
     }
     Err(Failure(format!(
-        "the tests need packages that could not be installed. Run this command, or install their \
-         equivalents, and start again:\n    sudo apt-get {}",
+        "the tests need packages that could not be installed. Run this command as root, or install \
+         their equivalents, and start again:\n    apt-get update && apt-get {}",
         install.join(" ")
     )))
+}
+
+/// Whether this process is root, or can try to become root through `sudo`.
+pub(crate) fn can_be_root() -> bool {
+    rustix::process::geteuid().is_root() || has("sudo")
 }
 
 /// Whether a program is installed.

@@ -14,7 +14,9 @@ pub(crate) fn provide(root: &Path) -> Result<PathBuf, Failure> {
     let sources = root.join("target").join("released");
     if !sources.exists() {
         let mut git = Command::new("git");
-        git.args(["worktree", "add", "--detach"]).arg(&sources);
+        // `--force`, because git still has the directory registered after `cargo clean`.
+        git.args(["worktree", "add", "--force", "--detach"])
+            .arg(&sources);
         step::run(git.arg(COMMIT).current_dir(root))?;
     }
     let mut build = step::cargo();

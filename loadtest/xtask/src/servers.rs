@@ -10,6 +10,8 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use clap::ValueEnum;
+
 use crate::{Failure, packages};
 
 /// The directory into which the database servers are unpacked. The unprivileged user that runs them
@@ -63,20 +65,19 @@ const MYSQL: Release = Release {
 };
 
 /// A set of servers to test against, besides the installed ones.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Set {
+    /// The newest PostgreSQL, MariaDB, Redis and PgBouncer.
     Newest,
     /// The newest database servers, with Valkey in place of Redis.
     Valkey,
-    /// The server set that tests against PostgreSQL 17.
+    /// PostgreSQL 17.
     Postgres17,
-    /// The server set that tests against MySQL in place of MariaDB.
+    /// MySQL in place of MariaDB.
     Mysql,
 }
 
 impl Set {
-    pub(crate) const ALL: [Set; 4] = [Set::Newest, Set::Valkey, Set::Postgres17, Set::Mysql];
-
     fn release(self) -> &'static Release {
         match self {
             Set::Newest | Set::Valkey => &NEWEST,
@@ -112,8 +113,7 @@ pub(crate) fn provide(set: Set) -> Result<(), Failure> {
     }
     if !rustix::process::geteuid().is_root() {
         // Only root can unpack Debian's packages with their owners, and write into `DIRECTORY`.
-        let own = std::env::current_exe().map_err(unwritable)?;
-        return run(packages::as_root(&own.to_string_lossy()).arg("servers"));
+        return provide_as_root(set);
     }
     packages::provide_tools(packages::UNPACKING)?;
     remove(&root)?;
@@ -143,6 +143,21 @@ pub(crate) fn provide(set: Set) -> Result<(), Failure> {
     fs::write(&done, content).map_err(unwritable)?;
     println!("xtask: {content} are in {} now", root.display());
     Ok(())
+}
+
+/// Unpacks the servers of a set by starting this program again through `sudo`.
+fn provide_as_root(set: Set) -> Result<(), Failure> {
+    let own = std::env::current_exe().map_err(unwritable)?;
+    let own = own.to_string_lossy();
+    let value = set.to_possible_value();
+    let name = value.as_ref().map_or("", |value| value.get_name());
+    if packages::can_be_root() && run(packages::as_root(&own).args(["servers", name])).is_ok() {
+        return Ok(());
+    }
+    Err(Failure(format!(
+        "the tests need current databases in {DIRECTORY}. Test with `--servers installed`, or run \
+         this command as root and start again:\n    {own} servers {name}"
+    )))
 }
 
 impl Release {

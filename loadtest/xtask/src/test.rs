@@ -138,6 +138,9 @@ pub(crate) fn run(arguments: &TestArgs) -> Result<(), Failure> {
     })?;
     if arguments.long {
         test_long(&root, &variables)?;
+        if arguments.servers == Servers::Installed {
+            println!("xtask: not run: {NEEDS_NEWEST}: its ignored test needs `--servers fences`");
+        }
     }
     println!("xtask: all passed in {} s", started.elapsed().as_secs());
     Ok(())
