@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_of_an_unknown_name_is_refused_with_the_names() {
+    fn unknown_endpoint_error_lists_the_known_names() {
         for text in ["redis", "redis=", "oracle=tcp://x"] {
             let error = Endpoint::from_str(text).unwrap_err();
             for name in ["lockd", "postgres", "mariadb", "redis-always", "redlock"] {

@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_is_counted_with_its_children_and_their_children() {
+    fn process_is_counted_with_all_its_descendants() {
         let mut started = Family::start();
         let own = std::process::id();
         let family = family_of(own);

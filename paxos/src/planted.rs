@@ -165,7 +165,7 @@ impl Planted {
         (
             Planted::CampaignUnanswered,
             "tests/replicas/topologies.rs",
-            "campaigns_without_answers_let_a_node_that_only_sends_disturb_all",
+            "unanswered_campaigns_let_a_deaf_node_disturb_all",
         ),
         (
             Planted::CampaignAgainstHappy,

@@ -140,7 +140,7 @@ async fn flood(at: SocketAddr, rounds: u64) -> Tally {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_stale_takes_effect_once_a_newer_holder_has_written() {
+async fn no_stale_write_follows_a_newer_holders_write() {
     let dir = tempfile::tempdir().unwrap();
     let service = orders::service(&dir.path().join("orders.redb"), verifier()).unwrap();
     let tally = flood(start(service).await, ROUNDS).await;
@@ -174,7 +174,7 @@ async fn careless(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_service_that_compares_before_its_transaction_is_caught() {
+async fn comparing_before_the_transaction_is_caught() {
     let state = Arc::new(Mutex::new((0_u64, Vec::<u8>::new())));
     let read =
         |Extension(state): Extension<Careless>| async move { state.lock().unwrap().1.clone() };

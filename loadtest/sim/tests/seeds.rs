@@ -15,7 +15,7 @@ const SEEDS_THAT_FIND: u64 = 2000;
 const JOBS: usize = 2;
 
 #[test]
-fn no_seed_breaks_a_promise_and_everything_that_can_happen_does() {
+fn seeds_break_no_promise_and_reach_full_coverage() {
     const { assert!(SEEDS >= SEEDS_THAT_COVER) };
     let summary = run_many(0, SEEDS, None, JOBS);
     println!("{}", summary.coverage);
@@ -82,17 +82,17 @@ fn find(bugs: &[(Planted, u64, &[&str])]) {
 }
 
 #[test]
-fn every_planted_bug_of_the_state_and_of_the_node_is_found() {
+fn planted_bugs_of_state_and_node_are_found() {
     find(&FOUND_BY[..12]);
 }
 
 #[test]
-fn every_planted_bug_of_the_client_and_of_the_gateway_is_found() {
+fn planted_bugs_of_client_and_gateway_are_found() {
     find(&FOUND_BY[12..18]);
 }
 
 #[test]
-fn every_planted_bug_of_metadata_and_of_watches_is_found() {
+fn planted_bugs_of_metadata_and_watches_are_found() {
     find(&FOUND_BY[18..]);
 }
 

@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn history_with_a_wrong_clock_or_an_unknown_lock_is_rejected() {
+    fn history_with_a_bad_clock_or_lock_is_rejected() {
         let directory = tempfile::tempdir().unwrap();
         let (path, started) = (directory.path().join("history"), history::now());
         let read = |at: u64, lock: usize| {

@@ -501,7 +501,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_figure_is_the_median_of_the_rounds_with_their_spread() {
+    fn spread_has_the_median_and_range_of_the_rounds() {
         let cycles = |throughputs: &[f64]| {
             let figure = measured("lockd", throughputs).figure(|it| Some(it.cycles_per_s));
             let figure = figure.unwrap();

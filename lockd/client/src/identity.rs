@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sessions_can_be_resumed_until_another_certificate_is_read() {
+    fn new_certificate_ends_tls_session_resumption() {
         let directory = tempfile::tempdir().unwrap();
         let cell = init(directory.path(), &InitOptions::default()).unwrap();
         let [client, gateway] = [0, 1].map(|at| ClientConfig::load(&cell.clients[at]).unwrap());

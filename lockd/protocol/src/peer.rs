@@ -59,7 +59,7 @@ mod tests {
     use crate::frame;
 
     #[test]
-    fn an_introduction_begins_with_the_hello_and_keeps_its_bytes() {
+    fn introduction_matches_its_golden_bytes() {
         let hello = PeerHello {
             version: 2,
             cell: CellId([7; 16]),

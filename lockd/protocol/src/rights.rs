@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rights_survive_their_uris_whatever_the_names_of_locks_are() {
+    fn rights_round_trip_through_uris_for_any_name() {
         let texts = ["orders/%", "a b/c?d#e", "ключ/é/%", "100 {x}", "%"].map(str::to_owned);
         let rights = LockRights::parse(&texts).expect("patterns");
         let uris = rights.uris();

@@ -315,7 +315,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_checked_for_length_control_characters_and_encoding() {
+    fn invalid_names_are_refused() {
         assert_eq!(LockName::new(""), Err(InvalidName::Empty));
         assert_eq!(
             LockName::new(&"x".repeat(257)),

@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_bounded_number_of_unanswered_renewals_is_remembered() {
+    fn unanswered_renewals_are_bounded() {
         let mut renewal = opened(0);
         let first = renewal.send(at(1));
         for ms in 2..=UNANSWERED_MAX as u64 + 1 {

@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_acknowledges_but_does_not_answer_yet_is_alive() {
+    fn node_that_only_acknowledges_is_alive() {
         let mut silence = Silence::default();
         silence.sent(at(0), 7);
         assert!(!silence.is_too_long(at(500), 8));

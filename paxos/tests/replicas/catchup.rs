@@ -206,7 +206,7 @@ fn damage_found_at_start_is_repaired_by_any_peer() {
 }
 
 #[test]
-fn a_node_that_cannot_read_what_it_acknowledged_does_not_vote() {
+fn node_missing_acknowledged_entries_does_not_vote() {
     let (mut cell, leader) = Cell::with_leader();
     decide(&mut cell, 5);
     cell.run_for(100_000);

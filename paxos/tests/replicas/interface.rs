@@ -76,7 +76,7 @@ fn a_follower_refuses_proposals_and_names_the_leader() {
 }
 
 #[test]
-fn a_full_window_is_busy_and_empties_when_the_quorum_is_back() {
+fn full_window_is_busy_until_the_quorum_returns() {
     let (mut cell, leader) = Cell::with_leader();
     cell.isolate(leader);
     let now = cell.now;
@@ -115,7 +115,7 @@ fn the_window_is_bounded_in_bytes_too() {
 }
 
 #[test]
-fn a_payload_that_is_too_large_is_refused_and_the_largest_is_not() {
+fn only_oversized_payloads_are_refused() {
     let (mut cell, leader) = Cell::with_leader();
     let now = cell.now;
     let bytes = PAYLOAD_BYTES_MAX + 1;
@@ -143,7 +143,7 @@ fn a_confirm_is_given_by_a_quorum_without_any_disk() {
 }
 
 #[test]
-fn a_leader_that_is_cut_off_confirms_nothing_and_steps_down() {
+fn isolated_leader_confirms_nothing_and_steps_down() {
     let (mut cell, leader) = Cell::with_leader();
     cell.isolate(leader);
     let now = cell.now;
@@ -157,7 +157,7 @@ fn a_leader_that_is_cut_off_confirms_nothing_and_steps_down() {
 }
 
 #[test]
-fn a_leader_whose_disk_is_stuck_steps_down_and_another_takes_over() {
+fn leader_with_a_stuck_disk_is_replaced() {
     let (mut cell, leader) = Cell::with_leader();
     cell.nodes[leader].stuck = true;
     cell.propose(leader, b"x");

@@ -291,7 +291,7 @@ fn a_number_is_given_once() {
 }
 
 #[test]
-fn a_member_that_slept_through_several_epochs_finds_its_way() {
+fn member_catches_up_across_several_epochs() {
     let mut cell = Cell::new();
     decide(&mut cell, 3);
     let leader = cell.wait_for_leader();

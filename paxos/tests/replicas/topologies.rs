@@ -301,7 +301,7 @@ fn leader_without_quorum_yields_to_the_node_with_one() {
 }
 
 #[test]
-fn the_only_node_with_a_quorum_leads_although_its_log_is_behind() {
+fn only_node_with_a_quorum_leads_despite_an_old_log() {
     // Omni-Paxos's "constrained election" topology: the leader is gone, and every node reaches only
     // node 1, which lacks entries.
     let change = |cell: &mut Scenario| {
@@ -374,7 +374,7 @@ fn a_leader_whose_disk_is_stuck_gives_way_to_another() {
 }
 
 #[test]
-fn a_node_that_only_sends_or_only_receives_changes_no_leader() {
+fn node_with_one_way_links_changes_no_leader() {
     for outcast in 1..5 {
         for sends in [false, true] {
             let mut cell = five(0, 7, false);
@@ -387,7 +387,7 @@ fn a_node_that_only_sends_or_only_receives_changes_no_leader() {
 /// Plants a bug that drops the rule that a node campaigns only after a quorum has answered its
 /// pings.
 #[test]
-fn campaigns_without_answers_let_a_node_that_only_sends_disturb_all() {
+fn unanswered_campaigns_let_a_deaf_node_disturb_all() {
     for outcast in 1..5 {
         let mut cell = five(0, 7, false);
         let _planted = plant(Some(Planted::CampaignUnanswered));

@@ -21,7 +21,7 @@ async fn connect(cell: &DevCell, ttl: Duration) -> Client {
 }
 
 #[tokio::test]
-async fn ttls_from_half_a_second_to_a_day_are_accepted_and_renewed() {
+async fn ttls_from_500_ms_to_a_day_are_renewed() {
     let cell = DevCell::start(None).expect("a cell");
     for ttl in [500, 501, 10_000, 3_600_000, 86_400_000] {
         let ttl = Duration::from_millis(ttl);

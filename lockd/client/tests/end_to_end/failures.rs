@@ -74,7 +74,7 @@ async fn cancellation_survives_a_change_of_leader() {
 }
 
 #[tokio::test]
-async fn a_guard_is_in_jeopardy_and_then_lost_when_the_cell_is_gone() {
+async fn guard_is_in_jeopardy_then_lost_without_a_cell() {
     let mut cell = DevCell::start(None).expect("a cell");
     let client = connect(&cell, Duration::from_secs(8)).await;
     let guard = client.lock("orders/42").acquire().await.expect("free");

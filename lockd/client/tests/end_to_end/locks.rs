@@ -49,7 +49,7 @@ async fn ticket_verifies_and_matches_the_grant() {
 }
 
 #[tokio::test]
-async fn a_guard_that_is_dropped_gives_its_lock_to_the_first_waiter() {
+async fn dropped_guard_passes_its_lock_to_the_first_waiter() {
     let cell = DevCell::start(None).expect("a cell");
     let (a, b) = (connect(&cell).await, connect(&cell).await);
     let guard = a.lock("orders/42").acquire().await.expect("free");
@@ -94,7 +94,7 @@ async fn acquisitions_dropped_at_any_moment_leave_nothing_behind() {
 }
 
 #[tokio::test]
-async fn a_lock_that_is_broken_is_lost_to_its_holder_and_moves_on() {
+async fn broken_lock_is_lost_and_granted_again() {
     let cell = DevCell::start(None).expect("a cell");
     let (a, b) = (connect(&cell).await, operator(&cell).await);
     let guard = a.lock("orders/42").acquire().await.expect("free");

@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_come_out_in_order_in_payloads_that_fit_an_entry() {
+    fn commands_are_packed_into_entries_in_order() {
         let mut proposals = Proposals::default();
         let commands: Vec<Command> = (0..2000).map(open).collect();
         let mut taken = commands.iter().map(|command| proposals.push(ONE, command));

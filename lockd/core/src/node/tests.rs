@@ -298,7 +298,7 @@ fn leader_prunes_timers_of_finished_waits() {
 }
 
 #[test]
-fn a_broken_holder_is_told_before_any_later_renewal_is_answered() {
+fn holder_hears_of_a_break_before_its_next_renewal() {
     let (mut cell, leader) = Cell::led();
     let (mut holder, held) = cell.open(leader, 1);
     let token = granted(&cell.ask(&mut holder, acquire(held, 1, Wait::Try))).expect("free");
@@ -370,7 +370,7 @@ fn a_broken_holder_is_told_before_any_later_renewal_is_answered() {
 }
 
 #[test]
-fn questions_are_answered_by_the_leader_after_a_confirmation() {
+fn queries_wait_for_a_leadership_check() {
     let (mut cell, leader) = Cell::led();
     let (mut client, session) = cell.open(leader, 1);
     cell.ask(&mut client, acquire(session, 1, Wait::Try));

@@ -67,7 +67,7 @@ mod tests {
     use crate::client::ClientFrame;
 
     #[test]
-    fn exactly_the_variants_that_this_release_lacks_are_refused() {
+    fn exactly_the_unknown_variants_are_refused() {
         for head in [&[3, 1, 1, 0][..], &[4, 9]] {
             for variant in 0..20 {
                 let payload = [head, &[variant]].concat();

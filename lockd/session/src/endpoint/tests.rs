@@ -142,7 +142,7 @@ fn leader_is_found_despite_an_unreachable_address() {
 }
 
 #[test]
-fn a_redirect_to_the_leader_that_was_just_lost_is_not_followed() {
+fn redirect_to_the_just_lost_leader_is_ignored() {
     let mut core = core();
     core.served("b:1");
     core.lost("b:1");
@@ -237,7 +237,7 @@ fn forwarded_port_is_tried_before_members_after_a_loss() {
 }
 
 #[test]
-fn client_that_reaches_members_relays_only_as_a_last_resort() {
+fn relay_is_the_last_resort_if_members_are_reachable() {
     let mut core = core();
     core.connected("a:1");
     core.learned(1, ["a:1", "b:1", "c:1"].map(str::to_owned));
@@ -250,7 +250,7 @@ fn client_that_reaches_members_relays_only_as_a_last_resort() {
 }
 
 #[test]
-fn members_are_tried_first_after_a_leaderless_forwarded_port() {
+fn members_precede_a_leaderless_forwarded_port() {
     let mut core = redirected_outside(&["port:1"]);
     core.redirected("port:1", None);
     let plan = core.plan();

@@ -210,7 +210,7 @@ fn early_requests_are_sent_once_the_session_opens() {
 }
 
 #[test]
-fn nothing_but_the_answer_to_a_keep_alive_moves_the_deadline() {
+fn only_a_keep_alive_answer_moves_the_deadline() {
     let mut core = opened();
     give(&mut core, 1_000, submit(1, "a"));
     let outputs = give(&mut core, 5_000, granted(1, 1));
@@ -254,7 +254,7 @@ fn queued_acquisition_gets_its_grant_once() {
 }
 
 #[test]
-fn requests_beyond_the_window_wait_until_the_oldest_is_answered() {
+fn requests_beyond_the_window_wait_for_the_oldest() {
     let mut core = opened();
     let window = lockd_protocol::limits::SESSION_WINDOW;
     for n in 1..=window {
@@ -268,7 +268,7 @@ fn requests_beyond_the_window_wait_until_the_oldest_is_answered() {
 }
 
 #[test]
-fn a_request_refused_as_busy_is_sent_again_under_its_number() {
+fn busy_request_is_retried_under_the_same_number() {
     let mut core = opened();
     give(&mut core, 20, submit(1, "a"));
     let busy = Outcome::Refused(Refusal::Busy);

@@ -52,7 +52,7 @@ fn judge(attempts: &[Attempt], log: &[usize], has_two_primaries: bool) -> Judgem
 }
 
 #[test]
-fn a_lower_token_behind_a_higher_one_is_stale_without_any_answer() {
+fn unanswered_write_after_a_higher_token_is_stale() {
     let unknown = |token, sent| attempt(token, sent, Outcome::Failed("closed".into()));
     let attempts = [unknown(5, 10), unknown(8, 11)];
     assert_eq!(judge(&attempts, &[0, 1], false).violations, 0);

@@ -76,7 +76,7 @@ fn ending_session_cannot_be_renewed() {
 }
 
 #[test]
-fn a_session_that_was_to_be_closed_and_is_still_there_expires() {
+fn session_expires_if_its_close_has_no_effect() {
     let mut leases = leases();
     leases.mark_ending(SessionId(1));
     assert_eq!(expired(&mut leases, ms(1049)), []);

@@ -377,7 +377,7 @@ fn renewing_in_time_writes_nothing_into_the_log() {
 // Guards against the thundering herd of ZooKeeper's first lock recipe and of Consul, which wake all
 // waiters for one lock.
 #[test]
-fn of_ten_thousand_waiters_one_is_told_when_the_holder_dies() {
+fn holders_death_notifies_one_of_10_000_waiters() {
     const WAITERS: u64 = 10_000;
     const CONNECTIONS: u64 = 10;
     let (mut cell, leader) = Cell::led();

@@ -47,7 +47,7 @@ fn queueing_acquisition_is_batched_with_the_release() {
 }
 
 #[test]
-fn a_try_is_answered_at_once_and_a_lone_waiter_is_queued_soon() {
+fn batching_delays_no_try_and_a_lone_waiter_briefly() {
     let (mut cell, leader, mut client, [holder, trying, waiting]) = gathering();
     cell.ask(&mut client, acquire(holder, 1, Wait::Try));
     assert_eq!(

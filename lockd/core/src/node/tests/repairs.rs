@@ -60,7 +60,7 @@ fn turn(core: &mut Core, now: Time) -> Work {
 }
 
 #[test]
-fn the_next_snapshot_is_made_of_the_one_that_repaired_the_log() {
+fn next_snapshot_builds_on_the_repairing_one() {
     let cases = [
         (None, CompactFailure::Overtaken),
         (Some(snapshot(2)), CompactFailure::DamagedSnapshot),

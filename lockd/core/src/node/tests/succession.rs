@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_leader_is_indispensable_until_enough_others_have_caught_up() {
+fn leader_is_indispensable_until_others_catch_up() {
     let (mut cell, leader) = Cell::led();
     let is_indispensable = |cell: &Cell| cell.cores[&leader].is_indispensable();
     assert!(!is_indispensable(&cell));

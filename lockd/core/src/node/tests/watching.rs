@@ -158,7 +158,7 @@ fn watch_resumes_at_the_new_leader() {
 }
 
 #[test]
-fn a_node_that_loses_its_leadership_sends_its_watches_elsewhere() {
+fn deposed_leader_redirects_its_watches() {
     let (mut cell, leader) = Cell::led();
     let mut watcher = cell.connect(leader);
     let mut core = WatchCore::new(prefix(""));
@@ -348,7 +348,7 @@ fn paged_listing_reflects_concurrent_changes() {
 }
 
 #[test]
-fn more_watches_than_a_connection_may_have_are_refused_by_name() {
+fn watches_beyond_the_connection_limit_are_refused() {
     let (mut cell, leader) = Cell::led();
     let mut client = cell.connect(leader);
     let watch = |watch| ClientFrame::Watch {

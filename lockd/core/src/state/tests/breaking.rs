@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_break_tells_the_holder_and_moves_the_lock_when_it_lets_go() {
+fn broken_lock_moves_when_its_holder_releases_it() {
     let mut bench = Bench::new(3);
     let held = bench.hold(1, "a");
     let (waiter, _) = bench.acquire(2, "a", Wait::Forever);
@@ -24,7 +24,7 @@ fn a_break_tells_the_holder_and_moves_the_lock_when_it_lets_go() {
 }
 
 #[test]
-fn a_break_moves_the_lock_of_a_silent_holder_after_its_lease() {
+fn broken_lock_moves_after_a_silent_holders_lease() {
     let mut bench = Bench::new(3);
     let held = bench.hold(1, "a");
     let (waiter, _) = bench.acquire(2, "a", Wait::Forever);
@@ -73,7 +73,7 @@ fn a_holder_is_told_that_its_lock_is_gone_until_it_lets_go() {
 }
 
 #[test]
-fn a_break_at_once_moves_the_lock_at_once_and_raises_the_token() {
+fn immediate_break_moves_the_lock_to_a_higher_token() {
     let mut bench = Bench::new(3);
     bench.hold(1, "a");
     let (waiter, _) = bench.acquire(2, "a", Wait::Forever);

@@ -78,7 +78,7 @@ fn restore_without_a_pause_keeps_only_the_counters() {
 }
 
 #[test]
-fn a_backup_that_is_restored_again_gives_no_number_out_twice() {
+fn backup_restored_twice_reuses_no_number() {
     let mut bench = Bench::new(2);
     bench.hold(1, "a");
     let restored = |state: &State, now: u64| {

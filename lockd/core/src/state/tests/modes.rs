@@ -191,7 +191,7 @@ fn barging_skips_the_queue_only_if_the_lock_has_room() {
 }
 
 #[test]
-fn a_lock_stays_closed_for_a_while_after_its_holder_expired() {
+fn lock_stays_closed_for_its_delay_after_an_expiry() {
     let mut bench = Bench::new(3);
     let delay = Millis(5_000);
     let held = bench.hold_as(

@@ -180,7 +180,7 @@ fn give_up(order: &[Step], wanted: &Acquire) {
 // etcd-io/etcd#10111 and vitessio/vitess#8309: an acquisition that was cancelled counted as a
 // success, or left its key behind.
 #[test]
-fn a_wait_that_is_given_up_at_any_moment_leaves_neither_an_orphan_nor_a_hole() {
+fn abandoned_wait_leaves_no_orphan_and_no_gap() {
     let mut found = Vec::new();
     orders(&mut Vec::new(), &STEPS, &mut found);
     assert_eq!(found.len(), 5040 / 2);
@@ -461,7 +461,7 @@ fn arbitrary_client_numbers_crash_no_node() {
 // Guards against the thundering herd of services that wake all waiters, such as ZooKeeper's first
 // lock recipe and Consul.
 #[test]
-fn of_ten_thousand_waiters_one_is_woken_when_the_holder_dies() {
+fn holders_death_wakes_one_of_10_000_waiters() {
     let mut state = State::default();
     state.begin_leadership(leadership(1));
     let mut effects = Vec::new();

@@ -84,7 +84,7 @@ fn a_retried_acquisition_gets_the_grant_it_already_has() {
 }
 
 #[test]
-fn a_late_copy_of_an_acquisition_that_is_over_acquires_nothing() {
+fn late_copy_of_an_ended_acquisition_has_no_effect() {
     let mut bench = Bench::new(1);
     let held = bench.hold(1, "a");
     bench.release(1, held);
@@ -115,7 +115,7 @@ fn late_copy_of_a_cancelled_wait_does_not_requeue() {
 }
 
 #[test]
-fn cancelling_at_the_moment_of_the_grant_gives_the_lock_back() {
+fn cancel_that_races_the_grant_releases_the_lock() {
     let mut bench = Bench::new(3);
     let held = bench.hold(1, "a");
     let (second, _) = bench.acquire(2, "a", Wait::Forever);
@@ -332,7 +332,7 @@ fn tokens_that_are_used_up_refuse_and_leave_no_orphan() {
 }
 
 #[test]
-fn acknowledged_answers_are_forgotten_so_that_memory_stays_flat() {
+fn acknowledged_answers_are_forgotten() {
     let mut bench = Bench::new(1);
     let mut sequence = 0;
     let size = |bench: &Bench| bench.state.encode().map(|chunk| chunk.len()).sum::<usize>();
