@@ -50,7 +50,7 @@ pub struct ScaleArgs {
     #[arg(long, default_value_t = 100_000,
           value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     pub sessions: u64,
-    /// Connections that carry the sessions; as many as sessions for a crowd of separate clients.
+    /// Connections that carry the sessions; as many as sessions to simulate separate clients.
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     pub connections: u64,
     /// TTL of the sessions, each of which is renewed three times in it.

@@ -26,6 +26,6 @@ counted! {
     DiskDamage = "disk damage",
     DiskError = "an operation of a disk fails",
     ClockSlew = "a clock is slewed by 10 %",
-    DiskSetBack = "disk set back",
+    DiskRollback = "disk set back",
     HandOver = "a leader hands over and stops",
 }

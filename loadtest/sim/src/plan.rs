@@ -133,7 +133,7 @@ impl Plan {
                 dice.pick(&[300, 700, 1_500, 4_000]) * MS
             },
             weights: weigh(|kind| match kind {
-                Kind::ClockSlew | Kind::DiskSetBack | Kind::HandOver => 0,
+                Kind::ClockSlew | Kind::DiskRollback | Kind::HandOver => 0,
                 _ => dice.pick(&[0, 0, 1, 1, 4]),
             }),
             flap_every: if dice.per_mille(120) { ttl / 2 } else { 0 },
@@ -207,7 +207,7 @@ impl Plan {
     /// Enables disk rollbacks for some seeds, and leaves the other runs unchanged.
     pub(super) fn draw_rollbacks(&mut self, seed: u64) {
         if seed % 16 == 15 {
-            self.weights[Kind::DiskSetBack as usize] = 20;
+            self.weights[Kind::DiskRollback as usize] = 20;
         }
     }
 
@@ -225,7 +225,7 @@ impl Plan {
         if seed >= SMALL_CELLS_FROM_SEED && matches!(seed % 13, 1 | 2) {
             self.nodes = (seed % 13) as usize;
             self.weights[Kind::DiskDamage as usize] = 0;
-            self.weights[Kind::DiskSetBack as usize] = 0;
+            self.weights[Kind::DiskRollback as usize] = 0;
             self.weights[Kind::MembershipChange as usize] = 4;
         }
     }

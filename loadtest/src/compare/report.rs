@@ -13,7 +13,7 @@ use crate::run::choice::Needs;
 use crate::run::latency::milliseconds;
 use crate::run::report::{OpenLoop, Report, several};
 use crate::run::scene::route::{Route, RouteSummary};
-use crate::run::scene::special::Figure;
+use crate::run::scene::special::NamedValue;
 use crate::run::workload::Workload;
 
 /// The version of the JSON report's schema. Under the same version, fields may be added but never
@@ -242,10 +242,10 @@ fn write_table(f: &mut fmt::Formatter<'_>, rows: &[Row]) -> fmt::Result {
         return writes::write_table(f, rows);
     }
     writeln!(f, "{}, {clients}", first.workload.name())?;
-    let figures = rows.iter().map(|row| row.median().map(Report::figures));
-    let figures: Vec<Vec<Figure>> = figures.map(Option::unwrap_or_default).collect();
-    if figures.iter().any(|figures| !figures.is_empty()) {
-        write_figures(f, rows, &figures)?;
+    let metrics = rows.iter().map(|row| row.median().map(Report::metrics));
+    let metrics: Vec<Vec<NamedValue>> = metrics.map(Option::unwrap_or_default).collect();
+    if metrics.iter().any(|metrics| !metrics.is_empty()) {
+        write_metrics(f, rows, &metrics)?;
         return writeln!(f);
     }
     let contended = first.workload.is_contended();
@@ -290,15 +290,19 @@ fn write_table(f: &mut fmt::Formatter<'_>, rows: &[Row]) -> fmt::Result {
 }
 
 /// Writes the rows of a workload that has its own metrics.
-fn write_figures(f: &mut fmt::Formatter<'_>, rows: &[Row], figures: &[Vec<Figure>]) -> fmt::Result {
-    let names: Vec<&str> = figures
+fn write_metrics(
+    f: &mut fmt::Formatter<'_>,
+    rows: &[Row],
+    metrics: &[Vec<NamedValue>],
+) -> fmt::Result {
+    let names: Vec<&str> = metrics
         .iter()
-        .max_by_key(|figures| figures.len())
-        .map_or_else(Vec::new, |figures| {
-            figures.iter().map(|it| it.name).collect()
+        .max_by_key(|metrics| metrics.len())
+        .map_or_else(Vec::new, |metrics| {
+            metrics.iter().map(|it| it.name).collect()
         });
     let width = |column: usize| {
-        let values = figures
+        let values = metrics
             .iter()
             .filter_map(|row| Some(row.get(column)?.value.len()));
         values.chain([names[column].len()]).max().unwrap_or(0)
@@ -308,11 +312,11 @@ fn write_figures(f: &mut fmt::Formatter<'_>, rows: &[Row], figures: &[Vec<Figure
         write!(f, "  {name:<width$}", width = width(column))?;
     }
     writeln!(f)?;
-    for (row, figures) in rows.iter().zip(figures) {
-        if !figures.is_empty() {
+    for (row, metrics) in rows.iter().zip(metrics) {
+        if !metrics.is_empty() {
             write!(f, "  {:<20}", row.peer.name())?;
-            for (column, figure) in figures.iter().enumerate() {
-                write!(f, "  {:<width$}", figure.value, width = width(column))?;
+            for (column, metric) in metrics.iter().enumerate() {
+                write!(f, "  {:<width$}", metric.value, width = width(column))?;
             }
             writeln!(f)?;
         }

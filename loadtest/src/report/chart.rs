@@ -317,7 +317,7 @@ impl Plot {
 pub struct Bar {
     pub name: String,
     /// The text of the value that is printed after the bar.
-    pub figure: String,
+    pub label: String,
     /// Length, colour and tooltip of each segment.
     pub parts: Vec<(f64, usize, String)>,
 }
@@ -379,7 +379,7 @@ fn draw_bar(bar: &Bar, top: f64, unit: f64) -> Markup {
                 rect class=(colour(style)) x=(at(x)) y=(at(top + 4.0)) width=(at(width))
                     height=(at(BAR - 8.0)) { title { (title) } }
             }
-            text x=(at(x + 6.0)) y=(at(middle)) { (bar.figure) }
+            text x=(at(x + 6.0)) y=(at(middle)) { (bar.label) }
         }
     }
 }
@@ -488,7 +488,7 @@ mod tests {
     fn stacked_bars_are_scaled_to_the_longest() {
         let bar = |name: &str, parts: &[f64]| Bar {
             name: name.to_owned(),
-            figure: "n".to_owned(),
+            label: "n".to_owned(),
             parts: parts.iter().map(|it| (*it, 0, String::new())).collect(),
         };
         let bars = Bars {

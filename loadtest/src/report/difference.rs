@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::results::{Figure, Key, Measured, Results};
+use super::results::{Key, Measured, Results, Spread};
 use super::threshold::{Metric, Threshold, change};
 
 /// An exceeded threshold: a metric that regressed by too much.
@@ -95,8 +95,8 @@ impl<'a> Difference<'a> {
             for threshold in thresholds {
                 let metric = threshold.metric;
                 let key = before.key.clone();
-                let figures = metric.of(before).zip(metric.of(after));
-                let Some((from, to)) = figures else {
+                let spreads = metric.of(before).zip(metric.of(after));
+                let Some((from, to)) = spreads else {
                     return Err(CannotCompare::Unknown { key, metric });
                 };
                 if threshold.is_passed(from.median, to.median) {
@@ -159,10 +159,10 @@ impl fmt::Display for Difference<'_> {
 fn write_line(
     f: &mut fmt::Formatter<'_>,
     metric: Metric,
-    from: Option<Figure>,
-    to: Option<Figure>,
+    from: Option<Spread>,
+    to: Option<Spread>,
 ) -> fmt::Result {
-    let text = |figure: Option<Figure>| figure.map_or("unknown".to_owned(), |it| it.to_string());
+    let text = |spread: Option<Spread>| spread.map_or("unknown".to_owned(), |it| it.to_string());
     let moved = match (from, to) {
         (Some(from), Some(to)) => {
             let overlap = from.min <= to.max && to.min <= from.max;
@@ -180,7 +180,7 @@ fn write_line(
     )
 }
 
-impl fmt::Display for Figure {
+impl fmt::Display for Spread {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let digits = match self.median.abs() {
             median if median < 10.0 => 2,
@@ -218,8 +218,8 @@ impl fmt::Display for Overview<'_> {
         for measured in &self.0.measured {
             writeln!(f, "{} ({})", measured.key, rounds(measured))?;
             for metric in Metric::ALL {
-                let figure = metric.of(measured);
-                let text = figure.map_or("unknown".to_owned(), |it| it.to_string());
+                let spread = metric.of(measured);
+                let text = spread.map_or("unknown".to_owned(), |it| it.to_string());
                 writeln!(f, "  {:<18} {text:>28}", metric.describe())?;
             }
             writeln!(f)?;

@@ -10,7 +10,7 @@ use super::plots;
 use super::results::{self, Measured, Results};
 use crate::run::latency::milliseconds;
 use crate::run::report::Report;
-use crate::run::scene::special::Figure;
+use crate::run::scene::special::NamedValue;
 
 /// The content security policy, which forbids the page to load anything, even if a name in a result
 /// contains markup.
@@ -104,13 +104,13 @@ fn verdict(results: &Results) -> Markup {
         @if saturated > 0 {
             p.warn {
                 "In " (count(saturated, "round")) " the load generator itself was saturated: their \
-                 figures are its own."
+                 results describe the load generator."
             }
         }
         @if busiest > 0.3 {
             p.warn {
                 (format!("{busiest:.2}")) " cores were busy with other work: above 0.3, the \
-                 figures say little."
+                 results say little."
             }
         }
         @for (key, why) in &results.missing { p.warn { (key) ": not measured: " (why) } }
@@ -136,8 +136,8 @@ fn section(results: &Results, workload: &str) -> Markup {
             h2 { (workload) }
             div.plots { @for plot in plots { (plot) } }
             div.wide {
-                @if measured.iter().any(|it| !figures(it).is_empty()) {
-                    (table_of_figures(&measured))
+                @if measured.iter().any(|it| !metrics(it).is_empty()) {
+                    (table_of_metrics(&measured))
                 } @else { (table(&measured)) }
             }
         }
@@ -145,21 +145,21 @@ fn section(results: &Results, workload: &str) -> Markup {
 }
 
 /// Returns the workload-specific metrics of the median round.
-fn figures(measured: &Measured) -> Vec<Figure> {
+fn metrics(measured: &Measured) -> Vec<NamedValue> {
     measured
         .median_round()
-        .map_or_else(Vec::new, Report::figures)
+        .map_or_else(Vec::new, Report::metrics)
 }
 
-fn table_of_figures(measured: &[&Measured]) -> Markup {
-    let names = measured.iter().map(|it| figures(it));
+fn table_of_metrics(measured: &[&Measured]) -> Markup {
+    let names = measured.iter().map(|it| metrics(it));
     let names = names.max_by_key(Vec::len).unwrap_or_default();
     html! {
         table {
             thead {
                 tr {
                     th { "" } th { "clients" }
-                    @for figure in &names { th { (figure.name) } }
+                    @for metric in &names { th { (metric.name) } }
                     th.text { "notes" }
                 }
             }
@@ -168,7 +168,7 @@ fn table_of_figures(measured: &[&Measured]) -> Markup {
                     tr {
                         th { (measured.key.driver) }
                         td { (measured.key.clients) }
-                        @for figure in figures(measured) { td { (figure.value) } }
+                        @for metric in metrics(measured) { td { (metric.value) } }
                         td.text { @for note in notes(measured) { div { (note) } } }
                     }
                 }
@@ -200,17 +200,17 @@ fn table(measured: &[&Measured]) -> Markup {
 
 fn row(measured: &Measured, has_notes: bool) -> Markup {
     let latency = |of: fn(&Report) -> f64| {
-        let figure = measured.figure(|round| Some(of(round)));
-        spread(figure, milliseconds)
+        let spread = measured.spread(|round| Some(of(round)));
+        with_range(spread, milliseconds)
     };
     let cpu = |of: fn(&Report) -> Option<f64>| {
         measured
-            .figure(of)
+            .spread(of)
             .map_or("?".to_owned(), |it| format!("{:.1}", it.median))
     };
-    let bytes = measured.figure(|it| it.memory_bytes.servers.map(|bytes| bytes as f64));
-    let jain = measured.figure(|it| Some(it.fairness_jain));
-    let wait = measured.figure(|it| Some(it.worst_client_gap_ms * 1e3));
+    let bytes = measured.spread(|it| it.memory_bytes.servers.map(|bytes| bytes as f64));
+    let jain = measured.spread(|it| Some(it.fairness_jain));
+    let wait = measured.spread(|it| Some(it.worst_client_gap_ms * 1e3));
     html! {
         tr {
             th {
@@ -219,7 +219,7 @@ fn row(measured: &Measured, has_notes: bool) -> Markup {
                 @if let Some(place) = &measured.grant_is_in { small { (place) } }
             }
             td { (measured.key.clients) }
-            td { (spread(measured.figure(|it| Some(it.cycles_per_s)), short)) }
+            td { (with_range(measured.spread(|it| Some(it.cycles_per_s)), short)) }
             td { (latency(|it| it.acquire_us.p50)) }
             td { (latency(|it| it.acquire_us.p99)) }
             td { (latency(|it| it.acquire_us.p999)) }
@@ -234,18 +234,18 @@ fn row(measured: &Measured, has_notes: bool) -> Markup {
                     small { (round.cycles_per_client.min) " – " (round.cycles_per_client.max) }
                 }
             }
-            td { (spread(wait, milliseconds)) }
+            td { (with_range(wait, milliseconds)) }
             @if has_notes { td.text { @for note in notes(measured) { div { (note) } } } }
         }
     }
 }
 
 /// Renders a median, and its range if the rounds differ.
-fn spread(figure: Option<results::Figure>, text: impl Fn(f64) -> String) -> Markup {
+fn with_range(spread: Option<results::Spread>, text: impl Fn(f64) -> String) -> Markup {
     html! {
-        @if let Some(figure) = figure {
-            (text(figure.median))
-            @if figure.min < figure.max { small { (text(figure.min)) " – " (text(figure.max)) } }
+        @if let Some(spread) = spread {
+            (text(spread.median))
+            @if spread.min < spread.max { small { (text(spread.min)) " – " (text(spread.max)) } }
         }
     }
 }
@@ -291,7 +291,7 @@ fn notes(measured: &Measured) -> Vec<String> {
     if measured.rounds.iter().any(|it| it.generator.saturated) {
         notes.push("generator saturated".to_owned());
     }
-    let handovers = measured.figure(|it| Some(it.handovers_per_s));
+    let handovers = measured.spread(|it| Some(it.handovers_per_s));
     if let Some(handovers) = handovers.filter(|it| it.median > 0.0) {
         notes.push(format!("{} handovers/s", short(handovers.median)));
     }
@@ -366,7 +366,7 @@ fn reading() -> Markup {
                  also if they had to wait for a client."
             }
             p {
-                "Figures are medians over the rounds, with the lowest and the highest. Fairness is \
+                "Values are medians over the rounds, with the lowest and the highest. Fairness is \
                  Jain's index of the clients' cycles: 1 if all had as many; below it, the fewest \
                  and the most cycles of a client. The longest wait is the longest time that any \
                  one client went without a grant. No durable lock is granted faster than the disk \

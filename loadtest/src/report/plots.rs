@@ -3,7 +3,7 @@
 use maud::Markup;
 
 use super::chart::{Axis, Bar, Bars, Line, Mark, Plot, Point, short};
-use super::results::{Figure, Measured, Results};
+use super::results::{Measured, Results, Spread};
 use crate::run::interval::Interval;
 use crate::run::latency::milliseconds;
 use crate::run::report::{Report, several};
@@ -68,8 +68,8 @@ fn name(measured: &Measured) -> String {
 
 fn throughput(measured: &[(usize, &Measured)]) -> Markup {
     let bar = |(style, measured): &(usize, &Measured)| {
-        let cycles = measured.figure(|it| Some(it.cycles_per_s));
-        let cycles = cycles.unwrap_or(Figure {
+        let cycles = measured.spread(|it| Some(it.cycles_per_s));
+        let cycles = cycles.unwrap_or(Spread {
             median: 0.0,
             min: 0.0,
             max: 0.0,
@@ -77,7 +77,7 @@ fn throughput(measured: &[(usize, &Measured)]) -> Markup {
         let title = range(cycles, "cycles/s", short);
         Bar {
             name: name(measured),
-            figure: short(cycles.median),
+            label: short(cycles.median),
             parts: vec![(cycles.median, *style, title)],
         }
     };
@@ -90,10 +90,10 @@ fn throughput(measured: &[(usize, &Measured)]) -> Markup {
 }
 
 /// Formats a median with its range.
-fn range(figure: Figure, unit: &str, text: impl Fn(f64) -> String) -> String {
-    let median = text(figure.median);
-    let (min, max) = (text(figure.min), text(figure.max));
-    match figure.min < figure.max {
+fn range(spread: Spread, unit: &str, text: impl Fn(f64) -> String) -> String {
+    let median = text(spread.median);
+    let (min, max) = (text(spread.min), text(spread.max));
+    match spread.min < spread.max {
         true => format!("{median} {unit} ({min} – {max})"),
         false => format!("{median} {unit}"),
     }
@@ -105,7 +105,7 @@ fn against_clients(measured: &[(usize, &Measured)], clients: &[u64]) -> Vec<Mark
         Axis::with_ticks("clients", ticks.collect())
     };
     // A round without grants has no latency, and zero does not fit a logarithmic axis.
-    let known = |it: &Report, figure: f64| (it.cycles > 0).then_some(figure);
+    let known = |it: &Report, value: f64| (it.cycles > 0).then_some(value);
     let latency = |it: &Report, us: f64| known(it, us / 1e3);
     let throughput = lines(measured, "cycles/s", |it| known(it, it.cycles_per_s));
     let p50 = lines(measured, "ms", |it| latency(it, it.acquire_us.p50));
@@ -156,17 +156,17 @@ fn lines(
 ) -> Vec<Line> {
     let mut lines: Vec<Line> = Vec::new();
     for (style, measured) in measured {
-        let Some(figure) = measured.figure(&of) else {
+        let Some(spread) = measured.spread(&of) else {
             continue;
         };
         let clients = measured.key.clients;
         let point = Point {
             x: clients as f64,
-            y: figure.median,
-            range: (figure.min < figure.max).then_some((figure.min, figure.max)),
+            y: spread.median,
+            range: (spread.min < spread.max).then_some((spread.min, spread.max)),
             title: format!(
                 "{} with {}",
-                range(figure, unit, short),
+                range(spread, unit, short),
                 several(clients, "client")
             ),
         };
@@ -254,23 +254,23 @@ fn cpu(measured: &[(usize, &Measured)], clients: u64) -> Markup {
         round.is_some_and(|round| round.cycles > 0)
     };
     let bar = |(_, measured): &(usize, &Measured)| {
-        let servers = measured.figure(|it| it.cpu_us_per_cycle.servers);
-        let client = measured.figure(|it| Some(it.cpu_us_per_cycle.client));
+        let servers = measured.spread(|it| it.cpu_us_per_cycle.servers);
+        let client = measured.spread(|it| Some(it.cpu_us_per_cycle.client));
         let mut parts = Vec::new();
-        for (style, (figure, who)) in [(servers, "servers"), (client, "clients")]
+        for (style, (spread, who)) in [(servers, "servers"), (client, "clients")]
             .iter()
             .enumerate()
         {
-            if let Some(figure) = figure {
-                let title = format!("{who}: {}", range(*figure, "µs", short));
-                parts.push((figure.median, style, title));
+            if let Some(spread) = spread {
+                let title = format!("{who}: {}", range(*spread, "µs", short));
+                parts.push((spread.median, style, title));
             }
         }
         let sum: f64 = parts.iter().map(|(length, ..)| length).sum();
         let known = if servers.is_some() { "" } else { " + ?" };
         Bar {
             name: name(measured),
-            figure: format!("{}{known}", short(sum)),
+            label: format!("{}{known}", short(sum)),
             parts,
         }
     };

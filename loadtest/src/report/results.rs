@@ -115,7 +115,7 @@ pub struct Measured {
 
 /// A metric summarized over several rounds.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Figure {
+pub struct Spread {
     /// The metric's median over the rounds; the lower middle value if their number is even.
     pub median: f64,
     pub min: f64,
@@ -359,11 +359,11 @@ impl Settings {
 
 impl Measured {
     /// Summarizes a metric over the rounds that have it.
-    pub fn figure(&self, of: impl Fn(&Report) -> Option<f64>) -> Option<Figure> {
+    pub fn spread(&self, of: impl Fn(&Report) -> Option<f64>) -> Option<Spread> {
         let mut values: Vec<f64> = self.rounds.iter().filter_map(of).collect();
         values.sort_by(f64::total_cmp);
         let (min, max) = (*values.first()?, *values.last()?);
-        Some(Figure {
+        Some(Spread {
             median: values[(values.len() - 1) / 2],
             min,
             max,
@@ -503,14 +503,14 @@ pub(crate) mod tests {
     #[test]
     fn spread_has_the_median_and_range_of_the_rounds() {
         let cycles = |throughputs: &[f64]| {
-            let figure = measured("lockd", throughputs).figure(|it| Some(it.cycles_per_s));
-            let figure = figure.unwrap();
-            (figure.median, figure.min, figure.max)
+            let spread = measured("lockd", throughputs).spread(|it| Some(it.cycles_per_s));
+            let spread = spread.unwrap();
+            (spread.median, spread.min, spread.max)
         };
         assert_eq!(cycles(&[30.0, 10.0, 20.0]), (20.0, 10.0, 30.0));
         assert_eq!(cycles(&[30.0, 10.0]), (10.0, 10.0, 30.0));
         let median = measured("lockd", &[30.0, 10.0, 20.0]);
         assert_eq!(median.median_round().unwrap().cycles_per_s, 20.0);
-        assert_eq!(median.figure(|_| None), None);
+        assert_eq!(median.spread(|_| None), None);
     }
 }

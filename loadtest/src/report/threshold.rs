@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use super::results::{Figure, Measured};
+use super::results::{Measured, Spread};
 use crate::run::report::Report;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,8 +63,8 @@ impl Metric {
 
     /// Summarizes the metric over the rounds, in its display unit. Returns `None` if it is unknown.
     #[must_use]
-    pub fn of(self, measured: &Measured) -> Option<Figure> {
-        measured.figure(|round| self.of_round(round))
+    pub fn of(self, measured: &Measured) -> Option<Spread> {
+        measured.spread(|round| self.of_round(round))
     }
 
     fn of_round(self, round: &Report) -> Option<f64> {

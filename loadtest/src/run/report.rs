@@ -13,7 +13,7 @@ use super::interval::Interval;
 use super::latency::{Latency, Quantile};
 use super::measure::Fault;
 use super::scene::route::RouteSummary;
-use super::scene::special::{Figure, Special};
+use super::scene::special::{NamedValue, Special};
 use super::spending::{Cpu, ServerCpu};
 use super::surge::Surge;
 use crate::bench::peer::Peer;
@@ -256,19 +256,19 @@ impl Report {
 
     /// Returns the workload-specific metrics.
     #[must_use]
-    pub fn figures(&self) -> Vec<Figure> {
+    pub fn metrics(&self) -> Vec<NamedValue> {
         let Some(special) = &self.special else {
             return Vec::new();
         };
-        let mut figures = special.figures();
-        let figure = |name, value| Figure { name, value };
+        let mut metrics = special.metrics();
+        let metric = |name, value| NamedValue { name, value };
         if matches!(special, Special::FencedWrites(_)) {
-            figures.insert(0, figure("cycles/s", format!("{:.0}", self.cycles_per_s)));
+            metrics.insert(0, metric("cycles/s", format!("{:.0}", self.cycles_per_s)));
         }
         if let Some(bytes) = self.memory_bytes.servers {
-            figures.push(figure("memory", text::mib(bytes)));
+            metrics.push(metric("memory", text::mib(bytes)));
         }
-        figures
+        metrics
     }
 
     /// Describes why the workload failed, if it did.

@@ -21,7 +21,7 @@ const PATIENCE: Duration = Duration::from_secs(120);
 const CONNECTING_MAX: usize = 64;
 
 /// With at least this many connections, the clients share threads instead of having one each.
-const CROWD: u64 = 100;
+const SHARED_THREADS_FROM: u64 = 100;
 
 /// An error while filling the cell with sessions and locks.
 #[derive(Debug, thiserror::Error)]
@@ -101,7 +101,7 @@ impl Population {
         let mut tasks = JoinSet::new();
         let background = match asked.connections {
             // One machine simulates all clients, and cannot afford a thread for each.
-            CROWD.. => Background::CallersRuntime,
+            SHARED_THREADS_FROM.. => Background::CallersRuntime,
             _ => Background::OwnThread,
         };
         let (threads, handle) = Threads::start()?;

@@ -15,12 +15,12 @@ use crate::error::{ConfigError, ConnectError};
 /// A client's TLS identity, shared by all of its connections.
 pub(crate) struct Identity {
     transport: Arc<TransportConfig>,
-    shown: Mutex<Shown>,
+    loaded: Mutex<Loaded>,
 }
 
 /// The client's most recently loaded certificates and key, and the TLS configurations built from
 /// them.
-struct Shown {
+struct Loaded {
     ca: Vec<u8>,
     certificate: Vec<u8>,
     key: Vec<u8>,
@@ -38,8 +38,8 @@ impl Identity {
         transport: TransportConfig,
     ) -> Result<Identity, ConnectError> {
         let transport = Arc::new(transport);
-        let shown = Mutex::new(Shown::new(config, &transport)?);
-        Ok(Identity { transport, shown })
+        let loaded = Mutex::new(Loaded::new(config, &transport)?);
+        Ok(Identity { transport, loaded })
     }
 
     /// Returns the QUIC configuration for the next connection.
@@ -59,19 +59,22 @@ impl Identity {
     /// sessions can still be resumed.
     pub(crate) fn reload(&self, config: &ClientConfig) -> Result<(), ConnectError> {
         if !self.lock().is_of(config) {
-            let shown = Shown::new(config, &self.transport)?;
-            *self.lock() = shown;
+            let loaded = Loaded::new(config, &self.transport)?;
+            *self.lock() = loaded;
         }
         Ok(())
     }
 
-    fn lock(&self) -> MutexGuard<'_, Shown> {
-        self.shown.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Loaded> {
+        self.loaded.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Shown {
-    fn new(config: &ClientConfig, transport: &Arc<TransportConfig>) -> Result<Shown, ConnectError> {
+impl Loaded {
+    fn new(
+        config: &ClientConfig,
+        transport: &Arc<TransportConfig>,
+    ) -> Result<Loaded, ConnectError> {
         let tls = tls(config)?;
         let mut tcp = tls.clone();
         tcp.resumption = Resumption::in_memory_sessions(1);
@@ -82,7 +85,7 @@ impl Shown {
         })?;
         let mut quic = quinn::ClientConfig::new(Arc::new(crypto));
         quic.transport_config(Arc::clone(transport));
-        Ok(Shown {
+        Ok(Loaded {
             ca: config.ca.clone(),
             certificate: config.certificate.clone(),
             key: config.key.clone(),
@@ -149,7 +152,7 @@ mod tests {
         let mut elsewhere = client.clone();
         elsewhere.nodes = vec!["127.0.0.1:1".to_owned()];
         identity.reload(&elsewhere).unwrap();
-        assert_eq!(place(), before, "nothing was made anew");
+        assert_eq!(place(), before, "nothing was rebuilt");
         identity.reload(&gateway).unwrap();
         assert_ne!(place(), before);
     }

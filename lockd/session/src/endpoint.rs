@@ -74,7 +74,7 @@ impl Plan {
 
 /// Whether this client can reach the nodes at the addresses in the cell's member list.
 #[derive(Debug, PartialEq, Eq)]
-enum Place {
+enum Reachability {
     /// The client has not yet connected to any node, so it does not know whether the members'
     /// addresses are reachable.
     Unknown,
@@ -98,7 +98,7 @@ pub struct EndpointCore {
     epoch: u32,
     /// The node addresses in the latest member list that the client received.
     members: Vec<String>,
-    place: Place,
+    reachability: Reachability,
     first: usize,
     leader: Option<String>,
     /// The leader named in the last redirect. `overtaken` counts how often another node answered
@@ -134,7 +134,7 @@ impl EndpointCore {
             nodes,
             epoch: 0,
             members: Vec::new(),
-            place: Place::Unknown,
+            reachability: Reachability::Unknown,
             first,
             leader: None,
             named: None,
@@ -170,7 +170,8 @@ impl EndpointCore {
         if self.overtaken > 0 {
             others.sort_by_key(|address| self.is_met(address));
         }
-        let is_outside = matches!(self.place, Place::Outside(_)) && !self.members.is_empty();
+        let is_outside =
+            matches!(self.reachability, Reachability::Outside(_)) && !self.members.is_empty();
         let entrances = if is_outside {
             self.configured.clone()
         } else {
@@ -213,9 +214,11 @@ impl EndpointCore {
 
     /// Records that the client can reach nodes directly if the address at which it last connected
     /// is in the member list.
-    fn find_place(&mut self) {
-        if matches!(&self.place, Place::Outside(address) if self.members.contains(address)) {
-            self.place = Place::Inside;
+    fn update_reachability(&mut self) {
+        if let Reachability::Outside(address) = &self.reachability
+            && self.members.contains(address)
+        {
+            self.reachability = Reachability::Inside;
         }
     }
 
@@ -242,7 +245,7 @@ impl EndpointCore {
         self.epoch = epoch;
         let first = self.nodes.get(self.first).cloned();
         self.members = members.into_iter().take(LEARNED_MAX).collect();
-        self.find_place();
+        self.update_reachability();
         self.nodes.clone_from(&self.members);
         for node in &self.configured {
             if !self.nodes.contains(node) {
@@ -271,9 +274,9 @@ impl EndpointCore {
     /// Records that the node at `address` has accepted this client's connection.
     pub fn connected(&mut self, address: &str) {
         self.serving = false;
-        if self.place != Place::Inside {
-            self.place = Place::Outside(address.to_owned());
-            self.find_place();
+        if self.reachability != Reachability::Inside {
+            self.reachability = Reachability::Outside(address.to_owned());
+            self.update_reachability();
         }
         if self.leader.is_some() && self.leader.as_deref() != Some(address) {
             self.overtaken = self.overtaken.saturating_add(1);

@@ -1,4 +1,4 @@
-// What the programs here share: the ticket of a holder, and that of its successor.
+// Shared by these programs: the ticket of a lock holder, and that of its successor.
 
 import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';

@@ -69,7 +69,7 @@ impl World {
             Kind::DiskDamage => self.damage_disk(node, soon),
             Kind::DiskError => self.fail_disk(node),
             Kind::ClockSlew => self.slew_clock(node, client),
-            Kind::DiskSetBack => self.roll_disk_back(node, soon),
+            Kind::DiskRollback => self.roll_disk_back(node, soon),
             Kind::HandOver => self.hand_over(soon),
         }
         Ok(())

@@ -78,8 +78,8 @@ fn write_ratios(f: &mut fmt::Formatter<'_>, fenced: &Row, rows: &[Row]) -> fmt::
     if !ratios.is_empty() {
         writeln!(f, "    {:<18} {}", "against unfenced", ratios.join(", "))?;
     }
-    for figure in round.special.iter().flat_map(Special::figures) {
-        writeln!(f, "    {:<18} {}", figure.name, figure.value)?;
+    for metric in round.special.iter().flat_map(Special::metrics) {
+        writeln!(f, "    {:<18} {}", metric.name, metric.value)?;
     }
     Ok(())
 }

@@ -14,8 +14,8 @@ impl fmt::Display for Report {
         if let Some(route) = &self.route {
             writeln!(f, "  data in     {route}")?;
         }
-        for figure in self.special.iter().flat_map(Special::figures) {
-            writeln!(f, "  {:<11} {}", figure.name, figure.value)?;
+        for metric in self.special.iter().flat_map(Special::metrics) {
+            writeln!(f, "  {:<11} {}", metric.name, metric.value)?;
         }
         if self.has_cycles() {
             self.write_cycles(f)?;
@@ -95,7 +95,7 @@ impl Report {
         if self.generator.saturated {
             writeln!(
                 f,
-                "  SATURATED   the load generator itself ({:.2} cores{}): these are its figures, \
+                "  SATURATED   the load generator itself ({:.2} cores{}): these are its results, \
                  not the service's",
                 self.generator.cores,
                 self.generator.lag_us.map_or(String::new(), |lag| format!(

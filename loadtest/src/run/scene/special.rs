@@ -24,7 +24,7 @@ pub enum Special {
 
 /// A named metric, formatted for display.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Figure {
+pub struct NamedValue {
     pub name: &'static str,
     pub value: String,
 }
@@ -32,9 +32,9 @@ pub struct Figure {
 impl Special {
     /// Returns the metrics, in a fixed order for each workload.
     #[must_use]
-    pub fn figures(&self) -> Vec<Figure> {
-        let figure = |(name, value)| Figure { name, value };
-        let figures = match self {
+    pub fn metrics(&self) -> Vec<NamedValue> {
+        let metric = |(name, value)| NamedValue { name, value };
+        let metrics = match self {
             Special::SessionSoak(soak) => vec![
                 ("renewals/s", format!("{:.0}", soak.renewals_per_s)),
                 ("CPU/renewal", cpu(soak.cpu_us_per_renewal)),
@@ -57,7 +57,7 @@ impl Special {
                 ("plain write", rate(writes.plain)),
             ],
         };
-        figures.into_iter().map(figure).collect()
+        metrics.into_iter().map(metric).collect()
     }
 
     /// Describes why the workload failed, if it did.
@@ -138,7 +138,7 @@ pub(crate) mod tests {
         let json = serde_json::to_value(soak()).unwrap();
         assert_eq!(json["session_soak"]["cpu_us_per_renewal"]["servers"], 12.0);
         let read: Special = serde_json::from_value(json).unwrap();
-        assert_eq!(read.figures(), soak().figures());
+        assert_eq!(read.metrics(), soak().metrics());
         assert_eq!(read.failure().as_deref(), Some("1 sessions were lost"));
     }
 }

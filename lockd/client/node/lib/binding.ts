@@ -26,7 +26,7 @@ export interface Options {
   /** For others to read while the lock is held, at most 4 KiB. */
   metadata?: string | Uint8Array;
   /**
-   * The actor within this client, such as a request. A wait that would close a circle of owners
+   * The actor within this client, such as a request. A wait that would close a cycle of owners
    * throws `Deadlock`.
    */
   owner?: string;

@@ -1,4 +1,4 @@
-"""What there is to lock, and what is raised when it is taken."""
+"""The kinds of locks, and the exceptions that are raised when a lock is not available."""
 
 from __future__ import annotations
 

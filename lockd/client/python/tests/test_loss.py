@@ -1,4 +1,4 @@
-"""What a program learns when its lock is lost."""
+"""How a program is notified that it has lost its lock."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-// What the programs here share: where the gateway is, and the tickets of a holder and of the next one.
+// Shared by these programs: the gateway's address, and the tickets of two successive holders.
 
 import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
