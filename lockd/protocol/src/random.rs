@@ -1,4 +1,6 @@
 //! A small seeded random number generator, for code that must be deterministic.
+//!
+//! `paxos` has its own copy, because neither crate may depend on the other.
 
 /// Advances `state` and returns the next number of SplitMix64 (Steele, Lea, Flood: Fast Splittable
 /// Pseudorandom Number Generators, 2014). Not for secrets.

@@ -91,7 +91,7 @@ impl Sequence {
 pub struct EventNumber(pub u64);
 
 impl EventNumber {
-    /// Returns the next sequence number.
+    /// Returns the next event number.
     #[must_use]
     pub fn next(self) -> EventNumber {
         EventNumber(self.0.saturating_add(1))

@@ -32,7 +32,7 @@ pub(super) struct Args {
     /// Ask this node only, as host:port
     #[arg(long, value_name = "ADDR", requires = "stale")]
     node: Option<String>,
-    /// Do not truncate the table's lines
+    /// Show all columns, and do not truncate the table's lines
     #[arg(long, conflicts_with = "json")]
     wide: bool,
     /// Print the status as JSON

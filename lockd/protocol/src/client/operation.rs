@@ -164,7 +164,7 @@ pub enum Operation {
         token: Token,
         /// The operator's reason for breaking the grant, as in [`Operation::Break`].
         reason: String,
-        /// The operator's reason for breaking the grant, as in [`Operation::Break`].
+        /// Whether the lock moves without waiting for its holder, as in [`Operation::Break`].
         at_once: bool,
     },
 }

@@ -60,7 +60,7 @@ pub(super) struct ReplaceArgs {
 /// current ones.
 #[derive(Debug, clap::Args)]
 pub(super) struct MoveArgs {
-    /// The number of the node to remove
+    /// The number of the node that has moved
     id: u64,
     /// The new address at which other nodes and clients reach the node
     #[arg(long, value_name = "HOST:PORT")]
