@@ -1,6 +1,8 @@
 //! The servers behind a gateway. Each backend has its framing, its relay, and the fence that it
 //! installs. No backend depends on another.
 
+#[cfg(any(test, feature = "fuzz"))]
+mod fuzz_input;
 pub mod http;
 pub mod mysql;
 pub mod postgres;

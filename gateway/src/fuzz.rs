@@ -5,8 +5,6 @@
 //! split. `gateway/fuzz` runs them under libFuzzer; the tests here run them on their corpus and on
 //! mutants of it, to catch regressions.
 
-pub(crate) mod pieces;
-
 use std::fmt::Debug;
 
 use lockd_protocol::client::{ClientFrame, NodeFrame};

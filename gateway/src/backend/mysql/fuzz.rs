@@ -4,7 +4,7 @@ use super::dialog::Dialog;
 use super::handshake::{Answer, Greeting, is_ssl_request};
 use super::response::Dialect;
 use super::statement::{TRANSACTION_VARIABLE, VARIABLE, Verdict, effects, judge};
-use crate::fuzz::pieces::{Flow, two_sides};
+use crate::backend::fuzz_input::{Flow, two_sides};
 
 /// Fuzzes a session. The input is an options byte, then records: one byte (the highest bit selects
 /// the side, the others give a length) and that side's data.

@@ -8,7 +8,7 @@ use super::read_only::ReadOnly;
 use super::startup::Startup;
 use super::statement::{SETTING, Verdict, judge};
 use super::ticket_injection::TicketInjection;
-use crate::fuzz::pieces::{Flow, PIECES_BYTES_MAX, two_sides};
+use crate::backend::fuzz_input::{Flow, PIECES_BYTES_MAX, two_sides};
 
 /// Fuzzes a start-up packet without its length. The packet encoded for the server must parse again
 /// and contain no ticket.

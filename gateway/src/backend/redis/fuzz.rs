@@ -6,7 +6,7 @@ use super::from_server::{Awaited, FromServer, Stop};
 use super::intercept::{Filter, Intercepted};
 use super::request::{Reader, Request, Unreadable};
 use super::resp;
-use crate::fuzz::pieces::{Flow, PIECES_BYTES_MAX};
+use crate::backend::fuzz_input::{Flow, PIECES_BYTES_MAX};
 use crate::limits::RELAY_BUFFER_BYTES;
 use crate::net::buffer::Buffer;
 
