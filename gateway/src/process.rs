@@ -168,11 +168,11 @@ impl Server {
             let bound = metrics.address()?;
             tracing::info!(%bound, "metrics can be read at /metrics");
         }
-        if let Some(standing) = gateway.standing() {
-            standing.begin(known.clone());
+        if let Some(health) = gateway.health() {
+            health.begin(known.clone());
             // This update only sets the metrics. The findings are already recorded, so they are not
             // logged again.
-            standing.update(known, gateway.telemetry());
+            health.update(known, gateway.telemetry());
         }
         let mut server = Server {
             config: config.clone(),
@@ -229,7 +229,7 @@ impl Server {
         let mut hangups = signals::hangups();
         let mut last_look = Instant::now();
         loop {
-            let health = self.gateway.standing();
+            let health = self.gateway.health();
             let next_look = last_look + health.map_or(RECHECK_PAUSE, |it| it.recheck_pause());
             let hangup = async {
                 match &mut hangups {
@@ -315,7 +315,7 @@ impl Server {
             .gateway
             .primary()
             .is_some_and(|it| it.absence().is_some());
-        if self.gateway.standing().is_none() || has_no_primary {
+        if self.gateway.health().is_none() || has_no_primary {
             return;
         }
         let upstream = pinned(&self.config, self.following.as_ref()).upstream;
@@ -336,8 +336,8 @@ impl Server {
         for finding in &mut found {
             finding.opens &= self.config.policy == Policy::Require;
         }
-        if let Some(standing) = self.gateway.standing() {
-            standing.update(found, self.gateway.telemetry());
+        if let Some(health) = self.gateway.health() {
+            health.update(found, self.gateway.telemetry());
         }
     }
 

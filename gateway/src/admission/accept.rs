@@ -37,7 +37,7 @@ pub(crate) async fn serve<F, Served>(
     let mut listener = Some(listener);
     let places = Arc::new(Semaphore::new(most));
     let telemetry = watched.telemetry();
-    let mut fence = watched.standing().map(|it| it.changes());
+    let mut fence = watched.health().map(|it| it.changes());
     let mut sessions = Sessions::default();
     // Connections whose PROXY header is being read.
     let mut proxied = JoinSet::new();

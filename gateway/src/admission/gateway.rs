@@ -106,7 +106,7 @@ pub struct Gateway<S: Fenced> {
     admission_timeout: Duration,
     sweep_interval: Option<Duration>,
     pub(crate) telemetry: Arc<Telemetry>,
-    pub(crate) standing: Arc<FenceHealth>,
+    pub(crate) health: Arc<FenceHealth>,
     pub(crate) primary: Arc<Primary>,
     /// The gateway's own horizon, and the term in which it applies.
     failback: Mutex<(Term, Arc<Failback>)>,
@@ -150,7 +150,7 @@ impl<S: Fenced> Gateway<S> {
         config: &Config,
         section: &S::Section,
     ) -> Result<Gateway<S>, TlsError> {
-        let seen = (Arc::clone(&self.telemetry), Arc::clone(&self.standing));
+        let seen = (Arc::clone(&self.telemetry), Arc::clone(&self.health));
         let (tickets, cell) = (self.tickets.clone(), Arc::clone(&self.cell));
         let next = Gateway {
             primary: Arc::clone(&self.primary),
@@ -166,7 +166,7 @@ impl<S: Fenced> Gateway<S> {
         section: &S::Section,
         tickets: Tickets,
         cell: Arc<dyn Cell>,
-        (telemetry, standing): (Arc<Telemetry>, Arc<FenceHealth>),
+        (telemetry, health): (Arc<Telemetry>, Arc<FenceHealth>),
     ) -> Result<Gateway<S>, TlsError> {
         let tls = match &config.tls {
             Some(files) => Some(TlsAcceptor::from(tls::acceptor(files, S::ALPN)?)),
@@ -186,7 +186,7 @@ impl<S: Fenced> Gateway<S> {
             admission_timeout: config.admission_timeout,
             sweep_interval: config.sweep_interval,
             telemetry,
-            standing,
+            health,
             primary: Arc::default(),
             failback: Mutex::default(),
             newest: Arc::default(),
@@ -382,8 +382,8 @@ impl<S: Fenced> Watched for Gateway<S> {
         })
     }
 
-    fn standing(&self) -> Option<&Arc<FenceHealth>> {
-        Some(&self.standing)
+    fn health(&self) -> Option<&Arc<FenceHealth>> {
+        Some(&self.health)
     }
 
     fn primary(&self) -> Option<&Arc<Primary>> {

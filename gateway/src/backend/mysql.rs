@@ -155,7 +155,7 @@ impl Gateway {
     }
 
     async fn log_in(self: Arc<Gateway>, client: Wire, peer: Peer) -> Result<Relay, NoSession> {
-        if let Some(objection) = self.standing.objection() {
+        if let Some(objection) = self.health.objection() {
             return Err(no_server(client, format!("FN004: {objection}")));
         }
         let (mut server, port) = match login::dial(&self.server.target).await {

@@ -263,7 +263,7 @@ impl Gateway {
             let hint = "Name that database in the connection.";
             return Err(refused(client, "3D000", &text, hint));
         }
-        if let Some(objection) = self.standing.objection() {
+        if let Some(objection) = self.health.objection() {
             let hint = "Ask the operator of the gateway to run `gateway check`.";
             return Err(refused(client, "FN004", &objection, hint));
         }

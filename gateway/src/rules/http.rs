@@ -295,7 +295,7 @@ impl PathRules {
         }
         let rules = PathRules { guards, free };
         for free in &rules.free {
-            if let PathMatch::Guarded(guard, _) = rules.standing("", &free.segments) {
+            if let PathMatch::Guarded(guard, _) = rules.classify("", &free.segments) {
                 return Err(format!("{:?} covers a path that is to be free", guard.text));
             }
         }
@@ -329,7 +329,7 @@ impl PathRules {
     }
 
     /// Matches a write's method and path against the rules.
-    pub(crate) fn standing(&self, method: &str, names: &[String]) -> PathMatch<'_> {
+    pub(crate) fn classify(&self, method: &str, names: &[String]) -> PathMatch<'_> {
         for guard in &self.guards {
             if let Some(id) = guard.id(names) {
                 return PathMatch::Guarded(guard, id);
@@ -364,7 +364,7 @@ mod tests {
 
     /// Returns the value of `{id}` in the guard rule that matches this path.
     fn id(rules: &PathRules, path: &str) -> Option<String> {
-        match rules.standing("PUT", &path::segments(path).unwrap()) {
+        match rules.classify("PUT", &path::segments(path).unwrap()) {
             PathMatch::Guarded(_, id) => Some(id),
             _ => None,
         }
@@ -378,7 +378,7 @@ mod tests {
         }
         assert_eq!(id(&rules, "/files/orders2"), None);
         let PathMatch::Guarded(guard, id) =
-            rules.standing("PUT", &["files".into(), "orders".into()])
+            rules.classify("PUT", &["files".into(), "orders".into()])
         else {
             panic!()
         };
@@ -406,15 +406,15 @@ mod tests {
             &["POST /files/orders"],
         )
         .unwrap();
-        let standing = |method: &str, path: &str| {
+        let is_free = |method: &str, path: &str| {
             let names = path::segments(path).unwrap();
-            matches!(rules.standing(method, &names), PathMatch::Free)
+            matches!(rules.classify(method, &names), PathMatch::Free)
         };
         for path in ["/", "/files", "/files/orders"] {
-            assert!(!standing("DELETE", path), "{path}");
+            assert!(!is_free("DELETE", path), "{path}");
         }
-        assert!(standing("POST", "/files/orders") && standing("DELETE", "/files/stock"));
-        assert!(!standing("POST", "/files/orders/1"));
+        assert!(is_free("POST", "/files/orders") && is_free("DELETE", "/files/stock"));
+        assert!(!is_free("POST", "/files/orders/1"));
     }
 
     #[test]

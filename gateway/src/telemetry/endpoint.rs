@@ -36,7 +36,7 @@ pub(crate) trait Watched: Send + Sync {
     fn fences(&self) -> Listing<'_>;
 
     /// Returns the fence's health, for backends whose fence can be changed from outside.
-    fn standing(&self) -> Option<&Arc<FenceHealth>> {
+    fn health(&self) -> Option<&Arc<FenceHealth>> {
         None
     }
 
@@ -161,7 +161,7 @@ fn page(path: &str, watched: &dyn Watched, seen: &Seen) -> Page {
             Err(error) => Page::state(false, error.to_string()),
         },
         "/readyz" => {
-            let objection = watched.standing().and_then(|standing| standing.objection());
+            let objection = watched.health().and_then(|health| health.objection());
             let mut state = seen.lock().unwrap_or_else(PoisonError::into_inner).clone();
             if let Some(reason) = absence(watched) {
                 state.get_or_insert_default().server = Some(reason);

@@ -120,19 +120,19 @@ mod tests {
 
     #[test]
     fn only_a_finding_that_opens_the_fence_keeps_clients_out() {
-        let (standing, telemetry) = (FenceHealth::default(), telemetry());
+        let (health, telemetry) = (FenceHealth::default(), telemetry());
         let harmless = Finding::problem("no pooler", "start it").harmless();
-        standing.update(vec![harmless], &telemetry);
-        assert_eq!(standing.objection(), None);
+        health.update(vec![harmless], &telemetry);
+        assert_eq!(health.objection(), None);
         let open = Finding::problem("orders is not under guard", "install");
-        standing.update(vec![open], &telemetry);
-        let objection = standing.objection().unwrap();
+        health.update(vec![open], &telemetry);
+        let objection = health.objection().unwrap();
         assert_eq!(
             objection,
             "the fence does not hold: orders is not under guard"
         );
-        standing.update(Vec::new(), &telemetry);
-        assert_eq!(standing.objection(), None);
+        health.update(Vec::new(), &telemetry);
+        assert_eq!(health.objection(), None);
     }
 
     #[test]
@@ -147,13 +147,13 @@ mod tests {
 
     #[tokio::test]
     async fn sessions_end_when_the_fence_is_opened_and_not_before() {
-        let (standing, telemetry) = (FenceHealth::default(), telemetry());
-        let mut changes = standing.changes();
-        standing.update(vec![Finding::note("an owner can log in", None)], &telemetry);
+        let (health, telemetry) = (FenceHealth::default(), telemetry());
+        let mut changes = health.changes();
+        health.update(vec![Finding::note("an owner can log in", None)], &telemetry);
         let open = Finding::problem("orders is not under guard", "install");
         let (mut opened, found) = (Box::pin(changes.opened()), vec![open]);
         assert!(is_pending(&mut opened).await);
-        standing.update(found, &telemetry);
+        health.update(found, &telemetry);
         opened.await;
     }
 

@@ -176,7 +176,7 @@ impl Proxy {
                 },
             };
             let resource = || format!("/{}", names.join("/"));
-            match self.rules.standing(parts.method.as_str(), &names) {
+            match self.rules.classify(parts.method.as_str(), &names) {
                 PathMatch::Free => {}
                 PathMatch::Guarded(guard, id) => {
                     is_guarded = true;

@@ -2,7 +2,7 @@
 //! in the access list, and a server that restarts without having saved them allows everything.
 //!
 //! So the gateway identifies the server process on each connection before it forwards the client's
-//! first byte, and checks a new process first. The result becomes the gateway's `standing`, which
+//! first byte, and checks a new process first. The result becomes the gateway's `health`, which
 //! blocks all traffic while a write could get past the fence.
 
 use std::time::Instant;
@@ -91,12 +91,12 @@ impl Monitor {
         let mut checked = self.checked.lock().await;
         let is_settled = |checked: &Checked| {
             let is_fresh = checked.at.elapsed() < FENCE_RETRY_PAUSE;
-            checked.run_id == run_id && (is_fresh || gateway.standing.objection().is_none())
+            checked.run_id == run_id && (is_fresh || gateway.health.objection().is_none())
         };
         if !checked.as_ref().is_some_and(is_settled) {
             *checked = Some(run_check(gateway).await?);
         }
-        if let Some(objection) = gateway.standing.objection() {
+        if let Some(objection) = gateway.health.objection() {
             return Err(Unserved::Open(objection));
         }
         match checked.as_ref() {
@@ -111,12 +111,12 @@ impl Monitor {
     async fn check_once(&self, gateway: &Gateway) -> Result<(), Unserved> {
         let mut checked = self.checked.lock().await;
         let is_settled = |checked: &Checked| {
-            checked.at.elapsed() < FENCE_RETRY_PAUSE || gateway.standing.objection().is_none()
+            checked.at.elapsed() < FENCE_RETRY_PAUSE || gateway.health.objection().is_none()
         };
         if !checked.as_ref().is_some_and(is_settled) {
             *checked = Some(run_check(gateway).await?);
         }
-        let objection = gateway.standing.objection();
+        let objection = gateway.health.objection();
         objection.map_or(Ok(()), |objection| Err(Unserved::Open(objection)))
     }
 
@@ -157,7 +157,7 @@ async fn run_check(gateway: &Gateway) -> Result<Checked, Unserved> {
     if let Some(profile) = report.profile {
         gateway.admin.learn(profile);
     }
-    gateway.standing.update(report.findings, &gateway.telemetry);
+    gateway.health.update(report.findings, &gateway.telemetry);
     Ok(Checked {
         run_id: report.run_id,
         at: Instant::now(),
