@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_takes_no_more_entries_than_its_limit_of_entries() {
+    fn message_respects_its_entry_limit() {
         let log = log(2 * MESSAGE_ENTRIES_MAX as u64, 0);
         assert_eq!(
             log.message_part(Slot(1), log.end()).len(),
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tail_that_is_kept_is_bounded_in_bytes_and_in_entries() {
+    fn kept_tail_is_bounded_in_bytes_and_entries() {
         let mut large = log(400, PAYLOAD_BYTES_MAX);
         large.decide(Slot(400));
         large.evict(Slot(400));
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_is_found_by_its_slot_as_long_as_it_is_in_memory() {
+    fn entry_in_memory_is_found_by_its_slot() {
         let mut log = log(5, 10);
         log.decide(Slot(4));
         log.tighten(Bounds {

@@ -160,7 +160,7 @@ impl Planted {
         (
             Planted::LearnerUnheard,
             "src/learn/tests.rs",
-            "a_learner_that_stays_with_a_good_helper_is_not_heard_by_the_leader",
+            "planted_learner_never_asks_the_leader",
         ),
         (
             Planted::CampaignUnanswered,
@@ -175,12 +175,12 @@ impl Planted {
         (
             Planted::Duel,
             "src/replica/tests/succession.rs",
-            "a_candidate_that_is_outbid_and_bids_higher_lets_nobody_lead",
+            "planted_candidate_outbids_every_rival",
         ),
         (
             Planted::RepairCuts,
             "src/acceptor/tests.rs",
-            "a_repair_that_cuts_takes_away_what_no_snapshot_has_for_the_store",
+            "planted_repair_cuts_entries_without_a_snapshot",
         ),
     ];
 

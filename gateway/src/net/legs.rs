@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_server_is_heard_while_the_client_sends_without_a_pause() {
+    async fn busy_client_does_not_starve_the_servers_replies() {
         let ((client, mut sender), (server, mut objector)) = (leg(), leg());
         let mut legs = Legs::new(client, server);
         let [mut up, mut down] = [(); 2].map(|()| Buffer::new(64));

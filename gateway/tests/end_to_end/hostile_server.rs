@@ -105,7 +105,7 @@ async fn a_bad_postgresql_reply_ends_only_its_session() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_asks_for_endless_rounds_of_scram_is_refused() {
+async fn endless_scram_rounds_are_refused() {
     let bed = Bed::new().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();

@@ -152,7 +152,7 @@ async fn after_a_crash_only_granted_tokens_are_admitted() {
 }
 
 #[tokio::test]
-async fn a_prepared_transaction_in_the_way_is_waited_for_and_named() {
+async fn blocking_prepared_transaction_is_awaited_and_named() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
     let app = bed.app(&gateway).await;

@@ -244,7 +244,7 @@ async fn redis_transactions_end_before_their_gateway_does() {
 }
 
 #[tokio::test]
-async fn redis_holders_are_served_once_the_installed_rules_were_read() {
+async fn redis_holders_are_served_after_a_rule_reload() {
     let bed = RedisBed::new().await;
     // Make the first admission through an in-process gateway: it needs a fresh token, and the
     // gateway process has no lock service to get one from.

@@ -120,7 +120,7 @@ async fn a_paused_holder_cannot_overwrite_its_successor() {
 }
 
 #[tokio::test]
-async fn a_sweep_removes_old_marks_and_their_tickets_stay_refused() {
+async fn tickets_of_swept_marks_stay_refused() {
     let cell = granted(&[("held", 2), ("unseen", 3)], 9);
     let often = sweeping(cell, Some(Duration::from_millis(100)));
     let server = start_sweeping(KeyRules::Path, often).await;
@@ -158,7 +158,7 @@ async fn a_read_with_a_ticket_shuts_the_older_holder_out() {
 }
 
 #[tokio::test]
-async fn writes_need_a_genuine_ticket_of_a_lock_that_covers_the_key() {
+async fn writes_need_a_genuine_ticket_that_covers_the_key() {
     let orders = LockPattern::parse("orders/%").unwrap();
     let server = start(KeyRules::Prefixes(vec![("orders/".into(), orders)])).await;
     let (status, answer) = call(&server, "PUT", "/kv/orders/1", None, "x").await;

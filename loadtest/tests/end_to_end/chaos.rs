@@ -51,7 +51,7 @@ fn effect<'a>(json: &'a Value, kind: &str) -> &'a str {
 }
 
 #[test]
-fn nothing_is_broken_by_faults_of_processes_network_and_disk() {
+fn process_network_and_disk_faults_break_nothing() {
     let faults = "node-kill,client-pause,node-cut,loss,disk-slow";
     let arguments = ["--seed", "11", "--duration", "4s", "--faults", faults];
     let (output, json) = chaos(&arguments);
@@ -71,7 +71,7 @@ fn rolled_back_node_never_votes_again_despite_restarts() {
 }
 
 #[test]
-fn node_with_a_failed_sync_never_votes_again_despite_restarts() {
+fn node_with_a_failed_sync_never_votes_again() {
     let faults = "disk-error,auto-restart";
     let (output, json) = chaos(&["--seed", "1", "--duration", "4s", "--faults", faults]);
     assert_all_is_well(&output, &json);
@@ -79,7 +79,7 @@ fn node_with_a_failed_sync_never_votes_again_despite_restarts() {
 }
 
 #[test]
-fn restored_cell_ends_its_pause_and_frees_a_dead_holders_lock_despite_stalls() {
+fn restored_cell_makes_progress_despite_stalls() {
     let faults = "cell-loss,leader-stalls";
     let (output, json) = chaos(&["--seed", "1", "--duration", "3s", "--faults", faults]);
     assert_all_is_well(&output, &json);

@@ -40,7 +40,7 @@ fn postgresql_refuses_paused_holders_after_failovers() {
 
 #[test]
 #[ignore = "needs patroni, and takes a minute"]
-fn postgresql_under_patroni_refuses_paused_holders_after_failovers() {
+fn patroni_failovers_admit_no_paused_holder() {
     assert_stale_writes_are_refused("patroni");
 }
 
@@ -50,12 +50,12 @@ fn mariadb_refuses_paused_holders_after_failovers() {
 }
 
 #[test]
-fn redis_under_sentinel_refuses_paused_holders_after_failovers() {
+fn sentinel_failovers_admit_no_paused_holder() {
     assert_stale_writes_are_refused("redis");
 }
 
 #[test]
-fn the_data_fence_of_redis_refuses_paused_holders_after_failovers() {
+fn data_fence_admits_no_paused_holder_after_failover() {
     assert_stale_writes_are_refused("redis-data");
 }
 

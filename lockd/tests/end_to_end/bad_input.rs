@@ -68,7 +68,7 @@ async fn assert_alive(client: &Path, address: SocketAddr) {
 }
 
 #[tokio::test]
-async fn certificates_of_the_wrong_role_are_closed_with_the_reason() {
+async fn wrong_certificate_role_is_refused_with_a_reason() {
     let (_cell, client, addresses) = cell();
     let connection = dial(&client, PEER_ALPN, addresses[0]).await.unwrap();
     let reason = closing_reason(connection).await;

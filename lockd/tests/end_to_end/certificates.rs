@@ -97,7 +97,7 @@ fn expired_node_rejoins_with_a_renewed_certificate() {
 }
 
 #[test]
-fn a_certificate_that_would_end_after_the_last_date_is_refused() {
+fn certificate_beyond_the_last_date_is_refused() {
     let nodes = Nodes::new();
     let refused = cert_renew(&nodes, &["--valid-for", "9999y"]);
     let line = refused.one_line(2);
@@ -107,7 +107,7 @@ fn a_certificate_that_would_end_after_the_last_date_is_refused() {
 }
 
 #[test]
-fn a_client_whose_certificate_has_expired_is_told_so_at_once() {
+fn expired_client_certificate_is_reported_at_once() {
     let nodes = Nodes::started();
     let client = &nodes.layout.clients[0];
     let own = client.with_file_name("cert.pem");

@@ -151,7 +151,7 @@ fn ctrl_c_ends_the_calling_script() {
 }
 
 #[test]
-fn ctrl_c_while_waiting_leaves_the_queue_and_ends_the_script() {
+fn ctrl_c_leaves_the_queue_and_ends_the_script() {
     let cell = Cell::start();
     let _holder = cell.lock(&["a"], "sleep 60");
     let mut terminal = Terminal::open(&cell);
@@ -191,7 +191,7 @@ fn ctrl_z_stops_the_job_and_fg_and_bg_continue_it() {
 }
 
 #[test]
-fn a_job_that_stays_stopped_is_dead_before_another_has_the_lock() {
+fn stopped_job_is_killed_before_its_lock_moves() {
     let cell = Cell::start();
     let mut terminal = Terminal::open(&cell);
     let inside = "echo \"$$ is the\"\" job\"; exec sleep 60";

@@ -159,7 +159,7 @@ fn waiting_client_notices_a_frozen_leader_by_pings() {
 }
 
 #[test]
-fn builder_overrides_the_variable_and_the_variable_the_file() {
+fn builder_overrides_environment_overrides_file() {
     let site = Site::start(1, "");
     let port = Forwarder::to(&site.inside);
     let config = site.config("client", port.address);

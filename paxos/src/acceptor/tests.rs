@@ -133,7 +133,7 @@ fn an_accept_for_a_log_of_an_older_ballot_appends_nothing() {
 }
 
 #[test]
-fn an_accept_that_repeats_a_part_of_the_log_appends_the_rest() {
+fn overlapping_accept_appends_only_new_entries() {
     let mut acceptor = with_log(commands(1..=3, 1), 1);
     let answer = acceptor.on_accept(accept(1, 2, commands(2..=5, 1), 0));
     assert_eq!(synced(answer.durable), Slot(5));
@@ -192,7 +192,7 @@ fn stop_entry_silences_confirm_echoes() {
 }
 
 #[test]
-fn a_promise_forgets_the_confirm_rounds_of_the_ballot_before() {
+fn promise_forgets_earlier_confirm_rounds() {
     let mut acceptor = with_log(Vec::new(), 1);
     acceptor.on_accept(accept(1, 1, Vec::new(), 7));
     acceptor.promise(ballot(2));
@@ -400,7 +400,7 @@ fn repair_write_contains_only_entries() {
 }
 
 #[test]
-fn a_repair_that_cuts_takes_away_what_no_snapshot_has_for_the_store() {
+fn planted_repair_cuts_entries_without_a_snapshot() {
     let mut acceptor = with_news_of_a_snapshot();
     let _planted = plant(Some(Planted::RepairCuts));
     acceptor.repair(command(3, 1));

@@ -121,7 +121,7 @@ fn prepare_waits_until_own_promise_is_durable() {
 }
 
 #[test]
-fn a_promise_counts_only_for_the_campaign_that_asked_for_it() {
+fn promise_counts_only_for_its_own_campaign() {
     let mut it = Campaign::begin(recovered(Vec::new(), 1));
     let other = Promise {
         ballot: ballot_of(8, 1),
@@ -196,7 +196,7 @@ fn unrequested_and_duplicate_entries_are_ignored() {
 }
 
 #[test]
-fn a_promise_that_comes_while_a_log_is_fetched_changes_nothing() {
+fn promise_during_a_log_fetch_changes_nothing() {
     let mut it = Campaign::begin(recovered(Vec::new(), 1));
     assert!(!it.promised(2, promise(2, 3, 0)));
     it.sent();
@@ -240,7 +240,7 @@ fn decided_entries_are_learnt_before_fetching() {
 }
 
 #[test]
-fn the_last_decided_entry_may_complete_the_log_that_is_adopted() {
+fn last_decided_entry_may_complete_the_adopted_log() {
     let mut it = Campaign::begin(recovered(Vec::new(), 1));
     assert!(!it.promised(2, promise(2, 2, 2)));
     assert!(it.learned(2, learned(1..=2, 2)));
@@ -276,7 +276,7 @@ fn candidate_gives_up_after_two_idle_timeouts() {
 }
 
 #[test]
-fn a_candidate_waits_for_its_own_disk_as_long_as_that_may_take() {
+fn candidate_waits_for_its_own_slow_disk() {
     let mut core = core(recovered(Vec::new(), 1));
     let mut candidate = Candidate::begin(&mut core, own());
     core.acceptor.begin_write(core.now).expect("the promise");

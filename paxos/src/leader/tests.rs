@@ -374,7 +374,7 @@ fn only_followers_behind_the_cache_are_told_to_ask() {
 }
 
 #[test]
-fn a_leader_that_hears_no_quorum_for_its_timeout_steps_down() {
+fn leader_without_a_quorum_times_out() {
     let (mut core, mut leader) = established();
     let timeout = core.timing.leader_timeout_micros;
     later(&mut core, timeout);

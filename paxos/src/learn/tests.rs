@@ -284,7 +284,7 @@ fn joining_node_rotates_helpers_to_reach_the_leader() {
 }
 
 #[test]
-fn a_learner_that_stays_with_a_good_helper_is_not_heard_by_the_leader() {
+fn planted_learner_never_asks_the_leader() {
     let (mut core, mut learning) = learner();
     let _planted = plant(Some(Planted::LearnerUnheard));
     learning.offered(&mut core, NodeId(2));
@@ -315,7 +315,7 @@ fn no_requests_while_disk_lags_or_epoch_ends() {
 }
 
 #[test]
-fn a_damaged_entry_that_is_in_memory_is_written_again_from_there() {
+fn damaged_entry_is_rewritten_from_memory() {
     let (mut core, mut learning) = voter();
     learning.note_damaged(&mut core, Slot(2));
     assert_eq!(write(&mut core).entries, [command(2, 1)]);

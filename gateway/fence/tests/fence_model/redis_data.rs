@@ -465,7 +465,7 @@ fn explore(model: DataFence) -> impl Checker<DataFence> {
 }
 
 #[test]
-fn no_order_of_events_lets_a_stale_write_past_the_data_fence() {
+fn data_fence_passes_no_stale_write_in_any_order() {
     for model in [
         instance(2, [1, 1, 0, 1]),
         instance(2, [1, 0, 1, 1]),

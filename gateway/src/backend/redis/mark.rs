@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sweep_keeps_registrations_and_hides_its_era_from_earlier_releases() {
+    fn sweep_keeps_registrations_and_hides_its_era() {
         let swept = Eras::parse("-3").unwrap().next().unwrap();
         assert_eq!(swept.current(), Era(-2));
         assert_eq!(Eras::parse(&swept.to_string()), Some(swept));

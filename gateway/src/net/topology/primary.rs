@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_primary_has_returned_if_another_took_writes_in_between() {
+    fn primary_has_returned_if_another_took_writes() {
         let primary = Primary::default();
         for (incarnation, has_returned) in [
             ("a", false),

@@ -15,7 +15,7 @@ use crate::common::http::{
 use crate::common::{Running, in_time, ticket, until};
 
 #[tokio::test]
-async fn a_newer_holder_waits_for_the_final_answer_to_an_older_one() {
+async fn newer_holder_waits_for_the_older_ones_response() {
     let go_on = Arc::new(Notify::new());
     let held = Arc::clone(&go_on);
     let origin = Origin::start(move |first| match first {

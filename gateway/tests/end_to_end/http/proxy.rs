@@ -321,7 +321,7 @@ async fn close_delimited_responses_are_reframed() {
 }
 
 #[tokio::test]
-async fn the_servers_own_addresses_lead_back_through_the_gateway() {
+async fn server_addresses_lead_back_through_the_gateway() {
     let origin = Origin::start(|_| Act::Lead).await;
     let bed = HttpBed::before(origin.address);
     let gateway = bed.gateway().await;

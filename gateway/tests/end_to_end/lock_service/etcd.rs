@@ -322,7 +322,7 @@ fn http_config(server: &lockd_servers::Server, name: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_the_holder_of_a_lock_in_etcd_writes_to_an_http_server() {
+async fn only_the_etcd_lock_holder_writes_over_http() {
     let etcd = Etcd::start();
     let server = nginx::start().unwrap_or_else(|error| panic!("{error}"));
     std::fs::create_dir(nginx::files(&server).join("orders")).unwrap();

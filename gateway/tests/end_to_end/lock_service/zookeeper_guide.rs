@@ -29,7 +29,7 @@ fn the_guides_java_is_what_the_holders_use() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_guides_python_gives_the_ticket_that_the_gateway_takes() {
+async fn python_in_the_guide_builds_a_valid_ticket() {
     let (zookeeper, bed) = (Zookeeper::start(), Bed::new().await);
     let gateway = serve(&zookeeper, &bed);
     // The lock's node has an unrelated child with a lower number than the holder's.

@@ -118,7 +118,7 @@ async fn single_tickets_need_no_call_of_their_own() {
 }
 
 #[tokio::test]
-async fn a_batch_that_hangs_is_ended_before_its_session_continues() {
+async fn hung_batch_is_ended_before_its_session_continues() {
     let bed = MysqlBed::alone().await;
     let mut keeper = close_gate(&bed, "true").await;
     let timeout = Duration::from_secs(1);

@@ -38,7 +38,7 @@ async fn is_connected(conn: &mut Conn) -> bool {
 }
 
 #[tokio::test]
-async fn a_paused_reader_is_ended_when_the_next_holder_waits_for_it() {
+async fn paused_reader_is_ended_for_the_next_holder() {
     let bed = MysqlBed::new().await;
     let gateways = [bed.gateway().await, bed.gateway().await];
     for (round, hold) in (1..).zip(HOLDS) {

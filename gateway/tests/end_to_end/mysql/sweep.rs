@@ -36,7 +36,7 @@ async fn remove(admin: &mut Conn, lock: &str, token: u64) -> i64 {
 }
 
 #[tokio::test]
-async fn old_marks_go_and_neither_stale_tickets_nor_holders_notice() {
+async fn sweep_is_invisible_to_holders_and_stale_tickets() {
     let mut bed = MysqlBed::alone().await;
     bed.cell = granted(
         &[
@@ -142,7 +142,7 @@ async fn an_era_that_began_without_the_lock_service_is_swept() {
 }
 
 #[tokio::test]
-async fn an_admission_that_waits_for_a_swept_mark_sees_the_new_horizon() {
+async fn admission_during_a_sweep_sees_the_new_horizon() {
     let bed = MysqlBed::alone().await;
     insert_marks(&bed, 1).await;
     let (mut sweeper, mut waiter) = (bed.admin().await, bed.admin().await);

@@ -108,7 +108,7 @@ async fn check_and_install_refuse_a_replica() {
 }
 
 #[tokio::test]
-async fn install_finds_the_primary_before_the_gateway_has_an_account() {
+async fn install_finds_the_primary_before_accounts_exist() {
     let Some(pair) = Pair::new().await else {
         return;
     };

@@ -15,7 +15,7 @@
 //!   echo "[{$one,\"database\":\"test1\",\"local_infile\":true},{$one,\"database\":\"test2\"}]" \
 //!     > pymysql/tests/databases.json && python -m pytest -q -rfE pymysql/tests' \
 //!   cargo test -p gateway --test end_to_end -- --ignored --nocapture --exact \
-//!   mysql::transparency::a_drivers_suite_fails_in_the_same_tests_through_the_gateway
+//!   mysql::transparency::driver_suite_has_equal_results_via_the_gateway
 //! ```
 //!
 //! Tests that need a server which the suite starts itself fail or are left out both ways.
@@ -141,7 +141,7 @@ fn serve(bed: &MysqlBed, listener: Listener) -> Running {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "wants Debian's mariadb-test and mariadb-test-data"]
-async fn the_servers_own_suite_passes_the_same_tests_through_the_gateway() {
+async fn server_suite_has_equal_results_via_the_gateway() {
     let sides = [
         Side::direct(&SUITE_FLAGS).await,
         Side::guarded(&SUITE_FLAGS).await,
@@ -231,7 +231,7 @@ async fn outcome(side: &Side, test: &str) -> Option<i32> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "wants a shell command in SUITE, which finds the server by MYSQL_PORT and so on"]
-async fn a_drivers_suite_fails_in_the_same_tests_through_the_gateway() {
+async fn driver_suite_has_equal_results_via_the_gateway() {
     let command = std::env::var("SUITE").expect("set SUITE to the command that runs it");
     let mut failures = Vec::new();
     for side in [Side::direct(&[]).await, Side::guarded(&[]).await] {
@@ -250,7 +250,7 @@ async fn a_drivers_suite_fails_in_the_same_tests_through_the_gateway() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "installs packages from PyPI"]
-async fn python_drivers_show_a_ticket_and_are_refused_when_it_is_stale() {
+async fn python_drivers_report_a_stale_ticket() {
     let drivers = Drivers {
         directory: "mysql/python",
         prepare: "python3 -m venv venv && venv/bin/pip install -q -r requirements.txt",
@@ -266,7 +266,7 @@ async fn python_drivers_show_a_ticket_and_are_refused_when_it_is_stale() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "installs packages from npm"]
-async fn node_drivers_show_a_ticket_and_are_refused_when_it_is_stale() {
+async fn node_drivers_report_a_stale_ticket() {
     let drivers = Drivers {
         directory: "mysql/node",
         prepare: "npm install --silent --ignore-scripts",
@@ -278,7 +278,7 @@ async fn node_drivers_show_a_ticket_and_are_refused_when_it_is_stale() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "wants Debian's default-jdk-headless and libmariadb-java"]
-async fn java_drivers_show_a_ticket_and_are_refused_when_it_is_stale() {
+async fn java_drivers_report_a_stale_ticket() {
     let drivers = Drivers {
         directory: "mysql/java",
         prepare: "true",
@@ -290,7 +290,7 @@ async fn java_drivers_show_a_ticket_and_are_refused_when_it_is_stale() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "wants Debian's golang-go and golang-github-go-sql-driver-mysql-dev"]
-async fn go_drivers_show_a_ticket_and_are_refused_when_it_is_stale() {
+async fn go_drivers_report_a_stale_ticket() {
     let drivers = Drivers {
         directory: "mysql/go",
         prepare: "true",
@@ -302,7 +302,7 @@ async fn go_drivers_show_a_ticket_and_are_refused_when_it_is_stale() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "builds crates that nothing else here needs"]
-async fn rust_drivers_show_a_ticket_and_are_refused_when_it_is_stale() {
+async fn rust_drivers_report_a_stale_ticket() {
     let drivers = Drivers {
         directory: "mysql/rust",
         prepare: "cargo build -q",

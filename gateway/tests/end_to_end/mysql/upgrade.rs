@@ -177,7 +177,7 @@ async fn upgrade_under_load(script: &str) {
 }
 
 #[tokio::test]
-async fn a_table_that_was_rebuilt_gets_its_guard_from_the_old_one() {
+async fn rebuilt_table_inherits_the_old_tables_guard() {
     let bed = MysqlBed::on(Arc::new(start_server(&[]))).await;
     let mut admin = bed.admin().await;
     for sql in [

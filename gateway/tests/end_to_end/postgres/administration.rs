@@ -142,7 +142,7 @@ async fn a_copy_for_tests_has_no_fence_and_takes_none_away() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_table_that_was_swapped_is_under_guard_as_the_guide_says() {
+async fn swapped_table_is_guarded_as_documented() {
     let shell = Shell::new().await;
     let blocks = documented("Tables that are rebuilt");
     let [in_one, afterwards] = &blocks[..] else {

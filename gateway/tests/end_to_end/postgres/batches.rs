@@ -113,7 +113,7 @@ async fn batches_handle_first_repeated_and_handed_over_tickets() {
 }
 
 #[tokio::test]
-async fn waiting_tickets_share_a_call_and_a_stale_one_is_refused_alone() {
+async fn stale_ticket_in_a_batch_is_refused_alone() {
     let bed = Bed::new().await;
     let gate = Gate::before(&bed, "admit_many", START, 10).await;
     let gateway = bed.gateway().await;
@@ -148,7 +148,7 @@ async fn waiting_tickets_share_a_call_and_a_stale_one_is_refused_alone() {
 /// The test detects whether a statement ran by having it advance a sequence, which no trigger
 /// guards and no rollback undoes.
 #[tokio::test]
-async fn a_statement_in_flight_with_its_ticket_runs_only_once_that_is_admitted() {
+async fn pipelined_statement_waits_for_its_admission() {
     let bed = Bed::new().await;
     let (admin, gateway) = (bed.admin().await, bed.gateway().await);
     run(&admin, "create sequence s; grant all on s to app").await;
@@ -187,7 +187,7 @@ async fn a_statement_in_flight_with_its_ticket_runs_only_once_that_is_admitted()
 /// The client libraries' `fenced` helpers send BEGIN and the ticket in one round trip, as this test
 /// does.
 #[tokio::test]
-async fn begin_and_the_ticket_share_a_flight_also_in_a_read_only_session() {
+async fn begin_and_ticket_are_pipelined_even_if_read_only() {
     let bed = Bed::new().await;
     let read_only = |config: &mut Config| {
         if let Upstream::Postgres(postgres) = &mut config.upstream {
@@ -220,7 +220,7 @@ async fn begin_and_the_ticket_share_a_flight_also_in_a_read_only_session() {
 }
 
 #[tokio::test]
-async fn a_gateway_paused_or_killed_in_a_batch_lets_no_stale_write_pass() {
+async fn gateway_stopped_mid_batch_passes_no_stale_write() {
     let bed = Bed::new().await;
     let (admin, other) = (bed.admin().await, bed.gateway().await);
     let gate = Gate::before(&bed, "admit_many", END, 0).await;
@@ -257,7 +257,7 @@ async fn a_gateway_paused_or_killed_in_a_batch_lets_no_stale_write_pass() {
 }
 
 #[tokio::test]
-async fn a_batch_that_outlasts_its_admission_leaves_no_registration() {
+async fn late_batch_leaves_no_registration() {
     let bed = Bed::new().await;
     let gate = Gate::before(&bed, "admit_many", START, 5).await;
     let impatient = |config: &mut Config| config.admission_timeout = SHORT_TIMEOUT;

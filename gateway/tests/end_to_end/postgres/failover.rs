@@ -452,7 +452,7 @@ async fn a_promoted_redis_replica_asks_the_cell() {
 }
 
 #[tokio::test]
-async fn a_redis_server_restored_from_an_older_file_asks_the_cell() {
+async fn tickets_are_revalidated_after_a_redis_restore() {
     let mut bed = RedisBed::new().await;
     bed.cell = granted(&[("orders/1", 8)], 20);
     let gateway = bed.gateway().await;

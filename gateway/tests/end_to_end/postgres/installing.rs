@@ -252,7 +252,7 @@ async fn bed_with_tls(certificate: Vec<u8>, key: Vec<u8>) -> Bed {
 }
 
 #[tokio::test]
-async fn the_administrators_connection_is_encrypted_as_its_url_says() {
+async fn admin_connection_uses_the_tls_mode_of_its_url() {
     let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (files, others) = (certificate(dir.path()), certificate(other.path()));
     let read = |file: &Path| fs::read(file).unwrap();

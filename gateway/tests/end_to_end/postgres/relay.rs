@@ -169,7 +169,7 @@ async fn prepared_statements_keep_their_names_and_their_state() {
 }
 
 #[tokio::test]
-async fn a_cancel_request_reaches_its_statement_through_any_gateway() {
+async fn cancel_request_works_through_any_gateway() {
     let bed = Bed::new().await;
     let (gateway, other) = (bed.gateway().await, bed.gateway().await);
     let mut raw = bed.raw(gateway.address).await;

@@ -427,7 +427,7 @@ async fn registrations_of_ended_sessions_go() {
 }
 
 #[tokio::test]
-async fn tokens_below_the_floor_are_stale_though_their_marks_are_gone() {
+async fn tokens_below_the_floor_stay_stale_without_marks() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
     let app = bed.app(&gateway).await;

@@ -142,7 +142,7 @@ async fn stale_tickets_stay_refused_after_their_marks_are_swept() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn holders_of_long_standing_outlast_sweeps_and_compaction() {
+async fn long_term_holders_survive_sweeps_and_compaction() {
     // Use a separate PostgreSQL server: other tests' old snapshots would keep the deleted rows from
     // being reclaimed.
     let swept = Swept::new(Bed::on(Arc::new(start_server())).await).await;
@@ -235,7 +235,7 @@ async fn a_mark_that_stays_for_a_session_keeps_its_pass() {
 }
 
 #[tokio::test]
-async fn nothing_is_swept_after_an_earlier_release_has_installed_its_fence() {
+async fn fence_of_an_earlier_release_is_not_swept() {
     let bed = Bed::new().await;
     let (admin, gateway) = (bed.admin().await, bed.gateway().await);
     run(&bed.app(&gateway).await, &local("orders/1", 5)).await;
@@ -248,7 +248,7 @@ async fn nothing_is_swept_after_an_earlier_release_has_installed_its_fence() {
 /// Lock holders of all kinds take turns, and each presents its old ticket again after a newer
 /// holder has written.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sweeps_beside_batches_refuse_every_stale_ticket_and_no_holder() {
+async fn sweeps_during_batches_refuse_only_stale_tickets() {
     let swept = Arc::new(Swept::new(Bed::new().await).await);
     let first_era = swept.number("select era from fence.boot").await;
     let mut workers = tokio::task::JoinSet::new();

@@ -186,7 +186,7 @@ async fn a_ticket_may_come_with_the_login() {
 }
 
 #[tokio::test]
-async fn a_ticket_bound_to_set_config_is_refused_and_changes_nothing() {
+async fn session_ticket_bound_to_set_config_is_refused() {
     let bed = Bed::new().await;
     let good = ticket("orders/1", 5);
     let value = |value: &str| {

@@ -71,7 +71,7 @@ async fn expect_found(bed: &Bed, pooler: Option<&PrivatePooler>, writers: Writer
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_the_lock_on_the_epoch_the_flood_finds_stale_writes() {
+async fn flood_finds_stale_writes_without_the_epoch_lock() {
     let bed = flooded_bed().await;
     mutate(&bed, "carried", "for key share of o", "").await;
     expect_found(&bed, None, Writers::WithSeveral, "the lock").await;

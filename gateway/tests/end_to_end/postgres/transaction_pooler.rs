@@ -22,7 +22,7 @@ async fn the_way_to_the_pooler_may_be_encrypted() {
 
 #[tokio::test]
 #[ignore = "wants PgBouncer 1.24 or newer in PATH, which follows prepared statements"]
-async fn prepared_statements_go_through_a_pooler_that_follows_them() {
+async fn prepared_statements_pass_a_tracking_pooler() {
     let bed = Bed::new().await;
     let pooler = PrivatePooler::start(bed.server.port(), 2);
     let gateway = bed.transaction_gateway(Some(&pooler)).await;

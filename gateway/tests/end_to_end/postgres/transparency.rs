@@ -24,7 +24,7 @@
 //! sed -i "s/database='postgres'/database='regression'/" suite/tests/*.py
 //! SUITE="cd $PWD/suite && python -m pytest -q -rfE tests" \
 //!   cargo test -p gateway --test end_to_end -- --ignored --nocapture --exact \
-//!   postgres::transparency::a_drivers_suite_fails_in_the_same_tests_through_the_gateway
+//!   postgres::transparency::driver_suite_has_equal_results_via_the_gateway
 //! ```
 //!
 //! The suites in Go, with Debian's `golang-github-lib-pq-dev` and `golang-github-jackc-pgx-v4-dev`,
@@ -163,7 +163,7 @@ fn exchanges() -> Vec<(Vec<u8>, usize, &'static str)> {
 }
 
 #[tokio::test]
-async fn every_kind_of_exchange_is_answered_as_by_the_server_itself() {
+async fn gateway_answers_every_exchange_like_the_server() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
     let server = SocketAddr::from(([127, 0, 0, 1], bed.server.port()));
@@ -343,7 +343,7 @@ fn differing_tests(direct: &Path, gateway: &Path) -> BTreeSet<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "wants a shell command in SUITE, which finds the server by PGHOST, PGPORT and so on"]
-async fn a_drivers_suite_fails_in_the_same_tests_through_the_gateway() {
+async fn driver_suite_has_equal_results_via_the_gateway() {
     let command = std::env::var("SUITE").expect("set SUITE to the command that runs it");
     let mut failures = Vec::new();
     for side in [
@@ -429,7 +429,7 @@ async fn make_database(server: &Server, database: &str) -> tokio_postgres::Clien
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "installs packages from PyPI"]
-async fn python_drivers_show_a_ticket_and_are_refused_when_it_is_stale() {
+async fn python_drivers_report_a_stale_ticket() {
     let drivers = Drivers {
         directory: "python",
         prepare: "python3 -m venv venv && venv/bin/pip install -q -r requirements.txt",
@@ -447,7 +447,7 @@ async fn python_drivers_show_a_ticket_and_are_refused_when_it_is_stale() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "installs packages from npm"]
-async fn node_drivers_show_a_ticket_and_are_refused_when_it_is_stale() {
+async fn node_drivers_report_a_stale_ticket() {
     let drivers = Drivers {
         directory: "node",
         // The variables keep Prisma from sending telemetry and from downloading an unused engine.
@@ -468,7 +468,7 @@ async fn node_drivers_show_a_ticket_and_are_refused_when_it_is_stale() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "wants Debian's default-jdk-headless, libpostgresql-jdbc-java and libhikaricp-java"]
-async fn java_drivers_show_a_ticket_and_are_refused_when_it_is_stale() {
+async fn java_drivers_report_a_stale_ticket() {
     let drivers = Drivers {
         directory: "java",
         prepare: "true",
@@ -481,7 +481,7 @@ async fn java_drivers_show_a_ticket_and_are_refused_when_it_is_stale() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "wants Debian's golang-go, golang-github-lib-pq-dev and golang-github-jackc-pgx-v4-dev"]
-async fn go_drivers_show_a_ticket_and_are_refused_when_it_is_stale() {
+async fn go_drivers_report_a_stale_ticket() {
     let drivers = Drivers {
         directory: "go",
         prepare: "true",
@@ -493,7 +493,7 @@ async fn go_drivers_show_a_ticket_and_are_refused_when_it_is_stale() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "builds crates that nothing else here needs, and wants Debian's libpq-dev"]
-async fn rust_drivers_show_a_ticket_and_are_refused_when_it_is_stale() {
+async fn rust_drivers_report_a_stale_ticket() {
     let drivers = Drivers {
         directory: "rust",
         prepare: "cargo build -q",

@@ -41,7 +41,7 @@ async fn write(client: &mut Client, at: u64, value: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn waiting_admissions_share_a_transaction_and_get_their_own_answers() {
+async fn batched_admissions_get_their_own_answers() {
     for bed in beds().await {
         let stall = Stall::start(bed.direct()).await;
         let text = stall.in_front(&bed.config_text(), bed.direct());
@@ -76,7 +76,7 @@ async fn waiting_admissions_share_a_transaction_and_get_their_own_answers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_batch_of_a_paused_or_killed_gateway_undoes_no_newer_admission() {
+async fn stopped_gateways_batch_undoes_no_newer_admission() {
     for signal in [Signal::STOP, Signal::KILL] {
         for bed in beds().await {
             let stall = Stall::start(bed.direct()).await;
@@ -136,7 +136,7 @@ async fn a_connection_keeps_its_user_but_not_its_earlier_tickets() {
 }
 
 #[tokio::test]
-async fn an_admission_that_lands_after_its_timeout_leaves_no_rights() {
+async fn admission_after_its_timeout_leaves_no_rights() {
     let bed = RedisBed::new().await;
     let stall = Stall::start(bed.direct()).await;
     let text = stall.in_front(&bed.config_text(), bed.direct());

@@ -63,7 +63,7 @@ async fn only_the_newest_holder_writes_through_either_gateway() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_server_aborts_a_write_that_stalled_behind_the_gateway() {
+async fn server_aborts_a_write_stalled_past_the_gateway() {
     let bed = RedisBed::hosted(&[]).await;
     let stall = Stall::start(bed.direct()).await;
     let text = stall.in_front(&bed.config_text(), bed.direct());
@@ -225,7 +225,7 @@ async fn a_subscriber_writes_under_its_ticket_in_resp3() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_blocking_pop_waits_until_data_a_timeout_or_a_newer_holder() {
+async fn blocking_pop_ends_on_data_timeout_or_new_holder() {
     let bed = RedisBed::hosted(&[]).await;
     let (gateway, mut root) = (bed.gateway().await, bed.root().await);
     let mut holder = bed.holder(gateway.address, &[("orders/1", 7)]).await;

@@ -225,13 +225,13 @@ async fn nothing_below_a_token_takes_effect_once_it_is_admitted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_data_fence_lets_no_stale_write_of_the_flood_take_effect() {
+async fn data_fence_refuses_every_stale_write_of_a_flood() {
     assert_sound(&RedisBed::hosted(&[]).await).await;
 }
 
 /// Breaks the fence on purpose: the server's `WATCH` is replaced by a command that has no effect.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_watch_the_flood_finds_stale_writes_under_the_data_fence() {
+async fn flood_finds_stale_writes_without_watch() {
     let renamed = "--rename-command WATCH UNUSED --rename-command TOUCH WATCH";
     let bed = RedisBed::hosted(&renamed.split(' ').collect::<Vec<_>>()).await;
     let tally = flood(&bed, u64::MAX, BROKEN_ROUNDS, Some(&bed.config_text())).await;

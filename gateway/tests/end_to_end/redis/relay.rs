@@ -313,7 +313,7 @@ async fn hostile_clients_do_not_disturb_the_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_does_not_read_stops_its_own_connection_only() {
+async fn client_that_does_not_read_blocks_only_itself() {
     let bed = RedisBed::new().await;
     let gateway = bed.gateway().await;
     let mut deaf = bed.app(gateway.address).await;

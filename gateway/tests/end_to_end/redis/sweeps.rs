@@ -67,7 +67,7 @@ async fn marks_go_away_and_only_stale_tickets_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_holder_from_before_a_sweep_keeps_writing_under_new_rules() {
+async fn holder_survives_a_sweep_and_new_rules() {
     let mut bed = RedisBed::new().await;
     bed.cell = granted(&[("orders/1", 2)], 0);
     let (gateway, mut root) = (sweeper(&bed).await, bed.root().await);
@@ -95,7 +95,7 @@ async fn the_users_and_marks_of_a_crashed_gateway_go_away() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn marks_stay_while_a_gateway_of_an_earlier_release_is_connected() {
+async fn marks_stay_while_an_older_gateway_is_connected() {
     let bed = RedisBed::new().await;
     let (mut root, mut earlier) = (bed.root().await, bed.root().await);
     earlier.ask(&["CLIENT", "SETNAME", "lockd-gateway"]).await;

@@ -96,7 +96,7 @@ async fn forward(listener: TcpListener, server: SocketAddr, is_cut: Arc<AtomicBo
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "wants the directory of Redis' sources in REDIS_SOURCE, and tclsh"]
-async fn the_servers_own_suite_says_the_same_through_the_gateway() {
+async fn server_suite_has_equal_results_via_the_gateway() {
     let source = std::env::var("REDIS_SOURCE").expect("set REDIS_SOURCE");
     let command = format!(
         "cd '{source}' && TERM=dumb ./runtest --host $REDIS_HOST --port $REDIS_PORT --tags -slow"
@@ -106,7 +106,7 @@ async fn the_servers_own_suite_says_the_same_through_the_gateway() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "wants a shell command in SUITE, which finds the server by REDIS_HOST and REDIS_PORT"]
-async fn a_drivers_suite_says_the_same_through_the_gateway() {
+async fn driver_suite_has_equal_results_via_the_gateway() {
     let command = std::env::var("SUITE").expect("set SUITE to the command that runs it");
     both_ways("redis-driver", &command).await;
 }
@@ -175,7 +175,7 @@ fn outcome_of_tests(output: &str) -> BTreeMap<String, String> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "installs packages from PyPI and npm, and wants Debian's golang-gopkg-redis.v5-dev and \
             golang-github-gomodule-redigo-dev"]
-async fn redis_drivers_show_a_ticket_and_are_refused_when_it_is_stale() {
+async fn redis_drivers_report_a_stale_ticket() {
     try_drivers(&RedisBed::new().await).await;
     try_drivers(&RedisBed::hosted(&[]).await).await;
 }

@@ -34,7 +34,7 @@ fn the_follower_with_the_longest_log_succeeds() {
 /// Plants a bug in which a candidate that sees a higher ballot campaigns again at once, instead of
 /// stepping down.
 #[test]
-fn a_candidate_that_is_outbid_and_bids_higher_lets_nobody_lead() {
+fn planted_candidate_outbids_every_rival() {
     let mut replica = campaigning(Vec::new());
     let _planted = plant(Some(Planted::Duel));
     for round in [10, 12, 14, 16] {

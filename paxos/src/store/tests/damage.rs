@@ -126,7 +126,7 @@ fn check(files: &SimFiles, whole: &Recovered, log: &[Entry], told: &str) -> Outc
 }
 
 #[test]
-fn every_byte_that_is_changed_is_noticed_or_does_not_matter() {
+fn every_changed_byte_is_detected_or_harmless() {
     let (files, whole, log) = small_store();
     let (mut everything, mut up_to_damage, mut refused) = (0, 0, 0);
     for name in files.list().unwrap() {
@@ -207,7 +207,7 @@ fn every_lost_sector_is_noticed_or_harmless() {
 }
 
 #[test]
-fn a_log_that_is_cut_short_loses_its_last_frame_or_is_refused() {
+fn truncated_log_loses_its_last_frame_or_is_refused() {
     let (files, whole, _) = small_store();
     let (newest, bytes) = newest_segment(&files);
     // The store was reopened after its last frame and recorded the count of frames, so it detects

@@ -125,7 +125,7 @@ fn unreadable_sector_damages_only_its_entry() {
 }
 
 #[test]
-fn an_entry_that_changes_under_a_running_store_is_never_returned() {
+fn entry_corrupted_at_run_time_is_never_returned() {
     let files = SimFiles::new(1);
     let store = create(&files);
     store.write(&batch(entries(1..=9, 1))).unwrap();

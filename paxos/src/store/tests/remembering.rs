@@ -331,7 +331,7 @@ fn copied_directory_needs_adoption_unlike_a_moved_one() {
 }
 
 #[test]
-fn a_disk_in_another_machine_and_a_restored_copy_are_refused() {
+fn moved_disk_and_restored_copy_are_refused() {
     let files = SimFiles::new(1);
     drop(create(&files));
     drop(open(&files).unwrap());

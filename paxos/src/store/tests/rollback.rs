@@ -41,7 +41,7 @@ fn old_files_restored_over_a_store_are_refused() {
 }
 
 #[test]
-fn an_operator_who_vouches_for_old_files_can_start_the_node() {
+fn operator_can_vouch_for_old_files() {
     let (files, backup) = with_backup();
     files.restore(&backup);
     assert!(is_refused(&files));

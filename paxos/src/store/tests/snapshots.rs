@@ -112,7 +112,7 @@ fn a_log_never_refers_to_a_snapshot_that_is_not_there() {
 }
 
 #[test]
-fn a_snapshot_is_received_in_pieces_over_restarts_and_crashes() {
+fn snapshot_transfer_survives_restarts_and_crashes() {
     let bytes = 300_000;
     let meta = take_snapshot(&create(&SimFiles::new(2)), 70, bytes);
     let whole = state(70, bytes);

@@ -226,7 +226,7 @@ fn unsolicited_server_packets_are_forwarded() {
 }
 
 #[test]
-fn a_ticket_is_found_behind_the_attributes_of_its_statement() {
+fn ticket_is_found_after_query_attributes() {
     let dialect = Dialect {
         query_attributes: true,
         ..Dialect::default()

@@ -72,7 +72,7 @@ fn released_can_open(dir: &Path) -> bool {
 }
 
 #[tokio::test]
-async fn a_released_store_is_swept_and_then_refused_by_earlier_releases() {
+async fn earlier_releases_refuse_a_swept_store() {
     let dir = tempfile::tempdir().unwrap();
     write_released(dir.path(), [("a".into(), 7), ("b".into(), 9)].into_iter());
     for is_swept in [false, true] {

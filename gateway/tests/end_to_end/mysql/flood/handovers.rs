@@ -94,13 +94,13 @@ async fn no_stale_write_lands_amid_batches_and_sweeps() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_the_batch_s_drain_the_flood_finds_stale_writes() {
+async fn flood_finds_stale_writes_without_batch_drain() {
     let no_drain = ("if v_lowest < v_token then", "if false then");
     assert!(flood(&[no_drain], u64::MAX).await > 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_the_batch_s_horizon_the_flood_finds_stale_writes() {
+async fn flood_finds_stale_writes_without_batch_horizon() {
     let no_horizon = (" or (m_seen <> v_era and v_token <= v_horizon)", "");
     assert!(flood(&[no_horizon], u64::MAX).await > 0);
 }

@@ -58,7 +58,7 @@ async fn every_key_that_the_server_calls_written_needs_a_ticket() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_client_changes_the_fences_keys_even_if_all_others_are_free() {
+async fn fence_keys_are_closed_even_if_all_others_are_free() {
     let bed = RedisBed::hosted(&[]).await;
     let text = bed.config_text().replace("free:*", "*");
     bed.root().await.ask(&["FLUSHALL"]).await;
@@ -81,7 +81,7 @@ async fn no_client_changes_the_fences_keys_even_if_all_others_are_free() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unreadable_input_ends_the_connection_after_earlier_replies() {
+async fn malformed_input_disconnects_after_earlier_replies() {
     let bed = RedisBed::hosted(&[]).await;
     let gateway = bed.gateway().await;
     for (input, words) in [

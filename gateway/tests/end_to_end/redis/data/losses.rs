@@ -8,7 +8,7 @@ use crate::common::tamper::Misspelling;
 use crate::common::{granted, until};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flush_or_an_eviction_admits_no_stale_ticket_and_refuses_no_holder() {
+async fn after_a_flush_only_stale_tickets_are_refused() {
     for loss in [
         &["FLUSHALL"][..],
         &["DEL", "lockd:fence"],
@@ -50,7 +50,7 @@ async fn a_restart_from_an_older_dump_admits_no_stale_ticket() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_failover_that_restores_an_old_watch_key_does_not_revive_its_holder() {
+async fn restored_watch_key_does_not_revive_its_holder() {
     let mut bed = RedisBed::in_data(REPLICATING).await;
     let replica = RedisBed::in_data(REPLICATING).await;
     replica.follow(&bed).await;
@@ -73,7 +73,7 @@ async fn a_failover_that_restores_an_old_watch_key_does_not_revive_its_holder() 
 /// No gateway observes the failover in this test. A fence based on Redis's access list would let
 /// the stalled write through.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_that_stalls_through_a_failover_and_back_is_aborted() {
+async fn write_stalled_through_a_failback_is_aborted() {
     let bed = RedisBed::in_data(REPLICATING).await;
     let second = RedisBed::in_data(REPLICATING).await;
     let stall = Stall::start(bed.direct()).await;
@@ -95,7 +95,7 @@ async fn a_write_that_stalls_through_a_failover_and_back_is_aborted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_replication_id_the_lock_service_confirms_each_ticket() {
+async fn tickets_are_revalidated_without_a_replication_id() {
     let mut bed = RedisBed::hosted(&[]).await;
     bed.cell = granted(&[("orders/1", 8)], 0);
     let proxy = Misspelling::in_replies(bed.direct(), "master_replid:").await;

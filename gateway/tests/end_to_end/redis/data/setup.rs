@@ -7,7 +7,7 @@ use crate::common::redis::{Client, ROOT, RedisBed, assert_code, with_invoices};
 use crate::common::{run_gateway, until};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_commands_need_no_administrator_and_leave_nothing_behind() {
+async fn setup_needs_no_admin_and_leaves_nothing_behind() {
     let bed = RedisBed::hosted(&[]).await;
     let (file, mut root) = (bed.config_file(), bed.root().await);
     root.ask(&["FLUSHALL"]).await;
@@ -23,7 +23,7 @@ async fn the_commands_need_no_administrator_and_leave_nothing_behind() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_asks_for_no_login_needs_none_in_the_configuration() {
+async fn open_server_needs_no_configured_login() {
     let mut bed = RedisBed::bare(&[]);
     bed.is_in_data = true;
     let is_login = |line: &&str| line.starts_with("user") || line.starts_with("password");
@@ -36,7 +36,7 @@ async fn a_server_that_asks_for_no_login_needs_none_in_the_configuration() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_gateway_with_other_rules_than_the_installed_ones_admits_no_ticket() {
+async fn gateway_with_mismatched_rules_admits_no_ticket() {
     let bed = RedisBed::hosted(&[]).await;
     let gateway = bed.gateway().await;
     let newer = with_invoices(&bed.config_text());

@@ -86,7 +86,7 @@ async fn a_paused_gateway_forwards_nothing_to_another_history() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_delayed_write_is_refused_after_two_unseen_changes_of_roles() {
+async fn delayed_write_is_refused_after_an_unseen_failback() {
     let (one, two) = pair().await;
     let other = one.gateway().await;
     one.holder(other.address, &[("stock/1", 1)]).await;
