@@ -143,17 +143,17 @@ impl Refusal {
         match self {
             Refusal::Stale { .. } => {
                 "Stop, and do not repeat the write as it is: the ticket is out of date. Acquire \
-                 the lock again and show the new ticket. If that is refused, too, tell the \
+                 the lock again and present the new ticket. If that is refused, too, tell the \
                  operator: the cell's tokens are below those of an earlier cell."
             }
             Refusal::NoTicket { .. } => {
-                "Acquire the lock and show its ticket first, on this same session."
+                "Acquire the lock and present its ticket first, on this same session."
             }
             Refusal::BadTicket(
                 BadTicket::NotOfZookeeper | BadTicket::NodeWaits(_) | BadTicket::OtherCzxid { .. },
-            ) => "Show the ticket of a lock that is held: zookeeper:<path>:<czxid> of its node.",
+            ) => "Present the ticket of a lock that is held: zookeeper:<path>:<czxid> of its node.",
             Refusal::BadTicket(_) => {
-                "Show the ticket of a lock that is held, exactly as it was issued (lk1...., or \
+                "Present the ticket of a lock that is held, exactly as it was issued (lk1...., or \
                  etcd:<key>:<revision> where the locks are in etcd)."
             }
             Refusal::Unavailable(_) => "Nothing was admitted. Try again, or ask the operator.",

@@ -79,9 +79,9 @@ impl FenceError {
         let detail = self.to_string();
         match self {
             FenceError::NoTicket { .. } => Problem::fence(Kind::NoTicket, detail)
-                .hint("Acquire the lock and show its ticket in the header Fencing-Token."),
+                .hint("Acquire the lock and present its ticket in the header Fencing-Token."),
             FenceError::BadTicket(_) => Problem::fence(Kind::BadTicket, detail)
-                .hint("Show the ticket exactly as the lock service issued it."),
+                .hint("Present the ticket exactly as the lock service issued it."),
             FenceError::Misplaced => Problem::fence(Kind::Misplaced, detail)
                 .hint("Send one header, several tickets with spaces between them."),
             FenceError::Stale {
@@ -92,7 +92,7 @@ impl FenceError {
                 .tokens(lock, *shown, Some(*needed))
                 .hint(
                     "Stop, and do not repeat the write as it is: the ticket is out of date. \
-                     Acquire the lock again and show the new ticket.",
+                     Acquire the lock again and present the new ticket.",
                 ),
         }
     }

@@ -15,7 +15,7 @@ pub(crate) fn of(refusal: &Refusal) -> Problem {
             .tokens(lock, *shown, *needed)
             .hint(refusal.hint()),
         Refusal::NoTicket { .. } => Problem::fence(Kind::NoTicket, detail)
-            .hint("Acquire the lock and show its ticket in the header Fencing-Token."),
+            .hint("Acquire the lock and present its ticket in the header Fencing-Token."),
         Refusal::BadTicket(_) => Problem::fence(Kind::BadTicket, detail).hint(refusal.hint()),
         Refusal::Unavailable(_) => Problem::fence(Kind::Unavailable, detail).hint(refusal.hint()),
         Refusal::Misplaced(_) => Problem::fence(Kind::Misplaced, detail)

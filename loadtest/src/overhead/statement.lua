@@ -4,7 +4,7 @@ sysbench.cmdline.options = {
   statement = {"The statement, with %s for the table and %d for the row", ""},
   table = {"The table", ""},
   rows = {"Its rows, by the numbers from 1", 1},
-  ticket = {"What to show the gateway first, if anything", ""},
+  ticket = {"The ticket to present to the gateway first, if any", ""},
 }
 
 function thread_init()

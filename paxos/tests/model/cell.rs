@@ -315,8 +315,8 @@ impl Model for Cell {
 }
 
 impl Cell {
-    /// Whether the search may skip a queued state. After a violation it may not, because the checker
-    /// replays the steps that led there.
+    /// Whether the search may skip a queued state. After a violation it may not, because the
+    /// checker replays the steps that led there.
     fn is_superseded(&self, state: &State) -> bool {
         let may_skip = self.instance.reduced && !self.found.load(Ordering::Relaxed);
         may_skip

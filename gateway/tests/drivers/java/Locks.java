@@ -120,7 +120,7 @@ public class Locks {
     }
 }
 
-/** A mutex whose holder can show a ticket to the gateway. */
+/** A mutex whose holder can present a ticket to the gateway. */
 class TicketMutex extends InterProcessMutex {
     private final CuratorFramework client;
 

@@ -294,7 +294,7 @@ fn refusal_text(why: Why) -> String {
             "FN002",
             "without a ticket this session may only read, and this could make it write",
             None,
-            "Acquire a lock and show its ticket first: SET fence.ticket = '...'. To read, send \
+            "Acquire a lock and present its ticket first: SET fence.ticket = '...'. To read, send \
              statements without DO, CALL and READ WRITE, and nothing behind a COMMIT.",
         ),
     }

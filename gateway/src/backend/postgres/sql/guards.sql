@@ -205,8 +205,8 @@ begin
         detail = format('lock=%s token_shown=%s token_needed=%s',
           gone.lock, gone.shown, gone.needed),
         hint = 'Stop, and do not repeat the write as it is: the ticket is out of date. Acquire the '
-          || 'lock again and show the new ticket. If that is refused, too, tell the operator: the '
-          || 'cell''s tokens are below those of an earlier cell.';
+          || 'lock again and present the new ticket. If that is refused, too, tell the operator: '
+          || 'the cell''s tokens are below those of an earlier cell.';
   end if;
   -- A pass that the snapshot does not contain was admitted after the snapshot was taken, so the
   -- transaction may have missed the previous holder's last writes.
