@@ -97,7 +97,7 @@ pub enum Policy {
 /// A certificate chain and its key, PEM files.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TlsFiles {
-    /// The chain, the server's certificate first.
+    /// The PEM file of the certificate chain, with the server's certificate first.
     pub certificate: PathBuf,
     pub key: PathBuf,
 }
@@ -147,7 +147,7 @@ impl Upstream {
 /// A configuration that cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// The file cannot be read.
+    /// The configuration file cannot be read.
     #[error("cannot read {}: {source}", .file.display())]
     Read {
         file: PathBuf,
@@ -161,7 +161,7 @@ pub enum ConfigError {
     Field {
         file: PathBuf,
         field: String,
-        /// The problem, and how to correct it.
+        /// A message that says why the configuration field is invalid, and how to correct it.
         reason: String,
     },
 }
@@ -202,8 +202,9 @@ impl Config {
         // alongside sessions that refuse them.
         let mut changes = vec![("`policy`", self.policy != other.policy)];
         match (&self.upstream, &other.upstream) {
-            // The order of writes depends on these settings. A slow write that the old rules let
-            // through could overwrite a holder's write under the new rules.
+            // These HTTP settings decide how writes are ordered, so changing them needs a restart.
+            // A slow write that the old rules let through could overwrite a holder's write under
+            // the new rules.
             (Upstream::Http(old), Upstream::Http(new)) => changes.extend([
                 ("`[[guard]]` or `http.free`", old.rules != new.rules),
                 ("`http.reads`", old.reads != new.reads),

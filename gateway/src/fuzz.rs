@@ -22,7 +22,7 @@ use crate::lock_service::zookeeper_fuzz;
 /// A fuzz target, which accepts arbitrary bytes.
 pub type Target = fn(&[u8]);
 
-/// Every parser, by the name of its fuzz target.
+/// The fuzz targets of all the gateway's parsers, each with its name.
 pub const TARGETS: [(&str, Target); 14] = [
     ("http_head", http::fuzz::head),
     ("http_path", http::fuzz::path),
@@ -40,7 +40,7 @@ pub const TARGETS: [(&str, Target); 14] = [
     ("zookeeper_answer", zookeeper_fuzz::answer),
 ];
 
-/// Returns the target with this name.
+/// Returns the fuzz target with this name.
 #[must_use]
 pub fn target(name: &str) -> Option<Target> {
     let (_, target) = TARGETS.iter().find(|(known, _)| *known == name)?;

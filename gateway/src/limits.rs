@@ -95,7 +95,7 @@ pub const STARTUP_PACKET_BYTES_MAX: usize = 10_000;
 /// Longest message relayed whole during a login, bytes.
 pub const LOGIN_MESSAGE_BYTES_MAX: usize = 64 * 1024;
 
-/// Longest cancel request, bytes: protocol 3.2 allows a key of 256 bytes.
+/// Longest PostgreSQL cancel request, bytes: protocol 3.2 allows a key of 256 bytes.
 pub const CANCEL_REQUEST_BYTES_MAX: usize = 12 + 256;
 
 /// Most messages that a session may have sent and the server not yet answered. A session that is
@@ -200,7 +200,7 @@ pub const SCRAM_ITERATIONS_MAX: u64 = 100_000;
 /// Longest reply on an admin connection, bytes.
 pub const ADMIN_REPLY_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// Deepest nesting of a reply on an admin connection.
+/// Maximum nesting depth of a Redis reply on the gateway's admin connection.
 pub const ADMIN_REPLY_DEPTH_MAX: u32 = 8;
 
 /// The maximum number of connections to a Redis server that may use tickets of one lock at once.
@@ -298,7 +298,7 @@ pub const REFUSALS_LOGGED_PER_WINDOW: u32 = 5;
 /// Length of the window that rate-limits logged refusals.
 pub const REFUSALS_LOG_WINDOW: Duration = Duration::from_secs(10);
 
-/// How much of the name that a client reports is kept, bytes.
+/// The length, in bytes, to which a name that a client reports for itself is truncated.
 pub const CLIENT_NAME_BYTES_MAX: usize = 64;
 
 /// Pause between two health probes of the server and the lock service.
@@ -346,7 +346,7 @@ pub const HTTP_HEADERS_MAX: usize = 64;
 /// Most writes of the embedded store that share one transaction.
 pub const STORE_BATCH_MAX: usize = 256;
 
-/// Most bytes of values that share one transaction.
+/// Most bytes of values that the embedded store writes in one transaction.
 pub const STORE_BATCH_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// Most writes that wait for the store's writer; further ones wait in their connections.

@@ -96,7 +96,7 @@ pub async fn bind(config: &Config) -> Result<(Address, Serving), ServeError> {
 /// [`ServeError`] if the server cannot be queried.
 pub async fn check(upstream: &Upstream) -> Result<Vec<Finding>, ServeError> {
     let upstream = match upstream {
-        // The Redis check covers the replicas as well.
+        // Do not locate the primary for Redis, because its check covers the replicas as well.
         Upstream::Redis(_) => upstream.clone(),
         _ => topology::locate(upstream).await?,
     };
@@ -252,7 +252,8 @@ impl Server {
                 () = turn_away(self.refusing.as_ref()) => false,
             };
             if !is_checked {
-                // A server that has vanished must not delay the switch to its successor.
+                // Abandon the check of the fence if the primary changes, so that an unresponsive
+                // server does not delay the switch.
                 let changed = Following::changed(self.following.as_ref());
                 tokio::select! {
                     () = self.look_again() => last_look = Instant::now(),
@@ -274,7 +275,8 @@ impl Server {
         let listener = self.listener.take();
         self.refusing = listener.filter(|_| self.is_inherited);
         let phase = match self.config.upstream {
-            // HTTP connections are not sessions, and some clients never close one.
+            // Stop an HTTP gateway instead of waiting for its connections to close: some clients
+            // keep them open forever.
             Upstream::Http(_) | Upstream::Store(_) => self.stopping(),
             _ => Phase::Replaced,
         };
@@ -390,7 +392,8 @@ impl Server {
             // End the old Redis sessions, because their permissions derive from the guard rules
             // that they began with.
             Upstream::Redis(_) => self.stopping(),
-            // HTTP connections are not sessions: the next request belongs to the new gateway.
+            // Close the old gateway's HTTP connections, so that each client's next request reaches
+            // the new gateway.
             Upstream::Http(_) | Upstream::Store(_) => self.stopping(),
             // End the sessions on the previous server, because its fence is not checked any more.
             server if !self.has_fence_of(server, following.as_ref()) => self.stopping(),
@@ -443,7 +446,7 @@ impl Server {
                 phase.closed().await;
             }
         };
-        // Sessions still open at the limit are cut off when the process exits.
+        // Sessions that are still open after this timeout are cut off when the process exits.
         let limit = config.drain_timeout + GRACE;
         if tokio::time::timeout(limit, all).await.is_err() {
             let sessions = gateway.telemetry().metrics.connections.get();

@@ -66,7 +66,8 @@ impl RowLock {
         &self.text
     }
 
-    /// Returns the lock whose holder may write every row. It is not ordered with the rows' locks.
+    /// Returns the migration lock, whose holder may write every row. It and the rows' own locks do
+    /// not fence each other.
     #[must_use]
     pub fn migration_lock(&self) -> Option<&LockName> {
         self.migration_lock.as_ref()
@@ -222,7 +223,7 @@ impl TableRule {
         })
     }
 
-    /// Whether the rule is for the tables of this name in several schemas.
+    /// Whether the guard rule's schema contains `*`, and so may match several schemas.
     #[must_use]
     pub fn has_schema_pattern(&self) -> bool {
         self.schema.contains('*')
@@ -234,7 +235,7 @@ impl TableRule {
         self.table == table && matches_pattern(&self.schema, schema)
     }
 
-    /// Returns the rule for the table in one of the schemas that match.
+    /// Returns a copy of this guard rule with its schema pattern replaced by `schema`.
     #[must_use]
     pub fn in_schema(&self, schema: &str) -> TableRule {
         TableRule {
@@ -311,8 +312,8 @@ pub enum KeyRules {
     /// A key is covered by the lock of its own name, and by every lock whose name is the
     /// beginning of it up to a `/`: `orders/42/state` by `orders/42/state`, `orders/42`, `orders`.
     Path,
-    /// The first rule whose prefix begins the key decides; a key that no rule names cannot be
-    /// written.
+    /// A key is covered by the locks of the first rule whose prefix it begins with. A key that
+    /// matches no rule cannot be written.
     Prefixes(Vec<(String, LockPattern)>),
 }
 

@@ -54,7 +54,7 @@ struct Rule {
     locks: String,
 }
 
-/// The label shared by all rules that have no counter of their own.
+/// The metrics label shared by all guard rules that have no refusal counter of their own.
 const OTHER: &str = "other";
 
 /// A snapshot of one gateway's clients and refusals.

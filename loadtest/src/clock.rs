@@ -19,7 +19,8 @@ impl WallClock {
     /// # Errors
     /// If libfaketime is not installed.
     pub(crate) fn new(offset: &str) -> Result<WallClock, String> {
-        // Database servers run as another user and must be able to read the file.
+        // Make the directory world-readable, because database servers run as another user and must
+        // read the clock file in it.
         let directory = tempfile::Builder::new()
             .prefix("loadtest-clock-")
             .permissions(Permissions::from_mode(0o755))
@@ -80,7 +81,8 @@ fn forget_the_dead() {
             .iter()
             .find_map(|prefix| name.strip_prefix(prefix)?.parse::<u32>().ok());
         if number.is_some_and(|number| !Path::new("/proc").join(number.to_string()).exists()) {
-            // Other users' files cannot be removed; their next run removes them.
+            // Ignore errors: another user's leftover files cannot be removed, and that user's next
+            // run removes them.
             let _ = std::fs::remove_file(file.path());
         }
     }

@@ -272,8 +272,8 @@ mod tests {
     fn cpu_time_has_sub_tick_resolution() {
         let mut family = Family::start();
         let (shell, child) = (family.shell.pid(), family.child);
-        // Only the child runs. An empty command costs far less than a tick, so a count of ticks
-        // could not rise each time.
+        // Only the shell's child uses CPU time. An empty command costs far less than a clock tick,
+        // so a CPU time counted in ticks could not rise after each one.
         for _ in 0..5 {
             let before = cpu_of(shell);
             assert_eq!(family.run(":"), "done");

@@ -188,7 +188,8 @@ impl Candidate {
             return Some(Leader::begin(core, &self.promises));
         }
         if best.accepted == own.accepted {
-            // Of two logs with the same ballot, the shorter is a prefix of the longer.
+            // Of two logs with the same ballot, the shorter is a prefix of the longer, so keep the
+            // local entries and fetch only the rest.
             core.acceptor.stage_own();
         }
         self.fetching = Some(Fetching {

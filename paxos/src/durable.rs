@@ -79,7 +79,8 @@ pub(crate) struct Finished {
 }
 
 impl Durable {
-    /// Starts from a store with these ballots and a log up to `end`, readable up to `clean_end`.
+    /// Starts to track the writes to a store that has these ballots and a log up to `end`, readable
+    /// up to `clean_end`.
     pub(crate) fn new(promised: Ballot, accepted: Ballot, clean_end: Slot, end: Slot) -> Durable {
         Durable {
             last_id: PersistId(0),

@@ -237,7 +237,7 @@ pub struct Status {
     /// The ballot under which the replica's log was accepted.
     pub ballot: Ballot,
     pub membership: Membership,
-    /// The newest snapshot, if there is one.
+    /// The replica's newest snapshot, if there is one.
     pub snapshot: Option<SnapshotMeta>,
     /// The last slot that the disk damaged and that is not repaired yet.
     pub damaged: Option<Slot>,

@@ -192,7 +192,8 @@ impl Leader {
         }
     }
 
-    /// Returns the last slot that all recently heard followers have.
+    /// Returns the last log slot that is durable on all followers from which the leader has heard
+    /// recently.
     pub(crate) fn slowest_live(&self, core: &Core) -> Option<Slot> {
         let live = |peer: &&Progress| self.may_be_live(core, peer);
         self.peers

@@ -116,8 +116,8 @@ impl Learning {
     /// Handles a report that a decided slot's entry is damaged on disk.
     pub(crate) fn note_damaged(&mut self, core: &mut Core, slot: Slot) {
         if let Some(own) = core.acceptor.snapshot().filter(|own| slot <= own.slot) {
-            // The snapshot covers this entry, so only peers could need it, and they may have no
-            // copy to repair it from. Cut it off the log.
+            // The damaged entry is covered by the snapshot, so only peers could need it, and they
+            // may have no copy to repair it from. Compact it out of the log.
             let own = own.clone();
             if core.acceptor.keep_from() <= slot {
                 core.acceptor.snapshot_taken(own, slot.next());
@@ -329,7 +329,8 @@ impl Learning {
             && core.quorum.is_accepted_by(others)
     }
 
-    /// Notes that `node`, asked for entries from `first` on, has decided up to `decided`.
+    /// Tracks the peers that cannot repair a damaged entry: `node` was asked for entries from
+    /// `first` on, and has decided up to `decided`.
     fn note_unknown(&mut self, node: NodeId, first: Slot, decided: Slot) {
         if !self.damaged.contains(&first) {
             return;

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use crate::limits::{Bounds, ENTRY_OVERHEAD_BYTES, MESSAGE_ENTRIES_MAX, TAIL_CACHE_BYTES_MAX};
 use crate::types::{Ballot, Entry, EntryKind, Slot};
 
-/// A contiguous suffix of the log.
+/// The part of a replica's log that is held in memory: a contiguous suffix.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Log {
     /// The slot of the first entry in memory, or the one after `end` if there is none.
@@ -158,8 +158,8 @@ impl Log {
         }
     }
 
-    /// The entries from `first` to `last` that are in memory and fit one message. Empty if the
-    /// first is not in memory.
+    /// Returns the log entries from `first` to `last` that are in memory and fit one message. Empty
+    /// if the entry at `first` is not in memory.
     pub(crate) fn message_part(&self, first: Slot, last: Slot) -> Vec<Entry> {
         let Some(skip) = first.0.checked_sub(self.first.0) else {
             return Vec::new();

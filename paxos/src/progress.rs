@@ -35,7 +35,8 @@ enum Mode {
     /// The end of the follower's log is uncertain, so the leader sends one message at a time, and
     /// resends it with every heartbeat.
     Probe { start: Slot, sent: bool },
-    /// Messages are pipelined. `inflight` has the last slot of each message in flight.
+    /// The leader pipelines its messages to the follower. `inflight` has the last slot of each
+    /// message in flight.
     Replicate { inflight: VecDeque<Slot> },
 }
 

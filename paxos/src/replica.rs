@@ -310,8 +310,8 @@ impl Replica {
         self.core.announce(self.role());
     }
 
-    /// Whether a message may be acted on under the present membership. Sends stale peers the new
-    /// epoch; fetches it from newer ones.
+    /// Whether a message may be acted on under the present membership. Tells a sender in an older
+    /// epoch that it is behind, and fetches entries from a sender in a newer one.
     fn is_for_this_epoch(&mut self, from: NodeId, message: &Message) -> bool {
         let Some(epoch) = epoch_of(message) else {
             return true;
@@ -471,7 +471,8 @@ impl Replica {
         }
     }
 
-    /// Whether the log is still the one that the promise to the candidate described.
+    /// Whether this acceptor's log is still the one that it described in its promise to the
+    /// candidate.
     fn still_serves(&self, fetch: &Fetch) -> bool {
         let acceptor = &self.core.acceptor;
         acceptor.promised() == fetch.ballot && acceptor.accepted() == fetch.accepted

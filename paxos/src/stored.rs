@@ -23,7 +23,7 @@ pub struct WriteBatch {
     pub restart: bool,
     /// Entries before this slot are not needed any more. A store may keep some of them.
     pub keep_from: Slot,
-    /// Remove this slot and all after it before the entries are written.
+    /// The slot from which the log is truncated, inclusive, before the batch's entries are written.
     pub truncate_from: Option<Slot>,
     /// Contiguous entries that continue the log after truncation. In a repair they lie within the
     /// log, and later entries stay.
@@ -40,7 +40,7 @@ pub struct SnapshotMeta {
     pub slot: Slot,
     /// The ballot under which the entry at `slot` was first proposed; with the slot, its identity.
     pub origin: Ballot,
-    /// The membership after the entry at `slot`.
+    /// The cell's membership as of the snapshot's last slot.
     pub membership: Membership,
     /// The length of the snapshot's data, in bytes.
     pub bytes: u64,
@@ -51,7 +51,7 @@ pub struct SnapshotMeta {
 /// The state that a store recovers at startup.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Recovered {
-    /// The voters, as far as this node knows.
+    /// The cell's voting members, as far as this node knows.
     pub membership: Membership,
     /// The acceptor's promise: no lower ballot may be accepted.
     pub promised: Ballot,

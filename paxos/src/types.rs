@@ -23,7 +23,7 @@ impl Slot {
     /// The slot number 0, which means "no slot" and precedes the first slot of the log.
     pub const NONE: Slot = Slot(0);
 
-    /// The slot after this one.
+    /// Returns the next log slot.
     #[must_use]
     pub fn next(self) -> Slot {
         Slot(self.0.saturating_add(1))

@@ -23,7 +23,7 @@ use crate::limits::{HANDOVER_WAIT, PROBE_LIFETIME};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Term(u64);
 
-/// One gateway's record of its probes.
+/// One gateway's record of its probes of the database server, from which its current term follows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Continuity {
     term: Term,
@@ -31,7 +31,8 @@ pub struct Continuity {
     waits_until: Option<Duration>,
     /// The time at which the term ends, unless another probe extends it.
     until: Duration,
-    /// The time until which no other server can accept writes without beginning an era.
+    /// The time until which no server other than the probed one can accept writes without beginning
+    /// an era.
     sole_until: Duration,
 }
 

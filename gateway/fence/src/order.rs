@@ -215,7 +215,8 @@ impl Order {
         self
     }
 
-    /// Returns the current era. The cell's answers are valid only in the era of the question.
+    /// Returns the current era. The cell's confirmation of a ticket is valid only in the era in
+    /// which it was requested.
     #[must_use]
     pub fn era(&self) -> Era {
         self.era

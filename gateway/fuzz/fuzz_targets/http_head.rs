@@ -1,4 +1,4 @@
-//! See `gateway::fuzz`.
+//! Fuzz target `http_head`, defined in `gateway::fuzz`.
 
 #![no_main]
 

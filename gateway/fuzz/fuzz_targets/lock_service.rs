@@ -1,4 +1,4 @@
-//! See `gateway::fuzz`.
+//! Fuzz target `lock_service`, defined in `gateway::fuzz`.
 
 #![no_main]
 

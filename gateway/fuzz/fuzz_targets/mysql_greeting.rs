@@ -1,4 +1,4 @@
-//! See `gateway::fuzz`.
+//! Fuzz target `mysql_greeting`, defined in `gateway::fuzz`.
 
 #![no_main]
 

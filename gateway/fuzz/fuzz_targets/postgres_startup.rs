@@ -1,4 +1,4 @@
-//! See `gateway::fuzz`.
+//! Fuzz target `postgres_startup`, defined in `gateway::fuzz`.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! See `gateway::fuzz`.
+//! Fuzz target `postgres_statement`, defined in `gateway::fuzz`.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! See `gateway::fuzz`.
+//! Fuzz target `redis_server`, defined in `gateway::fuzz`.
 
 #![no_main]
 

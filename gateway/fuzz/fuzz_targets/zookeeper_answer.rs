@@ -1,4 +1,4 @@
-//! See `gateway::fuzz`.
+//! Fuzz target `zookeeper_answer`, defined in `gateway::fuzz`.
 
 #![no_main]
 

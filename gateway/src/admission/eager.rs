@@ -160,7 +160,8 @@ impl<E: Epochs> Follower<E> {
     }
 
     /// Spawns a task that shuts out the tokens below this grant. Waits while too many such tasks
-    /// are in flight; the watch then reports the current holders.
+    /// are in flight; if the watch on the locks misses grants meanwhile, it reports the current
+    /// holders instead.
     async fn granted(&self, holder: Holder) {
         let granted = Instant::now();
         let fence = match holder.mode {

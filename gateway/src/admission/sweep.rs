@@ -76,7 +76,7 @@ pub(crate) async fn run(
         return std::future::pending().await;
     };
     let mut limit = Token(0);
-    // The first pass removes nothing: it only counts the marks and finds the highest.
+    // The first sweep removes no marks: it only counts them and finds the highest token.
     tokio::time::sleep(interval.min(SWEEP_FIRST_PAUSE_MAX)).await;
     loop {
         let begun = Instant::now();

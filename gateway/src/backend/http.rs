@@ -198,7 +198,7 @@ impl Epochs for Gateway {
         Ok(self.proxy.lanes().is_behind(shown))
     }
 
-    /// Admits the tickets as for a read, which shuts out lower tokens.
+    /// Shuts out lower tokens by admitting these tickets as if for a read request.
     async fn close(&self, set: &TicketSet) -> Result<(), Refusal> {
         let admitted = self.proxy.lanes().admit(self.cell.as_ref(), set, false);
         admitted.await.map(drop)

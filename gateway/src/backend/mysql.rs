@@ -122,8 +122,8 @@ impl Fenced for Mysql {
     }
 
     async fn close(gateway: &Gateway, set: &TicketSet) -> Result<(), Refusal> {
-        // With the admission number 0, lower tokens are shut out but no session is admitted; the
-        // connection is the gateway's own.
+        // Admit the tickets for one of the gateway's own connections with the sequence number 0,
+        // which shuts out lower tokens but admits no session.
         let thread = gateway.admin.own_thread().await?;
         let own = Applicant {
             thread,

@@ -54,7 +54,7 @@ pub(crate) fn require_one_of(url: &str, servers: &[(String, u16)]) -> Result<(),
     )))
 }
 
-/// Returns the hosts (or sockets) and ports of a configuration.
+/// Returns the host (or socket) and port of each server in the gateway's configuration.
 fn configured(upstream: &Upstream) -> Vec<(String, u16)> {
     match upstream {
         Upstream::Postgres(config) => {
@@ -105,7 +105,8 @@ impl Named {
             match name {
                 "host" | "hostaddr" => named.add_host(value),
                 "port" => named.add_port(value)?,
-                // MySQL's URLs need a host, which the socket replaces.
+                // A MySQL URL must name a host even if it has a `socket` parameter, so ignore the
+                // host then.
                 "socket" => {
                     named.hosts.clear();
                     named.add_host(value);

@@ -28,7 +28,7 @@ pub(super) fn completions(shell: Shell) -> Result<(), Failure> {
 
 fn print(text: &str) -> Result<(), Failure> {
     match io::stdout().write_all(text.as_bytes()) {
-        // A reader such as `head` may close the pipe early.
+        // Ignore a broken pipe: a reader such as `head` may close it early.
         Err(error) if error.kind() != ErrorKind::BrokenPipe => {
             Err(failed("cannot write to stdout", &error))
         }

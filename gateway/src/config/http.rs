@@ -39,7 +39,8 @@ pub struct HttpConfig {
     pub answer_timeout: Duration,
     /// The HTTP methods that count as read-only.
     pub reads: Vec<String>,
-    /// Values of `Host` that are passed on to the server.
+    /// The values of a client's `Host` header that are forwarded unchanged. Any other is replaced
+    /// by the HTTP server's own name.
     pub hosts: Vec<String>,
     /// Whether tickets are forwarded to the server.
     pub forward_tickets: bool,

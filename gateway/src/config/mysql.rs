@@ -44,7 +44,7 @@ pub struct MysqlConfig {
     pub allow_superusers: bool,
     /// Whether older tokens are shut out as soon as their lock is granted again.
     pub eager: bool,
-    /// How many connections of its own the gateway keeps for each of its tasks.
+    /// The size of each of the gateway's pools of admin connections to the database server.
     pub admin_connections: usize,
     pub guards: Vec<TableRule>,
 }

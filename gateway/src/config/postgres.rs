@@ -187,7 +187,7 @@ impl Raw {
         }
         let (certificate, key) = from_url.identity.map(|it| (it.certificate, it.key)).unzip();
         let (certificate, key) = (self.certificate.or(certificate), self.key.or(key));
-        // As in libpq, one port applies to all hosts.
+        // As in libpq, if only one port is given, it applies to all hosts.
         let port_of = |at: usize| {
             let in_url = from_url.ports.get(at).or(from_url.ports.first());
             self.port.or(in_url.copied()).unwrap_or(PORT_DEFAULT)

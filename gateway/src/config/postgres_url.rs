@@ -197,7 +197,7 @@ mod tests {
         }
         let reason = PostgresUrl::parse("host=h password=my secret=x").unwrap_err();
         assert!(!reason.contains("secret"), "{reason}");
-        // A URL with a single @ is unambiguous.
+        // Special characters in a password need no encoding if the URL has only one `@`.
         let url = PostgresUrl::parse("postgres://gw:se/c#r?e%t@127.0.0.1/shop").unwrap();
         assert_eq!(url.login.get_password(), Some(&b"se/c#r?e%t"[..]));
     }

@@ -158,7 +158,7 @@ pub struct RedisUser {
     pub password: Option<String>,
     /// The user's commands, as ACL rules. Commands that would bypass the fence are removed.
     pub commands: Vec<String>,
-    /// Patterns of the channels that the user may use.
+    /// Patterns of the Pub/Sub channels that this Redis user may use.
     pub channels: Vec<String>,
 }
 
@@ -416,7 +416,7 @@ fn key_guards(guards: &[RawGuard]) -> Result<Vec<KeyGuard>, Wrong> {
     guards.iter().map(guard).collect()
 }
 
-/// Returns the pattern of the fence's own key.
+/// Returns a key pattern that matches the Redis key in which the fence stores its marks.
 fn own_key() -> Result<KeyPattern, Wrong> {
     KeyPattern::parse(FENCE_KEY).map_err(|reason| Wrong {
         field: "redis".into(),

@@ -14,14 +14,16 @@ use crate::rules::TableRule;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum UpstreamTls {
-    /// No encryption.
+    /// The connection to the server is not encrypted.
     #[default]
     Disable,
     /// The connection is encrypted, but the server's identity is not verified.
     Require,
-    /// Encrypted, and the server has a certificate of the configured authority, for any name.
+    /// The connection is encrypted, and the server's certificate must come from the configured
+    /// authority. Its host name is not verified.
     VerifyCa,
-    /// Encrypted, and the server proves its name with a certificate of the configured authority.
+    /// The connection is encrypted, and the server's certificate must come from the configured
+    /// authority and match its host name.
     VerifyFull,
 }
 

@@ -94,7 +94,8 @@ impl EtcdCell {
     async fn first(&self, lock: &LockName) -> Result<Found, CellError> {
         self.find(&json!({
             "key": encoded(&format!("{lock}/")),
-            // '0' is the character after '/'.
+            // End the key range at '0', the character after '/', so that it covers all keys under
+            // the lock's name.
             "range_end": encoded(&format!("{lock}0")),
             "sort_target": "CREATE",
             "sort_order": "ASCEND",

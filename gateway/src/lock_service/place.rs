@@ -83,7 +83,8 @@ async fn keep<P: QueuePlace>(place: P, mut until: Time, state: watch::Sender<Sta
                 until = later;
                 state.send_replace(State::Until(until));
             }
-            // The renewal is unconfirmed, so the previous expiry stands.
+            // The renewal of the gateway's lock is unconfirmed, so the lock keeps its previous
+            // expiry.
             (Err(error), _) | (_, Err(error)) => {
                 tracing::debug!(%error, "the lock that the gateway holds was not renewed");
             }

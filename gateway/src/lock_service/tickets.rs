@@ -183,7 +183,8 @@ pub fn verifiers(client_config: &Path) -> Result<Verifiers, ConfigError> {
     Ok(verifiers)
 }
 
-/// Returns the verifier of the file's own cell, and the file's references to other cells.
+/// Reads a client configuration, and returns the ticket verifier for its own cell and its
+/// references to other cells.
 fn verifier(client_config: &Path) -> Result<(Verifier, Vec<PrefixTable>), ConfigError> {
     let invalid = |field: &'static str, reason: String| ConfigError::Field {
         file: client_config.to_path_buf(),

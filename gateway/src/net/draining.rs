@@ -68,7 +68,7 @@ impl Draining {
             if let Stage::Announced(since) = *stages.borrow_and_update() {
                 break since;
             }
-            // `self` owns the sender, so the wait cannot fail.
+            // Waiting for a change cannot fail, because `self` owns the watch channel's sender.
             let _ = stages.changed().await;
         };
         sleep_until(since + DRAIN_NOTICE).await;

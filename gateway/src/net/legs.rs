@@ -170,7 +170,7 @@ impl Legs {
     }
 
     pub(crate) async fn close(&mut self) {
-        // The session is over, so errors do not matter.
+        // Ignore errors while shutting down the two connections, because the session is over.
         let _ = self.client.shutdown().await;
         let _ = self.server.shutdown().await;
     }
@@ -227,7 +227,7 @@ mod tests {
         sender.write_all(&[0; 4096]).unwrap();
         for objection in [&b""[..], b"no", b""] {
             objector.write_all(objection).unwrap();
-            // Let the runtime notice the new input.
+            // Sleep so that the async runtime notices that the socket has become readable.
             tokio::time::sleep(Duration::from_millis(1)).await;
             let one = poll_fn(|cx| {
                 Poll::Ready(legs.poll_move(cx, &mut up, &mut down, allowed, &mut silent))

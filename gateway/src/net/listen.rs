@@ -79,7 +79,8 @@ pub(crate) async fn accept(listener: &Listener) -> io::Result<(Wire, Peer)> {
     match listener.accept().await? {
         Accepted::Tcp(stream, address) => {
             if let Err(error) = wire::prepare(&stream) {
-                // The connection has probably closed already, which its first read will report.
+                // If its socket options cannot be set, the connection has probably closed already,
+                // which its first read will report.
                 tracing::debug!(%error, "cannot set a connection's options");
             }
             Ok((stream.into(), Peer::Tcp(address)))

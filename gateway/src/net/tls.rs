@@ -125,7 +125,7 @@ impl Identity {
     }
 
     fn current(&self) -> Arc<CertifiedKey> {
-        // Nothing can panic while the key is being replaced.
+        // Ignore lock poisoning: nothing can panic while the TLS key is being replaced.
         let key = self.key.read().unwrap_or_else(PoisonError::into_inner);
         Arc::clone(&key)
     }

@@ -41,8 +41,8 @@ pub(crate) trait Topology: Send + Sync {
 /// The hosts that may be the primary.
 pub(crate) struct Hosts {
     pub(crate) all: Vec<Endpoint>,
-    /// The failover manager is about to name another host. The current one may take writes until
-    /// then, and lose them.
+    /// Whether the failover manager is about to name another primary. The current one may accept
+    /// writes until then, and lose them.
     pub(crate) is_failing_over: bool,
 }
 

@@ -56,7 +56,7 @@ pub enum CallError {
     /// The fence is not there, or the gateway's user may not use it.
     #[error("{what} ({reason}); run `gateway install`")]
     NotInstalled {
-        /// The problem, in the terms of this kind of server.
+        /// A description of the missing fence or privilege, worded for this kind of server.
         what: &'static str,
         /// The server's error message.
         reason: String,
@@ -90,7 +90,7 @@ pub enum CallError {
 /// A failure to install or remove a fence. The operation may be retried.
 #[derive(Debug, thiserror::Error)]
 pub enum InstallError {
-    /// The server cannot be reached, or refused.
+    /// The server cannot be reached, or refused the login or a call.
     #[error(transparent)]
     Call(#[from] CallError),
     /// A table or privilege is missing, or a different administrator is needed.

@@ -82,7 +82,7 @@ impl Following {
     }
 }
 
-/// Returns the configuration with the server in use as its only one.
+/// Returns a copy of the configuration whose only server is the primary currently in use.
 pub(super) fn pinned(config: &Config, following: Option<&Following>) -> Config {
     let upstream = following.and_then(|it| Some(it.topology.at(&it.used.as_ref()?.endpoint)));
     Config {

@@ -63,7 +63,7 @@ pub(crate) fn read(path: &str) -> Result<Reading, Ambiguous> {
 }
 
 fn unclear(path: &str) -> Result<Unclear, Ambiguous> {
-    // Apart from the encoded `/` and `%`, the path must be valid.
+    // Check that the URL path is valid apart from its encoded `/` and `%` characters.
     let others = ["%2f", "%2F", "%25"].iter();
     segments(&others.fold(path.to_owned(), |path, encoded| path.replace(encoded, "x")))?;
     let inner = path.strip_prefix('/').ok_or(Ambiguous::NotAbsolute)?;

@@ -28,7 +28,7 @@ pub struct KeyPattern {
     prefix: String,
     /// The text after the `{id}` placeholder, if the key pattern has one.
     after_id: Option<String>,
-    /// Whether the pattern ends with `*`.
+    /// Whether the Redis key pattern ends with `*`.
     open: bool,
 }
 

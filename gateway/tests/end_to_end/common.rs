@@ -398,7 +398,8 @@ pub const SHORT_TIMEOUT: Duration = Duration::from_secs(4);
 /// run on the caller's thread.
 pub async fn outlast_short_timeout() {
     tokio::time::sleep(SHORT_TIMEOUT).await;
-    // After a stall, both timers fire together. A second sleep lets the gateway's task run first.
+    // If the machine stalls, the test's timer and the gateway's fire together. A second sleep lets
+    // the gateway's task run first.
     tokio::time::sleep(Duration::from_millis(100)).await;
 }
 
@@ -434,7 +435,7 @@ pub fn refused<T>(result: Result<T, tokio_postgres::Error>) -> (String, String) 
     (error.code().code().to_owned(), error.message().to_owned())
 }
 
-/// Builds a cell with these grants and this newest token.
+/// Builds a stub lock service that reports these grants and this newest token.
 pub fn granted(grants: &[(&str, u64)], newest: u64) -> StaticCell {
     let granted: HashSet<_> = grants
         .iter()

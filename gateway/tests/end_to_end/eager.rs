@@ -67,7 +67,7 @@ async fn serve(config: &Config) -> Running {
 /// A test's interface to one kind of server: writing as a holder, and checking that older tokens
 /// are shut out.
 trait Server {
-    /// Presents the ticket and writes.
+    /// Presents the lock guard's ticket to the server, and writes under it.
     async fn hold(&mut self, guard: &LockGuard);
     /// Whether no holder of a lower token can write any more.
     async fn is_closed(&mut self, token: u64) -> bool;

@@ -289,7 +289,8 @@ async fn a_stuck_postgresql_writer_blocks_admission() {
     // Simulate a backend that is stuck in a system call.
     signal(&backend, Signal::STOP);
     for _ in 0..2 {
-        // After a stall, the admission may time out before it has found the writer.
+        // Retry, because on a stalled machine the admission may time out before it has found the
+        // older writer.
         until(async || {
             let (code, message) = refused(new.batch_execute(&show(&[("orders/1", 6)])).await);
             assert_eq!(code, "FN004", "{message}");
@@ -297,7 +298,8 @@ async fn a_stuck_postgresql_writer_blocks_admission() {
         })
         .await;
     }
-    // No other client gets in under the older token meanwhile.
+    // The older token is refused for other clients too, although the newer token's admission has
+    // not finished.
     let mut late = bed.app(&gateway).await;
     assert_eq!(answer(&mut late, 5).await, stale());
     signal(&backend, Signal::CONT);
@@ -334,7 +336,8 @@ async fn a_stuck_mariadb_transaction_blocks_admission() {
         run(&mut old.0, sql).await.unwrap();
     }
     old.0.disconnect().await.unwrap();
-    // After a stall, the admission may time out before it has found the writer.
+    // Retry, because on a stalled machine the admission may time out before it has found the older
+    // writer.
     until(async || {
         let (code, message) = mysql::refused(run(&mut new.0, &bed.show(&[("orders/1", 6)])).await);
         assert_eq!(code, "FN004", "{message}");
@@ -342,7 +345,8 @@ async fn a_stuck_mariadb_transaction_blocks_admission() {
     })
     .await;
     let mut late = Server::app(&bed, &gateway).await;
-    // MySQL also takes a while to notice that the newer holder has stopped waiting.
+    // Retry on a timeout: MySQL takes a while to notice that the newer holder's admission has
+    // stopped waiting.
     assert_eq!(answer(&mut late, 5).await, stale());
     let mut admin = bed.admin().await;
     run(&mut admin, "call xa_rollback()").await.unwrap();

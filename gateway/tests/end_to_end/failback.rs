@@ -17,9 +17,11 @@ use crate::common::{self, Bed, GatewayProcess, start_gateway, until};
 trait Pair {
     type Session;
 
-    /// The statement that presents a ticket for a session, up to the ticket.
+    /// The start of the SQL statement that presents a ticket for a session. The ticket is appended
+    /// to it.
     const PRESENT: &'static str;
-    /// The statement that presents a ticket for one transaction, up to the ticket.
+    /// The start of the SQL statement that presents a ticket for one transaction. The ticket is
+    /// appended to it.
     const PRESENT_LOCALLY: &'static str;
 
     fn servers(&mut self) -> (&Server, &mut Server);
@@ -244,7 +246,8 @@ async fn an_unseen_mariadb_successor_still_fences_old_holders() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_single_server_needs_no_lock_service_at_start() {
-    // The bed's client configuration names no running cell.
+    // The test fixture's client configuration names no running cell, so the gateway has no lock
+    // service.
     let bed = Bed::new().await;
     let by_name = bed.server.address().replace("127.0.0.1", "localhost");
     let text = bed.config_text().replace(&bed.server.address(), &by_name);

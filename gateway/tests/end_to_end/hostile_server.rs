@@ -225,7 +225,8 @@ async fn bad_redis_admin_replies_do_no_harm() {
             refusal.starts_with("-FENCED FN004") && refusal.contains(said),
             "{refusal}"
         );
-        // One request admits the ticket, and one deletes the user that it may have created.
+        // Expect two requests to Redis: one admits the ticket, and one deletes the user that the
+        // failed admission may have created.
         until(async || requests.load(Ordering::SeqCst) >= 2).await;
         assert!(tamper.said() < ENOUGH, "{} bytes were taken", tamper.said());
         assert_eq!(other.ask(&["SET", "orders:1", "v"]).await, "+OK");

@@ -367,7 +367,8 @@ async fn an_observing_fence_records_but_never_refuses() {
     assert_eq!(count("FN002", "public.free"), 2, "{refusals}");
     assert!(command(&dir, &["refusals"]).contains("would have refused"));
 
-    // The new policy applies at once; a client that has already presented a ticket continues.
+    // Once `policy = "require"` is installed, it applies at once. A client that has already
+    // presented a ticket can still write.
     install(&require).await;
     new.batch_execute(WRITE).await.unwrap();
     for write in [WRITE, rows] {

@@ -45,7 +45,7 @@ async fn a_reload_applies_only_to_new_sessions() {
     let said = before.outcome(&query("commit"), 1).await;
     assert_eq!(said, ["done COMMIT"]);
     assert_eq!(bed.value("orders").await, "old");
-    // The older session's tickets are still fenced.
+    // A session from before the reload is still shut out when a newer token is admitted.
     let mut after = bed.raw(gateway.address).await;
     after.outcome(&query(&show(&[("orders/1", 6)])), 1).await;
     let said = before.outcome(&query(WRITE), 1).await;

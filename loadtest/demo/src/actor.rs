@@ -51,9 +51,9 @@ pub enum Answer {
     },
     /// The value that was read.
     Read(String),
-    /// The write was accepted.
+    /// The data store accepted the client process's write.
     Written,
-    /// The write was refused.
+    /// The gateway or the data store refused the client process's write.
     Refused {
         /// The refusal's error code, such as `FN001`.
         code: String,
@@ -182,7 +182,7 @@ impl Actor {
         }
     }
 
-    /// Waits for an answer.
+    /// Waits for the client process's next answer, and fails on timeout.
     pub async fn hear(&mut self) -> Result<Answer, ProcessError> {
         let answer = self.hear_within(ANSWER_TIMEOUT).await?;
         answer.ok_or_else(|| self.0.too_slow("answer", ANSWER_TIMEOUT))

@@ -335,7 +335,7 @@ pub async fn keep(kept: Kept, clients: u64, timeouts: Timeouts) -> Result<(), St
     while let Some(order) = orders.recv().await {
         match carry_out(&order, &mut servers) {
             Ok(()) => print_line(DONE),
-            // Every answer must be a single line.
+            // Replace newlines in the error, because the parent process reads one line per answer.
             Err(reason) => print_line(&reason.replace('\n', " | ")),
         }
     }

@@ -34,7 +34,7 @@ const TTL: Duration = Duration::from_secs(1);
 /// The lock that both clients use.
 pub const LOCK: &str = "orders/42";
 
-/// The values that the clients write.
+/// The values that the demo's two clients write to the record.
 const FIRST_WRITE: &str = "packed by A";
 const WRITE_OF_B: &str = "shipped by B";
 const LATE_WRITE: &str = "cancelled by A";

@@ -105,7 +105,8 @@ impl Operation {
 /// A search state: the operations that have taken effect, and the resulting lock state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Configuration {
-    /// All returned operations before this index, in call order, have taken effect.
+    /// An index into the completed operations, in call order. All operations before it have taken
+    /// effect in this search state.
     before: usize,
     /// The completed operations at or after the index `before` that have already taken effect in
     /// this search state.

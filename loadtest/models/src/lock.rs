@@ -85,7 +85,7 @@ impl LockModel {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct LockState {
     holders: BTreeMap<Owner, Holder>,
-    /// The highest token seen so far.
+    /// The highest fencing token that any client has seen for this lock so far.
     highest: u64,
 }
 

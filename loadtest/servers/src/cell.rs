@@ -395,7 +395,8 @@ impl Node {
     fn run(&mut self, logs: &Path) -> Result<(), CellError> {
         if self.process.is_none() {
             let (name, log) = (format!("node {}", self.id), log_of(self.id, logs));
-            // The piped input is the node's lifeline.
+            // Pipe the node's standard input: the node exits when the pipe closes, so it cannot
+            // outlive this process.
             let command = self.command.stdin(Stdio::piped()).stdout(Stdio::null());
             self.process = Some(Process::spawn(&name, command, &log)?);
         }

@@ -55,7 +55,7 @@ pub enum ProcessError {
     #[error("no line from {name} after {partial:?}: {source}")]
     NoLine {
         name: String,
-        /// The beginning of the line, as far as it has arrived.
+        /// The part of the process's output line that had arrived when reading failed.
         partial: String,
         source: io::Error,
     },
@@ -72,7 +72,7 @@ pub enum ProcessError {
     #[error("{name} did not {what} within {} s; its log says:\n{log}", .after.as_secs())]
     TooSlow {
         name: String,
-        /// The expected action, as a verb.
+        /// The action that the process did not perform in time, as a verb for the error message.
         what: &'static str,
         /// The duration of the timeout that expired while waiting for the process.
         after: Duration,

@@ -204,7 +204,8 @@ impl Server {
     fn spawn(&mut self) -> Result<(), ServerError> {
         self.crash();
         if let Sign::Words { file, .. } = self.sign {
-            // An earlier process's readiness message must not count for this one.
+            // Remove the file with the readiness message, so that a message from the server's
+            // previous process does not make the new one look ready.
             let _ = fs::remove_file(self.directory().join(file));
         }
         let log = self.directory().join(LOG);

@@ -45,7 +45,7 @@ pub(super) enum Want {
     Drawn,
 }
 
-/// The source of a query.
+/// The sender of a query to the cell: a simulated user or a gateway.
 #[derive(Clone, Debug)]
 pub(super) enum Asker {
     User,

@@ -6,7 +6,7 @@ use std::fmt;
 
 use super::fault::Kind;
 
-/// Events that must come up in a run of many seeds.
+/// The names of the coverage events that the simulator must reach in a run of many seeds.
 const EVENTS: &[&str] = &[
     "grant",
     "grant pushed after failover",

@@ -52,7 +52,7 @@ pub(super) enum Reply {
     Wait,
 }
 
-/// Why a write is refused.
+/// The reason why the simulated database refuses a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Denied {
     Stale,
@@ -178,7 +178,8 @@ impl Database {
         let covered = own.iter().any(|(lock, _)| *lock == write.lock);
         let current = own.iter().any(|(_, registration)| !registration.stale);
         let stale = own.iter().any(|(_, registration)| registration.stale);
-        // With this planted bug, only the gateway's memory checks tokens.
+        // With the planted bug `MemoryOnly`, the database accepts every write, and only the gateway
+        // checks tokens, in its memory.
         let passes = (covered && current) || planted::has(Planted::MemoryOnly);
         let Some(backend) = self.backends.get_mut(&pid) else {
             return Err(Denied::NoTicket);
@@ -238,7 +239,8 @@ impl Database {
         backend.is_some_and(|backend| backend.open.is_some())
     }
 
-    /// Executes one call. A `patient` call may still wait for blocking writers.
+    /// Executes a gateway's admin call in the simulated database. If `patient` is set, the call may
+    /// still wait for write transactions that block it.
     pub(super) fn call(&mut self, call: &Call, patient: bool) -> Reply {
         match call {
             Call::Admit {

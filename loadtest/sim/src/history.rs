@@ -84,7 +84,8 @@ impl Histories {
     }
 
     fn returned(&mut self, now: u64, at: &At, ret: Ret) {
-        // A late result may depend on operations that were not recorded.
+        // Discard the result if recording of the history has stopped, because the result may depend
+        // on operations that were not recorded.
         let kept = |history: &&mut History| !self.over && !history.over;
         let history = self.locks.get_mut(&at.lock).filter(kept);
         if let Some(operation) = history.and_then(|it| it.operations.get_mut(at.index)) {

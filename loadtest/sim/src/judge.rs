@@ -48,9 +48,9 @@ pub(super) struct Judge {
 /// The effects of one log step on lock holders.
 #[derive(Debug, Default)]
 pub(super) struct News {
-    /// Locks that were granted.
+    /// The locks that were granted in this log step, with their tokens.
     pub(super) granted: Vec<(LockName, Token)>,
-    /// Number of reentrant acquires.
+    /// The number of reentrant acquires in this log step.
     pub(super) entered_again: u64,
     /// The number of locks that entered their lock delay, during which they cannot be granted.
     pub(super) closed: u64,

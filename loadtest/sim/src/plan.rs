@@ -220,7 +220,8 @@ impl Plan {
         }
     }
 
-    /// Some runs start with one or two nodes, and grow. Such a cell cannot lose a disk.
+    /// Makes some runs start with a cell of one or two nodes, which then grows. Disk damage and
+    /// rollbacks are disabled, because so small a cell cannot survive them.
     pub(super) fn draw_small_cell(&mut self, seed: u64) {
         if seed >= SMALL_CELLS_FROM_SEED && matches!(seed % 13, 1 | 2) {
             self.nodes = (seed % 13) as usize;

@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use lockd_protocol::{CellId, NodeId};
 use paxos::store::FileStore;
 
-/// The only file that a store replaces instead of modifying.
+/// The name of the marker file, which is the only file that a node's store replaces instead of
+/// modifying in place.
 const MARKER: &str = "marker";
 
 /// An earlier copy of a node's data directory.
@@ -73,8 +74,8 @@ impl Backup {
     pub(super) fn restore(self) -> Result<(), String> {
         let put_back = self.put_back();
         put_back.map_err(|error| format!("{}: {error}", self.data.display()))?;
-        // Increment the store's start counter, because a snapshot of a running node would include
-        // the start that its peers know.
+        // Open the restored store to increment its start counter: a volume snapshot of a running
+        // node would already count the start that the node's peers remember.
         self.open().map(drop)
     }
 

@@ -75,7 +75,8 @@ struct Client {
     process: Option<Process>,
     /// The name and start time of each process that this client has had.
     lives: Vec<(String, u64)>,
-    /// When the client was told to finish, if it then reported success.
+    /// The time at which the client was told to finish. It is set only if the client then reported
+    /// success.
     finished_after: Option<u64>,
 }
 
@@ -226,7 +227,8 @@ impl Clients {
     pub(super) async fn finish(&mut self, within: Duration) -> Result<Duration, String> {
         let (begun, told) = (Instant::now(), history::now());
         for process in self.clients.iter_mut().flat_map(|it| &mut it.process) {
-            // If the process has exited, reading its answer fails too.
+            // Ignore a failure to send the command: if the client's process has exited, reading its
+            // answer fails too.
             let _ = process.tell(FINISH);
         }
         let mut failed = Vec::new();

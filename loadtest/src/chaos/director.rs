@@ -202,9 +202,9 @@ impl<'a> Director<'a> {
     }
 }
 
-/// Orders the ends of faults that are due at the same time. The last three kinds wait for the cell,
-/// so all other faults must have ended first. Automatic restarts must continue until a disk
-/// rollback has ended.
+/// Orders the ends of faults that are due at the same time. Leader stalls, disk rollbacks and
+/// automatic restarts end last, because they wait for the cell. Automatic restarts must continue
+/// until a disk rollback has ended.
 fn end_rank(kind: Kind) -> u8 {
     match kind {
         Kind::LeaderStalls => 2,

@@ -71,7 +71,8 @@ impl Joining {
         loop {
             match self.operator.run(&[&["member"], arguments].concat()).await {
                 Ok(said) => return Ok(said),
-                // An earlier attempt succeeded, but its answer was lost.
+                // If the old node is no longer a member, an earlier attempt to replace it
+                // succeeded, but that attempt's answer was lost.
                 Err(error) if error.to_string().contains(&replaced) => return Ok(replaced),
                 Err(error) if tokio::time::Instant::now() > give_up => {
                     return Err(format!("`lockd member {}`: {error}", arguments.join(" ")));

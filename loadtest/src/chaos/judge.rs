@@ -249,8 +249,8 @@ impl Judge {
         self.doing[client] = doing;
     }
 
-    /// Returns whether a request of the time `asked` went to the lost cell, and the restored one
-    /// may have run at the time `now`.
+    /// Returns whether a request sent at the time `asked` went to the lost cell, and the restored
+    /// cell may have been running at the time `now`.
     fn spans_restore(&self, asked: u64, now: u64) -> bool {
         let spans = |restore: Restore| asked < restore.lost && restore.started < now;
         self.restore.is_some_and(spans)

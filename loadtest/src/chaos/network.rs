@@ -109,7 +109,7 @@ impl<T> Clone for Shared<T> {
 pub struct Network {
     links: Shared<Links>,
     places: Places,
-    /// The path of this executable. The scripts that start it as one of the network's hosts are
+    /// The path of this executable. The scripts that run it on a host of the test network are
     /// written to `directory`.
     program: PathBuf,
     directory: PathBuf,
@@ -146,7 +146,8 @@ impl Network {
                         let tunnels = tunnels::dig()?;
                         let spaces = tunnels.iter().map(|tunnel| tunnel.namespace.try_clone());
                         let spaces = spaces.collect::<io::Result<Vec<File>>>()?;
-                        // The receiver is gone if the run was abandoned.
+                        // Ignore a send error: the channel's receiver is gone only if the chaos run
+                        // was abandoned.
                         let _ = sender.send(Ok(spaces));
                         until(stopped, tunnels::forward(tunnels, links)).await;
                         Ok(())
@@ -173,7 +174,8 @@ impl Network {
                         Ok(())
                     });
                 });
-                // Release the port at once. The gateway binds it shortly, and again after restarts.
+                // Pick a free port for the gateway and release it at once. The gateway binds it
+                // shortly, and again after restarts.
                 let gateway = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
                 (thread, Places::Loopback { nodes, owners }, gateway)
             }

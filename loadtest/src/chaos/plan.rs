@@ -198,7 +198,8 @@ impl Kind {
         let client = Victim::Client(dice.random_range(1..=clients));
         let leads = dice.random_bool(0.5);
         match self {
-            // These faults target a fixed node, because they are set up before there is a leader.
+            // Disk-full and clock-rate faults target a fixed node, because they are set up before
+            // there is a leader.
             Kind::DiskFull | Kind::ClockDrift | Kind::ClockSlew => node,
             Kind::NodeKill
             | Kind::NodePause
@@ -290,8 +291,8 @@ impl Plan {
             // A full disk lasts until the end of the run, because the log's preallocated space must
             // be used up first.
             Kind::DiskFull => (at, left),
-            // These faults begin early, so that other faults overlap with the leader's stalls or
-            // hit the restored cell.
+            // Leader stalls, blocked UDP and the loss of the cell begin early, so that other faults
+            // overlap with them or hit the restored cell.
             Kind::LeaderStalls | Kind::ClientNoUdp => (at / 2, self.duration - at / 2),
             Kind::CellLoss => (at / 2, lasts.min(left)),
             _ => (at, lasts.min(left)),

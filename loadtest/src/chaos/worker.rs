@@ -118,7 +118,8 @@ pub async fn run(arguments: &WorkerArgs) -> Result<(), String> {
             std::future::pending::<()>().await;
         };
         let told = async {
-            // A closed input also ends this process.
+            // Wait for the command to finish. A closed standard input also ends this client
+            // process.
             let _ = orders.recv().await;
             finish.send_replace(true);
             while let Some(task) = tasks.join_next().await {

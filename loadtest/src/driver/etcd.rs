@@ -26,7 +26,7 @@ use messages::{
     TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 
-/// Prefix of all keys.
+/// The prefix of all keys that the load test creates in etcd.
 pub const PREFIX: &str = "lockd_loadtest/";
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -130,8 +130,9 @@ impl EtcdDriver {
         let oldest = kvs.next().flatten().map(|key| key.create_revision);
         let create_revision = answer.header.map_or(0, |header| header.revision);
         if let Some(own) = own.filter(|_| !answer.succeeded) {
-            // An abandoned attempt of this or an earlier hold created the key. Its revision may be
-            // lower than tokens granted since.
+            // The client's key already exists, because an abandoned attempt of this or an earlier
+            // acquisition created it. Delete it: its revision may be lower than tokens granted
+            // since.
             self.delete(&key, own.create_revision).await?;
             return Err(Failure::LeftBehind);
         }
@@ -169,7 +170,8 @@ impl EtcdDriver {
         };
         let answer = self.link.call(TXN, &request).await?;
         let deleted: TxnResponse = answer.message;
-        // An unanswered earlier attempt may have deleted the key.
+        // Count a retried delete as successful, because an unanswered earlier attempt may have
+        // deleted the key.
         Ok(deleted.succeeded || answer.attempts > 1)
     }
 

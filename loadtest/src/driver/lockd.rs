@@ -78,7 +78,8 @@ impl LockdDriver {
 impl LockdDriver {
     /// Replaces a lost session with a new one.
     async fn reopen(&mut self) {
-        // On failure the lost session stays, so the next acquisition retries this.
+        // If opening a new session fails, the lost session stays in place, so the next acquisition
+        // tries to replace it again.
         if let Ok(client) = self.client.session().ttl(self.ttl).open().await {
             self.client = client;
         }
@@ -98,7 +99,8 @@ async fn connect(config: &Path, options: LockdOptions) -> Result<Client, Connect
     builder
         .ttl(options.ttl)
         .request_timeout(REQUEST_TIMEOUT)
-        // Nothing here blocks the runtime, and extra threads would distort the measurement.
+        // Run the client's background tasks on the caller's runtime: the load test never blocks it,
+        // and extra threads would distort the measurement.
         .background(Background::CallersRuntime)
         .description("loadtest")
         .connect()

@@ -140,8 +140,8 @@ impl MariadbDriver {
             if let Ok(Some(1)) = locked {
                 return Ok(());
             }
-            // The SELECT took a gap lock for the missing row, which another client may be waiting
-            // for.
+            // Roll back to release the gap lock that the SELECT took for the missing row, because
+            // another client may be waiting for that lock.
             self.connection.query_drop("ROLLBACK").await?;
             locked?;
             let insert = format!("INSERT IGNORE INTO {DATABASE}.locks VALUES (?)");

@@ -148,7 +148,7 @@ impl Driver for PostgresDriver {
 
     async fn close(self) {
         drop(self.client);
-        // An error while closing does not matter.
+        // Ignore an error of the PostgreSQL connection, which is being closed anyway.
         let _ = self.connection.await;
     }
 }

@@ -118,8 +118,8 @@ impl ZookeeperDriver {
         ZookeeperGuard {
             path,
             created,
-            // The answer proves that the session was alive, and its timeout restarted, after
-            // `asked`.
+            // ZooKeeper's answer proves that the session was alive, and its timeout restarted,
+            // after the request was sent at `asked`.
             until: asked + self.client.session_timeout(),
             client: self.client.clone(),
         }
@@ -290,7 +290,8 @@ impl Driver for ZookeeperDriver {
             }
             match self.client.delete(&guard.path, None).await {
                 Ok(()) => return Ok(Released::Yes),
-                // An unanswered earlier attempt may have deleted the node.
+                // Count a missing znode as released on a retry, because an unanswered earlier
+                // attempt may have deleted it.
                 Err(Error::NoNode) if attempts > 0 => return Ok(Released::Yes),
                 Err(Error::NoNode) => return Ok(Released::NotHeld),
                 Err(error) => self.recover(error, begun).await?,
@@ -412,7 +413,8 @@ async fn srvr(address: &str) -> std::io::Result<String> {
 pub async fn clean(addresses: &[String]) -> Result<(), DriverError> {
     let client = connect(&addresses.join(","), REQUEST_TIMEOUT).await;
     let client = client.map_err(|error| refused(&error))?;
-    // The only directories are those of locks, and they are one level deep.
+    // No recursion is needed: the only znodes with children under `ROOT` are lock directories,
+    // which are one level deep.
     let failed = |error: Error| describe(&error);
     let locks = match client.list_children(ROOT).await {
         Err(Error::NoNode) => return Ok(()),

@@ -37,8 +37,8 @@ const LOADS: &[Load] = &[
     },
 ];
 
-/// redis-benchmark takes a request count, not a duration. The count is this number times the
-/// duration in seconds times the pipeline depth.
+/// The number of requests that redis-benchmark sends per second of the requested duration, before
+/// multiplying by the pipeline depth. The tool takes a request count, not a duration.
 const REQUESTS_PER_S: u64 = 20_000;
 
 /// Creates an administrator, because installing the fence removes the default user's rights.

@@ -21,7 +21,7 @@ const DIRECT: &str = "direct";
 
 #[derive(Clone, Debug, Serialize)]
 pub struct Overhead {
-    /// Version of the JSON.
+    /// The version of the JSON report's schema.
     pub schema: u32,
     pub machine: Machine,
     /// The result for each workload and route, in the order measured.

@@ -179,7 +179,8 @@ pub async fn schedule(
     while !arrivals.over.get() {
         let mut now = Instant::now();
         if std::mem::replace(&mut times, arrivals.times.get()) != times {
-            // The rate has changed, so skip the backlog of the old rate.
+            // The request rate has changed, so skip the backlog of requests that were due at the
+            // old rate.
             due = now;
         }
         let gap = arrivals.rate.gap(dice.share()) / times;

@@ -327,7 +327,8 @@ mod tests {
         for choice in choices(Workload::Zipf, shape) {
             counts[choice.locks[0].0] += 1;
         }
-        // The first lock's share is 1 of 5.3, the last one's 1 of 500.
+        // Under this Zipf distribution, the first lock gets 1 in 5.3 draws and the last lock 1 in
+        // 500.
         assert!(counts[0] > 1000 && counts[99] < 200, "{counts:?}");
     }
 

@@ -41,7 +41,7 @@ pub struct Judged {
 }
 
 impl Histories {
-    /// Creates empty histories for locks of this model.
+    /// Creates empty operation histories, to be checked against the linearizability model `model`.
     #[must_use]
     pub fn new(model: LockModel, begun: Instant) -> Histories {
         Histories {
@@ -99,7 +99,8 @@ impl Histories {
             return;
         };
         if let Some(operations) = self.locks.get_mut(&lock)
-            // Once the history is full, an answer may depend on operations that were dropped.
+            // Do not record answers once a lock's history is full, because they may depend on
+            // operations that were dropped.
             && operations.len() < self.operations_max
         {
             operations[index].returned = Some((at, ret));

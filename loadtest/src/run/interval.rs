@@ -74,7 +74,7 @@ impl Intervals {
         }
     }
 
-    /// Also keeps each interval's histograms. `at` is the start of the run.
+    /// Enables the log of each interval's latency histograms. `at` is the start of the run.
     pub fn keep_histograms(&mut self, at: SystemTime) {
         self.log = Some(HdrLog::new(at));
     }

@@ -117,13 +117,13 @@ impl Measure {
         }
     }
 
-    /// Also keeps each interval's histograms, from [`Measure::begin`] on.
+    /// Enables the log of each interval's latency histograms, from [`Measure::begin`] on.
     pub fn keep_histograms(&mut self) {
         self.keeps_histograms = true;
     }
 
-    /// Ends the warm-up and starts a measurement of the `planned` length. Discards earlier gaps and
-    /// intervals.
+    /// Ends the warm-up and starts a measurement of the `planned` length. Discards the gaps between
+    /// grants and the one-second intervals recorded so far.
     pub fn begin(&mut self, now: Instant, planned: Duration) {
         let mut intervals = Intervals::new(planned);
         if self.keeps_histograms {

@@ -27,7 +27,8 @@ const LEADER_INTERVAL: Duration = Duration::from_secs(1);
 pub async fn show(shared: &Shared, title: &str, phases: Phases, cell: Option<&Path>) {
     if std::io::stderr().is_terminal() {
         let leader = Cell::new(None);
-        // Boxed, because this future would dominate the size of the run's future.
+        // Box the future that polls for the leader, because it would dominate the size of the run's
+        // future.
         tokio::select! {
             () = draw(shared, title, phases, &leader, cell.is_some()) => {}
             () = Box::pin(watch_leader(cell, &leader)) => {}
@@ -124,7 +125,7 @@ async fn watch_leader(cell: Option<&Path>, leader: &Cell<Option<u64>>) {
     }
 }
 
-/// Connects to any node that answers.
+/// Connects to any node of the cell that answers.
 async fn connect(cell: &Path) -> Option<NodeReader> {
     let config = ClientConfig::load(cell).ok()?;
     NodeReader::connect_any(&config, LEADER_INTERVAL).await.ok()

@@ -36,7 +36,7 @@ const GENERATOR_LAG_MAX_US: f64 = 2000.0;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Report {
     pub schema: u32,
-    /// Version of this program.
+    /// Version of the `loadtest` program that wrote the report.
     pub version: String,
     /// Wall-clock start of the run, RFC 3339.
     #[serde(default)]
@@ -114,7 +114,8 @@ pub struct Report {
     /// Bytes per cycle that this machine wrote to the servers' disk.
     #[serde(default)]
     pub disk_bytes_per_cycle: Option<f64>,
-    /// Proportional set size at the end, bytes.
+    /// Memory use (proportional set size) of the servers and the load generator at the end of the
+    /// run, in bytes.
     pub memory_bytes: Memory,
     /// CPU use of all other processes on this machine, in cores. Above about 0.3, the results are
     /// unreliable.
@@ -147,7 +148,7 @@ pub struct Report {
     pub violations: u64,
     /// Result of the linearizability check.
     pub histories: Judged,
-    /// The first violations, with their histories.
+    /// The first safety violations of the run, each with the history that led to it.
     pub violation_details: Vec<Violation>,
     /// The machine on which the measurement ran.
     pub machine: Machine,
@@ -285,7 +286,7 @@ impl Report {
 pub(crate) mod tests {
     use super::*;
 
-    /// Builds an open loop with late and skipped requests.
+    /// Builds sample statistics of an open-loop load, with late and skipped requests.
     pub(crate) fn late_schedule() -> OpenLoop {
         OpenLoop {
             rate_per_s: 500.0,

@@ -48,7 +48,7 @@ pub struct Setup {
     pub phases: Phases,
     /// Sync latency of the servers' disk.
     pub disk: SyncLatency,
-    /// Rate multiplier during the middle third of the run.
+    /// The factor by which a surge multiplies the request rate during the middle third of the run.
     pub surge: Option<u32>,
     /// When to kill the leader of a cell that we started, if at all.
     pub kill_leader_at: Option<Duration>,
@@ -64,7 +64,7 @@ pub struct Stage<'a> {
     pub pids: Vec<u32>,
     /// The `client.toml` of a cell, to look up its leader.
     pub client_config: Option<PathBuf>,
-    /// The cell, if we started it.
+    /// The cell under load, if the load test started it.
     pub cell: Option<&'a mut OwnCell>,
     /// The process whose lock-holding sessions are killed in [`Workload::MassExpiry`].
     pub holders: Option<Process>,

@@ -17,7 +17,7 @@ pub struct Meter {
 struct Server {
     pid: u32,
     before: Duration,
-    /// The process's CPU time at the last sample.
+    /// The server process's CPU time at the last sample.
     latest: Duration,
 }
 

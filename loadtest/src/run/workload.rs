@@ -250,7 +250,7 @@ pub(super) async fn acquire<D: Driver>(
     })
 }
 
-/// Maps a semaphore's permit to the oracle's lock index.
+/// Maps a semaphore's permit to the lock index under which the safety checker tracks it.
 fn permit(oracle: &mut Oracle, client: ClientIndex, slot: usize, permits: usize) -> LockIndex {
     if slot >= permits {
         oracle.no_such_permit(client, slot, permits);

@@ -49,8 +49,8 @@ pub(super) struct Population {
     lease: Duration,
 }
 
-/// A multi-threaded runtime for the clients. The caller's thread is the parent of all node
-/// processes, and is busy enough.
+/// A multi-threaded runtime for the scale test's clients. The main thread is busy enough as the
+/// parent of all node processes.
 struct Threads(Option<Runtime>);
 
 impl Threads {

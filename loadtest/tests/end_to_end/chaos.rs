@@ -34,7 +34,7 @@ fn assert_all_is_well(output: &Output, json: &Value) {
     assert!(json["runs"][0]["served_after_s"].as_f64() > Some(0.0));
 }
 
-/// The kinds of faults that happened in the first run.
+/// Returns the kinds of faults that were injected in the first run of a chaos report.
 fn kinds(json: &Value) -> BTreeSet<&str> {
     let faults = json["runs"][0]["faults"].as_array().unwrap();
     faults
@@ -60,8 +60,8 @@ fn process_network_and_disk_faults_break_nothing() {
 
 #[test]
 fn rolled_back_node_never_votes_again_despite_restarts() {
-    // No slewed clocks: libfaketime stalls the thread by which a node reports its log's length to
-    // its peers.
+    // This test injects no clock slew, because libfaketime stalls the thread by which a node
+    // reports its log's length to its peers.
     let faults = "disk-set-back,auto-restart";
     // The run is long enough for a node's peers to record how far its log has grown.
     let arguments = ["--seed", "1", "--duration", "9s", "--faults", faults];
@@ -145,8 +145,8 @@ fn new_addresses_and_expired_certificates_are_safe() {
 fn faults_are_injected_on_loopback() {
     let faults = "gateway-kill,client-cut,client-kill,delay";
     let network = ["--network", "loopback"];
-    // This seed plans all four kinds, and each fault of the network several times, because a stall
-    // of the machine can leave one without packets.
+    // This seed plans all four kinds of faults, and each network fault several times, because a
+    // fault may affect no packets if the machine stalls.
     let arguments = ["--seed", "53", "--duration", "10s", "--faults", faults];
     let (output, json) = chaos(&[&network[..], &arguments].concat());
     assert_eq!(json["network"], "loopback");

@@ -160,7 +160,8 @@ fn double_grant_fails_the_comparison_with_history() {
         assert_eq!(json["rows"][0]["rounds"][0]["violations"], 0, "{json}");
         (output, json)
     };
-    // The liar steals a lock at every tenth request, which a stalled round may not reach.
+    // The deliberately faulty service `liar` steals a lock at every tenth request. A stalled round
+    // may not get that far, so retry with longer rounds.
     let (output, json) = ["--duration=1s", "--duration=4s", "--duration=16s"]
         .into_iter()
         .map(compare)

@@ -221,7 +221,7 @@ fn fenced_and_unfenced_writes_alternate_on_every_route() {
     assert!(output.status.success(), "{}", printed(&output));
     let json: Value = serde_json::from_slice(&output.stdout).unwrap();
     let rows = json["rows"].as_array().unwrap();
-    // Redis has no transaction tickets.
+    // Redis has no transaction-scoped tickets, so the comparison has no rows for that combination.
     assert_eq!(rows.len(), 2 * 5);
     for row in rows {
         let (route, round) = (&row["route"], &row["rounds"][0]);
@@ -255,8 +255,8 @@ fn open_loop_reports_its_schedule() {
         assert_eq!(open["rate_per_s"], 100.0);
         assert_eq!(open["arrivals"], arrivals);
         let count = |of: &Value| of.as_u64().unwrap();
-        // The two counts can differ, because a request that was due before the measurement window
-        // may have finished within it.
+        // The counts of due requests and of completed cycles can differ, because a request that was
+        // due before the measurement window may have finished within it.
         assert!(
             count(&open["due"]) > 0 && count(&json["cycles"]) > 0,
             "{json}"

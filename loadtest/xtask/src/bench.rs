@@ -78,7 +78,7 @@ fn compare(
     )))
 }
 
-/// Counts the instructions of a whole run.
+/// Runs `times` iterations of a workload under callgrind, and returns the total instruction count.
 fn count(program: &Path, work: &str, times: u64) -> Result<u64, Failure> {
     let mut valgrind = Command::new("valgrind");
     valgrind.args(["--tool=callgrind", "--callgrind-out-file=/dev/null"]);

@@ -15,7 +15,7 @@ pub(crate) struct DistArgs {
     /// Package the programs in this directory, instead of building them with the profile `dist`.
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
-    /// Also build the OCI image, with `buildah`: on this image of Debian, if one is named.
+    /// Also build the OCI image with `buildah`, using BASE as the Debian base image if it is given.
     #[arg(long, value_name = "BASE")]
     image: Option<Option<String>>,
 }

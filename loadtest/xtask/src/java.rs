@@ -10,7 +10,7 @@ use crate::python::Workshop;
 /// JVM options for a fast start: Maven exits before the optimising compiler would pay off.
 const MAVEN_OPTIONS: &str = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC";
 
-/// Builds and checks the package, with `variables` set for every child process.
+/// Builds and checks the Java client, with `variables` set for every child process.
 pub(crate) fn check(variables: &[(&'static str, OsString)]) -> Result<(), Failure> {
     let mut workshop = Workshop::new("java", variables)?;
     workshop

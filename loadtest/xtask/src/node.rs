@@ -27,14 +27,14 @@ const SOURCES: &[&str] = &[
 /// The build output directories of the Node.js package.
 const MADE: &[&str] = &["built-tests", "dist"];
 
-/// Builds and checks the package, with `variables` set for every child process.
+/// Builds and checks the Node.js package, with `variables` set for every child process.
 pub(crate) fn check(variables: &[(&'static str, OsString)]) -> Result<(), Failure> {
     check_version()?;
     let mut workshop = Workshop::new("node", variables)?;
     workshop.lint()?;
     workshop.cargo(&["build", "--locked"])?;
     workshop.variables.extend([
-        // Names the cargo profile with which the native library was just built.
+        // `LOCKD_PROFILE` names the cargo profile with which the native library was just built.
         ("LOCKD_PROFILE", "debug".into()),
         ("GUIDE", workspace_root().join("docs/node.md").into()),
     ]);
@@ -43,7 +43,8 @@ pub(crate) fn check(variables: &[(&'static str, OsString)]) -> Result<(), Failur
     fs::create_dir_all(copy)
         .map_err(|error| Failure(format!("cannot make {}: {error}", copy.display())))?;
     for name in [SOURCES, MADE].concat() {
-        // Remove stale copies, or a renamed file would still be checked.
+        // Remove the previous copy of the package's sources and build output, or a renamed file
+        // would still be checked.
         let _ = fs::remove_dir_all(copy.join(name));
     }
     let to = format!("--target-directory={}", copy.display());

@@ -117,7 +117,7 @@ pub(crate) fn provide(more: &[&'static str]) -> Result<(), Failure> {
     }
 }
 
-/// Installs only these packages, if they are missing.
+/// Installs the Debian packages in `tools` that are missing, and no others.
 pub(crate) fn provide_tools(tools: &[&'static str]) -> Result<(), Failure> {
     install(&missing_of(tools))
 }

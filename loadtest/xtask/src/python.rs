@@ -14,7 +14,7 @@ use crate::{Failure, step, workspace_root};
 /// The file that lists the Python tools and libraries that the checks need.
 const REQUIREMENTS: &str = "tests/requirements.txt";
 
-/// Builds and checks the package, with `variables` set for every child process.
+/// Builds and checks the Python package, with `variables` set for every child process.
 pub(crate) fn check(variables: &[(&'static str, OsString)]) -> Result<(), Failure> {
     let mut workshop = Workshop::new("python", variables)?;
     let caches = [
@@ -109,13 +109,13 @@ impl Workshop {
             .map_err(|error| Failure(format!("cannot write {}: {error}", done.display())))
     }
 
-    /// Checks the format of the package's Rust code, and runs clippy.
+    /// Checks the format of a client package's Rust code, and runs clippy.
     pub(crate) fn lint(&self) -> Result<(), Failure> {
         self.cargo(&["fmt", "--check"])?;
         self.cargo(&["clippy", "--locked", "--", "--deny=warnings"])
     }
 
-    /// Runs cargo on the package.
+    /// Runs cargo in a client package's directory.
     pub(crate) fn cargo(&self, step: &[&str]) -> Result<(), Failure> {
         step::run_cargo(&self.package, step, &self.variables)
     }

@@ -14,7 +14,8 @@ pub(crate) fn provide(root: &Path) -> Result<PathBuf, Failure> {
     let sources = root.join("target").join("released");
     if !sources.exists() {
         let mut git = Command::new("git");
-        // `--force`, because git still has the directory registered after `cargo clean`.
+        // `git worktree add` needs `--force`, because git still has the worktree registered after
+        // `cargo clean` has deleted it.
         git.args(["worktree", "add", "--force", "--detach"])
             .arg(&sources);
         step::run(git.arg(COMMIT).current_dir(root))?;

@@ -7,7 +7,7 @@
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-/// A file system in memory, which Linux has by default.
+/// The path of an in-memory file system that Linux mounts by default.
 const MEMORY: &str = "/dev/shm";
 
 /// Free space needed in [`MEMORY`]: the files of all concurrent servers take up to 1.3 GiB.

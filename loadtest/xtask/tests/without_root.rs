@@ -27,8 +27,8 @@ struct Run {
 }
 
 impl Run {
-    /// Runs `xtask go`, which first installs all packages that the tests need. It fails afterwards
-    /// at the latest, because the fake `apt-get` provides no programs.
+    /// Runs `xtask go`, which first installs all packages that the tests need. The command always
+    /// fails, at the latest after that step, because the fake `apt-get` provides no programs.
     fn with(name: &str, scripts: &[(&str, &str)]) -> Run {
         // `TMPDIR` may be closed to other users, or forbid the execution of programs.
         let directory = PathBuf::from(format!("/tmp/xtask-{name}-{}", std::process::id()));

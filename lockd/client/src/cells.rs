@@ -129,7 +129,7 @@ impl Cells {
     }
 }
 
-/// Whether both configurations connect in the same way. Their ticket keys may differ.
+/// Returns whether two client configurations connect in the same way. Their ticket keys may differ.
 fn is_same(one: &ClientConfig, other: &ClientConfig) -> bool {
     let connects = |config: &ClientConfig| {
         let ClientConfig {

@@ -70,7 +70,8 @@ impl Client {
         Ok(first.map_or(&self.session, |want| self.session_of(&want.lock)))
     }
 
-    /// Returns the session for all locks under `prefix`, if they belong to one cell.
+    /// Returns the client's session in the cell that owns all locks under `prefix`, or an error if
+    /// they span cells.
     pub(crate) fn session_under(&self, prefix: &str) -> Result<&Arc<Session>, WatchError> {
         let Some(routes) = &self.routes else {
             return Ok(&self.session);

@@ -205,7 +205,7 @@ pub(crate) fn place(path: &Path, text: &str, at: usize) -> String {
     format!("in {}, line {line},", path.display())
 }
 
-/// Adds the file and line to a field's error.
+/// Adds the configuration file's path and line number to the error about an invalid field.
 fn in_file(error: ConfigError, path: &Path, text: &str) -> ConfigError {
     let ConfigError::Field { field, problem } = error else {
         return error;

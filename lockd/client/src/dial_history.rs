@@ -74,7 +74,8 @@ impl DialHistory {
         self.seen().refusal = Some(refusal);
     }
 
-    /// Replaces an error that blames the network, if the nodes refuse this client's certificate.
+    /// Turns an acquisition's `Unavailable` or `SessionLost` error into `CertificateRefused`, if
+    /// the nodes refuse this client's certificate.
     pub(crate) fn explain_acquire(&self, error: AcquireError) -> AcquireError {
         match error {
             AcquireError::Unavailable { .. } | AcquireError::SessionLost(_) => self

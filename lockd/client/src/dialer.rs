@@ -266,8 +266,8 @@ impl Dialer {
         }
     }
 
-    /// Resolves with a direct or QUIC connection to the same node, if `link` is a relayed or TCP
-    /// fallback.
+    /// If `link` is only a fallback (relayed, or over TCP), resolves with a better connection
+    /// (direct, or over QUIC) to the same node.
     pub(crate) fn better_than(&self, link: &Link) -> impl Future<Output = Link> + use<> {
         let network = self.real().filter(|_| link.is_tcp()).cloned();
         let (node, is_relayed) = (link.node, link.allows_relay);

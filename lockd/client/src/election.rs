@@ -60,8 +60,9 @@ impl Election {
         Ok(Leadership { guard })
     }
 
-    /// The acquisition behind [`Election::campaign`], for callers that want to wait in another way,
-    /// or to set an owner or a delay; [`Leadership::from`] takes its guard.
+    /// Returns the lock builder that [`Election::campaign`] uses, for callers that want to wait in
+    /// another way, or to set an owner or a delay. Pass the resulting guard to
+    /// [`Leadership::from`].
     pub fn candidacy(&self) -> LockBuilder {
         self.client.lock(self.name.clone())
     }

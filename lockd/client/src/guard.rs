@@ -162,8 +162,8 @@ impl LockGuard {
             grant: Arc::clone(&self.grant),
             reply,
         };
-        // Ignore a failed send: if the background task is gone, the reply channel closes and that
-        // is reported below.
+        // Ignore a failed send: if the background task is gone, the reply channel closes and the
+        // downgrade fails with `Closed`.
         let _ = self.session.send(downgrade);
         match outcome.await.unwrap_or(Err(DowngradeProblem::Closed)) {
             Ok(grant) => {
@@ -218,8 +218,8 @@ impl LockGuard {
             value: Value::new(bytes)?,
             reply,
         };
-        // Ignore a failed send: if the background task is gone, the reply channel closes and that
-        // is reported below.
+        // Ignore a failed send: if the background task is gone, the reply channel closes and the
+        // metadata update fails with `Closed`.
         let _ = self.session.send(command);
         outcome.await.unwrap_or(Err(MetadataError::Closed))
     }

@@ -139,8 +139,8 @@ pub struct LockGuard {
     pub(crate) grant: Arc<Grant>,
     pub(crate) session: Arc<Session>,
     released: bool,
-    /// For a client with several cells, records until drop that the lock's owner has a lock in this
-    /// cell.
+    /// In a client with several cells, records that the lock's owner (such as a thread) holds a
+    /// lock in this cell, until the guard is dropped.
     _owned: Option<Box<Owned>>,
 }
 

@@ -180,7 +180,7 @@ impl Grant {
 
     /// Marks the grant as lost, even if its session continues.
     pub(crate) fn lose(&self, reason: LostReason) {
-        // If the lease was already lost, keep the first reason.
+        // If the grant was already lost, keep the first reason.
         let _ = self.loss.why.set((reason, self.lease.last_deadline()));
         self.loss.told.notify_waiters();
     }

@@ -79,7 +79,7 @@ pub struct LockBuilder {
     delay: Duration,
     metadata: Result<Value, MetadataTooLong>,
     queued: Option<Queued>,
-    /// A deferred error from invalid or conflicting settings.
+    /// An error from invalid or conflicting builder settings, deferred until the lock is acquired.
     invalid: Option<AcquireError>,
     /// The routes from lock names to sessions; set only if the client has several cells.
     routes: Option<Arc<Routes>>,

@@ -244,7 +244,8 @@ impl Task {
         }
     }
 
-    /// Returns when a connection is next needed: at once if a query or a watch is waiting.
+    /// Returns the time at which the background task next needs a connection: at once if a query or
+    /// a watch is waiting.
     fn needs_connection_at(&self) -> Time {
         match self.queries.is_empty() && self.watches.is_empty() {
             true => self.sessions.need_connection_at(),

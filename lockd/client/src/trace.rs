@@ -26,7 +26,7 @@ use crate::lease::HeldLock;
 /// Maximum length of the text in a tracing span's field, in bytes.
 const TEXT_MAX: usize = 256;
 
-/// The suffix of a truncated text.
+/// The suffix that marks a tracing span's field as truncated.
 const REST: &str = "...";
 
 /// Opens a tracing span with this crate's target and level.

@@ -134,8 +134,9 @@ pub const STALL: Duration = Duration::from_millis(250);
 /// mass expiry does not starve renewals.
 pub const EXPIRIES_PER_TURN_MAX: usize = 1024;
 
-/// The leader records in the log that a session has not renewed once per this fraction of the
-/// session's TTL. Any leadership that lasts that long brings the session's expiry nearer.
+/// While a session does not renew, the leader records that in the log at intervals of the session's
+/// TTL divided by this number. Any leadership that lasts one interval brings the session's expiry
+/// nearer.
 pub const SILENCE_PART: u32 = 8;
 
 /// A new leader records in the log, after this long at the latest, that a session has not renewed
@@ -153,8 +154,8 @@ pub const COMPACT_BYTES_MIN: u64 = 16 << 20;
 /// Pause before a snapshot that could not be made is tried again.
 pub const COMPACT_RETRY: Duration = Duration::from_secs(10);
 
-/// The longest time for which a node copies its snapshots from memory, before it replays one from
-/// its disk and compares the two.
+/// The longest time for which a node builds its snapshots by copying its in-memory state. It then
+/// builds one by replaying the log from disk, and compares that with memory.
 pub const COMPACT_CHECK_EVERY: Duration = Duration::from_secs(60);
 
 /// The maximum number of sessions, locks and waiters for which a node copies its in-memory state,

@@ -158,7 +158,7 @@ pub struct Core {
     ready: Option<(SnapshotMeta, Box<State>)>,
     damage: Damage,
     counts: Counts,
-    /// The first slot that the log keeps; `None` until the first write.
+    /// The first slot that the log keeps; `None` until this node's first write to its store.
     log_first: Option<Slot>,
     clients: Clients,
     proposals: Proposals,
@@ -317,7 +317,7 @@ impl Core {
         }
     }
 
-    /// Reports that the requested snapshot is durable and verified.
+    /// Reports that the snapshot which the core asked its driver to make is durable and verified.
     pub fn snapshot_taken(&mut self, now: Time, meta: SnapshotMeta) {
         tracing::info!(slot = meta.slot.0, bytes = meta.bytes, "took a snapshot");
         let mended = self.compaction.made(now, meta.clone());
@@ -325,7 +325,7 @@ impl Core {
         self.replica.handle(now, Input::SnapshotTaken(meta));
     }
 
-    /// Reports that the requested snapshot failed.
+    /// Reports that the driver failed to make the snapshot that the core asked for.
     pub fn compact_failed(&mut self, now: Time, failure: &CompactFailure) {
         tracing::warn!(?failure, "could not take a snapshot; later again");
         if self.compaction.failed(now, failure) {
@@ -492,7 +492,7 @@ impl Core {
         any
     }
 
-    /// Replaces the state with a peer's snapshot, and returns the old state.
+    /// Replaces the node's lock state with a peer's snapshot, and returns the old state.
     fn install(&mut self, meta: SnapshotMeta) -> Option<Box<State>> {
         let ready = self.ready.take_if(|(ready, _)| *ready == meta);
         let Some((meta, state)) = ready else {

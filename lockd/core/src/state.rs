@@ -85,7 +85,8 @@ pub enum Effect {
         /// The token of the grant that an operator is breaking.
         token: Token,
         reason: String,
-        /// The holder's TTL, after which the lock may move whether the holder answered or not.
+        /// The holder's session TTL, after which the broken lock may pass to another client whether
+        /// or not the holder has answered.
         ttl: Millis,
         /// True if the operator broke the lock at once, so that it was taken without waiting for
         /// the holder.

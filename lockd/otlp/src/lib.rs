@@ -39,7 +39,8 @@ use tracing_subscriber::layer;
 use ids::{GrantIds, Ids};
 use post::Post;
 
-/// The variables that name the collector. If neither is set, no traces are sent.
+/// The environment variables that give the OpenTelemetry collector's address. If neither is set, no
+/// traces are sent.
 const ENDPOINTS: [&str; 2] = [
     "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT",
     "OTEL_EXPORTER_OTLP_ENDPOINT",
@@ -58,7 +59,7 @@ pub enum Error {
     /// An environment variable has an invalid value.
     #[error("{name} is {value:?}: {expected}")]
     Variable {
-        /// Name of the environment variable.
+        /// The name of the environment variable whose value is invalid.
         name: &'static str,
         /// The environment variable's rejected value.
         value: String,

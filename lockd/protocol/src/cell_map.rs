@@ -10,7 +10,7 @@ use crate::types::{CellId, InvalidName, LockName};
 /// A map from lock names to cells.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CellMap {
-    /// The cell for names that match no prefix.
+    /// The cell that owns the locks whose names match no prefix.
     rest: CellId,
     /// The lock name prefixes with their cells, sorted longest first.
     prefixes: Vec<(String, CellId)>,

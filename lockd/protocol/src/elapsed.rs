@@ -8,8 +8,9 @@
 //!
 //! Reads no clock: [`Reading`]s are given from outside.
 
-/// A time daemon's permanent correction is trusted up to one part in this many. A crystal that is
-/// off by 500 ppm needs such a correction, and the boot-time clock is then the better one.
+/// The largest difference in rate between the boot-time and raw clocks that is trusted as a time
+/// daemon's permanent correction: one part in this many. A crystal that is off by 500 ppm needs
+/// such a correction, and the boot-time clock is then the better one.
 const CORRECTED_PART: u64 = 1000;
 
 /// The interval over which the boot-time and raw monotonic clocks are compared, in microseconds.
@@ -145,8 +146,8 @@ mod tests {
 
     #[test]
     fn opposite_slews_do_not_cancel_out() {
-        // One clock runs fast and then slow, so the clocks agree overall; but a lease can lie
-        // within either half.
+        // The boot-time clock runs fast and then slow, so it agrees with the raw clock overall; but
+        // a lease can lie entirely within the fast or the slow period.
         let spans = [(5_000, 1_100, 1_000), (5_000, 900, 1_000)];
         assert!(passes(Side::Holder, 10, &spans) >= 10_490_000);
         assert!(passes(Side::Leader, 10, &spans) <= 9_510_000);

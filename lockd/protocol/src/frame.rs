@@ -15,7 +15,7 @@ pub enum FrameError {
     /// The length prefix exceeds the maximum frame size.
     #[error("a frame of {0} bytes is announced: at most {FRAME_BYTES_MAX} are allowed")]
     TooLarge(usize),
-    /// The payload is truncated, damaged or of another version.
+    /// The frame's payload is truncated, damaged or of another protocol version.
     #[error("a frame cannot be read: {0}")]
     Malformed(String),
     /// The frame's payload has extra bytes after its message.

@@ -28,7 +28,7 @@ pub enum InvalidPattern {
     Name {
         /// The text that was rejected as a lock pattern.
         pattern: String,
-        /// The reason why the name is invalid.
+        /// The reason why the lock name or prefix in the pattern is invalid.
         reason: InvalidName,
     },
 }

@@ -10,7 +10,7 @@ use crate::types::{CellId, NodeId};
 /// disk was copied, emptied or rolled back must not vote, because it may have forgotten promises.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerHello {
-    /// [`crate::limits::PEER_PROTOCOL_VERSION`] of the node.
+    /// The sending node's version of the peer protocol, [`crate::limits::PEER_PROTOCOL_VERSION`].
     pub version: u16,
     /// The cell that the node belongs to.
     pub cell: CellId,

@@ -22,8 +22,8 @@ pub const CLOSE_OTHER_CELL: u32 = 6;
 /// one that the cell knows by its number: a copy, an old one, or a new one.
 pub const CLOSE_OTHER_DISK: u32 = 7;
 
-/// Application error code with which a node closes the connection of a client that resumed a TLS
-/// session, which skips this check, with a certificate that has expired since.
+/// Application error code with which a node closes a client's connection because the client's
+/// certificate has expired. TLS does not check the expiry when a TLS session is resumed.
 pub const CLOSE_EXPIRED: u32 = 9;
 
 const NODE_SUFFIX: &str = ".node.lockd.internal";

@@ -85,7 +85,7 @@ fn explain(text: &str, error: &toml::de::Error) -> String {
     let Some(start) = error.span().map(|span| span.start.min(text.len())) else {
         return message;
     };
-    // A missing top-level field has no line number.
+    // Report a missing top-level TOML field without a line number, because it belongs to no line.
     if start == 0 && message.starts_with("missing field") {
         return message;
     }

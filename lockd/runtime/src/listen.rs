@@ -215,7 +215,7 @@ impl Socket {
         socket.set_nonblocking(true)?;
         let socket = OwnedFd::from(socket);
         rustix::net::bind(&socket, &SocketAddrUnix::new(path)?)?;
-        // Set the mode before `listen`, while no client can connect yet.
+        // Set the socket file's permissions before `listen`, while no client can connect yet.
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))?;
         rustix::net::listen(&socket, LISTEN_QUEUE)?;
         Ok(Socket {

@@ -39,8 +39,8 @@ pub struct Traced {
     pub cell: CellId,
 }
 
-/// Starts logging and trace export. The filter is `RUST_LOG`, or else `usual`; no level silences
-/// [`AUDIT`]. A process that already has a subscriber keeps it.
+/// Starts logging and trace export. The log filter is `RUST_LOG`, or else the default `usual`; no
+/// level silences [`AUDIT`]. A process that already has a `tracing` subscriber keeps it.
 pub fn start(format: LogFormat, usual: &str, traced: Option<Traced>) {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(usual));
     let filter = filter.or(Targets::new().with_target(AUDIT, Level::INFO));

@@ -148,8 +148,8 @@ where
             Ok(accepted) => {
                 let (stream, is_local): (Box<dyn Stream>, _) = match accepted {
                     Accepted::Tcp(stream, peer) => {
-                        // A client on this machine that connects to one of the machine's addresses
-                        // has that address as its source too.
+                        // Treat a client as local if its source address is the address that it
+                        // connected to, as happens when it runs on this machine.
                         let own = stream.local_addr().is_ok_and(|own| own.ip() == peer.ip());
                         (
                             Box::new(stream),
@@ -312,7 +312,8 @@ mod tests {
 
     async fn say(dir: &tempfile::TempDir, bytes: &[u8]) -> UnixStream {
         let mut stream = UnixStream::connect(dir.path().join("s")).await.unwrap();
-        // The server may refuse the request before all of it is written.
+        // Ignore a failed write, because the monitoring server may refuse the request before all of
+        // it is written.
         let _ = stream.write_all(bytes).await;
         stream
     }

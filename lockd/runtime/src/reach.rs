@@ -113,7 +113,8 @@ where
             joined = running.join_next() => match joined {
                 Some(Ok(Ok(reached))) => return Ok(reached),
                 Some(Ok(Err(error))) => errors.push(error),
-                // The attempt's task was cancelled, because the runtime is shutting down.
+                // Ignore a connection attempt whose task was cancelled because the runtime is
+                // shutting down.
                 Some(Err(_)) => {}
                 None => return Err(errors),
             },

@@ -18,7 +18,7 @@ use crate::files;
 /// The interval at which watched files are polled for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The digest of each file; `None` for a file that cannot be read.
+/// The digest of each watched file's contents; `None` for a file that cannot be read.
 type Digests = Vec<Option<Vec<u8>>>;
 
 /// A function that lists the files to watch. It is called for each poll, because one file may name

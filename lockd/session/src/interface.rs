@@ -28,7 +28,8 @@ pub struct SessionOptions {
 /// An input to a session.
 #[derive(Debug)]
 pub enum Input<W> {
-    /// There is a connection to a node that may be the leader: resend unanswered requests.
+    /// Tells the session that it is connected to a node that may be the leader, so that it resends
+    /// its unanswered requests.
     Connected,
     /// Tells the session that its connection is gone, or that the connected node is not the leader.
     Disconnected,
@@ -142,8 +143,9 @@ pub enum Output<W> {
         /// Why the session is over.
         ended: Ended,
     },
-    /// This grant must no longer be relied on. It ends when its holder releases it; otherwise the
-    /// cell takes it once the lease known to this client must have ended.
+    /// Reports that an operator is breaking a grant, which must no longer be relied on. The grant
+    /// ends when its holder releases it, or else once the lease known to this client must have
+    /// ended.
     GrantLost {
         /// The sequence number of the request that made the acquisition.
         acquire: Sequence,

@@ -159,7 +159,8 @@ impl Silence {
         }
         match self.owed {
             Some((_, before)) if before == packets => true,
-            // The node is alive: it has acknowledged the frame, so the delay is not the network's.
+            // Packets have arrived from the node since the frame was sent, so the node is alive and
+            // any delay in its answer is not the network's.
             _ => {
                 self.owed = None;
                 false

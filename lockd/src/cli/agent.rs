@@ -215,7 +215,8 @@ impl Agent {
                 Ok::<_, Infallible>(answer)
             }
         });
-        // An error means that the client disconnected, which it may do at any time.
+        // Ignore an error in serving the HTTP connection: it means that the client disconnected,
+        // which it may do at any time.
         let _ = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(AGENT_REQUEST_TIMEOUT)

@@ -125,7 +125,8 @@ impl Break<'_> {
     }
 }
 
-/// Refuses if a node runs a release that could not apply a break by token from the log.
+/// Fails if any node runs a release too old to apply a log entry that breaks a single grant by its
+/// token.
 async fn require_upgraded_nodes(config: &ConfigArgs, lock: &str) -> Result<(), Failure> {
     let nodes = survey(&config.load_for(About::Lock(lock))?).await;
     match nodes

@@ -147,7 +147,8 @@ enum Question {
     Gateways,
     Break {
         name: String,
-        /// The token that the page displayed; a string, because it needs 64 bits.
+        /// The fencing token of the grant to break, as the console's page displayed it; a string,
+        /// because it needs 64 bits.
         token: Option<String>,
         reason: String,
         now: bool,

@@ -36,13 +36,13 @@ enum Command {
 struct RotateArgs {
     /// The directory that `lockd init` made
     dir: PathBuf,
-    /// The second step: the nodes sign with the new key
+    /// The second step of the rotation: the nodes sign with the new key
     #[arg(long)]
     sign: bool,
-    /// The third step: tickets of the old key are refused
+    /// The third step of the rotation: tickets of the old key are refused
     #[arg(long, conflicts_with = "sign")]
     finish: bool,
-    /// Finish although a node signs with the old key, or does not answer
+    /// Finish the rotation even if a node signs with the old key, or does not answer
     #[arg(long, requires = "finish")]
     force: bool,
 }

@@ -96,7 +96,8 @@ async fn look_for_survivors(client: ClientConfig, own_authority: bool) -> Result
                 continue;
             }
             (Err(ConnectError::Unreachable { .. }), _) => continue,
-            // The lost cell would have accepted this client, so another cell has that address.
+            // Skip a node that rejects this client: the lost cell would have accepted it, so that
+            // node belongs to another cell.
             (Err(_), _) if !own_authority => continue,
             (Err(error), address) => format!(
                 "the cell may not be lost: a node at {address} cannot be asked ({error}). Stop \

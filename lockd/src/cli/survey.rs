@@ -30,7 +30,7 @@ pub(super) struct Node {
 /// A node's report, or the reason why there is none.
 pub(super) enum Facts {
     Known(Report),
-    /// The node runs a release without reports.
+    /// The node runs an older release of lockd that does not support the query for a report.
     Unsupported,
     Unanswered,
 }

@@ -37,7 +37,8 @@ pub(crate) struct Dialled {
     pub(crate) packets: Arc<AtomicU64>,
 }
 
-/// Pending dials and tasks, the clients that are cut off, and the nodes that are paused.
+/// The state that the test cell shares with its clients: new connections and tasks, the clients
+/// that are cut off, and the nodes that are paused.
 #[derive(Default)]
 pub(crate) struct Desk {
     pub(crate) dialled: Vec<Dialled>,
@@ -69,7 +70,7 @@ impl Bell {
         }
     }
 
-    /// Whether the driver thread was signalled to wake since the last call.
+    /// Whether the thread that drives the test cell was signalled to wake since the last call.
     pub(crate) fn was_rung(&self) -> bool {
         self.rung.swap(false, Ordering::SeqCst)
     }

@@ -48,7 +48,7 @@ pub(crate) struct World {
     mail: VecDeque<(NodeId, NodeId, Message)>,
     connections: Vec<Connection>,
     tasks: Vec<Task>,
-    /// Sessions whose renewals are dropped.
+    /// Sessions whose renewals the test cell drops, so that they expire.
     muted: BTreeSet<SessionId>,
     signer: Signer,
 }

@@ -1,4 +1,4 @@
-//! Clients release their locks, even after they have been dropped.
+//! Tests that a client releases its locks even after the client has been dropped.
 
 use std::time::Duration;
 

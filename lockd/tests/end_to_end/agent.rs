@@ -226,7 +226,8 @@ fn refusals_have_a_status_and_a_reason() {
         assert_eq!(code, status, "{error}");
         assert!(error.contains(named), "{error}");
     }
-    // A web page can send such a request, but never without `Origin`.
+    // The agent must refuse a lock request from a web page, which always carries an `Origin`
+    // header.
     let stream = TcpStream::connect(&agent.address).expect("it listens");
     let origin = "origin: https://example.com\r\n";
     let page = Asked::post(stream, origin, &json!({ "lock": "b" }));

@@ -18,14 +18,14 @@ const DEAF: &str = "trap \"\" TERM HUP INT; echo $$; while :; do sleep 1; done";
 fn ways_out() -> [String; 3] {
     [
         format!("setsid sh -c '{DEAF}' & wait"),
-        // The intermediate process has exited by the time the child runs.
+        // A double fork: the intermediate subshell exits at once, which orphans its child.
         format!("(setsid sh -c '{DEAF}' &); sleep 60"),
         format!("setsid -f setsid -f sh -c '{DEAF}'; sleep 60"),
     ]
 }
 
-/// Runs `test` with a lock name and a script for every way out. The runs are concurrent, because
-/// each waits for a TTL.
+/// Runs `test` with a lock name and each script whose child tries to outlive its parent. The runs
+/// are concurrent, because each waits for a TTL.
 fn for_each_way_out(test: impl Fn(&str, &str) + Sync) {
     std::thread::scope(|scope| {
         for (n, way) in ways_out().into_iter().enumerate() {
@@ -90,7 +90,8 @@ fn death_of_the_keeper_kills_only_the_command() {
     let other = id(&holder.line());
     let escaped = id(&holder.line());
     let mut keeper = escaped;
-    // Walk up to the direct child of `lockd`.
+    // Find the keeper, the helper process of `lockd lock`, by walking up the process tree to the
+    // direct child of `lockd`.
     while parent_of(keeper) != holder.pid() {
         keeper = parent_of(keeper);
     }

@@ -202,7 +202,8 @@ fn a_volume_that_is_mounted_late_does_no_harm() {
     fs::create_dir(&data).unwrap();
     assert_eq!(nodes.run_to_end(&home, 1), NOT_ITSELF, "{}", nodes.log(1));
     assert!(nodes.log(1).contains("not mounted yet"), "{}", nodes.log(1));
-    // The rename fails if the node has written anything into the empty mount point.
+    // Move the data directory back. This rename fails if the node has written anything into the
+    // empty mount point.
     fs::rename(home.join("volume"), &data).unwrap();
     nodes.start(1);
     nodes.wait_for_leader();

@@ -107,7 +107,8 @@ fn membership_changes_survive_killing_all_nodes() {
     nodes.restart_all();
     crowd.go_on(20);
     holdings.all_are_held();
-    // The killed node has not heard of its removal.
+    // The follower was down when it was removed from the cell, so it learns of its removal only at
+    // this restart.
     says_that_it_was_removed(&mut nodes, follower);
     let leader = nodes.leader();
     nodes.succeed(&["member", "remove", &leader.to_string()]);

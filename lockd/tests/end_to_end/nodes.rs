@@ -34,7 +34,7 @@ const LOG_LINES_SHOWN: usize = 30;
 /// A test cell whose nodes run as separate processes.
 pub(crate) struct Nodes {
     cell: OwnCell,
-    /// The nodes that have a file system of their own.
+    /// The size-limited file system of each node that was given one.
     disks: BTreeMap<u64, SmallDisk>,
     pub(crate) dir: TempDir,
 }

@@ -54,7 +54,8 @@ async fn losing_one_cell_spares_locks_in_the_other() {
     let locks = there.locks("").await.expect("answered");
     let names: Vec<&str> = locks.iter().map(|lock| lock.lock.as_str()).collect();
     assert_eq!(names, ["billing/1"]);
-    // A lock taken in the wrong cell, by a client that does not know the prefixes.
+    // Take a lock in the wrong cell, with a client that does not know which name prefixes belong to
+    // which cell.
     let stray = there.lock("orders/2").acquire().await.expect("free");
     let locks = client.locks("").await.expect("answered");
     let names: Vec<&str> = locks.iter().map(|lock| lock.lock.as_str()).collect();

@@ -4,7 +4,7 @@ use crate::cli_support::wait_until;
 use crate::nodes::Nodes;
 use crate::nodes::ledger::Holdings;
 
-/// Number of entries after which a snapshot is due.
+/// The number of log entries after which a node takes a snapshot in these tests.
 const ENTRIES: u64 = 50;
 
 #[test]

@@ -39,7 +39,8 @@ impl Acceptor {
                 self.durable.restarted_before(slot.next(), self.log.end());
             }
         } else if self.damaged().is_some_and(|damaged| damaged > slot) {
-            // The store keeps the unreadable entries, because they were acknowledged.
+            // Do not restart the log on disk: its unreadable entries after the snapshot were
+            // acknowledged, so the store must keep them.
             self.log.restart(slot);
             self.durable.covered(slot);
         } else {
@@ -57,8 +58,8 @@ impl Acceptor {
         }
     }
 
-    /// Loads the stored entries that follow a repaired one back into memory. They were accepted
-    /// under `accepted`.
+    /// Loads the stored log entries that follow a repaired one back into memory. `accepted` is the
+    /// ballot under which they were accepted.
     pub(crate) fn reread(&mut self, accepted: Ballot, entries: &[Entry]) {
         for entry in entries {
             let next = entry.slot == self.log.end().next() && entry.slot <= self.claimed;

@@ -1,6 +1,6 @@
-//! A replica as a whole: which messages it lets through to its parts, and how it changes roles.
-//! `cutting`: when its log may be cut. `succession`: which node leads after a leader that gives
-//! way.
+//! Unit tests of a whole replica: which messages it handles, and how it changes roles. `cutting`
+//! tests when the log may be compacted, and `succession` which node leads after a leader steps
+//! down.
 
 mod cutting;
 mod deposed;

@@ -138,7 +138,8 @@ impl Cluster {
             cluster.invariants.one_value.count() >= decided + LAST_COMMANDS
                 && cluster.report.confirms >= confirms + LAST_COMMANDS
         };
-        // The apparent leader may be deposed already, so clients try again and again.
+        // Keep proposing until enough commands are decided, because a node that believes it leads
+        // may already be deposed.
         while !served(self) || !self.is_settled() {
             if self.now >= healed + bound {
                 let what = format!("no leader served: {}", self.how_it_is());

@@ -15,7 +15,8 @@ pub(super) struct Content {
     bytes: Vec<u8>,
     /// The file's length on the disk, without unsynced changes.
     durable_length: usize,
-    /// Changes since the last sync, oldest first, and changes that never reach the disk.
+    /// Undo records for the file's changes since the last sync, oldest first, and for changes that
+    /// never reach the disk.
     undo: Vec<Undo>,
     unreadable: BTreeSet<usize>,
     /// The file's birth time; 0 if unknown.

@@ -124,8 +124,8 @@ impl Cluster {
             Ok(read) => read,
             Err(error) => return self.disk_failed(node, &error),
         };
-        // The snapshot covers this entry, so failing its read loses no data and does not count
-        // against the limit on damaged disks.
+        // Fail only reads of entries that the snapshot covers: that loses no data, and does not
+        // count against the limit on damaged disks.
         if first <= self.nodes[node].shadow.covered() && self.read_fails() {
             (read.entries, read.damaged) = (Vec::new(), Some(first));
         }

@@ -6,7 +6,7 @@ use crate::membership::Membership;
 use crate::sim::invariants::same_state::StateHash;
 use crate::types::{Ballot, Entry, EntryKind, Slot};
 
-/// Padding that makes a snapshot longer.
+/// Filler bytes that pad a simulated snapshot to the requested size.
 static PADDING: [u8; 50_000] = [0x5a; 50_000];
 
 /// A simulated node's state machine, and its position in the log.

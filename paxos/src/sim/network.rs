@@ -35,7 +35,8 @@ struct Link {
     flapping_micros: u64,
     /// The end of the link's congestion: messages sent before this time arrive only after it.
     congested_until: u64,
-    /// When the last message of the link arrives; on an ordered link none overtakes it.
+    /// The arrival time of the last message sent on this link. If the link preserves order, no
+    /// later message arrives before it.
     last_arrival: u64,
     /// Whether a test scenario has cut this link, with no time limit.
     severed: bool,

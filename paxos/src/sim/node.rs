@@ -37,7 +37,8 @@ pub(super) struct Node {
     /// A copy of the state machine for which a snapshot is being written, if any.
     pub(super) snapshotting: Option<Machine>,
     pub(super) questions: Vec<Question>,
-    /// The node's memory of its peers' disks.
+    /// The node's record of the disk states that its peers have reported, which reveals a rollback
+    /// of their disks.
     pub(super) peers: PeerMemory,
     /// The time until which the node's process is paused.
     pub(super) paused_until: u64,

@@ -70,8 +70,8 @@ impl Plan {
         } = timing;
         let snapshot_bytes = dice.pick(&[8, 8, 500, 150_000]);
         let snapshot_every = match snapshot_bytes {
-            // As in a server, no snapshot is due while the log is much shorter than the last
-            // snapshot.
+            // Take large snapshots rarely: a real server takes none while its log is much shorter
+            // than its last snapshot.
             150_000 => dice.pick(&[100, 500]),
             _ => dice.pick(&[0, 20, 100, 100, 500]),
         };
@@ -164,7 +164,8 @@ impl Plan {
         }
     }
 
-    /// The size of the cell, if this seed starts with one or two nodes.
+    /// Returns the initial number of nodes if this seed simulates a cell of one or two; otherwise
+    /// `None`.
     pub(super) fn small_cell(seed: u64) -> Option<usize> {
         match seed % 13 {
             size @ (1 | 2) if seed >= ADAPTS_FROM_SEED => Some(size as usize),

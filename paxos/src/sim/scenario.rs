@@ -133,8 +133,8 @@ impl Scenario {
     }
 
     /// Returns the scenarios' unit of time, microseconds: the longest that a healthy cell takes to
-    /// replace a dead leader. It is the sum of the leader timeout, the rest of a round in progress,
-    /// one more round, and the jitter.
+    /// replace a dead leader. It is the sum of the leader timeout, the rest of a round of election
+    /// pings, one more round, and the jitter.
     #[must_use]
     pub fn election_timeout_micros(&self) -> u64 {
         let timing = &self.cluster.plan.timing;
@@ -224,7 +224,7 @@ impl Scenario {
             .run_until(end, |cluster| established(cluster, leader).is_some())
     }
 
-    /// How many slots are decided.
+    /// Returns how many log slots the simulated cell has decided.
     #[must_use]
     pub fn decided(&self) -> u64 {
         self.cluster.invariants.one_value.count()

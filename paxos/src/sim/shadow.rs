@@ -14,7 +14,8 @@ pub(crate) struct Shadow {
     accepted: Ballot,
     snapshot: Option<SnapshotMeta>,
     decided: Slot,
-    /// The slot of the first entry, or the one after the snapshot if there is none.
+    /// The slot of the first log entry on the disk, or the slot after the snapshot if the log is
+    /// empty.
     first: Slot,
     /// The log entries on the disk; `None` for an accepted entry that the disk has lost.
     log: VecDeque<Option<Entry>>,

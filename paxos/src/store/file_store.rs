@@ -51,9 +51,9 @@ pub struct StoredNumbers {
     pub accepted: Ballot,
     /// The last slot up to which the log is known to be decided.
     pub decided: Slot,
-    /// The first slot of the log.
+    /// The first slot of the stored log.
     pub first: Slot,
-    /// The last slot of the log.
+    /// The last slot of the stored log.
     pub end: Slot,
 }
 

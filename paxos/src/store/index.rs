@@ -11,7 +11,7 @@ use crate::types::Slot;
 /// The location of a log entry's record in a segment file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Place {
-    /// The segment's number from [`Index::add_segment`].
+    /// The number of the segment file that contains the entry, from [`Index::add_segment`].
     pub(super) segment: u32,
     pub(super) offset: u32,
     /// The length of the entry's record in bytes; 0 if the entry is lost.
@@ -38,7 +38,7 @@ impl Place {
 pub(super) struct Segment<H> {
     /// The sequence number of the segment's first frame, which names the file.
     pub(super) sequence: u64,
-    /// The handle for reading the segment.
+    /// The open file handle for reading this log segment.
     pub(super) handle: H,
     /// How many indexed log entries lie in this segment.
     live: u64,

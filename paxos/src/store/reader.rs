@@ -42,7 +42,7 @@ impl<F: Files> Run<F> {
 
 pub(super) struct Plan<F: Files> {
     runs: Vec<Run<F>>,
-    /// The slot at which the read ends because its entry is lost.
+    /// The slot of a lost log entry at which the planned read must stop, if any.
     lost: Option<Slot>,
 }
 

@@ -23,7 +23,7 @@ pub(super) struct Recovery<F: Files> {
     pub(super) numbers: Numbers,
     pub(super) base: Base,
     pub(super) index: Index<Arc<F::File>>,
-    /// The sequence number of the next frame.
+    /// The sequence number of the next frame to be written to the log.
     pub(super) sequence: u64,
     pub(super) newest: Extent,
     pub(super) report: Report,
@@ -48,7 +48,7 @@ struct Replay<'a, F: Files> {
     /// The newest base record (membership and snapshot metadata), and the sequence number of its
     /// frame.
     base: Option<(u64, Base)>,
-    /// The sequence number of the next frame.
+    /// The sequence number that the next frame should have as the log is replayed.
     expected: u64,
     /// The highest sequence number of a frame that was found at the wrong position on disk.
     misplaced: u64,
@@ -60,7 +60,8 @@ struct Replay<'a, F: Files> {
 /// replayed.
 struct Suspect {
     damage: Damage,
-    /// Any loss from `damage.slot` up to this slot is attributed to this damage.
+    /// The last of the log slots, starting at `damage.slot`, whose loss is attributed to this
+    /// damaged location.
     last: Slot,
 }
 

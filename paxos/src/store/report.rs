@@ -22,7 +22,8 @@ pub struct Report {
     /// The first lost slot after the snapshot, whether its entry is damaged or its whole frame is
     /// missing.
     pub first_lost: Option<Slot>,
-    /// Damaged places that do not matter: there is a second copy, or the entry was replaced.
+    /// The number of damaged places in the store that lose no data, because there is a second copy
+    /// or the entry was replaced.
     pub harmless: u64,
     /// The number of further damaged places that are not listed in `damaged`, because that list is
     /// full.

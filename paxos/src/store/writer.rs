@@ -29,7 +29,7 @@ pub(super) struct Writer<F: Files> {
     /// Whether the base record (membership and snapshot metadata) differs from the last one
     /// written.
     base_changed: bool,
-    /// The sequence number of the next frame.
+    /// The sequence number of the next frame to be written to the log.
     sequence: u64,
     segment: Arc<F::File>,
     segment_name: String,

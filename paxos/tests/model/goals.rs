@@ -18,7 +18,7 @@ pub(crate) enum Goal {
     /// A node crashes after a write became durable, but before the node learnt of that.
     WriteKept,
     LeaderCrashed,
-    /// Entries are read from a disk for a peer.
+    /// A node reads log entries from its disk for a peer.
     Loaded,
     /// An entry of a deposed leader is replaced on a node's disk.
     EntryReplaced,

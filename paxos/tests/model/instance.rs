@@ -30,8 +30,9 @@ pub(crate) struct Instance {
     pub(crate) first_disk_slow: bool,
     /// Whether the model drops rejections, and heartbeats that carry no leadership check.
     pub(crate) quiet: bool,
-    /// Exempts from `quiet` a new leader's first message to nodes that have not promised. The
-    /// message is empty, and its answer reveals the entries that such a node lacks.
+    /// Whether the model keeps a new leader's first message to nodes that have not promised,
+    /// although `quiet` drops heartbeats. The message is empty, and its answer reveals the entries
+    /// that such a node lacks.
     pub(crate) greetings: bool,
     /// Limits each message to one entry instead of all available ones.
     pub(crate) one_entry_per_message: bool,

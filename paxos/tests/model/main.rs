@@ -43,7 +43,8 @@ fn no_order_of_events_breaks_a_property_in_large_instances() {
     check_all(instances::large(), |_| false);
 }
 
-/// Compares how many distinct node states, and events in them, the two searches reach.
+/// Checks that the reduced search of the model reaches as many distinct node states, and events in
+/// them, as the full search.
 #[test]
 fn the_reduced_search_misses_no_step_of_a_node() {
     let sizes = |instance| {

@@ -21,7 +21,8 @@ const NOW: Time = Time(1_000_000);
 /// The configuration that all nodes of a model instance share.
 #[derive(Clone, Debug)]
 pub(crate) struct SetUp {
-    /// All nodes. Initial non-members start with no membership.
+    /// All nodes of the model. A node outside the first membership starts without knowing any
+    /// membership.
     pub(crate) nodes: Vec<NodeId>,
     pub(crate) first: Membership,
     /// The second membership, if the model lets a leader change the first.

@@ -142,7 +142,7 @@ fn acceptor_with_a_stop_entry_echoes_no_new_confirm() {
     cell.run_for(100_000);
     let from = NodeId(leader as u64 + 1);
     let to = NodeId(follower as u64 + 1);
-    // The stop entry reaches one follower, and its acknowledgement is lost.
+    // The entry that ends the epoch reaches only one follower, whose acknowledgement is lost.
     cell.cut.insert((to.0, from.0));
     cell.isolate((leader + 2) % 3);
     let members = vec![NodeId(1), NodeId(2)];
@@ -332,8 +332,8 @@ fn removed_nodes_spread_their_removal_after_a_restart() {
     let stays = (leader + 1) % 3;
     let gone = [leader, (leader + 2) % 3];
     cell.run_for(100_000);
-    // The end of the epoch is decided without the node that stays, and the nodes that know of it
-    // restart.
+    // The change of membership is decided without the only remaining member, and then the two
+    // removed nodes that know of it restart.
     cell.isolate(stays);
     let members = vec![NodeId(stays as u64 + 1)];
     let replica = &mut cell.nodes[leader].replica;

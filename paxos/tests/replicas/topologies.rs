@@ -123,7 +123,8 @@ fn at_election(moment: Moment, node: usize, seed: u64, told: bool) -> Outcome<Op
     cell.only_candidate(Some(before));
     assert!(cell.run_to_leader(before, 4 * timeout)?, "a first leader");
     cell.run_for(timeout)?;
-    // The last entries of the first leader do not reach the node, so it will have to fetch them.
+    // Cut the link from the first leader to `node`, so that `node` will have to fetch that leader's
+    // last entries as a candidate.
     cell.connect(before, node, false);
     cell.run_for(timeout / 4)?;
     cell.only_candidate(Some(node));

@@ -511,9 +511,9 @@ impl Database {
         }
     }
 
-    /// Whether these tickets have the highest tokens that the fence knows. Raising the floor
-    /// revokes lower tokens of backends behind a transaction pooler (`told`); other backends keep
-    /// theirs until a newer holder is admitted.
+    /// Whether these tickets have the highest tokens that the fence knows. The floor counts only
+    /// for backends behind a transaction pooler (`told`); other backends keep their tokens until a
+    /// newer holder is admitted.
     pub(crate) fn are_newest(&self, tickets: Tickets, told: bool) -> bool {
         let floor = if told { self.floor } else { 0 };
         shown(tickets).all(|(lock, token)| self.marks[lock].token.max(floor) <= token)

@@ -13,7 +13,8 @@ const NO_STALE_WRITE: &str = "no write takes effect after a higher token was adm
 const HOLDER_IS_SERVED: &str = "the current holder is never refused";
 const HOLDER_CONTINUES: &str = "an open session writes again after a rollback";
 
-/// One step of the clock. A probe is valid at the next step, and the handover wait takes two.
+/// One tick of the model's clock. A probe is still valid at the next tick, and the handover wait
+/// takes two ticks.
 const TICK: Duration = Duration::from_millis(600);
 
 /// The time at which the model starts, with the first gateway's term in effect.
@@ -34,9 +35,9 @@ enum Bug {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Session {
     token: u8,
-    /// The term in which the token was last checked.
+    /// The term in which the session's token was last checked.
     term: Term,
-    /// False while the admission is on its way to the server.
+    /// Whether the session is admitted; false while its admission is in flight to the server.
     is_admitted: bool,
 }
 
@@ -70,7 +71,8 @@ enum Action {
     Tick,
     Switch,
     Grant,
-    /// The first gateway finds the second server in recovery, before its first promotion.
+    /// The model's first gateway finds the second server in recovery, before that server's first
+    /// promotion.
     SeeStandby,
     /// The first gateway is replaced by a new process.
     Restart,
@@ -163,7 +165,8 @@ impl Model for Failback {
             let continuity = &mut world.gateways[0].continuity;
             continuity.saw_writable(time(tick), time(tick));
         }
-        // The first gateway has drawn its horizon before any grant.
+        // In the initial state, the model's first gateway has set its horizon before any token was
+        // granted.
         let term = world.gateways[0].continuity.term(time(START));
         world.gateways[0].horizon = term.map(|term| (term, 0));
         vec![world]

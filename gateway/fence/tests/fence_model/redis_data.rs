@@ -38,7 +38,7 @@ type Mark = (u8, u8);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Fence {
-    /// The Redis replication history in which the era began.
+    /// The Redis replication history in which the fence's era began.
     history: u8,
     era: u8,
     horizon: u8,

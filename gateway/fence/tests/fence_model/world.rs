@@ -409,8 +409,8 @@ impl State {
             .find(|session| session.backend == backend)
     }
 
-    /// Records that a write also reads under its sender's tickets, unless the sender was told that
-    /// they are refused.
+    /// Records that a write also counts as a read under its client's tickets, unless the client was
+    /// told that those tickets are refused.
     fn note_statement(&mut self, backend: Backend) {
         let Some(session) = self.session_of(backend) else {
             return;

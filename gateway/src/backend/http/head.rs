@@ -394,7 +394,7 @@ mod tests {
                 "{name}: {value}"
             );
         }
-        // A read may ask for an upgrade; the header is not forwarded.
+        // A read request may have an `Upgrade` header, which the gateway does not forward.
         assert!(is_taken("GET", "/a", &[host, ("upgrade", "h2c")]));
     }
 

@@ -418,12 +418,14 @@ impl Fence for Admin {
     }
 
     async fn begin_era(&self, Applicant { thread, .. }: Applicant) -> Result<Era, CallError> {
-        // A prepared transaction survives a restart, but its lock on its registration does not.
+        // Begin no era while XA transactions are prepared: such a transaction survives a restart,
+        // but its row lock on its registration in the fence does not.
         if self.has_prepared(thread.connection).await? {
             let reason = "prepared XA transactions are pending; finish them: see XA RECOVER";
             return Err(CallError::Server(reason.into()));
         }
-        // No ticket is current before an era has begun, so no blocking session is spared.
+        // Pass an empty ticket set, so that every session that blocks the new era may be killed: no
+        // ticket is current before an era has begun.
         let own = self.call(thread.connection, "select connection_id()", ());
         let (own, none) = (first(&own.await?)?, TicketSet::default());
         let rows = self.call(thread.connection, "call fence.begin_era()", ());

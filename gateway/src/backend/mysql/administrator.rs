@@ -83,7 +83,8 @@ impl Administrator {
             let taken = self.conn.query_first::<Option<i64>, _>(take).await;
             match taken {
                 Ok(Some(Some(1))) => return Ok(()),
-                // Galera has no named locks, and its nodes must be able to remove a fence.
+                // Continue without the installation's named lock: Galera has no named locks, and
+                // its nodes must still be able to remove a fence.
                 Err(Error::Server(ServerError { code: 1235, .. })) => return Ok(()),
                 Err(error) => return Err(server_error(&error).into()),
                 Ok(_) if seconds == 0 => tracing::info!("waiting for another install or uninstall"),

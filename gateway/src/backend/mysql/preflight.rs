@@ -106,8 +106,8 @@ impl Plan {
                 )));
             }
             None => {
-                // If the administrator cannot list the formerly guarded tables, this table is
-                // reported as missing.
+                // A missing table is accepted if it was once guarded. If the administrator cannot
+                // list the formerly guarded tables, it is reported as missing.
                 let ever = admin.rows::<(String, String)>(EVER_GUARDED, ()).await;
                 let was_guarded = |(schema, table): &(String, String)| rule.matches(schema, table);
                 if ever.unwrap_or_default().iter().any(was_guarded) {

@@ -21,7 +21,7 @@ pub(super) enum Effect {
     End,
     /// The statement commits the transaction implicitly, as most DDL does.
     Commits,
-    /// A query, which cannot commit an open transaction.
+    /// The statement is a query, which cannot commit an open transaction.
     Query {
         reads_tables: bool,
     },

@@ -84,8 +84,8 @@ pub async fn recheck(config: &PostgresConfig) -> Result<Vec<Finding>, CallError>
     {
         tracing::warn!(%error, "new tables cannot be put under guard");
     }
-    // Repeat the check before acting: a migration that commits between two of its queries must not
-    // end all sessions.
+    // Repeat the check of the fence before acting on it: a migration that commits between two of
+    // the check's queries must not make the gateway end all sessions.
     if checked.has_new_tables || checked.findings.iter().any(|finding| finding.opens) {
         checked.findings.clear();
         checked.all(config).await?;

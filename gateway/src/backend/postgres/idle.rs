@@ -116,7 +116,8 @@ impl Idle {
         self.skipping
     }
 
-    /// Whether another message may be sent without waiting for answers.
+    /// Whether the number of unanswered messages is below its limit, so that another may be sent to
+    /// the server.
     pub(super) fn has_room(&self) -> bool {
         self.unanswered.len() < UNANSWERED_MESSAGES_MAX
     }

@@ -16,7 +16,7 @@ pub(super) enum Verdict<'a> {
     Ticket(&'a str),
     /// A statement may present tickets for one transaction: see [`local`].
     Local,
-    /// A ticket in a form that the gateway does not accept.
+    /// The statement presents a ticket in a form that the gateway does not accept.
     Misplaced,
     /// A statement of two-phase commit, which the gateway refuses: PREPARE TRANSACTION, COMMIT
     /// PREPARED or ROLLBACK PREPARED.

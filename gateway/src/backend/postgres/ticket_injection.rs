@@ -101,7 +101,7 @@ impl TicketInjection {
     pub(super) fn put_in_front(&mut self, transaction: Transaction, kind: u8) -> Option<Vec<u8>> {
         self.progress.answered();
         self.lone = matches!(kind, b'Q' | b'F');
-        // A failed transaction accepts only a rollback.
+        // Inject no tickets into a failed transaction, because it accepts only a rollback.
         if self.injected || !self.is_on() || transaction == Transaction::Failed {
             return None;
         }
@@ -170,7 +170,8 @@ impl TicketInjection {
     pub(super) fn ready(&mut self, transaction: Transaction) {
         self.injected &= transaction != Transaction::None;
         self.progress.ready(transaction);
-        // Messages that the server discarded have no answer.
+        // Expect no more answers to the gateway's own messages: the server does not answer messages
+        // that it has discarded.
         (self.answers_due, self.tags_due) = (0, 0);
     }
 

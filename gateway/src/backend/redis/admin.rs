@@ -66,7 +66,8 @@ enum Request<'a> {
         earlier: Option<&'a Registration>,
         set: &'a TicketSet,
     },
-    /// Admits tickets to the data fence. Also has those that the lock service has just confirmed.
+    /// Admits a set of tickets to the fence that lives in Redis's data. The second field lists the
+    /// tickets that the lock service has just confirmed.
     AdmitToData(&'a TicketSet, &'a [Shown]),
     /// Reads the fence's current era.
     Era,
@@ -244,7 +245,8 @@ impl Admin {
         Ok(())
     }
 
-    /// Runs a job in the next batch. Returns `None` if the job must be repeated alone.
+    /// Runs a change of the fence in the next batch. Returns `None` if the change must be repeated
+    /// outside a batch.
     pub(super) async fn in_batch(
         self: &Arc<Admin>,
         job: Job,
@@ -481,8 +483,8 @@ impl Batching for Admin {
     async fn call(&self, jobs: &[Job]) -> Vec<Reply> {
         match self.run_batch(jobs).await {
             Err(error @ CallError::Malformed(_)) if jobs.len() == 1 => vec![Some(Err(error))],
-            // Drop any other error: each job is then repeated alone, so that only the job that
-            // caused the error fails.
+            // Discard any other error of a batch: each of its jobs is then repeated alone, so that
+            // only the job that caused the error fails.
             replies => replies.unwrap_or_default(),
         }
     }

@@ -63,7 +63,7 @@ async fn other_nodes(config: &RedisConfig, primary: &str) -> Outcome<Vec<Finding
     Ok(findings.into_iter().map(Finding::harmless).collect())
 }
 
-/// Checks the configuration's first host.
+/// Checks the fence on the first Redis host in the configuration.
 pub(super) async fn one_server(config: &RedisConfig) -> Outcome<Report> {
     if config.is_in_data() {
         return data::setup::check(config).await;

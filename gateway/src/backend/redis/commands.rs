@@ -119,7 +119,8 @@ fn collect(entry: &Value, commands: &mut Vec<Command>) {
 }
 
 impl Keys {
-    /// Returns `None` for an argument that is no key, such as a shard channel.
+    /// Parses one key specification of a Redis command. Returns `None` if it describes an argument
+    /// that is not a key, such as a shard channel.
     fn parse(specification: &Value) -> Option<Keys> {
         let flags = specification.member("flags")?.items();
         let has = |name: &str| flags.iter().any(|flag| flag.text() == Some(name));
@@ -354,7 +355,7 @@ mod tests {
             entry("spublish", 3, "pubsub", "@pubsub", &["1 not_key"]),
             entry("VSIM", -1, "readonly", "", &["1 RW access update"]),
             entry("VADD", -1, "write", "", &["1 RW access update"]),
-            // This key specification demands no access at all.
+            // The key specification of `json.set` demands neither read nor write access.
             entry("json.set", -4, "write", "@json", &["1"]),
             entry("my.put", -2, "", "", &["1 RW"]),
         ]));

@@ -58,7 +58,8 @@ struct Requests {
     reader: Reader,
     /// A command, or a parse error, that has been read and that the relay has not handled yet.
     next: Option<Result<Request, Unreadable>>,
-    /// A command is being read or handled, so the connection must not end now.
+    /// Whether a client's command is being read or handled, in which case the connection must not
+    /// end yet.
     is_busy: bool,
 }
 

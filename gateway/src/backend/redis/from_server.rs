@@ -83,7 +83,7 @@ pub(super) struct FromServer {
     replies: u64,
     /// The server has sent a map, as it does in reply to `HELLO 3`.
     is_resp3: bool,
-    /// The last reply was `NOAUTH`.
+    /// Whether the server's last reply was the error `NOAUTH`.
     demands_login: bool,
 }
 
@@ -183,12 +183,12 @@ impl FromServer {
         self.demands_login
     }
 
-    /// Whether the framing is lost, so that replies can no longer be told apart.
+    /// Whether the scanner has lost track of the boundaries between the server's replies.
     pub(super) fn is_blind(&self) -> bool {
         self.blind
     }
 
-    /// Scans the bytes that have arrived.
+    /// Scans the bytes that have arrived from the server.
     pub(super) fn scan(&mut self) {
         while self.stop.is_none() {
             let rest = self.buffer.rest();
@@ -489,7 +489,8 @@ mod tests {
             5,
         );
         assert!(from_server.has_answered(2) && !from_server.has_answered(3));
-        // The reply to the gateway's own command is not counted.
+        // The scanner does not count the reply to the gateway's own command among the client's
+        // replies.
         from_server.wait_for(Awaited::Next);
         feed(&mut from_server, b":7\r\n", 5);
         assert_eq!(from_server.take_out(), Some(Stop::Reply(Value::Number(7))));

@@ -97,7 +97,7 @@ pub(super) struct State {
     pub(super) rules: Both,
 }
 
-/// A value that is stored both in the hash and in the access list.
+/// A value that is stored twice in Redis: in the fence's hash and in the access list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Both {
     hash: Option<String>,
@@ -170,7 +170,8 @@ impl Connected {
             if state.seals.hash == state.seals.user {
                 break;
             }
-            // Another gateway may have written new seals between our two reads.
+            // Read the seals again: another gateway may have written new ones between the reads of
+            // the fence's hash and of the access list.
             let before = state.seals.clone();
             state = self.look_once(locks).await?;
             if state.seals == before {
@@ -236,8 +237,9 @@ impl Connected {
         }
         let written = written.as_ref().and_then(Value::text);
         let is_same_process = |written: &str| written.split(' ').next() == run.split(' ').next();
-        // A backup through replication changes the replication ID too, but not the data. A fence of
-        // the first release has no seals to prove that.
+        // A backup through replication changes Redis's replication ID without changing the data, so
+        // a new ID alone does not end the era. A fence of the first release has no seals to prove
+        // that the data is unchanged.
         let is_continuous = written.is_some_and(|written| {
             written == run || is_same_process(written) && !was_promoted && seals.hash.is_some()
         });
@@ -363,7 +365,8 @@ impl Connected {
             }
             let before = state.marks.pop().flatten();
             let seeded = match before {
-                // A holder has been admitted in this era, so the mark is already reliable.
+                // Leave the lock's mark unchanged: a holder has been admitted in this era, so the
+                // mark is already reliable.
                 Some(mark) if mark.era == era => return Ok(()),
                 Some(mark) => Mark {
                     token: mark.token.max(shown.token),
@@ -375,7 +378,8 @@ impl Connected {
             let mut batch = Batch::default();
             batch.add(&["HSET", FENCE_KEY, &mark_field(&shown.lock), &seeded.text()]);
             if self.data_rules.is_some() {
-                // An admission assumes that an existing watch key agrees with the mark.
+                // Delete the lock's watch key, because an admission assumes that an existing watch
+                // key agrees with the mark.
                 batch.add(&["DEL", &data::watch_key(&shown.lock)]);
             }
             if self.transact(&batch).await? {

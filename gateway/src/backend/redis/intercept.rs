@@ -73,7 +73,8 @@ impl Filter {
     pub(super) fn intercept(&self, words: &[&[u8]], is_anonymous: bool) -> Option<Intercepted> {
         match words {
             [fence, ticket, tickets @ ..] if is(fence, "fence") && is(ticket, "ticket") => {
-                // Invalid UTF-8 is refused later as a malformed ticket.
+                // Convert the tickets lossily: a ticket with invalid UTF-8 is refused later as
+                // malformed.
                 let tickets = String::from_utf8_lossy(&tickets.join(&b' ')).into_owned();
                 Some(Intercepted::Tickets(tickets))
             }

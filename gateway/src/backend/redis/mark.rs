@@ -12,9 +12,9 @@ use crate::limits::REGISTRATIONS_PER_LOCK_MAX;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Mark {
-    /// The highest token admitted.
+    /// The highest token that the fence has admitted for the lock.
     pub(super) token: Token,
-    /// The era in which the token was admitted or last confirmed.
+    /// The era in which the mark's token was admitted or last confirmed.
     pub(super) era: Era,
     /// The Redis users admitted with this mark's token, and users with lower tokens until their
     /// writes in flight have ended.
@@ -165,7 +165,7 @@ impl Mark {
     pub(super) fn text(&self) -> String {
         let mut text = format!("{} {}", self.token.0, self.era.0);
         for one in &self.registered {
-            // Writing to a string does not fail.
+            // Formatting into a `String` cannot fail, so the result is ignored.
             let _ = write!(text, " {}={}", one.token.0, one.name);
         }
         text

@@ -27,7 +27,8 @@ pub(super) struct Profile {
     readers: OnceLock<BTreeMap<String, Vec<String>>>,
 }
 
-/// The value of `databases` without a limit. Each new user and selector starts with it.
+/// The value of `databases` in a reply to `ACL GETUSER` that allows all databases. Each new user
+/// and selector starts with this value.
 const ALL_DATABASES: &str = "alldbs";
 
 impl Profile {

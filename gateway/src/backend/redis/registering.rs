@@ -209,7 +209,8 @@ pub(super) async fn release(
         let installed = state.rules.user.as_ref();
         let app = &registration.app;
         let rights = match installed.is_some_and(|rules| *rules != config.rules) {
-            // The configuration is outdated, and may list keys as free that are guarded now.
+            // Use the rights installed in the server, because this gateway's configuration is
+            // outdated and may list keys as free that are guarded now.
             true => installed_rights(&mut c.link, app).await?.into(),
             false => reader_rights(&mut c.link, config, profile, app).await?,
         };

@@ -3,7 +3,7 @@
 use super::profile::Profile;
 use crate::telemetry::findings::Finding;
 
-/// The result of checking one server.
+/// The result of checking the fence on one Redis server.
 #[derive(Default)]
 pub(super) struct Report {
     pub(super) run_id: String,

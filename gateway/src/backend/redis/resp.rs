@@ -68,7 +68,8 @@ pub(super) fn first_line(bytes: &[u8], most: usize) -> Option<&[u8]> {
     window.get(..end)
 }
 
-/// Allows the received part of a line to be forwarded. Returns whether the line is complete.
+/// Marks the buffered part of a RESP line as ready to forward. Returns whether the line is
+/// complete.
 pub(super) fn pass_line(buffer: &mut Buffer) -> bool {
     let line = buffer.rest();
     let end = line.iter().position(|&byte| byte == b'\n');

@@ -43,7 +43,8 @@ pub(super) async fn keep(
     batch: &mut Batch,
 ) -> Result<(), CallError> {
     let lines = match link.ask(&["ACL", "LIST"]).await {
-        // The gateway's own user is reinstalling, so the users were saved earlier.
+        // If `ACL LIST` is denied, the gateway's own user is repeating the installation, so the
+        // users' original rights were saved earlier.
         Err(CallError::NotInstalled { .. }) => return Ok(()),
         lines => lines?,
     };

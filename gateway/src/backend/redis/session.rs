@@ -329,8 +329,8 @@ impl Session {
         admitted.map(|()| true)
     }
 
-    /// Returns whether the era of the admission still lasts. A failover may bring back an older
-    /// value of a watch key, but it also ends the era.
+    /// Returns whether the era of the session's last admission is still current. A failover may
+    /// bring back an older value of a watch key, but it also ends the era.
     pub(super) async fn confirm_era(&mut self) -> Result<bool, CallError> {
         let writer = &mut self.writer;
         if let Some(era) = writer.era

@@ -83,7 +83,7 @@ async fn remove(
 #[must_use]
 pub fn text(config: &RedisConfig) -> String {
     if config.is_in_data() {
-        // The watch keys expire by themselves.
+        // Delete only the fence's own Redis key: its watch keys expire by themselves.
         return format!("DEL {FENCE_KEY}\n");
     }
     let mut text = String::new();

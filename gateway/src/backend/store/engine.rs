@@ -329,7 +329,8 @@ fn recover(database: &Reopenable, requests: &mut mpsc::Receiver<Request>) {
     }
 }
 
-/// Checks and raises the marks, then acts. A refused request changes nothing.
+/// Admits a request's tickets by checking and raising their marks, then performs its operation. A
+/// refused request changes nothing.
 fn apply(
     transaction: &WriteTransaction,
     tickets: &TicketSet,

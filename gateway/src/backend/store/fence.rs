@@ -91,7 +91,7 @@ fn state(
     })
 }
 
-/// Begins an era whose horizon is at least `to`.
+/// Begins a new era of the store's fence, with a horizon of at least the token `to`.
 pub(super) fn raise_horizon(transaction: &WriteTransaction, to: Token) -> Result<(), redb::Error> {
     let mut table = transaction.open_table(HORIZON)?;
     let (era, horizon, _) = state(&table)?;

@@ -170,7 +170,8 @@ impl Service {
         let mut text = String::new();
         for value in headers.get_all(TICKET_HEADER) {
             text.push(' ');
-            // A non-ASCII value is refused by verification as a malformed ticket.
+            // Replace a non-ASCII ticket header with `?`, which verification refuses as a malformed
+            // ticket.
             text.push_str(value.to_str().unwrap_or("?"));
         }
         self.tickets.read(&text).await

@@ -44,7 +44,8 @@ pub(super) struct Link {
 
 #[derive(Clone)]
 enum Credential {
-    /// No user is configured, or etcd's authentication is off.
+    /// Requests to etcd carry no credential: no user is configured, or etcd's authentication is
+    /// off.
     Anonymous,
     Token(String),
 }
@@ -206,7 +207,8 @@ impl Member {
                 Err(NoAnswer::Refused(status, message))
             }
             Ok(Refusal { message }) => Err(NoAnswer::Here(message)),
-            // The answer comes from a proxy, or from a server that is not etcd.
+            // A body that is not an etcd error comes from a proxy, or from a server that is not
+            // etcd.
             Err(_) => {
                 let text = String::from_utf8_lossy(&body);
                 let text: String = text.trim().chars().take(REASON_CHARS_MAX).collect();

@@ -15,7 +15,7 @@ const PREFIX: &str = "etcd:";
 pub(super) struct Ticket {
     /// The etcd key that the ticket names, which lies under the lock's name.
     pub(super) key: String,
-    /// The lock, and the key's claimed creation revision.
+    /// The lock and token that the ticket claims. The token is its etcd key's creation revision.
     pub(super) shown: Shown,
 }
 

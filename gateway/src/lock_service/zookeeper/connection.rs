@@ -163,7 +163,7 @@ fn take(pending: &mut VecDeque<Pending>, reply: Reply) -> Result<(), Fault> {
             replies, answer, ..
         }) = pending.pop_front()
     {
-        // The client that asked may have gone.
+        // Ignore a send error: the caller may have stopped waiting for the replies.
         let _ = answer.send(replies);
     }
     Ok(())

@@ -19,9 +19,9 @@ const RELIED_THIRDS: u32 = 2;
 /// The gateway's ephemeral znode under a lock's znode, with a ZooKeeper session of its own.
 struct Node {
     session: Arc<Session>,
-    /// The path of the lock.
+    /// The path of the lock's znode.
     lock: String,
-    /// The node's name without its sequence number.
+    /// The name of the gateway's znode, without the sequence number that ZooKeeper appends.
     name: String,
 }
 
@@ -36,7 +36,8 @@ pub(super) async fn hold(
         name: format!("_c_{:032x}-lock-", rand::random::<u128>()),
         lock,
     };
-    // A retry may create a second node. Both are deleted with the session.
+    // A retried request may create a second ephemeral znode. That is harmless: both are deleted
+    // when the session ends.
     let node = format!("{}/{}", place.lock, place.name);
     let node = [Request::create(&node, Kind::EphemeralSequential, has_login)];
     if is_missing_parent(&place.session.ask(&node).await?) {

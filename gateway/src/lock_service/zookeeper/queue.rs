@@ -5,7 +5,7 @@ use lockd_protocol::types::Token;
 
 use super::message::Children;
 
-/// Minimum length of a sequence number.
+/// The minimum number of digits in the sequence number at the end of a znode's name.
 const NUMBER_DIGITS: usize = 10;
 
 /// The text before the sequence number in the name of an exclusive lock's znode. The first is used

@@ -19,7 +19,7 @@ pub(super) struct Ticket<'a> {
     pub(super) path: &'a str,
     /// The last segment of the path of the holder's znode.
     name: &'a str,
-    /// The lock, and the node's claimed `czxid`.
+    /// The lock and token that the ticket claims. The token is its znode's `czxid`.
     pub(super) shown: Shown,
 }
 

@@ -87,14 +87,16 @@ pub(super) fn choose(
             all.join(", ")
         ));
     }
-    // A slow answer does not show that one of two primaries has gone.
+    // If several servers were writable, keep reporting that while one of them is slow to answer a
+    // probe: it may still be a primary.
     let is_late_primary = |report: &Report| *report == Report::Late { was_primary: true };
     if let Some(several @ Choice::Several(_)) = last
         && reports.iter().any(|(_, report)| is_late_primary(report))
     {
         return several.clone();
     }
-    // A primary that is slow, or has no room for the probe, still serves its sessions.
+    // Keep the current primary if it answers a probe late or refuses it: an overloaded server still
+    // serves its sessions.
     let is_undecided = |found: &&Found| {
         reports.iter().any(|(endpoint, report)| {
             **endpoint == found.endpoint
@@ -121,7 +123,8 @@ pub(super) fn choose(
     }
 }
 
-/// Returns one address if all lead to the same server, preferably the address in use.
+/// Returns one of the probed addresses, preferably the one in use, if they all lead to the same
+/// server.
 fn one_server<'a>(all: &'a [Found], current: Option<&Found>) -> Option<&'a Found> {
     let first = all.first()?;
     let is_one = all.iter().all(|it| it.incarnation == first.incarnation);

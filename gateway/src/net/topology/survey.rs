@@ -88,7 +88,8 @@ impl Survey {
         choices: watch::Sender<Choice>,
         primary: Arc<Primary>,
     ) -> impl Future<Output = ()> + Send {
-        // Do this before the future first runs, so that no client is admitted without a term.
+        // Record whether terms are required before the returned future first runs, so that no
+        // client is admitted without a term.
         self.inform(&primary.vigil);
         let (topology, chosen) = (Arc::clone(&self.topology), choices.subscribe());
         async move {
@@ -142,7 +143,8 @@ impl Survey {
             return None;
         };
         let others = self.candidates.iter().filter(|it| !it.report.is_primary());
-        // `None` is less than any time, so one server that may be running decides the result.
+        // `None` sorts before any time, so the minimum is `None` if any of the other servers may be
+        // running.
         others.map(|it| it.was_down_at).min()?
     }
 
@@ -161,7 +163,7 @@ impl Survey {
             Some(_) => SURVEY_PATIENCE,
         };
         let listed = timeout(patience, self.list()).await;
-        // While the name service is down, the addresses from before are probed.
+        // If the hosts cannot be resolved, probe the addresses from the previous round.
         if let Err(error) = listed.unwrap_or(Err(CallError::Timeout))
             && self.candidates.is_empty()
         {

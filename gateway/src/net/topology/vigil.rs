@@ -22,7 +22,8 @@ use crate::net::upstream::CallError;
 #[derive(Debug, Default)]
 pub(crate) struct Vigil {
     is_required: AtomicBool,
-    /// The record of the probes, and the server process that the last one reached.
+    /// The history of the probes of the primary, and the ID of the server process that the last
+    /// probe reached.
     seen: watch::Sender<(Continuity, String)>,
 }
 
@@ -44,7 +45,7 @@ impl Vigil {
             if let Some(term) = self.term() {
                 return term;
             }
-            // Waiting cannot fail, because `self` owns the sender.
+            // Waiting for a change cannot fail, because `self` owns the watch channel's sender.
             let _ = probes.changed().await;
         }
     }

@@ -159,7 +159,7 @@ fn parse(bytes: &[u8]) -> Option<(Reply, usize)> {
     Some((Reply { status, head, body }, end + length))
 }
 
-/// The value of a header.
+/// Returns the value of the named header in the head of an HTTP message.
 pub fn header(head: &str, name: &str) -> Option<String> {
     head.lines().find_map(|line| {
         let (key, value) = line.split_once(':')?;

@@ -34,7 +34,7 @@ pub fn start_server(flags: &[&str]) -> Server {
 }
 
 pub fn start_server_with(flags: &[&str], files: &[(&str, Vec<u8>)]) -> Server {
-    // With a binary log, each commit is two-phase.
+    // Enable the binary log, which makes the server use two-phase commit for each transaction.
     let flags = [&["--log-bin={dir}/binlog"], flags].concat();
     mariadb::start(&flags, files).unwrap_or_else(|error| panic!("{error}"))
 }

@@ -96,7 +96,8 @@ impl Raw {
         self.stream.write_all(bytes).await.is_ok()
     }
 
-    /// The next message; `None` once the other side has closed.
+    /// Reads the next PostgreSQL message, or returns `None` if the other side has closed the
+    /// connection.
     pub async fn receive(&mut self) -> Option<(u8, Vec<u8>)> {
         let work = async {
             loop {

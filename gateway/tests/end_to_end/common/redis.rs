@@ -20,7 +20,7 @@ use super::{Running, until, verifier, write_client_config};
 /// How long a reply may take before a test fails.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// The administrator's URL.
+/// The URL with which tests log in to Redis as the administrator.
 pub const ROOT: Option<&str> = Some("redis://root:root@127.0.0.1");
 
 /// Settings for a server that replicates as the administrator, without delay.

@@ -55,7 +55,8 @@ impl Stall {
         until(async || self.held.load(Ordering::SeqCst) == 0).await;
     }
 
-    /// Holds requests with this text for half of the time. Never returns.
+    /// Alternates between holding back and forwarding the requests that contain `word`, switching
+    /// after each `pause`. Never returns.
     pub async fn stutter(&self, word: &'static str, pause: Duration) {
         for word in [Some(word), None].into_iter().cycle() {
             self.word.send_replace(word);

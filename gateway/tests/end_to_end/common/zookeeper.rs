@@ -30,7 +30,7 @@ struct Clients {
     answers: BufReader<ChildStdout>,
 }
 
-/// A client that has a lock.
+/// A Curator client that holds a ZooKeeper lock in a test.
 #[derive(Clone, Debug)]
 pub struct Holder {
     name: String,

@@ -110,7 +110,7 @@ impl Flood {
     }
 }
 
-/// The file's actual content, whichever client wrote it.
+/// Reads the file that the test's clients write to, directly from disk.
 fn content(file: &PathBuf) -> String {
     std::fs::read_to_string(file).unwrap_or_default()
 }
@@ -165,7 +165,7 @@ async fn round(gateway: &Running, bypass: Option<SocketAddr>, file: &PathBuf, ta
         "the valid holder was refused: {reply:?}"
     );
     tally.slowest = tally.slowest.max(begun.elapsed());
-    // The new holder has been answered: from here on only it may write.
+    // The new holder's write has succeeded, so no old writer may change the file from now on.
     let seen = flood.tried.load(Ordering::Relaxed);
     let patience = Instant::now() + Duration::from_secs(10);
     loop {

@@ -41,11 +41,13 @@ async fn newer_holder_waits_for_the_older_ones_response() {
             == 412
     })
     .await;
-    // A write of another lock, sent after the newer holder's, makes the whole round trip.
+    // Complete a write under another lock, so that the newer holder's request has had time to reach
+    // the server if the gateway wrongly forwarded it.
     let other = ticket("orders/2", 100);
     let free = call(at, "PUT", "/orders/2", Some(&other), "other").await;
     assert_eq!(free.status, 200);
-    // Writes of the polling above, sent before the refusal, may have taken effect.
+    // Ignore the writes that polled with the older token: those sent before it was refused may have
+    // taken effect.
     let effects = || {
         let mut effects = origin.effects();
         effects.retain(|body| body != "older" && body != "other");
@@ -158,10 +160,11 @@ async fn a_timed_out_response_is_cut_off_for_the_client() {
                 let mut raw = Raw::connect(gateway.address).await;
                 raw.send(&write).await;
                 let mut answer = Vec::new();
-                // The connection may end with or without an error.
+                // Ignore read errors: the gateway may close or reset the connection.
                 let _ = raw.stream.read_to_end(&mut answer).await;
                 let answer = String::from_utf8(answer).unwrap();
-                // 504: the machine stalled, and the timeout came before the response began.
+                // Retry on 503, and on 504, which means that the machine stalled and the gateway
+                // timed out before the response began.
                 if !answer.starts_with("HTTP/1.1 503") && !answer.starts_with("HTTP/1.1 504") {
                     break answer;
                 }

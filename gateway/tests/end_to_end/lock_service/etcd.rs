@@ -297,7 +297,8 @@ impl Writer for Http<'_> {
     async fn show(&mut self, ticket: &str) -> Outcome {
         let before = std::mem::replace(&mut self.ticket, ticket.to_owned());
         let shown = self.run("GET").await;
-        // A refused ticket is not presented again.
+        // If the ticket is refused, this test client goes back to its previous ticket for later
+        // requests.
         if shown.is_err() {
             self.ticket = before;
         }
@@ -433,7 +434,8 @@ async fn a_rolled_back_etcd_is_not_trusted() {
     assert!(again.revision < holder.revision);
     let shown = app.show(&again.ticket()).await;
     assert_refused(shown, "FN004", "restore it with --bump-revision");
-    // Another gateway has not seen the rollback, but the database still has the mark.
+    // A second gateway does not know that etcd was rolled back, but the database's mark still
+    // refuses the lower token.
     let other = serve(&etcd, bed.dir.path(), &bed.config_text());
     let shown = client(&other).await.show(&again.ticket()).await;
     assert_refused(shown, "FN001", &format!("needs {}", holder.revision));

@@ -70,7 +70,7 @@ async fn the_cell_confirms_tickets_after_marks_are_lost() {
     let third = acquire(&client, "orders/2").await;
     app.batch_execute(&show(&third)).await.unwrap();
 
-    // Without a cell there is no answer, and every admission that needs one is refused.
+    // While the cell is down, every admission that needs its confirmation is refused.
     bed.admin().await.batch_execute(forget).await.unwrap();
     drop(cell);
     assert_eq!(refused(app.batch_execute(&show(&second)).await).0, "FN004");

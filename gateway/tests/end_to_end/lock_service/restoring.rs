@@ -19,7 +19,7 @@ async fn acquire(client: &Client, lock: &str) -> LockGuard {
         loop {
             match client.lock(lock).wait(Wait::Forever).acquire().await {
                 Ok(guard) => return guard,
-                // The cell was down, or has been replaced.
+                // Retry the acquisition if the cell was down, or has been replaced.
                 Err(AcquireError::Unavailable { .. } | AcquireError::SessionLost(_)) => {}
                 Err(error) => panic!("{error}"),
             }
@@ -92,7 +92,8 @@ async fn a_restored_cell_does_not_vouch_for_a_lost_holder() {
     };
     assert!(vouches().await);
 
-    // At least two of the three nodes have the grant.
+    // Back up all three nodes and use the backup with the most locks, because only two nodes are
+    // certain to have the grant.
     let backups = (1..=3).map(|node| {
         let config = NodeConfig::load(&place(&format!("cell/node-{node}/node.toml"))).unwrap();
         let to = place(&format!("backup-{node}"));

@@ -74,7 +74,8 @@ async fn the_guides_remedy_repairs_a_rolled_back_ensemble() {
     assert!(again.czxid() < before.czxid());
     let shown = app.show(&again.ticket).await;
     assert_refused(shown, "FN004", "raise its epoch above 2");
-    // Another gateway has not seen the rollback, but the database still has the mark.
+    // A second gateway does not know that ZooKeeper was rolled back, but the database's mark still
+    // refuses the lower token.
     let other = serve(&zookeeper, &bed);
     let mut other = Postgres(connect(&bed.url("app", other.address)).await);
     let shown = other.show(&again.ticket).await;

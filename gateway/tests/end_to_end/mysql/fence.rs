@@ -114,7 +114,7 @@ async fn admission_awaits_short_writers_and_ends_long_ones() {
             .unwrap();
         assert_eq!(value(&mut new, "orders").await, "in flight");
         assert!(run(&mut slow, "commit").await.is_err());
-        // The idle session is still connected.
+        // The idle session is still connected: an admission terminates only writers that block it.
         assert_eq!(value(&mut old, "orders").await, "in flight");
         assert_eq!(bed.value("orders").await, "in flight");
     }
@@ -172,7 +172,8 @@ async fn with_several_tickets_one_that_is_stale_ends_them_all() {
     run(&mut new, &bed.show(&[("orders/1", 7)])).await.unwrap();
     let (code, message) = refused(run(&mut old, "update stock set v = 'b'").await);
     assert!(code == "FN001" && message.contains("orders/1"), "{message}");
-    // The session continues with its remaining ticket.
+    // A session with one stale ticket can write again after it presents only the ticket that is
+    // still current.
     run(&mut old, &bed.show(&[("stock/1", 6)])).await.unwrap();
     run(&mut old, "update stock set v = 'c'").await.unwrap();
     assert_eq!(

@@ -86,7 +86,7 @@ async fn no_handler_lets_a_refused_write_stay() {
             assert_eq!(state, code, "{call}: {message}");
             assert_eq!(contents(&bed).await, before, "{call}");
         }
-        // The transaction continues without the refused statement.
+        // A refusal by the fence fails only that statement, and the transaction can still commit.
         run(&mut app, "begin").await.unwrap();
         run(&mut app, "update free set v = 'kept'").await.unwrap();
         assert_eq!(refused(run(&mut app, CALLS[0]).await).0, code);

@@ -138,7 +138,8 @@ async fn a_holder_survives_a_time_zone_change() {
 #[tokio::test]
 async fn clients_are_admitted_when_the_servers_number_changes() {
     let bed = MysqlBed::on(std::sync::Arc::new(start_server(&[]))).await;
-    // This gateway keeps a single admin connection, opened before the change.
+    // This gateway keeps a single admin connection, opened before the test changes the server's
+    // `server_id`.
     let first = bed.gateway_with(|config| {
         let Upstream::Mysql(mysql) = &mut config.upstream else {
             panic!("not MariaDB")

@@ -134,7 +134,8 @@ async fn an_era_that_began_without_the_lock_service_is_swept() {
     let sweeping = bed.sweeping_gateway().await;
     until(async || number(&mut admin, MARKS).await == 1).await;
 
-    // A paused gateway has drawn its horizon before the removed tokens were granted.
+    // Simulate a paused gateway that sets a horizon which it obtained before the swept tokens were
+    // granted.
     let late = format!("call fence.set_horizon({era}, 500)");
     run(&mut admin, &late).await.unwrap();
     let stale = bed.show(&[("orders/old/1005", 1000)]);

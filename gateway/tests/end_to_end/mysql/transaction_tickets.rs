@@ -169,7 +169,7 @@ async fn a_newer_holder_fences_a_transaction_out() {
     let (mut old, mut new) = (bed.app(&gateway).await, bed.app(&gateway).await);
     let stale = &present(&bed, &[("orders/1", 5)]);
     run_all(&mut old, &["begin", stale]).await;
-    // The admission stays although the newer holder rolls back.
+    // The newer token stays admitted although the transaction that presented it rolls back.
     run_all(
         &mut new,
         &["begin", &present(&bed, &[("orders/1", 6)]), "rollback"],

@@ -150,7 +150,8 @@ async fn server_suite_has_equal_results_via_the_gateway() {
     for test in suite_tests() {
         match tokio::join!(outcome(&sides[0], &test), outcome(&sides[1], &test)) {
             (Some(0), Some(0)) => passed += 1,
-            // The test needs a server that the suite starts itself.
+            // A test that fails the same way on both routes needs a server that MariaDB's suite
+            // starts itself.
             (direct, gateway) if direct == gateway => unfit += 1,
             outcomes => {
                 println!("{test}: {outcomes:?}");

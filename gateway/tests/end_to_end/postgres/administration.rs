@@ -324,7 +324,8 @@ async fn a_released_gateway_survives_a_fence_upgrade() {
         found.iter().all(|one| one.severity == Severity::Note),
         "{found:?}"
     );
-    // Marks and sessions are unchanged, and the gateway of the earlier release keeps working.
+    // The upgrade leaves marks and sessions unchanged, and the gateway of the earlier release keeps
+    // working.
     assert_eq!(refused(old.execute(WRITE, &[]).await).0, "FN001");
     assert!(!is_fenced(&new).await);
     assert_eq!(gateway.admit(&old, 5).await, "stale");
@@ -332,7 +333,7 @@ async fn a_released_gateway_survives_a_fence_upgrade() {
     assert!(!is_fenced(&old).await);
     assert_eq!(refused(new.execute(WRITE, &[]).await).0, "FN001");
     Released::connect(&bed).await;
-    // Uninstalling also removes the role that the release created.
+    // Uninstalling also removes the role that the earlier release created.
     assert_eq!(uninstall(&config, Some(&url)).await.unwrap(), []);
 }
 

@@ -16,7 +16,7 @@ use crate::common::{Bed, Running, refused, show};
 enum Outcome {
     /// The server reported an error, and nothing was written.
     Refused,
-    /// There was no error, and nothing was written.
+    /// The write attempt caused no error, and wrote nothing.
     Harmless,
     /// The write took effect.
     Open,
@@ -126,7 +126,7 @@ const CLEAN: &str = "
 /// read-only transaction cannot create a large object.
 const LARGE_OBJECT: &str = "select f_large_object()";
 
-/// One table, reached through one gateway.
+/// The table that the test tries to write to, and the gateway through which it does so.
 struct Target<'a> {
     bed: &'a Bed,
     admin: &'a Client,
@@ -292,7 +292,8 @@ async fn read_only_mode_lets_only_current_holders_write() {
             .await
             .unwrap();
     }
-    // The session's own read-only setting is respected.
+    // The gateway does not override `default_transaction_read_only` if a session turns it on
+    // itself.
     old.batch_execute("set default_transaction_read_only = on")
         .await
         .unwrap();

@@ -85,7 +85,7 @@ async fn a_restored_postgresql_dump_asks_the_cell() {
         bed.server.url("postgres", &bed.database),
         bed.dir.path().join("dump"),
     );
-    // The server and its connections stay up throughout.
+    // The server and its connections stay up while the database is dumped and restored.
     let dump = ["--clean", "--if-exists", "--file"];
     succeeds(
         Command::new(programs.join("pg_dump"))
@@ -147,7 +147,8 @@ async fn a_restored_postgresql_template_asks_the_cell() {
     new.batch_execute(&show(&[("orders/1", 8)])).await.unwrap();
     let write = "update orders set v = 'late' where id = 1";
     assert_eq!(refused(old.batch_execute(write).await).0, "FN001");
-    // An error arrives before the server is ready again, so wait for another statement.
+    // The client receives an error before the server is ready for the next query, so run one more
+    // statement to wait for that.
     old.batch_execute("select 1").await.unwrap();
     disconnect(&server, database).await;
     for swap in [
@@ -156,7 +157,8 @@ async fn a_restored_postgresql_template_asks_the_cell() {
     ] {
         server.batch_execute(&swap).await.unwrap();
     }
-    // Once the pooler has accepted another client, it knows which connections have ended.
+    // Connect another client, so that the pooler notices that its connections to the database have
+    // ended.
     bed.app(&gateway).await;
     // The copy of the database still says that token 5 is admitted, but that token's write must be
     // refused.

@@ -72,7 +72,7 @@ async fn installs_beside_writers_and_a_dump_abort_nothing() {
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         }
     };
-    // The writers take the two tables in opposite orders.
+    // The two writers update `orders` and `stock` in opposite orders.
     let forward = [WRITE, "update stock set n = n + 1"];
     let backward = [
         "delete from stock where id = 2",

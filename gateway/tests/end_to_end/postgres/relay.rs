@@ -332,7 +332,8 @@ async fn a_half_closed_client_gets_all_responses() {
 fn accept_queue(address: SocketAddr) -> Option<u32> {
     let listener = format!("0100007F:{:04X} 00000000:0000 0A ", address.port());
     let sockets = std::fs::read_to_string("/proc/net/tcp").unwrap();
-    // The state is followed by `tx_queue:rx_queue`, in eight hexadecimal digits each.
+    // In `/proc/net/tcp`, a socket's state is followed by `tx_queue:rx_queue`, in eight hexadecimal
+    // digits each.
     let (_, queues) = sockets.split_once(&listener)?;
     u32::from_str_radix(&queues[9..17], 16).ok()
 }

@@ -309,7 +309,7 @@ async fn two_gateways_in_front_of_one_server_are_one_fence() {
         );
     }
     assert_eq!(bed.value("orders").await, "b");
-    // Several sessions of one holder, through both gateways.
+    // Several sessions of one holder can write under the same ticket, through different gateways.
     let (c, d) = (bed.app(&one).await, bed.app(&two).await);
     for app in [&c, &d] {
         app.batch_execute(&show(&[("orders/1", 50)])).await.unwrap();

@@ -37,7 +37,7 @@ async fn bad_and_misplaced_tickets_are_told_apart() {
     }
     app.batch_execute("begin").await.unwrap();
     assert_eq!(refused(app.batch_execute(&good).await).0, "FN005");
-    // The server itself raised the error, so the transaction is aborted.
+    // The ticket's refusal came from the server itself, so it has aborted the transaction.
     assert_eq!(refused(app.batch_execute("select 1").await).0, "25P02");
     app.batch_execute("rollback").await.unwrap();
     app.batch_execute(&good).await.unwrap();

@@ -77,7 +77,8 @@ async fn page_says(bed: &Bed, path: &str, words: &[&str]) {
         let socket = bed.dir.path().join("metrics");
         let mut stream = UnixStream::connect(socket).await.unwrap();
         let mut page = String::new();
-        // A switch to another primary restarts the listener's task.
+        // Tolerate I/O errors: a switch to another primary restarts the task that serves the
+        // monitoring pages.
         let is_read = stream.write_all(request.as_bytes()).await.is_ok()
             && stream.read_to_string(&mut page).await.is_ok();
         is_read && words.iter().all(|word| page.contains(word))
@@ -234,7 +235,8 @@ async fn commands_find_the_primary_among_several_hosts() {
         let (code, said) = run_gateway(command, &file);
         assert_eq!(code, Some(0), "{said}");
     }
-    // No gateway listens at the socket for monitoring.
+    // Remove the monitoring socket from the configuration, because no gateway is running to listen
+    // on it.
     let text = std::fs::read_to_string(&file).unwrap();
     std::fs::write(&file, text.replace("metrics = \"unix:metrics\"", "")).unwrap();
     let (code, said) = run_gateway(&["fences"], &file);

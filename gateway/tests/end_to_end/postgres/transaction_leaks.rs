@@ -193,7 +193,8 @@ async fn a_new_holder_sees_its_predecessors_commits() {
             ];
             let bytes: Vec<u8> = parts.iter().flat_map(|sql| query(sql)).collect();
             b.send(&bytes).await;
-            // On a slow machine the old session may be ended first; then it has not written either.
+            // On a slow machine the gateway may terminate the old holder's session before this
+            // commit, which rolls its write back.
             a.try_send(&query("commit")).await;
             let committed = a.until(1).await.contains(&"done COMMIT".to_owned());
             let said = b.until(parts.len()).await;
@@ -304,7 +305,7 @@ async fn row_locks_do_not_block_a_newer_holder() {
         let said = locked.until(1).await;
         assert!(said[0].starts_with("error 57P01"), "{said:?}");
         assert_eq!(said.last().unwrap(), "closed", "{said:?}");
-        // A session that has only read blocks no other, and writes no more.
+        // A stale session that has only read is not terminated, but its next write is refused.
         assert!(is_stale(&say(&mut read, &[&write("late")]).await[0]));
     }
 }
@@ -330,7 +331,8 @@ async fn a_failed_transaction_blocks_no_newer_holder() {
         let said = locked.until(1).await;
         assert!(said[0].starts_with("error 57P01"), "{said:?}");
         assert_eq!(said.last().unwrap(), "closed", "{said:?}");
-        // Without a savepoint the failure releases the locks, and the session continues.
+        // A failed transaction without a savepoint has released its row locks, so its session is
+        // not terminated.
         assert_eq!(say(&mut over, &["rollback"]).await, ["done ROLLBACK"]);
     }
 }

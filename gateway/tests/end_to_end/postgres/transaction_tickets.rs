@@ -123,7 +123,7 @@ async fn a_stale_ticket_fails_its_transaction() {
         let (mut old, mut new) = (bed.raw(address).await, bed.raw(address).await);
         let said = run(&mut old, &["begin", &local("orders/1", token)]).await;
         assert_eq!(said, "ok ok");
-        // The admission stands although its transaction rolls back.
+        // The newer token stays admitted although the transaction that presented it rolls back.
         let admitted = ["begin", &local("orders/1", token + 1), "rollback"];
         assert_eq!(run(&mut new, &admitted).await, "ok ok ok");
         assert_eq!(run(&mut old, &[WRITE, "rollback"]).await, "FN001 ok");

@@ -328,7 +328,8 @@ async fn compare(suite: &str, schedule: &str, explained: &[(&str, &str)]) {
     assert_eq!(differing, explained, "see {}", results[1].display());
 }
 
-/// Tests whose output is not the same in both directories, or in one only.
+/// Returns the tests whose output differs between the two result directories, or exists in only one
+/// of them.
 fn differing_tests(direct: &Path, gateway: &Path) -> BTreeSet<String> {
     let entries = [direct, gateway]
         .into_iter()
@@ -450,7 +451,8 @@ async fn python_drivers_report_a_stale_ticket() {
 async fn node_drivers_report_a_stale_ticket() {
     let drivers = Drivers {
         directory: "node",
-        // The variables keep Prisma from sending telemetry and from downloading an unused engine.
+        // Set environment variables that keep Prisma from sending telemetry and from downloading an
+        // unused engine.
         prepare: "npm install --silent --ignore-scripts \
                   && CHECKPOINT_DISABLE=1 PRISMA_SCHEMA_ENGINE_BINARY=/bin/false \
                   npx prisma generate --schema schema.prisma",

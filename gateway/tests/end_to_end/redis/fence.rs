@@ -261,7 +261,8 @@ async fn tickets_are_answered_in_order_in_every_state() {
     app.send(&command(&["CLIENT", "REPLY", "SKIP"])).await;
     app.send(&command(&ours)).await;
     assert_eq!(app.ask(&["PING"]).await, "+PONG");
-    // A ticket waits for a blocked command.
+    // A ticket that is sent after a blocking command is not admitted until that command has
+    // finished.
     app.send(
         &[
             command(&["BLPOP", "free:q", "0"]),
@@ -394,7 +395,7 @@ async fn a_deleted_fence_fails_closed_and_is_recreated() {
     assert_eq!(new.ask(&["SET", "orders:1", "v"]).await, "+OK");
     assert_eq!(root.ask(&["DEL", "lockd:fence"]).await, ":1");
     assert_code(&new.show(&[("orders/1", 5)]).await, "FN001");
-    // A damaged mark fails closed too.
+    // A ticket is refused if its lock's mark in Redis is damaged: the fence fails closed.
     assert_eq!(new.ask(&["PING"]).await, "closed");
     root.ask(&["HSET", "lockd:fence", "m:orders/9", "nonsense"])
         .await;

@@ -123,7 +123,8 @@ async fn flood(bed: &RedisBed, attempts: u64, rounds: u64, breaking: Option<&str
     if !bed.is_in_data {
         return race(bed, &bed.config_text(), attempts, rounds, breaking).await;
     }
-    // The relay reads the watch keys before each write, so only a delayed write tests the server.
+    // Delay writes on their way to Redis. The gateway reads the watch keys before each write, so
+    // only a delayed write tests the server's own refusal.
     let stall = Stall::start(bed.direct()).await;
     let text = stall.in_front(&bed.config_text(), bed.direct());
     tokio::select! {

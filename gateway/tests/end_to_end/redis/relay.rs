@@ -318,7 +318,7 @@ async fn client_that_does_not_read_blocks_only_itself() {
     let gateway = bed.gateway().await;
     let mut deaf = bed.app(gateway.address).await;
     deaf.ask(&["SET", "free:big", &"x".repeat(1_000_000)]).await;
-    // More replies than the socket buffers hold, so they pile up in the server.
+    // Request more replies than the socket buffers hold, so that they pile up in the server.
     let many = command(&["GET", "free:big"]).repeat(50);
     deaf.send(&many).await;
     let mut root = bed.root().await;

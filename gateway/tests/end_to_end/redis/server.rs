@@ -50,7 +50,8 @@ async fn clients_are_refused_if_a_restart_loses_the_users() {
         bed.server.run().unwrap();
         let mut anybody = Client::connect(bed.direct()).await;
         if is_replica {
-            // A replica must be refused too, because no check would run at its promotion.
+            // The gateway must refuse clients on a replica that has lost the fence's users too,
+            // because no check would run at its promotion.
             let of_nobody = ["REPLICAOF", "127.0.0.1", &port];
             assert_eq!(anybody.ask(&of_nobody).await, "+OK");
         }
@@ -268,7 +269,8 @@ async fn installing_leaves_an_administrator() {
         let remedy = left_to_do[0].remedy.as_deref().unwrap();
         assert!(remedy.contains("CONFIG REWRITE"), "{left_to_do:?}");
     }
-    // A password that is written literally, although it looks like an escape.
+    // `install` accepts an unencoded password in the administrator's URL, even if it looks like a
+    // percent escape.
     let mut boss = Client::log_in(bed.direct(), "boss", "a b%c").await;
     boss.ask(&["ACL", "SETUSER", "boss", "resetpass", ">%41"])
         .await;
@@ -374,7 +376,7 @@ async fn a_refusal_says_which_setting_lets_it_pass() {
         assert!(refusal.contains(advice), "{words:?}: {refusal}");
         said.push(refusal);
     }
-    // Following the advice makes the command work.
+    // The refused command works once the configuration is changed as its error message advises.
     let (_, line) = said[2].split_once("set commands = \"").unwrap();
     let (commands, _) = line.split_once('"').unwrap();
     let text = bed.config_text().replace(
@@ -408,7 +410,8 @@ async fn a_gateway_with_other_rules_admits_no_holder() {
 
     install(&more).await;
     assert!(problems(&fewer).await && !problems(&more).await);
-    // The holder keeps its own keys, and loses those that are guarded now, also after a release.
+    // After guard rules are added, a connected holder can still write its own keys, but not the
+    // newly guarded ones, even after it releases its ticket.
     assert_code(&before.ask(&["SET", "invoice:1", "late"]).await, "FN002");
     assert_eq!(before.ask(&["SET", "stock:1", "still"]).await, "+OK");
     assert_eq!(before.ask(&["FENCE", "TICKET"]).await, "+OK");

@@ -239,7 +239,8 @@ async fn install_does_not_lock_out_sentinel() {
         let mut root = bed.root().await;
         until(async || !root.ask(&["CLIENT", "LIST"]).await.contains("sentinel-")).await;
     }
-    // The primary could not replicate after a failover; the replica is left unchanged as well.
+    // `install` refuses if the primary could not replicate after a failover, and then changes
+    // neither the primary nor the replica.
     let anonymous = ["CONFIG", "SET", "masteruser", ""];
     assert_eq!(one.root().await.ask(&anonymous).await, "+OK");
     let hosts = format!("host = \"{},{}\"", one.direct(), two.direct());
@@ -290,7 +291,8 @@ async fn sentinel_clients_are_sent_to_the_gateway() {
             .starts_with("-ERR")
     );
 
-    // After a login the server answers everything else, and the order of replies is kept.
+    // After a login, the gateway still answers Sentinel queries itself and forwards other commands
+    // to Redis. The replies stay in order.
     let mut app = Client::connect(gateway.address).await;
     let hello = ["HELLO", "3", "AUTH", "app", "app"];
     let pipeline = [&hello[..], &["PING", "x"], &find, &["ECHO", "y"]];

@@ -163,7 +163,7 @@ fn outcome_of_tests(output: &str) -> BTreeMap<String, String> {
         if !["ok", "err", "exception", "PASSED", "FAILED", "ERROR"].contains(&word) {
             continue;
         }
-        // The name may be followed by the reason for a failure, or by the duration.
+        // Strip the failure reason or the duration that may follow the test's name.
         let name = name.split(" in tests/").next().unwrap_or(name);
         let name = name.split(" - ").next().unwrap_or(name);
         let name = name.rsplit_once(" (").map_or(name, |(name, _)| name);

@@ -11,7 +11,7 @@ use crate::actor::{self, Application};
 /// The hidden subcommand that runs the demo's application.
 pub const ACTOR_COMMAND: &str = "__actor";
 
-/// Options of the hidden subcommand.
+/// Options of the hidden subcommand that runs the demo's application.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ActorArgs {
     /// The label of the client's session.

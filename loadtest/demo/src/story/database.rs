@@ -50,7 +50,7 @@ impl Database {
             ..database
         };
         if let Err(error) = database.fill(&admin).await {
-            // A half-created database would block the next demo.
+            // Remove the half-created database, which would block the demo's next run.
             let _ = database.remove().await;
             return Err(error);
         }
@@ -135,7 +135,8 @@ impl Database {
         )
     }
 
-    /// Returns the administrator's URL without its database, which is not the demo's.
+    /// Returns the administrator's URL without its database name, which names another database than
+    /// the demo's.
     #[must_use]
     pub fn admin_url(&self) -> String {
         without_database(&self.admin_url)

@@ -10,7 +10,7 @@ use super::target::{ROW, ROWS, Target};
 
 const DATABASE: &str = "lockd_demo";
 
-/// The guarded table.
+/// The name of the demo's guarded table in MariaDB or MySQL.
 pub const TABLE: &str = "orders";
 
 /// An unguarded table with the same columns and rows as [`TABLE`].

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use super::database::password;
 use super::target::{ROW, Target};
 
-/// Prefix of the guarded keys.
+/// The prefix of the demo's guarded Redis keys.
 const GUARDED: &str = "orders";
 
 /// Prefix of the keys that need no ticket.

@@ -25,7 +25,7 @@ pub const PLAIN_TABLE: &str = "public.plain_orders";
 /// Key of the demo's row.
 pub const ROW: i64 = 42;
 
-/// Number of rows, with keys from 1.
+/// The number of rows in the demo's table. Their keys start at 1.
 pub const ROWS: i64 = 1000;
 
 /// Maximum size of an HTTP response body, bytes.
@@ -119,7 +119,7 @@ pub enum Writer {
     Store {
         sender: SendRequest<Full<Bytes>>,
         key: String,
-        /// The ticket presented last.
+        /// The ticket that was last presented on this connection to the embedded store.
         ticket: String,
     },
     Row {

@@ -153,7 +153,8 @@ impl Label {
     pub(super) fn is_dead(self, sender: Position, receiver: Position) -> bool {
         let answered_in_vain = sender.ballot != Some(self.ballot);
         match self.kind {
-            // A node that does not campaign under the ballot now never will again.
+            // A reply to a candidate is obsolete if its receiver no longer campaigns under the
+            // reply's ballot, because a node never campaigns under the same ballot again.
             Kind::ToCandidate => receiver.ballot != Some(self.ballot) || receiver.leads,
             Kind::ToLeader | Kind::Reject => receiver.ballot != Some(self.ballot),
             // A `Prepare` has no more effect once the receiver has accepted its ballot or a later

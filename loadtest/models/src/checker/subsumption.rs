@@ -12,13 +12,15 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use super::arena::digest;
 use super::network::Network;
 
-/// The maximal networks that the search has queued, by the digest of the rest of their states.
+/// The maximal sets of messages in flight among the states that the model checker has queued, keyed
+/// by a digest of the rest of each state.
 #[derive(Default)]
 pub struct Subsumption(Mutex<HashMap<u128, Vec<Network>>>);
 
 impl Subsumption {
-    /// Records a state that the search is about to queue, given as its network and the `rest`.
-    /// Returns `false`, and records nothing, if an earlier state has all its messages.
+    /// Records a state that the search is about to queue, given as its messages in flight and the
+    /// `rest`. Returns `false`, and records nothing, if an earlier state with the same `rest` has
+    /// all of those messages.
     pub fn insert(&self, rest: &impl Hash, network: &Network) -> bool {
         let rest = digest(rest);
         let mut all = self.lock();
@@ -32,7 +34,8 @@ impl Subsumption {
         true
     }
 
-    /// Whether a state with all the messages of this one, and more, was queued after it.
+    /// Whether the search has since queued a state with the same `rest` and a strict superset of
+    /// the messages in `network`.
     pub fn is_superseded(&self, rest: &impl Hash, network: &Network) -> bool {
         let rest = digest(rest);
         let all = self.lock();

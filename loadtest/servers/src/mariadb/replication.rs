@@ -11,7 +11,8 @@ use crate::server::{Server, ServerError, output_of, succeed};
 pub struct GtidPair {
     /// The primary, then the replica.
     servers: [Server; 2],
-    /// The end of the transactions that the replica received from a killed primary.
+    /// The position in a killed primary's binary log up to which the replica received its
+    /// transactions.
     fork: Option<Fork>,
 }
 
@@ -36,7 +37,8 @@ impl GtidPair {
                 "--gtid-strict-mode",
                 // Log row events, because only those can be undone when a former primary rejoins.
                 "--binlog-format=ROW",
-                // A restarted primary must take no writes.
+                // Start every server read-only, so that a restarted former primary accepts no
+                // writes.
                 "--read-only",
                 "--innodb-log-file-size=8M",
             ];

@@ -103,7 +103,7 @@ fn read_line(
 fn read_in_background(pipe: Option<impl Read + Send + 'static>) -> JoinHandle<Vec<u8>> {
     std::thread::spawn(move || {
         let mut all = Vec::new();
-        // After a read error, the bytes so far are all that there is to return.
+        // Ignore an error in reading the pipe, and return the bytes that were read before it.
         let _ = pipe.map(|mut pipe| pipe.read_to_end(&mut all));
         all
     })

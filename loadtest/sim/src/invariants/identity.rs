@@ -11,7 +11,8 @@ use super::{Verdict, must};
 
 pub(crate) const NAME: &str = "22 nobody uses another client's session";
 
-/// The sequence or renewal number of every request made in another client's session.
+/// The sequence or renewal number that marks a simulated client's attempt to use another client's
+/// session.
 pub(crate) const STRANGE: u64 = 1_000_000;
 
 #[derive(Debug, Default)]

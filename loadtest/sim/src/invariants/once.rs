@@ -48,8 +48,8 @@ impl TakesEffectOnce {
         self.checked += 1;
         self.repeated += 1;
         let same = match (first, outcome) {
-            // An answer may change when a wait ends, a grant is released, or the client already has
-            // the answer.
+            // The answer to a retried request may differ from the first answer if a wait has ended,
+            // a grant was released, or the client already has the answer.
             (Outcome::Queued { .. } | Outcome::Refused(_), _) | (_, Outcome::Over) => true,
             (first, now) => first == now,
         };

@@ -8,7 +8,8 @@ use super::{Verdict, must};
 
 pub(crate) const NAME: &str = "5 tokens strictly rise";
 
-/// Every token that was given out, and to which acquisition.
+/// The checker of rising tokens, which records every granted token and the acquisition that
+/// received it.
 #[derive(Debug, Default)]
 pub(crate) struct TokensRise {
     given: BTreeMap<Token, (SessionId, Sequence)>,

@@ -198,8 +198,8 @@ impl World {
     /// Reports the progress of a peer's disk to a node.
     pub(super) fn hear_of_disk(&mut self, node: usize, peer: usize) -> Result<(), Rollback> {
         let it = &self.nodes[peer];
-        // If the node is about to start, count that start too: its start counter has not been
-        // incremented yet.
+        // If the peer is about to start, count that start too: the peer's start counter has not
+        // been incremented yet.
         let life = it.life + u64::from(it.core.is_none());
         match it.storage.mark(life).filter(|_| peer != node) {
             Some(mark) => {

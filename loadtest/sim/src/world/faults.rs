@@ -153,7 +153,8 @@ impl World {
         let Some(led_since) = self.led_since else {
             return Ok(());
         };
-        // A frame in flight when the faults ended arrives within this margin.
+        // Add a margin of 10 ms, within which any frame that was in flight when the faults ended
+        // has arrived.
         let silent_since = healed.max(self.last_heard) + 10_000;
         let from = silent_since.max(led_since);
         let bound = self.plan.ttl() * 1010 / 1000 + expiry::OUTLIVES_BY;

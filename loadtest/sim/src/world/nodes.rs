@@ -148,7 +148,8 @@ impl World {
         if let Event::Message { from, .. } = &event
             && self.nodes[*from].core.is_some()
         {
-            // The sender's disk was already checked when the sender started.
+            // Ignore the result of the rollback check, because the sender's disk was already
+            // checked when the sender started.
             let _ = self.hear_of_disk(node, *from);
         }
         let it = &mut self.nodes[node];

@@ -53,7 +53,7 @@ impl World {
                 let now = it.time(self.now);
                 match &mut it.lease {
                     Some(lease) if !lease.lost => lease.deadline = lease.deadline.max(deadline),
-                    // Let a close in progress finish.
+                    // Do not abandon a session that the client is already closing.
                     _ if it.closing => {}
                     _ => it.core.handle(now, Input::Abandon(Ended::LeaseRanOut)),
                 }

@@ -41,7 +41,8 @@ fn read_snapshot(storage: &Storage, meta: &SnapshotMeta) -> Result<Replay, Store
 /// Applies the log up to `to`, as far as it can be read and is known to be decided.
 fn read_log(storage: &Storage, replay: &mut Replay, to: Slot) -> Result<Read, StoreError> {
     let store = storage.store()?;
-    // Applied entries need not be durable on this node yet.
+    // Stop at the store's decided slot, because entries that the node has applied may not be
+    // durable on its disk yet.
     let to = to.min(store.numbers().decided);
     let read = store.read(replay.slot.next(), to, usize::MAX)?;
     for entry in &read.entries {

@@ -21,7 +21,7 @@ impl World {
             Event::HungUp { pid } => {
                 let commits = self.dice.per_mille(500);
                 self.database.hang_up(pid, commits);
-                // A commit in flight may still complete.
+                // A commit that was in flight when the client disconnected may still complete.
                 self.commit_later(pid, None, self.plan.transaction);
             }
             Event::BackendDies { pid } => self.kill_backend(pid),

@@ -83,8 +83,8 @@ impl World {
         self.schedule(at, Event::ToNode { stream, frame });
     }
 
-    /// Sends a node's pending output. An acknowledged renewal counts from here, whether or not the
-    /// client is still there to read it.
+    /// Sends a node's pending output to a client. A renewal counts as acknowledged from this
+    /// moment, whether or not the client is still there to read the answer.
     pub(super) fn write_to_client(&mut self, node: usize, connection: ConnectionId) -> Verdict {
         let core = self.nodes[node].core.as_mut();
         let Some(outgoing) = core.and_then(|core| core.take_outgoing(connection, Vec::new()))

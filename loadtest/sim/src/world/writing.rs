@@ -18,7 +18,7 @@ impl World {
                 token: locked.token,
             })
             .collect();
-        // After a reentry, an owner has the same grant twice.
+        // Remove duplicate tickets: after a reentrant acquire, an owner has the same grant twice.
         shown.sort_by_key(|shown| shown.token);
         shown.dedup();
         shown
@@ -150,7 +150,8 @@ impl World {
                 }
             }
             Answer::Executed => {
-                // The transaction stays open for as long as its client takes.
+                // Delay the commit by the client's think time, during which the transaction stays
+                // open.
                 let think = self.dice.around(self.plan.transaction);
                 connection.last_up = connection.last_up.max(self.now + think);
                 self.say_to_gateway(client, task, FromApp::Commit);

@@ -96,8 +96,8 @@ impl Director<'_> {
             let supervisor = director.supervisor.as_ref();
             supervisor.is_none_or(Supervisor::is_settled)
         };
-        // Ignore the timeout: the code that restarts nodes itself reports one that takes longer
-        // than `REFUSED_WITHIN` to exit.
+        // Ignore a timeout of this wait: the supervisor that restarts nodes already reports any
+        // node that takes longer than `REFUSED_WITHIN` to exit.
         self.wait_for(2 * REFUSED_WITHIN, is_settled).await;
         let mut supervisor = self.supervisor.take().ok_or("it had not begun")?;
         supervisor.forget_nodes(self.stage);
@@ -119,7 +119,8 @@ impl Director<'_> {
     fn end_for_node(&mut self, kind: Kind, node: NodeId) -> Fired {
         match kind {
             Kind::NodePause => {
-                // Another fault may have killed the node.
+                // Ignore a failure to resume the paused node, because another fault may have killed
+                // it.
                 let process = self.stage.cell.process(node);
                 let _ = process.map(Process::resume);
                 Ok("it stood still".to_owned())
@@ -172,7 +173,8 @@ impl Director<'_> {
                 moved.map(|()| "killed, and started elsewhere".to_owned())
             }
             (Kind::ClockJump, _) => {
-                // Nodes that joined later use the machine's real clock.
+                // Look for a node whose clock is faked, because nodes that joined during the run
+                // use the machine's real clock.
                 let members = self.stage.members().into_iter();
                 let mut met = members.filter_map(|node| {
                     let process = self.stage.cell.process(node)?;

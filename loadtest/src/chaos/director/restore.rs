@@ -68,7 +68,8 @@ impl Director<'_> {
             "--longest-ttl",
             &ttl,
         ];
-        // Nodes may have been replaced or moved since the backup.
+        // Pass the members' current addresses, because nodes may have been replaced or moved since
+        // the backup.
         let members = self.stage.members().into_iter();
         let addresses = Vec::from_iter(members.map(|node| self.stage.address(node).to_string()));
         for address in &addresses {

@@ -138,7 +138,8 @@ impl Director<'_> {
 
 async fn follow_leader(config: PathBuf, seen: Rc<Seen>) {
     loop {
-        // A stalled leader may miss the query, and still leads afterwards.
+        // Keep the last known leader if none is found: a stalled leader may miss the status query,
+        // and still lead afterwards.
         if let Some(leader) = find_leader(&config).await {
             seen.leader.set(Some(leader));
         }

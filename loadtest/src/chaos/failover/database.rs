@@ -15,7 +15,8 @@ use super::text;
 /// The number of lanes in the test's guarded log. A lane is the sequence of writes under one lock.
 pub(super) const LANES: usize = 6;
 
-/// The load uses the lanes below this number.
+/// The number of locks that the background writers use. Their writes go to the lowest-numbered
+/// lanes of the guarded log, one lane per lock.
 pub(super) const LOAD_LANES: usize = 2;
 
 /// The Redis users that the gateway needs when it fences without an access list, with the rights
@@ -26,12 +27,12 @@ const DATA_FENCE_USERS: [&str; 2] = [
     "app on >app ~log:* %R~{lockd:fence}:* +rpush +@transaction +mget +ping +echo",
 ];
 
-/// An entry of the log.
+/// An entry of the guarded log that lock holders append to in the failover test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Entry {
     pub(super) lane: usize,
     pub(super) token: u64,
-    /// A random number that identifies the attempt.
+    /// A random number that identifies the write attempt that appended this entry.
     pub(super) id: u64,
 }
 

@@ -67,9 +67,10 @@ pub(super) fn parts() -> impl Iterator<Item = Part> {
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) enum Order {
-    /// Acquire all locks, and write through this gateway.
+    /// Tells the holder process to acquire all its locks, and to write through this gateway.
     Hold { gateway: usize },
-    /// Write again, until each gateway has refused or acknowledged each ticket.
+    /// Tells the holder process to write again, until each gateway has refused or acknowledged each
+    /// ticket.
     Write,
 }
 

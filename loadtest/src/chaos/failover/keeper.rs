@@ -98,7 +98,8 @@ pub fn keep(database: Database) -> Result<(), String> {
         };
         answer(pair.as_ref(), done)?;
     }
-    // The servers' directories are about to be removed, and a failed run needs their logs.
+    // Print the servers' logs, because their directories are about to be removed and a failed run
+    // needs the logs.
     for server in pair.servers() {
         eprintln!("==== {} ====\n{}", server.address(), server.log());
     }

@@ -62,7 +62,8 @@ async fn work(target: Target, lane: usize, mut writer: Writer, is_stopping: watc
                 sleep(WRITE_PAUSE).await;
             }
             grant.release().await;
-            // A late write races the next holder's admission.
+            // Sometimes write after releasing the lock, so that the late write races the next
+            // holder's admission.
             if rand::random_bool(0.5) {
                 sleep(rand::random_range(Duration::ZERO..WRITE_PAUSE)).await;
                 writer.write(&grant).await;

@@ -250,7 +250,8 @@ impl Scene<'_> {
         until: Instant,
     ) -> Result<(), String> {
         if self.accident == Accident::Partition {
-            // After one TTL, a server would have noticed the unresponsive client.
+            // Close the server side of the partitioned connections after one TTL, when a real
+            // server would have noticed the unresponsive client.
             tokio::time::sleep_until((struck + self.ttl).into()).await;
             for act in acts.iter() {
                 act.forwarder.iter().for_each(Forwarder::give_up);

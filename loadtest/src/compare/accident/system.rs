@@ -31,7 +31,8 @@ impl System {
         let ways: &[Way] = match peer {
             Peer::Lockd | Peer::Etcd | Peer::ZookeeperCurator => &[Way::Gateway, Way::Apart],
             Peer::PostgresAdvisory => &[Way::Apart, Way::SameConnection],
-            // This recipe locks the written row itself, so it needs the same connection.
+            // `SELECT ... FOR UPDATE` locks the written row itself, so the write must use the
+            // connection that holds the lock.
             Peer::PostgresForUpdate => &[Way::SameConnection],
             _ => &[Way::Apart],
         };

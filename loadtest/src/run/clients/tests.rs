@@ -25,9 +25,10 @@ enum Lie {
     GrantsTwice,
     /// The faulty service repeats every hundredth token.
     RepeatsTokens,
-    /// Resets its token counter after a while, as after a restart from an old disk.
+    /// The faulty service resets its token counter after a while, as after a restart from an old
+    /// disk.
     GoesBack,
-    /// Tells every hundredth holder that it does not hold the lock.
+    /// The faulty service tells every hundredth holder that it does not hold the lock.
     DeniesHolding,
 }
 

@@ -59,7 +59,8 @@ impl FromStr for GatewayProgram {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Route {
     pub upstream: UpstreamChoice,
-    /// The gateway whose database is used, also by writes that bypass the gateway.
+    /// The gateway program whose database receives the writes, including those that bypass the
+    /// gateway.
     pub gateway: GatewayProgram,
     pub manner: Manner,
     /// Duration of each baseline measurement of the write rate, if it differs from the duration of

@@ -13,7 +13,8 @@ use crate::Failure;
 struct Allowed {
     package: &'static str,
     on: &'static [&'static str],
-    /// Additional packages allowed for tests and documentation examples.
+    /// Additional workspace packages that this package's tests and documentation examples may
+    /// depend on.
     tests_on: &'static [&'static str],
 }
 

@@ -136,7 +136,7 @@ pub(crate) type DowngradeReply = oneshot::Sender<Result<Arc<Grant>, DowngradePro
 /// Delivers the outcome of a change of metadata.
 pub(crate) type MetadataReply = oneshot::Sender<Result<EventNumber, MetadataError>>;
 
-/// Called when an acquisition has to wait, with the number of waiters before it.
+/// A callback that receives the number of waiters ahead when an acquisition has to wait.
 #[derive(Clone)]
 pub(crate) struct Queued(pub(crate) Arc<dyn Fn(u32) + Send + Sync>);
 

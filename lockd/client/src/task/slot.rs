@@ -231,7 +231,8 @@ impl Slot {
             ..lock.clone()
         });
         let grant = Arc::new(grant.with(locks.collect()));
-        // The grant is no longer in the map if it was released while the downgrade was in flight.
+        // The session no longer tracks the grant if it was released while the downgrade was in
+        // flight.
         if let Some(held) = self.grants.get_mut(&grant.acquire) {
             *held = Arc::clone(&grant);
         }
@@ -264,7 +265,7 @@ fn held_locks(wants: &Wants, outcome: &Outcome, tickets: Vec<TicketText>) -> Vec
     locks.collect::<Option<_>>().unwrap_or_default()
 }
 
-/// Tells a waiter that its request will not be answered.
+/// Tells a waiting caller that its request will not be answered, because the session has ended.
 pub(crate) fn failed(waiter: Waiter, ended: &Ended, open_timeout: Duration) {
     let reason = lost_reason(ended);
     match waiter {

@@ -113,8 +113,8 @@ fn blocking_calls_are_refused_inside_a_runtime() {
         let refused = guard.release().unwrap_err();
         assert_eq!(refused, ReleaseError::CannotBlock(inside));
         assert_eq!(refused.kind(), ErrorKind::Unknown);
-        // The release takes effect although the call could not wait, and the async client works
-        // here.
+        // The blocking release takes effect although it could not wait inside a runtime, so the
+        // async client can acquire the lock again.
         let again = client.client().lock("job").acquire().await;
         drop(again.expect("given back"));
     });

@@ -129,8 +129,8 @@ impl super::Core {
         }
     }
 
-    /// Updates the address book after the members changed from `before`. An operator's move
-    /// overrides an observed address.
+    /// Updates the address book after the cell's members changed from `before`. An address to which
+    /// an operator moved a member overrides the one at which it was last reached.
     pub(super) fn relocate(&mut self, before: &Members) {
         self.address_book.forget_all_but(&self.members);
         for (node, member) in &self.members {

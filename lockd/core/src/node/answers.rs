@@ -26,7 +26,8 @@ pub(super) struct OwnQuestion {
     pub(super) stale: bool,
 }
 
-/// The leader's unreplicated knowledge: ages, addresses and remaining TTLs.
+/// Listing details that only the leader knows: the ages of holds and waits, clients' addresses, and
+/// sessions' remaining TTLs.
 struct LeadersView<'a> {
     core: &'a Core,
     leading: &'a Leading,

@@ -427,7 +427,7 @@ impl Clients {
         self.opening.contains_key(&nonce)
     }
 
-    /// The connections that have something to write since the last call.
+    /// Removes and returns the connections that have had output to write since the last call.
     pub(super) fn take_dirty(&mut self) -> Vec<ConnectionId> {
         std::mem::take(&mut self.dirty)
     }

@@ -27,7 +27,8 @@ pub struct CompactionBounds {
     pub entries: u64,
     /// The bytes of log entries since the last snapshot at which a new one is due.
     pub bytes: u64,
-    /// For how long after a replayed snapshot a small state is copied from memory instead.
+    /// After a snapshot was built by replaying the log, how long further snapshots of a small lock
+    /// state are copied from memory instead.
     pub check_every: Duration,
 }
 
@@ -53,8 +54,8 @@ pub struct Compact {
     pub log_bytes: u64,
     /// The cell's membership after the snapshot's last entry, `to`.
     pub membership: Membership,
-    /// [`State::digest`] of the node's own state at `to`, if the state is small and the log is
-    /// replayed.
+    /// [`State::digest`] of the node's in-memory lock state at slot `to`, to check the new snapshot
+    /// against. Set only if the state is small and the snapshot is built by replaying the log.
     pub digest: Option<u128>,
 }
 
@@ -103,7 +104,8 @@ pub(super) struct Compaction {
     /// A replacement for a damaged snapshot is in progress.
     mending: bool,
     not_before: Time,
-    /// Until this time, a small state is copied instead of replayed.
+    /// Until this time, snapshots of a small lock state are copied from memory instead of built by
+    /// replaying the log.
     copies_until: Time,
     /// The snapshot in progress is replayed from the disk and compared with memory.
     checking: bool,
@@ -240,8 +242,8 @@ impl Compaction {
         self.not_before = now.plus_micros(COMPACT_RETRY.as_micros() as u64);
         self.mending = false;
         self.damaged |= damaged;
-        // Keep the counters above their thresholds, because the entries that the failed snapshot
-        // would have covered still need compacting.
+        // Keep the counts of log entries and bytes above the thresholds for a snapshot, because the
+        // entries that the failed snapshot would have covered still need compacting.
         self.entries = self.entries.max(self.bounds.entries);
         self.bytes = self
             .bytes

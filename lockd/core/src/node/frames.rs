@@ -172,7 +172,8 @@ impl Core {
         let ClientFrame::Open { nonce, ttl, about } = frame else {
             return;
         };
-        // An oversized description might not fit into a log entry.
+        // Validate the session's description first, because an oversized one might not fit into a
+        // log entry.
         if let Err(invalid) = about.check() {
             let result = Err(Refusal::BadAbout(invalid));
             let opened = NodeFrame::Opened { nonce, result };
@@ -462,7 +463,8 @@ impl Core {
         self.tell(question.connection, question.id, answer);
     }
 
-    /// Defers `asked` until a quorum confirms that this node was the leader when it arrived.
+    /// Defers the client request `asked` until a quorum confirms that this node was the leader when
+    /// the request arrived.
     fn confirm_first(&mut self, now: Time, connection: ConnectionId, asked: Asked) {
         let Ok(confirm) = self.replica.confirm(now) else {
             return self.cannot_confirm(connection);

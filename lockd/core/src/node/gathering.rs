@@ -12,8 +12,8 @@ use crate::limits::GATHER_BYTES_MAX;
 use crate::state::command::{self, Command};
 
 impl Core {
-    /// Whether pending commands should wait for more. If so, schedules a turn for the end of the
-    /// batching delay.
+    /// Returns whether pending commands should wait for more to share their log entry. If so,
+    /// schedules the node's loop to run at the end of the batching delay.
     pub(super) fn gathers(&mut self, now: Time) -> bool {
         let latest = now.plus_micros(self.replica.timing().batch_micros);
         let until = self.gathers_until.unwrap_or(latest);

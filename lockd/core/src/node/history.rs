@@ -78,7 +78,8 @@ impl History {
         }
     }
 
-    /// Returns the number of the oldest event, or of the next one if the history is empty.
+    /// Returns the number of the oldest lock event in the history, or of the next event if the
+    /// history is empty.
     pub(super) fn first(&self) -> EventNumber {
         let first = self.events.front();
         first.map_or(self.last.next(), |event| event.number)

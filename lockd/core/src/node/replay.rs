@@ -11,16 +11,16 @@ use crate::state::{Effect, State};
 /// A lock state that is rebuilt from the log, with the position that the replay has reached.
 #[derive(Debug, Default)]
 pub struct Replay {
-    /// The state after applying the entries up to `slot`.
+    /// The lock state after applying the log entries up to `slot`.
     pub state: State,
     /// The log slot of the last entry applied.
     pub slot: Slot,
     pub origin: Ballot,
-    /// The membership after `slot`, if known from a snapshot or an entry.
+    /// The cell's membership after the last replayed entry, if known from a snapshot or an entry.
     pub membership: Option<Membership>,
     /// The number of log entries applied since the snapshot from which the replay started.
     pub entries: u64,
-    /// Bytes of the entries applied since the snapshot.
+    /// The bytes of log entries applied since the snapshot from which the replay started.
     pub bytes: u64,
     effects: Vec<Effect>,
 }

@@ -439,7 +439,7 @@ fn text_too_long_for_the_log_gets_the_usual_refusal() {
     });
     for (sequence, operation, text) in [
         (1, breaks.clone(), "the reason"),
-        // The same request again, as from a client that did not get the answer.
+        // Send the request to break the lock again, as a client would that did not get the answer.
         (1, breaks, "the reason"),
         (2, owned, "the owner's name"),
     ] {

@@ -45,7 +45,7 @@ pub(super) struct Timers {
 }
 
 impl Timers {
-    /// Sets an alarm for `span` after `now`.
+    /// Sets a timer that fires `alarm` at `span` after `now`.
     pub(super) fn set(&mut self, now: Time, span: Millis, alarm: Alarm) {
         let at = Time(now.0.saturating_add(span.0.saturating_mul(1000)));
         self.set += 1;
@@ -80,7 +80,7 @@ impl Timers {
         self.alarms.pop_first().map(|(_, alarm)| alarm)
     }
 
-    /// When the next alarm is due.
+    /// Returns the time at which the leader's next timer is due.
     pub(super) fn next(&self) -> Option<Time> {
         self.alarms.first_key_value().map(|((at, _), _)| *at)
     }

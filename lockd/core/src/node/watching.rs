@@ -50,7 +50,7 @@ struct Watch {
     /// The first event not yet delivered to the watch; `None` if the watch is up to date.
     next: Option<EventNumber>,
     listed: Listed,
-    /// The last event that the client has received, or knows to be irrelevant.
+    /// The last lock event that the watching client has received, or knows to be irrelevant.
     told: EventNumber,
     /// Whether the watch already waits to be served (`queue`) or for room in its output buffer
     /// (`held_up`).

@@ -22,8 +22,8 @@ pub struct Work {
     /// Chunks that the driver must read from snapshots; it answers each request with
     /// [`Core::chunk_loaded`].
     pub chunk_loads: Vec<ChunkLoad>,
-    /// Parts of a peer's snapshot to be kept, in order; each is answered by
-    /// [`Core::chunk_stored`], and the last one by [`Core::snapshot_ready`] too.
+    /// Chunks of a peer's snapshot that the driver must store, in order; it answers each with
+    /// [`Core::chunk_stored`], and the last one also with [`Core::snapshot_ready`].
     pub chunks: Vec<Chunk>,
     /// A snapshot to be made; answered by [`Core::snapshot_taken`] or [`Core::compact_failed`].
     pub compact: Option<Compact>,

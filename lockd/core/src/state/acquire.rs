@@ -320,7 +320,7 @@ impl State {
     }
 }
 
-/// Builds a session's record of the held locks.
+/// Builds a session's record of one acquisition from the locks and tokens that it holds.
 pub(super) fn acquisition(mut held: Vec<(super::LockName, Token)>) -> Acquisition {
     match held.pop() {
         Some((lock, token)) if held.is_empty() => Acquisition::Held(lock, token),

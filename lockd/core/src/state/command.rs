@@ -116,7 +116,8 @@ impl Batch {
         self.bytes.extend_from_slice(encoded);
     }
 
-    /// The payload of a log entry; the batch is empty afterwards.
+    /// Returns the batch's encoded commands as the payload of a log entry, and leaves the batch
+    /// empty.
     pub fn take(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.bytes)
     }

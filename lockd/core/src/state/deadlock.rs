@@ -145,7 +145,8 @@ impl State {
             let waits = lock.holds.iter().map(|hold| self.waits_meanwhile(hold));
             let same_mode = lock.holds.iter().all(|hold| hold.mode == want.mode);
             if same_mode && matches!(want.mode, Mode::Permit { .. }) {
-                // Any holder that does not wait may release its permit.
+                // A semaphore holder that is not itself waiting may release its permit, so this
+                // waiter then depends on no holder's wait.
                 need.some = waits.collect::<Option<Vec<_>>>().unwrap_or_default();
             } else {
                 let waits = holders

@@ -195,7 +195,7 @@ impl Lock {
         }
     }
 
-    /// Adds a waiter at this place in the queue.
+    /// Adds a waiter to the lock's queue at the queue position `place`.
     pub(super) fn stand(&mut self, place: u64, mode: Mode) {
         self.queue.insert(place, mode);
         if mode != Mode::Shared {
@@ -203,7 +203,7 @@ impl Lock {
         }
     }
 
-    /// Removes the waiter at this place from the queue.
+    /// Removes the waiter at the queue position `place` from the lock's queue.
     pub(super) fn leave(&mut self, place: u64) {
         self.queue.remove(&place);
         self.others.remove(&place);

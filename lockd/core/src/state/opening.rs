@@ -58,7 +58,8 @@ impl State {
         name
     }
 
-    /// Counts one session less for an identity.
+    /// Decrements a client identity's session count, and forgets an identity that has no sessions
+    /// left.
     pub(super) fn discount_identity(&mut self, identity: &str) {
         if let Some(sessions) = self.identities.get_mut(identity) {
             *sessions -= 1;

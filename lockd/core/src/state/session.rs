@@ -27,8 +27,9 @@ pub(super) struct Session {
     owners: BTreeMap<String, Owned>,
     /// Number of the session's grants that are being broken.
     pub(super) breaking: u32,
-    /// The session's grants that an operator has broken. An unaware holder believes that it holds
-    /// the lock for as long as the session is renewed, so it is notified until it acknowledges.
+    /// The session's grants that an operator has broken. A holder that is unaware of the break
+    /// relies on its lock for as long as the session is renewed, so the holder is notified until it
+    /// acknowledges.
     broken: BTreeMap<Sequence, Broken>,
 }
 

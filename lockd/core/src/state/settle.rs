@@ -331,7 +331,8 @@ impl State {
         let Some(waiter) = self.leave_queues(place, &mut left) else {
             return false;
         };
-        // A waiter for several locks may have blocked others in its other queues.
+        // Revisit all queues that a waiter for several locks has left, because it may have blocked
+        // other waiters there.
         if !matches!(waiter.acquire.wants, Wants::One(_)) {
             freed.append(&mut left);
         }

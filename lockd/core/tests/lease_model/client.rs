@@ -12,7 +12,7 @@ use lockd_session::{Input, Output, SessionCore, SessionOptions, Time};
 
 use crate::clock::TTL;
 
-/// The nonce under which the session is opened.
+/// The nonce under which the model's client opens its session.
 pub(crate) const NONCE: Nonce = Nonce(1);
 
 /// The id of the model's session, which is the first one that a cell assigns.

@@ -55,7 +55,8 @@ pub(crate) enum Tick {
 /// Records how far the model's clocks have drifted apart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Clocks {
-    /// Short ticks by which each clock is ahead of the slowest.
+    /// For each of the model's clocks, the number of short ticks by which it is ahead of the
+    /// slowest clock.
     ahead: [u8; CLOCKS],
     /// The number of short ticks that each clock has made since the last long tick.
     shorts: [u8; CLOCKS],
@@ -79,7 +80,7 @@ impl Pace {
         }
     }
 
-    /// Microseconds that pass on a clock with this tick.
+    /// Returns the microseconds that pass on the model's clock number `clock` during `tick`.
     pub(crate) fn micros(self, tick: Tick, clock: usize) -> u32 {
         match (self, tick) {
             (Pace::Rates { ticks }, Tick::All) => {
@@ -103,8 +104,8 @@ impl Pace {
     }
 }
 
-/// Returns the time that `side` measures when `micros` pass on the unslewed clock and `slewed` on
-/// the slewed one.
+/// Returns the time that `side` (lock holder or leader) measures when `micros` pass on the unslewed
+/// clock and `slewed` on the slewed one.
 fn slewed_tick(side: Side, micros: u64, slewed: u64) -> u64 {
     let passes = |raw| {
         let mut elapsed = Elapsed::new(side, Reading { boot: 0, raw: 0 });

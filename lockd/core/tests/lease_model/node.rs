@@ -381,8 +381,8 @@ impl Node {
         while let Some(frame) = decoder.next().expect("whole frames") {
             match frame {
                 NodeFrame::KeptAlive { number, .. } => effects.told |= 1 << number,
-                // A late Open after the session's end opens another session, which this client
-                // ignores.
+                // Count only the opening of the modelled session: a late `Open` after that
+                // session's end opens another one, which the model's client ignores.
                 NodeFrame::Opened { nonce, result } if nonce == NONCE => {
                     effects.told |= u8::from(result == Ok(SESSION));
                 }
@@ -391,8 +391,8 @@ impl Node {
                     answer: Answer::Sessions { sessions, .. },
                     ..
                 } => effects.read[id as usize] = Some(sessions.len() as u8),
-                // Redirects, session ends and other clients' sessions cannot extend the client's
-                // lease.
+                // Ignore all other frames: redirects, session ends and other clients' sessions
+                // cannot extend the modelled client's lease.
                 _ => {}
             }
         }

@@ -51,7 +51,7 @@ pub(crate) struct Past {
 }
 
 impl Past {
-    /// Advances all nodes' clocks by one tick; a TTL lasts `ticks` ticks.
+    /// Ages the recorded renewals by one clock tick; a TTL lasts `ticks` ticks.
     pub(crate) fn pass(&mut self, ticks: u8) {
         if self.ended {
             return;

@@ -164,7 +164,8 @@ pub enum Operation {
         token: Token,
         /// The operator's reason for breaking the grant, as in [`Operation::Break`].
         reason: String,
-        /// Whether the lock moves without waiting for its holder, as in [`Operation::Break`].
+        /// Whether the broken lock passes to the next holder at once, without waiting for the
+        /// current holder to release it, as in [`Operation::Break`].
         at_once: bool,
     },
 }

@@ -163,15 +163,15 @@ pub enum Refusal {
     /// An owner's name, or an operator's reason, is too long or has control characters.
     #[error("{field} must be at most {max} bytes of UTF-8 without control characters")]
     BadText {
-        /// Name of the invalid field.
+        /// The name of the request's text field that is too long or has control characters.
         field: String,
-        /// The maximum allowed length of the text, in bytes.
+        /// The maximum allowed length of the refused text field, in bytes.
         max: u32,
     },
     /// A numeric field of the request is outside its allowed range.
     #[error("{field} must lie between {min} and {max}")]
     OutOfRange {
-        /// Name of the invalid field.
+        /// The name of the request's numeric field that is out of range.
         field: String,
         /// The smallest value that the request's field allows.
         min: u64,
@@ -186,7 +186,7 @@ pub enum Refusal {
     SemaphoreName {
         /// The semaphore name that was refused as too long.
         lock: LockName,
-        /// The maximum allowed length of the text, in bytes.
+        /// The maximum allowed length of a semaphore's name, in bytes.
         max: u32,
     },
     /// The semaphore is in use with another number of permits, which is fixed while it has holders

@@ -55,7 +55,8 @@ pub enum Query {
         change: MemberChange,
         /// The sizes of the new membership's prepare and accept quorums; majorities if not given.
         quorums: Option<(u8, u8)>,
-        /// Proceed even if the reachable members of the new membership are fewer than a quorum.
+        /// Whether to change the membership even if fewer than a quorum of the new members are
+        /// reachable.
         force: bool,
     },
     /// Asks for the node's [`Report`] of named facts about itself. Any node answers, without a
@@ -329,8 +330,8 @@ pub struct LockSummary {
 pub struct LockDetail {
     /// The lock as it appears in a listing.
     pub summary: LockSummary,
-    /// The delay for which the lock is unavailable, if that is in effect because a holder's session
-    /// expired.
+    /// The delay for which the lock is unavailable after a holder's session expired; `None` if no
+    /// such delay is in effect.
     pub closed: Option<Millis>,
     /// One page of the lock's holders, in token order.
     pub holders: Vec<HolderSummary>,

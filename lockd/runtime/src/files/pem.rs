@@ -55,7 +55,8 @@ fn damaged(error: &Error) -> String {
 
 /// Decodes a PEM file's text, and trims the whitespace that editors and mail programs add to lines.
 fn plain(pem: &[u8]) -> Result<String, String> {
-    // Certificate bundles may contain old comments in any encoding.
+    // Fall back to lossy decoding, because certificate bundles may contain old comments in any
+    // encoding.
     let text = decode(pem.to_vec());
     let text = text.unwrap_or_else(|_| String::from_utf8_lossy(pem).into_owned());
     if text.contains('\0') || (text.contains('\u{fffd}') && !text.contains("-----BEGIN ")) {

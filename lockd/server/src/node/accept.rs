@@ -177,7 +177,8 @@ async fn hear_stream(
             }
             if answer {
                 let (shell, connection) = (shell.clone(), connection.clone());
-                // This task needs no handle, because it ends when the connection does.
+                // The task that sends to the peer needs no join handle, because it ends when the
+                // connection does.
                 spawn_local(async move {
                     shell.links().answer(peer, &connection).await;
                 });

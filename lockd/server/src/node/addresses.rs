@@ -23,8 +23,8 @@ const ADDRESSES_FILE: &str = "told-addresses";
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Announcement {
     address: HostPort,
-    /// The peer's address in `node.toml` when it announced its own. If `node.toml` now has a
-    /// different one, that one is newer.
+    /// The address that `node.toml` had for the peer when the peer announced its own. If
+    /// `node.toml` has changed since, its address is newer than the announced one.
     configured: Option<HostPort>,
 }
 

@@ -29,7 +29,8 @@ use schedule::Schedule;
 
 /// Handle of the compaction thread.
 pub(super) struct Compactor {
-    /// This field is dropped first, which tells a running compaction to stop.
+    /// A guard whose drop tells a running compaction to stop. It is the first field, so that it is
+    /// dropped before the thread's handle.
     _alive: Arc<()>,
     thread: Worker<Compact>,
 }
@@ -167,8 +168,8 @@ pub(super) fn compact<F: Files>(
     {
         return Err(Stop::Diverged(order.to));
     }
-    // The membership in the snapshot request is the one at its last slot. It is also valid for an
-    // earlier slot only in the cell's first epoch.
+    // The snapshot request carries the cell's membership as of the last slot requested. That
+    // membership also holds for an earlier slot only if the cell is still in its first epoch.
     let known = whole || order.membership.epoch == Epoch::FIRST;
     let membership = replay.membership.take();
     let membership = membership.or_else(|| known.then_some(order.membership));

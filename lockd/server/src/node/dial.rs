@@ -74,7 +74,8 @@ impl Dialler {
 }
 
 impl Ended {
-    /// Builds the end of a peer connection that was not caused by the peer refusing this node.
+    /// Builds an `Ended` for a peer connection that failed or closed for a reason other than the
+    /// peer refusing this node.
     fn of(reason: String) -> Ended {
         Ended {
             refused: Refused::No,
@@ -157,7 +158,8 @@ pub(super) fn expired(error: &ConnectionError) -> Option<String> {
     ))
 }
 
-/// Extracts the expiry from the text of a TLS error, which gives it in Unix seconds.
+/// Extracts a certificate's expiry time from the text of a TLS error, which gives it in Unix
+/// seconds.
 fn expired_at(details: &str) -> Option<String> {
     let (_, rest) = details.split_once("is not valid after ")?;
     let seconds = rest.split(' ').next()?.parse().ok()?;

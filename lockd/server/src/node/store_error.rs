@@ -31,8 +31,8 @@ fn errno_of(error: &StoreError) -> Option<Errno> {
     }
 }
 
-/// Classifies an error at the start. A read-only file system is a wrong mount here, but later it
-/// means that the kernel has found errors.
+/// Classifies a store error during the node's startup. A read-only file system then indicates a
+/// wrong mount, whereas in a running node it means that the kernel has found disk errors.
 pub(super) fn refused(error: StoreError) -> ServeError {
     match errno_of(&error) {
         Some(Errno::IO) => ServeError::Disk(error),

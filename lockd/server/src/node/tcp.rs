@@ -54,7 +54,8 @@ pub(super) fn bind(address: SocketAddr) -> Option<TcpListener> {
             SocketAddr::V4(_) => TcpSocket::new_v4()?,
             SocketAddr::V6(_) => TcpSocket::new_v6()?,
         };
-        // Connections of the previous run may still be in TIME_WAIT.
+        // Set `SO_REUSEADDR`, because connections of the node's previous run may still be in
+        // `TIME_WAIT`.
         socket.set_reuseaddr(true)?;
         socket.bind(address)?;
         socket.listen(TCP_BACKLOG)

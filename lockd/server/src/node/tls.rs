@@ -132,8 +132,8 @@ impl Trust {
         server.max_early_data_size = 0;
         // Send no TLS session tickets unrequested: clients that can use them ask for them.
         server.send_tls13_tickets = 0;
-        // An error can be ignored here, because a node without a key for lock tickets does not
-        // start anyway.
+        // Ignore a failure to read the seed of the ticket-signing key here, because a node without
+        // that key does not start anyway.
         if let Ok(seed) = ticket_seed(config) {
             let authorities = self.authorities.iter().map(AsRef::as_ref);
             let trusted = authorities.chain(self.revoked.parts());

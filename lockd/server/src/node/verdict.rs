@@ -84,8 +84,8 @@ pub(super) fn record_failure(data: &Path, error: &ServeError) {
         return;
     };
     let (data, reason) = (data.to_owned(), error.to_string());
-    // Write the record on a worker thread, whose wait has a timeout, because a failed disk may
-    // never answer.
+    // Record the disk's failure in the data directory from a worker thread, which is joined with a
+    // timeout, because a failed disk may never answer.
     let _ = Worker::<Infallible>::start("lockd-verdict", move |_| {
         if let Err(error) = write(&data, DISK_FAILED, &reason) {
             tracing::warn!(%error, "cannot record the disk's failure in the data directory");

@@ -131,7 +131,7 @@ pub(crate) fn check_cell_directory(dir: &Path, cell: CellId) -> Result<(), InitE
 }
 
 pub(crate) struct Certificate {
-    /// Whether the issuer is the authority that `lockd init` created for the cell.
+    /// Whether the certificate's issuer is the authority that `lockd init` created for the cell.
     pub(crate) is_of_cell: bool,
     pub(crate) public_key: Vec<u8>,
 }

@@ -80,7 +80,8 @@ pub fn revoke_name(
     let register = Register::load_with_files(dir)?;
     let entries = register.entries.iter().filter(|entry| entry.name == name);
     let mut serials: Vec<SerialNumber> = entries.filter_map(Entry::serial).collect();
-    // An identity's directory may have another name than the one in its certificate.
+    // Also revoke the certificate in the directory called `name`, because an identity's directory
+    // may be named differently from its certificate.
     let file = dir.join(name).join("cert.pem");
     if file.exists() {
         let serial = serial_of(&file)?;

@@ -38,7 +38,8 @@ use crate::provision::ticket_keys::RETIRED_KEYS_FILE;
 /// wall clock's seconds.
 const EPOCHS_SKIPPED: u32 = 1 << 16;
 
-/// A restored cell numbers its nodes from after the next multiple of this value.
+/// A restored cell's node numbers start after the next multiple of this value above the lost cell's
+/// node numbers.
 const NODES_SKIPPED: u64 = 100;
 
 /// The file, beside a node's key, with the certificate signing request for the user's own CA.
@@ -51,8 +52,8 @@ pub struct RestoreOptions {
     pub addresses: Vec<HostPort>,
     /// The cell's directory from `lockd init`, which may be newer or older than the backup.
     pub cell: Option<PathBuf>,
-    /// The current ticket key, needed if the backup and `cell` disagree and neither records the
-    /// rotation.
+    /// The file with the current ticket-signing key. Needed if the backup and the directory `cell`
+    /// have different keys, and neither records the key rotation.
     pub ticket_key: Option<PathBuf>,
     /// True if no client of the lost cell still holds a lock, so that the restored cell begins
     /// without locks and grants at once.

@@ -52,7 +52,8 @@ pub fn rotate(dir: &Path, cell: CellId, step: Step) -> Result<Vec<PathBuf>, Init
     let next = dir.join(NEXT_KEY_FILE);
     match step {
         Step::Announce => {
-            // An interrupted call may have left a partly written key.
+            // Generate the new ticket key again if its file is unusable, because an interrupted
+            // rotation step may have written only part of it.
             let is_broken = || matches!(public_half(&next, cell), Err(InitError::Unusable { .. }));
             if !next.exists() || is_broken() {
                 let seed: [u8; 32] = draw(&SystemRandom::new())?;
@@ -151,7 +152,8 @@ fn in_each_client(
         change(&mut keys);
         let text = read(path)?;
         let changed = with_keys(&text, &keys);
-        // Hand-written TOML has forms that `with_keys` does not handle, so check the result.
+        // Check that the edited `client.toml` still parses, because hand-written TOML has forms
+        // that `with_keys` does not handle.
         let changed = changed.filter(|text| files::parse::<toml::Table>(text).is_ok());
         let changed = changed.ok_or_else(|| {
             let reason = format!("write `{}` into it yourself", line_of(&keys));

@@ -327,7 +327,8 @@ fn granted(sequence: u64, grants: &[(u32, u64, u32)], tickets: &[&str]) -> NodeF
         let token = Token(token);
         Grant { want, token, slot }
     };
-    // Only a signer or a decoder can make a `TicketText`.
+    // Build the tickets by encoding and decoding strings, because only a signer or a decoder can
+    // make a `TicketText`.
     let mut encoded = Vec::new();
     frame::encode(&tickets, &mut encoded).unwrap();
     NodeFrame::Reply {

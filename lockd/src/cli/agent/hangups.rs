@@ -24,8 +24,8 @@ use epoll::Sockets;
 #[cfg(target_os = "macos")]
 use kqueue::Sockets;
 
-/// Bounds the wait for the request on a closed connection to end: hyper overlooks the end of a
-/// stream if the program sent more bytes than its request had.
+/// The timeout for an HTTP request to end after its connection has closed. It is needed because
+/// hyper overlooks the end of a stream if the client sent more bytes than its request had.
 const SETTLE_MAX: Duration = Duration::from_secs(2);
 
 /// The initial capacity of the event buffer with which the kernel is asked for closed connections.
@@ -85,7 +85,8 @@ impl Hangups {
         for connection in self.closed() {
             let ended = tokio::time::timeout_at(until, self.ended(connection));
             if ended.await.is_err() {
-                // Later requests must not wait for this stuck request again.
+                // Forget a request that did not end in time after its connection closed, so that
+                // later requests do not wait for it again.
                 self.requests().remove(&connection);
             }
         }

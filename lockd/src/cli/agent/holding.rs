@@ -53,7 +53,8 @@ async fn hold(
             metrics.lost();
             tracing::warn!(lock = %guard.name(), %why, "a lock is lost that a program held");
         }
-        // Reserve room before building the line, so that the line is current when it is sent.
+        // Reserve room in the response's channel before building the lock's status line, so that
+        // the line is current when it is sent.
         let Ok(room) = lines.reserve().await else {
             return;
         };
@@ -73,7 +74,8 @@ async fn hold(
 /// holder when its guard is dropped, but the program was told that it may work until the deadline.
 async fn let_it_stop(guard: &LockGuard, lines: &mpsc::Sender<Bytes>) {
     let left = guard.deadline().since(now());
-    // A timeout here means that the program has had all the time to stop that its lease promised.
+    // Ignore the timeout: it means that the lock's deadline has passed, so the program that held
+    // the lock has had all its promised time to stop.
     let _ = tokio::time::timeout(left, lines.closed()).await;
 }
 

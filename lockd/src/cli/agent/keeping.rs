@@ -197,8 +197,8 @@ impl Kept {
 
     fn renew(&mut self) -> Response<Answer> {
         if let Err(why) = self.guard.check() {
-            // Keep the guard until the time promised earlier: the program may need that long to
-            // stop.
+            // Refuse the renewal, but keep the lost lock's guard until the time promised earlier,
+            // because the program that held the lock may need that long to stop.
             let error = format!("{} is lost: {why}", self.guard.name());
             return Refusal::new(StatusCode::GONE, error).answer();
         }

@@ -48,7 +48,7 @@ pub(super) struct Wanted {
     lock: Option<String>,
     /// Several locks to acquire in one step, instead of `lock`.
     locks: Vec<String>,
-    /// Whether any one of `locks` is enough.
+    /// Whether to acquire any one of `locks`, rather than all of them.
     any: bool,
     shared: bool,
     permits: Option<u32>,

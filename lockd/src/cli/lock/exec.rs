@@ -17,7 +17,7 @@ pub(in crate::cli) const NAME: &str = "__child";
 /// Executes a command so that it is killed when its parent process dies
 #[derive(Debug, clap::Args)]
 pub(in crate::cli) struct Args {
-    /// Process id of the parent
+    /// The id of the parent process, whose death kills the command
     #[arg(long)]
     parent: i32,
     /// The command and its arguments

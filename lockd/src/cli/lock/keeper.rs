@@ -249,7 +249,8 @@ impl Keeper {
                 self.group = group.or(pid.map(Pid::as_raw_pid)).unwrap_or(0);
             }
             Err(error) => {
-                // `lockd lock` exits with the code reported here.
+                // Report the failure to start the command as the command's exit code, with which
+                // `lockd lock` then exits.
                 let _ = Failure::other(format!("cannot start a process: {error}")).report();
                 self.report(&Report::Ended(HowEnded::Exited(exit::OTHER)));
             }
@@ -291,8 +292,9 @@ impl Keeper {
     }
 
     fn pass_on(&self, signal: Signal) {
-        // The shell has already continued the whole group. If Ctrl-Z has stopped it again
-        // meanwhile, the command would continue alone, and read input meant for the shell.
+        // Do not forward SIGCONT to a command that shares the process group of `lockd lock`: the
+        // shell has already continued that group. If Ctrl-Z has stopped the group again meanwhile,
+        // the command would continue alone, and read input meant for the shell.
         if self.shares_group && signal == Signal::CONT {
             return;
         }
@@ -302,7 +304,8 @@ impl Keeper {
             .iter()
             .filter(|process| own(process))
         {
-            // Ignore EPERM: the signal would also fail without lockd.
+            // Ignore EPERM when forwarding a signal: sending it directly, without lockd, would fail
+            // too.
             let _ = process.signal(signal);
         }
     }

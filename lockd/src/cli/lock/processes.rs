@@ -70,8 +70,8 @@ impl Process {
 
     /// Sends a signal to the process. Does nothing if it has ended.
     pub(super) fn signal(&self, signal: Signal) -> rustix::io::Result<()> {
-        // Open the pidfd before checking the identity, so that pid reuse cannot misdirect the
-        // signal.
+        // Open the pidfd before checking that the pid still belongs to the same process, so that
+        // pid reuse cannot misdirect the signal.
         let handle = pidfd_open(self.pid, PidfdFlags::empty());
         if !Process::read(self.pid).is_some_and(|now| now.is(self)) {
             return Ok(());

@@ -64,7 +64,8 @@ impl Signals {
     pub(super) async fn next(&mut self) -> Sent {
         loop {
             let Ok(mut ready) = self.0.readable().await else {
-                // The runtime is shutting down, and will drop this future.
+                // Waiting for a signal fails only when the async runtime is shutting down, and the
+                // runtime will then drop this future.
                 return std::future::pending().await;
             };
             match take(ready.get_inner()) {

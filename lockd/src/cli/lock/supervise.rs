@@ -227,7 +227,8 @@ pub(super) async fn supervise(
                 }
             },
             sent = signals.next() => match sent.typed {
-                // The terminal has already sent the signal to the command.
+                // Do not forward a signal that was typed at the terminal: the command has already
+                // received it.
                 true => typed = Some(sent.signal),
                 false => job.signal(sent.signal),
             },

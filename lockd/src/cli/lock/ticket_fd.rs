@@ -12,7 +12,8 @@ use crate::cli::exit::Failure;
 /// The lowest allowed descriptor: stdin, stdout and stderr belong to the command.
 const FIRST: i32 = 3;
 
-/// The descriptor for the ticket, which the command does not inherit.
+/// The file descriptor given with `--ticket-fd`, to which the ticket is written. The command run
+/// under the lock does not inherit it.
 #[derive(Debug)]
 pub(super) struct TicketFd {
     number: i32,
@@ -51,7 +52,7 @@ impl TicketFd {
         Ok(TicketFd { number, file })
     }
 
-    /// Writes the tickets and a newline, and closes the descriptor.
+    /// Writes the tickets and a newline to the `--ticket-fd` descriptor, and closes it.
     pub(super) fn write(mut self, tickets: &str) -> Result<(), Failure> {
         let line = format!("{tickets}\n");
         self.file.write_all(line.as_bytes()).map_err(|error| {

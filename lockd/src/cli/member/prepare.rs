@@ -44,7 +44,7 @@ pub(super) struct AdoptArgs {
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let config = cell_directory::inspector(&args.dir).map_err(Failure::usage)?;
     let address = args.address.clone().unwrap_or_else(any_port);
-    // Only the cell knows the numbers and the addresses of its members.
+    // Ask the leader, because only the running cell knows its members' node numbers and addresses.
     let status = run_async(ask_leader(&config.clone().into(), PATIENCE))?;
     let _turn = take_turn(&args.dir).map_err(Failure::usage)?;
     let node = next_number(&status, &args.dir).map_err(Failure::usage)?;

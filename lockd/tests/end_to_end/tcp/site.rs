@@ -104,7 +104,7 @@ pub(super) fn succeed(config: &Path, arguments: &[&str]) -> String {
     said.out
 }
 
-/// A `lockd lock` that holds its lock until [`Holder::release`].
+/// A running `lockd lock` process that holds its lock until [`Holder::release`].
 pub(super) struct Holder(pub(super) Process);
 
 impl Holder {

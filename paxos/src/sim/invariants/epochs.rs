@@ -32,7 +32,7 @@ impl Epochs {
         &newest.expect("a cell has a first epoch").1.0
     }
 
-    /// The voters of an epoch.
+    /// Returns the voting members of a membership epoch, if that epoch has begun.
     pub(crate) fn members(&self, epoch: Epoch) -> Option<&Membership> {
         self.known.get(&epoch).map(|(membership, _)| membership)
     }

@@ -58,7 +58,7 @@ impl BallotLog {
 }
 
 impl OneValue {
-    /// How many slots are decided.
+    /// Returns how many log slots are decided.
     pub(crate) fn count(&self) -> u64 {
         self.decided.len() as u64
     }
@@ -115,7 +115,8 @@ impl OneValue {
         }
         let from = std::mem::replace(&mut log.counted, decided);
         self.highest = self.highest.max(ballot);
-        // Entries before the log are in a snapshot, which is checked separately.
+        // Start at the first slot of the disk's log: earlier entries are in a snapshot, which is
+        // checked separately.
         for slot in (from.0 + 1).max(disk.first().0)..=decided.0 {
             let Some(entry) = disk.entry(Slot(slot)) else {
                 // Skip an entry that the disk has lost since it was written.
@@ -130,7 +131,8 @@ impl OneValue {
         Ok(())
     }
 
-    /// A replica applied an entry. Unless only outcomes count, a quorum of disks must hold it.
+    /// Checks an entry that a replica has applied. Unless `outcomes_only` is set, a quorum of disks
+    /// must hold the entry.
     pub(crate) fn on_apply(
         &mut self,
         node: NodeId,

@@ -172,7 +172,7 @@ fn resumed_transfer_distrusts_data_of_a_failed_sync() {
     files.inject(DiskFault::SyncError, 0);
     incoming.append(0, &state(9, bytes)).unwrap_err();
     drop(incoming);
-    // The process ends, but the machine keeps running.
+    // Reopen the store without a simulated power loss, as if only the process had ended.
     let store = reopen(store, &files);
     let mut incoming = store.snapshots().receive(meta.clone()).unwrap();
     let begin = incoming.stored();

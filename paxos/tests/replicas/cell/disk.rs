@@ -12,7 +12,7 @@ pub(crate) struct Disk {
     pub(crate) accepted: Ballot,
     pub(crate) decided: Slot,
     pub(crate) log: BTreeMap<Slot, Entry>,
-    /// Slots whose entries cannot be read.
+    /// The log slots whose entries this disk cannot read.
     pub(crate) damaged: Vec<Slot>,
     pub(crate) snapshot: Option<(SnapshotMeta, Bytes)>,
     /// The part of a peer's snapshot that has been received so far.
@@ -89,7 +89,7 @@ impl Disk {
         self.decided = self.decided.max(batch.decided);
     }
 
-    /// Contiguous entries from `first`, as far as they can be read.
+    /// Reads contiguous log entries from `first` to `last`, and stops at a missing or damaged one.
     pub(crate) fn read(&self, first: Slot, last: Slot) -> Vec<Entry> {
         let slots = (first.0..=last.0).map(Slot);
         let read = slots.map_while(|slot| {

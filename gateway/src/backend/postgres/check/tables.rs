@@ -203,8 +203,8 @@ impl Checked {
             rules.push(TableRule {
                 schema: get(row, 0)?,
                 table: get(row, 1)?,
-                // The lock is a placeholder, because only the schema and table names of these rules
-                // are compared.
+                // Use a placeholder for the rule's lock, because only the schema and table names of
+                // installed guard rules are compared.
                 lock: TableLock::Any(LockPattern::Prefix(String::new())),
             });
         }

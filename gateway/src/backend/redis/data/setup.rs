@@ -62,7 +62,8 @@ pub(in crate::backend::redis) async fn uninstall(
     }
 }
 
-/// Checks the configuration's first host, and reads the commands that it describes.
+/// Checks the fence on the first Redis host in the configuration, and reads that server's list of
+/// commands.
 pub(in crate::backend::redis) async fn check(config: &RedisConfig) -> Result<Report, CallError> {
     let mut link = match Link::own(config).await {
         Err(CallError::Unsupported(what)) => {

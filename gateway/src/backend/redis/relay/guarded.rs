@@ -75,7 +75,7 @@ impl Transaction {
 /// The form in which the client gets the replies of a transaction.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Form {
-    /// One reply for each command, as if there were no transaction.
+    /// The client gets one reply for each command, as if there were no transaction.
     Separate,
     /// The client gets the reply of a blocking command only if the command has found data.
     IfFound,
@@ -84,7 +84,8 @@ enum Form {
 }
 
 enum Outcome {
-    /// The commands were executed, and their replies are relayed.
+    /// The server executed the transaction, and the replies to its commands are relayed to the
+    /// client.
     Executed,
     /// A blocking command found no data. Contains the null reply that the client gets if the
     /// command times out.
@@ -135,7 +136,8 @@ impl Relay {
             if left.is_zero() || !matches!(outcome, Outcome::NotFound(_)) {
                 return self.conclude(outcome).await;
             }
-            // An element that is popped for a client that has left would be lost.
+            // Stop retrying the blocking command if the client disconnects, because an element
+            // popped for that client would be lost.
             let departure = async {
                 while !self.legs.client_ended() {
                     self.move_once().await?;
@@ -193,7 +195,8 @@ impl Relay {
         let transaction = self.connection.transaction.take().unwrap_or_default();
         let client_watched = std::mem::take(&mut self.connection.client_watches);
         if !transaction.is_armed || self.session.set.is_empty() {
-            // If the tickets were dropped within the transaction, the server already fails it.
+            // Forward `EXEC` unchanged. If the session's tickets were dropped after `MULTI`, the
+            // server will fail the transaction anyway.
             self.connection.watch = Watch::None;
             self.forward(exec);
             return Ok(());
@@ -312,7 +315,8 @@ impl Relay {
         // Ignore a failure to renew the `WATCH`: the next write retries it and reports the error.
         let _ = self.read_watch().await?;
         if matches!(outcome, Outcome::Aborted(_)) {
-            // A watch key may have changed and been rolled back, so its value proves nothing.
+            // Require a new admission after an aborted transaction: a watch key may have changed
+            // and been rolled back, so its value proves nothing.
             self.connection.watch = Watch::Unsure;
             self.session.expire_admission();
         }

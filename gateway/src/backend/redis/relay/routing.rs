@@ -361,7 +361,7 @@ impl Relay {
     pub(super) async fn move_once(&mut self) -> Result<(), End> {
         self.from_server.scan();
         match self.from_server.stopped() {
-            // This is the reply to an `ECHO` that the gateway no longer waits for.
+            // Discard the server's late reply to an `ECHO` that the gateway no longer waits for.
             Some(_) => drop(self.from_server.take_out()),
             None => poll_fn(|cx| self.poll_relay(cx)).await?,
         }

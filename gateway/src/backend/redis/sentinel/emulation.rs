@@ -4,7 +4,7 @@
 use crate::backend::redis::resp;
 use crate::config::Endpoint;
 
-/// The state of one client's connection.
+/// The state of the Sentinel emulation for one client's connection.
 pub(in crate::backend::redis) struct Emulation {
     master: String,
     /// The address that the gateway announces to Sentinel clients. Unknown on a Unix socket, unless

@@ -106,7 +106,8 @@ async fn the_commands_say_what_is_missing_and_mend_it() {
         assert!(!root.ask(spoil).await.starts_with('-'), "{spoil:?}");
         let (code, text) = gateway(&bed, &["check"]);
         assert!(code == Some(1) && text.contains(named), "{spoil:?}: {text}");
-        // The gateway starts in spite of harmless problems.
+        // `gateway serve` must refuse to start, unless the problem that `check` found is a harmless
+        // one.
         if !named.contains("ECHO") && !named.contains("no user") {
             let (code, text) = gateway(&bed, &["serve"]);
             assert!(code == Some(1) && text.contains("gateway check"), "{text}");

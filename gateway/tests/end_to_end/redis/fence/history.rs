@@ -130,7 +130,8 @@ async fn a_promotion_begins_an_era_even_with_unchanged_marks() {
     let gateway = one.gateway().await;
     let mut old = one.holder(gateway.address, &[("orders/1", 5)]).await;
     switch_over(&one).await;
-    // An idle holder is closed as soon as the gateway sees the replica.
+    // The gateway closes an idle holder's connection as soon as it sees that its server has become
+    // a replica.
     assert_eq!(old.reply().await, "closed");
     drop(gateway);
     switch_over(&two).await;
@@ -166,7 +167,8 @@ async fn a_session_is_never_admitted_on_another_server() {
     let mut before = one.holder(gateway.address, &[("orders/1", 5)]).await;
     address.send_replace(two.direct());
 
-    // The gateway's own connections follow a session that has reached the other server.
+    // Once a client's session reaches the other server, the gateway's admin connections switch to
+    // that server too.
     let mut after = two.holder(gateway.address, &[("orders/1", 6)]).await;
     assert_eq!(after.ask(&["SET", "orders:1", "new"]).await, "+OK");
     // The first session's tickets can be neither admitted nor released any more, so the gateway

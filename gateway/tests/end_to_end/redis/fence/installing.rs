@@ -113,7 +113,7 @@ async fn concurrent_installs_abort_no_write() {
     ];
     let is_done = AtomicBool::new(false);
     let installs = async {
-        // The rules change in every second round.
+        // Alternate between two sets of guard rules, switching in every second round.
         for round in 0..10 {
             let config = &configs[round / 2 % 2];
             let (one, two) = tokio::join!(install(config, ROOT), install(config, ROOT));
@@ -182,7 +182,8 @@ async fn a_users_database_limit_is_kept() {
     assert_limit(&mut app).await;
     assert_eq!(app.show(&[("orders/1", 5)]).await, "+OK");
     assert_limit(&mut app).await;
-    // A gateway that does not know the application revokes its ticket.
+    // Revoke the application's ticket through a gateway whose configuration does not list that
+    // application.
     let text = bed.config_text().replace("\"app\"", "\"web\"");
     install(&bed.redis_of(&text), ROOT).await.unwrap();
     let other = bed.gateway_of(&text, |_| {}).await;

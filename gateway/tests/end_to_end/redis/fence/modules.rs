@@ -14,7 +14,7 @@ async fn only_writes_of_modules_need_a_ticket() {
     let add = |key| ["VADD", key, "VALUES", "2", "1", "1", "e"];
     let mut app = bed.app(gateway.address).await;
     if root.ask(&["COMMAND", "INFO", "vadd"]).await == "[nil]" {
-        // This server has no vector sets.
+        // A Redis server without vector sets must report `VADD` as an unknown command.
         assert!(
             app.ask(&add("orders:v"))
                 .await

@@ -69,7 +69,8 @@ impl Opened {
         self.say(NodeFrame::Opened { nonce, result });
     }
 
-    /// Starts an acquisition, and lets it send its command.
+    /// Spawns an acquisition of the lock `a`, and yields so that it sends its command to the
+    /// background task.
     async fn begin(&self) -> JoinHandle<Result<LockGuard, AcquireError>> {
         let builder = LockBuilder::new(Arc::clone(&self.session), Ok(Wants::One(want("a"))));
         let acquiring = tokio::spawn(builder.acquire());

@@ -150,7 +150,8 @@ fn acquisition_and_waiter_quotas_spare_retries() {
     // A late copy of the refused request joins no queue.
     let frames = cell.ask(&mut third, try_lock(late, 1, "b", Wait::Forever));
     assert!(matches!(refusals(&frames)[..], [Refusal::Quota { .. }]));
-    // A retry of a request that is already queued stays queued.
+    // Retrying an acquisition that is already queued leaves it queued, although the lock's queue is
+    // full.
     let frames = cell.ask(&mut waiter, try_lock(waits, 1, "a", Wait::Forever));
     let queued = |frame: &NodeFrame| {
         matches!(

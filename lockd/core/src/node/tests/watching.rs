@@ -142,7 +142,7 @@ fn watch_resumes_at_the_new_leader() {
     user.hold(&mut cell, "a", b"");
     let told = cell.received(&mut watcher);
     assert_eq!(events(&take(&mut core, 1, told)).len(), 1);
-    // The watcher does not receive this event before the failover.
+    // This grant produces an event that the watcher does not receive before the failover.
     let second = user.hold(&mut cell, "b", b"x");
     cell.run(200);
     cell.paused.push(leader);

@@ -54,8 +54,8 @@ fn a_holder_is_told_that_its_lock_is_gone_until_it_lets_go() {
             token: held.token,
             leadership: leadership(1),
         });
-        // The state must still list the break, because the first notification may be lost, and so
-        // may the leader's memory.
+        // The state must still list the broken grant, because the first notification to its holder
+        // may be lost, and so may the leader's memory.
         let told = bench.state.breaks_of(SessionId(1));
         let [
             Effect::BreakBegan {

@@ -130,7 +130,7 @@ fn tasks_that_share_a_session_may_wait_for_each_other() {
     bench.hold(2, "b");
     bench.wait_as(1, exclusive("b", Wait::Forever));
     bench.wait_as(2, exclusive("a", Wait::Forever));
-    // Two owners in one session are independent.
+    // Two owners in one session are independent: one may wait for a lock that the other holds.
     bench.hold_as(1, owned("left", 1, exclusive("c", Wait::Try)));
     bench.wait_as(1, owned("right", 1, exclusive("c", Wait::Forever)));
 }

@@ -32,7 +32,8 @@ fn lost_sessions_keep_their_locks_during_the_pause() {
     assert_eq!(state.session_ttl(SessionId(2)), None, "it held nothing");
     assert!(state.last_token >= Token(held.token.0 + ERA - 1));
 
-    // The client cannot reclaim the lost session with its nonce.
+    // A client of the lost cell cannot reclaim its session in the restored cell by resending its
+    // nonce.
     let mut effects = Vec::new();
     state.apply(open(1), &mut effects);
     let Effect::Opened {

@@ -153,7 +153,7 @@ fn downgrade_keeps_the_token_and_admits_readers() {
         mode: Mode::Shared,
     };
     assert_eq!(told.as_deref(), Some(&[claim.clone()][..]));
-    // A retry gets the same ticket.
+    // A retry of the downgrade request gets the same ticket.
     let again = bench.apply(request(1, sequence.0, 0, downgrade.clone()));
     assert!(matches!(&again[..], [Effect::Reply { tickets, .. }] if *tickets == [claim]));
     let (_, effects) = bench.request(1, downgrade);

@@ -59,11 +59,12 @@ fn new_session_cannot_release_a_former_sessions_lock() {
     let former = bench.hold(1, "a");
     bench.acquire(2, "a", Wait::Forever);
     assert_eq!(granted_to(&bench.expire(1)), [2]);
-    // The same client opens a new session.
+    // The client whose session expired opens a new session.
     bench.apply(open(1));
     let (sequence, effects) = bench.release(3, former);
     assert_eq!(outcomes(&effects), [(3, sequence.0, Outcome::NotHeld)]);
-    // A release of the former session is still in flight.
+    // A release that the client sent in its expired session arrives late, and must not free the new
+    // holder's lock.
     let effects = bench.apply(request(1, 2, 1, former.release()));
     assert!(matches!(effects[..], [Effect::Ended { .. }]), "{effects:?}");
     let holder = bench
@@ -485,7 +486,8 @@ fn holders_death_wakes_one_of_10_000_waiters() {
         reason: EndReason::Expired,
     };
     assert_eq!(effects.last(), Some(&ended));
-    // Watches get two events: one hold ended and one began.
+    // The session's expiry produces two events for watches: its hold ended, and the next holder's
+    // began.
     let (changes, told): (Vec<_>, Vec<_>) = effects
         .iter()
         .partition(|effect| matches!(effect, Effect::Changed(_)));

@@ -116,8 +116,8 @@ fn granted_any_of_waiter_unblocks_its_other_queues() {
     let b = bench.hold(2, "b");
     bench.wait_as(3, any_of(&["a", "b"], Wait::Forever));
     bench.wait_as(4, shared("a", Wait::Forever));
-    // The writer that waits for either lock gets lock b instead, so nothing keeps the reader out of
-    // lock a.
+    // The exclusive waiter for lock a or b is granted b, so it no longer blocks the shared waiter
+    // behind it in the queue of a.
     assert_eq!(granted_to(&bench.release(2, b).1), [3, 4]);
     bench.release(1, reader);
 }

@@ -26,7 +26,8 @@ pub(super) struct Schedule {
 impl Schedule {
     /// Plans a compaction that starts `interval` after the start of the previous one.
     pub(super) fn new(order: &Compact, interval: Duration) -> Schedule {
-        // A small state's next snapshot is a quick copy, so its replay may outlast the interval.
+        // Replaying the log for a small lock state may outlast the interval between compactions,
+        // because the next snapshot is then a quick copy of the in-memory state.
         let interval = match order.digest {
             Some(_) => interval.max(COMPACT_CHECK_TIME),
             None => interval,
@@ -36,7 +37,8 @@ impl Schedule {
             // Count the snapshot's size twice: the old snapshot is read, and a new one of similar
             // size is written.
             Base::Snapshot(old) => Schedule::spread(order.log_bytes + 2 * old.bytes, interval),
-            // A copy is small, or urgent because it replaces a damaged snapshot.
+            // Do not pace a snapshot that is made from a copy of the in-memory state: it is small,
+            // or urgent because it replaces a damaged snapshot.
             Base::State(_) => Schedule::spread(0, Duration::ZERO),
         }
     }

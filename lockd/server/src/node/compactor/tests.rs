@@ -86,7 +86,8 @@ impl Bench {
         }
     }
 
-    /// Writes an empty batch, as for a promise, which records all entries as decided.
+    /// Writes an empty batch to the log, as a Paxos promise does. The batch records all earlier
+    /// entries as decided.
     fn promise(&mut self) {
         self.write_batch(&[], self.end());
     }

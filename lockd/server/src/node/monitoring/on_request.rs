@@ -49,7 +49,8 @@ impl<T> OnRequest<T> {
         let called = Instant::now();
         let mut last = self.last.lock().await;
         if let Some((asked, given)) = &*last {
-            // Reuse a copy that another caller requested while this one waited for the mutex.
+            // Reuse a copy of the value that another caller requested from the node's loop while
+            // this caller waited for the mutex.
             if *asked >= called {
                 return given.clone();
             }

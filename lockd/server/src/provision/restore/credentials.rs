@@ -29,7 +29,8 @@ pub(super) struct Credentials {
     pub(super) authority: Authority,
     /// The certificates of all authorities that the lost node trusted, PEM.
     pub(super) trusted: String,
-    /// Whether the user's own authority, and not `authority`, has to certify the nodes.
+    /// Whether the restored nodes' certificates must be signed by the user's own CA, rather than by
+    /// the cell's CA in `authority`.
     pub(super) own_authority: bool,
     /// Whether the lost node trusted another authority without having a revocation list.
     pub(super) without_lists: bool,
@@ -38,7 +39,7 @@ pub(super) struct Credentials {
     pub(super) retired_keys: BTreeSet<String>,
     /// The restored cell's certificate revocation lists, as PEM.
     pub(super) revoked: Option<String>,
-    /// The directories that the credentials were read from.
+    /// The directories from which the restored cell's credentials were read.
     pub(super) sources: Vec<PathBuf>,
 }
 
@@ -58,7 +59,8 @@ impl Credentials {
         sources.extend(cell_dir.map(PathBuf::from));
 
         let trusted = certificates(&keys.join(AUTHORITY_FILE), cell)?;
-        // Backups of earlier releases lack the node's certificate.
+        // Check whether the backup has the node's certificate, because backups of earlier releases
+        // lack it.
         let node = keys.join(NODE_CERTIFICATE_FILE);
         let own_authority = match node.exists() {
             true => !certificates(&node, cell)?.iter().any(|it| it.is_of_cell),
@@ -222,7 +224,7 @@ fn lists(path: &Path, cell: CellId) -> Result<Vec<List>, InitError> {
     }
 }
 
-/// The files of this name in the source directories.
+/// Returns the paths of the existing files called `name` in the directories `sources`.
 pub(super) fn existing(sources: &[PathBuf], name: &str) -> Vec<PathBuf> {
     let paths = sources.iter().map(|dir| dir.join(name));
     paths.filter(|path| path.exists()).collect()
