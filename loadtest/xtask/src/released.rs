@@ -1,4 +1,4 @@
-//! The first released `lockd` and `gateway`, built from the repository's history, for the tests of
+//! The released `lockd` and `gateway`, built from the repository's history, for the tests of
 //! upgrades.
 
 use std::path::{Path, PathBuf};
@@ -6,19 +6,19 @@ use std::process::Command;
 
 use crate::{Failure, step};
 
-/// The commit of the first release.
-const COMMIT: &str = "8254c1e";
+/// The commits of the releases, oldest first.
+pub(crate) const COMMITS: [&str; 2] = ["8254c1e", "a261fdc"];
 
-/// Builds the released programs below the target directory, and returns their directory.
-pub(crate) fn provide(root: &Path) -> Result<PathBuf, Failure> {
-    let sources = root.join("target").join("released");
+/// Builds the programs of one release below the target directory, and returns their directory.
+pub(crate) fn provide(root: &Path, commit: &str) -> Result<PathBuf, Failure> {
+    let sources = root.join("target").join(format!("released-{commit}"));
     if !sources.exists() {
         let mut git = Command::new("git");
         // `git worktree add` needs `--force`, because git still has the worktree registered after
         // `cargo clean` has deleted it.
         git.args(["worktree", "add", "--force", "--detach"])
             .arg(&sources);
-        step::run(git.arg(COMMIT).current_dir(root))?;
+        step::run(git.arg(commit).current_dir(root))?;
     }
     let mut build = step::cargo();
     build.args(["build", "--package=lockd", "--package=gateway", "--bins"]);

@@ -53,6 +53,9 @@ const FENCES: &[&str] = &[
 /// A module with an ignored test that needs the current PgBouncer.
 const NEEDS_NEWEST: &str = "postgres::transaction_pooler::";
 
+/// The modules whose ignored tests need the programs of a release.
+const UPGRADES: &str = "upgrading::";
+
 /// The modules with floods of stale writers, which `--long` runs for longer.
 const FLOODS: &[&str] = &["flood::", "row_rules::"];
 
@@ -231,17 +234,24 @@ fn test_long(root: &Path, variables: &Variables) -> Result<(), Failure> {
     let step = [SHIPPED, &["--test=end_to_end", "--"], FLOODS].concat();
     let mut results = vec![run_cargo(root, &step, &floods), check_dependencies(root)];
     results.push(crate::macos::check());
-    let released = ("LOCKD_RELEASED", released::provide(root)?.into_os_string());
-    let variables = [variables, &[released]].concat();
+    for commit in released::COMMITS {
+        results.push(test_upgrades(root, commit, variables));
+    }
     for packages in [SHIPPED, SIMULATED] {
         let selection = [packages, &["--tests"]].concat();
-        let not_run = ignored::run(root, &selection, &[NEEDS_NEWEST], &variables);
+        let not_run = ignored::run(root, &selection, &[NEEDS_NEWEST, UPGRADES], variables);
         for line in not_run.iter().flatten() {
             println!("xtask: not run: {line}");
         }
         results.push(not_run.map(drop));
     }
     all(results)
+}
+
+fn test_upgrades(root: &Path, commit: &str, variables: &Variables) -> Result<(), Failure> {
+    let released = ("LOCKD_RELEASED", released::provide(root, commit)?.into());
+    let step = [SHIPPED, &["--test=end_to_end", "--", "--ignored", UPGRADES]].concat();
+    run_cargo(root, &step, &[variables, &[released]].concat())
 }
 
 /// Checks licences, sources and duplicates of all dependencies, as `deny.toml` says.

@@ -1,4 +1,4 @@
-//! The first release and the current program in one cell: created by the first release, upgraded
+//! An earlier release and the current program in one cell: created by that release, upgraded
 //! node by node under load, and downgraded in the same way.
 
 use std::path::{Path, PathBuf};
