@@ -249,7 +249,7 @@ pub const ADMIN_CONNECTIONS_DEFAULT: usize = 4;
 /// Most admissions in one call to the server.
 pub const BATCH_REQUESTS_MAX: usize = 64;
 
-/// Most admissions that wait for a batch. Further ones make calls of their own.
+/// The maximum number of admissions that wait for a batch. Further ones make separate calls.
 pub const BATCH_QUEUE_MAX: usize = 1024;
 
 /// How long the gateway admits tickets to PostgreSQL one at a time after a batch of admissions has

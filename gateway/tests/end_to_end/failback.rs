@@ -180,8 +180,8 @@ async fn roll_back_unseen<P: Pair>(mut pair: P) {
         &format!("failover = true\n{single}"),
     );
 
-    let first = locks.lock(&pair.lock(1)).acquire().await.unwrap();
-    let kept = locks.lock(&pair.lock(2)).acquire().await.unwrap();
+    let first = locks.lock(pair.lock(1)).acquire().await.unwrap();
+    let kept = locks.lock(pair.lock(2)).acquire().await.unwrap();
     let stale = ticket(&first);
     let mut valid = pair.holder(&paused, &ticket(&kept)).await.unwrap();
     let mut idle = pair.holder(&paused, &stale).await.unwrap();
@@ -196,7 +196,7 @@ async fn roll_back_unseen<P: Pair>(mut pair: P) {
     pair.set_read_only(true).await;
     pair.promote();
     first.release().await.unwrap();
-    let second = locks.lock(&pair.lock(1)).acquire().await.unwrap();
+    let second = locks.lock(pair.lock(1)).acquire().await.unwrap();
     let witness = serve(dir.path(), "witness", &both);
     pair.write(&witness, &ticket(&second)).await.unwrap();
     drop(witness);

@@ -157,7 +157,7 @@ pub async fn run(
     Ok(outcome)
 }
 
-/// Settings shared by both clients.
+/// Settings shared by the demo's two clients.
 struct Setting<'a> {
     program: &'a Path,
     directory: &'a Path,

@@ -150,6 +150,6 @@ fn skip(counter: u64, now: u64) -> Result<u64, &'static str> {
 fn clock(now: u64) -> u64 {
     let seconds = now.saturating_sub(FIRST_SECOND);
     let clock = seconds.saturating_mul(1 << NUMBERS_A_SECOND_BITS);
-    // A wall clock that lies beyond a whole era must be wrong, so ignore it.
+    // Ignore a wall clock whose reading overflows the lower bits of a token: it must be wrong.
     if clock < ERA { clock } else { 0 }
 }
