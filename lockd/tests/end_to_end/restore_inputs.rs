@@ -13,6 +13,7 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair}
 use crate::cli_support::{Process, Said, lockd, wait_until, with_config};
 use crate::nodes::Nodes;
 
+const USAGE: i32 = 2;
 const REFUSED: i32 = 123;
 const OTHER: i32 = 125;
 
@@ -71,6 +72,28 @@ fn revocations_of_backup_and_directory_are_united() {
     let clients = &nodes.layout.clients;
     wait_until("the third client is served", || is_granted(&clients[2]));
     assert!(!is_granted(&clients[0]) && !is_granted(&clients[1]));
+}
+
+#[test]
+fn a_replaced_directory_names_its_successor() {
+    let nodes = one_node(&["first"]);
+    succeed(&nodes, &format!("{BACK_UP}s/monday"));
+    let wrong = run(&nodes, "restore backups new --cell cell --without-locks");
+    assert!(wrong.one_line(OTHER).contains("`lockd backup` made"));
+    succeed(
+        &nodes,
+        "restore backups/monday new --cell cell --without-locks",
+    );
+    for line in ["client revoke cell first", "key rotate cell"] {
+        let refused = run(&nodes, line);
+        let error = refused.one_line(USAGE);
+        assert!(error.contains("/new: give that directory"), "{error}");
+    }
+    succeed(&nodes, "client revoke new first");
+
+    // After a restore that was only a test, the original directory works again.
+    fs::remove_dir_all(at(&nodes, "new")).unwrap();
+    succeed(&nodes, "client revoke cell first");
 }
 
 #[test]

@@ -169,6 +169,9 @@ impl Backup {
         if dir.exists() {
             return Err(BackupError::Exists(dir.into()));
         }
+        if let Some(parent) = dir.parent() {
+            fs::create_dir_all(parent).map_err(|source| file(parent, source))?;
+        }
         make_directory(dir)?;
         let taken = Backup::take_in(config, cell, dir);
         if taken.is_err() {
@@ -208,6 +211,11 @@ impl Backup {
     /// [`BackupError`] names the file that cannot be used.
     pub fn load(dir: &Path) -> Result<Backup, BackupError> {
         let path = dir.join(MANIFEST_FILE);
+        if matches!(path.try_exists(), Ok(false)) {
+            let reason =
+                format!("it has no {MANIFEST_FILE}: give a directory that `lockd backup` made");
+            return Err(unusable(dir, reason).into());
+        }
         let manifest: Manifest =
             files::parse(&read(&path)?).map_err(|error| unusable(&path, error))?;
         if manifest.version != VERSION {

@@ -76,6 +76,7 @@ pub fn revoke_name(
 ) -> Result<Revoked, InitError> {
     let authority = Authority::load(dir, cell)?;
     let _turn = take_turn(dir)?;
+    cell_directory::check_not_replaced(dir)?;
     let mut revocations = Revocations::load(dir, cell)?;
     let register = Register::load_with_files(dir)?;
     let entries = register.entries.iter().filter(|entry| entry.name == name);

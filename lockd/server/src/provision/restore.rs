@@ -24,6 +24,7 @@ use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair};
 
 use crate::node::config::NodeConfig;
 use crate::provision::backup::{Backup, BackupError, Loss};
+use crate::provision::cell_directory::note_successor;
 use crate::provision::error::InitError;
 use crate::provision::init::{
     CellLayout, Founding, InitOptions, found, newest_prepared, note_newest, seconds_now,
@@ -235,6 +236,9 @@ impl Restore {
             if credentials.own_authority {
                 requests.push((request_certificate(config, &role)?, role.dns_names()));
             }
+        }
+        if let Some(Err(error)) = options.cell.as_ref().map(|old| note_successor(old, dir)) {
+            tracing::warn!(%error, "the lost cell's directory cannot be marked as replaced");
         }
         // Recording the new node numbers may fail without failing the restore, because a backup may
         // be on a read-only medium.

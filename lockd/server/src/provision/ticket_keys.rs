@@ -49,6 +49,7 @@ pub enum Step {
 /// See [`InitError`] for the possible causes.
 pub fn rotate(dir: &Path, cell: CellId, step: Step) -> Result<Vec<PathBuf>, InitError> {
     let _turn = take_turn(dir)?;
+    cell_directory::check_not_replaced(dir)?;
     let next = dir.join(NEXT_KEY_FILE);
     match step {
         Step::Announce => {
