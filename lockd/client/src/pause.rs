@@ -1,7 +1,6 @@
 //! The pause in which a restored cell grants nothing, because clients of the lost cell may still
 //! believe in their locks.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use lockd_protocol::client::{Answer, Query, REPORT_PAUSE_MS, Refusal};
@@ -10,6 +9,9 @@ use crate::ask::{self, Ask};
 use crate::client::Client;
 use crate::error::{AcquireError, QueryError};
 use crate::handle::Session;
+
+/// How late the answer to an acquisition may be before the client asks whether the cell is paused.
+const OVERDUE: Duration = Duration::from_millis(250);
 
 impl Client {
     /// Returns how much longer a cell that was restored from a backup grants no locks, or `None` if
@@ -48,9 +50,9 @@ async fn ask_for_pause(cell: &impl Ask, query: Query) -> Result<Option<Duration>
     }
 }
 
-/// Waits up to `within` for the answer to an acquisition. Shortly before the timeout, asks whether
-/// the cell is paused after a restore, so that the error can name the cause without a further
-/// delay.
+/// Waits up to `within` for the answer to an acquisition; the last request timeout of that time is
+/// slack. Once the answer is overdue, asks whether the cell is paused after a restore, and fails at
+/// once if the pause outlasts the slack.
 pub(crate) async fn await_grant<T>(
     session: &Session,
     within: Duration,
@@ -58,18 +60,22 @@ pub(crate) async fn await_grant<T>(
 ) -> Result<T, AcquireError> {
     let clock = &session.shared.clock;
     let mut ends = None;
-    let asking = async {
-        let early = session.shared.request_timeout / 2;
-        clock.sleep(within.saturating_sub(early)).await;
+    let outlasted = async {
+        let slack = session.shared.request_timeout;
+        let rest = slack - OVERDUE.min(slack / 2);
+        clock.sleep(within.saturating_sub(rest)).await;
         if let Ok(Some(left)) = ask_for_pause(session, Query::Report).await {
             ends = Some(clock.now().after(left));
+            if left > rest {
+                return;
+            }
         }
-        std::future::pending::<Infallible>().await
+        std::future::pending().await
     };
     let answered = tokio::select! {
         biased;
         answered = clock.timeout(within, answer) => answered,
-        never = asking => match never {},
+        () = outlasted => None,
     };
     answered.ok_or_else(|| match ends {
         Some(ends) => AcquireError::Paused {

@@ -77,7 +77,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         }
         let fence = broken.fence;
         text.push_str(&format!(
-            "to fence it off by hand, raise the mark at the storage to {fence}\n"
+            "if your own storage compares tokens, make it refuse those below {fence}\n"
         ));
         output::print(&text)?;
     }

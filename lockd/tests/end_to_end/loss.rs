@@ -3,6 +3,7 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use lockd::init::{InitOptions, Predecessor};
 use lockd::server::config::NodeConfig;
@@ -72,6 +73,28 @@ fn loss_without_backup_pauses_for_the_longest_ttl() {
     assert!(said.code != 0 && said.out.is_empty(), "{}", said.err);
     let error = said.err.lines().last().unwrap();
     assert!(error.contains("grants nothing for another 35"), "{error}");
+
+    // A try fails long before the client's request timeout of half an hour.
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let tried = runtime.block_on(async {
+        let builder = lockd_client::Client::builder().config_file(&nodes.layout.clients[0]);
+        let builder = builder.unwrap().request_timeout(Duration::from_secs(1800));
+        let client = builder.connect().await.unwrap();
+        let trying = async {
+            client
+                .lock("a")
+                .wait(lockd_client::Wait::Try)
+                .acquire()
+                .await
+                .map(drop)
+        };
+        tokio::time::timeout(Duration::from_secs(60), trying).await
+    });
+    let tried = tried.expect("the try waits for the pause");
+    assert!(
+        matches!(tried, Err(lockd_client::AcquireError::Paused { .. })),
+        "{tried:?}"
+    );
 }
 
 #[test]
