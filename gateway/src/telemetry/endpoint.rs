@@ -3,7 +3,7 @@
 //! the server and the lock service are reachable.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use lockd_protocol::types::{LockName, Token};
 use lockd_runtime::monitoring::{self, Page};
@@ -54,7 +54,7 @@ pub(crate) type Listing<'a> =
     Pin<Box<dyn Future<Output = Result<Vec<LockFence>, String>> + Send + 'a>>;
 
 /// The errors, if any, of the last probes of the server and the lock service.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 struct State {
     /// The error of the last health probe of the server behind the gateway, if it failed.
     server: Option<String>,
@@ -63,8 +63,22 @@ struct State {
     cell: Option<String>,
 }
 
-/// The last probe results, or `None` before the first probe.
-type Seen = Mutex<Option<State>>;
+impl Default for State {
+    fn default() -> State {
+        let unknown = Some("not known yet".to_owned());
+        State {
+            server: unknown.clone(),
+            cell: unknown,
+        }
+    }
+}
+
+/// The last probe results.
+type Seen = Mutex<State>;
+
+fn state(seen: &Seen) -> MutexGuard<'_, State> {
+    seen.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 /// Serves the monitoring pages until the future is dropped.
 pub(crate) async fn serve(
@@ -103,16 +117,21 @@ async fn watch(watched: &dyn Watched, cell: &dyn Cell, seen: &Seen) {
             absence(watched).map_or(Ok(()), Err)?;
             watched.look().await
         });
-        let cell = tokio::time::timeout(PROBE_TIMEOUT, look_at(cell));
-        let (server, cell) = tokio::join!(server, cell);
         let late = |_| Err("it does not answer".to_owned());
-        let found = State {
-            server: server.unwrap_or_else(late).err(),
-            cell: cell.unwrap_or_else(late).err(),
+        // Publish each result as it arrives: readiness must not wait for a lock service that is
+        // down.
+        let server = async {
+            let error = server.await.unwrap_or_else(late).err();
+            metrics.server_up.set(i64::from(error.is_none()));
+            state(seen).server = error;
         };
-        metrics.server_up.set(i64::from(found.server.is_none()));
-        metrics.cell_up.set(i64::from(found.cell.is_none()));
-        *seen.lock().unwrap_or_else(PoisonError::into_inner) = Some(found);
+        let cell = async {
+            let looked = tokio::time::timeout(PROBE_TIMEOUT, look_at(cell)).await;
+            let error = looked.unwrap_or_else(late).err();
+            metrics.cell_up.set(i64::from(error.is_none()));
+            state(seen).cell = error;
+        };
+        tokio::join!(server, cell);
         match changed {
             Some(changed) => drop(tokio::time::timeout(PROBE_PAUSE, changed).await),
             None => tokio::time::sleep(PROBE_PAUSE).await,
@@ -162,9 +181,9 @@ fn page(path: &str, watched: &dyn Watched, seen: &Seen) -> Page {
         },
         "/readyz" => {
             let objection = watched.health().and_then(|health| health.objection());
-            let mut state = seen.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let mut state = state(seen).clone();
             if let Some(reason) = absence(watched) {
-                state.get_or_insert_default().server = Some(reason);
+                state.server = Some(reason);
             }
             ready(&state, objection)
         }
@@ -174,13 +193,10 @@ fn page(path: &str, watched: &dyn Watched, seen: &Seen) -> Page {
 
 /// Builds `/readyz`. A gateway is ready if it reaches its server and the fence holds there. Without
 /// the lock service it still serves admitted tickets.
-fn ready(seen: &Option<State>, objection: Option<String>) -> Page {
+fn ready(state: &State, objection: Option<String>) -> Page {
     let in_words = |what: &str, error: &Option<String>| match error {
         None => format!("{what}: ok\n"),
         Some(error) => format!("{what}: {error}\n"),
-    };
-    let Some(state) = seen else {
-        return Page::state(false, "not known yet\n".into());
     };
     let is_well = state.server.is_none() && objection.is_none();
     let mut words = in_words("server", &state.server) + &in_words("lock service", &state.cell);
