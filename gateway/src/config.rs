@@ -374,15 +374,18 @@ impl Raw {
         if self.policy == Policy::Observe && !may_observe {
             return wrong(
                 "policy",
-                "\"observe\" is there with [postgres] and [http] only",
+                "\"observe\" works only with [postgres] and [http]",
             );
         }
         if !matches!(upstream, Upstream::Http(_)) && guards.iter().any(|guard| guard.path.is_some())
         {
-            return wrong("guard", "`path` is there with [http] only");
+            return wrong("guard", "`path` applies only to [http]; remove it");
         }
         if self.failover.is_some() && !upstream.is_sql() {
-            return wrong("failover", "is there with [postgres] and [mysql] only");
+            return wrong(
+                "failover",
+                "applies only to [postgres] and [mysql]; remove it",
+            );
         }
         let time = |field: &str, text: Option<String>, default| match text {
             None => Ok(default),

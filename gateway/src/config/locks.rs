@@ -90,7 +90,7 @@ pub(super) fn check(
     match (cell, locks) {
         (Some(cell), None) => Ok(LockService::Lockd(dir.join(cell.client_config))),
         (None, Some(_)) if is_eager => {
-            let reason = "eager fencing is there with lockd ([cell]) only: leave `eager` out";
+            let reason = "eager fencing works only with lockd ([cell]): leave `eager` out";
             SECTION.wrong("service", reason)
         }
         (None, Some(locks)) => locks.check(dir),

@@ -12,6 +12,7 @@ use serde::Deserialize;
 
 use crate::config::{Config, LockService, TlsFiles, Upstream, ZookeeperConfig};
 use crate::limits::EXPIRY_REPORT_PAUSE;
+use crate::lock_service::tickets::verifiers;
 use crate::telemetry::Telemetry;
 use crate::telemetry::findings::Finding;
 
@@ -59,7 +60,8 @@ pub(crate) async fn watch(config: Config, telemetry: Arc<Telemetry>) {
     }
 }
 
-/// Returns a problem for each expired certificate, and a note for each that expires soon.
+/// Returns a problem for each expired certificate, and a note for each that expires soon. An
+/// unusable client configuration is only a note, because an administrator's machine may lack it.
 pub(crate) fn findings(config: &Config) -> Vec<Finding> {
     let finding = |certificate: &Certificate| {
         let validity = certificate.validity()?;
@@ -70,7 +72,15 @@ pub(crate) fn findings(config: &Config) -> Vec<Finding> {
             false => Finding::note(warning, Some(remedy.to_owned())),
         })
     };
-    certificates(config).iter().filter_map(finding).collect()
+    let mut findings: Vec<_> = certificates(config).iter().filter_map(finding).collect();
+    if let LockService::Lockd(client_config) = &config.locks
+        && let Err(error) = verifiers(client_config)
+    {
+        let remedy = "correct `client_config` in [cell], or the file that it names";
+        let note = format!("`gateway serve` would not start on this machine: {error}");
+        findings.push(Finding::note(note, Some(remedy.to_owned())));
+    }
+    findings
 }
 
 impl Certificate {

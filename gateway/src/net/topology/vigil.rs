@@ -51,7 +51,10 @@ impl Vigil {
     }
 
     pub(super) fn require(&self, is_required: bool) {
-        self.is_required.store(is_required, Ordering::SeqCst);
+        if self.is_required.swap(is_required, Ordering::SeqCst) != is_required {
+            let state = if is_required { "on" } else { "off" };
+            tracing::info!("the protection against a rolled-back switchover is {state}");
+        }
     }
 
     /// Records that probes sent at `asked` found all other servers down or in recovery.

@@ -205,6 +205,19 @@ async fn install_errors_name_the_misspelt_object() {
     assert_eq!(gateway(&bed, &["check"]).0, Some(0));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn check_notes_a_missing_client_configuration() {
+    let bed = Bed::new().await;
+    let right = bed.config_text();
+    let wrong = right.replace("client.toml", "cilent.toml");
+    for (config, is_noted) in [(right, false), (wrong, true)] {
+        fs::write(bed.dir.path().join("gateway.toml"), config).unwrap();
+        let (code, text) = gateway(&bed, &["check"]);
+        assert_eq!(code, Some(0), "{text}");
+        assert_eq!(text.contains("would not start"), is_noted, "{text}");
+    }
+}
+
 /// Returns the test configuration with another database role for the gateway.
 fn with_role(bed: &Bed, role: &str) -> PostgresConfig {
     let text = bed
