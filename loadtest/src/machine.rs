@@ -142,6 +142,16 @@ pub fn peak_memory_of(pid: u32) -> u64 {
     kib_of(&status, "VmHWM:").unwrap_or_default() * 1024
 }
 
+/// Returns whether a process has a thread of this name.
+#[must_use]
+pub fn has_thread(pid: u32, name: &str) -> bool {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task"));
+    threads.into_iter().flatten().flatten().any(|thread| {
+        let found = std::fs::read_to_string(thread.path().join("comm"));
+        found.is_ok_and(|found| found.trim_end() == name)
+    })
+}
+
 fn kib_of(text: &str, field: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(field))?;
     line.trim().strip_suffix("kB")?.trim().parse().ok()
@@ -210,6 +220,14 @@ pub fn nanoseconds(duration: Duration) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_thread_is_found_by_its_name() {
+        let is_there = || has_thread(std::process::id(), "named-for-test");
+        assert!(!is_there());
+        let thread = std::thread::Builder::new().name("named-for-test".into());
+        assert!(thread.spawn(is_there).unwrap().join().unwrap());
+    }
     use lockd_servers::process::Process;
 
     /// A timeout that only a hang reaches.

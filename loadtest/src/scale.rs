@@ -35,9 +35,12 @@ const ANSWER_MAX: Duration = Duration::from_secs(20);
 /// phase.
 const SETTLE_MAX: Duration = Duration::from_secs(90);
 
-/// A period longer than any snapshot takes: if no new snapshot appears for this long, none is in
-/// progress.
+/// How long the nodes must be idle before their memory is measured, so that their allocators have
+/// returned the free pages.
 const QUIET: Duration = Duration::from_secs(12);
+
+/// The name of the thread that a node runs while it makes a snapshot.
+const SNAPSHOT_THREAD: &str = "lockd-snapshot";
 
 /// Options of `loadtest scale`.
 #[derive(Clone, Debug, clap::Args)]
@@ -217,7 +220,10 @@ impl Bench<'_> {
                 now.push((status.applied, status.snapshot));
             }
             let applied = |(applied, _): &(u64, u64)| *applied;
-            let same = now == last && now.iter().all(|one| applied(one) == applied(&now[0]));
+            let is_busy = |pid| machine::has_thread(pid, SNAPSHOT_THREAD);
+            let is_idle = !self.cell.pids().into_iter().any(is_busy);
+            let same =
+                is_idle && now == last && now.iter().all(|one| applied(one) == applied(&now[0]));
             if same && changed.elapsed() > QUIET {
                 break;
             }
