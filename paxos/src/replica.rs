@@ -18,7 +18,7 @@ use crate::message::{Body, Entries, Fetch, Message, Ping, Pong, Prepare, Reject}
 use crate::removal::Removal;
 use crate::serve;
 use crate::stored::{Recovered, SnapshotMeta};
-use crate::types::{Ballot, ConfirmNumber, NodeId, PersistId, Slot, Time};
+use crate::types::{Ballot, ConfirmNumber, Entry, NodeId, PersistId, Slot, Time};
 use crate::validate::{epoch_of, is_sound};
 
 #[cfg(feature = "model")]
@@ -335,6 +335,8 @@ impl Replica {
             }
             Body::Learn(learn) => serve::on_learn(core, from, message.epoch, learn),
             Body::Learned(learned) => {
+                self.step_down_if_contradicted(&learned.entries);
+                let core = &mut self.core;
                 if let State::Candidate(candidate) = &mut self.state {
                     let leader = candidate.on_learned(core, from, learned);
                     self.lead(leader);
@@ -393,6 +395,24 @@ impl Replica {
             Body::Reject(reject) => self.on_reject(reject),
             Body::Ping(ping) => self.on_ping(from, ping),
             Body::Pong(pong) => self.election.on_pong(&self.core, from, pong),
+        }
+    }
+
+    /// A leader steps down if decided entries of earlier ballots contradict its log, because a
+    /// later leader must have adopted them. If it continued, its followers would take their own
+    /// entries in those slots for the decided ones.
+    fn step_down_if_contradicted(&mut self, decided: &[Entry]) {
+        let State::Leader(leader) = &self.state else {
+            return;
+        };
+        let log = self.core.acceptor.log();
+        let contradicts = |entry: &Entry| {
+            entry.slot > log.decided()
+                && entry.origin < leader.ballot()
+                && log.origin(entry.slot) != Some(entry.origin)
+        };
+        if decided.iter().any(contradicts) {
+            self.step_down();
         }
     }
 

@@ -320,9 +320,9 @@ fn learned(entries: Vec<Entry>) -> Body {
 }
 
 #[test]
-fn leader_steps_down_on_learning_a_later_entry() {
+fn leader_steps_down_on_learning_a_foreign_entry() {
     for (origin, leads) in [
-        (ballot(8), true),
+        (ballot(8), false),
         (ballot_of(9, 1), true),
         (ballot(10), false),
     ] {

@@ -52,6 +52,14 @@ fn cells_of_one_and_two_nodes_grow_and_recover() {
     }
 }
 
+/// In this seed a deposed leader learns decided entries of a ballot older than its own.
+#[test]
+fn a_contradicted_leader_steps_down() {
+    if let Err(failure) = run(Options::seed(9_132_926)) {
+        panic!("{failure}");
+    }
+}
+
 #[test]
 fn the_same_seed_gives_the_same_run() {
     let hash = |seed| run_quietly(Options::seed(seed)).unwrap().trace_hash;
