@@ -149,7 +149,13 @@ impl Cluster {
                 self.propose_at(node, 1)?;
                 self.confirm_at(node)?;
             }
-            let pause = self.now + self.plan.timing.heartbeat_micros;
+            // The load continues while a node joins, but no faster than that node can be expected
+            // to fetch entries, which may be one per message from a slow disk.
+            let mut pause = self.plan.timing.heartbeat_micros;
+            if served(self) {
+                pause = pause.max(recovery::entry_micros(&self.plan));
+            }
+            let pause = self.now + pause;
             self.run_until(pause, |_| false)?;
             self.now = self.now.max(pause);
         }

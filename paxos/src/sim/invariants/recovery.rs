@@ -15,8 +15,12 @@ use crate::sim::plan::Plan;
 pub(crate) fn bound_micros(plan: &Plan, entries_behind: u64) -> u64 {
     let timing = &plan.timing;
     let attempt = timing.leader_timeout_micros + timing.round_micros + timing.jitter_micros;
-    let entry = 4 * plan.disk_micros + 2_000;
-    10 * attempt + 500_000 + entries_behind * entry
+    10 * attempt + 500_000 + entries_behind * entry_micros(plan)
+}
+
+/// The time that a lagging node may take to fetch one entry, microseconds.
+pub(crate) fn entry_micros(plan: &Plan) -> u64 {
+    4 * plan.disk_micros + 2_000
 }
 
 /// Builds the violation for a step of recovery that missed its bound.
