@@ -197,6 +197,10 @@ StopTwice in Acceptor::decide { next.epoch > self.promised.epoch } => { true }
 
 DeposedGoesOn in Acceptor::promise_origin { origin > self.promised } => { false }
 
+ContradictedGoesOn in Replica::step_down_if_contradicted { self.step_down(); } => {}
+
+RemovalNotDurable in tell { core.acceptor.durable().promised().epoch >= core.epoch() } => { true }
+
 LearnerUnheard in Learning::on_learned { !core.is_member() && long } => { false }
 
 OlderSnapshot in Learning::on_offer { offer.meta.slot > decided } => { true }

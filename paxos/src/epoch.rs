@@ -12,8 +12,7 @@ use bytes::Bytes;
 
 use crate::interface::{NotLeader, Output, ReconfigureError};
 use crate::membership::{Membership, Quorums};
-use crate::message::Body;
-use crate::removal::Removal;
+use crate::removal::{self, Removal};
 use crate::replica::{Replica, State};
 use crate::serve;
 use crate::stored::SnapshotMeta;
@@ -114,7 +113,7 @@ impl Replica {
         if self.core.membership.contains(from) {
             serve::hint(&mut self.core, from);
         } else if self.core.membership.has_removed(from) {
-            self.core.send(from, Body::Removed);
+            removal::tell(&mut self.core, from);
         }
     }
 

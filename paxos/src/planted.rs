@@ -102,6 +102,10 @@ planted! {
         "";
     DeposedGoesOn = "A leader that learns what a later one decided goes on leading.",
         "";
+    ContradictedGoesOn = "A leader that learns entries which contradict its log keeps leading.",
+        "";
+    RemovalNotDurable = "A node is told of its removal before the new membership is durable.",
+        "";
     LearnerUnheard = "A node that wants to join asks the same helper for ever.",
         "";
     OlderSnapshot = "A snapshot that is older than the log is installed.",
@@ -157,6 +161,11 @@ impl Planted {
     /// Bugs that random simulation heals or rarely triggers, each with the file and name of a test
     /// that plants it and shows the harm.
     pub const SHOWN_BY_TESTS: &[(Planted, &str, &str)] = &[
+        (
+            Planted::ContradictedGoesOn,
+            "tests/replicas/deposed.rs",
+            "planted_leader_makes_its_follower_decide_a_wrong_entry",
+        ),
         (
             Planted::LearnerUnheard,
             "src/learn/tests.rs",

@@ -4,7 +4,18 @@ use std::collections::BTreeSet;
 
 use crate::core::Core;
 use crate::interface::Output;
+use crate::message::Body;
 use crate::types::{Epoch, NodeId};
+
+/// Tells `node` that it is removed, unless this replica's own membership is not durable yet. The
+/// node may leave for good on this answer, so a restart here must not forget the new epoch. A node
+/// that gets no answer asks again.
+#[cfg_attr(feature = "sim", planted::bugs)]
+pub(crate) fn tell(core: &mut Core, node: NodeId) {
+    if core.acceptor.durable().promised().epoch >= core.epoch() {
+        core.send(node, Body::Removed);
+    }
+}
 
 /// The state of a removed node, which stays until enough members know of its removal. It keeps
 /// asking them for entries like any learner, and informed members answer `Removed`.

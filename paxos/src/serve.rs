@@ -10,6 +10,7 @@ use crate::core::Core;
 use crate::interface::Output;
 use crate::limits::CHUNK_BYTES_MAX;
 use crate::message::{Behind, Body, Chunk, FetchChunk, Learn, Learned, Offer};
+use crate::removal;
 use crate::types::{Entry, Epoch, LoadId, NodeId, Slot};
 
 /// Sends `Behind` to tell a peer that this replica has entries that the peer lacks.
@@ -23,7 +24,7 @@ pub(crate) fn hint(core: &mut Core, to: NodeId) {
 pub(crate) fn on_learn(core: &mut Core, from: NodeId, epoch: Epoch, learn: Learn) {
     let removed = core.membership.has_removed(from);
     if removed {
-        core.send(from, Body::Removed);
+        removal::tell(core, from);
         if epoch >= core.epoch() {
             return;
         }

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::interface::{Config, Timing};
+use crate::message::Body;
 use crate::stored::Recovered;
 use crate::testing::{OWN, ballot, commands, membership, recovered, snapshot, stop};
 

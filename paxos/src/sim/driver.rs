@@ -217,7 +217,7 @@ impl Cluster {
     fn send(&mut self, node: usize, to: NodeId, message: Message) -> Result<(), Violation> {
         let from = self.nodes[node].id;
         self.invariants
-            .on_send(from, &message.body, &self.nodes[node].shadow)?;
+            .on_send(from, to, &message.body, &self.nodes[node].shadow)?;
         observe::message(&mut self.report.coverage, &message.body);
         self.seen.on_send(node, &message.body);
         self.trace.add(observe::fingerprint(&message.body));

@@ -75,6 +75,7 @@ impl Invariants {
     pub(super) fn on_send(
         &mut self,
         node: NodeId,
+        to: NodeId,
         body: &Body,
         disk: &Shadow,
     ) -> Result<(), Violation> {
@@ -89,6 +90,9 @@ impl Invariants {
         }
         if self.promise.on_send(node, body, disk)? {
             self.coverage.check(Check::DurableBeforeSpoken);
+        }
+        if *body == Body::Removed {
+            epochs::on_removal_told(node, to, disk)?;
         }
         self.epochs.on_send(node, body, disk, &mut self.coverage)?;
         if self

@@ -248,10 +248,14 @@ impl Cell {
     }
 
     fn write(&mut self, node: usize) {
-        while !self.nodes[node].stuck {
-            let Some(batch) = self.nodes[node].writing.take() else {
-                break;
-            };
+        while !self.nodes[node].stuck && self.nodes[node].writing.is_some() {
+            self.finish_write(node);
+        }
+    }
+
+    /// Completes a node's write in flight, even if its disk is stuck.
+    pub(crate) fn finish_write(&mut self, node: usize) {
+        if let Some(batch) = self.nodes[node].writing.take() {
             let id: PersistId = batch.id;
             self.nodes[node].disk.write(batch);
             self.input(node, Input::Persisted(id));

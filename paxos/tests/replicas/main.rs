@@ -3,6 +3,7 @@
 
 mod catchup;
 mod cell;
+mod deposed;
 mod far_behind;
 mod interface;
 mod membership;

@@ -382,3 +382,30 @@ fn uninformed_removed_node_stays_for_a_quorum() {
     assert_eq!(cell.nodes[stays].payloads().len(), 7);
     cell.run_until(|cell| cell.nodes[stays].applied == cell.nodes[learner].applied);
 }
+
+#[test]
+fn only_node_stays_until_its_successor_has_stored_the_membership() {
+    let mut cell = Cell::of(1);
+    decide(&mut cell, 3);
+    let successor = with_learner(&mut cell);
+    cell.run_until(|cell| cell.nodes[0].replica.status().learners == [(NodeId(2), Slot(4))]);
+    let begun = cell.nodes[0]
+        .replica
+        .reconfigure(cell.now, vec![NodeId(2)], None, Bytes::new());
+    let stop = begun.expect("allowed");
+    let status = |cell: &Cell| cell.nodes[successor].replica.status();
+    // The successor stores the last entry of the old epoch, but not the new membership.
+    cell.nodes[successor].stuck = true;
+    cell.run_until(|cell| status(cell).decided == stop);
+    cell.finish_write(successor);
+    assert_eq!(status(&cell).membership.epoch, Epoch(2));
+    cell.run_for(5_000_000);
+    assert!(!cell.nodes[0].retired);
+    cell.kill(successor);
+    cell.restart(successor);
+    assert_eq!(status(&cell).role, Role::Learner);
+    cell.run_until(|cell| cell.nodes[0].retired);
+    cell.kill(0);
+    decide(&mut cell, 1);
+    assert_eq!(cell.nodes[successor].payloads().len(), 4);
+}

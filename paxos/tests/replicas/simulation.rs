@@ -52,11 +52,19 @@ fn cells_of_one_and_two_nodes_grow_and_recover() {
     }
 }
 
-/// In this seed a deposed leader learns decided entries of a ballot older than its own.
 #[test]
-fn a_contradicted_leader_steps_down() {
-    if let Err(failure) = run(Options::seed(9_132_926)) {
-        panic!("{failure}");
+fn seeds_with_rare_situations_keep_all_invariants() {
+    let seeds = [
+        // The only successor of a cell's only node loses the new membership to a full disk.
+        9_120_099, // A joining node gets one entry per message from a slow disk.
+        9_124_805,
+        // A deposed leader learns decided entries of a ballot older than its own.
+        9_132_926,
+    ];
+    for seed in seeds {
+        if let Err(failure) = run(Options::seed(seed)) {
+            panic!("\n{failure}");
+        }
     }
 }
 

@@ -107,3 +107,13 @@ impl Epochs {
         Err(Violation::of(Check::Members, detail))
     }
 }
+
+/// Checks that a node which tells another of its removal would still know of it after a restart.
+pub(crate) fn on_removal_told(node: NodeId, to: NodeId, disk: &Shadow) -> Result<(), Violation> {
+    let stored = disk.membership();
+    if stored.has_removed(to) {
+        return Ok(());
+    }
+    let detail = format!("node {node} tells node {to} that it is removed; its disk has {stored:?}");
+    Err(Violation::of(Check::DurableBeforeSpoken, detail))
+}
