@@ -4,6 +4,7 @@ pub(crate) mod administration;
 pub(crate) mod batches;
 mod escapes;
 mod failover;
+mod fatal_errors;
 mod flood;
 mod installing;
 mod live_install;

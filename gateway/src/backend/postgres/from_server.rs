@@ -18,6 +18,8 @@ pub(super) struct FromServer {
     pub(super) buffer: Buffer,
     /// Whether the server's last message was an error.
     said_error: bool,
+    /// Whether the server has sent a fatal error, after which it closes the connection.
+    said_fatal: bool,
     /// Refusals of the fence that have not been recorded yet.
     refused: Vec<Refused>,
 }
@@ -28,6 +30,7 @@ impl FromServer {
         FromServer {
             buffer: Buffer::holding(ahead, RELAY_BUFFER_BYTES),
             said_error: false,
+            said_fatal: false,
             refused: Vec::new(),
         }
     }
@@ -45,6 +48,17 @@ impl FromServer {
     /// Whether the server's last message was an error.
     pub(super) fn said_error(&self) -> bool {
         self.said_error
+    }
+
+    /// Whether the server has sent a fatal error. The gateway must not add another: libpq returns a
+    /// result for each, and a driver that expects one result then reports neither error.
+    pub(super) fn said_fatal(&self) -> bool {
+        self.said_fatal
+    }
+
+    /// Records a fatal error that was forwarded to the client without a scan.
+    pub(super) fn note_fatal(&mut self) {
+        self.said_fatal = true;
     }
 
     /// Returns the fence's refusals found among the server's errors since the last call.
@@ -102,6 +116,7 @@ impl FromServer {
                     let Some(fields) = rest.get(HEADER_BYTES..end) else {
                         return Ok(());
                     };
+                    self.said_fatal |= messages::is_fatal(fields);
                     let refused = Refused::read(fields);
                     if let Some(refusal) = read_only.in_place_of(fields) {
                         // A server message can be replaced only at the front of the buffer, once

@@ -105,6 +105,13 @@ pub(super) fn refusal(severity: Severity, refusal: &Refusal) -> Vec<u8> {
     )
 }
 
+/// Returns whether the fields of an ErrorResponse announce the end of the session.
+pub(super) fn is_fatal(fields: &[u8]) -> bool {
+    // A server may translate the severity in `S`, and a pooler may omit the untranslated `V`.
+    let mut fields = fields.split(|&b| b == 0);
+    fields.any(|field| matches!(field, b"VFATAL" | b"VPANIC" | b"SFATAL" | b"SPANIC"))
+}
+
 /// A refusal of the fence that the server has sent to a client.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Refused {
@@ -345,6 +352,14 @@ mod tests {
         ] {
             assert_eq!(Refused::read(other), None);
         }
+    }
+
+    #[test]
+    fn fatal_errors_are_recognized_in_any_language() {
+        assert!(is_fatal(b"SSCHWERWIEGEND\0VFATAL\0C57P01\0\0"));
+        assert!(is_fatal(b"SFATAL\0C08P01\0\0"));
+        assert!(is_fatal(b"SPANIC\0VPANIC\0\0"));
+        assert!(!is_fatal(b"SERROR\0VERROR\0MFATAL\0\0"));
     }
 
     #[test]

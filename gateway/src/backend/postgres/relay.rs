@@ -75,6 +75,7 @@ impl Relay {
         let told = match &end {
             End::Server | End::ServerBroke(_) if !over => self.farewell().await,
             End::Server => self.last_answers().await,
+            End::Stopping if self.from_server.said_fatal() => self.last_answers().await,
             End::Stopping => self.dismiss().await,
             _ => Ok(()),
         };
@@ -131,9 +132,18 @@ impl Relay {
         };
         if self.from_server.is_silent() {
             let error = messages::refusal(Severity::Fatal, &refusal);
-            self.legs.tell_client(&error).await?;
+            self.tell_fatal(&error).await?;
         }
         Err(End::Told(refusal.to_string()))
+    }
+
+    /// Sends the client the gateway's reason for ending the session. If the server has already
+    /// given a reason, returns `End::Server` instead, so that the client gets only that one.
+    async fn tell_fatal(&mut self, error: &[u8]) -> Result<(), End> {
+        if self.from_server.said_fatal() {
+            return Err(End::Server);
+        }
+        self.legs.tell_client(error).await
     }
 
     fn scan(&mut self) -> Result<(), End> {
@@ -239,7 +249,7 @@ impl Relay {
             Some(Stop::Violation(reason)) => {
                 let reason = reason.clone();
                 let error = messages::error(Severity::Fatal, "08P01", &reason, None, None);
-                self.legs.tell_client(&error).await?;
+                self.tell_fatal(&error).await?;
                 Err(End::Told(reason))
             }
             Some(Stop::Refuse(from_client::Refused { why, form, total })) => {
@@ -401,9 +411,8 @@ impl Relay {
         let settled = self.idle.is_idle() && self.idle.transaction() == Transaction::None;
         if self.session.is_unsettled() {
             self.session.client.refused(&refusal, "");
-            self.legs
-                .tell_client(&messages::refusal(Severity::Fatal, &refusal))
-                .await?;
+            let error = messages::refusal(Severity::Fatal, &refusal);
+            self.tell_fatal(&error).await?;
             return Err(End::Told(refusal.to_string()));
         }
         if form == Form::Query && settled && self.from_server.is_silent() {
@@ -481,7 +490,8 @@ impl Relay {
             .client
             .write_all(self.from_server.buffer.cleared())
             .await?;
-        if !self.from_server.said_error() && !self.from_server.is_within_message() {
+        let has_reason = self.from_server.said_error() || self.from_server.said_fatal();
+        if !has_reason && !self.from_server.is_within_message() {
             let text = "the PostgreSQL server closed the connection";
             let hint = "Whether the last transaction was committed is not known. Connect again.";
             let error = messages::error(Severity::Fatal, "08006", text, None, Some(hint));

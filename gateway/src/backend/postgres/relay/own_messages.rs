@@ -178,7 +178,7 @@ impl Relay {
                     holder of its lock has been admitted";
         let hint = "Stop: a newer holder was admitted. Connect and acquire it again.";
         let error = messages::error(Severity::Fatal, "57P01", text, None, Some(hint));
-        self.legs.tell_client(&error).await?;
+        self.tell_fatal(&error).await?;
         Err(End::Told(text.to_owned()))
     }
 
@@ -208,8 +208,8 @@ impl Relay {
         mut is_own: impl FnMut(u8, &[u8]) -> bool,
     ) -> Result<u8, End> {
         let broken = |error: &str| End::ServerBroke(io::Error::other(error.to_owned()));
-        let buffer = &mut self.from_server.buffer;
         loop {
+            let buffer = &mut self.from_server.buffer;
             let header = messages::header(buffer.filled());
             let header = header.map_err(|error| broken(&error.to_string()))?;
             let whole = header.and_then(|header| buffer.filled().get(..header.total));
@@ -232,10 +232,14 @@ impl Relay {
                 buffer.consume(total);
                 return state.ok_or_else(|| broken("ReadyForQuery has no state"));
             }
+            let is_fatal = kind == b'E' && messages::is_fatal(body);
             if !is_own(kind, body) {
                 self.legs.tell_client(message).await?;
             }
             buffer.consume(total);
+            if is_fatal {
+                self.from_server.note_fatal();
+            }
         }
     }
 }

@@ -128,7 +128,7 @@ impl Relay {
             && self.session.is_unsettled()
         {
             let error = messages::refusal(Severity::Fatal, &refusal);
-            self.legs.tell_client(&error).await?;
+            self.tell_fatal(&error).await?;
             return Err(End::Told(refusal.to_string()));
         }
         self.injection.carry(self.session.told());
