@@ -21,6 +21,15 @@ CAUSES_MAX = 8
 # PostgreSQL's SQLSTATEs for a session that the fence terminated, and for a conflict on the fence's
 # rows under REPEATABLE READ.
 _POSTGRES_ENDED = ("57P01", "40001")
+# The error of a closed connection has no SQLSTATE, so it is recognised by its class. psycopg raises
+# `InternalError` if the fatal error is not the only result of a command such as COMMIT or ROLLBACK.
+_POSTGRES_CLOSED = (
+    "DatabaseError",
+    "InterfaceError",
+    "InternalClientError",
+    "InternalError",
+    "OperationalError",
+)
 # MySQL error codes with which the fence may end a writer: closed, changed since last read,
 # interrupted, killed, server gone, and lost during a query.
 _MYSQL_ENDED = (0, 1020, 1317, 1927, 2006, 2013)
@@ -125,9 +134,7 @@ def _is_ended(error: BaseException) -> bool:
         return False
     if sqlstate := _sqlstate(error):
         return sqlstate in _POSTGRES_ENDED or sqlstate.startswith("08")
-    # The error of a closed connection has no SQLSTATE, so recognise it by its class.
-    closed = ("DatabaseError", "InterfaceError", "InternalClientError", "OperationalError")
-    return isinstance(error, ConnectionError) or kind in closed
+    return isinstance(error, ConnectionError) or kind in _POSTGRES_CLOSED
 
 
 def _sqlstate(error: BaseException) -> str | None:
