@@ -110,6 +110,17 @@ impl Client {
         (!each.is_empty()).then(|| each.join("; "))
     }
 
+    /// Describes why the nodes refuse this client's certificate, if they do: it is revoked or has
+    /// expired. The client keeps trying, and recovers when it is given a valid one.
+    #[must_use]
+    pub fn certificate_refusal(&self) -> Option<String> {
+        let refusal = |session: &Arc<Session>| session.shared.dial_history.refusal();
+        match &self.routes {
+            Some(routes) => routes.sessions.iter().find_map(refusal),
+            None => refusal(&self.session),
+        }
+    }
+
     /// Uses another certificate and other addresses from the next connection on, as from a
     /// configuration that was [read](ClientConfig::load) again. Sessions and locks stay.
     ///

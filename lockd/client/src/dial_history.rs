@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crate::dial_error::{DialError, by_reason};
-use crate::error::{AcquireError, ConnectError, QueryError};
+use crate::error::{AcquireError, ConnectError, LostReason, QueryError};
 
 /// Maximum number of node addresses whose failures are recorded; more than a client ever tries.
 const ADDRESSES_MAX: usize = 64;
@@ -85,6 +85,17 @@ impl DialHistory {
         }
     }
 
+    /// Turns `LeaseRanOut` into `CertificateRefused`, if the nodes refuse this client's
+    /// certificate.
+    pub(crate) fn explain_loss(&self, reason: LostReason) -> LostReason {
+        match reason {
+            LostReason::LeaseRanOut => self
+                .refusal()
+                .map_or(reason, LostReason::CertificateRefused),
+            reason => reason,
+        }
+    }
+
     /// Returns the error for a query that got no answer within this time.
     pub(crate) fn unanswered(&self, within: Duration) -> QueryError {
         let unavailable = QueryError::Unavailable { within };
@@ -92,7 +103,8 @@ impl DialHistory {
             .map_or(unavailable, QueryError::CertificateRefused)
     }
 
-    fn refusal(&self) -> Option<String> {
+    /// Describes the last refusal of this client's certificate, unless a node has accepted it since.
+    pub(crate) fn refusal(&self) -> Option<String> {
         let refusal = self.seen().refusal.clone()?;
         Some(ConnectError::from(refusal).to_string())
     }
@@ -180,7 +192,15 @@ mod tests {
         assert!(acquire().to_string().contains("revoked"));
         assert!(seen.unanswered(WITHIN).to_string().contains("revoked"));
         assert!(seen.no_leader(WITHIN).to_string().contains("revoked"));
+        let loss = |reason| seen.explain_loss(reason);
+        assert!(
+            loss(LostReason::LeaseRanOut)
+                .to_string()
+                .contains("revoked")
+        );
+        assert_eq!(loss(LostReason::Closed), LostReason::Closed);
         seen.welcomed("b:1");
+        assert_eq!(loss(LostReason::LeaseRanOut), LostReason::LeaseRanOut);
         assert!(matches!(acquire(), AcquireError::Unavailable { .. }));
     }
 

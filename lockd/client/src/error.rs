@@ -35,6 +35,9 @@ pub enum LostReason {
     },
     /// This client closed its session.
     Closed,
+    /// The session could not be renewed, because the nodes refuse this client's certificate: it is
+    /// revoked or has expired.
+    CertificateRefused(String),
 }
 
 impl std::fmt::Display for LostReason {
@@ -50,6 +53,7 @@ impl std::fmt::Display for LostReason {
             }
             LostReason::SessionEnded(_) => f.write_str("the cell does not know the session"),
             LostReason::Broken { reason } => write!(f, "broken by an operator: {reason}"),
+            LostReason::CertificateRefused(refusal) => f.write_str(refusal),
         }
     }
 }

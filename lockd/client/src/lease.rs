@@ -15,6 +15,7 @@ use tokio::sync::Notify;
 
 use crate::clock::{Clock, LOOK_EVERY, by_a_slow_clock};
 use crate::core::Time;
+use crate::dial_history::DialHistory;
 use crate::error::LostReason;
 
 /// Whether a lock is held.
@@ -47,6 +48,7 @@ pub(crate) struct Lease {
     last_deadline: AtomicU64,
     reason: OnceLock<LostReason>,
     connected: Arc<AtomicBool>,
+    dial_history: DialHistory,
     pub(crate) clock: Clock,
 }
 
@@ -56,6 +58,7 @@ impl Lease {
         lease: Duration,
         deadline: Time,
         connected: Arc<AtomicBool>,
+        dial_history: DialHistory,
         clock: Clock,
     ) -> Lease {
         Lease {
@@ -65,6 +68,7 @@ impl Lease {
             last_deadline: AtomicU64::new(deadline.as_micros()),
             reason: OnceLock::new(),
             connected,
+            dial_history,
             clock,
         }
     }
@@ -109,7 +113,8 @@ impl Lease {
                 Err(moved) => moved,
             };
         }
-        let reason = self.reason.get_or_init(|| LostReason::LeaseRanOut).clone();
+        let ran_out = || self.dial_history.explain_loss(LostReason::LeaseRanOut);
+        let reason = self.reason.get_or_init(ran_out).clone();
         GuardState::Lost { reason }
     }
 
@@ -233,6 +238,7 @@ mod tests {
             Duration::from_micros(1_000),
             Time::from_micros(deadline),
             Arc::new(AtomicBool::new(true)),
+            DialHistory::default(),
             Clock::Boot,
         )
     }

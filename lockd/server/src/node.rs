@@ -121,6 +121,12 @@ pub enum ServeError {
          addresses and the certificates in node.toml"
     )]
     OtherCell { peer: NodeId, reason: String },
+    /// The node's peers have its certificate on their revocation list.
+    #[error(
+        "node {peer} says that this node's certificate has been revoked: replace this node with a \
+         new one from `lockd member prepare`"
+    )]
+    Revoked { peer: NodeId },
     /// The node's UDP socket can no longer receive or send.
     #[error(
         "the node's network socket has failed, as the line before says; nothing was lost: start \

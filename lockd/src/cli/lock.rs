@@ -263,7 +263,7 @@ async fn hold(
     let outcome = supervise(&mut job, &guard, lease, args.on_lost, signals).await?;
     match outcome {
         Outcome::Ended { how, typed } => {
-            give_back(guard).await;
+            give_back(guard, client).await;
             Ok(match (how, typed) {
                 (HowEnded::Killed(by), Some(typed)) if by == typed.as_raw() => End::Signal(typed),
                 (how, _) => End::Code(how.code()),
@@ -271,7 +271,8 @@ async fn hold(
         }
         Outcome::Lost(why) => {
             let held = held(&guard);
-            give_back(guard).await;
+            let why = client.certificate_refusal().unwrap_or(why);
+            give_back(guard, client).await;
             Err(Failure::new(exit::LOST, format!("{held} was lost: {why}")))
         }
     }
@@ -294,15 +295,19 @@ fn held(guard: &LockGuard) -> String {
     in_words(guard.locks().iter().map(|lock| &lock.name), " and ")
 }
 
-async fn give_back(guard: LockGuard) {
+async fn give_back(guard: LockGuard, client: &Client) {
     let name = held(&guard);
     let unconfirmed = match tokio::time::timeout(FAREWELL, guard.release()).await {
         Ok(Ok(_) | Err(ReleaseError::SessionLost(_))) => false,
         Ok(Err(_)) | Err(_) => true,
     };
     if unconfirmed {
+        let why = match client.certificate_refusal() {
+            Some(_) => "the cell refuses this client's certificate",
+            None => "the cell cannot be reached",
+        };
         logging::say(format_args!(
-            "{name}: the cell cannot be reached, the lock is free when its TTL ends"
+            "{name}: {why}, the lock is free when its TTL ends"
         ));
     }
 }

@@ -61,9 +61,10 @@ pub fn exit_code(error: &ServeError) -> u8 {
         }
         ServeError::Disk(_) => exit::DISK_FAILED,
         ServeError::Verdict(verdict) if verdict.disk_failed => exit::DISK_FAILED,
-        ServeError::Verdict(_) | ServeError::OtherDisk { .. } | ServeError::OtherCell { .. } => {
-            exit::NOT_ITSELF
-        }
+        ServeError::Verdict(_)
+        | ServeError::OtherDisk { .. }
+        | ServeError::OtherCell { .. }
+        | ServeError::Revoked { .. } => exit::NOT_ITSELF,
         ServeError::Store(
             StoreError::Missing { .. }
             | StoreError::Copied { .. }

@@ -134,7 +134,7 @@ fn all_warnings(nodes: &[Node], config: &ClientConfig) -> Vec<String> {
 pub(super) async fn ask_leader(access: &NodeAccess, patience: Duration) -> Result<Status, Failure> {
     let mut asked: Vec<String> = Vec::new();
     let mut next = access.config.nodes.clone();
-    let (mut best, mut failure): (Option<Status>, _) = (None, None);
+    let (mut best, mut failures): (Option<Status>, _) = (None, Vec::new());
     // `follower` is the address of a node that can relay the query if the leader's own address is
     // unreachable from this machine.
     let (mut follower, mut is_first_round) = (None, true);
@@ -156,7 +156,7 @@ pub(super) async fn ask_leader(access: &NodeAccess, patience: Duration) -> Resul
                         best = Some(status);
                     }
                 }
-                Err(error) => failure = Some(Failure::from(error)),
+                Err(error) => failures.push(Failure::from(error)),
             }
         }
         is_first_round = false;
@@ -167,7 +167,7 @@ pub(super) async fn ask_leader(access: &NodeAccess, patience: Duration) -> Resul
     let known = best.filter(|best| !best.members.is_empty());
     known.ok_or_else(|| {
         let nobody = "no node knows the members of the cell";
-        failure.unwrap_or_else(|| Failure::new(exit::UNREACHABLE, nobody))
+        most_telling(failures).unwrap_or_else(|| Failure::new(exit::UNREACHABLE, nobody))
     })
 }
 
@@ -196,10 +196,14 @@ fn verdict(nodes: Vec<Node>) -> Result<ExitCode, Failure> {
         let message = "no node leads: most nodes must be up and connected to each other";
         return Err(Failure::new(exit::UNREACHABLE, message));
     }
-    let mut failures = nodes.into_iter().filter_map(|node| node.status.err());
-    Err(failures
-        .next()
-        .unwrap_or_else(|| Failure::usage("the configuration names no nodes")))
+    let failure = most_telling(nodes.into_iter().filter_map(|node| node.status.err()));
+    Err(failure.unwrap_or_else(|| Failure::usage("the configuration names no nodes")))
+}
+
+/// Prefers one node's refusal, as of a revoked certificate, to the silence of the others.
+fn most_telling(failures: impl IntoIterator<Item = Failure>) -> Option<Failure> {
+    let failures = failures.into_iter();
+    failures.min_by_key(|failure| failure.code == exit::UNREACHABLE)
 }
 
 fn to_text(nodes: &[Node], silences: &Silences, wide: bool) -> String {

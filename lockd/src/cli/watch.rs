@@ -1,15 +1,21 @@
 //! `lockd watch`: prints the holders, and then each change, a line each.
 
+use std::convert::Infallible;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use lockd_client::protocol::client::{Holder, Metadata};
 use lockd_client::{Client, Snapshot, Update, Watch};
+use lockd_runtime::logging;
 use serde_json::{Value, json};
 
 use super::config::ConfigArgs;
 use super::exit::{self, Failure};
 use super::output;
 use super::run_async;
+
+/// The interval at which a watch checks whether the nodes refuse the client's certificate.
+const REFUSAL_CHECK: Duration = Duration::from_secs(1);
 
 /// Shows who holds a lock, and then each change of it, until it is interrupted
 #[derive(Debug, clap::Args)]
@@ -42,20 +48,41 @@ impl Args {
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     run_async(async {
         let client = args.config.observer().await?;
-        let mut watch = args.begin(&client);
-        let mut left = args.count.unwrap_or(u64::MAX);
-        loop {
-            let update = watch.next().await?;
-            output::print(&match args.json {
-                true => format!("{}\n", to_json(&update)),
-                false => to_text(&update),
-            })?;
-            left -= u64::from(matches!(update, Update::Event(_)));
-            if left == 0 {
-                return Ok(ExitCode::SUCCESS);
-            }
+        tokio::select! {
+            result = print_updates(args, args.begin(&client)) => result,
+            never = report_refusals(&client) => match never {},
+            never = args.config.keep_reading(&client) => match never {},
         }
     })
+}
+
+async fn print_updates(args: &Args, mut watch: Watch) -> Result<ExitCode, Failure> {
+    let mut left = args.count.unwrap_or(u64::MAX);
+    loop {
+        let update = watch.next().await?;
+        output::print(&match args.json {
+            true => format!("{}\n", to_json(&update)),
+            false => to_text(&update),
+        })?;
+        left -= u64::from(matches!(update, Update::Event(_)));
+        if left == 0 {
+            return Ok(ExitCode::SUCCESS);
+        }
+    }
+}
+
+/// Reports when the nodes begin to refuse the certificate, because the watch would otherwise look
+/// like that of a lock that does not change.
+async fn report_refusals(client: &Client) -> Infallible {
+    let mut was_refused = false;
+    loop {
+        tokio::time::sleep(REFUSAL_CHECK).await;
+        let refusal = client.certificate_refusal();
+        if let Some(refusal) = refusal.as_ref().filter(|_| !was_refused) {
+            logging::say(format_args!("the watch is interrupted: {refusal}"));
+        }
+        was_refused = refusal.is_some();
+    }
 }
 
 fn to_text(update: &Update) -> String {

@@ -33,6 +33,7 @@ mod nodes;
 mod own_authority;
 mod owners;
 mod restore_inputs;
+mod revocation;
 mod session_contract;
 mod several_cells;
 mod snapshots;

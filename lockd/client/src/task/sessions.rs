@@ -375,8 +375,8 @@ impl Sessions {
                 Output::Opened { session, deadline } => {
                     let connected = Arc::clone(&self.connected);
                     let lease = slot.lease_length();
-                    let clock = self.clock.clone();
-                    let lease = Lease::new(session, lease, deadline, connected, clock);
+                    let (history, clock) = (self.dial_history.clone(), self.clock.clone());
+                    let lease = Lease::new(session, lease, deadline, connected, history, clock);
                     slot.opened(Arc::new(lease));
                 }
                 Output::Deadline(deadline) => {
@@ -387,7 +387,7 @@ impl Sessions {
                     }
                 }
                 Output::Ended(ended) => {
-                    slot.ended(&ended, || self.dial_history.no_leader(self.open_timeout));
+                    slot.ended(&ended, &self.dial_history, self.open_timeout);
                     if let Some(session) = slot.session.take() {
                         self.by_session.remove(&session);
                     }

@@ -12,6 +12,7 @@ use lockd_protocol::ticket::TicketText;
 use lockd_protocol::{EventNumber, Mode, Nonce, Sequence, SessionId};
 
 use crate::core::{Ended, SessionCore, SessionOptions, Time};
+use crate::dial_history::DialHistory;
 use crate::error::{
     AcquireError, BreakError, ConnectError, DowngradeProblem, LostReason, MetadataError,
     ReleaseError, ReleaseOutcome,
@@ -99,8 +100,8 @@ impl Slot {
 
     /// Records the end of the session, and notifies its lock guards and the callers that wait for
     /// it to open.
-    pub(crate) fn ended(&mut self, ended: &Ended, no_leader: impl Fn() -> ConnectError) {
-        let reason = lost_reason(ended);
+    pub(crate) fn ended(&mut self, ended: &Ended, history: &DialHistory, open_timeout: Duration) {
+        let reason = history.explain_loss(lost_reason(ended));
         if let Some(lease) = self.lease.take() {
             lease.lose(reason.clone());
         }
@@ -110,7 +111,7 @@ impl Slot {
         for opener in self.openers.drain(..) {
             let error = match ended {
                 Ended::NotOpened(refusal) => ConnectError::Refused(refusal.clone()),
-                _ => no_leader(),
+                _ => history.no_leader(open_timeout),
             };
             // Ignore a failed send: the caller may have stopped waiting for the session.
             let _ = opener.send(Err(error));

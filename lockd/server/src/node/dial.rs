@@ -7,6 +7,7 @@ use lockd_protocol::{HostPort, NodeId};
 use lockd_runtime::reach::{self, NO_ANSWER, STAGGER};
 use quinn::{Connection, ConnectionError, Endpoint};
 
+use super::revoked::REVOKED;
 use super::subject::Subject;
 use super::transport;
 use crate::limits::HANDSHAKE_TIMEOUT;
@@ -111,6 +112,9 @@ impl From<ConnectionError> for Ended {
                 String::from_utf8_lossy(&close.reason).into_owned()
             }
             ConnectionError::TimedOut => NO_ANSWER.to_owned(),
+            ConnectionError::ConnectionClosed(_) if alert(&error) == Some(CERTIFICATE_REVOKED) => {
+                REVOKED.to_owned()
+            }
             error => expired(error).unwrap_or_else(|| error.to_string()),
         };
         Ended {
@@ -127,6 +131,10 @@ fn classify(error: &ConnectionError) -> Refused {
             code if code == u64::from(CLOSE_OTHER_DISK) => Refused::OtherDisk,
             _ => Refused::No,
         },
+        // This node refuses a revoked peer, which is no reason to doubt its own cell.
+        ConnectionError::TransportError(_) if alert(error) == Some(CERTIFICATE_REVOKED) => {
+            Refused::No
+        }
         // A TLS failure suggests a node of another cell, except for an expired certificate, which
         // may still be of this cell.
         error if is_of_tls(error) && expired(error).is_none() => Refused::OtherCell,
@@ -169,7 +177,8 @@ fn expired_at(details: &str) -> Option<String> {
     readable.then(|| humantime::format_rfc3339_seconds(at).to_string())
 }
 
-/// The number of the TLS alert `certificate_expired` (RFC 8446, 6).
+/// The numbers of the TLS alerts `certificate_revoked` and `certificate_expired` (RFC 8446, 6).
+const CERTIFICATE_REVOKED: u64 = 44;
 const CERTIFICATE_EXPIRED: u64 = 45;
 
 /// The TLS alert with which a connection failed.

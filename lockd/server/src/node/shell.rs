@@ -226,7 +226,10 @@ impl Shell {
 
     /// Stops this node because every peer belongs to another cell.
     pub(super) fn refused_as_foreign(&self, peer: NodeId, reason: String) {
-        self.refuse(ServeError::OtherCell { peer, reason });
+        self.refuse(match reason.ends_with(super::revoked::REVOKED) {
+            true => ServeError::Revoked { peer },
+            false => ServeError::OtherCell { peer, reason },
+        });
     }
 
     /// Stops this node because its socket has failed.

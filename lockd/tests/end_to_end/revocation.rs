@@ -1,0 +1,68 @@
+//! Programs that are running when their certificate is revoked are told so.
+
+use crate::cli_support::{Process, Said, lockd, wait_until, with_config};
+use crate::nodes::Nodes;
+
+const NOT_ITSELF: i32 = 117;
+const LOST: i32 = 121;
+const REFUSED: i32 = 123;
+
+fn revoke(nodes: &Nodes, words: &[&str]) {
+    let mut command = lockd(&["client", "revoke"]);
+    command.arg(nodes.root()).args(words);
+    let said = Said::of(Process::start(command).wait());
+    assert_eq!(said.code, 0, "{}", said.err);
+}
+
+#[test]
+fn a_holder_and_a_watcher_are_told_of_their_revocation() {
+    let nodes = Nodes::started_with(1);
+    let start = |words: &[&str]| Process::start(with_config(&nodes.layout.clients[0], words));
+    let mut holder = start(&["lock", "a", "--", "sh", "-c", "echo held; exec sleep 600"]);
+    assert_eq!(holder.line(), "held");
+    let mut watcher = start(&["watch", "a"]);
+    assert!(watcher.line().contains("these hold it now"));
+    revoke(&nodes, &["client"]);
+    assert!(watcher.error_line().contains("has been revoked"));
+    let said = Said::of(holder.wait());
+    assert_eq!(said.code, LOST, "{}", said.err);
+    assert!(said.err.contains("has been revoked"), "{}", said.err);
+    assert!(!said.err.contains("cannot be reached"), "{}", said.err);
+}
+
+#[tokio::test]
+async fn a_guard_names_the_revocation_as_the_reason_of_its_loss() {
+    let nodes = Nodes::started_with(1);
+    let client = lockd_client::Client::builder().config_file(&nodes.layout.clients[0]);
+    let client = client.unwrap().connect().await.unwrap();
+    let guard = client.lock("a").acquire().await.unwrap();
+    revoke(&nodes, &["client"]);
+    let reason = guard.lost().await;
+    assert!(reason.to_string().contains("has been revoked"), "{reason}");
+}
+
+#[test]
+fn status_reports_a_revocation_although_the_first_node_is_down() {
+    let mut nodes = Nodes::started();
+    nodes.kill(1);
+    revoke(&nodes, &["client"]);
+    wait_until("status ends with the revocation", || {
+        let status = with_config(&nodes.layout.clients[0], &["status"]);
+        let said = Said::of(Process::start(status).wait());
+        said.code == REFUSED && said.err.contains("has been revoked")
+    });
+}
+
+#[test]
+fn a_revoked_node_says_so_and_its_peer_keeps_running() {
+    let mut nodes = Nodes::started_with(1);
+    assert_eq!(nodes.prepare_and_add(), 2);
+    revoke(&nodes, &["node-1"]);
+    assert_eq!(nodes.wait_for_end(1), NOT_ITSELF);
+    let log = nodes.log(1);
+    assert!(
+        log.contains("this node's certificate has been revoked"),
+        "{log}"
+    );
+    assert_eq!(nodes.has_ended(2), None, "{}", nodes.log(2));
+}
