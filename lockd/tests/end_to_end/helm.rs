@@ -53,11 +53,15 @@ fn the_chart_lints_and_its_rendered_copy_is_current() {
     assert_eq!(rendered.matches("kind: Certificate\n").count(), 4);
     assert_eq!(rendered.matches("kind: ServiceMonitor\n").count(), 2);
     assert!(rendered.contains(" 4.node.lockd.internal]"), "{rendered}");
-    let misspelt = run(
-        dir,
-        "helm template $DEPLOY/helm/lockd --set nodes.storag=1Gi",
-    );
-    assert!(misspelt.err.contains("storag"), "{}", misspelt.err);
+    for (setting, typo) in [
+        ("nodes.storag=1Gi", "storag"),
+        ("nodes.resources.limts.cpu=1", "limts"),
+        ("certManager.issuerRef.nmae=own", "nmae"),
+    ] {
+        let template = format!("helm template $DEPLOY/helm/lockd --set {setting}");
+        let misspelt = run(dir, &template);
+        assert!(misspelt.err.contains(typo), "{}", misspelt.err);
+    }
     succeed(dir, "$DEPLOY/helm/render.sh .");
     succeed(
         dir,
