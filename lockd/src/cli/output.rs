@@ -25,6 +25,9 @@ pub(super) fn print_json(value: &Value) -> Result<(), Failure> {
 /// Terminal width to which tables are truncated, unless `--wide` is given.
 const TERMINAL: usize = 80;
 
+/// The spaces between two columns of a table.
+const GAP: usize = 2;
+
 /// A table with its columns aligned.
 pub(super) struct Table {
     rows: Vec<Vec<String>>,
@@ -41,31 +44,38 @@ impl Table {
         self.rows.push(cells.to_vec());
     }
 
-    /// Renders the table, and truncates its lines to the terminal width unless `wide`.
+    /// Renders the table, and truncates its lines to the terminal width unless `wide`. Only the last
+    /// column is truncated: the others have values that people copy, such as tokens.
     pub(super) fn render_for(&self, wide: bool) -> String {
         let text = self.render();
         if wide {
             return text;
         }
-        let cut = |line: &str| match line.chars().count() > TERMINAL {
-            true => line.chars().take(TERMINAL - 1).chain(['…', '\n']).collect(),
+        let last_column: usize = self.widths().iter().rev().skip(1).map(|it| it + GAP).sum();
+        let width = TERMINAL.max(last_column + 1);
+        let cut = |line: &str| match line.chars().count() > width {
+            true => line.chars().take(width - 1).chain(['…', '\n']).collect(),
             false => format!("{line}\n"),
         };
         text.lines().map(cut).collect()
     }
 
-    pub(super) fn render(&self) -> String {
+    fn widths(&self) -> Vec<usize> {
         let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
         let width = |column: usize| {
             let cells = self.rows.iter().filter_map(|row| row.get(column));
             cells.map(|cell| cell.chars().count()).max().unwrap_or(0)
         };
-        let widths: Vec<usize> = (0..columns).map(width).collect();
+        (0..columns).map(width).collect()
+    }
+
+    pub(super) fn render(&self) -> String {
+        let widths = self.widths();
         let mut text = String::new();
         for row in &self.rows {
             let mut line = String::new();
             for (cell, width) in row.iter().zip(&widths) {
-                let padding = width - cell.chars().count() + 2;
+                let padding = width - cell.chars().count() + GAP;
                 line.push_str(cell);
                 line.extend(std::iter::repeat_n(' ', padding));
             }
@@ -108,5 +118,12 @@ mod tests {
         assert_eq!(widths, [20, TERMINAL]);
         assert!(narrow.ends_with("é…\n"), "{narrow}");
         assert_eq!(table.render_for(true), table.render());
+    }
+
+    #[test]
+    fn only_the_last_column_is_truncated() {
+        let mut table = Table::new(["IDENTITY", "TOKEN", "DESCRIPTION"]);
+        table.row(["a".repeat(70), "4072540860001".to_owned(), "b".repeat(9)]);
+        assert!(table.render_for(false).ends_with("a  4072540860001  …\n"));
     }
 }
