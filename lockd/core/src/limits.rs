@@ -175,6 +175,10 @@ pub const SCRUB_BYTES_PER_SECOND: u64 = 4 << 20;
 /// A node heard within this time counts as reachable: several heartbeats.
 pub const REACHABLE_WITHIN: Duration = Duration::from_millis(500);
 
+/// How long a leader dials a joining node at an address other than the node's own, before it
+/// refuses that address as mistyped.
+pub const JOINING_DIAL_MAX: Duration = Duration::from_secs(5);
+
 /// The maximum number of non-voting nodes that a node remembers as having contacted it.
 pub const SEEN_NODES_MAX: usize = 64;
 

@@ -98,19 +98,36 @@ pub(super) fn newest(nodes: &[Node]) -> Option<&Status> {
     known.max_by_key(|status| (status.epoch, status.leading))
 }
 
-/// Returns a warning for each kind of credential that is not the same at all nodes.
+/// Returns a warning for each node that has left the cell but still answers, and for each kind of
+/// credential that is not the same at all other nodes.
 pub(super) fn differences(nodes: &[Node]) -> Vec<String> {
-    let keys = groups(nodes, |node| node.ticket_key().map(fingerprint)).map(|groups| {
+    let cell = newest(nodes);
+    let has_left = |node: &&Node| match (&node.status, cell) {
+        (Ok(own), Some(cell)) => {
+            own.node <= cell.newest && cell.members.iter().all(|(id, _)| *id != own.node)
+        }
+        _ => false,
+    };
+    let (leftovers, nodes): (Vec<&Node>, Vec<&Node>) = nodes.iter().partition(has_left);
+    let leftovers = leftovers.into_iter().map(|node| {
+        format!(
+            "{} at {} is no member any more: a removed node exits by itself; stop it if it is of \
+             the cell before a restore",
+            node.name(),
+            node.address
+        )
+    });
+    let keys = groups(&nodes, |node| node.ticket_key().map(fingerprint)).map(|groups| {
         format!("the nodes sign with different ticket keys ({groups}): copy `ticket.key` to all")
     });
-    let lists = groups(nodes, Node::revocations).map(|groups| {
+    let lists = groups(&nodes, Node::revocations).map(|groups| {
         format!("the nodes have different revocation lists ({groups}): copy `crl.pem` to all")
     });
-    keys.into_iter().chain(lists).collect()
+    leftovers.chain(keys).chain(lists).collect()
 }
 
 /// Names the nodes that have each value, if there are several values.
-fn groups(nodes: &[Node], value: impl Fn(&Node) -> Option<String>) -> Option<String> {
+fn groups(nodes: &[&Node], value: impl Fn(&Node) -> Option<String>) -> Option<String> {
     let mut groups = BTreeMap::<String, Vec<String>>::new();
     for node in nodes {
         if let Some(value) = value(node) {

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::cli_support::wait_until;
+use crate::cli_support::{Process, Said, lockd, wait_until};
 use crate::nodes::ledger::{Crowd, Holdings};
 use crate::nodes::{Load, Nodes};
 
@@ -224,9 +224,7 @@ fn quorums_are_chosen_and_checked() {
             .into_iter()
             .chain(flags)
             .collect();
-        crate::cli_support::Said::of(
-            crate::cli_support::Process::start(crate::cli_support::lockd(&arguments)).wait(),
-        )
+        Said::of(Process::start(lockd(&arguments)).wait())
     };
     assert!(init("apart", "2", "3").one_line(2).contains("quorums"));
     assert_eq!(init("good", "4", "2").code, 0);
@@ -245,4 +243,50 @@ fn quorums_are_chosen_and_checked() {
         "{}",
         listing.out
     );
+}
+
+#[test]
+fn a_mistyped_address_of_a_new_node_is_refused() {
+    let mut nodes = Nodes::started_with(1);
+    // The mistyped address is that of another cell's node, which must not end this cell either.
+    let other = Nodes::started_with(1);
+    let typo = other.members()[0]["address"].as_str().unwrap().to_owned();
+    let (new, address) = nodes.prepare();
+    let replace = ["member", "replace", "1", "--with", "2", "--address"];
+    wait_until("the new node has reached the leader", || {
+        nodes.members().iter().any(|node| node["node"] == new)
+    });
+    let refused = nodes.operate(&[&replace[..], &[&typo]].concat());
+    assert_eq!(refused.code, REFUSED, "{}", refused.err);
+    let reason = format!("node 2 says that it is at {address}");
+    assert!(refused.err.contains(&reason), "{}", refused.err);
+    assert_eq!(nodes.voters(), [1]);
+
+    // Another name for the right address is accepted.
+    let alias = address.replace("127.0.0.1", "localhost");
+    nodes.succeed(&[&replace[..], &[&alias]].concat());
+    assert_eq!(nodes.wait_for_end(1), REMOVED);
+}
+
+#[test]
+fn status_warns_of_a_leftover_node_of_a_restored_cell() {
+    let mut nodes = Nodes::new();
+    for line in [
+        "backup --config cell/node-1/node.toml --to backup --cell cell",
+        "restore backup new --without-locks",
+    ] {
+        let mut command = lockd(&line.split(' ').collect::<Vec<_>>());
+        command.current_dir(nodes.dir.path());
+        let said = Said::of(Process::start(command).wait());
+        assert_eq!(said.code, 0, "{}", said.err);
+    }
+    nodes.start(1);
+    for node in [102, 103] {
+        nodes.start_at(&nodes.dir.path().join(format!("new/node-{node}")), node);
+    }
+    wait_until("status warns of the old node alone", || {
+        let text = nodes.operate(&["status"]).out;
+        let warnings = text.lines().filter(|line| line.contains("is no member"));
+        warnings.map(|line| &line[..9]).eq(["node 1 at"])
+    });
 }

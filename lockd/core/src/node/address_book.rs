@@ -4,12 +4,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use lockd_protocol::client::ReconfigureRefusal;
 use lockd_protocol::{HostPort, NodeId};
+use paxos::Time;
 
 use super::members::Members;
+use crate::limits::JOINING_DIAL_MAX;
 
-/// The address book: node addresses from sources other than the log. Covers at most the members and
-/// the configured nodes.
+/// The address book: node addresses from sources other than the log. Covers at most the members,
+/// the configured nodes and the nodes that want to join.
 #[derive(Clone, Debug, Default)]
 pub struct AddressBook {
     configured: BTreeMap<NodeId, HostPort>,
@@ -17,11 +20,22 @@ pub struct AddressBook {
     reached: BTreeMap<NodeId, HostPort>,
     /// The address that each node announced as its own.
     announced: BTreeMap<NodeId, HostPort>,
-    /// A node that an operator wants to add and that has not contacted the leader yet. It may know
-    /// an outdated address of the leader, so the leader dials it.
-    expected: Option<(NodeId, HostPort)>,
+    /// The address that each node which is not a member announced as its own.
+    joining: BTreeMap<NodeId, HostPort>,
+    expected: Option<Expected>,
     /// Whether the node that is expected to join has changed since the last iteration of the loop.
     expects_another: bool,
+}
+
+/// A node that an operator wants to add, and that the leader dials. The node may know only an
+/// outdated address of the leader, or the operator may have mistyped the node's.
+#[derive(Clone, Debug)]
+struct Expected {
+    node: NodeId,
+    address: HostPort,
+    since: Time,
+    /// Whether the node has answered at that address.
+    is_reached: bool,
 }
 
 impl AddressBook {
@@ -44,8 +58,8 @@ impl AddressBook {
             .get(&node)
             .and_then(|member| member.address.parse().ok());
         addresses.extend(member.filter(|member| !addresses.contains(member)));
-        let expected = self.expected.iter().filter(|(id, _)| *id == node);
-        addresses.extend(expected.map(|(_, address)| address.clone()));
+        let expected = self.expected.iter().filter(|it| it.node == node);
+        addresses.extend(expected.map(|it| it.address.clone()));
         addresses
     }
 
@@ -56,8 +70,14 @@ impl AddressBook {
         known.map_or_else(|| remembered.to_owned(), ToString::to_string)
     }
 
+    fn expected_at(&self, node: NodeId, address: &HostPort) -> Option<&Expected> {
+        let expected = self.expected.as_ref();
+        expected.filter(|it| it.node == node && it.address == *address)
+    }
+
     fn forget_all_but(&mut self, members: &Members) {
         self.expected = None;
+        self.joining.retain(|node, _| !members.contains_key(node));
         for known in [&mut self.reached, &mut self.announced] {
             known.retain(|node, _| members.contains_key(node));
         }
@@ -79,16 +99,54 @@ impl super::Core {
         if !peers.remove(&own) {
             peers.extend(self.address_book.configured.keys().filter(|id| **id != own));
         }
-        peers.extend(self.address_book.expected.iter().map(|(id, _)| *id));
+        peers.extend(self.address_book.expected.iter().map(|it| it.node));
         peers
     }
 
     /// Records the address of a node that is about to join.
-    pub(super) fn expect(&mut self, node: NodeId, address: HostPort) {
-        let expected = Some((node, address));
-        if self.address_book.expected != expected {
-            self.address_book.expected = expected;
+    pub(super) fn expect(&mut self, now: Time, node: NodeId, address: HostPort) {
+        if self.address_book.expected_at(node, &address).is_none() {
+            self.address_book.expected = Some(Expected {
+                node,
+                address,
+                since: now,
+                is_reached: false,
+            });
             self.address_book.expects_another = true;
+        }
+    }
+
+    /// Whether this node dials `node` only because an operator wants to add it.
+    #[must_use]
+    pub fn is_expected(&self, node: NodeId) -> bool {
+        let expected = self.address_book.expected.as_ref();
+        expected.is_some_and(|expected| expected.node == node)
+    }
+
+    /// Checks the address that an operator gave for a joining node. If the node has announced
+    /// another one, it must also answer at the operator's, which may be a host name for it.
+    pub(super) fn check_joining_address(
+        &self,
+        now: Time,
+        node: NodeId,
+        address: &HostPort,
+    ) -> Result<(), ReconfigureRefusal> {
+        let book = &self.address_book;
+        let own = book.joining.get(&node);
+        let is_configured = book.configured.get(&node) == Some(address);
+        let Some(own) = own.filter(|own| *own != address && !is_configured) else {
+            return Ok(());
+        };
+        let patience = JOINING_DIAL_MAX.as_micros() as u64;
+        match book.expected_at(node, address) {
+            Some(expected) if expected.is_reached => Ok(()),
+            Some(expected) if now.micros_since(expected.since) >= patience => {
+                Err(ReconfigureRefusal::Invalid(format!(
+                    "node {node} says that it is at {own}, and the leader does not reach it at \
+                     {address}: correct --address, or insist with --force"
+                )))
+            }
+            _ => Err(ReconfigureRefusal::NotSeen { node }),
         }
     }
 
@@ -105,6 +163,9 @@ impl super::Core {
 
     /// Records that a node was reached at this address.
     pub fn reached(&mut self, node: NodeId, address: HostPort) {
+        if let Some(expected) = &mut self.address_book.expected {
+            expected.is_reached |= expected.node == node && expected.address == address;
+        }
         self.learn(node, |known| known.reached.insert(node, address));
     }
 
@@ -115,6 +176,9 @@ impl super::Core {
 
     /// Records the address that a node announced.
     pub fn announced(&mut self, node: NodeId, address: HostPort) {
+        if self.seen.contains_key(&node) {
+            self.address_book.joining.insert(node, address.clone());
+        }
         self.learn(node, |known| known.announced.insert(node, address));
     }
 
@@ -189,7 +253,12 @@ mod tests {
     #[test]
     fn joining_node_is_dialled_until_the_members_change() {
         let mut known = AddressBook {
-            expected: Some((NodeId(5), address("new:1"))),
+            expected: Some(Expected {
+                node: NodeId(5),
+                address: address("new:1"),
+                since: Time(0),
+                is_reached: false,
+            }),
             ..AddressBook::default()
         };
         let to_dial = |known: &AddressBook| known.to_dial(NodeId(5), &members("log:1"));

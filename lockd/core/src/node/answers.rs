@@ -266,7 +266,9 @@ impl Core {
             durable: peer.persisted.0,
             silent: Some(Millis(peer.silent_micros / 1000)),
         });
-        let learners = replica.learners.iter().map(|(node, durable)| NodeStanding {
+        let learners = replica.learners.iter();
+        let learners = learners.filter(|(node, _)| !replica.membership.has_removed(*node));
+        let learners = learners.map(|(node, durable)| NodeStanding {
             node: NodeId(node.0),
             votes: false,
             durable: durable.0,

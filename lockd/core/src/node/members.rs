@@ -130,13 +130,14 @@ impl Core {
         if self.is_there_already(&wanted.change) {
             return Ok(());
         }
-        let next = self.next_members(&wanted.change);
-        if let Err(ReconfigureRefusal::NotSeen { node }) = next
-            && let MemberChange::Add { address, .. } | MemberChange::Replace { address, .. } =
-                &wanted.change
-            && let Ok(address) = address.parse()
-        {
-            self.expect(node, address);
+        let mut next = self.next_members(&wanted.change);
+        if let Some((node, address)) = joining(&wanted.change) {
+            if next.is_ok() && !wanted.force {
+                next = self.check_joining_address(now, node, &address).and(next);
+            }
+            if matches!(next, Err(ReconfigureRefusal::NotSeen { .. })) {
+                self.expect(now, node, address);
+            }
         }
         let next = next?;
         let quorums = wanted
@@ -234,6 +235,18 @@ impl Core {
             reachable: reachable as u32,
             needed: needed as u32,
         })
+    }
+}
+
+/// Returns the node that a change adds to the cell, with the address that the operator gave.
+fn joining(change: &MemberChange) -> Option<(NodeId, HostPort)> {
+    match change {
+        MemberChange::Replace { old, new, .. } if old == new => None,
+        MemberChange::Add { node, address }
+        | MemberChange::Replace {
+            new: node, address, ..
+        } => Some((*node, address.parse().ok()?)),
+        _ => None,
     }
 }
 

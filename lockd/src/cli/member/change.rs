@@ -80,7 +80,8 @@ struct CommonArgs {
     /// How many nodes must accept a log entry to decide it, with --prepare-quorum
     #[arg(long, value_name = "N", requires = "prepare_quorum")]
     accept_quorum: Option<u8>,
-    /// Change the membership even if too few of the remaining members are reachable for a quorum
+    /// Change the membership even if too few of the remaining members are reachable for a quorum,
+    /// or the new node is not reachable at --address
     #[arg(long)]
     force: bool,
     #[command(flatten)]

@@ -68,6 +68,8 @@ async fn keep_dialling(
         if all {
             strangers.clear();
         }
+        // A wrong address for a joining node must not end the only member of a cell.
+        let is_misplaced = shell.links().all_are_foreign() && !shell.core().is_expected(peer);
         let reason = ended.reason.as_str();
         let news = !complaints.contains(reason);
         match ended.refused {
@@ -78,7 +80,7 @@ async fn keep_dialling(
                 reason,
                 "a peer refuses this node's disk; after a restore, stop all nodes of the lost cell"
             ),
-            Refused::OtherCell if shell.links().all_are_foreign() => {
+            Refused::OtherCell if is_misplaced => {
                 return shell.refused_as_foreign(peer, ended.reason);
             }
             Refused::OtherCell if news => tracing::warn!(
