@@ -41,6 +41,13 @@ fn cells_that_start_with_one_or_two_nodes_serve() {
     }
 }
 
+#[test]
+fn clients_are_served_if_the_only_node_is_replaced_after_the_faults() {
+    if let Err(failure) = run(Options::seed(26_129_832)) {
+        panic!("\n{failure}");
+    }
+}
+
 /// Each bug, a starting seed that finds it quickly, and the numbers of the invariants that catch
 /// it. Some bugs show in fewer than one seed in a thousand, so a change of the nodes' behaviour may
 /// need a new seed here. `loadtest sim --planted all` searches from 0 on.

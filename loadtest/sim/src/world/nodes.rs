@@ -340,7 +340,14 @@ impl World {
         if epoch > self.epoch {
             self.epoch = epoch;
             let members = core.members().keys();
-            self.members = members.map(|id| id.0 as usize - 1).collect();
+            let members = members.map(|id| id.0 as usize - 1).collect();
+            let before = std::mem::replace(&mut self.members, members);
+            let none_stays = before.iter().all(|node| !self.members.contains(node));
+            if none_stays && self.healed_at.is_some() {
+                // A client that is not connected now has no node left to ask, so the operator
+                // updates the clients' configurations, as at the end of the faults.
+                (0..self.clients.len()).for_each(|client| self.learn_members(client));
+            }
             self.coverage.hit("membership changed");
             let members = &self.members;
             self.story
