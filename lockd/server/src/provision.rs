@@ -11,4 +11,5 @@ pub mod renewal;
 pub mod restore;
 pub mod revocations;
 pub mod storage;
+pub mod succession;
 pub mod ticket_keys;

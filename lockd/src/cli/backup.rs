@@ -5,6 +5,7 @@ use std::process::ExitCode;
 
 use lockd_server::node::config::NodeConfig;
 use lockd_server::provision::backup::{Backup, BackupError};
+use lockd_server::provision::succession;
 
 use super::exit::Failure;
 use super::{audit, output};
@@ -27,6 +28,9 @@ pub(super) struct Args {
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let config = NodeConfig::load(&args.config).map_err(Failure::usage)?;
     let backup = Backup::take(&config, args.cell.as_deref(), &args.to).map_err(failure)?;
+    if let Some(dir) = &args.cell {
+        super::client::warn(succession::check(dir, backup.cell).map_err(Failure::other)?);
+    }
     audit::note(args.cell.as_deref().unwrap_or(&args.to));
     let state = &backup.state;
     let mut text = format!(

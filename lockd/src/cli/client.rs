@@ -7,11 +7,12 @@ use std::time::SystemTime;
 use lockd_protocol::CellId;
 use lockd_protocol::rights::{LockRights, Rights};
 use lockd_protocol::roles::Role;
-use lockd_server::provision::cell_directory;
+use lockd_runtime::logging::say;
 use lockd_server::provision::identities::{self};
 use lockd_server::provision::init::InitError;
 use lockd_server::provision::register::{Entry, Register};
 use lockd_server::provision::revocations::Revocations;
+use lockd_server::provision::{cell_directory, succession};
 use lockd_server::revoked_names;
 use serde_json::{Value, json};
 
@@ -221,8 +222,17 @@ fn revoke(args: &RevokeArgs) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Returns the id of the cell in `dir`, unless a restore has replaced that directory.
 pub(super) fn cell(dir: &Path) -> Result<CellId, Failure> {
-    cell_directory::cell_id(dir).map_err(failure)
+    let cell = cell_directory::cell_id(dir).map_err(failure)?;
+    warn(succession::check(dir, cell).map_err(failure)?);
+    Ok(cell)
+}
+
+pub(super) fn warn(warning: Option<String>) {
+    if let Some(warning) = warning {
+        say(format_args!("warning: {warning}"));
+    }
 }
 
 pub(super) fn failure(error: InitError) -> Failure {

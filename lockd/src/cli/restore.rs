@@ -31,8 +31,8 @@ pub(super) struct Args {
     /// Address of each node, in order of their numbers; those of the lost cell if not given
     #[arg(long, value_name = "HOST:PORT")]
     address: Vec<HostPort>,
-    /// The directory that `lockd init` made, if it is at hand. Its revocations are united with
-    /// those of the backup, and the newer ticket key is taken
+    /// The directory that `lockd init` or the last restore made, if it is at hand. Its revocations
+    /// are united with those of the backup, and the newer ticket key is taken
     #[arg(long, value_name = "DIR")]
     cell: Option<PathBuf>,
     /// The current ticket key, if the command cannot tell which of two is newer
@@ -110,7 +110,26 @@ async fn look_for_survivors(client: ClientConfig, own_authority: bool) -> Result
 
 fn report(args: &Args, restored: &Restored) -> String {
     let mut text = describe(&restored.layout, restored.pause);
+    for member in &restored.members {
+        let (id, address) = (member.id, &member.address);
+        text.push_str(&format!("address:       node {id} at {address}\n"));
+    }
     text.push_str(&format!("{}\n", restored.loss));
+    if let Some(missing) = &restored.missing {
+        text.push_str(&format!(
+            "an earlier restore of this backup made {}, which is no longer there: unless you gave \
+             it with --cell, repeat each `lockd client revoke` and `lockd key rotate` made in it\n",
+            missing.display()
+        ));
+    }
+    for dir in &restored.unmarked {
+        text.push_str(&format!(
+            "{} could not be marked as replaced, so commands will not refuse it: use only {} from \
+             now on\n",
+            dir.display(),
+            args.dir.display()
+        ));
+    }
     if args.cell.is_none() {
         text.push_str(
             "the ticket key and the revoked certificates are those of the backup: repeat each \

@@ -246,3 +246,118 @@ fn a_cell_of_an_own_authority_is_restored() {
         is_granted(&nodes.layout.operator)
     });
 }
+
+/// Backs up a cell with the client `laptop`, and restores it into `first`.
+fn restored_once() -> Nodes {
+    let nodes = one_node(&["laptop", "other"]);
+    succeed(&nodes, &format!("{BACK_UP} --cell cell"));
+    succeed(&nodes, "restore backup first --cell cell --without-locks");
+    nodes
+}
+
+#[test]
+fn a_second_restore_keeps_the_changes_since_the_first() {
+    let mut nodes = restored_once();
+    succeed(&nodes, "client revoke first laptop");
+    succeed(&nodes, "key rotate first");
+    succeed(&nodes, "key rotate first --sign");
+    let is_refused = |flags: &str, current: &str| {
+        let said = run(&nodes, &format!("restore backup x --without-locks{flags}"));
+        let error = said.one_line(OTHER);
+        assert!(error.contains(&format!("/{current}`")), "{error}");
+        assert!(!at(&nodes, "x").exists());
+    };
+    is_refused(" --cell cell", "first");
+    is_refused("", "first");
+
+    succeed(&nodes, "restore backup second --cell first --without-locks");
+    for flags in [" --cell cell", ""] {
+        is_refused(flags, "second");
+    }
+    let key = read(&nodes, "second/node-201/ticket.key");
+    assert_eq!(key, read(&nodes, "first/ticket.key"));
+    nodes.start_at(&at(&nodes, "second/node-201"), 201);
+    let clients = &nodes.layout.clients;
+    wait_until("the other client is served", || is_granted(&clients[1]));
+    assert!(!is_granted(&clients[0]));
+}
+
+#[test]
+fn every_command_refuses_every_replaced_directory() {
+    let nodes = restored_once();
+    succeed(&nodes, "restore backup second --cell cell --without-locks");
+    assert!(at(&nodes, "second/node-201").exists());
+    for dir in ["cell", "first"] {
+        for (line, code) in [
+            ("client add DIR new", USAGE),
+            ("client ls DIR", USAGE),
+            ("client revoke DIR laptop", USAGE),
+            ("cert renew DIR", USAGE),
+            ("key rotate DIR --finish", USAGE),
+            ("member prepare DIR", USAGE),
+            (&format!("{BACK_UP}-2 --cell DIR"), OTHER),
+        ] {
+            let said = run(&nodes, &line.replace("DIR", dir));
+            let error = said.one_line(code);
+            assert!(error.contains("/second: give that directory"), "{error}");
+        }
+    }
+    // Neither a copy of the backup nor `first` knows the numbers of `second` by itself.
+    fs::remove_file(at(&nodes, "backup/newest-node")).unwrap();
+    fs::remove_file(at(&nodes, "backup/restored-into")).unwrap();
+    succeed(&nodes, "restore backup third --cell first --without-locks");
+    assert!(at(&nodes, "third/node-301").exists());
+}
+
+#[test]
+fn a_moved_successor_is_asked_for() {
+    let nodes = restored_once();
+    fs::rename(at(&nodes, "first"), at(&nodes, "safe")).unwrap();
+    succeed(&nodes, "client revoke safe laptop");
+    let refused = run(&nodes, "restore backup second --cell cell --without-locks");
+    assert!(refused.one_line(OTHER).contains("give its new path"));
+    let warned = run(&nodes, "client add cell new");
+    assert!(warned.one_line(0).contains("If it was moved"));
+    succeed(&nodes, "restore backup second --cell safe --without-locks");
+    assert_eq!(read(&nodes, "second/crl.pem"), read(&nodes, "safe/crl.pem"));
+}
+
+#[test]
+fn a_rehearsal_is_undone_as_the_error_says() {
+    let nodes = restored_once();
+    succeed(&nodes, "client revoke first laptop");
+    let restore = "restore backup real --cell cell --without-locks";
+    let advice = "delete that directory and cell/restored-into";
+    assert!(run(&nodes, restore).one_line(OTHER).contains(advice));
+    fs::remove_dir_all(at(&nodes, "first")).unwrap();
+    fs::remove_file(at(&nodes, "cell/restored-into")).unwrap();
+    assert_eq!(run(&nodes, "client add cell new").err, "");
+    succeed(&nodes, restore);
+}
+
+#[test]
+fn the_backup_remembers_for_a_directory_that_cannot_be_marked() {
+    let nodes = one_node(&["laptop"]);
+    succeed(&nodes, BACK_UP);
+    // Permissions do not stop root, but a directory in the place of the temporary file does.
+    fs::create_dir(at(&nodes, "cell/restored-into.new")).unwrap();
+    let said = succeed(&nodes, "restore backup first --cell cell --without-locks");
+    assert!(said.contains("cell could not be marked"), "{said}");
+    succeed(&nodes, "client revoke first laptop");
+    let refused = run(&nodes, "restore backup second --cell cell --without-locks");
+    assert!(refused.one_line(OTHER).contains("/first`"));
+}
+
+#[test]
+fn restore_names_the_addresses_and_its_own_flags() {
+    let nodes = one_node(&[]);
+    succeed(&nodes, BACK_UP);
+    let without_key = run(&nodes, "restore backup new --without-locks");
+    assert!(without_key.one_line(OTHER).contains("--cell"));
+    let not_empty = run(&nodes, "restore backup cell --cell cell --without-locks");
+    assert!(!not_empty.one_line(USAGE).contains("lockd init"));
+    let said = succeed(&nodes, "restore backup new --cell cell --without-locks");
+    let config = NodeConfig::load(&nodes.layout.nodes[0]).unwrap();
+    let line = format!("node 101 at {}", config.address().unwrap());
+    assert!(said.contains(&line), "{said}");
+}

@@ -32,6 +32,7 @@ use crate::provision::register;
 use crate::provision::storage::{
     AUTHORITY_FILE, AUTHORITY_KEY_FILE, REVOKED_FILE, read, to_toml, unusable, write, write_secret,
 };
+use crate::provision::succession;
 use crate::provision::ticket_keys::RETIRED_KEYS_FILE;
 
 /// The version of the backup directory's format, which `backup.toml` records.
@@ -102,6 +103,12 @@ pub enum BackupError {
          other: give the newer file with --ticket-key"
     )]
     TwoTicketKeys(PathBuf, PathBuf),
+    /// The backup was taken without the cell's directory, and none is given.
+    #[error(
+        "{0} is missing, because the backup was taken without the authority's key: give the \
+         directory that `lockd init` or the last restore made with --cell"
+    )]
+    NoAuthorityKey(PathBuf),
     /// The backup's timestamp is in the future, so this machine's clock is behind.
     #[error(
         "the clock of this machine is behind that of the backup: set it first, because the new \
@@ -316,6 +323,7 @@ fn copy_keys(config: &NodeConfig, cell: Option<&Path>, dir: &Path) -> Result<(),
         return Ok(());
     };
     check_cell_directory(cell, config.cell())?;
+    succession::check(cell, config.cell())?;
     Authority::load(cell, config.cell())?;
     copy(
         &cell.join(AUTHORITY_KEY_FILE),

@@ -1,7 +1,6 @@
 //! Finds out which cell a directory of `lockd init` belongs to and where its nodes are, also after
 //! the directories of all nodes, clients and operators were moved to their machines.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -18,15 +17,12 @@ use crate::provision::authority::{Authority, authority_name};
 use crate::provision::error::InitError;
 use crate::provision::revocations::{Revocations, serial_of};
 use crate::provision::storage::{
-    AUTHORITY_FILE, AUTHORITY_KEY_FILE, CLIENT_FILE, in_directories, read, replace, unusable,
+    AUTHORITY_FILE, AUTHORITY_KEY_FILE, CLIENT_FILE, in_directories, read, unusable,
 };
 use crate::revoked_names::current_generation;
 
 /// The template for the `client.toml` that new clients get, kept beside the CA's key.
 pub(crate) const TEMPLATE_FILE: &str = "client-template.toml";
-
-/// The file in a lost cell's directory with the path of the directory that a restore made from it.
-const SUCCESSOR_FILE: &str = "restored-into";
 
 /// The name under which commands in the cell's directory ask nodes for their status.
 const INSPECTOR: &str = "lockd-inspector";
@@ -104,37 +100,6 @@ pub(crate) fn strings(path: &Path, field: &str) -> Result<Vec<String>, InitError
 
 fn operator(dir: &Path) -> PathBuf {
     dir.join("operator").join(CLIENT_FILE)
-}
-
-/// Records in `dir` that a restore has made the directory `successor` in its place.
-pub(crate) fn note_successor(dir: &Path, successor: &Path) -> Result<(), InitError> {
-    let successor = fs::canonicalize(successor).unwrap_or_else(|_| successor.to_owned());
-    replace(
-        &dir.join(SUCCESSOR_FILE),
-        &format!("{}\n", successor.display()),
-    )
-}
-
-/// Fails if a restore has replaced `dir` by a directory that still exists. Revocations and ticket
-/// keys from `dir` would miss the restored nodes, or undo the changes made for them.
-pub(crate) fn check_not_replaced(dir: &Path) -> Result<(), InitError> {
-    let note = dir.join(SUCCESSOR_FILE);
-    let successor = fs::read_to_string(&note).unwrap_or_default();
-    let successor = Path::new(successor.trim_end_matches('\n'));
-    let is_replaced = successor.is_absolute()
-        && successor.join(AUTHORITY_FILE).exists()
-        && fs::canonicalize(dir).is_ok_and(|dir| dir != successor);
-    if !is_replaced {
-        return Ok(());
-    }
-    let (successor, note) = (successor.display(), note.display());
-    Err(unusable(
-        dir,
-        format!(
-            "`lockd restore` has replaced it by {successor}: give that directory, or delete {note} \
-             if the restore was only a test"
-        ),
-    ))
 }
 
 /// Fails unless `dir` is the directory that `lockd init` or `lockd restore` made for `cell`.

@@ -9,7 +9,7 @@ use paxos::MembershipError;
 #[derive(Debug, thiserror::Error)]
 pub enum InitError {
     /// The target directory is not empty.
-    #[error("{0} is not empty: give `lockd init` a new directory, it never overwrites a cell")]
+    #[error("{0} is not empty: give a new or empty directory; a cell is never overwritten")]
     NotEmpty(PathBuf),
     /// The number of nodes is not supported.
     #[error("a cell has 1, 3 or 5 nodes, not {0}: give that many --address")]

@@ -16,8 +16,9 @@ use crate::provision::error::InitError;
 use crate::provision::register::{Entry, Register, record};
 use crate::provision::revocations::{Revocations, serial_of};
 use crate::provision::storage::{
-    AUTHORITY_FILE, REVOKED_FILE, in_directories, read, replace, take_turn, write, write_secret,
+    AUTHORITY_FILE, REVOKED_FILE, in_directories, read, replace, write, write_secret,
 };
+use crate::provision::succession::begin_change;
 use crate::revoked_names;
 
 pub use crate::provision::storage::CLIENT_FILE;
@@ -35,7 +36,7 @@ pub fn add(dir: &Path, cell: CellId, role: &Role, rights: &Rights) -> Result<Pat
         return Err(InitError::ClientName(name.clone()));
     }
     let authority = Authority::load(dir, cell)?;
-    let _turn = take_turn(dir)?;
+    let _turn = begin_change(dir, cell)?;
     let about_the_cell = read(&cell_directory::template(dir)?)?;
     let home = dir.join(name);
     if home.exists() {
@@ -75,8 +76,7 @@ pub fn revoke_name(
     unlisted: bool,
 ) -> Result<Revoked, InitError> {
     let authority = Authority::load(dir, cell)?;
-    let _turn = take_turn(dir)?;
-    cell_directory::check_not_replaced(dir)?;
+    let _turn = begin_change(dir, cell)?;
     let mut revocations = Revocations::load(dir, cell)?;
     let register = Register::load_with_files(dir)?;
     let entries = register.entries.iter().filter(|entry| entry.name == name);

@@ -31,6 +31,7 @@ use crate::provision::register::Register;
 use crate::provision::storage::{
     REVOKED_FILE, read, replace, to_toml, unusable, write, write_secret,
 };
+use crate::provision::succession;
 
 pub use crate::provision::error::InitError;
 
@@ -216,6 +217,7 @@ pub struct PrepareOptions {
 /// # Errors
 /// See [`InitError`] for the possible causes.
 pub fn prepare(dir: &Path, options: &PrepareOptions) -> Result<(PathBuf, HostPort), InitError> {
+    succession::check(dir, options.cell)?;
     let authority = Authority::load(dir, options.cell)?;
     let ticket_key = read(&dir.join(TICKET_KEY_FILE))?;
     let address = with_ports(std::slice::from_ref(&options.address))?.remove(0);

@@ -19,7 +19,7 @@ use crate::provision::error::InitError;
 use crate::provision::storage::{in_directories, read, replace, to_toml, unusable};
 use crate::revoked_names::generation_of;
 
-const FILE: &str = "issued.toml";
+pub(crate) const REGISTER_FILE: &str = "issued.toml";
 
 const VERSION: u32 = 1;
 
@@ -64,7 +64,7 @@ impl Register {
     /// Reads the register of issued certificates. A cell of an earlier release has an empty,
     /// incomplete one.
     pub fn load(dir: &Path) -> Result<Register, InitError> {
-        let path = dir.join(FILE);
+        let path = dir.join(REGISTER_FILE);
         if !path.exists() {
             return Ok(Register {
                 version: VERSION,
@@ -110,7 +110,7 @@ impl Register {
     }
 
     pub fn save(&self, dir: &Path) -> Result<(), InitError> {
-        replace(&dir.join(FILE), &to_toml(self)?)
+        replace(&dir.join(REGISTER_FILE), &to_toml(self)?)
     }
 }
 
@@ -171,7 +171,7 @@ pub fn record(dir: &Path, pem: &str) -> Result<(), InitError> {
 /// # Errors
 /// [`InitError`] names the file that cannot be read or written.
 pub fn merge(from: &Path, into: &Path) -> Result<(), InitError> {
-    if !from.join(FILE).exists() {
+    if !from.join(REGISTER_FILE).exists() {
         return Ok(());
     }
     let mut register = Register::load(into)?;

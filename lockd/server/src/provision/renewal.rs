@@ -21,7 +21,8 @@ use crate::provision::authority::Authority;
 use crate::provision::error::InitError;
 use crate::provision::register::{self};
 use crate::provision::revocations::{Revocations, serial_of};
-use crate::provision::storage::{in_directories, read, replace, take_turn, unusable};
+use crate::provision::storage::{in_directories, read, replace, unusable};
+use crate::provision::succession::begin_change;
 use crate::revoked_names::{self, generation_of};
 
 /// Describes a certificate that was renewed.
@@ -43,7 +44,7 @@ pub fn renew(
     until: Option<SystemTime>,
 ) -> Result<Vec<Renewed>, InitError> {
     let authority = Authority::load(dir, cell)?;
-    let _turn = take_turn(dir)?;
+    let _turn = begin_change(dir, cell)?;
     let revoked = Revocations::load(dir, cell)?.serials();
     let mut paths = certificates.to_vec();
     if paths.is_empty() {

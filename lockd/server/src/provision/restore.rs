@@ -17,14 +17,14 @@ use lockd_client::Cells;
 use lockd_client::ClientConfig;
 use lockd_protocol::rights::Rights;
 use lockd_protocol::roles::Role;
-use lockd_protocol::{HostPort, Millis, NodeId};
+use lockd_protocol::{CellId, HostPort, Millis, NodeId};
 use lockd_runtime::files;
 use paxos::Epoch;
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair};
 
-use crate::node::config::NodeConfig;
+use crate::node::config::{MemberConfig, NodeConfig};
 use crate::provision::backup::{Backup, BackupError, Loss};
-use crate::provision::cell_directory::note_successor;
+use crate::provision::cell_directory::check_cell_directory;
 use crate::provision::error::InitError;
 use crate::provision::init::{
     CellLayout, Founding, InitOptions, found, newest_prepared, note_newest, seconds_now,
@@ -33,6 +33,7 @@ use crate::provision::register;
 use crate::provision::storage::{
     AUTHORITY_FILE, CLIENT_FILE, REVOKED_FILE, read, replace, to_toml, unusable, write,
 };
+use crate::provision::succession::Succession;
 use crate::provision::ticket_keys::RETIRED_KEYS_FILE;
 
 /// The number of membership epochs that a restore skips if the lost cell's epoch is ahead of the
@@ -70,6 +71,10 @@ pub struct Restore {
     options: RestoreOptions,
     backup: Backup,
     credentials: Credentials,
+    /// The earlier restores of the backup.
+    of_backup: Succession,
+    /// The earlier restores that have replaced the cell's directory, if one is given.
+    of_cell: Option<Succession>,
     pause: Option<Millis>,
 }
 
@@ -85,6 +90,12 @@ pub struct Restored {
     /// Whether the restored cell's node numbers could be recorded where the next restore looks for
     /// them.
     pub numbers_noted: bool,
+    /// The number and the address of each new node.
+    pub members: Vec<MemberConfig>,
+    /// Directories of the lost cell that could not be marked as replaced.
+    pub unmarked: Vec<PathBuf>,
+    /// The directory that an earlier restore of the backup made, if it is no longer there.
+    pub missing: Option<PathBuf>,
 }
 
 /// Makes a cell in `dir`, which must not exist or be empty, of the backup in `from`.
@@ -103,7 +114,13 @@ impl Restore {
     pub fn check(from: &Path, options: &RestoreOptions) -> Result<Restore, BackupError> {
         let backup = Backup::load(from)?;
         let (cell_dir, ticket_key) = (options.cell.as_deref(), options.ticket_key.as_deref());
-        let credentials = Credentials::gather(from, cell_dir, ticket_key, backup.cell)?;
+        let of_cell = cell_dir.map(|dir| succession_of_cell(dir, backup.cell));
+        let of_cell = of_cell.transpose()?;
+        let of_backup = Succession::of(from, backup.cell)?;
+        of_backup.check_no_change_is_lost(cell_dir)?;
+        // An unchanged successor may still have the credentials of a newer backup.
+        let successors = of_cell.as_ref().map_or(&[][..], |it| &it.successors);
+        let credentials = Credentials::gather(from, cell_dir, successors, ticket_key, backup.cell)?;
         let known = backup.state.session_ttls().map(|(_, ttl)| ttl);
         let (loss, longest) = (backup.loss(), known.max().unwrap_or_default());
         let pause = match options.longest_ttl {
@@ -120,6 +137,8 @@ impl Restore {
             options: options.clone(),
             backup,
             credentials,
+            of_backup,
+            of_cell,
             pause,
         })
     }
@@ -186,10 +205,13 @@ impl Restore {
             options,
             backup,
             credentials,
+            of_backup,
+            of_cell,
             pause,
         } = self;
         let mut newest = backup.newest_node.max(newest_seen);
-        for source in credentials.sources.iter().chain([&from]) {
+        let sources = credentials.sources.iter().chain(&of_backup.successors);
+        for source in sources.chain([&from]) {
             newest = newest.max(newest_prepared(source)?);
         }
         let (loss, now) = (backup.loss(), seconds_now());
@@ -224,6 +246,9 @@ impl Restore {
         let retired: String = retired.flat_map(|key| [key.as_str(), "\n"]).collect();
         replace(&dir.join(RETIRED_KEYS_FILE), &retired)?;
 
+        let last = NodeId(founding.newest_node.0 + layout.nodes.len() as u64);
+        note_newest(dir, last)?;
+
         let first = founding.newest_node.0 + 1;
         let roles = (first..).map(|id| Role::Node(NodeId(id)));
         let operator = (&layout.operator, Role::Operator("operator".to_owned()));
@@ -237,16 +262,18 @@ impl Restore {
                 requests.push((request_certificate(config, &role)?, role.dns_names()));
             }
         }
-        if let Some(Err(error)) = options.cell.as_ref().map(|old| note_successor(old, dir)) {
-            tracing::warn!(%error, "the lost cell's directory cannot be marked as replaced");
-        }
+        let lines = [&of_backup].into_iter().chain(&of_cell);
+        let mut unmarked: Vec<PathBuf> = lines.flat_map(|it| it.continue_with(dir)).collect();
+        unmarked.retain(|place| *place != from);
         // Recording the new node numbers may fail without failing the restore, because a backup may
         // be on a read-only medium.
-        let last = NodeId(founding.newest_node.0 + layout.nodes.len() as u64);
         let places = options.cell.iter().chain([&from]);
         let noted = places.filter(|place| note_newest(place, last).is_ok());
         Ok(Restored {
             numbers_noted: noted.count() > 0,
+            members: node_config(&layout.nodes[0])?.member,
+            unmarked,
+            missing: of_backup.missing,
             layout,
             pause,
             loss,
@@ -255,11 +282,23 @@ impl Restore {
     }
 }
 
+/// Checks that a restore may rely on the cell's directory `dir`, and returns its successors.
+fn succession_of_cell(dir: &Path, cell: CellId) -> Result<Succession, InitError> {
+    check_cell_directory(dir, cell)?;
+    let line = Succession::of(dir, cell)?;
+    line.check_none_is_missing()?;
+    line.check_no_change_is_lost(None)?;
+    Ok(line)
+}
+
+fn node_config(path: &Path) -> Result<NodeConfig, InitError> {
+    files::parse(&read(path)?).map_err(|error| unusable(path, error))
+}
+
 /// Removes a node's revocation list, because a node that has such lists refuses every certificate
 /// of an authority without one.
 fn drop_revocation_list(config: &Path) -> Result<(), InitError> {
-    let parsed = files::parse::<NodeConfig>(&read(config)?);
-    let mut node = parsed.map_err(|error| unusable(config, error))?;
+    let mut node = node_config(config)?;
     node.crl = None;
     replace(config, &to_toml(&node)?)?;
     remove(config.with_file_name(REVOKED_FILE))

@@ -15,8 +15,9 @@ use crate::provision::cell_directory::{self, TEMPLATE_FILE};
 use crate::provision::error::InitError;
 use crate::provision::init::{TICKET_KEY_FILE, draw};
 use crate::provision::storage::{
-    CLIENT_FILE, in_directories, read, replace, replace_secret, take_turn, unusable,
+    CLIENT_FILE, in_directories, read, replace, replace_secret, unusable,
 };
+use crate::provision::succession::begin_change;
 
 /// The file with the new ticket key that the nodes will sign with after the rotation.
 const NEXT_KEY_FILE: &str = "ticket-next.key";
@@ -48,8 +49,7 @@ pub enum Step {
 /// # Errors
 /// See [`InitError`] for the possible causes.
 pub fn rotate(dir: &Path, cell: CellId, step: Step) -> Result<Vec<PathBuf>, InitError> {
-    let _turn = take_turn(dir)?;
-    cell_directory::check_not_replaced(dir)?;
+    let _turn = begin_change(dir, cell)?;
     let next = dir.join(NEXT_KEY_FILE);
     match step {
         Step::Announce => {

@@ -42,6 +42,7 @@ pub(super) struct AdoptArgs {
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
+    let cell = crate::cli::client::cell(&args.dir)?;
     let config = cell_directory::inspector(&args.dir).map_err(Failure::usage)?;
     let address = args.address.clone().unwrap_or_else(any_port);
     // Ask the leader, because only the running cell knows its members' node numbers and addresses.
@@ -49,7 +50,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let _turn = take_turn(&args.dir).map_err(Failure::usage)?;
     let node = next_number(&status, &args.dir).map_err(Failure::usage)?;
     let options = PrepareOptions {
-        cell: config.cell,
+        cell,
         node,
         address,
         members: members(&status),

@@ -1,8 +1,8 @@
 //! Chooses the authority, the ticket key and the revocations of a restored cell.
 //!
-//! The credentials come from up to three directories: the node's files in the backup, the backup's
-//! copy of the cell's directory, and the directory that the operator names. Any of these may be the
-//! oldest, and copying changes file times. So only their contents decide.
+//! The credentials come from several directories: the node's files in the backup, the backup's
+//! copy of the cell's directory, the directory that the operator names, and its successors. Any of
+//! these may be the oldest, and copying changes file times. So only their contents decide.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer as _};
 
 use crate::provision::authority::Authority;
 use crate::provision::backup::{BackupError, NODE_CERTIFICATE_FILE, cell_copy_in, keys_in};
-use crate::provision::cell_directory::{certificates, check_cell_directory, names_cell};
+use crate::provision::cell_directory::{certificates, names_cell};
 use crate::provision::error::InitError;
 use crate::provision::init::TICKET_KEY_FILE;
 use crate::provision::revocations::{LIST_END, Revocations};
@@ -47,16 +47,15 @@ impl Credentials {
     pub(super) fn gather(
         backup: &Path,
         cell_dir: Option<&Path>,
+        successors: &[PathBuf],
         ticket_key: Option<&Path>,
         cell: CellId,
     ) -> Result<Credentials, BackupError> {
         let keys = keys_in(backup);
-        if let Some(dir) = cell_dir {
-            check_cell_directory(dir, cell)?;
-        }
         let mut sources = vec![keys.clone()];
         sources.extend(Some(cell_copy_in(backup)).filter(|dir| dir.exists()));
         sources.extend(cell_dir.map(PathBuf::from));
+        sources.extend_from_slice(successors);
 
         let trusted = certificates(&keys.join(AUTHORITY_FILE), cell)?;
         // Check whether the backup has the node's certificate, because backups of earlier releases
@@ -67,9 +66,11 @@ impl Credentials {
             false => !trusted.iter().any(|it| it.is_of_cell),
         };
         let home = cell_dir.unwrap_or(&keys);
-        let authority = match own_authority && !home.join(AUTHORITY_KEY_FILE).exists() {
-            true => Authority::new(cell).map_err(InitError::from)?,
-            false => Authority::load(home, cell)?,
+        let key = home.join(AUTHORITY_KEY_FILE);
+        let authority = match key.exists() {
+            false if own_authority => Authority::new(cell).map_err(InitError::from)?,
+            false if cell_dir.is_none() => return Err(BackupError::NoAuthorityKey(key)),
+            _ => Authority::load(home, cell)?,
         };
         let mut retired_keys = retired_keys(&sources)?;
         Ok(Credentials {
