@@ -1,5 +1,7 @@
 //! `lockd client`: makes, lists, exports and revokes identities of further clients and operators.
 
+mod node;
+
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::SystemTime;
@@ -12,8 +14,8 @@ use lockd_server::provision::identities::{self};
 use lockd_server::provision::init::InitError;
 use lockd_server::provision::register::{Entry, Register};
 use lockd_server::provision::revocations::Revocations;
+use lockd_server::provision::trust::{Standing, Trust};
 use lockd_server::provision::{cell_directory, succession};
-use lockd_server::revoked_names;
 use serde_json::{Value, json};
 
 use super::audit;
@@ -93,6 +95,9 @@ struct RevokeArgs {
     /// Revoke the name even if the register of issued certificates does not list it
     #[arg(long)]
     unlisted: bool,
+    /// Revoke a running node even if the cell has no quorum without it
+    #[arg(long)]
+    force: bool,
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
@@ -128,23 +133,20 @@ fn add(args: &AddArgs) -> Result<ExitCode, Failure> {
 }
 
 fn ls(args: &LsArgs) -> Result<ExitCode, Failure> {
-    let revocations = Revocations::load(&args.dir, cell(&args.dir)?).map_err(failure)?;
-    let revoked = revocations.serials();
-    let mut register = Register::load_with_files(&args.dir).map_err(failure)?;
+    let cell = cell(&args.dir)?;
+    let revocations = Revocations::load(&args.dir, cell).map_err(failure)?;
+    let trust = Trust::load(&args.dir, cell).map_err(failure)?;
+    let mut register = Register::load_with_files(&args.dir, cell).map_err(failure)?;
     register
         .entries
         .sort_by(|one, other| one.name.cmp(&other.name));
     // Timestamps in RFC 3339 format can be compared as text.
     let now = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
-    let state = |entry: &Entry| {
-        let by_serial = entry.serial().is_some_and(|it| revoked.contains(&it));
-        let by_name =
-            !entry.is_node() && revoked_names::is_revoked(&revoked, &entry.name, entry.generation);
-        match (by_serial || by_name, entry.expires < now) {
-            (true, _) => "revoked",
-            (false, true) => "expired",
-            (false, false) => "valid",
-        }
+    let state = |entry: &Entry| match trust.standing(entry, &revocations) {
+        Standing::Revoked => "revoked",
+        Standing::Untrusted => "untrusted",
+        Standing::Accepted if entry.expires < now => "expired",
+        Standing::Accepted => "valid",
     };
     if args.json {
         let entries = register.entries.iter().map(|entry| {
@@ -175,7 +177,12 @@ fn ls(args: &LsArgs) -> Result<ExitCode, Failure> {
         ]);
     }
     let mut text = table.render();
-    if !register.complete {
+    if trust.has_others {
+        text.push_str(
+            "certificates of your own authority are listed only while their files are here, and \
+             only their issuer can revoke them\n",
+        );
+    } else if !register.complete {
         text.push_str(
             "the register is younger than the cell, so certificates may be missing; `lockd client \
              revoke` works for them too\n",
@@ -201,16 +208,28 @@ fn revoke(args: &RevokeArgs) -> Result<ExitCode, Failure> {
         dir,
         name,
         unlisted,
+        force,
     } = args;
-    let revoked = identities::revoke_name(dir, cell(dir)?, name, *unlisted).map_err(failure)?;
+    let cell = cell(dir)?;
+    let warning = node::check(dir, cell, name, *force)?;
+    let revoked = identities::revoke_name(dir, cell, name, *unlisted).map_err(failure)?;
     audit::note(dir);
     let mut text = match revoked.known {
         0 => format!(
             "revoked:       the name {name:?}, of which no certificate is known here: check the \
              spelling, and upgrade nodes whose list `lockd status --wide` does not show\n"
         ),
+        known if revoked.has_other_authorities => format!(
+            "revoked:       the certificates of {name:?} that lockd issued ({known} known)\n"
+        ),
         known => format!("revoked:       all certificates of {name:?} ({known} known)\n"),
     };
+    if revoked.has_other_authorities {
+        text.push_str(
+            "not revoked:   certificates of the other authorities in ca.pem; revoke them at their \
+             issuer\n",
+        );
+    }
     for place in revoked.written {
         text.push_str(&format!("written:       {}\n", place.display()));
     }
@@ -219,7 +238,11 @@ fn revoke(args: &RevokeArgs) -> Result<ExitCode, Failure> {
          have the same list\n",
     );
     output::print(&text)?;
-    Ok(ExitCode::SUCCESS)
+    warn(warning);
+    match revoked.out_of_reach {
+        true => Err(failure(InitError::OtherAuthority(name.clone()))),
+        false => Ok(ExitCode::SUCCESS),
+    }
 }
 
 /// Returns the id of the cell in `dir`, unless a restore has replaced that directory.
@@ -227,6 +250,12 @@ pub(super) fn cell(dir: &Path) -> Result<CellId, Failure> {
     let cell = cell_directory::cell_id(dir).map_err(failure)?;
     warn(succession::check(dir, cell).map_err(failure)?);
     Ok(cell)
+}
+
+/// Returns advice for a command in `dir` that reaches no node.
+pub(super) fn check_addresses(dir: &Path) -> String {
+    let file = cell_directory::template(dir).unwrap_or_else(|_| dir.into());
+    format!("check that `nodes` in {} is up to date", file.display())
 }
 
 pub(super) fn warn(warning: Option<String>) {
@@ -240,6 +269,7 @@ pub(super) fn failure(error: InitError) -> Failure {
         InitError::ClientName(_)
         | InitError::Taken(_)
         | InitError::NotIssued(_)
+        | InitError::OtherAuthority(_)
         | InitError::Read { .. }
         | InitError::Unusable { .. } => Failure::usage(error),
         error => Failure::other(error),

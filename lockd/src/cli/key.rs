@@ -5,10 +5,10 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use lockd_server::provision::cell_directory;
-use lockd_server::provision::init::TICKET_KEY_FILE;
+use lockd_server::provision::init::{InitError, TICKET_KEY_FILE};
 use lockd_server::provision::ticket_keys::{Step, line_for_gateways, rotate, signing_key};
 
-use super::client::{cell, failure};
+use super::client::{cell, check_addresses, failure};
 use super::exit::Failure;
 use super::survey::{Facts, Node, survey};
 use super::{audit, output, run_async};
@@ -89,7 +89,14 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
 /// node leads, gateways would refuse every ticket. Returns a line for each thing that could not be
 /// checked.
 fn check_signers(dir: &Path, key: &str) -> Result<String, Failure> {
-    let config = cell_directory::inspector(dir).map_err(failure)?;
+    let skipped = |reason: String| {
+        format!("not checked:   {reason}; first see that `lockd status` does not warn\n")
+    };
+    let config = match cell_directory::inspector(dir) {
+        Ok(config) => config,
+        Err(error @ InitError::NoClient(_)) => return Ok(skipped(error.to_string())),
+        Err(error) => return Err(failure(error)),
+    };
     let nodes = run_async(async {
         let end = Instant::now() + RELOAD_TIME;
         loop {
@@ -104,8 +111,8 @@ fn check_signers(dir: &Path, key: &str) -> Result<String, Failure> {
     // It is normal that no node answers, because the CA's key is often kept on a machine without
     // access to the cell.
     if nodes.iter().all(|node| node.status.is_err()) {
-        let line = "not checked:   no node answers; first see that `lockd status` does not warn";
-        return Ok(format!("{line}\n"));
+        let advice = check_addresses(dir);
+        return Ok(skipped(format!("no node answers ({advice})")));
     }
     let (mut problems, mut unchecked) = (Vec::new(), String::new());
     for node in &nodes {

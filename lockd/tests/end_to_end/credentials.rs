@@ -298,3 +298,29 @@ fn a_break_by_token_spares_a_later_holder() {
     assert_eq!(who["holders"][0]["token"], second);
     assert_eq!(who["holders"][0]["breaking"], Value::Null);
 }
+
+#[test]
+fn revoking_a_member_warns_and_spares_the_quorum() {
+    let nodes = Nodes::started();
+    let warned = manage(&nodes, &["client", "revoke", "node-3"]);
+    assert!(warned.one_line(0).contains("node 3 is a member"));
+    let list = || fs::read(nodes.root().join("crl.pem")).unwrap();
+    let before = list();
+    let refused = manage(&nodes, &["client", "revoke", "node-2"]);
+    assert!(refused.one_line(2).contains("no quorum without it"));
+    assert_eq!(list(), before);
+    succeed(&nodes, &["client", "revoke", "node-2", "--force"]);
+    assert_ne!(list(), before);
+}
+
+#[test]
+fn commands_that_reach_no_node_name_the_file_with_the_addresses() {
+    let nodes = Nodes::of(1);
+    move_away(&nodes, "operator", "laptop");
+    let file = "cell/client-template.toml";
+    let prepared = manage(&nodes, &["member", "prepare"]);
+    assert!(prepared.one_line(122).contains(file), "{}", prepared.err);
+    assert!(succeed(&nodes, &["key", "rotate", "--finish"]).contains(&format!("{file} is up")));
+    let revoked = manage(&nodes, &["client", "revoke", "node-1"]);
+    assert!(revoked.one_line(0).contains(file), "{}", revoked.err);
+}

@@ -5,6 +5,7 @@ use std::fs;
 use std::process::Command;
 
 use lockd::init::{InitOptions, any_port};
+use serde_json::Value;
 
 use crate::cli_support::{Process, Said, lockd, wait_until, with_config};
 use crate::nodes::Nodes;
@@ -24,8 +25,8 @@ const AUTHORITIES: &str = "
     new issuer -CA root.pem -CAkey root.key
 ";
 
-/// Returns the two shell blocks of `docs/credentials.md`: one issues certificates, and one revokes
-/// them.
+/// Returns the shell blocks of `docs/credentials.md`: they issue certificates, revoke one, and
+/// certify a new node.
 fn documented() -> Vec<&'static str> {
     let blocks = PAGE.split("```sh\n").skip(1);
     blocks.filter_map(|rest| rest.split("```").next()).collect()
@@ -119,4 +120,100 @@ fn check_config_says_what_a_certificate_lacks() {
         let wanted = "NAME.client.lockd.internal";
         assert!(said.one_line(2).contains(wanted), "{}", said.err);
     }
+}
+
+/// Runs a command line in the directory that contains `cell`.
+fn run(nodes: &Nodes, line: &str) -> Said {
+    let mut command = lockd(&line.split(' ').collect::<Vec<_>>());
+    command.current_dir(nodes.dir.path());
+    Said::of(Process::start(command).wait())
+}
+
+/// Returns the states that `lockd client ls` shows for the certificates of `name`.
+fn states(nodes: &Nodes, name: &str) -> Vec<Value> {
+    let said = run(nodes, "client ls cell --json");
+    let listing: Vec<Value> = serde_json::from_str(&said.out).expect(&said.err);
+    let named = listing.iter().filter(|entry| entry["name"] == name);
+    named.map(|entry| entry["state"].clone()).collect()
+}
+
+#[test]
+fn nothing_is_signed_by_an_authority_that_nodes_ignore() {
+    let nodes = cell(1);
+    let files = || {
+        let names = ["crl.pem", "issued.toml", "node-1/cert.pem"];
+        names.map(|name| fs::read(nodes.root().join(name)).unwrap())
+    };
+    let before = files();
+    for (line, remedy) in [
+        ("client revoke cell gateway", "at its issuer"),
+        ("client add cell app", "app.client.lockd.internal"),
+        ("cert renew cell", "have your authority renew"),
+    ] {
+        let said = run(&nodes, line);
+        assert!(said.one_line(2).contains(remedy), "{}", said.err);
+    }
+    assert_eq!(files(), before);
+    assert_eq!(states(&nodes, "client"), ["untrusted", "valid"]);
+    with_functions(&nodes, documented()[1]);
+    assert_eq!(states(&nodes, "client"), ["untrusted", "revoked"]);
+    assert_eq!(states(&nodes, "gateway"), ["untrusted", "valid"]);
+}
+
+#[test]
+fn with_two_authorities_only_the_cells_certificates_are_changed() {
+    let nodes = Nodes::of(1);
+    let both = "cat root.pem >>cell/ca.pem; cp cell/ca.pem cell/node-1/";
+    shell(&nodes, &format!("{AUTHORITIES}\n{both}"));
+    let issue = "issue cell/gateway DNS:gateway.client.lockd.internal clientAuth";
+    with_functions(&nodes, issue);
+    let renewed = run(&nodes, "cert renew cell").out;
+    assert!(renewed.contains("client client") && !renewed.contains("gateway"));
+    let named = run(&nodes, "cert renew cell cell/gateway/cert.pem");
+    assert!(named.one_line(2).contains("not of this cell's authority"));
+
+    let said = run(&nodes, "client revoke cell gateway");
+    assert!(said.one_line(2).contains("at its issuer"), "{}", said.err);
+    assert_eq!(states(&nodes, "gateway"), ["revoked", "valid"]);
+    assert_eq!(run(&nodes, "client revoke cell client").code, 0);
+    assert_eq!(states(&nodes, "client"), ["revoked"]);
+}
+
+#[test]
+fn the_documented_commands_add_a_node() {
+    let mut nodes = cell(3);
+    (1..=3).for_each(|node| nodes.start(node));
+    nodes.wait_for_leader();
+    shell(&nodes, "mv cell/operator .; rm cell/ca-key.pem");
+    nodes.layout.operator = nodes.dir.path().join("operator/client.toml");
+    let said = run(&nodes, "member prepare cell");
+    assert!(said.out.contains("node-4/cert.csr"), "{}", said.err);
+    assert!(!nodes.home(4).join("cert.pem").exists());
+    with_functions(&nodes, documented()[2]);
+    assert_eq!(check(&nodes, "node-4/node.toml").code, 0);
+    nodes.start(4);
+    let (_, address) = said.out.trim().rsplit_once(' ').unwrap();
+    nodes.succeed(&["member", "add", "4", "--address", address]);
+    let list = |node| fs::read(nodes.home(node).join("crl.pem")).unwrap();
+    assert_eq!(list(4), list(1));
+
+    shell(&nodes, "rm -r cell/client cell/gateway");
+    let alone = run(&nodes, "member prepare cell");
+    assert!(alone.one_line(2).contains("copy the directory"));
+}
+
+#[test]
+fn a_restored_directory_knows_the_own_authority() {
+    let nodes = cell(1);
+    for line in [
+        "backup --config cell/node-1/node.toml --to backup",
+        "restore backup new --without-locks",
+        "backup --config cell/node-1/node.toml --to second --cell new",
+    ] {
+        let said = run(&nodes, line);
+        assert_eq!(said.code, 0, "{}", said.err);
+    }
+    shell(&nodes, "rm -r new/node-101");
+    let said = run(&nodes, "client revoke new gateway");
+    assert!(said.one_line(2).contains("at its issuer"), "{}", said.err);
 }

@@ -34,6 +34,7 @@ use crate::provision::storage::{
 };
 use crate::provision::succession;
 use crate::provision::ticket_keys::RETIRED_KEYS_FILE;
+use crate::provision::trust::Trust;
 
 /// The version of the backup directory's format, which `backup.toml` records.
 const VERSION: u32 = 1;
@@ -324,11 +325,11 @@ fn copy_keys(config: &NodeConfig, cell: Option<&Path>, dir: &Path) -> Result<(),
     };
     check_cell_directory(cell, config.cell())?;
     succession::check(cell, config.cell())?;
-    Authority::load(cell, config.cell())?;
-    copy(
-        &cell.join(AUTHORITY_KEY_FILE),
-        keys.join(AUTHORITY_KEY_FILE),
-    )?;
+    let key = cell.join(AUTHORITY_KEY_FILE);
+    if key.exists() || !Trust::load(cell, config.cell())?.has_others {
+        Authority::load(cell, config.cell())?;
+        copy(&key, keys.join(AUTHORITY_KEY_FILE))?;
+    }
     let records = cell_copy_in(dir);
     make_directory(&records)?;
     for name in CELL_RECORDS.iter().filter(|name| cell.join(name).exists()) {

@@ -15,10 +15,12 @@ use x509_parser::prelude::{FromDer as _, X509Certificate, X509Name};
 
 use crate::provision::authority::{Authority, authority_name};
 use crate::provision::error::InitError;
+use crate::provision::register::other_issuer;
 use crate::provision::revocations::{Revocations, serial_of};
 use crate::provision::storage::{
     AUTHORITY_FILE, AUTHORITY_KEY_FILE, CLIENT_FILE, in_directories, read, unusable,
 };
+use crate::provision::trust::Trust;
 use crate::revoked_names::current_generation;
 
 /// The template for the `client.toml` that new clients get, kept beside the CA's key.
@@ -41,7 +43,7 @@ pub fn cell_id(dir: &Path) -> Result<CellId, InitError> {
 
 /// Returns the `client.toml` that new clients get a copy of. The operator's file is preferred while
 /// it exists, because people keep its addresses up to date.
-pub(crate) fn template(dir: &Path) -> Result<PathBuf, InitError> {
+pub fn template(dir: &Path) -> Result<PathBuf, InitError> {
     let preferred = [operator(dir), dir.join(TEMPLATE_FILE)];
     let mut candidates = preferred
         .into_iter()
@@ -64,6 +66,9 @@ pub fn inspector(dir: &Path) -> Result<ClientConfig, InitError> {
     let operator = operator(dir);
     let serial = serial_of(&operator.with_file_name("cert.pem"));
     let is_usable = serial.is_ok_and(|serial| !revoked.contains(&serial));
+    if Trust::load(dir, cell)?.own_authority().is_some() {
+        return any_client(dir);
+    }
     if is_usable || !dir.join(AUTHORITY_KEY_FILE).exists() {
         return Cells::load_own(&operator).map_err(|error| unusable(dir, error));
     }
@@ -88,6 +93,18 @@ pub fn inspector(dir: &Path) -> Result<ClientConfig, InitError> {
         key: key.serialize_pem().into(),
         ticket_keys: Vec::new(),
     })
+}
+
+/// Returns the operator or another client in `dir`, with the addresses of the template. No identity
+/// can be made for nodes that trust only the user's own authority.
+fn any_client(dir: &Path) -> Result<ClientConfig, InitError> {
+    let (cell, nodes) = (cell_id(dir)?, strings(&template(dir)?, "nodes")?);
+    let paths = [operator(dir)].into_iter();
+    let paths = paths.chain(in_directories(dir, CLIENT_FILE)?);
+    let mut clients = paths.filter_map(|path| Cells::load_own(path).ok());
+    let client = clients.find(|it| other_issuer(&it.certificate, cell).is_some());
+    let client = client.ok_or_else(|| InitError::NoClient(dir.into()))?;
+    Ok(ClientConfig { nodes, ..client })
 }
 
 /// Reads a list of strings from a client configuration, without the files that it names.

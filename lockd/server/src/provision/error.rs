@@ -5,6 +5,8 @@ use std::path::PathBuf;
 use lockd_protocol::{HostPort, Token};
 use paxos::MembershipError;
 
+pub(crate) const REVOKE_AT_ISSUER: &str = "revoke the certificate at its issuer, and put the issuer's new list into crl.pem of every node";
+
 /// An error in creating a cell, or its nodes, clients and keys.
 #[derive(Debug, thiserror::Error)]
 pub enum InitError {
@@ -28,6 +30,18 @@ pub enum InitError {
          ls` shows the names; --unlisted revokes a client's name anyway"
     )]
     NotIssued(String),
+    /// The name has a certificate that only another authority can revoke.
+    #[error(
+        "{0:?} has a certificate of another authority, which nodes still accept: \
+         {REVOKE_AT_ISSUER} (docs/credentials.md)"
+    )]
+    OtherAuthority(String),
+    /// The nodes trust only the user's own authority, and the directory has none of its clients.
+    #[error(
+        "{0} has no client with a certificate of your own authority, so the nodes cannot be asked: \
+         copy the directory of an operator or of any client into it"
+    )]
+    NoClient(PathBuf),
     /// Two nodes share an address.
     #[error("address {0} is given twice")]
     Address(HostPort),

@@ -12,13 +12,14 @@ use rcgen::{KeyPair, RevokedCertParams, SerialNumber};
 
 use crate::provision::authority::Authority;
 use crate::provision::cell_directory;
-use crate::provision::error::InitError;
-use crate::provision::register::{Entry, Register, record};
+use crate::provision::error::{InitError, REVOKE_AT_ISSUER};
+use crate::provision::register::{Entry, Register, other_issuer, record};
 use crate::provision::revocations::{Revocations, serial_of};
 use crate::provision::storage::{
     AUTHORITY_FILE, REVOKED_FILE, in_directories, read, replace, write, write_secret,
 };
 use crate::provision::succession::begin_change;
+use crate::provision::trust::{Standing, Trust};
 use crate::revoked_names;
 
 pub use crate::provision::storage::CLIENT_FILE;
@@ -35,6 +36,11 @@ pub fn add(dir: &Path, cell: CellId, role: &Role, rights: &Rights) -> Result<Pat
     if !is_client_name(name) {
         return Err(InitError::ClientName(name.clone()));
     }
+    Trust::load(dir, cell)?.require_cell_authority(&format!(
+        "have your authority issue a certificate for the DNS name {}, and put it beside a key and \
+         copies of ca.pem and of any client.toml",
+        role.dns_names().join(", ")
+    ))?;
     let authority = Authority::load(dir, cell)?;
     let _turn = begin_change(dir, cell)?;
     let about_the_cell = read(&cell_directory::template(dir)?)?;
@@ -55,6 +61,10 @@ pub struct Revoked {
     pub known: usize,
     /// The copies of the revocation list that were written.
     pub written: Vec<PathBuf>,
+    /// Whether nodes also trust other authorities, whose certificates are not affected.
+    pub has_other_authorities: bool,
+    /// Whether the name is known to have a certificate of another authority that nodes accept.
+    pub out_of_reach: bool,
 }
 
 /// Revokes all certificates of `name`, and copies the new revocation list to the directories of
@@ -75,21 +85,32 @@ pub fn revoke_name(
     name: &str,
     unlisted: bool,
 ) -> Result<Revoked, InitError> {
+    let trust = Trust::load(dir, cell)?;
+    trust.require_cell_authority(REVOKE_AT_ISSUER)?;
     let authority = Authority::load(dir, cell)?;
     let _turn = begin_change(dir, cell)?;
     let mut revocations = Revocations::load(dir, cell)?;
-    let register = Register::load_with_files(dir)?;
+    let register = Register::load_with_files(dir, cell)?;
     let entries = register.entries.iter().filter(|entry| entry.name == name);
-    let mut serials: Vec<SerialNumber> = entries.filter_map(Entry::serial).collect();
+    let (own, others): (Vec<&Entry>, Vec<&Entry>) =
+        entries.partition(|entry| entry.other_issuer.is_none());
+    let mut serials: Vec<SerialNumber> = own.into_iter().filter_map(Entry::serial).collect();
+    let is_accepted = |entry: &&Entry| trust.standing(entry, &revocations) == Standing::Accepted;
+    let mut out_of_reach = others.iter().any(is_accepted);
     // Also revoke the certificate in the directory called `name`, because an identity's directory
     // may be named differently from its certificate.
     let file = dir.join(name).join("cert.pem");
-    if file.exists() {
+    if file.exists() && other_issuer(read(&file)?.as_bytes(), cell).is_some() {
+        out_of_reach |= trust.has_others && others.is_empty();
+    } else if file.exists() {
         let serial = serial_of(&file)?;
         serials.retain(|other| *other != serial);
         serials.push(serial);
     }
     let known = serials.len();
+    if known == 0 && out_of_reach {
+        return Err(InitError::OtherAuthority(name.to_owned()));
+    }
     let number = name.strip_prefix("node-");
     let is_node = number.is_some_and(|number| number.parse::<u64>().is_ok());
     let by_name = is_client_name(name) && !is_node;
@@ -118,7 +139,12 @@ pub fn revoke_name(
     for place in &written {
         replace(place, &lists)?;
     }
-    Ok(Revoked { known, written })
+    Ok(Revoked {
+        known,
+        written,
+        has_other_authorities: trust.has_others,
+        out_of_reach,
+    })
 }
 
 /// Makes the directory `home` with the certificate and the key of `role`, and records the
@@ -140,11 +166,16 @@ pub(crate) fn make_identity(
     let key = KeyPair::generate()?;
     let certificate = authority.certify_generation(role, rights, generation, &key, None)?;
     record(dir, &certificate)?;
+    make_home(home, authority.certificate(), &key)?;
+    write(&home.join("cert.pem"), &certificate)
+}
+
+/// Makes the directory `home` with a key and the authorities `trusted`.
+pub(crate) fn make_home(home: &Path, trusted: &str, key: &KeyPair) -> Result<(), InitError> {
     fs::create_dir(home).map_err(|source| InitError::Write {
         path: home.into(),
         source,
     })?;
-    write(&home.join(AUTHORITY_FILE), authority.certificate())?;
-    write(&home.join("cert.pem"), &certificate)?;
+    write(&home.join(AUTHORITY_FILE), trusted)?;
     write_secret(&home.join("key.pem"), &key.serialize_pem())
 }

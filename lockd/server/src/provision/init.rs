@@ -19,6 +19,7 @@ use lockd_protocol::roles::Role;
 use lockd_protocol::ticket::Signer;
 use lockd_protocol::{CellId, HostPort, Millis, NodeId, Token};
 use paxos::{Epoch, Membership, MembershipError, Quorums};
+use rcgen::KeyPair;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde::Serialize;
 
@@ -26,12 +27,14 @@ use crate::node::config::{MemberConfig, NodeConfig};
 use crate::node::store;
 use crate::provision::authority::Authority;
 use crate::provision::cell_directory::TEMPLATE_FILE;
-use crate::provision::identities::make_identity;
+use crate::provision::identities::{make_home, make_identity};
 use crate::provision::register::Register;
+use crate::provision::requests::request_certificate;
 use crate::provision::storage::{
     REVOKED_FILE, read, replace, to_toml, unusable, write, write_secret,
 };
 use crate::provision::succession;
+use crate::provision::trust::Trust;
 
 pub use crate::provision::error::InitError;
 
@@ -179,7 +182,7 @@ pub(crate) fn found(
             membership: membership.clone(),
             state: founding.state.as_ref(),
         };
-        nodes.push(node.make(dir, authority, &ticket_key)?);
+        nodes.push(node.make(dir, &Issuer::Cell(authority), &ticket_key)?);
     }
     let client_file = to_toml(&ClientFile::new(cell, &members, &public_key))?;
     write(&dir.join(TEMPLATE_FILE), &client_file)?;
@@ -212,13 +215,25 @@ pub struct PrepareOptions {
 }
 
 /// Creates the directory of a joining node in `dir`, where `lockd init` put the cell's authority.
-/// Returns the node's `node.toml` and its address.
+/// Returns the node's `node.toml` and its address. If the user's own authority has replaced the
+/// cell's, the node gets a signing request in place of a certificate.
 ///
 /// # Errors
 /// See [`InitError`] for the possible causes.
 pub fn prepare(dir: &Path, options: &PrepareOptions) -> Result<(PathBuf, HostPort), InitError> {
     succession::check(dir, options.cell)?;
-    let authority = Authority::load(dir, options.cell)?;
+    let trust = Trust::load(dir, options.cell)?;
+    let authority;
+    let issuer = match trust.own_authority() {
+        Some(path) => Issuer::Own {
+            trusted: read(path)?,
+            revoked: trust.lists_of_others(options.cell)?,
+        },
+        None => {
+            authority = Authority::load(dir, options.cell)?;
+            Issuer::Cell(&authority)
+        }
+    };
     let ticket_key = read(&dir.join(TICKET_KEY_FILE))?;
     let address = with_ports(std::slice::from_ref(&options.address))?.remove(0);
     let mut known = options.members.clone();
@@ -237,7 +252,7 @@ pub fn prepare(dir: &Path, options: &PrepareOptions) -> Result<(PathBuf, HostPor
         membership: Membership::none(),
         state: None,
     };
-    Ok((node.make(dir, &authority, &ticket_key)?, address))
+    Ok((node.make(dir, &issuer, &ticket_key)?, address))
 }
 
 /// Records in `dir` that the node numbers up to `node` have been assigned.
@@ -259,6 +274,16 @@ pub fn newest_prepared(dir: &Path) -> Result<NodeId, InitError> {
     Ok(NodeId(number.into()))
 }
 
+/// The authority that certifies a new node.
+enum Issuer<'a> {
+    Cell(&'a Authority),
+    /// The user's own authority, with its certificates and its revocation lists as PEM.
+    Own {
+        trusted: String,
+        revoked: Option<String>,
+    },
+}
+
 /// The contents of a new node's directory.
 struct NewNode<'a> {
     cell: CellId,
@@ -271,23 +296,30 @@ struct NewNode<'a> {
 }
 
 impl NewNode<'_> {
-    fn make(
-        self,
-        dir: &Path,
-        authority: &Authority,
-        ticket_key: &str,
-    ) -> Result<PathBuf, InitError> {
+    fn make(self, dir: &Path, issuer: &Issuer<'_>, ticket_key: &str) -> Result<PathBuf, InitError> {
         let home = dir.join(format!("node-{}", self.id));
-        make_identity(&home, authority, &Role::Node(self.id), &Rights::default())?;
-        write_secret(&home.join(TICKET_KEY_FILE), ticket_key)?;
-        let revoked = dir.join(REVOKED_FILE);
-        let revoked = match revoked.exists() {
-            true => read(&revoked)?,
-            false => authority.list_revoked(Vec::new())?,
+        let (path, role) = (home.join("node.toml"), Role::Node(self.id));
+        let revoked = match issuer {
+            Issuer::Cell(authority) => {
+                make_identity(&home, authority, &role, &Rights::default())?;
+                let revoked = dir.join(REVOKED_FILE);
+                Some(match revoked.exists() {
+                    true => read(&revoked)?,
+                    false => authority.list_revoked(Vec::new())?,
+                })
+            }
+            Issuer::Own { trusted, revoked } => {
+                make_home(&home, trusted, &KeyPair::generate()?)?;
+                request_certificate(&path, &role)?;
+                revoked.clone()
+            }
         };
-        write(&home.join(REVOKED_FILE), &revoked)?;
-        let config = NodeConfig::standard(self.cell, self.id, self.members);
-        let path = home.join("node.toml");
+        write_secret(&home.join(TICKET_KEY_FILE), ticket_key)?;
+        let mut config = NodeConfig::standard(self.cell, self.id, self.members);
+        match revoked {
+            Some(revoked) => write(&home.join(REVOKED_FILE), &revoked)?,
+            None => config.crl = None,
+        }
         write(&path, &to_toml(&config)?)?;
         let data = home.join("data");
         store::create(

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
+use lockd_protocol::CellId;
 use lockd_protocol::rights::LockRights;
 use lockd_protocol::roles::Role;
 use lockd_runtime::files;
@@ -15,6 +16,7 @@ use rcgen::SerialNumber;
 use serde::{Deserialize, Serialize};
 
 use crate::node::subject::Subject;
+use crate::provision::cell_directory::names_cell;
 use crate::provision::error::InitError;
 use crate::provision::storage::{in_directories, read, replace, to_toml, unusable};
 use crate::revoked_names::generation_of;
@@ -58,6 +60,10 @@ pub struct Entry {
     pub locks: Option<Vec<String>>,
     /// Patterns of the locks that the client may see; all if absent.
     pub reads: Option<Vec<String>>,
+    /// The DER name of the issuer, if that is not the cell's authority. Such an entry comes from a
+    /// certificate's file, and is never stored.
+    #[serde(skip)]
+    pub other_issuer: Option<Vec<u8>>,
 }
 
 impl Register {
@@ -91,12 +97,23 @@ impl Register {
 
     /// Reads the register of issued certificates, and adds the unlisted certificates that are still
     /// in `dir`.
-    pub fn load_with_files(dir: &Path) -> Result<Register, InitError> {
+    pub fn load_with_files(dir: &Path, cell: CellId) -> Result<Register, InitError> {
         let mut register = Register::load(dir)?;
         for path in in_directories(dir, "cert.pem")? {
             // Skip an unreadable certificate, because a stray file must not prevent a revocation.
             let pem = files::read_bytes(&path).unwrap_or_default();
-            register.add_unlisted(Entry::of(&pem));
+            let Some(mut entry) = Entry::of(&pem) else {
+                continue;
+            };
+            entry.other_issuer = other_issuer(&pem, cell);
+            match entry.other_issuer {
+                None => register.add_unlisted([entry]),
+                // Serial numbers are unique only within one authority.
+                Some(_) => {
+                    register.entries.retain(|it| !it.is_same_as(&entry));
+                    register.entries.push(entry);
+                }
+            }
         }
         Ok(register)
     }
@@ -110,7 +127,10 @@ impl Register {
     }
 
     pub fn save(&self, dir: &Path) -> Result<(), InitError> {
-        replace(&dir.join(REGISTER_FILE), &to_toml(self)?)
+        let own = self.entries.iter().filter(|it| it.other_issuer.is_none());
+        let entries = own.cloned().collect();
+        let stored = Register { entries, ..*self };
+        replace(&dir.join(REGISTER_FILE), &to_toml(&stored)?)
     }
 }
 
@@ -139,7 +159,12 @@ impl Entry {
             expires: Validity::of(own)?.to_rfc3339(),
             locks: patterns(rights.take),
             reads: patterns(rights.read),
+            other_issuer: None,
         })
+    }
+
+    fn is_same_as(&self, other: &Entry) -> bool {
+        (&self.name, &self.serial, &self.expires) == (&other.name, &other.serial, &other.expires)
     }
 
     pub fn serial(&self) -> Option<SerialNumber> {
@@ -152,6 +177,13 @@ impl Entry {
     pub fn is_node(&self) -> bool {
         self.role == "node"
     }
+}
+
+/// Returns the issuer of the first certificate in a PEM file, unless it is the cell's authority.
+pub(crate) fn other_issuer(pem: &[u8], cell: CellId) -> Option<Vec<u8>> {
+    let chain = files::certificates(pem).ok()?;
+    let (_, own) = x509_parser::parse_x509_certificate(chain.first()?).ok()?;
+    (!names_cell(own.issuer(), cell)).then(|| own.issuer().as_raw().to_vec())
 }
 
 /// Records a certificate that was just signed. Call it before the certificate is written, so that

@@ -18,11 +18,13 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::node::subject::Subject;
 use crate::provision::authority::Authority;
+use crate::provision::cell_directory::names_cell;
 use crate::provision::error::InitError;
-use crate::provision::register::{self};
+use crate::provision::register::{self, other_issuer};
 use crate::provision::revocations::{Revocations, serial_of};
 use crate::provision::storage::{in_directories, read, replace, unusable};
 use crate::provision::succession::begin_change;
+use crate::provision::trust::Trust;
 use crate::revoked_names::{self, generation_of};
 
 /// Describes a certificate that was renewed.
@@ -32,8 +34,8 @@ pub struct Renewed {
     pub role: Role,
 }
 
-/// Renews `certificates`, or if that is empty, all unrevoked certificates in the subdirectories of
-/// `dir`, where `lockd init` put the cell's authority. If one cannot be renewed, none is replaced.
+/// Renews `certificates`, or if that is empty, all unrevoked certificates of the cell's authority
+/// in the subdirectories of `dir`. If one cannot be renewed, none is replaced.
 ///
 /// # Errors
 /// See [`InitError`] for the possible causes.
@@ -43,13 +45,16 @@ pub fn renew(
     certificates: &[PathBuf],
     until: Option<SystemTime>,
 ) -> Result<Vec<Renewed>, InitError> {
+    let trust = Trust::load(dir, cell)?;
+    trust.require_cell_authority("have your authority renew the certificates")?;
     let authority = Authority::load(dir, cell)?;
     let _turn = begin_change(dir, cell)?;
     let revoked = Revocations::load(dir, cell)?.serials();
     let mut paths = certificates.to_vec();
     if paths.is_empty() {
         for path in find(dir)? {
-            if !is_revoked(&revoked, &path)? {
+            let is_others = other_issuer(read(&path)?.as_bytes(), cell).is_some();
+            if !((is_others && trust.has_others) || is_revoked(&revoked, &path)?) {
                 paths.push(path);
             }
         }
@@ -124,7 +129,12 @@ fn renew_one(
 fn is_signed_by(chain: &[CertificateDer<'_>], since: i64, authority: &Authority) -> bool {
     let mut roots = RootCertStore::empty();
     let known = files::certificates(authority.certificate().as_bytes()).unwrap_or_default();
-    roots.add_parsable_certificates(known);
+    // `ca.pem` may list other authorities too, whose revocations a renewal would undo.
+    let is_of_cell = |der: &CertificateDer<'_>| {
+        let parsed = X509Certificate::from_der(der);
+        parsed.is_ok_and(|(_, it)| names_cell(it.subject(), authority.cell()))
+    };
+    roots.add_parsable_certificates(known.into_iter().filter(is_of_cell));
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build();
     let since = Duration::from_secs(u64::try_from(since).unwrap_or(0));

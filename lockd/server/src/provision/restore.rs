@@ -20,7 +20,7 @@ use lockd_protocol::roles::Role;
 use lockd_protocol::{CellId, HostPort, Millis, NodeId};
 use lockd_runtime::files;
 use paxos::Epoch;
-use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair};
+use rcgen::KeyPair;
 
 use crate::node::config::{MemberConfig, NodeConfig};
 use crate::provision::backup::{Backup, BackupError, Loss};
@@ -30,8 +30,9 @@ use crate::provision::init::{
     CellLayout, Founding, InitOptions, found, newest_prepared, note_newest, seconds_now,
 };
 use crate::provision::register;
+use crate::provision::requests::request_certificate;
 use crate::provision::storage::{
-    AUTHORITY_FILE, CLIENT_FILE, REVOKED_FILE, read, replace, to_toml, unusable, write,
+    AUTHORITY_FILE, AUTHORITY_KEY_FILE, CLIENT_FILE, REVOKED_FILE, read, replace, to_toml, unusable,
 };
 use crate::provision::succession::Succession;
 use crate::provision::ticket_keys::RETIRED_KEYS_FILE;
@@ -43,9 +44,6 @@ const EPOCHS_SKIPPED: u32 = 1 << 16;
 /// A restored cell's node numbers start after the next multiple of this value above the lost cell's
 /// node numbers.
 const NODES_SKIPPED: u64 = 100;
-
-/// The file, beside a node's key, with the certificate signing request for the user's own CA.
-const REQUEST_FILE: &str = "cert.csr";
 
 /// Options for a restore.
 #[derive(Clone, Debug, Default)]
@@ -260,6 +258,14 @@ impl Restore {
             }
             if credentials.own_authority {
                 requests.push((request_certificate(config, &role)?, role.dns_names()));
+                remove(config.with_file_name("cert.pem"))?;
+            }
+        }
+        if credentials.own_authority {
+            // Later commands learn from these files which authorities the nodes trust.
+            replace(&dir.join(AUTHORITY_FILE), &credentials.trusted)?;
+            if !credentials.has_authority_key {
+                remove(dir.join(AUTHORITY_KEY_FILE))?;
             }
         }
         let lines = [&of_backup].into_iter().chain(&of_cell);
@@ -302,24 +308,6 @@ fn drop_revocation_list(config: &Path) -> Result<(), InitError> {
     node.crl = None;
     replace(config, &to_toml(&node)?)?;
     remove(config.with_file_name(REVOKED_FILE))
-}
-
-/// Replaces the node's certificate beside `config`, which no client would trust, by a signing
-/// request for the user's own CA.
-fn request_certificate(config: &Path, role: &Role) -> Result<PathBuf, InitError> {
-    let key = KeyPair::from_pem(&read(&config.with_file_name("key.pem"))?)?;
-    let mut params = CertificateParams::new(role.dns_names())?;
-    let name = &mut params.distinguished_name;
-    name.push(DnType::CommonName, role.identity());
-    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-    if matches!(role, Role::Node(_)) {
-        let usages = &mut params.extended_key_usages;
-        usages.push(ExtendedKeyUsagePurpose::ServerAuth);
-    }
-    let path = config.with_file_name(REQUEST_FILE);
-    write(&path, &params.serialize_request(&key)?.pem()?)?;
-    remove(config.with_file_name("cert.pem"))?;
-    Ok(path)
 }
 
 fn remove(path: PathBuf) -> Result<(), InitError> {

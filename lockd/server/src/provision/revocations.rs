@@ -1,8 +1,10 @@
 //! Reads the revocation lists in a cell's directory.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+use data_encoding::HEXLOWER;
 use lockd_protocol::CellId;
 use lockd_runtime::files;
 use rcgen::{RevokedCertParams, SerialNumber};
@@ -26,6 +28,8 @@ pub struct Revocations {
     pub(crate) own: Vec<RevokedCertParams>,
     /// The revocation lists of authorities other than the cell's, as PEM.
     pub(crate) others: String,
+    /// The hexadecimal serial numbers in `others`, by the DER name of their authority.
+    pub(crate) of_others: BTreeMap<Vec<u8>, BTreeSet<String>>,
 }
 
 impl Revocations {
@@ -54,6 +58,10 @@ impl Revocations {
             } else {
                 all.others.push_str(pem.trim_start());
                 all.others.push('\n');
+                let serials = list.iter_revoked_certificates();
+                let serials = serials.map(|it| HEXLOWER.encode(it.raw_serial()));
+                let issuer = list.issuer().as_raw().to_vec();
+                all.of_others.entry(issuer).or_default().extend(serials);
             }
         }
         Ok(all)

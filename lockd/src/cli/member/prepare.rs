@@ -7,20 +7,25 @@ use std::process::ExitCode;
 use lockd_client::protocol::NodeId;
 use lockd_client::protocol::client::Status;
 use lockd_protocol::HostPort;
+use lockd_protocol::roles::Role;
 use lockd_server::node::config::{MemberConfig, NodeConfig};
 use lockd_server::provision::cell_directory;
 use lockd_server::provision::init::{
     InitError, PrepareOptions, any_port, newest_prepared, prepare,
 };
+use lockd_server::provision::requests::REQUEST_FILE;
 use lockd_server::provision::storage::take_turn;
 use paxos::store::FileStore;
 
 use super::PATIENCE;
-use crate::cli::exit::Failure;
+use crate::cli::client::{cell, check_addresses};
+use crate::cli::exit::{self, Failure};
 use crate::cli::status::ask_leader;
 use crate::cli::{output, run_async};
 
 /// Makes the directory of a node that is to join the cell
+///
+/// The cell must be reachable, because it knows the members and their numbers.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// The directory that `lockd init` made, with the authority's key in it
@@ -42,11 +47,17 @@ pub(super) struct AdoptArgs {
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
-    let cell = crate::cli::client::cell(&args.dir)?;
+    let cell = cell(&args.dir)?;
     let config = cell_directory::inspector(&args.dir).map_err(Failure::usage)?;
     let address = args.address.clone().unwrap_or_else(any_port);
     // Ask the leader, because only the running cell knows its members' node numbers and addresses.
-    let status = run_async(ask_leader(&config.clone().into(), PATIENCE))?;
+    let status = run_async(ask_leader(&config.into(), PATIENCE)).map_err(|mut failure| {
+        if failure.code == exit::UNREACHABLE {
+            let advice = check_addresses(&args.dir);
+            failure.message += &format!("; the members come from the running cell: {advice}");
+        }
+        failure
+    })?;
     let _turn = take_turn(&args.dir).map_err(Failure::usage)?;
     let node = next_number(&status, &args.dir).map_err(Failure::usage)?;
     let options = PrepareOptions {
@@ -58,11 +69,33 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let (path, address) = prepare(&args.dir, &options).map_err(Failure::usage)?;
     crate::cli::audit::note(&args.dir);
     output::print(&format!(
-        "node {node}\nstart it:      lockd serve --config {}\nlet it vote:   lockd member add \
+        "node {node}\n{}start it:      lockd serve --config {}\nlet it vote:   lockd member add \
          {node} --address {address}\n",
+        describe_request(&path, node),
         path.display()
     ))?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the steps that a node of the user's own authority needs before its start, if any.
+fn describe_request(config: &Path, node: NodeId) -> String {
+    let request = config.with_file_name(REQUEST_FILE);
+    if !request.exists() {
+        return String::new();
+    }
+    let mut text = format!(
+        "certify it:    have your own authority sign {} for {}, and save the certificate as \
+         cert.pem beside it\n",
+        request.display(),
+        Role::Node(node).dns_names().join(", ")
+    );
+    if !config.with_file_name("crl.pem").exists() {
+        text.push_str(
+            "revocations:   no list of your authority is here; if the other nodes have one, copy \
+             their crl.pem and the line `crl` of their node.toml\n",
+        );
+    }
+    text
 }
 
 /// Returns a node number that no member ever had, and that no node prepared in `dir` was given.

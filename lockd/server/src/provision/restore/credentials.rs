@@ -27,6 +27,8 @@ use crate::provision::ticket_keys::RETIRED_KEYS_FILE;
 /// The credentials of a restored cell.
 pub(super) struct Credentials {
     pub(super) authority: Authority,
+    /// Whether `authority` has the cell's key. Otherwise it is a stand-in that no node trusts.
+    pub(super) has_authority_key: bool,
     /// The certificates of all authorities that the lost node trusted, PEM.
     pub(super) trusted: String,
     /// Whether the restored nodes' certificates must be signed by the user's own CA, rather than by
@@ -75,6 +77,7 @@ impl Credentials {
         let mut retired_keys = retired_keys(&sources)?;
         Ok(Credentials {
             trusted: read(&keys.join(AUTHORITY_FILE))?,
+            has_authority_key: key.exists(),
             own_authority,
             without_lists: trusted.iter().any(|it| !it.is_of_cell)
                 && !keys.join(REVOKED_FILE).exists(),

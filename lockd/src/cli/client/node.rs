@@ -1,0 +1,72 @@
+//! Finds out how the revocation of a node's certificate would affect the running cell.
+
+use std::path::Path;
+
+use lockd_protocol::{CellId, NodeId};
+use lockd_server::provision::cell_directory;
+use lockd_server::provision::register::Register;
+use lockd_server::provision::revocations::Revocations;
+use lockd_server::provision::trust::{Standing, Trust};
+
+use super::{check_addresses, failure};
+use crate::cli::exit::Failure;
+use crate::cli::run_async;
+use crate::cli::survey::{newest, survey};
+
+/// Returns a warning if `name` is a node that may be a member. Without `force`, fails if that node
+/// runs and the cell needs it for a quorum, because a revocation cannot be undone.
+pub(super) fn check(
+    dir: &Path,
+    cell: CellId,
+    name: &str,
+    force: bool,
+) -> Result<Option<String>, Failure> {
+    let Some(node) = number(name) else {
+        return Ok(None);
+    };
+    let nodes = match cell_directory::inspector(dir) {
+        Ok(config) => run_async(async { Ok(survey(&config.into()).await) })?,
+        Err(_) => Vec::new(),
+    };
+    let remedy = format!("`lockd member replace {node}` or `lockd member remove {node}`");
+    let Some(status) = newest(&nodes) else {
+        return Ok(Some(format!(
+            "no node says whether node {node} is a member ({}). If it is, the other nodes will \
+             refuse it: take it out with {remedy}",
+            check_addresses(dir)
+        )));
+    };
+    let is_member = |id: &NodeId| status.members.iter().any(|(member, _)| member == id);
+    if !is_member(&node) {
+        return Ok(None);
+    }
+    let revoked = revoked_nodes(dir, cell)?;
+    let answers = nodes.iter().filter_map(|it| it.status.as_ref().ok());
+    let voters = answers.map(|status| status.node).filter(is_member);
+    let voters: Vec<NodeId> = voters.filter(|id| !revoked.contains(id)).collect();
+    let needed = usize::from(status.quorums.0.max(status.quorums.1));
+    if !force && voters.contains(&node) && voters.len() <= needed {
+        return Err(Failure::usage(format!(
+            "node {node} is a running member, and the cell has no quorum without it; nothing was \
+             revoked. First take it out with {remedy}, or give --force"
+        )));
+    }
+    Ok(Some(format!(
+        "node {node} is a member of the cell, and the other nodes will refuse it: take it out \
+         with {remedy}"
+    )))
+}
+
+/// Returns the nodes that are revoked in `dir`. They answer until the list has reached the cell.
+fn revoked_nodes(dir: &Path, cell: CellId) -> Result<Vec<NodeId>, Failure> {
+    let trust = Trust::load(dir, cell).map_err(failure)?;
+    let revocations = Revocations::load(dir, cell).map_err(failure)?;
+    let register = Register::load_with_files(dir, cell).map_err(failure)?;
+    let entries = register.entries.iter();
+    let revoked = entries.filter(|it| trust.standing(it, &revocations) == Standing::Revoked);
+    Ok(revoked.filter_map(|entry| number(&entry.name)).collect())
+}
+
+fn number(name: &str) -> Option<NodeId> {
+    name.strip_prefix("node-")?.parse().ok().map(NodeId)
+}
