@@ -166,10 +166,20 @@ fn disk_failure(error: &StoreError) -> String {
     }
 }
 
-/// Checks that the certificates in a configuration are usable, without starting the node.
+/// Checks that the certificates and keys in a configuration are usable, without starting the node.
 pub fn check(config: &NodeConfig) -> Result<(), ServeError> {
     NodeTls::load(config)?;
+    load_signer(config)?;
     Ok(())
+}
+
+/// Checks that the node's data is its own, is no copy and may vote. Changes nothing, so the node
+/// may be running.
+///
+/// # Errors
+/// The [`ServeError`] with which a start of the node would fail.
+pub fn check_data(config: &NodeConfig) -> Result<(), ServeError> {
+    store::inspect(&config.data, config.cell(), NodeId(config.node))
 }
 
 /// Runs a node until SIGTERM or SIGINT.

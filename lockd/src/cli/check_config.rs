@@ -1,5 +1,7 @@
 //! `lockd check-config`: checks and explains a configuration file, without applying it.
 
+mod issuer;
+
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -9,13 +11,17 @@ use lockd_client::{Cells, ClientConfig};
 use lockd_runtime::files::{self, Kind};
 use lockd_server::node::config::NodeConfig;
 use lockd_server::node::subject::Subject;
-use lockd_server::node::{self, tls};
+use lockd_server::node::{self, ServeError, tls};
+use paxos::store::StoreError;
 use rustls::pki_types::CertificateDer;
 use rustls::sign::CertifiedKey;
-use x509_parser::prelude::{FromDer as _, X509Certificate};
+use x509_parser::prelude::{ASN1Time, FromDer as _, X509Certificate};
 
+use super::client::warn;
 use super::exit::Failure;
 use super::output::{self, Table};
+
+const USABLE: &str = "and can be used";
 
 /// Explains the effect of a `client.toml` or `node.toml`, and reports its errors
 ///
@@ -24,6 +30,9 @@ use super::output::{self, Table};
 pub(super) struct Args {
     /// The configuration file to check
     file: PathBuf,
+    /// The nodes' `ca.pem`, to verify a client's certificate if its own `ca.pem` differs
+    #[arg(long, value_name = "FILE")]
+    nodes_ca: Option<PathBuf>,
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
@@ -41,17 +50,31 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         }
         // Treat a file of unknown kind as a client's configuration, whose parser reports a file
         // that is not TOML.
-        Some(Kind::Client) | None => explain_client(path)?,
+        Some(Kind::Client) | None => explain_client(path, args.nodes_ca.as_deref())?,
     };
     output::print(&table.render())?;
     Ok(ExitCode::SUCCESS)
 }
 
-fn explain_client(path: &Path) -> Result<Table, Failure> {
+fn explain_client(path: &Path, nodes_ca: Option<&Path>) -> Result<Table, Failure> {
     let cells = Cells::load(path).map_err(Failure::usage)?;
     let config = cells.own();
     let chain = check_identity(path, config)?;
-    let mut table = head(path, Kind::Client);
+    let mut doubts = Vec::from_iter(issuer::check(path, config, &chain, nodes_ca)?);
+    for other in cells.configs().iter().skip(1) {
+        doubts.extend(issuer::check(
+            path,
+            other,
+            &check_identity(path, other)?,
+            None,
+        )?);
+    }
+    let verdict = match doubts.is_empty() {
+        true => USABLE,
+        false => "but nodes may refuse its certificate",
+    };
+    doubts.into_iter().map(Some).for_each(warn);
+    let mut table = head(path, Kind::Client, verdict);
     table.row(["cell".to_owned(), config.cell.to_string()]);
     table.row(["connects to".to_owned(), config.nodes.join(", ")]);
     explain_certificate(&mut table, &chain);
@@ -61,9 +84,6 @@ fn explain_client(path: &Path) -> Result<Table, Failure> {
         keys => format!("are verified by {keys} keys"),
     };
     table.row(["tickets".to_owned(), tickets]);
-    for other in cells.configs().iter().skip(1) {
-        check_identity(path, other)?;
-    }
     for (prefix, cell) in cells.map().prefixes() {
         let at = cells.configs().iter().find(|config| config.cell == cell);
         let nodes = at.map_or_else(String::new, |config| config.nodes.join(", "));
@@ -100,7 +120,31 @@ fn check_identity(
             config.cell
         )));
     }
+    check_dates(path, &chain)?;
     Ok(chain)
+}
+
+/// Fails if the first certificate of the chain has expired, or is not valid yet.
+fn check_dates(path: &Path, chain: &[CertificateDer<'_>]) -> Result<(), Failure> {
+    let own = chain.first().map(|own| X509Certificate::from_der(own));
+    let Some(Ok((_, own))) = own else {
+        return Ok(());
+    };
+    let validity = own.validity();
+    let problem = match validity.not_before > ASN1Time::now() {
+        _ if validity.is_valid() => return Ok(()),
+        true => format!(
+            "is not valid before {}: check the clock",
+            validity.not_before
+        ),
+        false => format!(
+            "has expired, on {}: put a renewed one in its place (`lockd cert renew`, or your own \
+             authority)",
+            validity.not_after
+        ),
+    };
+    let message = format!("{}: `certificate` {problem}", path.display());
+    Err(Failure::usage(message))
 }
 
 /// Returns the reason why nodes would refuse this client certificate, regardless of its issuer.
@@ -121,7 +165,17 @@ fn explain_node(path: &Path) -> Result<Table, Failure> {
     tls::verify_own(&config).map_err(Failure::usage)?;
     super::console::of_node(path, &config)?;
     let chain = tls::certificates(&config.certificate).map_err(Failure::usage)?;
-    let mut table = head(path, Kind::Node);
+    check_dates(path, &chain)?;
+    // A configuration may be checked before its volume is mounted, or by another user.
+    let verdict = match node::check_data(&config) {
+        Ok(()) => USABLE,
+        Err(error @ (ServeError::Store(StoreError::Missing { .. }) | ServeError::Denied(_))) => {
+            warn(Some(error.to_string()));
+            "but its data could not be checked"
+        }
+        Err(error) => return Err(Failure::usage(error)),
+    };
+    let mut table = head(path, Kind::Node, verdict);
     table.row(["cell".to_owned(), config.cell().to_string()]);
     let address = config.address().map(|address| address.to_string());
     table.row(["serves at".to_owned(), address.unwrap_or_default()]);
@@ -143,11 +197,8 @@ fn explain_node(path: &Path) -> Result<Table, Failure> {
     Ok(table)
 }
 
-fn head(path: &Path, kind: Kind) -> Table {
-    Table::new([
-        &path.display().to_string(),
-        &format!("{kind}, and can be used"),
-    ])
+fn head(path: &Path, kind: Kind, verdict: &str) -> Table {
+    Table::new([&path.display().to_string(), &format!("{kind}, {verdict}")])
 }
 
 /// Adds rows for the identity, the rights and the expiry of the chain's first certificate.
@@ -172,10 +223,6 @@ fn explain_certificate(table: &mut Table, chain: &[CertificateDer<'_>]) {
     }
     if let Ok((_, parsed)) = X509Certificate::from_der(own) {
         let until = parsed.validity().not_after.to_string();
-        let until = match parsed.validity().is_valid() {
-            true => until,
-            false => format!("{until}: it is not good now"),
-        };
         table.row(["good until".to_owned(), until]);
     }
 }

@@ -2,8 +2,13 @@
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, SystemTime};
+
+use lockd::renewal::renew;
 
 use crate::cli_support::{Cell, Process, Said, lockd};
+use crate::nodes::Nodes;
 
 fn check(file: &Path) -> Said {
     let file = file.to_str().expect("text");
@@ -133,4 +138,46 @@ fn check_config_finds_mismatched_files() {
             .one_line(2)
             .contains("none.toml")
     );
+}
+
+#[test]
+fn check_config_refuses_expired_certificates() {
+    let nodes = Nodes::of(1);
+    let yesterday = SystemTime::now() - Duration::from_secs(24 * 3600);
+    renew(&nodes.root(), nodes.layout.cell, &[], Some(yesterday)).unwrap();
+    for file in [&nodes.layout.clients[0], &nodes.layout.nodes[0]] {
+        assert!(check(file).one_line(2).contains("has expired"));
+    }
+}
+
+#[test]
+fn check_config_finds_data_with_which_a_node_cannot_start() {
+    let mut nodes = Nodes::started_with(1);
+    let running = check(&nodes.layout.nodes[0]);
+    assert!(running.out.contains("can be used"), "{}", running.err);
+    nodes.kill(1);
+    let home = nodes.dir.path().join("copy");
+    let mut copy = Command::new("cp");
+    copy.arg("-r").args([&nodes.home(1), &home]);
+    assert!(copy.status().unwrap().success());
+    let config = home.join("node.toml");
+    assert!(check(&config).one_line(2).contains("was copied"));
+
+    let adopt = || {
+        let mut adopt = lockd(&["member", "adopt-data", "--config"]);
+        adopt.arg(&config);
+        Said::of(Process::start(adopt).wait())
+    };
+    assert_eq!(adopt().err, "");
+    assert_eq!(check(&config).code, 0);
+    fs::write(home.join("data/must-not-vote"), "").unwrap();
+    assert!(check(&config).one_line(2).contains("must not vote again"));
+    assert!(adopt().one_line(0).contains("will not start"));
+
+    fs::remove_dir_all(home.join("data")).unwrap();
+    let unmounted = check(&config);
+    assert!(unmounted.one_line(0).contains("not mounted yet"));
+    assert!(!unmounted.out.contains("can be used"), "{}", unmounted.out);
+    fs::write(home.join("ticket.key"), "").unwrap();
+    assert!(check(&config).one_line(2).contains("ticket.key"));
 }

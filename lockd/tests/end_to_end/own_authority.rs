@@ -217,3 +217,30 @@ fn a_restored_directory_knows_the_own_authority() {
     let said = run(&nodes, "client revoke new gateway");
     assert!(said.one_line(2).contains("at its issuer"), "{}", said.err);
 }
+
+#[test]
+fn check_config_verifies_a_clients_issuer() {
+    let nodes = cell(1);
+    shell(
+        &nodes,
+        "openssl x509 -in cell/client/cert.pem -out leaf.pem",
+    );
+    shell(
+        &nodes,
+        "cp leaf.pem cell/client/cert.pem; cp -r cell/client moved",
+    );
+    let said = check(&nodes, "client/client.toml");
+    assert!(said.one_line(2).contains("intermediates"), "{}", said.err);
+    // Away from the cell's directory, the nodes' authorities are unknown.
+    let said = run(&nodes, "check-config moved/client.toml");
+    assert!(said.one_line(0).contains("--nodes-ca"), "{}", said.err);
+    assert!(!said.out.contains("can be used"), "{}", said.out);
+    let exact = "check-config moved/client.toml --nodes-ca cell/node-1/ca.pem";
+    assert!(run(&nodes, exact).one_line(2).contains("intermediates"));
+
+    // Nodes that trust one more authority than the client does accept it.
+    shell(&nodes, "cat issuer.pem >>cell/node-1/ca.pem");
+    for said in [run(&nodes, exact), check(&nodes, "client/client.toml")] {
+        assert!(said.out.contains("can be used"), "{}", said.err);
+    }
+}

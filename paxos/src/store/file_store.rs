@@ -78,6 +78,24 @@ impl FileStore<OsFiles> {
         FileStore::open_in(OsFiles::new(directory), cell, node)
     }
 
+    /// Checks the identity and the marker of a store as [`FileStore::open`] does, but neither locks
+    /// nor writes, and does not read the log. The store may be in use.
+    ///
+    /// # Errors
+    /// If the store is missing, of another node or version, or copied.
+    pub fn inspect(directory: &Path, cell: CellId, node: NodeId) -> Result<(), StoreError> {
+        let files = OsFiles::new(directory);
+        require_whole(&files)?;
+        let marker = Marker::read(&files, Record::read(&files)?.identity.incarnation);
+        // Read the record after the marker, or a start in between would look like a rollback.
+        let mut record = Record::read(&files)?;
+        check_owner(record.identity, cell, node)?;
+        record.check_place(&files)?;
+        let marker = marker.ok().flatten();
+        let older = marker.and_then(|m| m.contradicts_identity(record.place(), record.starts));
+        refuse_as_copy(&files, older)
+    }
+
     /// Reads the stored record of the peers' disk states from `directory`. The store may be in use.
     #[must_use]
     pub fn peers_in(directory: &Path) -> PeerMemory {
@@ -143,29 +161,12 @@ impl<F: Files> FileStore<F> {
     pub fn open_in(files: F, cell: CellId, node: NodeId) -> Result<FileStore<F>, StoreError> {
         let (lock, mut record) = open_identity(&files)?;
         let identity = record.identity;
-        if identity.cell != cell {
-            return Err(StoreError::WrongCell {
-                found: identity.cell,
-                expected: cell,
-            });
-        }
-        if identity.node != node {
-            return Err(StoreError::WrongNode {
-                found: identity.node,
-                expected: node,
-            });
-        }
+        check_owner(identity, cell, node)?;
         record.check_place(&files)?;
         let marker = Marker::read(&files, identity.incarnation);
         let marker_damaged = marker.is_err();
         let marker = marker.ok().flatten();
-        let refuse_if = |older: Option<&'static str>| match older {
-            Some(what) => Err(StoreError::Copied {
-                path: files.path(""),
-                what,
-            }),
-            None => Ok(()),
-        };
+        let refuse_if = |older| refuse_as_copy(&files, older);
         refuse_if(marker.and_then(|m| m.contradicts_identity(record.place(), record.starts)))?;
         let mut recovery = recover(&files, identity.incarnation, record.sequence)?;
         let snapshots = Snapshots::new(files.clone());
@@ -423,17 +424,46 @@ fn presence<F: Files>(files: &F) -> Result<Presence, StoreError> {
 }
 
 fn open_identity<F: Files>(files: &F) -> Result<(F::Lock, Record), StoreError> {
-    match presence(files)? {
-        Presence::None => {
-            return Err(StoreError::Missing {
-                path: files.path(""),
-            });
-        }
-        Presence::Unfinished => return Err(unfinished(files)),
-        Presence::Whole => {}
-    }
+    require_whole(files)?;
     let lock = lock(files)?;
     Ok((lock, Record::read(files)?))
+}
+
+fn require_whole<F: Files>(files: &F) -> Result<(), StoreError> {
+    match presence(files)? {
+        Presence::None => Err(StoreError::Missing {
+            path: files.path(""),
+        }),
+        Presence::Unfinished => Err(unfinished(files)),
+        Presence::Whole => Ok(()),
+    }
+}
+
+fn check_owner(identity: Identity, cell: CellId, node: NodeId) -> Result<(), StoreError> {
+    if identity.cell != cell {
+        return Err(StoreError::WrongCell {
+            found: identity.cell,
+            expected: cell,
+        });
+    }
+    if identity.node != node {
+        return Err(StoreError::WrongNode {
+            found: identity.node,
+            expected: node,
+        });
+    }
+    Ok(())
+}
+
+/// Fails if there is a `sign` that the store was rolled back.
+fn refuse_as_copy<F: Files>(files: &F, sign: Option<&'static str>) -> Result<(), StoreError> {
+    match sign {
+        Some(what) => Err(StoreError::Copied {
+            path: files.path(""),
+            what,
+        }),
+        None => Ok(()),
+    }
 }
 
 fn unfinished<F: Files>(files: &F) -> StoreError {

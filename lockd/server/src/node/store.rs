@@ -102,6 +102,12 @@ pub(super) fn open(data: &Path, cell: CellId, node: NodeId) -> Result<Arc<FileSt
     Ok(Arc::new(store))
 }
 
+/// Makes the checks of [`open`] that are safe beside a running node.
+pub(super) fn inspect(data: &Path, cell: CellId, node: NodeId) -> Result<(), ServeError> {
+    verdict::check(data)?;
+    FileStore::inspect(data, paxos::CellId(cell.0), paxos::NodeId(node.0)).map_err(refused)
+}
+
 /// Makes the next reads of the store come from the device.
 ///
 /// After a failed sync, Linux keeps the unwritten pages in its cache and marks them clean. A node

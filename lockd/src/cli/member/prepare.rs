@@ -18,7 +18,7 @@ use lockd_server::provision::storage::take_turn;
 use paxos::store::FileStore;
 
 use super::PATIENCE;
-use crate::cli::client::{cell, check_addresses};
+use crate::cli::client::{cell, check_addresses, warn};
 use crate::cli::exit::{self, Failure};
 use crate::cli::status::ask_leader;
 use crate::cli::{output, run_async};
@@ -121,5 +121,9 @@ fn members(status: &Status) -> Vec<MemberConfig> {
 pub(super) fn adopt(args: &AdoptArgs) -> Result<ExitCode, Failure> {
     let config = NodeConfig::load(&args.config).map_err(Failure::usage)?;
     FileStore::adopt(&config.data).map_err(Failure::other)?;
+    let obstacle = lockd_server::node::check_data(&config).err();
+    warn(
+        obstacle.map(|error| format!("the data is adopted, but the node will not start: {error}")),
+    );
     Ok(ExitCode::SUCCESS)
 }

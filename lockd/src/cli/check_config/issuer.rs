@@ -1,0 +1,91 @@
+//! Verifies a client's certificate chain as nodes will.
+//!
+//! A client's `ca` lists the authorities of nodes' certificates. Nodes usually trust the same ones,
+//! but not while the cell changes its authority. So only the nodes' own file proves a refusal.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use lockd_client::ClientConfig;
+use lockd_runtime::files;
+use lockd_server::node::tls;
+use lockd_server::provision::cell_directory::cell_id;
+use lockd_server::provision::init::TICKET_KEY_FILE;
+use lockd_server::provision::trust::Trust;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::WebPkiClientVerifier;
+use rustls::{CertificateError, RootCertStore};
+
+use crate::cli::exit::Failure;
+
+const REMEDY: &str = "it needs an issuer that the nodes trust, and its intermediates behind it in \
+                      the file (docs/credentials.md)";
+
+/// Fails if nodes will refuse `chain`, and returns a warning if they probably will.
+pub(super) fn check(
+    path: &Path,
+    config: &ClientConfig,
+    chain: &[CertificateDer<'_>],
+    nodes_ca: Option<&Path>,
+) -> Result<Option<String>, Failure> {
+    let subject = format!("{}: `certificate` for cell {}", path.display(), config.cell);
+    let of_nodes = match nodes_ca {
+        Some(file) => vec![file.to_owned()],
+        None => {
+            let own = files::certificates(&config.ca).map_err(Failure::usage)?;
+            match verify(chain, own) {
+                Ok(()) => return Ok(None),
+                Err(rustls::Error::InvalidCertificate(
+                    CertificateError::UnknownIssuer | CertificateError::BadSignature,
+                )) => authorities_beside(path, config).unwrap_or_default(),
+                Err(error) => {
+                    let message =
+                        format!("{subject} would be refused by nodes ({error}): {REMEDY}");
+                    return Err(Failure::usage(message));
+                }
+            }
+        }
+    };
+    let Some(first) = of_nodes.first() else {
+        return Ok(Some(format!(
+            "{subject} does not lead to an authority in `ca`: {REMEDY}. If the nodes have another \
+             ca.pem, verify it with --nodes-ca"
+        )));
+    };
+    let mut authorities = Vec::new();
+    for file in &of_nodes {
+        authorities.extend(tls::certificates(file).map_err(Failure::usage)?);
+    }
+    verify(chain, authorities).map_err(|error| {
+        Failure::usage(format!(
+            "{subject} would be refused by nodes with {} ({error}): {REMEDY}",
+            first.display()
+        ))
+    })?;
+    Ok(None)
+}
+
+/// Returns the nodes' `ca.pem` files, if the client's directory is still in that of its cell.
+fn authorities_beside(path: &Path, config: &ClientConfig) -> Option<Vec<PathBuf>> {
+    let path = path.canonicalize().ok()?;
+    let dir = path.parent()?.parent()?;
+    let is_cell_directory = dir.join(TICKET_KEY_FILE).exists() && cell_id(dir).ok()? == config.cell;
+    let trust = Trust::load(dir, config.cell).ok();
+    Some(trust.filter(|_| is_cell_directory)?.files().to_vec())
+}
+
+fn verify(
+    chain: &[CertificateDer<'_>],
+    authorities: Vec<CertificateDer<'_>>,
+) -> Result<(), rustls::Error> {
+    let (own, intermediates) = chain
+        .split_first()
+        .ok_or(rustls::Error::NoCertificatesPresented)?;
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(authorities);
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build();
+    let verifier = verifier.map_err(|error| rustls::Error::General(error.to_string()))?;
+    verifier.verify_client_cert(own, intermediates, UnixTime::now())?;
+    Ok(())
+}
