@@ -34,8 +34,13 @@ shared() {
     secret "${pod%-*}-cell"
     item ca.pem "$1/ca.pem"
     item ticket.key "$1/ticket.key"
-    # The cell's directory has a list from the first revocation on.
-    if [ -e "$1/crl.pem" ]; then item crl.pem "$1/crl.pem"; else item crl.pem "$node/crl.pem"; fi
+    # The cell's directory has a list from the first revocation on. A node of your own authority
+    # may need none.
+    if [ -e "$1/crl.pem" ]; then
+        item crl.pem "$1/crl.pem"
+    elif grep -q '^ *crl *=' "$1"/node-*/node.toml; then
+        item crl.pem "$node/crl.pem"
+    fi
     for node in "$1"/node-*; do item "$(pod_of "$node").toml" "$node/node.toml"; done
 }
 
