@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use lockd_protocol::{HostPort, Token};
 use paxos::MembershipError;
 
-pub(crate) const REVOKE_AT_ISSUER: &str = "revoke the certificate at its issuer, and put the issuer's new list into crl.pem of every node";
+pub(crate) const REVOKE_AT_ISSUER: &str =
+    "revoke the certificate at its issuer, and put the new list into crl.pem of every node";
 
 /// An error in creating a cell, or its nodes, clients and keys.
 #[derive(Debug, thiserror::Error)]
