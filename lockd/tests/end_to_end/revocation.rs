@@ -57,7 +57,7 @@ fn status_reports_a_revocation_although_the_first_node_is_down() {
 fn a_revoked_node_says_so_and_its_peer_keeps_running() {
     let mut nodes = Nodes::started_with(1);
     assert_eq!(nodes.prepare_and_add(), 2);
-    revoke(&nodes, &["node-1"]);
+    revoke(&nodes, &["node-1", "--force"]);
     assert_eq!(nodes.wait_for_end(1), NOT_ITSELF);
     let log = nodes.log(1);
     assert!(
