@@ -44,8 +44,8 @@ impl Table {
         self.rows.push(cells.to_vec());
     }
 
-    /// Renders the table, and truncates its lines to the terminal width unless `wide`. Only the last
-    /// column is truncated: the others have values that people copy, such as tokens.
+    /// Renders the table, and truncates its lines to the terminal width unless `wide`. Only the
+    /// last column is truncated: the others have values that people copy, such as tokens.
     pub(super) fn render_for(&self, wide: bool) -> String {
         let text = self.render();
         if wide {
