@@ -43,7 +43,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     if args.cell.is_none() {
         text.push_str(
             "the authority's key is not in it: to restore, you also need the directory that \
-             `lockd init` made\n",
+             `lockd init` made, unless you use your own authority\n",
         );
     }
     output::print(&text)?;

@@ -122,6 +122,15 @@ fn report(args: &Args, restored: &Restored) -> String {
             missing.display()
         ));
     }
+    if let Some(united) = &restored.united {
+        text.push_str(&format!(
+            "an earlier restore of this backup made {}, whose revocations and ticket key were taken \
+             too: if that was only a test, delete {} and the `restored-into` files of the backup \
+             and of --cell, and restore again\n",
+            united.display(),
+            args.dir.display()
+        ));
+    }
     for dir in &restored.unmarked {
         text.push_str(&format!(
             "{} could not be marked as replaced, so commands will not refuse it: use only {} from \
@@ -132,8 +141,9 @@ fn report(args: &Args, restored: &Restored) -> String {
     }
     if args.cell.is_none() {
         text.push_str(
-            "the ticket key and the revoked certificates are those of the backup: repeat each \
-             `lockd client revoke` and `lockd key rotate` that came later\n",
+            "the ticket key and the revoked certificates are those of the backup and of its known \
+             restores: repeat each `lockd client revoke` and `lockd key rotate` that they lack, \
+             and do not use the lost cell's directory again\n",
         );
     }
     if !restored.numbers_noted {

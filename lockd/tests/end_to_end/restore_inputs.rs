@@ -344,8 +344,41 @@ fn the_backup_remembers_for_a_directory_that_cannot_be_marked() {
     let said = succeed(&nodes, "restore backup first --cell cell --without-locks");
     assert!(said.contains("cell could not be marked"), "{said}");
     succeed(&nodes, "client revoke first laptop");
-    let refused = run(&nodes, "restore backup second --cell cell --without-locks");
-    assert!(refused.one_line(OTHER).contains("/first`"));
+    let said = succeed(&nodes, "restore backup second --cell cell --without-locks");
+    assert!(said.contains("/first, whose revocations"), "{said}");
+    assert_eq!(revoked(&nodes, "second"), ["laptop"]);
+}
+
+fn revoked(nodes: &Nodes, dir: &str) -> Vec<String> {
+    let listing = succeed(nodes, &format!("client ls {dir}"));
+    let lines = listing.lines().filter(|line| line.contains(" revoked "));
+    let names = lines.filter_map(|line| line.split(' ').next());
+    names.map(str::to_owned).collect()
+}
+
+#[test]
+fn the_changes_of_two_directories_in_use_are_united() {
+    let nodes = one_node(&["laptop", "other"]);
+    succeed(&nodes, &format!("{BACK_UP} --cell cell"));
+    succeed(&nodes, "client revoke cell laptop");
+    succeed(&nodes, "restore backup first --without-locks");
+    succeed(&nodes, "client revoke first other");
+    succeed(&nodes, "restore backup second --cell cell --without-locks");
+    assert_eq!(revoked(&nodes, "second"), ["laptop", "other"]);
+}
+
+#[test]
+fn a_repeated_restore_without_the_directory_keeps_its_changes() {
+    let nodes = one_node(&["laptop"]);
+    succeed(&nodes, &format!("{BACK_UP} --cell cell"));
+    succeed(&nodes, "client revoke cell laptop");
+    succeed(&nodes, "key rotate cell");
+    succeed(&nodes, "key rotate cell --sign");
+    succeed(&nodes, "restore backup first --cell cell --without-locks");
+    succeed(&nodes, "restore backup second --without-locks");
+    assert_eq!(revoked(&nodes, "second"), ["laptop"]);
+    let key = |dir| read(&nodes, &format!("{dir}/ticket.key"));
+    assert_eq!(key("second"), key("cell"));
 }
 
 #[test]

@@ -94,6 +94,9 @@ pub struct Restored {
     pub unmarked: Vec<PathBuf>,
     /// The directory that an earlier restore of the backup made, if it is no longer there.
     pub missing: Option<PathBuf>,
+    /// The directory that an earlier restore of the backup made, if its changes were united with
+    /// those of the cell's directory.
+    pub united: Option<PathBuf>,
 }
 
 /// Makes a cell in `dir`, which must not exist or be empty, of the backup in `from`.
@@ -115,10 +118,15 @@ impl Restore {
         let of_cell = cell_dir.map(|dir| succession_of_cell(dir, backup.cell));
         let of_cell = of_cell.transpose()?;
         let of_backup = Succession::of(from, backup.cell)?;
-        of_backup.check_no_change_is_lost(cell_dir)?;
-        // An unchanged successor may still have the credentials of a newer backup.
-        let successors = of_cell.as_ref().map_or(&[][..], |it| &it.successors);
-        let credentials = Credentials::gather(from, cell_dir, successors, ticket_key, backup.cell)?;
+        if cell_dir.is_none() {
+            of_backup.check_unchanged()?;
+        }
+        // Read every successor: even an unchanged one may have revocations from another backup or
+        // directory, and the directory that was given may have changes that they lack.
+        let lines = [&of_backup].into_iter().chain(&of_cell);
+        let successors: Vec<PathBuf> = lines.flat_map(|it| it.successors.clone()).collect();
+        let credentials =
+            Credentials::gather(from, cell_dir, &successors, ticket_key, backup.cell)?;
         let known = backup.state.session_ttls().map(|(_, ttl)| ttl);
         let (loss, longest) = (backup.loss(), known.max().unwrap_or_default());
         let pause = match options.longest_ttl {
@@ -208,8 +216,7 @@ impl Restore {
             pause,
         } = self;
         let mut newest = backup.newest_node.max(newest_seen);
-        let sources = credentials.sources.iter().chain(&of_backup.successors);
-        for source in sources.chain([&from]) {
+        for source in credentials.sources.iter().chain([&from]) {
             newest = newest.max(newest_prepared(source)?);
         }
         let (loss, now) = (backup.loss(), seconds_now());
@@ -279,6 +286,9 @@ impl Restore {
             numbers_noted: noted.count() > 0,
             members: node_config(&layout.nodes[0])?.member,
             unmarked,
+            united: options
+                .cell
+                .and_then(|it| of_backup.changed_apart_from(&it)),
             missing: of_backup.missing,
             layout,
             pause,
@@ -293,7 +303,7 @@ fn succession_of_cell(dir: &Path, cell: CellId) -> Result<Succession, InitError>
     check_cell_directory(dir, cell)?;
     let line = Succession::of(dir, cell)?;
     line.check_none_is_missing()?;
-    line.check_no_change_is_lost(None)?;
+    line.check_unchanged()?;
     Ok(line)
 }
 

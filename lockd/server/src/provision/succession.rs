@@ -103,15 +103,11 @@ impl Succession {
         Ok(line)
     }
 
-    /// Fails if another restore from the origin would undo changes made in a successor. `given` is
-    /// the cell's directory that this restore reads, which may be the last successor or its copy.
-    pub(crate) fn check_no_change_is_lost(&self, given: Option<&Path>) -> Result<(), InitError> {
+    /// Fails if a successor has changes, which may be real or those of a rehearsal.
+    pub(crate) fn check_unchanged(&self) -> Result<(), InitError> {
         let Some(last) = self.successors.last().filter(|_| self.has_changes) else {
             return Ok(());
         };
-        if given.is_some_and(|given| fingerprint(given) == fingerprint(last)) {
-            return Ok(());
-        }
         let reason = format!(
             "an earlier restore led to {last}, which has later certificates, revocations or ticket \
              keys: give `--cell {last}`. If that restore was only a test, delete that directory \
@@ -120,6 +116,12 @@ impl Succession {
             last = last.display()
         );
         Err(unusable(&self.origin, reason))
+    }
+
+    /// Returns the last successor if it has changes that the directory `given` lacks.
+    pub(crate) fn changed_apart_from(&self, given: &Path) -> Option<PathBuf> {
+        let last = self.successors.last().filter(|_| self.has_changes)?;
+        (fingerprint(given) != fingerprint(last)).then(|| last.clone())
     }
 
     /// Fails if the last successor cannot be found, because its changes are then unknown.
