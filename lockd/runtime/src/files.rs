@@ -178,7 +178,7 @@ impl Kind {
         let has = |field| fields.contains_key(field);
         match (has("nodes"), has("member") || has("data"), has("listen")) {
             (true, false, false) => Some(Kind::Client),
-            (false, true, false) => Some(Kind::Node),
+            (false, true, _) => Some(Kind::Node),
             (false, false, true) => Some(Kind::Gateway),
             _ => None,
         }

@@ -181,3 +181,14 @@ fn check_config_finds_data_with_which_a_node_cannot_start() {
     fs::write(home.join("ticket.key"), "").unwrap();
     assert!(check(&config).one_line(2).contains("ticket.key"));
 }
+
+#[test]
+fn a_node_with_its_own_listen_address_is_checked_as_a_node() {
+    let nodes = Nodes::new();
+    let config = &nodes.layout.nodes[0];
+    let text = fs::read_to_string(config).unwrap();
+    fs::write(config, format!("listen = \"0.0.0.0:7400\"\n{text}")).unwrap();
+    let said = check(config);
+    assert_eq!(said.code, 0, "{}", said.err);
+    assert!(said.out.contains("a node's configuration"), "{}", said.out);
+}
