@@ -264,6 +264,7 @@ fn an_agent_reports_its_expiry_and_its_revocation() {
     wait_until_revoked(&nodes.root().join("client"));
     let answer = http(&address, "POST /locks", r#"{"lock": "a", "wait": "0s"}"#);
     assert!(answer.contains("revoked"), "{answer}");
+    assert!(answer.starts_with("HTTP/1.1 403"), "{answer}");
     wait_until("the readiness page has the reason", || {
         http(&metrics, "GET /readyz", "").contains("revoked")
     });

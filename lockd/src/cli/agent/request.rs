@@ -113,7 +113,8 @@ impl Refusal {
 
 impl From<AcquireError> for Refusal {
     fn from(error: AcquireError) -> Refusal {
-        let may_be_tried_again = error.kind() == ErrorKind::Retry;
+        let is_certificate = matches!(error, AcquireError::CertificateRefused(_));
+        let may_be_tried_again = error.kind() == ErrorKind::Retry && !is_certificate;
         let Failure { code, message } = error.into();
         let status = match code {
             exit::USAGE => StatusCode::BAD_REQUEST,
