@@ -269,6 +269,37 @@ fn a_mistyped_address_of_a_new_node_is_refused() {
 }
 
 #[test]
+fn a_forced_wrong_address_does_not_keep_the_removed_node() {
+    let mut nodes = Nodes::started_with(1);
+    let load = Load::start(&nodes.layout.clients[0]);
+    nodes.prepare();
+    let replace = "member replace 1 --with 2 --address 127.0.0.1:1 --force";
+    nodes.operate(&replace.split(' ').collect::<Vec<_>>());
+    assert_eq!(nodes.wait_for_end(1), REMOVED);
+    load.go_on(20);
+    load.finish();
+}
+
+#[test]
+fn a_change_with_a_host_name_may_be_repeated() {
+    let mut nodes = Nodes::started();
+    let (_, address) = nodes.prepare();
+    let alias = address.replace("127.0.0.1", "localhost");
+    for address in [&alias, &alias, &address] {
+        nodes.succeed(&[
+            "member",
+            "replace",
+            "1",
+            "--with",
+            "4",
+            "--address",
+            address,
+        ]);
+    }
+    assert_eq!(nodes.voters(), [2, 3, 4]);
+}
+
+#[test]
 fn status_warns_of_a_leftover_node_of_a_restored_cell() {
     let mut nodes = Nodes::new();
     for line in [

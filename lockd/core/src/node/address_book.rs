@@ -1,6 +1,6 @@
 //! Node addresses. The log remembers the addresses with which the members joined, but addresses
-//! change. So a node tries the address in its own configuration first, then the one in the log, and
-//! tells clients where it has reached the others.
+//! change. So a node tries the address in its own configuration first, then the one in the log,
+//! then the one that the other node announced, and tells clients where it has reached the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,7 +33,8 @@ pub struct AddressBook {
 struct Expected {
     node: NodeId,
     address: HostPort,
-    since: Time,
+    /// When the node was first seen to announce another address.
+    doubted_since: Option<Time>,
     /// Whether the node has answered at that address.
     is_reached: bool,
 }
@@ -58,6 +59,8 @@ impl AddressBook {
             .get(&node)
             .and_then(|member| member.address.parse().ok());
         addresses.extend(member.filter(|member| !addresses.contains(member)));
+        let announced = self.announced.get(&node).cloned();
+        addresses.extend(announced.filter(|announced| !addresses.contains(announced)));
         let expected = self.expected.iter().filter(|it| it.node == node);
         addresses.extend(expected.map(|it| it.address.clone()));
         addresses
@@ -70,14 +73,18 @@ impl AddressBook {
         known.map_or_else(|| remembered.to_owned(), ToString::to_string)
     }
 
-    fn expected_at(&self, node: NodeId, address: &HostPort) -> Option<&Expected> {
-        let expected = self.expected.as_ref();
+    fn expected_at(&mut self, node: NodeId, address: &HostPort) -> Option<&mut Expected> {
+        let expected = self.expected.as_mut();
         expected.filter(|it| it.node == node && it.address == *address)
     }
 
     fn forget_all_but(&mut self, members: &Members) {
         self.expected = None;
-        self.joining.retain(|node, _| !members.contains_key(node));
+        for node in members.keys() {
+            if let Some(address) = self.joining.remove(node) {
+                self.announced.insert(*node, address);
+            }
+        }
         for known in [&mut self.reached, &mut self.announced] {
             known.retain(|node, _| members.contains_key(node));
         }
@@ -104,12 +111,12 @@ impl super::Core {
     }
 
     /// Records the address of a node that is about to join.
-    pub(super) fn expect(&mut self, now: Time, node: NodeId, address: HostPort) {
+    pub(super) fn expect(&mut self, node: NodeId, address: HostPort) {
         if self.address_book.expected_at(node, &address).is_none() {
             self.address_book.expected = Some(Expected {
                 node,
                 address,
-                since: now,
+                doubted_since: None,
                 is_reached: false,
             });
             self.address_book.expects_another = true;
@@ -126,27 +133,30 @@ impl super::Core {
     /// Checks the address that an operator gave for a joining node. If the node has announced
     /// another one, it must also answer at the operator's, which may be a host name for it.
     pub(super) fn check_joining_address(
-        &self,
+        &mut self,
         now: Time,
         node: NodeId,
         address: &HostPort,
     ) -> Result<(), ReconfigureRefusal> {
-        let book = &self.address_book;
-        let own = book.joining.get(&node);
+        let book = &mut self.address_book;
+        let own = book.joining.get(&node).cloned();
         let is_configured = book.configured.get(&node) == Some(address);
-        let Some(own) = own.filter(|own| *own != address && !is_configured) else {
+        let Some(own) = own.filter(|own| own != address && !is_configured) else {
             return Ok(());
         };
-        let patience = JOINING_DIAL_MAX.as_micros() as u64;
-        match book.expected_at(node, address) {
-            Some(expected) if expected.is_reached => Ok(()),
-            Some(expected) if now.micros_since(expected.since) >= patience => {
-                Err(ReconfigureRefusal::Invalid(format!(
-                    "node {node} says that it is at {own}, and the leader does not reach it at \
-                     {address}: correct --address, or insist with --force"
-                )))
-            }
-            _ => Err(ReconfigureRefusal::NotSeen { node }),
+        let Some(expected) = book.expected_at(node, address) else {
+            return Err(ReconfigureRefusal::NotSeen { node });
+        };
+        let waited = now.micros_since(*expected.doubted_since.get_or_insert(now));
+        if expected.is_reached {
+            Ok(())
+        } else if waited < JOINING_DIAL_MAX.as_micros() as u64 {
+            Err(ReconfigureRefusal::NotSeen { node })
+        } else {
+            Err(ReconfigureRefusal::Invalid(format!(
+                "node {node} says that it is at {own}, and the leader does not reach it at \
+                 {address}: correct --address, or insist with --force"
+            )))
         }
     }
 
@@ -256,7 +266,7 @@ mod tests {
             expected: Some(Expected {
                 node: NodeId(5),
                 address: address("new:1"),
-                since: Time(0),
+                doubted_since: None,
                 is_reached: false,
             }),
             ..AddressBook::default()

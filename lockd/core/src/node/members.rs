@@ -136,7 +136,7 @@ impl Core {
                 next = self.check_joining_address(now, node, &address).and(next);
             }
             if matches!(next, Err(ReconfigureRefusal::NotSeen { .. })) {
-                self.expect(now, node, address);
+                self.expect(node, address);
             }
         }
         let next = next?;

@@ -140,8 +140,11 @@ pub enum ReconfigureRefusal {
     /// Another membership change is in progress, or the leader has only just been elected.
     #[error("the membership is being changed, or the leader is new: ask again in a moment")]
     InProgress,
-    /// The joining node has not contacted the leader.
-    #[error("node {node} has not reached the leader: start it, and see what it says")]
+    /// The joining node has not contacted the leader, or has not answered at the given address.
+    #[error(
+        "node {node} has not reached the leader, or not answered at that address yet: see that it \
+         runs, and what it says"
+    )]
     NotSeen {
         /// The number of the node that was to join the cell.
         node: NodeId,

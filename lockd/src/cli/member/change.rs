@@ -152,7 +152,9 @@ async fn perform(
             tokio::time::sleep(AGAIN).await;
             continue;
         };
-        if (asked || was_done(&status, change)) && is_done(&status, change) {
+        let is_repeated =
+            || async { was_done(&status, change) || has_joined_at(&access, change).await };
+        if is_done(&status, change) && (asked || is_repeated().await) {
             return output::print(&format!("done: the cell is in epoch {}\n", status.epoch));
         }
         let since = too_few_since.take().unwrap_or_else(Instant::now);
@@ -204,6 +206,21 @@ fn was_done(status: &Status, change: &MemberChange) -> bool {
         }
         _ => false,
     }
+}
+
+/// Whether the node that is to join answers at the given address, which the cell may know under
+/// another name.
+async fn has_joined_at(access: &NodeAccess, change: &MemberChange) -> bool {
+    let (MemberChange::Add { node: new, address } | MemberChange::Replace { new, address, .. }) =
+        change
+    else {
+        return false;
+    };
+    let Ok((status, reader)) = Box::pin(access.probe(address, PATIENCE)).await else {
+        return false;
+    };
+    reader.close().await;
+    status.node == *new
 }
 
 fn is_done(status: &Status, change: &MemberChange) -> bool {

@@ -68,6 +68,10 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     };
     let (path, address) = prepare(&args.dir, &options).map_err(Failure::usage)?;
     crate::cli::audit::note(&args.dir);
+    let address = match address.is_reachable() {
+        true => address.to_string(),
+        false => "HOST:PORT".to_owned(),
+    };
     output::print(&format!(
         "node {node}\n{}start it:      lockd serve --config {}\nlet it vote:   lockd member add \
          {node} --address {address}\n",
