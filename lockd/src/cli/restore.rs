@@ -124,9 +124,9 @@ fn report(args: &Args, restored: &Restored) -> String {
     }
     if let Some(united) = &restored.united {
         text.push_str(&format!(
-            "an earlier restore of this backup made {}, whose revocations and ticket key were taken \
-             too: if that was only a test, delete {} and the `restored-into` files of the backup \
-             and of --cell, and restore again\n",
+            "an earlier restore of this backup made {}, whose revocations and ticket key were \
+             taken too: if that was only a test, delete {} and the `restored-into` files of the \
+             backup and of --cell, and restore again\n",
             united.display(),
             args.dir.display()
         ));
