@@ -168,7 +168,7 @@ mod frame;
 mod identity;
 mod index;
 mod limits;
-mod marker;
+pub(crate) mod marker;
 mod os_files;
 pub(crate) mod peers;
 mod reader;

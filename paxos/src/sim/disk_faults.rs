@@ -6,6 +6,7 @@ use crate::sim::disk::DiskFault;
 use crate::sim::event::Event;
 use crate::sim::fault::Fault;
 use crate::sim::invariants::Violation;
+use crate::store::marker;
 
 /// The number of writes that must follow a lost write before the store can detect the loss.
 const NOTICED_AFTER: u32 = 4;
@@ -83,8 +84,12 @@ impl Cluster {
         };
         match fault {
             // The store detects a backup copied over its files only if its marker file was
-            // rewritten since that backup.
-            Fault::RestoredDisk => !storage.files.has_same_file(backup, "marker"),
+            // rewritten since that backup, and no disk fault has destroyed the backup's marker.
+            // Without a marker only peers notice, as with `DiskRollback`.
+            Fault::RestoredDisk => {
+                !storage.files.has_same_file(backup, "marker")
+                    && marker::is_usable(backup, storage.identity.incarnation)
+            }
             Fault::DiskRollback => self.peers_remember_more(node),
             _ => true,
         }

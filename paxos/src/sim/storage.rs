@@ -26,7 +26,7 @@ const SEGMENT_BYTES: u64 = 16 * 1024;
 
 #[derive(Debug)]
 pub struct Storage {
-    identity: Identity,
+    pub(super) identity: Identity,
     pub(super) files: SimFiles,
     /// The node's log store, which is open while the node is up.
     pub(super) store: Option<Store>,

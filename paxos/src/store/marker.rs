@@ -159,6 +159,12 @@ impl Marker {
     }
 }
 
+/// Whether the store has a marker that is intact and its own.
+#[cfg(feature = "sim")]
+pub(crate) fn is_usable<F: Files>(files: &F, incarnation: Incarnation) -> bool {
+    matches!(Marker::read(files, incarnation), Ok(Some(_)))
+}
+
 fn decode_body(mut fields: Fields<'_>) -> Option<(Marker, FileId)> {
     let incarnation = Incarnation(fields.u64()?);
     let file = FileId {

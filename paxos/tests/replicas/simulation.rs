@@ -60,6 +60,8 @@ fn seeds_with_rare_situations_keep_all_invariants() {
         9_124_805,
         // A deposed leader learns decided entries of a ballot older than its own.
         9_132_926,
+        // A misdirected write destroys a marker before a backup is made of it.
+        29_128_028,
     ];
     for seed in seeds {
         if let Err(failure) = run(Options::seed(seed)) {
