@@ -173,8 +173,8 @@ pub fn check(config: &NodeConfig) -> Result<(), ServeError> {
     Ok(())
 }
 
-/// Checks that the node's data is its own, is no copy and may vote. Changes nothing, so the node
-/// may be running.
+/// Checks that the data directory belongs to this node, is not a copy, and has no `must-not-vote`
+/// file. Changes nothing, so the node may be running.
 ///
 /// # Errors
 /// The [`ServeError`] with which a start of the node would fail.

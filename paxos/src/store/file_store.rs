@@ -78,8 +78,8 @@ impl FileStore<OsFiles> {
         FileStore::open_in(OsFiles::new(directory), cell, node)
     }
 
-    /// Checks the identity and the marker of a store as [`FileStore::open`] does, but neither locks
-    /// nor writes, and does not read the log. The store may be in use.
+    /// Checks that a store belongs to this node, and was neither copied nor overwritten with old
+    /// files. Takes no lock, writes nothing and does not read the log, so the store may be in use.
     ///
     /// # Errors
     /// If the store is missing, of another node or version, or copied.
@@ -455,7 +455,7 @@ fn check_owner(identity: Identity, cell: CellId, node: NodeId) -> Result<(), Sto
     Ok(())
 }
 
-/// Fails if there is a `sign` that the store was rolled back.
+/// Returns [`StoreError::Copied`] if `sign` describes evidence that old files were restored.
 fn refuse_as_copy<F: Files>(files: &F, sign: Option<&'static str>) -> Result<(), StoreError> {
     match sign {
         Some(what) => Err(StoreError::Copied {

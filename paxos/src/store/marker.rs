@@ -159,7 +159,7 @@ impl Marker {
     }
 }
 
-/// Whether the store has a marker that is intact and its own.
+/// Whether the marker file, which detects a rollback, is undamaged and was written by this store.
 #[cfg(feature = "sim")]
 pub(crate) fn is_usable<F: Files>(files: &F, incarnation: Incarnation) -> bool {
     matches!(Marker::read(files, incarnation), Ok(Some(_)))

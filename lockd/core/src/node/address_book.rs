@@ -33,9 +33,9 @@ pub struct AddressBook {
 struct Expected {
     node: NodeId,
     address: HostPort,
-    /// When the node was first seen to announce another address.
+    /// When the leader first noticed that the joining node's own address differs from `address`.
     doubted_since: Option<Time>,
-    /// Whether the node has answered at that address.
+    /// Whether the leader has connected to the joining node at `address`, which the operator gave.
     is_reached: bool,
 }
 

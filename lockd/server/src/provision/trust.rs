@@ -60,7 +60,8 @@ impl Trust {
         &self.files
     }
 
-    /// Returns the `ca.pem` that shows that the user's own authority has replaced the cell's.
+    /// Returns the path of a `ca.pem` that lacks the certificate authority made by `lockd init`, if
+    /// there is one. The nodes then trust only the user's own authority.
     #[must_use]
     pub fn own_authority(&self) -> Option<&Path> {
         self.without_cell.as_deref()
