@@ -97,7 +97,9 @@ fn a_node_whose_disk_is_stuck_ends_when_it_is_told_to() {
     let mut nodes = Nodes::started();
     let mut holdings = Holdings::take(&nodes.layout.clients[0], 5);
     let fault = SyncFault::inject(nodes.pid(1), DISK_THREAD, STUCK);
+    // A grant needs only two nodes, so node 1 may not have received it yet.
     holdings.take_one();
+    wait_until("node 1 is stuck in a sync", || fault.has_seen_sync());
     nodes.ask_to_end(1);
     wait_until("it ends without that thread", || {
         nodes

@@ -3,6 +3,8 @@
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::process::{Signal, kill_process};
 
@@ -12,7 +14,10 @@ use crate::cli_support::pid;
 pub(crate) const DISK_THREAD: &str = "lockd-disk";
 
 /// A fault in the syncs of one thread of a process, until it is ended or dropped.
-pub(crate) struct SyncFault(Child);
+pub(crate) struct SyncFault {
+    strace: Child,
+    has_seen_sync: Arc<AtomicBool>,
+}
 
 impl SyncFault {
     /// Injects `fault`, given in the syntax of strace, like `error=EIO:when=3`.
@@ -31,15 +36,30 @@ impl SyncFault {
             line.contains("attached"),
             "strace must be allowed to trace (in a container: CAP_SYS_PTRACE): {line}"
         );
-        // Discard strace's further output, so that a full pipe does not block it.
-        std::thread::spawn(move || std::io::copy(&mut said, &mut std::io::sink()));
-        SyncFault(strace)
+        let has_seen_sync = Arc::new(AtomicBool::new(false));
+        let seen = Arc::clone(&has_seen_sync);
+        // strace prints `fdatasync(` when the call begins, and ends the line when it returns. Read
+        // all of its output, so that a full pipe does not block it.
+        std::thread::spawn(move || {
+            for piece in said.split(b'(').map_while(Result::ok) {
+                seen.fetch_or(piece.ends_with(b"fdatasync"), Ordering::Relaxed);
+            }
+        });
+        SyncFault {
+            strace,
+            has_seen_sync,
+        }
+    }
+
+    /// Returns whether the thread has begun a sync since the fault was injected.
+    pub(crate) fn has_seen_sync(&self) -> bool {
+        self.has_seen_sync.load(Ordering::Relaxed)
     }
 
     /// Stops injecting the fault into the process's syncs.
     pub(crate) fn end(mut self) {
-        kill_process(pid(self.0.id()), Signal::TERM).expect("it runs");
-        self.0.wait().expect("our child");
+        kill_process(pid(self.strace.id()), Signal::TERM).expect("it runs");
+        self.strace.wait().expect("our child");
     }
 }
 
@@ -47,8 +67,8 @@ impl Drop for SyncFault {
     fn drop(&mut self) {
         // Ignore the error: `kill` fails if strace has already exited together with the traced
         // process.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+        let _ = self.strace.kill();
+        let _ = self.strace.wait();
     }
 }
 
