@@ -46,7 +46,9 @@ impl Director<'_> {
         let met = injected.end();
         if kind == Kind::DiskError {
             if met == 0 {
+                // Another fault may have stopped the node, and does not restart a failing one.
                 self.stage.failing.remove(&node);
+                self.broken.extend(self.stage.start_node(node).err());
             } else {
                 self.replace(node);
             }

@@ -44,8 +44,10 @@ impl Director<'_> {
         }
     }
 
-    /// Waits until all queued replacements of nodes have finished.
+    /// Starts the stopped nodes, because a replacement needs a quorum, and waits until all queued
+    /// replacements have finished. Call this only after the faults that stop nodes have ended.
     pub(super) async fn finish_replacements(&mut self) {
+        self.broken.extend(self.stage.start_nodes().err());
         let is_done = |director: &mut Self| director.leaving.is_empty();
         if !self.wait_for(JOINED_WITHIN, is_done).await {
             let seconds = JOINED_WITHIN.as_secs();
