@@ -30,6 +30,8 @@ pub(super) enum Refused {
 #[derive(Debug)]
 pub(super) struct Ended {
     pub(super) refused: Refused,
+    /// Whether the peer says that this node's certificate has been revoked.
+    pub(super) is_revoked: bool,
     pub(super) reason: String,
 }
 
@@ -80,6 +82,7 @@ impl Ended {
     fn of(reason: String) -> Ended {
         Ended {
             refused: Refused::No,
+            is_revoked: false,
             reason,
         }
     }
@@ -92,6 +95,7 @@ impl Ended {
             true => Refused::OtherCell,
             false => Refused::No,
         };
+        let is_revoked = failures.iter().any(|(_, ended)| ended.is_revoked);
         let mut reasons: Vec<String> = failures
             .into_iter()
             .map(|(address, ended)| format!("{address}: {}", ended.reason))
@@ -101,24 +105,29 @@ impl Ended {
             true => "no address of it is known".to_owned(),
             false => reasons.join("; "),
         };
-        Ended { refused, reason }
+        Ended {
+            refused,
+            is_revoked,
+            reason,
+        }
     }
 }
 
 impl From<ConnectionError> for Ended {
     fn from(error: ConnectionError) -> Ended {
+        let is_from_peer = matches!(error, ConnectionError::ConnectionClosed(_));
+        let is_revoked = is_from_peer && alert(&error) == Some(CERTIFICATE_REVOKED);
         let reason = match &error {
+            _ if is_revoked => REVOKED.to_owned(),
             ConnectionError::ApplicationClosed(close) => {
                 String::from_utf8_lossy(&close.reason).into_owned()
             }
             ConnectionError::TimedOut => NO_ANSWER.to_owned(),
-            ConnectionError::ConnectionClosed(_) if alert(&error) == Some(CERTIFICATE_REVOKED) => {
-                REVOKED.to_owned()
-            }
             error => expired(error).unwrap_or_else(|| error.to_string()),
         };
         Ended {
             refused: classify(&error),
+            is_revoked,
             reason,
         }
     }
@@ -198,7 +207,13 @@ mod tests {
 
     fn at(address: &str, refused: Refused) -> (HostPort, Ended) {
         let reason = format!("{refused:?}");
-        (address.parse().unwrap(), Ended { refused, reason })
+        (
+            address.parse().unwrap(),
+            Ended {
+                refused,
+                ..Ended::of(reason)
+            },
+        )
     }
 
     #[test]

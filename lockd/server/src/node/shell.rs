@@ -28,6 +28,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::addresses::AddressBook;
 use super::compactor::Compactor;
+use super::dial::Ended;
 use super::files::FileJob;
 use super::incarnations::{PeerIncarnations, Refusal, is_rollback};
 use super::monitoring::Monitoring;
@@ -224,9 +225,10 @@ impl Shell {
         }
     }
 
-    /// Stops this node because every peer belongs to another cell.
-    pub(super) fn refused_as_foreign(&self, peer: NodeId, reason: String) {
-        self.refuse(match reason.ends_with(super::revoked::REVOKED) {
+    /// Stops this node because every peer belongs to another cell or refuses its certificate.
+    pub(super) fn refused_as_foreign(&self, peer: NodeId, ended: Ended) {
+        let reason = ended.reason;
+        self.refuse(match ended.is_revoked {
             true => ServeError::Revoked { peer },
             false => ServeError::OtherCell { peer, reason },
         });

@@ -81,7 +81,7 @@ async fn keep_dialling(
                 "a peer refuses this node's disk; after a restore, stop all nodes of the lost cell"
             ),
             Refused::OtherCell if is_misplaced => {
-                return shell.refused_as_foreign(peer, ended.reason);
+                return shell.refused_as_foreign(peer, ended);
             }
             Refused::OtherCell if news => tracing::warn!(
                 %peer,
