@@ -203,6 +203,24 @@ pub fn verify_own(config: &NodeConfig) -> Result<(), TlsError> {
     }
 }
 
+/// Verifies a client's `chain` against `authorities` at the time `at`, without revocation lists.
+pub fn verify_client<'a>(
+    chain: &[CertificateDer<'_>],
+    authorities: impl IntoIterator<Item = CertificateDer<'a>>,
+    at: UnixTime,
+) -> Result<(), rustls::Error> {
+    let (own, intermediates) = chain
+        .split_first()
+        .ok_or(rustls::Error::NoCertificatesPresented)?;
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(authorities);
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build();
+    let verifier = verifier.map_err(|error| rustls::Error::General(error.to_string()))?;
+    verifier.verify_client_cert(own, intermediates, at)?;
+    Ok(())
+}
+
 /// Returns the ALPN protocols between nodes, newest first.
 fn of_peers() -> Vec<Vec<u8>> {
     vec![PEER_ALPN_WITH_ADDRESSES.to_vec(), PEER_ALPN.to_vec()]

@@ -4,19 +4,17 @@
 //! one file is replaced atomically.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use lockd_protocol::CellId;
 use lockd_protocol::roles::Role;
 use lockd_runtime::files;
 use rcgen::{PublicKeyData, SerialNumber, SignatureAlgorithm};
-use rustls::RootCertStore;
 use rustls::pki_types::{CertificateDer, UnixTime};
-use rustls::server::WebPkiClientVerifier;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use crate::node::subject::Subject;
+use crate::node::tls;
 use crate::provision::authority::Authority;
 use crate::provision::cell_directory::names_cell;
 use crate::provision::error::InitError;
@@ -127,22 +125,15 @@ fn renew_one(
 /// Whether the authority signed the certificate. Verifies at `since`, the start of its validity, so
 /// that an expired certificate passes.
 fn is_signed_by(chain: &[CertificateDer<'_>], since: i64, authority: &Authority) -> bool {
-    let mut roots = RootCertStore::empty();
     let known = files::certificates(authority.certificate().as_bytes()).unwrap_or_default();
     // `ca.pem` may list other authorities too, whose revocations a renewal would undo.
     let is_of_cell = |der: &CertificateDer<'_>| {
         let parsed = X509Certificate::from_der(der);
         parsed.is_ok_and(|(_, it)| names_cell(it.subject(), authority.cell()))
     };
-    roots.add_parsable_certificates(known.into_iter().filter(is_of_cell));
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build();
     let since = Duration::from_secs(u64::try_from(since).unwrap_or(0));
-    let (Ok(verifier), [own, others @ ..]) = (verifier, chain) else {
-        return false;
-    };
-    let verified = verifier.verify_client_cert(own, others, UnixTime::since_unix_epoch(since));
-    verified.is_ok()
+    let roots = known.into_iter().filter(is_of_cell);
+    tls::verify_client(chain, roots, UnixTime::since_unix_epoch(since)).is_ok()
 }
 
 /// The public key of a certificate that is being renewed.

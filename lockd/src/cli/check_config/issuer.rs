@@ -4,7 +4,6 @@
 //! but not while the cell changes its authority. So only the nodes' own file proves a refusal.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use lockd_client::ClientConfig;
 use lockd_runtime::files;
@@ -12,9 +11,8 @@ use lockd_server::node::tls;
 use lockd_server::provision::cell_directory::cell_id;
 use lockd_server::provision::init::TICKET_KEY_FILE;
 use lockd_server::provision::trust::Trust;
+use rustls::CertificateError;
 use rustls::pki_types::{CertificateDer, UnixTime};
-use rustls::server::WebPkiClientVerifier;
-use rustls::{CertificateError, RootCertStore};
 
 use crate::cli::exit::Failure;
 
@@ -33,7 +31,7 @@ pub(super) fn check(
         Some(file) => vec![file.to_owned()],
         None => {
             let own = files::certificates(&config.ca).map_err(Failure::usage)?;
-            match verify(chain, own) {
+            match tls::verify_client(chain, own, UnixTime::now()) {
                 Ok(()) => return Ok(None),
                 Err(rustls::Error::InvalidCertificate(
                     CertificateError::UnknownIssuer | CertificateError::BadSignature,
@@ -56,7 +54,7 @@ pub(super) fn check(
     for file in &of_nodes {
         authorities.extend(tls::certificates(file).map_err(Failure::usage)?);
     }
-    verify(chain, authorities).map_err(|error| {
+    tls::verify_client(chain, authorities, UnixTime::now()).map_err(|error| {
         Failure::usage(format!(
             "{subject} would be refused by nodes with {} ({error}): {REMEDY}",
             first.display()
@@ -72,20 +70,4 @@ fn authorities_beside(path: &Path, config: &ClientConfig) -> Option<Vec<PathBuf>
     let is_cell_directory = dir.join(TICKET_KEY_FILE).exists() && cell_id(dir).ok()? == config.cell;
     let trust = Trust::load(dir, config.cell).ok();
     Some(trust.filter(|_| is_cell_directory)?.files().to_vec())
-}
-
-fn verify(
-    chain: &[CertificateDer<'_>],
-    authorities: Vec<CertificateDer<'_>>,
-) -> Result<(), rustls::Error> {
-    let (own, intermediates) = chain
-        .split_first()
-        .ok_or(rustls::Error::NoCertificatesPresented)?;
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(authorities);
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build();
-    let verifier = verifier.map_err(|error| rustls::Error::General(error.to_string()))?;
-    verifier.verify_client_cert(own, intermediates, UnixTime::now())?;
-    Ok(())
 }
