@@ -140,6 +140,13 @@ fn ls(args: &LsArgs) -> Result<ExitCode, Failure> {
     register
         .entries
         .sort_by(|one, other| one.name.cmp(&other.name));
+    let mut standings = register
+        .entries
+        .iter()
+        .map(|it| trust.standing(it, &revocations));
+    if standings.any(|standing| standing == Standing::Revoked) {
+        warn_of_nodes_without_list(&trust);
+    }
     // Timestamps in RFC 3339 format can be compared as text.
     let now = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
     let state = |entry: &Entry| match trust.standing(entry, &revocations) {
@@ -234,14 +241,25 @@ fn revoke(args: &RevokeArgs) -> Result<ExitCode, Failure> {
         text.push_str(&format!("written:       {}\n", place.display()));
     }
     text.push_str(
-        "now:           put it beside `node.toml` of every node; `lockd status` warns until all \
-         have the same list\n",
+        "now:           put it beside `node.toml` of every node, and check with `lockd status \
+         --wide` that REVOKED has changed at each\n",
     );
     output::print(&text)?;
     warn(warning);
+    warn_of_nodes_without_list(&Trust::load(dir, cell).map_err(failure)?);
     match revoked.out_of_reach {
         true => Err(failure(InitError::OtherAuthority(name.clone()))),
         false => Ok(ExitCode::SUCCESS),
+    }
+}
+
+fn warn_of_nodes_without_list(trust: &Trust) {
+    for config in &trust.without_list {
+        say(format_args!(
+            "warning: {} has no line `crl`, so that node accepts revoked certificates: add `crl = \
+             \"crl.pem\"` and restart it",
+            config.display()
+        ));
     }
 }
 

@@ -146,6 +146,13 @@ fn report(args: &Args, restored: &Restored) -> String {
              and do not use the lost cell's directory again\n",
         );
     }
+    if restored.was_rotating {
+        text.push_str(&format!(
+            "a replacement of the ticket key had begun, but the restored nodes sign with the old \
+             key: begin again with `lockd key rotate {}`\n",
+            args.dir.display()
+        ));
+    }
     if !restored.numbers_noted {
         text.push_str(
             "the new node numbers could not be noted in the backup: give --cell with the new \

@@ -271,6 +271,13 @@ impl Nodes {
         Said::of(Process::start(with_config(&self.layout.operator, arguments)).wait())
     }
 
+    /// Runs a `lockd` command line without an identity, in the directory that contains `cell`.
+    pub(crate) fn run_line(&self, line: &str) -> Said {
+        let mut command = lockd(&line.split(' ').collect::<Vec<_>>());
+        command.current_dir(self.dir.path());
+        Said::of(Process::start(command).wait())
+    }
+
     /// Like [`Nodes::operate`], and asserts that the command succeeds.
     pub(crate) fn succeed(&self, arguments: &[&str]) -> Said {
         let said = self.operate(arguments);

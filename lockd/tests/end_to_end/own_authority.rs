@@ -122,16 +122,9 @@ fn check_config_says_what_a_certificate_lacks() {
     }
 }
 
-/// Runs a command line in the directory that contains `cell`.
-fn run(nodes: &Nodes, line: &str) -> Said {
-    let mut command = lockd(&line.split(' ').collect::<Vec<_>>());
-    command.current_dir(nodes.dir.path());
-    Said::of(Process::start(command).wait())
-}
-
 /// Returns the states that `lockd client ls` shows for the certificates of `name`.
 fn states(nodes: &Nodes, name: &str) -> Vec<Value> {
-    let said = run(nodes, "client ls cell --json");
+    let said = nodes.run_line("client ls cell --json");
     let listing: Vec<Value> = serde_json::from_str(&said.out).expect(&said.err);
     let named = listing.iter().filter(|entry| entry["name"] == name);
     named.map(|entry| entry["state"].clone()).collect()
@@ -150,7 +143,7 @@ fn nothing_is_signed_by_an_authority_that_nodes_ignore() {
         ("client add cell app", "app.client.lockd.internal"),
         ("cert renew cell", "have your authority renew"),
     ] {
-        let said = run(&nodes, line);
+        let said = nodes.run_line(line);
         assert!(said.one_line(2).contains(remedy), "{}", said.err);
     }
     assert_eq!(files(), before);
@@ -167,15 +160,15 @@ fn with_two_authorities_only_the_cells_certificates_are_changed() {
     shell(&nodes, &format!("{AUTHORITIES}\n{both}"));
     let issue = "issue cell/gateway DNS:gateway.client.lockd.internal clientAuth";
     with_functions(&nodes, issue);
-    let renewed = run(&nodes, "cert renew cell").out;
+    let renewed = nodes.run_line("cert renew cell").out;
     assert!(renewed.contains("client client") && !renewed.contains("gateway"));
-    let named = run(&nodes, "cert renew cell cell/gateway/cert.pem");
+    let named = nodes.run_line("cert renew cell cell/gateway/cert.pem");
     assert!(named.one_line(2).contains("not of this cell's authority"));
 
-    let said = run(&nodes, "client revoke cell gateway");
+    let said = nodes.run_line("client revoke cell gateway");
     assert!(said.one_line(2).contains("at its issuer"), "{}", said.err);
     assert_eq!(states(&nodes, "gateway"), ["revoked", "valid"]);
-    assert_eq!(run(&nodes, "client revoke cell client").code, 0);
+    assert_eq!(nodes.run_line("client revoke cell client").code, 0);
     assert_eq!(states(&nodes, "client"), ["revoked"]);
 }
 
@@ -186,7 +179,7 @@ fn the_documented_commands_add_a_node() {
     nodes.wait_for_leader();
     shell(&nodes, "mv cell/operator .; rm cell/ca-key.pem");
     nodes.layout.operator = nodes.dir.path().join("operator/client.toml");
-    let said = run(&nodes, "member prepare cell");
+    let said = nodes.run_line("member prepare cell");
     assert!(said.out.contains("node-4/cert.csr"), "{}", said.err);
     assert!(!nodes.home(4).join("cert.pem").exists());
     with_functions(&nodes, documented()[2]);
@@ -198,7 +191,7 @@ fn the_documented_commands_add_a_node() {
     assert_eq!(list(4), list(1));
 
     shell(&nodes, "rm -r cell/client cell/gateway");
-    let alone = run(&nodes, "member prepare cell");
+    let alone = nodes.run_line("member prepare cell");
     assert!(alone.one_line(2).contains("copy the directory"));
 }
 
@@ -210,11 +203,11 @@ fn a_restored_directory_knows_the_own_authority() {
         "restore backup new --without-locks",
         "backup --config cell/node-1/node.toml --to second --cell new",
     ] {
-        let said = run(&nodes, line);
+        let said = nodes.run_line(line);
         assert_eq!(said.code, 0, "{}", said.err);
     }
     shell(&nodes, "rm -r new/node-101");
-    let said = run(&nodes, "client revoke new gateway");
+    let said = nodes.run_line("client revoke new gateway");
     assert!(said.one_line(2).contains("at its issuer"), "{}", said.err);
 }
 
@@ -232,15 +225,15 @@ fn check_config_verifies_a_clients_issuer() {
     let said = check(&nodes, "client/client.toml");
     assert!(said.one_line(2).contains("intermediates"), "{}", said.err);
     // Away from the cell's directory, the nodes' authorities are unknown.
-    let said = run(&nodes, "check-config moved/client.toml");
+    let said = nodes.run_line("check-config moved/client.toml");
     assert!(said.one_line(0).contains("--nodes-ca"), "{}", said.err);
     assert!(!said.out.contains("can be used"), "{}", said.out);
     let exact = "check-config moved/client.toml --nodes-ca cell/node-1/ca.pem";
-    assert!(run(&nodes, exact).one_line(2).contains("intermediates"));
+    assert!(nodes.run_line(exact).one_line(2).contains("intermediates"));
 
     // Nodes that trust one more authority than the client does accept it.
     shell(&nodes, "cat issuer.pem >>cell/node-1/ca.pem");
-    for said in [run(&nodes, exact), check(&nodes, "client/client.toml")] {
+    for said in [nodes.run_line(exact), check(&nodes, "client/client.toml")] {
         assert!(said.out.contains("can be used"), "{}", said.err);
     }
 }

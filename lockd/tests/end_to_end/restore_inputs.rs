@@ -10,22 +10,15 @@ use lockd_protocol::NodeId;
 use lockd_protocol::roles::Role;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 
-use crate::cli_support::{Process, Said, lockd, wait_until, with_config};
+use crate::cli_support::{Process, Said, wait_until, with_config};
 use crate::nodes::Nodes;
 
 const USAGE: i32 = 2;
 const REFUSED: i32 = 123;
 const OTHER: i32 = 125;
 
-/// Runs a command line in the directory that contains `cell`.
-fn run(nodes: &Nodes, line: &str) -> Said {
-    let mut command = lockd(&line.split(' ').collect::<Vec<_>>());
-    command.current_dir(nodes.dir.path());
-    Said::of(Process::start(command).wait())
-}
-
 fn succeed(nodes: &Nodes, line: &str) -> String {
-    let said = run(nodes, line);
+    let said = nodes.run_line(line);
     assert_eq!(said.code, 0, "{line}: {}", said.err);
     said.out
 }
@@ -78,14 +71,14 @@ fn revocations_of_backup_and_directory_are_united() {
 fn a_replaced_directory_names_its_successor() {
     let nodes = one_node(&["first"]);
     succeed(&nodes, &format!("{BACK_UP}s/monday"));
-    let wrong = run(&nodes, "restore backups new --cell cell --without-locks");
+    let wrong = nodes.run_line("restore backups new --cell cell --without-locks");
     assert!(wrong.one_line(OTHER).contains("`lockd backup` made"));
     succeed(
         &nodes,
         "restore backups/monday new --cell cell --without-locks",
     );
     for line in ["client revoke cell first", "key rotate cell"] {
-        let refused = run(&nodes, line);
+        let refused = nodes.run_line(line);
         let error = refused.one_line(USAGE);
         assert!(error.contains("/new: give that directory"), "{error}");
     }
@@ -106,7 +99,7 @@ fn a_replaced_ticket_key_does_not_come_back() {
 
     succeed(&nodes, BACK_UP);
     let restore = "restore backup asked --cell safe --without-locks";
-    let refused = run(&nodes, restore);
+    let refused = nodes.run_line(restore);
     assert!(refused.one_line(OTHER).contains("--ticket-key"));
     succeed(&nodes, &format!("{restore} --ticket-key cell/ticket.key"));
     assert_eq!(read(&nodes, "asked/ticket.key"), current);
@@ -115,10 +108,30 @@ fn a_replaced_ticket_key_does_not_come_back() {
     // old key.
     succeed(&nodes, &format!("{BACK_UP}-full --cell cell"));
     let restore = "restore backup-full known --cell safe --without-locks";
-    let refused = run(&nodes, &format!("{restore} --ticket-key safe/ticket.key"));
+    let refused = nodes.run_line(&format!("{restore} --ticket-key safe/ticket.key"));
     assert!(refused.one_line(OTHER).contains("was replaced"));
     succeed(&nodes, restore);
     assert_eq!(read(&nodes, "known/ticket.key"), current);
+}
+
+#[test]
+fn restore_reports_an_unfinished_key_rotation() {
+    let nodes = one_node(&[]);
+    succeed(&nodes, "key rotate cell");
+    copy(&nodes, "cell", "announced");
+    copy(&nodes, "cell", "outdated");
+    succeed(&nodes, BACK_UP);
+    let said = succeed(
+        &nodes,
+        "restore backup new --cell announced --without-locks",
+    );
+    assert!(said.contains("`lockd key rotate new`"), "{said}");
+
+    succeed(&nodes, "key rotate cell --sign");
+    succeed(&nodes, &format!("{BACK_UP}-later --cell cell"));
+    let restore = "restore backup-later later --cell outdated --without-locks";
+    let said = succeed(&nodes, restore);
+    assert!(!said.contains("lockd key rotate"), "{said}");
 }
 
 #[test]
@@ -127,10 +140,7 @@ fn the_directory_of_another_cell_is_refused() {
     init(&at(&nodes, "other"), &InitOptions::default()).unwrap();
     succeed(&nodes, BACK_UP);
     let is_refused = |dir: &str| {
-        let said = run(
-            &nodes,
-            &format!("restore backup new --cell {dir} --without-locks"),
-        );
+        let said = nodes.run_line(&format!("restore backup new --cell {dir} --without-locks"));
         assert!(said.one_line(OTHER).contains("another cell"));
         assert!(!at(&nodes, "new").exists());
     };
@@ -228,11 +238,13 @@ fn a_cell_of_an_own_authority_is_restored() {
     succeed(&nodes, BACK_UP);
 
     let restore = "restore backup new --without-locks";
-    assert!(run(&nodes, restore).one_line(REFUSED).contains("--ask-as"));
-    let asking = run(
-        &nodes,
-        &format!("{restore} --ask-as cell/operator/client.toml"),
+    assert!(
+        nodes
+            .run_line(restore)
+            .one_line(REFUSED)
+            .contains("--ask-as")
     );
+    let asking = nodes.run_line(&format!("{restore} --ask-as cell/operator/client.toml"));
     assert!(asking.one_line(REFUSED).contains("node 1 leads it"));
     nodes.kill(1);
     let said = succeed(&nodes, restore);
@@ -262,7 +274,7 @@ fn a_second_restore_keeps_the_changes_since_the_first() {
     succeed(&nodes, "key rotate first");
     succeed(&nodes, "key rotate first --sign");
     let is_refused = |flags: &str, current: &str| {
-        let said = run(&nodes, &format!("restore backup x --without-locks{flags}"));
+        let said = nodes.run_line(&format!("restore backup x --without-locks{flags}"));
         let error = said.one_line(OTHER);
         assert!(error.contains(&format!("/{current}`")), "{error}");
         assert!(!at(&nodes, "x").exists());
@@ -297,7 +309,7 @@ fn every_command_refuses_every_replaced_directory() {
             ("member prepare DIR", USAGE),
             (&format!("{BACK_UP}-2 --cell DIR"), OTHER),
         ] {
-            let said = run(&nodes, &line.replace("DIR", dir));
+            let said = nodes.run_line(&line.replace("DIR", dir));
             let error = said.one_line(code);
             assert!(error.contains("/second: give that directory"), "{error}");
         }
@@ -314,9 +326,9 @@ fn a_moved_successor_is_asked_for() {
     let nodes = restored_once();
     fs::rename(at(&nodes, "first"), at(&nodes, "safe")).unwrap();
     succeed(&nodes, "client revoke safe laptop");
-    let refused = run(&nodes, "restore backup second --cell cell --without-locks");
+    let refused = nodes.run_line("restore backup second --cell cell --without-locks");
     assert!(refused.one_line(OTHER).contains("give its new path"));
-    let warned = run(&nodes, "client add cell new");
+    let warned = nodes.run_line("client add cell new");
     assert!(warned.one_line(0).contains("If it was moved"));
     succeed(&nodes, "restore backup second --cell safe --without-locks");
     assert_eq!(read(&nodes, "second/crl.pem"), read(&nodes, "safe/crl.pem"));
@@ -328,10 +340,10 @@ fn a_rehearsal_is_undone_as_the_error_says() {
     succeed(&nodes, "client revoke first laptop");
     let restore = "restore backup real --cell cell --without-locks";
     let advice = "delete that directory and cell/restored-into";
-    assert!(run(&nodes, restore).one_line(OTHER).contains(advice));
+    assert!(nodes.run_line(restore).one_line(OTHER).contains(advice));
     fs::remove_dir_all(at(&nodes, "first")).unwrap();
     fs::remove_file(at(&nodes, "cell/restored-into")).unwrap();
-    assert_eq!(run(&nodes, "client add cell new").err, "");
+    assert_eq!(nodes.run_line("client add cell new").err, "");
     succeed(&nodes, restore);
 }
 
@@ -385,9 +397,9 @@ fn a_repeated_restore_without_the_directory_keeps_its_changes() {
 fn restore_names_the_addresses_and_its_own_flags() {
     let nodes = one_node(&[]);
     succeed(&nodes, BACK_UP);
-    let without_key = run(&nodes, "restore backup new --without-locks");
+    let without_key = nodes.run_line("restore backup new --without-locks");
     assert!(without_key.one_line(OTHER).contains("--cell"));
-    let not_empty = run(&nodes, "restore backup cell --cell cell --without-locks");
+    let not_empty = nodes.run_line("restore backup cell --cell cell --without-locks");
     assert!(!not_empty.one_line(USAGE).contains("lockd init"));
     let said = succeed(&nodes, "restore backup new --cell cell --without-locks");
     let config = NodeConfig::load(&nodes.layout.nodes[0]).unwrap();

@@ -42,6 +42,26 @@ async fn a_guard_names_the_revocation_as_the_reason_of_its_loss() {
 }
 
 #[test]
+fn revoke_and_ls_warn_of_a_node_without_a_revocation_list() {
+    let nodes = Nodes::new();
+    let config = nodes.home(2).join("node.toml");
+    let text = std::fs::read_to_string(&config).unwrap();
+    std::fs::write(&config, text.replace("crl = \"crl.pem\"\n", "")).unwrap();
+    assert_eq!(nodes.run_line("client ls cell").err, "");
+    for line in ["client revoke cell client", "client ls cell"] {
+        let said = nodes.run_line(line);
+        assert_eq!(
+            (said.code, said.err.lines().count()),
+            (0, 1),
+            "{}",
+            said.err
+        );
+        let warning = "node-2/node.toml has no line `crl`";
+        assert!(said.err.contains(warning), "{}", said.err);
+    }
+}
+
+#[test]
 fn status_reports_a_revocation_although_the_first_node_is_down() {
     let mut nodes = Nodes::started();
     nodes.kill(1);

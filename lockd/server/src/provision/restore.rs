@@ -97,6 +97,8 @@ pub struct Restored {
     /// The directory that an earlier restore of the backup made, if its changes were united with
     /// those of the cell's directory.
     pub united: Option<PathBuf>,
+    /// Whether the lost cell had made a new ticket key that its nodes did not sign with yet.
+    pub was_rotating: bool,
 }
 
 /// Makes a cell in `dir`, which must not exist or be empty, of the backup in `from`.
@@ -290,6 +292,7 @@ impl Restore {
                 .cell
                 .and_then(|it| of_backup.changed_apart_from(&it)),
             missing: of_backup.missing,
+            was_rotating: credentials.was_rotating,
             layout,
             pause,
             loss,

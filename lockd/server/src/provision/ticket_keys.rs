@@ -20,7 +20,7 @@ use crate::provision::storage::{
 use crate::provision::succession::begin_change;
 
 /// The file with the new ticket key that the nodes will sign with after the rotation.
-const NEXT_KEY_FILE: &str = "ticket-next.key";
+pub(crate) const NEXT_KEY_FILE: &str = "ticket-next.key";
 
 /// The file with the public keys of replaced ticket keys, one on each line. A restore never returns
 /// to those keys.

@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use lockd_protocol::CellId;
+use lockd_runtime::files;
 
 use crate::provision::cell_directory::certificates;
 use crate::provision::error::InitError;
@@ -20,6 +21,8 @@ pub struct Trust {
     without_cell: Option<PathBuf>,
     /// Whether one of `files` has an authority other than the cell's.
     pub has_others: bool,
+    /// The `node.toml` files that lack the line `crl`. Those nodes ignore all revocations.
+    pub without_list: Vec<PathBuf>,
 }
 
 /// The way in which nodes treat a certificate, apart from its expiry.
@@ -39,7 +42,8 @@ impl Trust {
     pub fn load(dir: &Path, cell: CellId) -> Result<Trust, InitError> {
         let own = dir.join(AUTHORITY_FILE);
         let mut found = vec![(certificates(&own, cell)?, own)];
-        for config in in_directories(dir, "node.toml")? {
+        let configs = in_directories(dir, "node.toml")?;
+        for config in &configs {
             let path = config.with_file_name(AUTHORITY_FILE);
             // Skip an unreadable copy, because a stray file must not prevent a revocation.
             found.extend(certificates(&path, cell).ok().map(|all| (all, path)));
@@ -50,6 +54,7 @@ impl Trust {
         Ok(Trust {
             without_cell: without_cell.map(|(_, path)| path.clone()),
             has_others: authorities.any(|it| !it.is_of_cell),
+            without_list: configs.into_iter().filter(|it| lacks_list(it)).collect(),
             files: found.into_iter().map(|(_, path)| path).collect(),
         })
     }
@@ -112,4 +117,10 @@ impl Trust {
             false => Standing::Accepted,
         }
     }
+}
+
+/// Returns whether `config` is a readable `node.toml` that names no revocation list.
+fn lacks_list(config: &Path) -> bool {
+    let table = read(config).map(|text| files::parse::<toml::Table>(&text));
+    matches!(table, Ok(Ok(table)) if !table.contains_key("crl"))
 }

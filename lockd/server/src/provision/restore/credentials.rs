@@ -22,7 +22,7 @@ use crate::provision::error::InitError;
 use crate::provision::init::TICKET_KEY_FILE;
 use crate::provision::revocations::{LIST_END, Revocations};
 use crate::provision::storage::{AUTHORITY_FILE, AUTHORITY_KEY_FILE, REVOKED_FILE, read, unusable};
-use crate::provision::ticket_keys::RETIRED_KEYS_FILE;
+use crate::provision::ticket_keys::{NEXT_KEY_FILE, RETIRED_KEYS_FILE};
 
 /// The credentials of a restored cell.
 pub(super) struct Credentials {
@@ -37,6 +37,8 @@ pub(super) struct Credentials {
     /// Whether the lost node trusted another authority without having a revocation list.
     pub(super) without_lists: bool,
     pub(super) ticket_seed: Vec<u8>,
+    /// Whether a source has a new ticket key that no node has signed with.
+    pub(super) was_rotating: bool,
     /// The public keys of the ticket-signing keys that have been replaced.
     pub(super) retired_keys: BTreeSet<String>,
     /// The restored cell's certificate revocation lists, as PEM.
@@ -75,13 +77,19 @@ impl Credentials {
             _ => Authority::load(home, cell)?,
         };
         let mut retired_keys = retired_keys(&sources)?;
+        let ticket_seed = choose_ticket_key(&sources, ticket_key, &mut retired_keys, cell)?;
+        // An old copy of the cell's directory may show a rotation that was completed later.
+        let announced = existing(&sources, NEXT_KEY_FILE);
+        let mut announced = announced.iter().flat_map(|it| self::ticket_key(it, cell));
         Ok(Credentials {
             trusted: read(&keys.join(AUTHORITY_FILE))?,
             has_authority_key: key.exists(),
             own_authority,
             without_lists: trusted.iter().any(|it| !it.is_of_cell)
                 && !keys.join(REVOKED_FILE).exists(),
-            ticket_seed: choose_ticket_key(&sources, ticket_key, &mut retired_keys, cell)?,
+            was_rotating: announced
+                .any(|(key, seed)| seed != ticket_seed && !retired_keys.contains(&key)),
+            ticket_seed,
             retired_keys,
             revoked: unite_revocations(&sources, &authority, cell)?,
             authority,
