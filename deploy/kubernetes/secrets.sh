@@ -34,8 +34,8 @@ shared() {
     secret "${pod%-*}-cell"
     item ca.pem "$1/ca.pem"
     item ticket.key "$1/ticket.key"
-    # The cell's directory has a list from the first revocation on. A node of your own authority
-    # may need none.
+    # The cell's directory has a revocation list only after the first revocation; until then, use a
+    # node's copy. Nodes certified by the user's own CA may be configured without a list.
     if [ -e "$1/crl.pem" ]; then
         item crl.pem "$1/crl.pem"
     elif grep -q '^ *crl *=' "$1"/node-*/node.toml; then

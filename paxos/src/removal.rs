@@ -7,9 +7,9 @@ use crate::interface::Output;
 use crate::message::Body;
 use crate::types::{Epoch, NodeId};
 
-/// Tells `node` that it is removed, unless this replica's own membership is not durable yet. The
-/// node may leave for good on this answer, so a restart here must not forget the new epoch. A node
-/// that gets no answer asks again.
+/// Sends `Removed` to `node`, but only once this replica's current membership is durable. The
+/// removed node may shut down permanently on that message, so this replica must not forget the new
+/// epoch in a restart. A removed node that gets no answer retries.
 #[cfg_attr(feature = "sim", planted::bugs)]
 pub(crate) fn tell(core: &mut Core, node: NodeId) {
     if core.acceptor.durable().promised().epoch >= core.epoch() {

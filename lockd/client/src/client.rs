@@ -110,8 +110,9 @@ impl Client {
         (!each.is_empty()).then(|| each.join("; "))
     }
 
-    /// Describes why the nodes refuse this client's certificate, if they do: it is revoked or has
-    /// expired. The client keeps trying, and recovers when it is given a valid one.
+    /// Returns the reason why the nodes refuse this client's certificate, such as revocation or
+    /// expiry, or `None` if they do not. The client keeps retrying, and recovers when it is given a
+    /// valid certificate.
     #[must_use]
     pub fn certificate_refusal(&self) -> Option<String> {
         let refusal = |session: &Arc<Session>| session.shared.dial_history.refusal();

@@ -103,7 +103,8 @@ impl DialHistory {
             .map_or(unavailable, QueryError::CertificateRefused)
     }
 
-    /// Describes the last refusal of this client's certificate, unless it was accepted since.
+    /// Describes the last refusal of this client's certificate, unless a node has accepted the
+    /// certificate since.
     pub(crate) fn refusal(&self) -> Option<String> {
         let refusal = self.seen().refusal.clone()?;
         Some(ConnectError::from(refusal).to_string())

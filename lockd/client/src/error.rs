@@ -35,8 +35,8 @@ pub enum LostReason {
     },
     /// This client closed its session.
     Closed,
-    /// The session could not be renewed, because the nodes refuse this client's certificate: it is
-    /// revoked or has expired.
+    /// The session could not be renewed, because the nodes refuse this client's certificate, for
+    /// example after its revocation or expiry.
     CertificateRefused(String),
 }
 

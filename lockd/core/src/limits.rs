@@ -175,8 +175,9 @@ pub const SCRUB_BYTES_PER_SECOND: u64 = 4 << 20;
 /// A node heard within this time counts as reachable: several heartbeats.
 pub const REACHABLE_WITHIN: Duration = Duration::from_millis(500);
 
-/// How long a leader dials a joining node at an address other than the node's own, before it
-/// refuses that address as mistyped.
+/// Timeout for the leader to reach a joining node at the address that the operator gave, if the
+/// node announced a different one. After the timeout, the operator's address is refused as
+/// mistyped.
 pub const JOINING_DIAL_MAX: Duration = Duration::from_secs(5);
 
 /// The maximum number of non-voting nodes that a node remembers as having contacted it.

@@ -121,7 +121,7 @@ pub enum ServeError {
          addresses and the certificates in node.toml"
     )]
     OtherCell { peer: NodeId, reason: String },
-    /// The node's peers have its certificate on their revocation list.
+    /// The node's certificate is on its peers' revocation list.
     #[error(
         "node {peer} says that this node's certificate has been revoked: replace this node with a \
          new one from `lockd member prepare`"

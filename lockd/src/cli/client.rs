@@ -263,14 +263,15 @@ fn warn_of_nodes_without_list(trust: &Trust) {
     }
 }
 
-/// Returns the id of the cell in `dir`, unless a restore has replaced that directory.
+/// Returns the id of the cell in `dir`. Fails if a restore has replaced that directory.
 pub(super) fn cell(dir: &Path) -> Result<CellId, Failure> {
     let cell = cell_directory::cell_id(dir).map_err(failure)?;
     warn(succession::check(dir, cell).map_err(failure)?);
     Ok(cell)
 }
 
-/// Returns advice for a command in `dir` that reaches no node.
+/// Returns advice for when no node answers: check the file in `dir` that lists the nodes'
+/// addresses.
 pub(super) fn check_addresses(dir: &Path) -> String {
     let file = cell_directory::template(dir).unwrap_or_else(|_| dir.into());
     format!("check that `nodes` in {} is up to date", file.display())

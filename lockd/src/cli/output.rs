@@ -25,7 +25,7 @@ pub(super) fn print_json(value: &Value) -> Result<(), Failure> {
 /// Terminal width to which tables are truncated, unless `--wide` is given.
 const TERMINAL: usize = 80;
 
-/// The spaces between two columns of a table.
+/// The number of spaces between two columns of a table.
 const GAP: usize = 2;
 
 /// A table with its columns aligned.

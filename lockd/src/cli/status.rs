@@ -200,7 +200,8 @@ fn verdict(nodes: Vec<Node>) -> Result<ExitCode, Failure> {
     Err(failure.unwrap_or_else(|| Failure::usage("the configuration names no nodes")))
 }
 
-/// Prefers one node's refusal, as of a revoked certificate, to the silence of the others.
+/// Returns the most informative failure. A node's refusal, for example of a revoked certificate,
+/// explains more than an unreachable node does.
 fn most_telling(failures: impl IntoIterator<Item = Failure>) -> Option<Failure> {
     let failures = failures.into_iter();
     failures.min_by_key(|failure| failure.code == exit::UNREACHABLE)

@@ -99,7 +99,7 @@ pub(super) fn newest(nodes: &[Node]) -> Option<&Status> {
 }
 
 /// Returns a warning for each node that has left the cell but still answers, and for each kind of
-/// credential that is not the same at all other nodes.
+/// credential that differs among the remaining nodes.
 pub(super) fn differences(nodes: &[Node]) -> Vec<String> {
     let cell = newest(nodes);
     let has_left = |node: &&Node| match (&node.status, cell) {

@@ -71,8 +71,8 @@ async fn print_updates(args: &Args, mut watch: Watch) -> Result<ExitCode, Failur
     }
 }
 
-/// Reports when the nodes begin to refuse the certificate, because the watch would otherwise look
-/// like that of a lock that does not change.
+/// Prints a message when the nodes begin to refuse the client's certificate. Otherwise the user
+/// could not distinguish an interrupted watch from a lock that does not change.
 async fn report_refusals(client: &Client) -> Infallible {
     let mut was_refused = false;
     loop {

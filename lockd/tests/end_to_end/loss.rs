@@ -226,7 +226,8 @@ fn restore_uses_current_credentials_or_warns() {
     let restore = ["restore", &backup, &today, "--without-locks"];
     let said = succeed(&[&restore[..], &["--cell", &cell]].concat());
     assert!(!said.contains("those of the backup"), "{said}");
-    // Without this note, nothing leads from the backup to the newer credentials.
+    // Delete the backup's pointer to the first restore, so that the second restore cannot find the
+    // newer credentials.
     fs::remove_file(format!("{backup}/restored-into")).unwrap();
     let said = succeed(&["restore", &backup, &old, "--without-locks"]);
     assert!(said.contains("those of the backup"), "{said}");

@@ -248,7 +248,8 @@ fn quorums_are_chosen_and_checked() {
 #[test]
 fn a_mistyped_address_of_a_new_node_is_refused() {
     let mut nodes = Nodes::started_with(1);
-    // The mistyped address is that of another cell's node, which must not end this cell either.
+    // The mistyped address belongs to another cell's node. Dialling that node must not make this
+    // cell's only member exit.
     let other = Nodes::started_with(1);
     let typo = other.members()[0]["address"].as_str().unwrap().to_owned();
     let (new, address) = nodes.prepare();

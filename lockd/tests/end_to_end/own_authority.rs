@@ -25,8 +25,8 @@ const AUTHORITIES: &str = "
     new issuer -CA root.pem -CAkey root.key
 ";
 
-/// Returns the shell blocks of `docs/credentials.md`: they issue certificates, revoke one, and
-/// certify a new node.
+/// Returns the shell blocks of `docs/credentials.md`, which issue certificates, revoke a
+/// certificate, and certify a new node.
 fn documented() -> Vec<&'static str> {
     let blocks = PAGE.split("```sh\n").skip(1);
     blocks.filter_map(|rest| rest.split("```").next()).collect()
@@ -224,14 +224,15 @@ fn check_config_verifies_a_clients_issuer() {
     );
     let said = check(&nodes, "client/client.toml");
     assert!(said.one_line(2).contains("intermediates"), "{}", said.err);
-    // Away from the cell's directory, the nodes' authorities are unknown.
+    // For a client outside the cell's directory, `check-config` cannot find the nodes' `ca.pem`.
     let said = nodes.run_line("check-config moved/client.toml");
     assert!(said.one_line(0).contains("--nodes-ca"), "{}", said.err);
     assert!(!said.out.contains("can be used"), "{}", said.out);
     let exact = "check-config moved/client.toml --nodes-ca cell/node-1/ca.pem";
     assert!(nodes.run_line(exact).one_line(2).contains("intermediates"));
 
-    // Nodes that trust one more authority than the client does accept it.
+    // The client's certificate is accepted once the nodes trust its issuer directly, even though
+    // the client's own `ca.pem` does not list that issuer.
     shell(&nodes, "cat issuer.pem >>cell/node-1/ca.pem");
     for said in [nodes.run_line(exact), check(&nodes, "client/client.toml")] {
         assert!(said.out.contains("can be used"), "{}", said.err);

@@ -314,7 +314,8 @@ fn every_command_refuses_every_replaced_directory() {
             assert!(error.contains("/second: give that directory"), "{error}");
         }
     }
-    // Neither a copy of the backup nor `first` knows the numbers of `second` by itself.
+    // Make the backup look like a copy from before the restores. The next restore can then learn
+    // the node numbers used in `second` only by following `first/restored-into`.
     fs::remove_file(at(&nodes, "backup/newest-node")).unwrap();
     fs::remove_file(at(&nodes, "backup/restored-into")).unwrap();
     succeed(&nodes, "restore backup third --cell first --without-locks");
@@ -351,7 +352,8 @@ fn a_rehearsal_is_undone_as_the_error_says() {
 fn the_backup_remembers_for_a_directory_that_cannot_be_marked() {
     let nodes = one_node(&["laptop"]);
     succeed(&nodes, BACK_UP);
-    // Permissions do not stop root, but a directory in the place of the temporary file does.
+    // Make the write of `restored-into` fail by putting a directory at the path of its temporary
+    // file. File permissions would not stop a test that runs as root.
     fs::create_dir(at(&nodes, "cell/restored-into.new")).unwrap();
     let said = succeed(&nodes, "restore backup first --cell cell --without-locks");
     assert!(said.contains("cell could not be marked"), "{said}");

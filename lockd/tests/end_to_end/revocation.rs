@@ -1,4 +1,4 @@
-//! Programs that are running when their certificate is revoked are told so.
+//! Running clients and nodes report the revocation of their certificates.
 
 use crate::cli_support::{Process, Said, lockd, wait_until, with_config};
 use crate::nodes::Nodes;

@@ -149,8 +149,8 @@ impl Cluster {
                 self.propose_at(node, 1)?;
                 self.confirm_at(node)?;
             }
-            // The load continues while a node joins, but no faster than that node can be expected
-            // to fetch entries, which may be one per message from a slow disk.
+            // Proposals continue while a node joins. Limit their rate so that the node can catch up
+            // even if it fetches one entry per message from a slow disk.
             let mut pause = self.plan.timing.heartbeat_micros;
             if served(self) {
                 pause = pause.max(recovery::entry_micros(&self.plan));

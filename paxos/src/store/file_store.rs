@@ -87,7 +87,8 @@ impl FileStore<OsFiles> {
         let files = OsFiles::new(directory);
         require_whole(&files)?;
         let marker = Marker::read(&files, Record::read(&files)?.identity.incarnation);
-        // Read the record after the marker, or a start in between would look like a rollback.
+        // Read the identity file again after the marker. A node that starts concurrently could make
+        // the marker newer than the first copy, which would look like a rollback.
         let mut record = Record::read(&files)?;
         check_owner(record.identity, cell, node)?;
         record.check_place(&files)?;

@@ -29,7 +29,8 @@ impl Split {
         let [leader, follower, third, fourth] = [1, 2, 3, 4].map(|step| (proposer + step) % 5);
         cell.isolate(proposer);
         let slot = cell.propose(proposer, b"only on the proposer");
-        // The next leader is elected without that entry, and then reaches only one follower.
+        // The next leader is elected without the proposer's entry, and then reaches only one
+        // follower.
         cell.input(leader, Input::TakeOver { from: id(proposer) });
         let status = |cell: &Cell, node: usize| cell.nodes[node].replica.status();
         cell.run_steps_until(|cell| matches!(status(cell, leader).role, Role::Leader { .. }));
@@ -42,7 +43,8 @@ impl Split {
             }
         }
         cell.run_until(|cell| status(cell, follower).end == slot);
-        // Both are paused while the majority elects a third leader, which adopts the entry.
+        // Pause the leader and its follower while the majority elects a third leader, which adopts
+        // the proposer's entry.
         for paused in [true, false] {
             cell.nodes[leader].down = paused;
             cell.nodes[follower].down = paused;
@@ -60,7 +62,8 @@ impl Split {
         }
     }
 
-    /// Gives a node the decided entry alone, as if no more fitted into the message.
+    /// Delivers only the majority's decided `entry` to `node`, as if no further entries fitted into
+    /// the `Learned` message.
     fn learn_entry(&mut self, node: usize) {
         let decided = self.cell.nodes[self.proposer].replica.status().decided;
         let entries = vec![self.entry.clone()];

@@ -55,12 +55,16 @@ fn cells_of_one_and_two_nodes_grow_and_recover() {
 #[test]
 fn seeds_with_rare_situations_keep_all_invariants() {
     let seeds = [
-        // The only successor of a cell's only node loses the new membership to a full disk.
-        9_120_099, // A joining node gets one entry per message from a slow disk.
+        // A cell's only node is replaced, and a full disk keeps the new node from storing the new
+        // membership.
+        9_120_099,
+        // A joining node must catch up under load, although it fetches only one entry per message
+        // from a slow disk.
         9_124_805,
         // A deposed leader learns decided entries of a ballot older than its own.
         9_132_926,
-        // A misdirected write destroys a marker before a backup is made of it.
+        // A misdirected write destroys the marker file, which detects rollbacks, before the disk is
+        // backed up.
         29_128_028,
     ];
     for seed in seeds {

@@ -56,7 +56,8 @@ impl FromServer {
         self.said_fatal
     }
 
-    /// Records a fatal error that was forwarded to the client without a scan.
+    /// Records that the server sent a fatal error while the gateway awaited the reply to a message
+    /// of its own. Those replies bypass the scan that normally detects fatal errors.
     pub(super) fn note_fatal(&mut self) {
         self.said_fatal = true;
     }

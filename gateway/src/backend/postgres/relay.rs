@@ -137,8 +137,8 @@ impl Relay {
         Err(End::Told(refusal.to_string()))
     }
 
-    /// Sends the client the gateway's reason for ending the session. If the server has already
-    /// given a reason, returns `End::Server` instead, so that the client gets only that one.
+    /// Sends the client a fatal error from the gateway. If the server has already sent a fatal
+    /// error, returns `End::Server` instead, because some drivers report neither of two errors.
     async fn tell_fatal(&mut self, error: &[u8]) -> Result<(), End> {
         if self.from_server.said_fatal() {
             return Err(End::Server);

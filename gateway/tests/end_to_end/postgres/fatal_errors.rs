@@ -15,14 +15,16 @@ async fn a_backend_terminated_during_a_query_of_the_gateway_gives_one_error() {
     let (admin, blocker) = (bed.admin().await, bed.admin().await);
     let mut old = in_transaction(&bed, &gateway).await;
 
-    // Keep the session busy, because the gateway asks only an idle one whether it holds rows.
+    // Keep the old holder's session busy, because the gateway checks a session for row locks only
+    // while that session is idle.
     let pause = "select pg_advisory_lock(1)";
     blocker.batch_execute(pause).await.unwrap();
     old.send(&query(pause)).await;
     until_waiting(&admin, old.pid, "advisory").await;
     admit_newer_holder(&bed, &gateway).await;
 
-    // The gateway's query reads `pg_locks`, so it stays in flight until the backend is terminated.
+    // The gateway's check for row locks reads `pg_locks`. Lock that view, so that the check is
+    // still in flight when the backend is terminated.
     let block = "begin; lock pg_catalog.pg_locks; select pg_advisory_unlock(1)";
     blocker.batch_execute(block).await.unwrap();
     assert_eq!(old.until(1).await.last().unwrap(), "ready T");
@@ -56,7 +58,8 @@ async fn the_gateway_adds_no_error_for_a_session_that_the_server_is_ending() {
         })
         .await;
     let mut old = in_transaction(&bed, &gateway).await;
-    // The gateway ends a failed transaction with a savepoint without asking the server.
+    // A failed transaction with a savepoint may still hold row locks but cannot be queried, so the
+    // gateway ends its session as soon as a newer lock holder is admitted.
     old.ask("savepoint s").await;
     let said = old.ask("select 'tampered'").await;
     assert_eq!(said, ["error 22012 failed", "ready E"]);

@@ -344,8 +344,9 @@ impl World {
             let before = std::mem::replace(&mut self.members, members);
             let none_stays = before.iter().all(|node| !self.members.contains(node));
             if none_stays && self.healed_at.is_some() {
-                // A client that is not connected now has no node left to ask, so the operator
-                // updates the clients' configurations, as at the end of the faults.
+                // All members were replaced, so a disconnected client knows no node that could tell
+                // it the new addresses. Simulate an operator who updates every client's
+                // configuration.
                 (0..self.clients.len()).for_each(|client| self.learn_members(client));
             }
             self.coverage.hit("membership changed");

@@ -1,4 +1,4 @@
-"""A session that ends with two errors still raises `LockLost`, whichever statement reads them.
+"""`LockLost` is raised even if a lost lock's database session ends with two fatal errors.
 
 PostgreSQL may terminate a session just after it has answered a command, and a pooler or a gateway
 of an earlier release may add an error of its own to the server's.
@@ -36,7 +36,7 @@ def fatal(sqlstate: str) -> bytes:
 
 
 class Proxy(socketserver.ThreadingTCPServer):
-    """Forwards connections to a gateway, and can end one with two errors."""
+    """Forwards connections to a gateway, and can end a connection with two fatal errors."""
 
     daemon_threads = True
 

@@ -27,8 +27,9 @@ pub struct AddressBook {
     expects_another: bool,
 }
 
-/// A node that an operator wants to add, and that the leader dials. The node may know only an
-/// outdated address of the leader, or the operator may have mistyped the node's.
+/// A node that an operator wants to add. The leader dials this node, because the node may know only
+/// an outdated address of the leader, and because the operator may have mistyped the node's
+/// address.
 #[derive(Clone, Debug)]
 struct Expected {
     node: NodeId,
@@ -123,15 +124,17 @@ impl super::Core {
         }
     }
 
-    /// Whether this node dials `node` only because an operator wants to add it.
+    /// Whether `node` is a joining node, which this node dials only because an operator asked to
+    /// add it to the cell.
     #[must_use]
     pub fn is_expected(&self, node: NodeId) -> bool {
         let expected = self.address_book.expected.as_ref();
         expected.is_some_and(|expected| expected.node == node)
     }
 
-    /// Checks the address that an operator gave for a joining node. If the node has announced
-    /// another one, it must also answer at the operator's, which may be a host name for it.
+    /// Checks the address that an operator gave for a joining node, to catch typos. An address that
+    /// differs from the one that the node announced may be an alias, such as a host name, so it is
+    /// accepted once the leader has reached the node there.
     pub(super) fn check_joining_address(
         &mut self,
         now: Time,

@@ -140,7 +140,8 @@ fn classify(error: &ConnectionError) -> Refused {
             code if code == u64::from(CLOSE_OTHER_DISK) => Refused::OtherDisk,
             _ => Refused::No,
         },
-        // This node refuses a revoked peer, which is no reason to doubt its own cell.
+        // This node rejected the peer's certificate as revoked. That is no evidence that this node
+        // is configured for the wrong cell.
         ConnectionError::TransportError(_) if alert(error) == Some(CERTIFICATE_REVOKED) => {
             Refused::No
         }

@@ -102,7 +102,8 @@ pub(super) fn open(data: &Path, cell: CellId, node: NodeId) -> Result<Arc<FileSt
     Ok(Arc::new(store))
 }
 
-/// Makes the checks of [`open`] that are safe beside a running node.
+/// Validates a node's data directory with the read-only checks of [`open`], so that the node may be
+/// running.
 pub(super) fn inspect(data: &Path, cell: CellId, node: NodeId) -> Result<(), ServeError> {
     verdict::check(data)?;
     FileStore::inspect(data, paxos::CellId(cell.0), paxos::NodeId(node.0)).map_err(refused)

@@ -104,7 +104,8 @@ pub enum BackupError {
          other: give the newer file with --ticket-key"
     )]
     TwoTicketKeys(PathBuf, PathBuf),
-    /// The backup was taken without the cell's directory, and none is given.
+    /// The backup lacks the CA's key, and the restore was not given the cell's directory, which
+    /// contains that key.
     #[error(
         "{0} is missing, because the backup was taken without the authority's key: give the \
          directory that `lockd init` or the last restore made with --cell"

@@ -59,7 +59,8 @@ pub fn template(dir: &Path) -> Result<PathBuf, InitError> {
 }
 
 /// Returns a configuration with which a command can ask the nodes for their status: the operator's,
-/// or a short-lived identity without rights to any lock of the user.
+/// or a short-lived identity without rights to any lock of the user. If the nodes trust only the
+/// user's own CA, the configuration may be that of any client in `dir`.
 pub fn inspector(dir: &Path) -> Result<ClientConfig, InitError> {
     let cell = cell_id(dir)?;
     let revoked = Revocations::load(dir, cell)?.serials();
@@ -95,8 +96,9 @@ pub fn inspector(dir: &Path) -> Result<ClientConfig, InitError> {
     })
 }
 
-/// Returns the operator or another client in `dir`, with the addresses of the template. No identity
-/// can be made for nodes that trust only the user's own authority.
+/// Returns the configuration of an operator or client in `dir` that the user's own CA has
+/// certified, with the node addresses from [`template`]. An existing identity is needed because
+/// lockd cannot issue a certificate for nodes that trust only that CA.
 fn any_client(dir: &Path) -> Result<ClientConfig, InitError> {
     let (cell, nodes) = (cell_id(dir)?, strings(&template(dir)?, "nodes")?);
     let paths = [operator(dir)].into_iter();

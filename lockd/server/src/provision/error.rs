@@ -31,13 +31,14 @@ pub enum InitError {
          ls` shows the names; --unlisted revokes a client's name anyway"
     )]
     NotIssued(String),
-    /// The name has a certificate that only another authority can revoke.
+    /// The identity to revoke has a certificate from another CA, and only that CA can revoke it.
     #[error(
         "{0:?} has a certificate of another authority, which nodes still accept: \
          {REVOKE_AT_ISSUER} (docs/credentials.md)"
     )]
     OtherAuthority(String),
-    /// The nodes trust only the user's own authority, and the directory has none of its clients.
+    /// The nodes trust only the user's own CA, and the cell's directory contains no client that
+    /// this CA has certified.
     #[error(
         "{0} has no client with a certificate of your own authority, so the nodes cannot be asked: \
          copy the directory of an operator or of any client into it"

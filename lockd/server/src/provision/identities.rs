@@ -61,9 +61,10 @@ pub struct Revoked {
     pub known: usize,
     /// The copies of the revocation list that were written.
     pub written: Vec<PathBuf>,
-    /// Whether nodes also trust other authorities, whose certificates are not affected.
+    /// Whether nodes also trust other CAs, whose certificates this revocation does not affect.
     pub has_other_authorities: bool,
-    /// Whether the name is known to have a certificate of another authority that nodes accept.
+    /// Whether the revoked identity is known to have a certificate from another CA, with which it
+    /// can still connect to the nodes.
     pub out_of_reach: bool,
 }
 
@@ -170,7 +171,7 @@ pub(crate) fn make_identity(
     write(&home.join("cert.pem"), &certificate)
 }
 
-/// Makes the directory `home` with a key and the authorities `trusted`.
+/// Creates an identity's directory `home` with its private key and the CA certificates `trusted`.
 pub(crate) fn make_home(home: &Path, trusted: &str, key: &KeyPair) -> Result<(), InitError> {
     fs::create_dir(home).map_err(|source| InitError::Write {
         path: home.into(),

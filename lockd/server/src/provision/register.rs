@@ -60,8 +60,8 @@ pub struct Entry {
     pub locks: Option<Vec<String>>,
     /// Patterns of the locks that the client may see; all if absent.
     pub reads: Option<Vec<String>>,
-    /// The DER name of the issuer, if that is not the cell's authority. Such an entry comes from a
-    /// certificate's file, and is never stored.
+    /// The DER-encoded name of the certificate's issuer, if the issuer is not the cell's CA. An
+    /// entry with such an issuer is read from a certificate file, and never saved in the register.
     #[serde(skip)]
     pub other_issuer: Option<Vec<u8>>,
 }
@@ -108,7 +108,7 @@ impl Register {
             entry.other_issuer = other_issuer(&pem, cell);
             match entry.other_issuer {
                 None => register.add_unlisted([entry]),
-                // Serial numbers are unique only within one authority.
+                // Do not deduplicate by serial number alone, which is unique only within one CA.
                 Some(_) => {
                     register.entries.retain(|it| !it.is_same_as(&entry));
                     register.entries.push(entry);
@@ -179,7 +179,8 @@ impl Entry {
     }
 }
 
-/// Returns the issuer of the first certificate in a PEM file, unless it is the cell's authority.
+/// Returns the DER-encoded issuer name of the first certificate in a PEM file. Returns `None` if
+/// the cell's CA is the issuer, or if the certificate cannot be parsed.
 pub(crate) fn other_issuer(pem: &[u8], cell: CellId) -> Option<Vec<u8>> {
     let chain = files::certificates(pem).ok()?;
     let (_, own) = x509_parser::parse_x509_certificate(chain.first()?).ok()?;

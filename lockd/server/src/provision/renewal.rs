@@ -32,8 +32,8 @@ pub struct Renewed {
     pub role: Role,
 }
 
-/// Renews `certificates`, or if that is empty, all unrevoked certificates of the cell's authority
-/// in the subdirectories of `dir`. If one cannot be renewed, none is replaced.
+/// Renews `certificates`, or if that list is empty, all unrevoked certificates of the cell's CA in
+/// the subdirectories of `dir`. If any certificate cannot be renewed, none is replaced.
 ///
 /// # Errors
 /// See [`InitError`] for the possible causes.
@@ -126,7 +126,8 @@ fn renew_one(
 /// that an expired certificate passes.
 fn is_signed_by(chain: &[CertificateDer<'_>], since: i64, authority: &Authority) -> bool {
     let known = files::certificates(authority.certificate().as_bytes()).unwrap_or_default();
-    // `ca.pem` may list other authorities too, whose revocations a renewal would undo.
+    // Trust only the cell's CA, although `ca.pem` may list others. Otherwise a certificate that
+    // another CA has revoked could be renewed into a valid one.
     let is_of_cell = |der: &CertificateDer<'_>| {
         let parsed = X509Certificate::from_der(der);
         parsed.is_ok_and(|(_, it)| names_cell(it.subject(), authority.cell()))

@@ -11,7 +11,8 @@ use crate::provision::storage::{read, write};
 /// The file, beside a key, with the certificate signing request for the user's own CA.
 pub const REQUEST_FILE: &str = "cert.csr";
 
-/// Writes a signing request for `role` and the key beside `config`, and returns its path.
+/// Writes a certificate signing request for `role`, using the `key.pem` beside the file `config`.
+/// Returns the path of the request.
 pub(crate) fn request_certificate(config: &Path, role: &Role) -> Result<PathBuf, InitError> {
     let key = KeyPair::from_pem(&read(&config.with_file_name("key.pem"))?)?;
     let mut params = CertificateParams::new(role.dns_names())?;

@@ -69,9 +69,10 @@ pub struct Restore {
     options: RestoreOptions,
     backup: Backup,
     credentials: Credentials,
-    /// The earlier restores of the backup.
+    /// The directories that earlier restores of the same backup created.
     of_backup: Succession,
-    /// The earlier restores that have replaced the cell's directory, if one is given.
+    /// The directories with which earlier restores replaced the `--cell` directory. `None` without
+    /// `--cell`.
     of_cell: Option<Succession>,
     pause: Option<Millis>,
 }
@@ -92,10 +93,11 @@ pub struct Restored {
     pub members: Vec<MemberConfig>,
     /// Directories of the lost cell that could not be marked as replaced.
     pub unmarked: Vec<PathBuf>,
-    /// The directory that an earlier restore of the backup made, if it is no longer there.
+    /// The recorded path of a directory that an earlier restore of the backup created, if that
+    /// directory has been moved or deleted.
     pub missing: Option<PathBuf>,
-    /// The directory that an earlier restore of the backup made, if its changes were united with
-    /// those of the cell's directory.
+    /// The directory that an earlier restore of the backup created, if it has later credential
+    /// changes that this restore merged with those of the `--cell` directory.
     pub united: Option<PathBuf>,
     /// Whether the lost cell had made a new ticket key that its nodes did not sign with yet.
     pub was_rotating: bool,
@@ -123,8 +125,9 @@ impl Restore {
         if cell_dir.is_none() {
             of_backup.check_unchanged()?;
         }
-        // Read every successor: even an unchanged one may have revocations from another backup or
-        // directory, and the directory that was given may have changes that they lack.
+        // Merge credentials from every directory that an earlier restore created. Even an unchanged
+        // directory may have inherited revocations from another backup or directory. The `--cell`
+        // directory is read too, because it may have changes that the others lack.
         let lines = [&of_backup].into_iter().chain(&of_cell);
         let successors: Vec<PathBuf> = lines.flat_map(|it| it.successors.clone()).collect();
         let credentials =
@@ -271,7 +274,8 @@ impl Restore {
             }
         }
         if credentials.own_authority {
-            // Later commands learn from these files which authorities the nodes trust.
+            // Later commands read the new directory's `ca.pem` to learn which CAs the nodes trust.
+            // Delete the key of a placeholder CA, which no node trusts.
             replace(&dir.join(AUTHORITY_FILE), &credentials.trusted)?;
             if !credentials.has_authority_key {
                 remove(dir.join(AUTHORITY_KEY_FILE))?;
@@ -301,7 +305,8 @@ impl Restore {
     }
 }
 
-/// Checks that a restore may rely on the cell's directory `dir`, and returns its successors.
+/// Returns the directories with which earlier restores replaced the cell's directory `dir`. Fails
+/// if one of them is missing or has changed credentials, because `dir` may then be out of date.
 fn succession_of_cell(dir: &Path, cell: CellId) -> Result<Succession, InitError> {
     check_cell_directory(dir, cell)?;
     let line = Succession::of(dir, cell)?;

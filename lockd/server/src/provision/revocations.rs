@@ -28,7 +28,7 @@ pub struct Revocations {
     pub(crate) own: Vec<RevokedCertParams>,
     /// The revocation lists of authorities other than the cell's, as PEM.
     pub(crate) others: String,
-    /// The hexadecimal serial numbers in `others`, by the DER name of their authority.
+    /// The hexadecimal serial numbers that other CAs have revoked, by the CA's DER-encoded name.
     pub(crate) of_others: BTreeMap<Vec<u8>, BTreeSet<String>>,
 }
 

@@ -1,8 +1,10 @@
 //! Tracks which directory has replaced a cell's directory after a restore.
 //!
-//! A restore leaves a note with the path of the new directory, its *successor*, in the backup, in
-//! the lost cell's directory and in the successors of earlier restores. Revocations and ticket keys
-//! from a replaced directory would miss the restored nodes, or undo the changes made for them.
+//! The directory that a restore creates is the *successor* of the lost cell's directory. The
+//! restore writes the successor's path to a *note*, the file `restored-into`, in the backup, in the
+//! lost cell's directory and in the successors of earlier restores. Commands refuse a replaced
+//! directory, because its revocations and ticket keys would not reach the restored nodes, or would
+//! undo the changes made for those nodes.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -17,8 +19,9 @@ use crate::provision::register::REGISTER_FILE;
 use crate::provision::storage::{AUTHORITY_FILE, REVOKED_FILE, read, replace, take_turn, unusable};
 use crate::provision::ticket_keys::RETIRED_KEYS_FILE;
 
-/// The note. Its first line is the successor's path. A second line has the successor's
-/// [`fingerprint`] at the restore, unless it inherited changes from an earlier successor.
+/// The file that names the directory that a restore created, the successor. The first line is the
+/// successor's path. The second line is the successor's [`fingerprint`] at the time of the restore,
+/// and is omitted if the successor inherited credential changes from an earlier one.
 const NOTE_FILE: &str = "restored-into";
 
 /// The files that change when a certificate is issued or revoked, or the ticket key is replaced.
@@ -29,11 +32,12 @@ const CREDENTIAL_RECORDS: [&str; 4] = [
     RETIRED_KEYS_FILE,
 ];
 
-/// Fails if a restore has replaced `dir`. Returns a warning if the successor is no longer at its
-/// path, because a deleted rehearsal cannot be told from a directory that was moved.
+/// Fails if a restore has replaced `dir` with another directory. Returns only a warning if that
+/// directory is no longer at its recorded path: it may have been moved, but it may also have been
+/// deleted after a test restore.
 ///
 /// # Errors
-/// [`InitError::Unusable`] names the successor.
+/// [`InitError::Unusable`] names the directory that replaced `dir`.
 pub fn check(dir: &Path, cell: CellId) -> Result<Option<String>, InitError> {
     let line = Succession::of(dir, cell)?;
     let note = line.note();
@@ -58,7 +62,8 @@ pub fn check(dir: &Path, cell: CellId) -> Result<Option<String>, InitError> {
     }))
 }
 
-/// Locks `dir` for a change, unless a restore has replaced it.
+/// Locks the cell's directory `dir` against concurrent changes. Fails if a restore has replaced
+/// that directory.
 pub(crate) fn begin_change(dir: &Path, cell: CellId) -> Result<File, InitError> {
     let turn = take_turn(dir)?;
     check(dir, cell)?;
@@ -68,16 +73,17 @@ pub(crate) fn begin_change(dir: &Path, cell: CellId) -> Result<File, InitError> 
 /// The directories that earlier restores have made from a backup or from a cell's directory.
 pub(crate) struct Succession {
     origin: PathBuf,
-    /// The successor of `origin`, the successor of that one, and so on.
+    /// The directories that successive restores created from `origin`, oldest first.
     pub(crate) successors: Vec<PathBuf>,
-    /// The path in the last note, if no directory of the cell is there any longer.
+    /// The path in the last `restored-into` file, if it no longer leads to a directory of this cell
+    /// or closes a cycle.
     pub(crate) missing: Option<PathBuf>,
-    /// Whether credentials were changed in a successor after its restore.
+    /// Whether credentials were changed in one of `successors` after the restore that created it.
     has_changes: bool,
 }
 
 impl Succession {
-    /// Follows the notes from `origin`.
+    /// Follows the chain of `restored-into` files that starts in the directory `origin`.
     pub(crate) fn of(origin: &Path, cell: CellId) -> Result<Succession, InitError> {
         let mut line = Succession {
             origin: origin.into(),
@@ -90,7 +96,7 @@ impl Succession {
             let text = read(&note)?;
             let mut lines = text.lines();
             let next = absolute(Path::new(lines.next().unwrap_or_default()));
-            // Renaming directories can make the notes form a cycle.
+            // Renaming directories can make the `restored-into` files form a cycle.
             let is_new = next != start && !line.successors.contains(&next);
             if !is_new || !cell_id(&next).is_ok_and(|id| id == cell) {
                 line.missing = Some(next);
@@ -103,7 +109,8 @@ impl Succession {
         Ok(line)
     }
 
-    /// Fails if a successor has changes, which may be real or those of a rehearsal.
+    /// Fails if credentials were changed in a directory that an earlier restore created. Only the
+    /// operator knows whether those changes must be kept or were part of a test restore.
     pub(crate) fn check_unchanged(&self) -> Result<(), InitError> {
         let Some(last) = self.successors.last().filter(|_| self.has_changes) else {
             return Ok(());
@@ -118,13 +125,15 @@ impl Succession {
         Err(unusable(&self.origin, reason))
     }
 
-    /// Returns the last successor if it has changes that the directory `given` lacks.
+    /// Returns the most recently restored directory, if credentials were changed after a restore
+    /// and now differ from those in the directory `given`.
     pub(crate) fn changed_apart_from(&self, given: &Path) -> Option<PathBuf> {
         let last = self.successors.last().filter(|_| self.has_changes)?;
         (fingerprint(given) != fingerprint(last)).then(|| last.clone())
     }
 
-    /// Fails if the last successor cannot be found, because its changes are then unknown.
+    /// Fails if the most recently restored directory cannot be found, because its revocations and
+    /// key rotations are then unknown.
     pub(crate) fn check_none_is_missing(&self) -> Result<(), InitError> {
         let Some(missing) = &self.missing else {
             return Ok(());
@@ -140,8 +149,8 @@ impl Succession {
         Err(unusable(last, reason))
     }
 
-    /// Records in the origin and its successors that `new` has replaced them. Returns the
-    /// directories that could not be written to.
+    /// Records in `origin` and in each of `successors` that the directory `new` has replaced them.
+    /// Returns the directories that could not be written to.
     pub(crate) fn continue_with(&self, new: &Path) -> Vec<PathBuf> {
         let new = absolute(new);
         let mut note = format!("{}\n", new.display());

@@ -1,5 +1,6 @@
-//! Finds out from a cell's directory whether its nodes trust the authority that `lockd init` made,
-//! the user's own, or both. Commands must not sign or revoke with an authority that nodes ignore.
+//! Determines from a cell's directory whether the nodes trust the certificate authority (CA) that
+//! `lockd init` made, the user's own CA, or both. Commands must not sign or revoke with a CA that
+//! the nodes do not trust.
 
 use std::path::{Path, PathBuf};
 
@@ -13,7 +14,8 @@ use crate::provision::revocations::Revocations;
 use crate::provision::storage::{AUTHORITY_FILE, REVOKED_FILE, in_directories, read, unusable};
 use crate::revoked_names;
 
-/// The authorities in `ca.pem` of a cell's directory, and of the nodes that are still in it.
+/// The CAs that a cell's nodes trust, according to the `ca.pem` files in the cell's directory and
+/// in the node directories below it.
 #[derive(Debug)]
 pub struct Trust {
     files: Vec<PathBuf>,
@@ -25,7 +27,7 @@ pub struct Trust {
     pub without_list: Vec<PathBuf>,
 }
 
-/// The way in which nodes treat a certificate, apart from its expiry.
+/// The status of a certificate at the nodes, ignoring its expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
     Accepted,
@@ -35,7 +37,7 @@ pub enum Standing {
 }
 
 impl Trust {
-    /// Reads the authorities in `dir`.
+    /// Reads the `ca.pem` files of the cell's directory `dir` and of the node directories below it.
     ///
     /// # Errors
     /// If `ca.pem` in `dir` itself cannot be used.
@@ -45,7 +47,8 @@ impl Trust {
         let configs = in_directories(dir, "node.toml")?;
         for config in &configs {
             let path = config.with_file_name(AUTHORITY_FILE);
-            // Skip an unreadable copy, because a stray file must not prevent a revocation.
+            // Skip a node's unreadable `ca.pem`, because a stray file must not prevent a
+            // revocation.
             found.extend(certificates(&path, cell).ok().map(|all| (all, path)));
         }
         let mut files = found.iter();
@@ -72,7 +75,8 @@ impl Trust {
         self.without_cell.as_deref()
     }
 
-    /// Fails with `remedy` unless the nodes trust the cell's authority.
+    /// Fails unless the nodes trust the CA that `lockd init` made. The error includes the advice
+    /// `remedy`.
     pub(crate) fn require_cell_authority(&self, remedy: &str) -> Result<(), InitError> {
         let Some(path) = &self.without_cell else {
             return Ok(());
@@ -84,7 +88,8 @@ impl Trust {
         Err(unusable(path, reason))
     }
 
-    /// Returns the first file of revocation lists that has a list of another authority, PEM.
+    /// Returns the contents of the first `crl.pem` that contains a revocation list from a CA other
+    /// than the cell's. Searches the cell's directory, then the node directories below it.
     pub(crate) fn lists_of_others(&self, cell: CellId) -> Result<Option<String>, InitError> {
         for dir in self.files.iter().filter_map(|path| path.parent()) {
             if !Revocations::load(dir, cell)?.others.is_empty() {
@@ -94,8 +99,8 @@ impl Trust {
         Ok(None)
     }
 
-    /// Returns how nodes with these revocation lists treat a certificate. A list counts only for
-    /// the certificates of its own authority.
+    /// Returns whether nodes with the lists `revocations` accept the certificate `entry`, and if
+    /// not, why. A revocation list applies only to certificates from the CA that signed the list.
     #[must_use]
     pub fn standing(&self, entry: &Entry, revocations: &Revocations) -> Standing {
         let is_revoked = match &entry.other_issuer {

@@ -1,7 +1,8 @@
 //! Verifies a client's certificate chain as nodes will.
 //!
-//! A client's `ca` lists the authorities of nodes' certificates. Nodes usually trust the same ones,
-//! but not while the cell changes its authority. So only the nodes' own file proves a refusal.
+//! A client's `ca` setting lists the CAs with which the client verifies nodes. Nodes usually verify
+//! clients with the same CAs, but may not while the cell migrates to another CA. So only the nodes'
+//! `ca.pem` can prove that the nodes will refuse a client's issuer.
 
 use std::path::{Path, PathBuf};
 
@@ -63,7 +64,8 @@ pub(super) fn check(
     Ok(None)
 }
 
-/// Returns the nodes' `ca.pem` files, if the client's directory is still in that of its cell.
+/// Returns the nodes' `ca.pem` files, if the client's directory is still inside the cell's
+/// directory.
 fn authorities_beside(path: &Path, config: &ClientConfig) -> Option<Vec<PathBuf>> {
     let path = path.canonicalize().ok()?;
     let dir = path.parent()?.parent()?;

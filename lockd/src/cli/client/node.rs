@@ -13,8 +13,9 @@ use crate::cli::exit::Failure;
 use crate::cli::run_async;
 use crate::cli::survey::{newest, survey};
 
-/// Returns a warning if `name` is a node that may be a member. Without `force`, fails if that node
-/// runs and the cell needs it for a quorum, because a revocation cannot be undone.
+/// Checks whether revoking the identity `name` would harm the cell. Returns a warning if `name` is
+/// a node that may be a member. Without `force`, fails if that node is running and is needed for a
+/// quorum, because a revocation cannot be undone.
 pub(super) fn check(
     dir: &Path,
     cell: CellId,
@@ -57,7 +58,8 @@ pub(super) fn check(
     )))
 }
 
-/// Returns the nodes that are revoked in `dir`. They answer until the list has reached the cell.
+/// Returns the nodes whose certificates the revocation lists in `dir` contain. Such a node still
+/// answers until the lists reach the cell, but must not count towards a quorum.
 fn revoked_nodes(dir: &Path, cell: CellId) -> Result<Vec<NodeId>, Failure> {
     let trust = Trust::load(dir, cell).map_err(failure)?;
     let revocations = Revocations::load(dir, cell).map_err(failure)?;

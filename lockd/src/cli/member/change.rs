@@ -208,8 +208,8 @@ fn was_done(status: &Status, change: &MemberChange) -> bool {
     }
 }
 
-/// Whether the node that is to join answers at the given address, which the cell may know under
-/// another name.
+/// Whether the joining node answers at the address in `change`. This detects a repeated command
+/// even if the cell has recorded an alias of that address.
 async fn has_joined_at(access: &NodeAccess, change: &MemberChange) -> bool {
     let (MemberChange::Add { node: new, address } | MemberChange::Replace { new, address, .. }) =
         change

@@ -81,7 +81,8 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns the steps that a node of the user's own authority needs before its start, if any.
+/// Returns instructions for getting a new node's certificate signed by the user's own CA, or an
+/// empty string if the node has no certificate signing request.
 fn describe_request(config: &Path, node: NodeId) -> String {
     let request = config.with_file_name(REQUEST_FILE);
     if !request.exists() {

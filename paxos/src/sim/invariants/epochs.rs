@@ -108,7 +108,8 @@ impl Epochs {
     }
 }
 
-/// Checks that a node which tells another of its removal would still know of it after a restart.
+/// Checks that the sender of `Removed` has stored a membership that removes the receiver, so that
+/// the sender cannot forget the removal in a restart.
 pub(crate) fn on_removal_told(node: NodeId, to: NodeId, disk: &Shadow) -> Result<(), Violation> {
     let stored = disk.membership();
     if stored.has_removed(to) {

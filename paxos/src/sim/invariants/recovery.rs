@@ -18,7 +18,7 @@ pub(crate) fn bound_micros(plan: &Plan, entries_behind: u64) -> u64 {
     10 * attempt + 500_000 + entries_behind * entry_micros(plan)
 }
 
-/// The time that a lagging node may take to fetch one entry, microseconds.
+/// Returns the time in microseconds that a lagging node may take to fetch one entry.
 pub(crate) fn entry_micros(plan: &Plan) -> u64 {
     4 * plan.disk_micros + 2_000
 }

@@ -21,8 +21,9 @@ CAUSES_MAX = 8
 # PostgreSQL's SQLSTATEs for a session that the fence terminated, and for a conflict on the fence's
 # rows under REPEATABLE READ.
 _POSTGRES_ENDED = ("57P01", "40001")
-# The error of a closed connection has no SQLSTATE, so it is recognised by its class. psycopg raises
-# `InternalError` if the fatal error is not the only result of a command such as COMMIT or ROLLBACK.
+# Exception classes that indicate a closed PostgreSQL connection, since such an error has no
+# SQLSTATE. psycopg raises `InternalError` if the server's fatal error is not the only result of a
+# command such as COMMIT or ROLLBACK.
 _POSTGRES_CLOSED = (
     "DatabaseError",
     "InterfaceError",

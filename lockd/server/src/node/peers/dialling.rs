@@ -68,7 +68,8 @@ async fn keep_dialling(
         if all {
             strangers.clear();
         }
-        // A wrong address for a joining node must not end the only member of a cell.
+        // A node stops if all peers that it dials belong to another cell. Exempt a joining peer, or
+        // a mistyped address for that peer could stop the only member of a cell.
         let is_misplaced = shell.links().all_are_foreign() && !shell.core().is_expected(peer);
         let reason = ended.reason.as_str();
         let news = !complaints.contains(reason);

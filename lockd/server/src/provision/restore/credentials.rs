@@ -1,8 +1,9 @@
 //! Chooses the authority, the ticket key and the revocations of a restored cell.
 //!
-//! The credentials come from several directories: the node's files in the backup, the backup's
-//! copy of the cell's directory, the directory that the operator names, and its successors. Any of
-//! these may be the oldest, and copying changes file times. So only their contents decide.
+//! The credentials come from several directories: the node's files in the backup, the backup's copy
+//! of the cell's directory, the directory that the operator names, and the directories that earlier
+//! restores created. Any of these may be the oldest, and copying changes file times. So only their
+//! contents decide.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -27,7 +28,8 @@ use crate::provision::ticket_keys::{NEXT_KEY_FILE, RETIRED_KEYS_FILE};
 /// The credentials of a restored cell.
 pub(super) struct Credentials {
     pub(super) authority: Authority,
-    /// Whether `authority` has the cell's key. Otherwise it is a stand-in that no node trusts.
+    /// Whether `authority` has the private key of the cell's CA. If not, `authority` is a newly
+    /// generated placeholder that no node trusts.
     pub(super) has_authority_key: bool,
     /// The certificates of all authorities that the lost node trusted, PEM.
     pub(super) trusted: String,
