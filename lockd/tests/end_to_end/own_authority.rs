@@ -190,7 +190,18 @@ fn the_documented_commands_add_a_node() {
     let list = |node| fs::read(nodes.home(node).join("crl.pem")).unwrap();
     assert_eq!(list(4), list(1));
 
-    shell(&nodes, "rm -r cell/client cell/gateway");
+    // The command skips a revoked client, and asks the nodes as the next one.
+    with_functions(&nodes, documented()[1]);
+    wait_until("the nodes refuse the client", || {
+        nodes
+            .run_line("status --config cell/client/client.toml")
+            .code
+            == 123
+    });
+    let said = nodes.run_line("member prepare cell");
+    assert!(said.out.contains("node-5/cert.csr"), "{}", said.err);
+
+    shell(&nodes, "rm -r cell/gateway");
     let alone = nodes.run_line("member prepare cell");
     assert!(alone.one_line(2).contains("copy the directory"));
 }

@@ -10,17 +10,18 @@ use lockd_protocol::CellId;
 use lockd_protocol::rights::{LockRights, Rights};
 use lockd_protocol::roles::Role;
 use lockd_runtime::files;
+use lockd_runtime::validity::Validity;
 use rcgen::{KeyPair, PublicKeyData as _};
 use x509_parser::prelude::{FromDer as _, X509Certificate, X509Name};
 
 use crate::provision::authority::{Authority, authority_name};
 use crate::provision::error::InitError;
-use crate::provision::register::other_issuer;
+use crate::provision::register::Entry;
 use crate::provision::revocations::{Revocations, serial_of};
 use crate::provision::storage::{
     AUTHORITY_FILE, AUTHORITY_KEY_FILE, CLIENT_FILE, in_directories, read, unusable,
 };
-use crate::provision::trust::Trust;
+use crate::provision::trust::{Standing, Trust};
 use crate::revoked_names::current_generation;
 
 /// The template for the `client.toml` that new clients get, kept beside the CA's key.
@@ -63,13 +64,14 @@ pub fn template(dir: &Path) -> Result<PathBuf, InitError> {
 /// user's own CA, the configuration may be that of any client in `dir`.
 pub fn inspector(dir: &Path) -> Result<ClientConfig, InitError> {
     let cell = cell_id(dir)?;
-    let revoked = Revocations::load(dir, cell)?.serials();
+    let (trust, revocations) = (Trust::load(dir, cell)?, Revocations::load(dir, cell)?);
+    if trust.own_authority().is_some() {
+        return any_client(dir, &trust, &revocations);
+    }
+    let revoked = revocations.serials();
     let operator = operator(dir);
     let serial = serial_of(&operator.with_file_name("cert.pem"));
     let is_usable = serial.is_ok_and(|serial| !revoked.contains(&serial));
-    if Trust::load(dir, cell)?.own_authority().is_some() {
-        return any_client(dir);
-    }
     if is_usable || !dir.join(AUTHORITY_KEY_FILE).exists() {
         return Cells::load_own(&operator).map_err(|error| unusable(dir, error));
     }
@@ -96,15 +98,23 @@ pub fn inspector(dir: &Path) -> Result<ClientConfig, InitError> {
     })
 }
 
-/// Returns the configuration of an operator or client in `dir` that the user's own CA has
-/// certified, with the node addresses from [`template`]. An existing identity is needed because
+/// Returns the configuration of an operator or client in `dir` with a valid certificate of the
+/// user's own CA, and the node addresses from [`template`]. An existing identity is needed because
 /// lockd cannot issue a certificate for nodes that trust only that CA.
-fn any_client(dir: &Path) -> Result<ClientConfig, InitError> {
+fn any_client(
+    dir: &Path,
+    trust: &Trust,
+    revocations: &Revocations,
+) -> Result<ClientConfig, InitError> {
     let (cell, nodes) = (cell_id(dir)?, strings(&template(dir)?, "nodes")?);
     let paths = [operator(dir)].into_iter();
     let paths = paths.chain(in_directories(dir, CLIENT_FILE)?);
     let mut clients = paths.filter_map(|path| Cells::load_own(path).ok());
-    let client = clients.find(|it| other_issuer(&it.certificate, cell).is_some());
+    let client = clients.find(|client| {
+        let entry = Entry::of_any_issuer(&client.certificate, cell);
+        entry.is_some_and(|entry| trust.standing(&entry, revocations) == Standing::Accepted)
+            && Validity::of_pem(&client.certificate).is_some_and(|it| !it.is_over())
+    });
     let client = client.ok_or_else(|| InitError::NoClient(dir.into()))?;
     Ok(ClientConfig { nodes, ..client })
 }

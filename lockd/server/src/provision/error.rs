@@ -37,11 +37,11 @@ pub enum InitError {
          {REVOKE_AT_ISSUER} (docs/credentials.md)"
     )]
     OtherAuthority(String),
-    /// The nodes trust only the user's own CA, and the cell's directory contains no client that
-    /// this CA has certified.
+    /// The nodes trust only the user's own CA, and the cell's directory contains no client with
+    /// a valid certificate of that CA.
     #[error(
-        "{0} has no client with a certificate of your own authority, so the nodes cannot be asked: \
-         copy the directory of an operator or of any client into it"
+        "{0} has no client with a valid certificate of your own authority, so the nodes cannot be \
+         asked: copy the directory of an operator or of any client into it"
     )]
     NoClient(PathBuf),
     /// Two nodes share an address.

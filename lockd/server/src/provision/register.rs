@@ -102,10 +102,9 @@ impl Register {
         for path in in_directories(dir, "cert.pem")? {
             // Skip an unreadable certificate, because a stray file must not prevent a revocation.
             let pem = files::read_bytes(&path).unwrap_or_default();
-            let Some(mut entry) = Entry::of(&pem) else {
+            let Some(entry) = Entry::of_any_issuer(&pem, cell) else {
                 continue;
             };
-            entry.other_issuer = other_issuer(&pem, cell);
             match entry.other_issuer {
                 None => register.add_unlisted([entry]),
                 // Do not deduplicate by serial number alone, which is unique only within one CA.
@@ -160,6 +159,14 @@ impl Entry {
             locks: patterns(rights.take),
             reads: patterns(rights.read),
             other_issuer: None,
+        })
+    }
+
+    /// Like [`Entry::of`], for a certificate that the cell's authority may not have issued.
+    pub(crate) fn of_any_issuer(pem: &[u8], cell: CellId) -> Option<Entry> {
+        Some(Entry {
+            other_issuer: other_issuer(pem, cell),
+            ..Entry::of(pem)?
         })
     }
 
