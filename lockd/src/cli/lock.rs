@@ -21,7 +21,9 @@ use std::time::{Duration, Instant};
 
 use lockd_client::protocol::LockName;
 use lockd_client::protocol::limits::WANTS_MAX;
-use lockd_client::{Client, ClientBuilder, LockBuilder, LockGuard, Mode, ReleaseError, Wait};
+use lockd_client::{
+    Client, ClientBuilder, GuardState, LockBuilder, LockGuard, LostReason, Mode, ReleaseError, Wait,
+};
 use lockd_runtime::logging::{self, Traced};
 use rustix::process::Signal;
 use serde_json::Value;
@@ -271,7 +273,13 @@ async fn hold(
         }
         Outcome::Lost(why) => {
             let held = held(&guard);
-            let why = client.certificate_refusal().unwrap_or(why);
+            let why = match guard.state() {
+                GuardState::Lost {
+                    reason: LostReason::Broken { .. } | LostReason::SessionEnded(_),
+                } => why,
+                // The command is stopped before the lease ends, so the guard may lack a reason yet.
+                _ => client.certificate_refusal().unwrap_or(why),
+            };
             give_back(guard, client).await;
             Err(Failure::new(exit::LOST, format!("{held} was lost: {why}")))
         }
