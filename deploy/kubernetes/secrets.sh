@@ -38,8 +38,8 @@ shared() {
     # node's copy. Nodes certified by the user's own CA may be configured without a list.
     if [ -e "$1/crl.pem" ]; then
         item crl.pem "$1/crl.pem"
-    elif grep -q '^ *crl *=' "$1"/node-*/node.toml; then
-        item crl.pem "$node/crl.pem"
+    elif config=$(grep -l '^ *crl *=' "$1"/node-*/node.toml | grep -m 1 .); then
+        item crl.pem "${config%/*}/crl.pem"
     fi
     for node in "$1"/node-*; do item "$(pod_of "$node").toml" "$node/node.toml"; done
 }
