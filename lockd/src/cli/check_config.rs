@@ -30,7 +30,7 @@ const USABLE: &str = "and can be used";
 pub(super) struct Args {
     /// The configuration file to check
     file: PathBuf,
-    /// The nodes' `ca.pem`, to verify a client's certificate if its own `ca.pem` differs
+    /// The nodes' `ca.pem`, to verify a client's certificate if the client's `ca.pem` differs
     #[arg(long, value_name = "FILE")]
     nodes_ca: Option<PathBuf>,
 }

@@ -31,8 +31,8 @@ pub(super) struct Args {
     /// Address of each node, in order of their numbers; those of the lost cell if not given
     #[arg(long, value_name = "HOST:PORT")]
     address: Vec<HostPort>,
-    /// The directory that `lockd init` or the last restore made, if it is at hand. Its revocations
-    /// are united with those of the backup, and the newer ticket key is taken
+    /// The directory that `lockd init` or the last restore made, if it is available. Its
+    /// revocations are merged with those of the backup, and the newer ticket key is used
     #[arg(long, value_name = "DIR")]
     cell: Option<PathBuf>,
     /// The current ticket key, if the command cannot tell which of two is newer
@@ -125,7 +125,7 @@ fn report(args: &Args, restored: &Restored) -> String {
     if let Some(united) = &restored.united {
         text.push_str(&format!(
             "an earlier restore of this backup made {}, whose revocations and ticket key were \
-             taken too: if that was only a test, delete {} and the `restored-into` files of the \
+             also used: if that was only a test, delete {} and the `restored-into` files of the \
              backup and of --cell, and restore again\n",
             united.display(),
             args.dir.display()

@@ -111,8 +111,8 @@ pub(super) fn differences(nodes: &[Node]) -> Vec<String> {
     let (leftovers, nodes): (Vec<&Node>, Vec<&Node>) = nodes.iter().partition(has_left);
     let leftovers = leftovers.into_iter().map(|node| {
         format!(
-            "{} at {} is no member any more: a removed node exits by itself; stop it if it is of \
-             the cell before a restore",
+            "{} at {} is no longer a member: a removed node exits by itself, but you must stop a \
+             node that is left over from before a restore",
             node.name(),
             node.address
         )

@@ -301,7 +301,7 @@ fn a_break_by_token_spares_a_later_holder() {
 }
 
 #[test]
-fn revoking_a_member_warns_and_spares_the_quorum() {
+fn revoking_a_member_warns_or_refuses_to_break_the_quorum() {
     let nodes = Nodes::started();
     let warned = manage(&nodes, &["client", "revoke", "node-3"]);
     assert!(warned.one_line(0).contains("node 3 is a member"));

@@ -270,7 +270,7 @@ fn a_mistyped_address_of_a_new_node_is_refused() {
 }
 
 #[test]
-fn a_forced_wrong_address_does_not_keep_the_removed_node() {
+fn a_replaced_node_exits_despite_a_forced_wrong_address() {
     let mut nodes = Nodes::started_with(1);
     let load = Load::start(&nodes.layout.clients[0]);
     nodes.prepare();
@@ -318,7 +318,9 @@ fn status_warns_of_a_leftover_node_of_a_restored_cell() {
     }
     wait_until("status warns of the old node alone", || {
         let text = nodes.operate(&["status"]).out;
-        let warnings = text.lines().filter(|line| line.contains("is no member"));
+        let warnings = text
+            .lines()
+            .filter(|line| line.contains("is no longer a member"));
         warnings.map(|line| &line[..9]).eq(["node 1 at"])
     });
 }

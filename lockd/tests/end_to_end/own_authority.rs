@@ -207,7 +207,7 @@ fn the_documented_commands_add_a_node() {
 }
 
 #[test]
-fn a_restored_directory_knows_the_own_authority() {
+fn a_restored_directory_keeps_the_users_own_authority() {
     let nodes = cell(1);
     for line in [
         "backup --config cell/node-1/node.toml --to backup",

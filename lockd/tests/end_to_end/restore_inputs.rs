@@ -323,7 +323,7 @@ fn every_command_refuses_every_replaced_directory() {
 }
 
 #[test]
-fn a_moved_successor_is_asked_for() {
+fn restore_asks_for_the_new_path_of_a_moved_directory() {
     let nodes = restored_once();
     fs::rename(at(&nodes, "first"), at(&nodes, "safe")).unwrap();
     succeed(&nodes, "client revoke safe laptop");
@@ -336,7 +336,7 @@ fn a_moved_successor_is_asked_for() {
 }
 
 #[test]
-fn a_rehearsal_is_undone_as_the_error_says() {
+fn a_test_restore_can_be_undone_by_following_the_error() {
     let nodes = restored_once();
     succeed(&nodes, "client revoke first laptop");
     let restore = "restore backup real --cell cell --without-locks";
@@ -349,7 +349,7 @@ fn a_rehearsal_is_undone_as_the_error_says() {
 }
 
 #[test]
-fn the_backup_remembers_for_a_directory_that_cannot_be_marked() {
+fn the_backup_records_a_restore_if_the_directory_cannot() {
     let nodes = one_node(&["laptop"]);
     succeed(&nodes, BACK_UP);
     // Make the write of `restored-into` fail by putting a directory at the path of its temporary
@@ -371,7 +371,7 @@ fn revoked(nodes: &Nodes, dir: &str) -> Vec<String> {
 }
 
 #[test]
-fn the_changes_of_two_directories_in_use_are_united() {
+fn restore_merges_the_changes_of_two_directories() {
     let nodes = one_node(&["laptop", "other"]);
     succeed(&nodes, &format!("{BACK_UP} --cell cell"));
     succeed(&nodes, "client revoke cell laptop");

@@ -74,7 +74,7 @@ fn status_reports_a_revocation_although_the_first_node_is_down() {
 }
 
 #[test]
-fn a_revoked_node_says_so_and_its_peer_keeps_running() {
+fn a_revoked_node_exits_and_its_peer_keeps_running() {
     let mut nodes = Nodes::started_with(1);
     assert_eq!(nodes.prepare_and_add(), 2);
     revoke(&nodes, &["node-1", "--force"]);

@@ -142,8 +142,8 @@ pub enum ReconfigureRefusal {
     InProgress,
     /// The joining node has not contacted the leader, or has not answered at the given address.
     #[error(
-        "node {node} has not reached the leader, or not answered at that address yet: see that it \
-         runs, and what it says"
+        "node {node} has not reached the leader, or has not answered at the given address yet: \
+         check that it is running, and read its log"
     )]
     NotSeen {
         /// The number of the node that was to join the cell.

@@ -193,9 +193,9 @@ pub fn verify_own(config: &NodeConfig) -> Result<(), TlsError> {
         )) => Ok(()),
         Err(error) => {
             let reason = format!(
-                "peers and clients would refuse it ({error}): it needs the DNS names {}, the \
-                 usages serverAuth and clientAuth, and its intermediates up to `ca` behind it in \
-                 the file (docs/credentials.md)",
+                "peers and clients would refuse it ({error}): it needs the DNS names {} and the \
+                 usages serverAuth and clientAuth, and the file must list its intermediates up to \
+                 `ca` after it (docs/credentials.md)",
                 names.join(" and ")
             );
             Err(file_error(&config.certificate, reason))

@@ -53,8 +53,8 @@ pub fn check(dir: &Path, cell: CellId) -> Result<Option<String>, InitError> {
     Ok(line.missing.map(|missing| {
         format!(
             "`lockd restore` has replaced {} by {}, which is no longer there. If it was moved, \
-             repeat this command with it, and give no file from here to a node. If the restore was \
-             only a test, delete {}",
+             repeat this command with its new path, and copy no file from the old directory to a \
+             node. If the restore was only a test, delete {}",
             dir.display(),
             missing.display(),
             note.display()
@@ -116,7 +116,7 @@ impl Succession {
             return Ok(());
         };
         let reason = format!(
-            "an earlier restore led to {last}, which has later certificates, revocations or ticket \
+            "an earlier restore created {last}, which has later certificates, revocations or ticket \
              keys: give `--cell {last}`. If that restore was only a test, delete that directory \
              and {}",
             self.note().display(),

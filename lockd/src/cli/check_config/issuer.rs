@@ -17,8 +17,8 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 
 use crate::cli::exit::Failure;
 
-const REMEDY: &str = "it needs an issuer that the nodes trust, and its intermediates behind it in \
-                      the file (docs/credentials.md)";
+const REMEDY: &str = "it needs an issuer that the nodes trust, and the file must list its \
+                      intermediates after it (docs/credentials.md)";
 
 /// Fails if nodes will refuse `chain`, and returns a warning if they probably will.
 pub(super) fn check(
@@ -47,7 +47,7 @@ pub(super) fn check(
     };
     let Some(first) = of_nodes.first() else {
         return Ok(Some(format!(
-            "{subject} does not lead to an authority in `ca`: {REMEDY}. If the nodes have another \
+            "{subject} was not issued by an authority in `ca`: {REMEDY}. If the nodes have another \
              ca.pem, verify it with --nodes-ca"
         )));
     };

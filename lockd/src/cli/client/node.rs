@@ -32,8 +32,8 @@ pub(super) fn check(
     let remedy = format!("`lockd member replace {node}` or `lockd member remove {node}`");
     let Some(status) = newest(&nodes) else {
         return Ok(Some(format!(
-            "no node says whether node {node} is a member ({}). If it is, the other nodes will \
-             refuse it: take it out with {remedy}",
+            "no node answers, so it is unknown whether node {node} is a member ({}). If it is, the \
+             other nodes will refuse it: remove it with {remedy}",
             check_addresses(dir)
         )));
     };
@@ -49,12 +49,12 @@ pub(super) fn check(
     if !force && voters.contains(&node) && voters.len() <= needed {
         return Err(Failure::usage(format!(
             "node {node} is a running member, and the cell has no quorum without it; nothing was \
-             revoked. First take it out with {remedy}, or give --force"
+             revoked. First remove it with {remedy}, or give --force"
         )));
     }
     Ok(Some(format!(
-        "node {node} is a member of the cell, and the other nodes will refuse it: take it out \
-         with {remedy}"
+        "node {node} is a member of the cell, and the other nodes will refuse it: remove it with \
+         {remedy}"
     )))
 }
 

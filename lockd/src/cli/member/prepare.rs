@@ -28,7 +28,8 @@ use crate::cli::{output, run_async};
 /// The cell must be reachable, because it knows the members and their numbers.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// The directory that `lockd init` made, with the authority's key in it
+    /// The directory that `lockd init` made. It needs the authority's key, unless you use your own
+    /// authority
     dir: PathBuf,
     /// The new node's address; a free port of this machine if not given
     #[arg(long, value_name = "HOST:PORT")]
@@ -96,8 +97,8 @@ fn describe_request(config: &Path, node: NodeId) -> String {
     );
     if !config.with_file_name("crl.pem").exists() {
         text.push_str(
-            "revocations:   no list of your authority is here; if the other nodes have one, copy \
-             their crl.pem and the line `crl` of their node.toml\n",
+            "revocations:   your authority's revocation list was not found; if the other nodes \
+             have one, copy their crl.pem and the line `crl` of their node.toml\n",
         );
     }
     text
