@@ -126,6 +126,7 @@ fn node_serves_the_console_at_its_metrics_address() {
     is_refused("console.key: a key is 16 or more");
     fs::write(home.join("console.key"), format!("{KEY}\n")).unwrap();
     (1..=3).for_each(|node| nodes.start(node));
+    nodes.wait_for_first_start(1);
     nodes.wait_for_leader();
 
     let log = nodes.log(1);

@@ -87,6 +87,7 @@ fn nodes_with_each(lines: impl Fn(u64) -> String) -> Nodes {
         fs::write(&path, format!("{}\n{text}", lines(node))).expect("written");
         nodes.start(node);
     }
+    (1..=3).for_each(|node| nodes.wait_for_first_start(node));
     nodes.wait_for_leader();
     nodes
 }

@@ -116,10 +116,11 @@ impl Nodes {
         Nodes::started_with(3)
     }
 
-    /// Starts a cell of `count` nodes, and waits for a leader.
+    /// Starts a cell of `count` nodes, and waits until all listen and one leads.
     pub(crate) fn started_with(count: usize) -> Nodes {
         let mut nodes = Nodes::of(count);
         (1..=count as u64).for_each(|node| nodes.start(node));
+        (1..=count as u64).for_each(|node| nodes.wait_for_first_start(node));
         nodes.wait_for_leader();
         nodes
     }
@@ -296,6 +297,12 @@ impl Nodes {
             .map(|node| self.log(node))
             .filter(|log| !log.is_empty());
         logs.collect::<Vec<_>>().join("\n---\n")
+    }
+
+    /// Waits until a node listens for the first time. A leader does not imply this, because a
+    /// majority can elect one while another node is still starting.
+    pub(crate) fn wait_for_first_start(&self, node: u64) {
+        wait_until("the node listens", || self.log(node).contains("listening"));
     }
 
     pub(crate) fn wait_for_leader(&self) {

@@ -14,6 +14,7 @@ fn idle_new_cell_takes_its_first_snapshot() {
         nodes.snapshot_after(node, ENTRIES);
         nodes.start(node);
     }
+    nodes.wait_for_leader();
     let leader = nodes.leader();
     // Write just enough log entries that the last one makes a snapshot due.
     let mut holdings = Holdings::take(&nodes.layout.clients[0], 40);
