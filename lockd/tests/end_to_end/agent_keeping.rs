@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::agent::Agent;
-use crate::cli_support::{Cell, Process, Said};
+use crate::cli_support::{Cell, Process, Said, wait_until};
 
 /// Sends a request, and returns the status and the JSON body of the response.
 fn ask(agent: &Agent, method: &str, path: &str, body: &str) -> (u16, Value) {
@@ -119,6 +119,10 @@ fn renewal_reports_a_break_before_the_lock_moves() {
             .code,
         0
     );
+    // `lockd break` returns without waiting for the holder to be notified.
+    wait_until("the agent has heard of the break", || {
+        ask(&agent, "POST", &path, "").0 != 200
+    });
     let (status, lost) = ask(&agent, "POST", &path, "");
     assert_eq!(status, 410, "{lost}");
     assert!(

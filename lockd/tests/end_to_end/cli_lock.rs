@@ -242,12 +242,16 @@ fn on_lost_ignore_lets_the_command_continue() {
     assert_eq!(holder.line(), "");
     drop(holder);
 
-    let script = "sleep 1; echo still here; exit 5";
-    let holder = cell.lock(&flags, script);
+    let gate = tempfile::NamedTempFile::new().expect("a file");
+    let path = gate.path().display();
+    let script = format!("while [ -e {path} ]; do sleep 0.05; done; echo still here; exit 5");
+    let mut holder = cell.lock(&flags, &script);
     assert_eq!(
         cell.operate(&["break", "a", "--reason", "x", "--now"]).code,
         0
     );
+    while !holder.error_line().contains("is being lost") {}
+    drop(gate);
     let said = Said::of(holder.wait());
     assert_eq!((said.code, said.out.as_str()), (5, "still here\n"));
 }

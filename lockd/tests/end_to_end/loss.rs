@@ -9,7 +9,7 @@ use lockd::init::{InitOptions, Predecessor};
 use lockd::server::config::NodeConfig;
 use lockd_client::protocol::Token;
 
-use crate::cli_support::{Process, Said, lockd, with_config};
+use crate::cli_support::{Process, Said, lockd, wait_until, with_config};
 use crate::nodes::{Load, Nodes};
 
 /// A cell that replaces a lost one without a backup issues tokens above this value.
@@ -39,8 +39,10 @@ fn new_cell_starts_above_the_lost_cells_tokens() {
     nodes.kill(1);
     nodes.restart_all();
     assert_eq!(next_token(&nodes), first + 1);
-    let known = nodes.status(fourth).expect("it runs").last_token;
-    assert!(known >= Token(first), "{known}");
+    wait_until("the new node knows the first token", || {
+        let status = nodes.status(fourth);
+        status.is_some_and(|status| status.last_token >= Token(first))
+    });
 }
 
 fn run(arguments: &[&str]) -> Said {
@@ -115,6 +117,11 @@ fn live_backup_restores_the_cell_for_its_clients() {
     ];
     let mut holder = Process::start(with_config(&nodes.layout.clients[0], &holder));
     assert_eq!(holder.line(), "runs");
+    // The backup is taken from node 2, which may not have been in the grant's majority.
+    let granted = (1..=3).map(|node| nodes.applied(node)).max();
+    wait_until("node 2 has written the grant", || {
+        nodes.members()[1]["durable"].as_u64() >= granted
+    });
 
     let load = Load::start(&nodes.layout.clients[0]);
     let config = format!("{cell}/node-2/node.toml");

@@ -121,7 +121,11 @@ fn node_metrics_match_the_docs_and_the_activity() {
     let follower = leader % 3 + 1;
     let lag = own("peer_lag_entries", &format!("peer=\"{follower}\""));
     assert!(lag <= own("log_entries", ""));
-    let of_follower = metrics(follower);
+    let mut of_follower = String::new();
+    wait_until("the follower knows a leader", || {
+        of_follower = metrics(follower);
+        value(&of_follower, "lockd_node_leader", "") > 0.0
+    });
     let others = |name: &str| value(&of_follower, &format!("lockd_node_{name}"), "");
     assert_eq!((others("leading"), others("leader")), (0.0, leader as f64));
     assert_eq!(others("grants_total"), 0.0);

@@ -56,6 +56,9 @@ fn commands_work_through_one_port_of_a_follower() {
     let config = site.config("operator", port.address);
     let holder = Holder::start(&config, "ledger", "10s");
     assert!(succeed(&config, &["who", "ledger"]).contains("operator"));
+    wait_until("the follower has applied the grant", || {
+        site.metric(follower, "locks", "") == 1
+    });
     assert!(succeed(&config, &["ls", "--stale"]).contains("ledger"));
 
     let status: Value = serde_json::from_str(&succeed(&config, &["status", "--json"])).unwrap();

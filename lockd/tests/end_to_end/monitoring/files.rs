@@ -143,15 +143,17 @@ fn alerts_and_dashboard_work_in_a_real_prometheus() {
                 .replace("cell=\"$cell\"", &cell)
                 .replace("$gateway", ".*")
                 .replace("$__rate_interval", "1m");
-            let found = prometheus.query(&query);
+            let is_empty = || prometheus.query(&query).is_empty();
             // Queries by reason may be empty, because a healthy cell has had no lost locks or
             // refusals.
             let is_rare = query.contains("by (reason)");
             let is_of_cell = query.contains("lockd_node_");
-            assert!(
-                found.is_empty() != is_of_cell || is_rare,
-                "{title}: {query}"
-            );
+            if is_of_cell && !is_rare {
+                // A scrape that times out hides a node's series until the next scrape.
+                wait_until(&format!("{title}: {query}"), || !is_empty());
+            } else {
+                assert!(is_empty() || is_rare, "{title}: {query}");
+            }
         }
     }
 }
