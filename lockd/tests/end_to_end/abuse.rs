@@ -243,7 +243,8 @@ async fn said_of(raw: &mut Raw, session: SessionId) -> NodeFrame {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn session_cannot_be_used_by_another_identity() {
-    let nodes = Nodes::started();
+    // Use a single node: the raw client follows no redirect, so the leader must not change.
+    let nodes = Nodes::started_with(1);
     let [owner, other] = &nodes.layout.clients[..] else {
         panic!("two identities")
     };

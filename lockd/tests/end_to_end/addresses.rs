@@ -93,7 +93,7 @@ fn moved_node_announces_its_new_address() {
     let wanted: Vec<&str> = wanted.iter().map(String::as_str).collect();
     wait_for_addresses(&nodes, &wanted);
     // With the third node down, every decision needs the moved node.
-    let other = 6 - moved - nodes.leader();
+    let other = moved % 3 + 1;
     nodes.kill(other);
     load.go_on(20);
     load.finish();

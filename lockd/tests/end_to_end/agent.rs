@@ -9,7 +9,9 @@ use std::time::Duration;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::cli_support::{Cell, Process, SHORT_TTL, Said, lockd, wait_until, with_config};
+use crate::cli_support::{
+    Cell, Process, SHORT_TTL, Said, lockd, once_reachable, wait_until, with_config,
+};
 
 /// A running `lockd agent` process and its listening address.
 pub(crate) struct Agent {
@@ -170,7 +172,7 @@ fn a_lock_that_is_broken_moves_when_its_holder_has_hung_up() {
     let agent = Agent::start(&cell, &["--ttl", "1h"]);
     let (mut held, _) = agent.hold(&json!({ "lock": "a" }));
     break_lock(&cell, &mut held);
-    let early = cell.run(&["lock", "a", "--wait", "1s", "--", "true"]);
+    let early = once_reachable(|| cell.run(&["lock", "a", "--wait", "1s", "--", "true"]));
     assert_eq!(early.code, 120, "its holder may still work: {}", early.err);
     drop(held);
     assert_eq!(cell.run(&["lock", "a", "--", "true"]).code, 0);

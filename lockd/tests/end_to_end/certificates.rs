@@ -7,7 +7,9 @@ use lockd::renewal::renew;
 use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 
-use crate::cli_support::{Cell, Process, Said, lockd, pid, wait_until, with_config};
+use crate::cli_support::{
+    Cell, Process, Said, lockd, once_reachable, pid, wait_until, with_config,
+};
 use crate::nodes::{Load, Nodes};
 
 fn cert_renew(nodes: &Nodes, more: &[&str]) -> Said {
@@ -25,10 +27,16 @@ fn hang_up(nodes: &Nodes, node: u64) {
     });
 }
 
+/// Returns the output of `lockd status` with these flags.
+fn status(nodes: &Nodes, flags: &[&str]) -> String {
+    let said = once_reachable(|| nodes.operate(&[&["status"], flags].concat()));
+    assert_eq!(said.code, 0, "{}", said.err);
+    said.out
+}
+
 /// Returns the warnings of `lockd status` for each node.
 fn warnings(nodes: &Nodes) -> Vec<String> {
-    let said = nodes.succeed(&["status", "--json"]);
-    let listing: Value = serde_json::from_str(&said.out).expect("JSON");
+    let listing: Value = serde_json::from_str(&status(nodes, &["--json"])).expect("JSON");
     let nodes = listing.as_array().expect("nodes").iter();
     nodes.map(|node| node["warnings"].to_string()).collect()
 }
@@ -52,7 +60,7 @@ fn live_renewal_updates_the_expiry_in_status() {
         let wanted = format!("the certificate of node {node} expires in 20 days");
         assert!(warning.contains(&wanted), "{warning}");
     }
-    let text = nodes.succeed(&["status"]).out;
+    let text = status(&nodes, &[]);
     assert!(
         text.contains("the certificate of this client expires"),
         "{text}"

@@ -5,7 +5,7 @@ use std::fs;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::cli_support::{Cell, Process, Said, lockd, wait_until, with_config};
+use crate::cli_support::{Cell, Process, Said, lockd, once_reachable, wait_until, with_config};
 use crate::nodes::Nodes;
 
 fn json(said: &Said) -> Value {
@@ -27,7 +27,7 @@ fn cell_survives_the_death_of_its_leader() {
     wait_until("the cell has a leader", || run(&["status"]).code == 0);
 
     let before = run(&["lock", "a", "--", "sh", "-c", "echo $LOCKD_TOKEN"]);
-    let status = json(&run(&["status", "--json"]));
+    let status = json(&once_reachable(|| run(&["status", "--json"])));
     let nodes_now = status.as_array().expect("nodes");
     let leading = nodes_now.iter().find(|node| node["role"] == "leader");
     let leader = leading.and_then(|node| node["node"].as_u64());
@@ -61,8 +61,7 @@ fn cell_survives_the_death_of_its_leader() {
 #[test]
 fn every_node_is_asked_for_its_own_status() {
     let cell = Cell::start();
-    wait_until("the cell has a leader", || cell.run(&["status"]).code == 0);
-    let status = json(&cell.run(&["status", "--json"]));
+    let status = json(&once_reachable(|| cell.run(&["status", "--json"])));
     let nodes: Vec<u64> = status
         .as_array()
         .expect("nodes")

@@ -5,7 +5,9 @@ use std::process::Stdio;
 
 use rustix::process::Signal;
 
-use crate::cli_support::{Cell, Process, SHORT_TTL, Said, is_alive, pid, wait_until};
+use crate::cli_support::{
+    Cell, Process, SHORT_TTL, Said, is_alive, once_reachable, pid, wait_until,
+};
 
 #[test]
 fn the_commands_own_status_is_passed_through() {
@@ -124,7 +126,7 @@ fn command_is_not_run_if_the_lock_is_taken() {
     let tried = cell.run(&["lock", "a", "--try", "--", "echo", "ran"]);
     assert!(tried.one_line(120).contains("a: "));
     assert_eq!(tried.out, "");
-    let waited = cell.run(&["lock", "a", "--wait", "50ms", "--", "echo", "ran"]);
+    let waited = once_reachable(|| cell.run(&["lock", "a", "--wait", "50ms", "--", "echo", "ran"]));
     waited.one_line(120);
     assert_eq!(waited.out, "");
     holder.signal(Signal::TERM);

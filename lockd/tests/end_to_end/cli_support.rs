@@ -192,6 +192,18 @@ pub(crate) fn pid(id: impl TryInto<i32>) -> Pid {
     id.expect("a process id")
 }
 
+/// Repeats a command while it reports an unreachable cell. A stall of the machine can use up the
+/// short timeouts of `status`, `member ls` and `lock --wait`, or cause an election.
+pub(crate) fn once_reachable(run: impl Fn() -> Said) -> Said {
+    const UNREACHABLE: i32 = 122;
+    let mut said = None;
+    wait_until("the cell answers", || {
+        said = Some(run()).filter(|said| said.code != UNREACHABLE);
+        said.is_some()
+    });
+    said.expect("it was waited for")
+}
+
 /// Polls until `happened` returns true, and panics after a timeout.
 pub(crate) fn wait_until(what: &str, mut happened: impl FnMut() -> bool) {
     let until = Instant::now() + PATIENCE;

@@ -201,7 +201,7 @@ fn invalid_changes_are_refused_with_the_reason() {
     );
     // With one of three nodes down, removing a live one would leave no quorum.
     let follower = nodes.leader() % 3 + 1;
-    let other = 6 - follower - nodes.leader();
+    let other = follower % 3 + 1;
     nodes.kill(follower);
     let remove = ["member", "remove", &other.to_string()];
     wait_until("the leader misses the node", || {

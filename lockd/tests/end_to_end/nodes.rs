@@ -25,7 +25,7 @@ use paxos::store::FileStore;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::cli_support::{PATIENCE, Process, Said, lockd, wait_until, with_config};
+use crate::cli_support::{PATIENCE, Process, Said, lockd, once_reachable, wait_until, with_config};
 use trouble::SmallDisk;
 
 /// Lines of each node's log that are printed when a test fails.
@@ -348,7 +348,8 @@ impl Nodes {
 
     /// Returns the nodes that `lockd member ls` lists.
     pub(crate) fn members(&self) -> Vec<Value> {
-        let said = self.succeed(&["member", "ls", "--json"]);
+        let said = once_reachable(|| self.operate(&["member", "ls", "--json"]));
+        assert_eq!(said.code, 0, "{}", said.err);
         let mut listing: Value = serde_json::from_str(&said.out).expect("JSON");
         serde_json::from_value(listing["nodes"].take()).expect("nodes")
     }
