@@ -3,8 +3,8 @@
 use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
+use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -298,15 +298,11 @@ fn node_warns_and_serves_quic_if_the_tcp_port_is_taken() {
 #[test]
 fn connections_leave_file_descriptors_for_the_log() {
     let (mut nodes, address) = single_node();
-    let limited = nodes.dir.path().join("limited");
-    let program = env!("CARGO_BIN_EXE_lockd");
-    fs::write(
-        &limited,
-        format!("#!/bin/sh\nulimit -n 270\nexec '{program}' \"$@\"\n"),
-    )
-    .unwrap();
-    fs::set_permissions(&limited, fs::Permissions::from_mode(0o755)).unwrap();
-    nodes.start_as(&limited, 1);
+    let mut limited = Command::new("sh");
+    limited.args(["-c", "ulimit -n 270; exec \"$0\" serve --config \"$1\""]);
+    limited.arg(env!("CARGO_BIN_EXE_lockd"));
+    limited.arg(&nodes.layout.nodes[0]);
+    nodes.launch(NodeId(1), limited).unwrap();
     nodes.wait_for_leader();
     let _flood: Vec<TcpStream> = (0..300).map(|_| connect(address)).collect();
     wait_until("it warns", || {
