@@ -92,6 +92,10 @@ test('a signal gives up the wait and the place in the queue', async () => {
   await assert.rejects(other.lock('queue', { signal: AbortSignal.timeout(100) }), {
     name: 'TimeoutError',
   });
+  // The cancellation is sent in the background, so a release by another client could overtake it.
+  while ((await other.who('queue')).waiters.length > 0) {
+    await sleep(10);
+  }
   await lock.release();
   await (await own.lock('queue', { wait: 0 })).release();
   await assert.rejects(own.lock('queue', { signal: AbortSignal.abort('too late') }), /too late/);

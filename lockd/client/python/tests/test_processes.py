@@ -8,6 +8,7 @@ import multiprocessing.util
 import os
 import signal
 import threading
+import time
 import traceback
 import warnings
 from typing import TYPE_CHECKING
@@ -54,16 +55,28 @@ def test_a_program_that_keeps_the_interpreter_busy_keeps_its_locks(cell: Cell) -
         lock.check()
 
 
+def until_waiters(client: lockd.Client, name: str, count: int) -> None:
+    while (found := client.who(name)) is None or len(found.waiters) != count:
+        time.sleep(0.01)
+
+
 def test_ctrl_c_ends_a_wait_and_leaves_the_queue(client: lockd.Client, other: lockd.Client) -> None:
+    def interrupt(thread: int) -> None:
+        until_waiters(other, "interrupted", 1)
+        # Python does not notice a signal that arrives just before the thread blocks in `poll`.
+        threading.Timer(0.2, signal.pthread_kill, [thread, signal.SIGINT]).start()
+
     # Install the SIGINT handler, because a program that a shell has started in the background
     # ignores that signal.
     usual = signal.signal(signal.SIGINT, signal.default_int_handler)
     with other.lock("interrupted"):
         main = threading.main_thread().ident
         assert main
-        threading.Timer(0.2, signal.pthread_kill, [main, signal.SIGINT]).start()
+        threading.Thread(target=interrupt, args=[main], daemon=True).start()
         with pytest.raises(KeyboardInterrupt):
             client.lock("interrupted").acquire()
+        # The cancellation is sent in the background, so the holder's release could overtake it.
+        until_waiters(client, "interrupted", 0)
     signal.signal(signal.SIGINT, usual)
     other.lock("interrupted", wait=0).acquire().release()
 
