@@ -49,9 +49,9 @@ def test_other_threads_run_while_one_waits(client: lockd.Client, other: lockd.Cl
 
 
 def test_a_program_that_keeps_the_interpreter_busy_keeps_its_locks(cell: Cell) -> None:
-    with lockd.connect(cell.config, ttl=2) as client, client.lock("busy") as lock:
+    with lockd.connect(cell.config, ttl=6) as client, client.lock("busy") as lock:
         # Unlike `time.sleep`, this call keeps the GIL, so no other Python thread runs.
-        ctypes.PyDLL(None).sleep(4)
+        ctypes.PyDLL(None).sleep(12)
         lock.check()
 
 
