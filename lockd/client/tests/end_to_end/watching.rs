@@ -179,6 +179,9 @@ async fn slow_watcher_gets_a_resync() {
     }
     assert_eq!(changes.join_all().await.len(), 1500);
     guard.set_metadata("last").await.expect("held");
+    // The answer follows the events on the watcher's connection, so they have filled its queue by
+    // then. Reading the watch earlier could keep the queue from overflowing.
+    b.who("busy").await.expect("answered");
     let mut resyncs = 0;
     loop {
         let update = in_time(watch.next()).await.expect("the watch goes on");
