@@ -15,7 +15,7 @@ import celery.exceptions
 import psycopg
 import pytest
 from celery.contrib.testing.worker import start_worker
-from libraries import conninfo
+from libraries import PATIENCE, conninfo
 from programs import program
 
 import lockd
@@ -53,8 +53,14 @@ def script(path: Path, text: str) -> None:
 
 def test_a_cron_job_runs_on_one_machine(here: Path) -> None:
     script(here / "nightly", "#!/bin/sh\necho ran >> log\n")
-    line = recipe("Cron").partition("lockd")[2].replace("sleep 60", "sleep 2")
+    # The job keeps its lock until the other machines have tried, however late they start.
+    keep = "until [ -e tried ]; do sleep 0.1; done"
+    line = recipe("Cron").partition("lockd")[2].replace("sleep 60", keep)
     machines = [subprocess.Popen(["sh", "-c", f"lockd{line}"]) for _ in range(3)]
+    deadline = time.monotonic() + PATIENCE
+    while sum(machine.poll() is None for machine in machines) > 1 and time.monotonic() < deadline:
+        time.sleep(0.1)
+    (here / "tried").touch()
     assert [machine.wait() for machine in machines] == [0, 0, 0]
     assert (here / "log").read_text() == "ran\n"
 
