@@ -27,9 +27,12 @@ use upstream::{Upstream, UpstreamChoice, UpstreamError};
 /// changed.
 const SCHEMA: u32 = 1;
 
-/// The TTL of the clients' sessions. It is short, so that the paused client's lease expires
-/// quickly.
-const TTL: Duration = Duration::from_secs(1);
+/// The TTL of the paused client's session. It is short, so that the lease expires quickly.
+const TTL_OF_A: Duration = Duration::from_secs(1);
+
+/// The TTL of the next holder's session. It is long, so that a stall of the machine does not end
+/// the session while it waits for the lock.
+const TTL_OF_B: Duration = Duration::from_secs(60);
 
 /// The lock that both clients use.
 pub const LOCK: &str = "orders/42";
@@ -168,13 +171,13 @@ struct Setting<'a> {
 
 impl Setting<'_> {
     /// Starts a client, and waits until it is connected.
-    async fn client(&self, name: &str) -> Result<Actor, ProcessError> {
+    async fn client(&self, name: &str, ttl: Duration) -> Result<Actor, ProcessError> {
         let arguments = [
             ACTOR_COMMAND.to_owned(),
             format!("--label={name}"),
             format!("--config={}", self.config.display()),
             format!("--lock={LOCK}"),
-            format!("--ttl={}ms", TTL.as_millis()),
+            format!("--ttl={}ms", ttl.as_millis()),
         ];
         let (program, directory) = (self.program, self.directory);
         let mut client = Actor::start(name, program, &arguments, &[], directory, self.target)?;
@@ -193,11 +196,11 @@ async fn take(client: &mut Actor) -> Result<u64, ProcessError> {
 /// Runs the demo's scenario: client A is paused past its lease, client B takes the lock and writes,
 /// and A then writes late.
 async fn accident(timeline: &mut Timeline, setting: &Setting<'_>) -> Result<Outcome, DemoError> {
-    let mut a = setting.client("A").await?;
+    let mut a = setting.client("A", TTL_OF_A).await?;
     let token_a = take(&mut a).await?;
     let granted = format!(
         "is granted {LOCK} for {} s, renewed as long as it lives",
-        TTL.as_secs()
+        TTL_OF_A.as_secs()
     );
     timeline.tell(Who::A, Tone::Plain, Some(token_a), granted);
     write(timeline, Who::A, &mut a, token_a, FIRST_WRITE).await?;
@@ -215,7 +218,7 @@ async fn accident(timeline: &mut Timeline, setting: &Setting<'_>) -> Result<Outc
     // resumes.
     a.tell(&Order::Write(LATE_WRITE.to_owned()))?;
 
-    let mut b = setting.client("B").await?;
+    let mut b = setting.client("B", TTL_OF_B).await?;
     timeline.tell(
         Who::B,
         Tone::Plain,
