@@ -243,7 +243,9 @@ async fn hold(
     client: &Client,
     signals: &mut Signals,
 ) -> Result<End, Failure> {
-    let guard = match waiting::acquire(builder, names, client, signals).await {
+    // `--try` waits for no holder, even if the cell answers slowly.
+    let awaited = if args.no_wait { &[] } else { names };
+    let guard = match waiting::acquire(builder, awaited, client, signals).await {
         Waited::Granted(guard) => guard,
         Waited::Interrupted(sent) => return Ok(End::by(sent)),
         Waited::Refused(error) => {

@@ -22,7 +22,7 @@ pub(super) enum Waited {
     Interrupted(Sent),
 }
 
-/// Runs the acquisition in `builder`. `names` are its locks, used to report their holders.
+/// Runs the acquisition in `builder`. If it takes long, reports a holder of the locks `names`.
 pub(super) async fn acquire(
     builder: LockBuilder,
     names: &[LockName],
