@@ -29,7 +29,7 @@ const PEERS: [&str; 15] = [
 /// Adds default arguments for one short round that is still long enough on a busy machine.
 fn short<'a>(arguments: &[&'a str]) -> Vec<&'a str> {
     let mut all = vec!["compare", "--warmup=50ms"];
-    for option in ["--rounds=1", "--duration=500ms"] {
+    for option in ["--rounds=1", "--duration=1s"] {
         let name = &option[..=option.find('=').unwrap()];
         if !arguments.iter().any(|argument| argument.starts_with(name)) {
             all.push(option);

@@ -165,7 +165,7 @@ fn every_watcher_sees_each_change() {
 fn fenced_writes_are_measured_on_each_upstream() {
     for upstream in ["embedded", "postgres", "mariadb", "redis"] {
         let writes = ["--workload=fenced-writes", "--clients=3"];
-        let json = measured_for("500ms", &[&writes[..], &["--upstream", upstream]].concat());
+        let json = measured(&[&writes[..], &["--upstream", upstream]].concat());
         assert_measured(&json);
         let writes = &json["special"]["fenced_writes"];
         assert_eq!(writes["upstream"], upstream);
@@ -239,7 +239,7 @@ fn unfenced_writes_need_no_tickets() {
         "--clients=3",
         "--upstream=postgres",
     ];
-    let json = measured_for("500ms", &writes);
+    let json = measured(&writes);
     assert_measured(&json);
     assert_eq!(json["tickets"], false);
 }

@@ -75,10 +75,9 @@ fn leader_with_a_stuck_disk_steps_down() {
         let mut statuses = others.filter_map(|node| nodes.status(node));
         statuses.any(|status| status.leading)
     });
-    let stuck = nodes
-        .status(leader)
-        .expect("it answers, though its disk does not");
-    assert!(!stuck.leading);
+    wait_until("the stuck node answers, and no longer leads", || {
+        nodes.status(leader).is_some_and(|status| !status.leading)
+    });
     crowd.go_on(50);
     holdings.all_are_held();
     fault.end();
@@ -218,7 +217,12 @@ fn running_node_finds_and_repairs_a_flipped_byte() {
     let seen = crowd.finish();
     holdings.are_free(seen.names());
     // Make the cell idle, so that nothing else reads or replaces the damaged data.
+    let catch_up = || {
+        let wanted = (1..=3).map(|node| nodes.applied(node)).max();
+        wait_until("node 3 has caught up", || Some(nodes.applied(3)) >= wanted);
+    };
     wait_until("no snapshot is due", || {
+        catch_up();
         let status = nodes.status(3).expect("it runs");
         status.applied - status.snapshot < 50 || {
             holdings.take_one();
@@ -226,6 +230,7 @@ fn running_node_finds_and_repairs_a_flipped_byte() {
         }
     });
     holdings.take_one();
+    catch_up();
     let damage = |nodes: &Nodes| {
         let status = nodes.status(3).expect("it runs");
         (status.damaged, status.repaired)

@@ -45,9 +45,14 @@ fn one_node(clients: &[&str]) -> Nodes {
     })
 }
 
-fn is_granted(config: &Path) -> bool {
+/// Tries to take a lock, and returns the exit code.
+fn try_lock(config: &Path) -> i32 {
     let lock = ["lock", "a", "--wait", "0s", "--", "true"];
-    Said::of(Process::start(with_config(config, &lock)).wait()).code == 0
+    Said::of(Process::start(with_config(config, &lock)).wait()).code
+}
+
+fn is_granted(config: &Path) -> bool {
+    try_lock(config) == 0
 }
 
 const BACK_UP: &str = "backup --config cell/node-1/node.toml --to backup";
@@ -64,7 +69,7 @@ fn revocations_of_backup_and_directory_are_united() {
     nodes.start_at(&at(&nodes, "new/node-101"), 101);
     let clients = &nodes.layout.clients;
     wait_until("the third client is served", || is_granted(&clients[2]));
-    assert!(!is_granted(&clients[0]) && !is_granted(&clients[1]));
+    assert_eq!([try_lock(&clients[0]), try_lock(&clients[1])], [REFUSED; 2]);
 }
 
 #[test]
@@ -291,7 +296,7 @@ fn a_second_restore_keeps_the_changes_since_the_first() {
     nodes.start_at(&at(&nodes, "second/node-201"), 201);
     let clients = &nodes.layout.clients;
     wait_until("the other client is served", || is_granted(&clients[1]));
-    assert!(!is_granted(&clients[0]));
+    assert_eq!(try_lock(&clients[0]), REFUSED);
 }
 
 #[test]
