@@ -69,6 +69,7 @@ type Client struct {
 	locks    map[session.ID]*Lock // the session's acquisitions
 	queries  map[uint64]query
 	epoch    uint64
+	nodes    []string // the configured addresses
 	members  []string
 	failures map[string]error // by address, since the last connection
 }
@@ -227,7 +228,7 @@ func (c *Client) drain(now session.Time) {
 				c.tell(nil)
 			}
 		case session.LeaseRanOut:
-			c.endSession(errorf(ErrLost, "its session was not renewed in time"))
+			c.endSession(c.leaseRanOut())
 		case session.EndedByCell:
 			c.endSession(errorf(ErrLost, "the cell has ended its session"))
 		case session.Closed:
@@ -333,6 +334,9 @@ func (c *Client) disconnect(now session.Time) {
 func (c *Client) interrupted(ctx context.Context, doing string) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	if refusal, conclusive := c.refusal(); conclusive {
+		return fmt.Errorf("%w: %s: %w", refusal, doing, ctx.Err())
+	}
 	if c.link == nil {
 		return errorf(ErrUnavailable, "%s: %w%s", doing, ctx.Err(), c.describeFailures())
 	}

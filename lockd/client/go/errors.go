@@ -26,7 +26,8 @@ var (
 	ErrClosed = errors.New("lockd: the client is closed")
 	// ErrUnlocked reports that [Lock.Unlock] was called.
 	ErrUnlocked = errors.New("lockd: the lock was unlocked")
-	// ErrLost reports that a lock ended before it was unlocked.
+	// ErrLost reports that a lock ended before it was unlocked. The error is also an
+	// [ErrRefused] if the lease ran out while a node refused this client.
 	ErrLost = errors.New("lockd: the lock is lost")
 	// ErrNotHeld reports that the cell no longer lists the grant. It is also an [ErrLost].
 	ErrNotHeld = fmt.Errorf("%w: the cell has taken it away", ErrLost)

@@ -134,6 +134,9 @@ func (c *Client) read(l *link) (frame wire.Frame, err error) {
 	case err != nil:
 	case frame.Tag == wire.Redirect:
 		err = redirect(frame.Text)
+	case frame.Tag == wire.Dismissed && frame.Code == wire.KindExpired:
+		// The node's text contains only the date.
+		err = errorf(ErrRefused, "the certificate has expired (%s)", frame.Text)
 	case frame.Tag == wire.Dismissed && frame.Code <= wire.LastFinalKind:
 		err = errorf(ErrRefused, "%s", frame.Text)
 	case frame.Tag == wire.Dismissed || frame.Tag == wire.Bye:

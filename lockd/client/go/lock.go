@@ -233,7 +233,8 @@ func (l *Lock) sessionEnded(cause error) {
 	if cause == ErrClosed {
 		l.settle(nil) // closing a session releases its locks
 	} else {
-		l.settle(errorf(ErrUnavailable, "the session ended before the release was confirmed"))
+		const text = "the session ended before the release was confirmed%s"
+		l.settle(errorf(ErrUnavailable, text, l.client.describeFailures()))
 	}
 }
 

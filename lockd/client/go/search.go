@@ -46,10 +46,7 @@ func (c *Client) run(ctx context.Context, id *identity) {
 				sleep(ctx, backoff.Next())
 			}
 		} else if errors.Is(err, ErrRefused) {
-			c.step(func(session.Time) {
-				c.failOpening(err)
-				clear(c.failures)
-			})
+			c.step(func(session.Time) { c.failOpening(err) })
 			sleep(ctx, refusedDelay)
 			// Load the client's identity again, because its certificates may have been renewed.
 			if fresh, err := loadIdentity(c.config.File); err == nil && fresh.cell == id.cell {
@@ -63,6 +60,7 @@ func (c *Client) run(ctx context.Context, id *identity) {
 func (c *Client) routes(id *identity, last route, silent bool) (routes []route) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	c.nodes = id.nodes
 	seen := map[string]bool{last.address: true}
 	for _, address := range slices.Concat(id.nodes, c.members) {
 		if !seen[address] {
@@ -85,6 +83,7 @@ func (c *Client) search(ctx context.Context, id *identity, routes []route) (*lin
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	found := make(chan *link)
+	tried := map[string]bool{} // guarded by c.mu
 	for i, to := range routes {
 		loops.Add(1)
 		go func() {
@@ -103,7 +102,7 @@ func (c *Client) search(ctx context.Context, id *identity, routes []route) (*lin
 				if ctx.Err() != nil {
 					return
 				}
-				if refusal := c.noteFailure(id, to.address, err); refusal != nil {
+				if refusal := c.noteFailure(tried, to.address, err); refusal != nil {
 					cancel(refusal)
 				}
 			}
@@ -135,20 +134,31 @@ func (c *Client) reach(ctx context.Context, id *identity, to route) (*link, erro
 	return c.greet(ctx, id, route{to.address, true}, greetTimeout)
 }
 
-// noteFailure records an error for messages. It returns a refusal if the search should stop: some
-// configured addresses have refused this client, and the others are unreachable.
-func (c *Client) noteFailure(id *identity, address string, err error) (refusal error) {
+// noteFailure records an error for messages. It returns a refusal if the search should stop. A
+// search first tries every configured address, because an earlier refusal may no longer apply.
+func (c *Client) noteFailure(tried map[string]bool, address string, err error) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.failures[address] = err
-	for _, node := range id.nodes {
+	c.failures[address], tried[address] = err, true
+	refusal, conclusive := c.refusal()
+	if !conclusive || slices.ContainsFunc(c.nodes, func(node string) bool { return !tried[node] }) {
+		return nil
+	}
+	return refusal
+}
+
+// refusal returns the error of a configured address that refuses this client, or nil. A refusal is
+// conclusive if each other configured address refuses too or is unreachable. The caller holds c.mu.
+func (c *Client) refusal() (refusal error, conclusive bool) {
+	conclusive = true
+	for _, node := range c.nodes {
 		if err := c.failures[node]; errors.Is(err, ErrRefused) {
 			refusal = fmt.Errorf("%w (at %s)", err, node)
 		} else if !errors.Is(err, errUnreachable) {
-			return nil
+			conclusive = false
 		}
 	}
-	return refusal
+	return refusal, conclusive && refusal != nil
 }
 
 // describeFailures lists the last error of each address. The caller holds c.mu.
@@ -162,7 +172,19 @@ func (c *Client) describeFailures() string {
 
 // unavailable builds the error for a cell that has not answered in time. The caller holds c.mu.
 func (c *Client) unavailable() error {
+	if refusal, conclusive := c.refusal(); conclusive {
+		return refusal
+	}
 	return errorf(ErrUnavailable, "no answer within %v%s", c.config.Timeout, c.describeFailures())
+}
+
+// leaseRanOut builds the error for the locks of a session that was not renewed. The caller holds
+// c.mu.
+func (c *Client) leaseRanOut() error {
+	if refusal, _ := c.refusal(); refusal != nil {
+		return errorf(ErrLost, "its session could not be renewed: %w", refusal)
+	}
+	return errorf(ErrLost, "its session was not renewed in time")
 }
 
 func (c *Client) learnMembers(frame wire.Frame) error {

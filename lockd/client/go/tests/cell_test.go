@@ -7,6 +7,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"io"
 	"net"
 	"os"
@@ -77,6 +78,16 @@ func connect(t *testing.T) *lockd.Client {
 
 func (c *cell) operate(arguments ...string) ([]byte, error) {
 	return command("lockd", append(arguments, "--config", c.config("operator"))...).Output()
+}
+
+// revoke revokes a client's certificate, and makes each node load the new revocation list.
+func (c *cell) revoke(identity string) {
+	run(command("lockd", "client", "revoke", c.directory, identity))
+	for i, node := range c.nodes {
+		list := must(os.ReadFile(c.directory + "/crl.pem"))
+		check(os.WriteFile(fmt.Sprintf("%s/node-%d/crl.pem", c.directory, i+1), list, 0o600))
+		check(node.Process.Signal(syscall.SIGHUP))
+	}
 }
 
 func breakLock(name string, flags ...string) error {

@@ -210,12 +210,7 @@ func TestRevokedClientIsRefusedUntilItsFilesAreReplaced(t *testing.T) {
 	expect(t, failure(client.Leader(ctx, "other")), lockd.ErrRefused)
 	lock := must(client.Lock(ctx, "shop/1"))
 
-	run(command("lockd", "client", "revoke", c.directory, "shop"))
-	for i, node := range c.nodes {
-		list := must(os.ReadFile(c.directory + "/crl.pem"))
-		check(os.WriteFile(fmt.Sprintf("%s/node-%d/crl.pem", c.directory, i+1), list, 0o600))
-		check(node.Process.Signal(syscall.SIGHUP))
-	}
+	c.revoke("shop")
 	receive(t, lock.Context().Done())
 	eventually(t, "the client is refused", func() bool {
 		return errors.Is(failure(client.TryLock(ctx, "shop/2")), lockd.ErrRefused)
@@ -226,4 +221,40 @@ func TestRevokedClientIsRefusedUntilItsFilesAreReplaced(t *testing.T) {
 	eventually(t, "the new certificate is used", func() bool {
 		return failure(client.TryLock(ctx, "shop/3")) == nil
 	})
+}
+
+func TestHolderAndWaiterAreToldOfTheirRevocation(t *testing.T) {
+	c, ctx := ownCell(t), t.Context()
+	ended, cancel := context.WithCancel(ctx)
+	cancel()
+	// A stall can end the lease before the nodes refuse the client. Such a round proves nothing,
+	// so it is repeated with a longer TTL.
+	for ttl := 4 * time.Second; ttl < patience; ttl *= 2 {
+		name := fmt.Sprint("shop-", ttl.Milliseconds())
+		run(command("lockd", "client", "add", c.directory, name))
+		client := c.connect(t, lockd.Config{File: c.config(name), TTL: ttl})
+		lock := must(client.Lock(ctx, name))
+		must(c.connect(t, lockd.Config{}).Lock(ctx, name+"/busy"))
+		waiter := background(func() error { return failure(client.Lock(ctx, name+"/busy")) })
+		c.awaitWaiters(t, name+"/busy", 1)
+
+		c.revoke(name)
+		eventually(t, "an interrupted call reports the refusal", func() bool {
+			err := failure(client.Lock(ended, name))
+			return errors.Is(err, lockd.ErrRefused) && errors.Is(err, context.Canceled)
+		})
+		if lock.Err() != nil {
+			continue
+		}
+		receive(t, lock.Context().Done())
+		for _, err := range []error{context.Cause(lock.Context()), lock.Err(), lock.Unlock(ctx)} {
+			expect(t, err, lockd.ErrLost, lockd.ErrRefused)
+			contains(t, err, "revoked")
+		}
+		err := receive(t, waiter)
+		expect(t, err, lockd.ErrRefused)
+		contains(t, err, "revoked")
+		return
+	}
+	t.Fatal("no lease lasted until the nodes refused the client")
 }
