@@ -3,11 +3,16 @@ package lockd;
 import static java.util.concurrent.TimeUnit.MILLISECONDS;
 
 import java.io.IOException;
+import java.net.ConnectException;
+import java.net.NoRouteToHostException;
+import java.net.SocketTimeoutException;
+import java.net.UnknownHostException;
 import java.util.ArrayList;
 import java.util.Collections;
 import java.util.LinkedHashSet;
 import java.util.List;
 import java.util.Map;
+import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
@@ -84,6 +89,23 @@ final class Dialer {
         .allMatch(node -> failures.get(node) instanceof Link.Rejected);
   }
 
+  /** Returns whether some configured addresses reject this client, and the rest are unreachable. */
+  boolean isRejectedWhereReachable() {
+    List<IOException> answers =
+        tls.config.nodes().stream().map(failures::get).filter(it -> !isUnreachable(it)).toList();
+    return !answers.isEmpty() && answers.stream().allMatch(Link.Rejected.class::isInstance);
+  }
+
+  /** Describes the rejection of this client at a configured address, if there is one. */
+  Optional<String> describeRejection() {
+    for (String node : tls.config.nodes()) {
+      if (failures.get(node) instanceof Link.Rejected rejected) {
+        return Optional.of(rejected.getMessage() + " (at " + node + ")");
+      }
+    }
+    return Optional.empty();
+  }
+
   /** Describes the last failure at each address, for an error message. */
   String describeFailures() {
     StringBuilder text = new StringBuilder();
@@ -127,6 +149,13 @@ final class Dialer {
     } catch (LockdException e) {
       Engine.LOG.log(System.Logger.Level.DEBUG, "keeping the previous configuration", e);
     }
+  }
+
+  private static boolean isUnreachable(IOException failure) {
+    return failure instanceof ConnectException
+        || failure instanceof NoRouteToHostException
+        || failure instanceof SocketTimeoutException
+        || failure instanceof UnknownHostException;
   }
 
   /** One search, which ends when any of its loops has found the leader. */

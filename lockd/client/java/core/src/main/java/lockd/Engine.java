@@ -91,7 +91,7 @@ final class Engine {
         nonce[i] |= (byte) 0x80;
       }
       nonce[nonce.length - 1] = 1;
-      session = new Session(nonce, settings, this::send);
+      session = new Session(nonce, settings, this::send, dialer::describeRejection);
       if (link != null) {
         session.connected(now);
       }
@@ -161,7 +161,7 @@ final class Engine {
   long patience(long giveUpAt, String action) {
     checkNotClosed();
     long left = giveUpAt - now();
-    if (dialer.isRejected()) {
+    if (dialer.isRejected() || left <= 0 && dialer.isRejectedWhereReachable()) {
       throw new LockdException(Code.REFUSED, "cannot " + action + dialer.describeFailures());
     } else if (left <= 0) {
       String text = "cannot " + action + ": no leader answered over TCP within " + timeout + " ms";

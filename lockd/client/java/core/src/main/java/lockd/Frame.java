@@ -109,7 +109,7 @@ sealed interface Frame {
       case 8 -> new Members(in.number(), in.list(Frame::address));
       case 9 -> answer(in);
       case 11 -> new Pong();
-      case 12 -> new Dismissed(in.number() <= 4, in.string());
+      case 12 -> dismissed(in);
       case 13 -> new OpenRefused(in.nonce(), refusal(in));
       case 14 -> new Reply(in.number(), in.number(), refusal(in));
       default -> new Unknown();
@@ -119,6 +119,14 @@ sealed interface Frame {
   private static String address(Decoder in) throws ProtocolException {
     in.number(); // node
     return in.string();
+  }
+
+  private static Dismissed dismissed(Decoder in) throws ProtocolException {
+    long kind = in.number();
+    String text = in.string();
+    // Kind 4 is an expired certificate, for which the node's text contains only the date.
+    return new Dismissed(
+        kind <= 4, kind == 4 ? "the certificate has expired (" + text + ")" : text);
   }
 
   private static Frame opened(Decoder in) throws ProtocolException {

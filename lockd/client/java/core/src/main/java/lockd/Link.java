@@ -9,6 +9,7 @@ import java.io.IOException;
 import java.net.InetSocketAddress;
 import java.net.Socket;
 import java.net.SocketException;
+import java.net.SocketTimeoutException;
 import java.util.Arrays;
 import java.util.HexFormat;
 import java.util.concurrent.BlockingQueue;
@@ -72,7 +73,7 @@ final class Link {
         throw new Rejected(refusal);
       }
       if (isLate.isDone()) {
-        throw new IOException("no answer within " + timeout + " ms");
+        throw new SocketTimeoutException("no answer within " + timeout + " ms");
       } else if (isHangUp(e)) {
         String detail = e.getMessage() == null ? "connection closed" : e.getMessage();
         throw new IOException("the node is busy, or this is not a node's port: " + detail, e);

@@ -6,7 +6,10 @@ public final class LockLostException extends LockdException {
 
   /** The reason why a lock is no longer held. */
   public enum Reason {
-    /** The session was not renewed in time: the process was paused, or the cell unreachable. */
+    /**
+     * The session was not renewed in time: the process was paused, the cell was unreachable, or the
+     * nodes refused this client's certificate. The exception's message reports a refusal.
+     */
     LEASE_RAN_OUT,
     /** The cell ended the session. */
     SESSION_ENDED,

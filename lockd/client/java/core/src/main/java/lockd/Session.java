@@ -6,10 +6,12 @@ import java.util.Deque;
 import java.util.HashMap;
 import java.util.Map;
 import java.util.NavigableMap;
+import java.util.Optional;
 import java.util.TreeMap;
 import java.util.TreeSet;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.Consumer;
+import java.util.function.Supplier;
 import lockd.Frame.Outcome;
 import lockd.Frame.Plain;
 import lockd.Frame.Refusal;
@@ -90,6 +92,7 @@ final class Session {
   private final byte[] nonce;
   private final Settings settings;
   private final Consumer<byte[]> output;
+  private final Supplier<Optional<String>> rejection;
   private final Renewal renewal;
   private final Backoff backoff;
   private final Deque<Call> unsent = new ArrayDeque<>();
@@ -116,11 +119,19 @@ final class Session {
   private Loss end;
   private Refusal refusal;
 
-  /** Creates a session that passes the payload of each frame to send to {@code output}. */
-  Session(byte[] nonce, Settings settings, Consumer<byte[]> output) {
+  /**
+   * Creates a session that passes the payload of each frame to send to {@code output}. If the lease
+   * runs out, {@code rejection} supplies the reason why a node rejects this client, if one does.
+   */
+  Session(
+      byte[] nonce,
+      Settings settings,
+      Consumer<byte[]> output,
+      Supplier<Optional<String>> rejection) {
     this.nonce = nonce;
     this.settings = settings;
     this.output = output;
+    this.rejection = rejection;
     this.renewal = new Renewal(settings.lease(), settings.interval());
     this.backoff = new Backoff(RETRY_MIN_MS, RETRY_MAX_MS, Arrays.hashCode(nonce));
   }
@@ -253,7 +264,12 @@ final class Session {
   /** Returns whether the session has not ended. Ends it first if its deadline has passed. */
   boolean isAlive(long now) {
     if (now >= deadline()) {
-      end(new Loss(Reason.LEASE_RAN_OUT, "the session was not renewed in time"));
+      String text =
+          rejection
+              .get()
+              .map(why -> "the session could not be renewed: " + why)
+              .orElse("the session was not renewed in time");
+      end(new Loss(Reason.LEASE_RAN_OUT, text));
     }
     return end == null;
   }

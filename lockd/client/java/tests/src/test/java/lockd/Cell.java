@@ -107,6 +107,18 @@ final class Cell implements AutoCloseable {
     operate("break", lock, "--reason=maintenance", "--now");
   }
 
+  /** Revokes a client's certificate, and makes each running node load the new revocation list. */
+  void revoke(String identity) throws Exception {
+    run(program("lockd"), "client", "revoke", directory, identity);
+    byte[] list = Files.readAllBytes(directory.resolve("crl.pem"));
+    for (int node = 0; node < nodes.size(); node++) {
+      Files.write(nodeConfig(node).resolveSibling("crl.pem"), list);
+      if (nodes.get(node).process().isAlive()) {
+        nodes.get(node).signal("HUP");
+      }
+    }
+  }
+
   /** Waits until the lock has a waiter. */
   void awaitWaiter(String lock) throws Exception {
     Programs.until(() -> hasWaiter(lock));

@@ -16,6 +16,7 @@ import java.util.Arrays;
 import java.util.HexFormat;
 import java.util.List;
 import java.util.Map;
+import java.util.Optional;
 import java.util.Random;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.function.Function;
@@ -60,7 +61,11 @@ class CoreTest {
     List<byte[]> sent = new ArrayList<>();
     byte[] nonce = {1};
     Session session =
-        new Session(nonce, new Session.Settings(10_000, 9000, 3000, "", Map.of()), sent::add);
+        new Session(
+            nonce,
+            new Session.Settings(10_000, 9000, 3000, "", Map.of()),
+            sent::add,
+            Optional::empty);
     session.connected(0);
     session.receive(1, new Frame.Opened(nonce, 7));
     sent.clear();

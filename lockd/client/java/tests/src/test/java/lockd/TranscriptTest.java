@@ -13,6 +13,7 @@ import java.util.HexFormat;
 import java.util.List;
 import java.util.Locale;
 import java.util.Map;
+import java.util.Optional;
 import java.util.stream.Stream;
 import lockd.Frame.Plain;
 import lockd.LockLostException.Reason;
@@ -47,7 +48,10 @@ class TranscriptTest {
         var settings = new Session.Settings(times[0], times[1], times[2], words[5], Map.of());
         session =
             new Session(
-                HEX.parseHex(words[1]), settings, it -> sent.add("send " + HEX.formatHex(it)));
+                HEX.parseHex(words[1]),
+                settings,
+                it -> sent.add("send " + HEX.formatHex(it)),
+                Optional::empty);
       } else if (words[0].equals("at")) {
         step = file.getFileName() + ": " + line;
         perform(Long.parseLong(words[1]), Arrays.copyOfRange(words, 2, words.length));
