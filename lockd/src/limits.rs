@@ -15,6 +15,9 @@ pub const AGENT_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum locks that `lockd agent` keeps between requests, each with a dedicated session.
 pub const AGENT_KEPT_MAX: usize = 4096;
 
+/// Maximum lost locks whose reason `lockd agent` remembers. Every kept lock can be lost at once.
+pub const AGENT_LOSSES_MAX: usize = AGENT_KEPT_MAX;
+
 /// Shortest time for which the agent keeps a lock without a renewal.
 pub const AGENT_HOLD_MIN: Duration = Duration::from_secs(1);
 

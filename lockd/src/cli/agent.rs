@@ -8,6 +8,7 @@
 //! * `request`: parses requests, and defines refusals.
 //! * `answer`: the JSON that describes a lock. `holding`: the streaming response.
 //! * `keeping`: locks that are kept between requests.
+//! * `losses`: the reasons why kept locks were lost.
 //! * `hangups`: orders a release by a closed connection before later requests.
 //! * `terraform`: locks for Terraform's HTTP backend.
 //! * `credentials`: reloads the certificate. `metrics`: metrics.
@@ -17,6 +18,7 @@ mod credentials;
 mod hangups;
 mod holding;
 mod keeping;
+mod losses;
 mod metrics;
 mod request;
 mod terraform;

@@ -9,6 +9,8 @@ use serde_json::{Value, json};
 
 use crate::agent::Agent;
 use crate::cli_support::{Cell, Process, Said, wait_until};
+use crate::nodes::Nodes;
+use crate::revocation::revoke;
 
 /// Sends a request, and returns the status and the JSON body of the response.
 fn ask(agent: &Agent, method: &str, path: &str, body: &str) -> (u16, Value) {
@@ -133,6 +135,60 @@ fn renewal_reports_a_break_before_the_lock_moves() {
     assert!(!is_free(&cell, "a"));
     assert_eq!(ask(&agent, "DELETE", &path, "").0, 200);
     assert!(is_free(&cell, "a"));
+}
+
+#[test]
+fn loss_is_logged_and_reported_until_its_key_is_reused() {
+    let cell = Cell::start();
+    let mut agent = Agent::start(&cell, &[]);
+    let (path, run) = ("/terraform/prod", run_of_terraform("a"));
+    assert_eq!(ask(&agent, "LOCK", path, &run).0, 200);
+    let broken = cell.operate(&["break", "terraform/prod", "--reason", "maintenance"]);
+    assert_eq!(broken.code, 0, "{}", broken.err);
+    let mut log = std::iter::repeat_with(|| agent.process.error_line());
+    let line = log.find(|line| line.contains("a kept lock is lost"));
+    assert!(line.is_some_and(|line| line.contains("maintenance")));
+
+    let error_after_unlock = || {
+        assert_ne!(ask(&agent, "UNLOCK", path, &run).0, 404);
+        let (status, gone) = ask(&agent, "UNLOCK", path, &run);
+        assert_eq!(status, 404, "{gone}");
+        gone["error"].to_string()
+    };
+    let error = error_after_unlock();
+    assert!(error.contains("maintenance"), "{error}");
+    wait_until("the run has the lock again", || {
+        ask(&agent, "LOCK", path, &run).0 == 200
+    });
+    let error = error_after_unlock();
+    assert!(error.contains("given back"), "{error}");
+}
+
+#[test]
+fn renewal_reports_a_revocation_after_the_hold_time() {
+    // A stall can end the hold time before the node refuses the agent. Such a round proves nothing,
+    // so it is repeated with a longer hold time.
+    let mut errors = Vec::new();
+    for hold in ["4s", "12s", "36s"] {
+        let nodes = Nodes::started_with(1);
+        let agent = Agent::start_as(&nodes.layout.clients[0], &[]);
+        let wanted = json!({ "lock": "a", "hold": hold }).to_string();
+        let (_, mut answer) = ask(&agent, "POST", "/locks", &wanted);
+        if let Some(path) = answer["path"].as_str().map(str::to_owned) {
+            revoke(&nodes, &["client"]);
+            wait_until("the lock is no longer kept", || {
+                let status;
+                (status, answer) = ask(&agent, "POST", &path, "");
+                status == 404
+            });
+        }
+        let error = answer["error"].to_string();
+        if error.contains("a is lost") && error.contains("has been revoked") {
+            return;
+        }
+        errors.push(error);
+    }
+    panic!("no error names the revocation: {errors:?}");
 }
 
 const PYTHON: &str = r#"

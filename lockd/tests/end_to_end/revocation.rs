@@ -7,7 +7,7 @@ const NOT_ITSELF: i32 = 117;
 const LOST: i32 = 121;
 const REFUSED: i32 = 123;
 
-fn revoke(nodes: &Nodes, words: &[&str]) {
+pub(crate) fn revoke(nodes: &Nodes, words: &[&str]) {
     let mut command = lockd(&["client", "revoke"]);
     command.arg(nodes.root()).args(words);
     let said = Said::of(Process::start(command).wait());

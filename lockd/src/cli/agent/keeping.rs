@@ -14,12 +14,13 @@ use std::time::Duration;
 use data_encoding::HEXLOWER;
 use hyper::{Response, StatusCode};
 use lockd_client::protocol::Millis;
-use lockd_client::{Client, LockGuard, ReleaseError, SessionBuilder, Time, now};
+use lockd_client::{Client, LockGuard, LostReason, ReleaseError, SessionBuilder, Time, now};
 use ring::rand::SystemRandom;
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 
 use super::answer::{self, Answer};
+use super::losses::Losses;
 use super::metrics::Metrics;
 use super::request::{PATH, Refusal, Wanted};
 use crate::limits::AGENT_KEPT_MAX;
@@ -38,6 +39,7 @@ const PATIENCE: Duration = Duration::from_secs(3);
 #[derive(Clone)]
 pub(super) struct Keeping {
     kept: Arc<Mutex<HashMap<String, mpsc::Sender<Request>>>>,
+    losses: Losses,
     metrics: Metrics,
 }
 
@@ -49,8 +51,11 @@ enum Request {
 
 impl Keeping {
     pub(super) fn new(metrics: Metrics) -> Keeping {
-        let kept = Arc::default();
-        Keeping { kept, metrics }
+        Keeping {
+            kept: Arc::default(),
+            losses: Losses::default(),
+            metrics,
+        }
     }
 
     /// Acquires the requested locks, and keeps them under `key` for `hold`.
@@ -74,6 +79,9 @@ impl Keeping {
             guard: ManuallyDrop::new(guard),
             hold,
             client: ManuallyDrop::new(client),
+            key: key.clone(),
+            is_loss_reported: false,
+            losses: self.losses.clone(),
             metrics: self.metrics.clone(),
         };
         let mut granted = answer::granted(&kept.guard, kept.until);
@@ -115,10 +123,17 @@ impl Keeping {
         request: impl FnOnce(oneshot::Sender<Response<Answer>>) -> Request,
     ) -> Result<Response<Answer>, Refusal> {
         let over = || {
-            let error = "no lock is kept here: its time was over, or it was given back";
-            Refusal::new(StatusCode::NOT_FOUND, error)
+            let lost = self.losses.error(key);
+            let why = lost
+                .as_deref()
+                .unwrap_or("its time was over, or it was given back");
+            Refusal::new(
+                StatusCode::NOT_FOUND,
+                format!("no lock is kept here: {why}"),
+            )
         };
-        let requests = self.all().get(key).cloned().ok_or_else(over)?;
+        let requests = self.all().get(key).cloned();
+        let requests = requests.ok_or_else(over)?;
         let (reply, answer) = oneshot::channel();
         // Sending to the lock's task fails if the lock's hold time has just expired.
         requests.send(request(reply)).await.map_err(|_| over())?;
@@ -130,6 +145,7 @@ impl Keeping {
     fn add(&self, key: String, requests: mpsc::Sender<Request>) -> Result<(), Refusal> {
         let mut all = self.all();
         check_room(all.len())?;
+        self.losses.forget(&key);
         all.insert(key, requests);
         Ok(())
     }
@@ -167,6 +183,9 @@ struct Kept {
     hold: Duration,
     /// The time until which the program was promised the lock.
     until: Time,
+    key: String,
+    is_loss_reported: bool,
+    losses: Losses,
     metrics: Metrics,
 }
 
@@ -181,6 +200,10 @@ impl Kept {
             }
             let request = tokio::select! {
                 request = requests.recv() => request,
+                why = self.guard.lost(), if !self.is_loss_reported => {
+                    self.report_loss(&why);
+                    continue;
+                }
                 () = tokio::time::sleep(left.min(LOOK_EVERY)) => continue,
             };
             // The requesting program may have disconnected, so ignore failed replies.
@@ -199,15 +222,15 @@ impl Kept {
         if let Err(why) = self.guard.check() {
             // Refuse the renewal, but keep the lost lock's guard until the time promised earlier,
             // because the program that held the lock may need that long to stop.
-            let error = format!("{} is lost: {why}", self.guard.name());
-            return Refusal::new(StatusCode::GONE, error).answer();
+            return Refusal::new(StatusCode::GONE, self.describe_loss(&why)).answer();
         }
         self.until = self.until.max(promise(&self.guard, self.hold));
         answer::whole(StatusCode::OK, &answer::held(&self.guard, self.until))
     }
 
-    async fn give_back(self) -> Response<Answer> {
-        if self.guard.check().is_err() {
+    async fn give_back(mut self) -> Response<Answer> {
+        if let Err(why) = self.guard.check() {
+            self.report_loss(&why);
             self.metrics.lost();
         }
         let guard = ManuallyDrop::into_inner(self.guard);
@@ -226,6 +249,19 @@ impl Kept {
                 Refusal::new(StatusCode::SERVICE_UNAVAILABLE, error).answer()
             }
         }
+    }
+
+    /// Logs the loss of the lock and records it for later requests, once.
+    fn report_loss(&mut self, why: &LostReason) {
+        if !std::mem::replace(&mut self.is_loss_reported, true) {
+            tracing::warn!(lock = %self.guard.name(), %why, "a kept lock is lost");
+            self.losses
+                .record(self.key.clone(), self.describe_loss(why));
+        }
+    }
+
+    fn describe_loss(&self, why: &LostReason) -> String {
+        format!("{} is lost: {why}", self.guard.name())
     }
 }
 
