@@ -193,6 +193,11 @@ fn explain_node(path: &Path) -> Result<Table, Failure> {
         false => format!("{}, which is not there", config.data.display()),
     };
     table.row(["keeps its data in".to_owned(), data]);
+    let revoked = match &config.crl {
+        Some(list) => format!("are listed in {}", list.display()),
+        None => "are accepted, because there is no line `crl`".to_owned(),
+    };
+    table.row(["revoked certificates".to_owned(), revoked]);
     explain_certificate(&mut table, &chain);
     Ok(table)
 }

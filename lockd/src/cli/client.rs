@@ -242,7 +242,7 @@ fn revoke(args: &RevokeArgs) -> Result<ExitCode, Failure> {
     }
     text.push_str(
         "now:           put it beside `node.toml` of every node, and check with `lockd status \
-         --wide` that REVOKED has changed at each\n",
+         --wide` that all show the same new fingerprint under REVOKED\n",
     );
     output::print(&text)?;
     warn(warning);

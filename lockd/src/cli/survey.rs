@@ -55,8 +55,16 @@ impl Node {
         self.fact("ticket_key")
     }
 
-    /// The size and the fingerprint of the node's revocation list.
+    /// Returns whether the node's configuration names no revocation list.
+    fn ignores_revocations(&self) -> bool {
+        self.fact("crl") == Some("off")
+    }
+
+    /// The size and the fingerprint of the node's revocation list, or `off` if it reads none.
     pub(super) fn revocations(&self) -> Option<String> {
+        if self.ignores_revocations() {
+            return Some("off".to_owned());
+        }
         let (count, list) = (self.fact("revoked")?, self.fact("revocation_list")?);
         Some(format!("{count} ({})", fingerprint(list)))
     }
@@ -120,10 +128,21 @@ pub(super) fn differences(nodes: &[Node]) -> Vec<String> {
     let keys = groups(&nodes, |node| node.ticket_key().map(fingerprint)).map(|groups| {
         format!("the nodes sign with different ticket keys ({groups}): copy `ticket.key` to all")
     });
-    let lists = groups(&nodes, Node::revocations).map(|groups| {
+    let (ignoring, enforcing): (Vec<&Node>, Vec<&Node>) =
+        nodes.iter().partition(|node| node.ignores_revocations());
+    // A cell may do without revocation lists altogether, as with cert-manager.
+    let is_mixed = enforcing.iter().any(|node| node.revocations().is_some());
+    let ignoring = ignoring.into_iter().filter(|_| is_mixed).map(|node| {
+        format!(
+            "{} accepts revoked certificates: add `crl = \"crl.pem\"` to its node.toml, and \
+             restart it",
+            node.name()
+        )
+    });
+    let lists = groups(&enforcing, Node::revocations).map(|groups| {
         format!("the nodes have different revocation lists ({groups}): copy `crl.pem` to all")
     });
-    leftovers.chain(keys).chain(lists).collect()
+    leftovers.chain(keys).chain(ignoring).chain(lists).collect()
 }
 
 /// Names the nodes that have each value, if there are several values.

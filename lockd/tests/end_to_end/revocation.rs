@@ -14,6 +14,12 @@ pub(crate) fn revoke(nodes: &Nodes, words: &[&str]) {
     assert_eq!(said.code, 0, "{}", said.err);
 }
 
+fn remove_revocation_list(nodes: &Nodes, node: u64) {
+    let config = nodes.home(node).join("node.toml");
+    let text = std::fs::read_to_string(&config).unwrap();
+    std::fs::write(&config, text.replace("crl = \"crl.pem\"\n", "")).unwrap();
+}
+
 #[test]
 fn a_holder_and_a_watcher_are_told_of_their_revocation() {
     let nodes = Nodes::started_with(1);
@@ -42,11 +48,24 @@ async fn a_guard_names_the_revocation_as_the_reason_of_its_loss() {
 }
 
 #[test]
+fn status_and_check_config_name_a_node_without_a_revocation_list() {
+    let mut nodes = Nodes::new();
+    remove_revocation_list(&nodes, 2);
+    let checked = nodes.run_line("check-config cell/node-2/node.toml");
+    assert!(checked.out.contains("no line `crl`"), "{}", checked.out);
+    (1..=3).for_each(|node| nodes.start(node));
+    wait_until("status names the node and the remedy", || {
+        let said = nodes.operate(&["status", "--wide"]).out;
+        assert!(!said.contains("different revocation lists"), "{said}");
+        said.contains("node 2 accepts revoked certificates: add `crl") && said.contains(" off")
+    });
+    assert!(nodes.log(2).contains("accepts revoked certificates"));
+}
+
+#[test]
 fn revoke_and_ls_warn_of_a_node_without_a_revocation_list() {
     let nodes = Nodes::new();
-    let config = nodes.home(2).join("node.toml");
-    let text = std::fs::read_to_string(&config).unwrap();
-    std::fs::write(&config, text.replace("crl = \"crl.pem\"\n", "")).unwrap();
+    remove_revocation_list(&nodes, 2);
     assert_eq!(nodes.run_line("client ls cell").err, "");
     for line in ["client revoke cell client", "client ls cell"] {
         let said = nodes.run_line(line);

@@ -39,6 +39,10 @@ pub(super) async fn keep_current(
     endpoint: Endpoint,
     tcp: Sender<Arc<ServerConfig>>,
 ) {
+    if config.crl.is_none() {
+        tracing::warn!("node.toml has no line `crl`, so this node accepts revoked certificates");
+        shell.core().report_fact("crl", "off".to_owned());
+    }
     report_revocations(&shell);
     loop {
         reloads.next().await;
