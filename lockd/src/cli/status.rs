@@ -192,12 +192,20 @@ fn verdict(nodes: Vec<Node>) -> Result<ExitCode, Failure> {
     if nodes.iter().any(well) {
         return Ok(ExitCode::SUCCESS);
     }
-    if nodes.iter().any(|node| node.status.is_ok()) {
-        let message = "no node leads: most nodes must be up and connected to each other";
-        return Err(Failure::new(exit::UNREACHABLE, message));
-    }
+    let answers = || nodes.iter().filter_map(|node| node.status.as_ref().ok());
+    let has_answer = answers().next().is_some();
+    let has_leader = answers().any(|status| status.leader.is_some());
     let failure = most_telling(nodes.into_iter().filter_map(|node| node.status.err()));
-    Err(failure.unwrap_or_else(|| Failure::usage("the configuration names no nodes")))
+    Err(match failure {
+        // The leader may refuse a certificate that a follower does not know to be revoked yet.
+        Some(failure) if has_leader && failure.code == exit::REFUSED => failure,
+        _ if has_answer => {
+            let message = "no node leads: most nodes must be up and connected to each other";
+            Failure::new(exit::UNREACHABLE, message)
+        }
+        Some(failure) => failure,
+        None => Failure::usage("the configuration names no nodes"),
+    })
 }
 
 /// Returns the most informative failure. A node's refusal, for example of a revoked certificate,

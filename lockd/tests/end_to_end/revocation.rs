@@ -81,6 +81,24 @@ fn revoke_and_ls_warn_of_a_node_without_a_revocation_list() {
 }
 
 #[test]
+fn status_reports_a_revocation_that_a_follower_does_not_know() {
+    let mut nodes = Nodes::new();
+    remove_revocation_list(&nodes, 3);
+    revoke(&nodes, &["client"]);
+    (1..=3).for_each(|node| nodes.start(node));
+    wait_until("status ends with the revocation", || {
+        let said = nodes.run_line("status --config cell/client/client.toml");
+        if said.code == 0 {
+            // Node 3 leads and serves the client, so make it hand over.
+            nodes.ask_to_end(3);
+            nodes.wait_for_end(3);
+            nodes.start(3);
+        }
+        said.code == REFUSED && said.out.contains("follower") && said.err.contains("revoked")
+    });
+}
+
+#[test]
 fn status_reports_a_revocation_although_the_first_node_is_down() {
     let mut nodes = Nodes::started();
     nodes.kill(1);

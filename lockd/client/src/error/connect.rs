@@ -79,8 +79,8 @@ pub enum ConnectError {
     },
     /// A node refused this client's certificate.
     #[error(
-        "{address} refused this client's certificate ({detail}): use one that was made for \
-         clients of this cell"
+        "{address} refused this client's certificate ({detail}): get a valid client \
+         certificate for this cell"
     )]
     CertificateRefused {
         /// Address of the node that refused this client.
