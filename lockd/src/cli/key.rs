@@ -6,9 +6,11 @@ use std::time::{Duration, Instant};
 
 use lockd_server::provision::cell_directory;
 use lockd_server::provision::init::{InitError, TICKET_KEY_FILE};
-use lockd_server::provision::ticket_keys::{Step, line_for_gateways, rotate, signing_key};
+use lockd_server::provision::ticket_keys::{
+    Step, keys_of_gateways, line_for_gateways, rotate, signing_key,
+};
 
-use super::client::{cell, check_addresses, failure};
+use super::client::{cell, check_addresses, failure, warn};
 use super::exit::Failure;
 use super::survey::{Facts, Node, survey};
 use super::{audit, output, run_async};
@@ -72,7 +74,15 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     {
         text = check_signers(&args.dir, &key)?;
     }
+    let known = keys_of_gateways(&args.dir).unwrap_or_default();
     let changed = rotate(&args.dir, cell, step).map_err(failure)?;
+    if step == Step::Finish && known == keys_of_gateways(&args.dir).map_err(failure)? {
+        warn(Some(format!(
+            "no rotation was under way, so the ticket key has not changed; `lockd key rotate {}` \
+             begins one",
+            args.dir.display()
+        )));
+    }
     audit::note(&args.dir);
     for path in changed {
         text.push_str(&format!("written:       {}\n", path.display()));

@@ -153,6 +153,13 @@ fn report(args: &Args, restored: &Restored) -> String {
             args.dir.display()
         ));
     }
+    if restored.was_retiring {
+        text.push_str(&format!(
+            "the ticket key was replaced, but gateways may still accept the old one: copy \
+             `ticket_keys` from {} to the client.toml of each gateway\n",
+            restored.layout.operator.display()
+        ));
+    }
     if !restored.numbers_noted {
         text.push_str(
             "the new node numbers could not be noted in the backup: give --cell with the new \

@@ -131,12 +131,17 @@ fn restore_reports_an_unfinished_key_rotation() {
         "restore backup new --cell announced --without-locks",
     );
     assert!(said.contains("`lockd key rotate new`"), "{said}");
+    assert!(!said.contains("may still accept"), "{said}");
+    let finished = nodes.run_line("key rotate new --finish");
+    assert!(finished.one_line(0).contains("no rotation was under way"));
 
     succeed(&nodes, "key rotate cell --sign");
     succeed(&nodes, &format!("{BACK_UP}-later --cell cell"));
     let restore = "restore backup-later later --cell outdated --without-locks";
     let said = succeed(&nodes, restore);
     assert!(!said.contains("lockd key rotate"), "{said}");
+    assert!(said.contains("may still accept the old one"), "{said}");
+    assert_eq!(nodes.run_line("key rotate cell --finish").err, "");
 }
 
 #[test]

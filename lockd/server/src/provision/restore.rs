@@ -101,6 +101,8 @@ pub struct Restored {
     pub united: Option<PathBuf>,
     /// Whether the lost cell had made a new ticket key that its nodes did not sign with yet.
     pub was_rotating: bool,
+    /// Whether gateways may still accept a ticket key that was replaced.
+    pub was_retiring: bool,
 }
 
 /// Makes a cell in `dir`, which must not exist or be empty, of the backup in `from`.
@@ -297,6 +299,7 @@ impl Restore {
                 .and_then(|it| of_backup.changed_apart_from(&it)),
             missing: of_backup.missing,
             was_rotating: credentials.was_rotating,
+            was_retiring: credentials.was_retiring,
             layout,
             pause,
             loss,

@@ -109,8 +109,13 @@ pub fn signing_key(dir: &Path, cell: CellId) -> Result<Option<String>, InitError
 /// Returns the `ticket_keys` line that gateways need in their `client.toml` at this point of the
 /// key rotation.
 pub fn line_for_gateways(dir: &Path) -> Result<String, InitError> {
-    let keys = cell_directory::strings(&cell_directory::template(dir)?, FIELD)?;
-    Ok(line_of(&keys))
+    Ok(line_of(&keys_of_gateways(dir)?))
+}
+
+/// Returns the public keys that gateways were last told to accept. There are several only during a
+/// rotation.
+pub fn keys_of_gateways(dir: &Path) -> Result<Vec<String>, InitError> {
+    cell_directory::strings(&cell_directory::template(dir)?, FIELD)
 }
 
 /// Records the outgoing ticket key as retired.

@@ -23,7 +23,7 @@ use crate::provision::error::InitError;
 use crate::provision::init::TICKET_KEY_FILE;
 use crate::provision::revocations::{LIST_END, Revocations};
 use crate::provision::storage::{AUTHORITY_FILE, AUTHORITY_KEY_FILE, REVOKED_FILE, read, unusable};
-use crate::provision::ticket_keys::{NEXT_KEY_FILE, RETIRED_KEYS_FILE};
+use crate::provision::ticket_keys::{NEXT_KEY_FILE, RETIRED_KEYS_FILE, keys_of_gateways};
 
 /// The credentials of a restored cell.
 pub(super) struct Credentials {
@@ -41,6 +41,8 @@ pub(super) struct Credentials {
     pub(super) ticket_seed: Vec<u8>,
     /// Whether a source has a new ticket key that no node has signed with.
     pub(super) was_rotating: bool,
+    /// Whether the cell's directory still lists a replaced ticket key for gateways.
+    pub(super) was_retiring: bool,
     /// The public keys of the ticket-signing keys that have been replaced.
     pub(super) retired_keys: BTreeSet<String>,
     /// The restored cell's certificate revocation lists, as PEM.
@@ -83,7 +85,10 @@ impl Credentials {
         // An old copy of the cell's directory may show a rotation that was completed later.
         let announced = existing(&sources, NEXT_KEY_FILE);
         let mut announced = announced.iter().flat_map(|it| self::ticket_key(it, cell));
+        let accepted = cell_dir.and_then(|dir| keys_of_gateways(dir).ok());
         Ok(Credentials {
+            was_retiring: accepted
+                .is_some_and(|all| all.iter().any(|it| retired_keys.contains(it))),
             trusted: read(&keys.join(AUTHORITY_FILE))?,
             has_authority_key: key.exists(),
             own_authority,
