@@ -125,7 +125,7 @@ pub const PEER_REDIAL: Duration = Duration::from_millis(100);
 pub const CATCH_UP_MAX: Duration = Duration::from_secs(2);
 
 /// How long a stopping leader waits at most for a successor to lead. An election needs syncs, which
-/// can take a second on a busy machine, and a leader that exits earlier cannot redirect its clients.
+/// can take a second on a busy machine, and a leader that has exited cannot redirect its clients.
 pub const HAND_OVER_MAX: Duration = Duration::from_secs(2);
 
 /// Interval at which a stopping leader repeats its handover request, which is lost if the

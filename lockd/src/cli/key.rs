@@ -78,7 +78,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let changed = rotate(&args.dir, cell, step).map_err(failure)?;
     if step == Step::Finish && known == keys_of_gateways(&args.dir).map_err(failure)? {
         warn(Some(format!(
-            "no rotation was under way, so the ticket key has not changed; `lockd key rotate {}` \
+            "no rotation was under way, so this command retired no key; `lockd key rotate {}` \
              begins one",
             args.dir.display()
         )));

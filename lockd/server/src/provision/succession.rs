@@ -116,9 +116,9 @@ impl Succession {
             return Ok(());
         };
         let reason = format!(
-            "an earlier restore created {last}, which has later certificates, revocations or ticket \
-             keys: give `--cell {last}`. If that restore was only a test, delete that directory \
-             and {}",
+            "an earlier restore created {last}, which has later certificates, revocations or \
+             ticket keys: give `--cell {last}`. If that restore was only a test, delete that \
+             directory and {}",
             self.note().display(),
             last = last.display()
         );
