@@ -345,7 +345,9 @@ mod tests {
 
     #[test]
     fn this_process_uses_memory_and_time() {
-        let memory = memory_of(std::process::id());
+        assert!(memory_of(std::process::id()) > 0);
+        // Leave out the children of other tests, because the peak is that of this process alone.
+        let memory = own_memory_of(std::process::id());
         // Allow a margin: the kernel updates a process's peak memory in per-CPU batches, so the
         // value can lag.
         assert!(memory > 0 && peak_memory_of(std::process::id()) >= memory / 2);
