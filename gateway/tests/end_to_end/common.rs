@@ -319,7 +319,8 @@ impl Bed {
     pub async fn until_admission_is_blocked(&self, token: i64) {
         let admin = self.admin().await;
         let sql = "select token, drained, exists (select from pg_stat_activity
-              where wait_event_type = 'Lock' and datname = current_database())
+              where datname = current_database() and (wait_event_type = 'Lock'
+                or wait_event = 'PgSleep' and query like '%fence.admit(%'))
             from fence.hw where lock = 'orders/1'";
         let mut has_timed_out = false;
         until(async || {

@@ -9,6 +9,7 @@ mod flood;
 mod installing;
 mod live_install;
 mod logins;
+mod overlapping_writers;
 mod relay;
 mod row_fence;
 mod row_rules;

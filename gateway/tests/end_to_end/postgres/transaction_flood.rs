@@ -80,8 +80,12 @@ async fn flood_finds_stale_writes_without_the_epoch_lock() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_flood_detects_a_missing_drain_behind_a_pooler() {
     let bed = flooded_bed().await;
-    let delete = "delete from fence.epoch e where";
-    mutate(&bed, "admit", delete, &format!("{delete} false and")).await;
+    for older in [
+        "from fence.epoch o where",
+        "select from fence.epoch e where",
+    ] {
+        mutate(&bed, "admit", older, &format!("{older} false and")).await;
+    }
     let pooler = PrivatePooler::start(bed.server.port(), POOL);
     expect_found(&bed, Some(&pooler), Writers::WithSeveral, "the drain").await;
 }

@@ -36,7 +36,8 @@ $$;
 -- statement, which sees all rows committed meanwhile. A ticket that is stale or must be checked
 -- with the lock service is left out. If a step would wait for a writer, or a sweep has begun an
 -- era, the whole batch is rolled back. The gateway retries every request that was not admitted with
--- fence.admit.
+-- fence.admit. Passes are locked with NOWAIT, because lock_timeout restarts for each of their
+-- writers.
 --
 -- Returns the admitted locks with their passes, if any, and the positions of the requests that shut
 -- out an older token.
@@ -75,7 +76,10 @@ begin
   elsif pids is null then
     with closed as (
       delete from fence.epoch
-       where ctid = any (array(select * from fence.older_passes(locks, tokens, raised, lows)))
+       where ctid = any (array(
+         select e.ctid from fence.epoch e
+          where e.ctid = any (array(select * from fence.older_passes(locks, tokens, raised, lows)))
+            for update nowait))
     ), opened as (
       insert into fence.epoch (lock, token, home)
       select locks[i], tokens[i], 'fence.epoch'::regclass from unnest(raised) i
@@ -87,7 +91,10 @@ begin
   else
     with closed as (
       delete from fence.epoch
-       where ctid = any (array(select * from fence.older_passes(locks, tokens, raised, lows)))
+       where ctid = any (array(
+         select e.ctid from fence.epoch e
+          where e.ctid = any (array(select * from fence.older_passes(locks, tokens, raised, lows)))
+            for update nowait))
     ), dropped as (
       delete from fence.session where ctid = any (array(
         select o.ctid from unnest(raised) i, lateral (

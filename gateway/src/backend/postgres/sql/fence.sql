@@ -289,9 +289,20 @@ begin
              and not exists (
                select from pg_stat_get_activity(s.pid) a where a.backend_start = s.started);
         end if;
-        -- Delete the passes of lower tokens, which waits for every transaction that has written
-        -- under them, in any session.
-        delete from fence.epoch e where e.lock = locks[i] and e.token < tokens[i];
+        -- Delete the passes of lower tokens, once every transaction that has written under them has
+        -- ended, in any session. Poll for that: lock_timeout restarts for each transaction that a
+        -- delete waits for, so overlapping writers would delay it forever.
+        loop
+          delete from fence.epoch e where e.pass = any (array(
+            select o.pass from fence.epoch o where o.lock = locks[i] and o.token < tokens[i]
+               for update skip locked));
+          exit when not exists (
+            select from fence.epoch e where e.lock = locks[i] and e.token < tokens[i]);
+          if clock_timestamp() > asked_at + wait_ms * interval '1 ms' then
+            raise exception 'an older holder is writing' using errcode = 'lock_not_available';
+          end if;
+          perform pg_sleep(0.002);
+        end loop;
         update fence.hw h set token = tokens[i], drained = tokens[i], seen_era = admit.era
          where h.lock = locks[i];
       end loop;
@@ -412,6 +423,7 @@ create or replace function fence.begin_era() returns bigint
 language plpgsql security definer set search_path = pg_catalog, fence, pg_temp as $$
 declare
   fresh bigint;
+  give_up timestamptz;
 begin
   perform set_config('lock_timeout', '1000', true);
   lock table fence.boot in share row exclusive mode;
@@ -426,7 +438,17 @@ begin
   delete from fence.boot;
   begin
     delete from fence.session;
-    delete from fence.epoch;
+    -- Poll as fence.admit does, because overlapping writers never let a delete time out.
+    give_up := clock_timestamp() + interval '1 s';
+    loop
+      delete from fence.epoch e where e.pass = any (array(
+        select o.pass from fence.epoch o for update skip locked));
+      exit when not exists (select from fence.epoch);
+      if clock_timestamp() > give_up then
+        raise exception 'a holder is writing' using errcode = 'lock_not_available';
+      end if;
+      perform pg_sleep(0.002);
+    end loop;
   exception when lock_not_available then
     -- Terminate the writers in flight that block the new era, because their admissions are no
     -- longer valid.

@@ -1,0 +1,68 @@
+//! In transaction mode, all sessions of a holder lock the same row. If their transactions overlap,
+//! the row is never free, and the fence must still admit the next holder.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use tokio::task::JoinSet;
+
+use crate::common::raw::{Raw, query};
+use crate::common::{Bed, Running, show};
+
+const WRITERS: usize = 8;
+
+async fn holder(bed: &Bed, gateway: &Running, lock: &str, token: u64) -> Raw {
+    let mut raw = bed.raw(gateway.address).await;
+    let said = raw.outcome(&query(&show(&[(lock, token)])), 1).await;
+    assert_eq!(said, ["done SET"], "{lock} with token {token}");
+    raw
+}
+
+/// Starts writers under token 100, whose transactions each take at least `seconds`. Then runs `sql`
+/// as the administrator, and asserts that a holder of `next` is admitted.
+async fn admit_amid_writers(seconds: f64, sql: &str, next: (&str, u64)) {
+    let bed = Bed::new().await;
+    let admin = bed.admin().await;
+    let create = "create table journal (n int); grant all on journal to public";
+    admin.batch_execute(create).await.unwrap();
+    bed.guard("journal", "orders/%").await;
+    let gateway = bed.transaction_gateway(None).await;
+    let (stop, mut writers) = (Arc::new(AtomicBool::new(false)), JoinSet::new());
+    for _ in 0..WRITERS {
+        let mut raw = holder(&bed, &gateway, "orders/1", 100).await;
+        let write = query(&format!(
+            "insert into journal values (1); select pg_sleep({seconds} * (1 + random()))"
+        ));
+        assert_eq!(raw.outcome(&write, 1).await[0], "done INSERT 0 1");
+        let stop = Arc::clone(&stop);
+        writers.spawn(async move {
+            while !stop.load(Ordering::Relaxed) && raw.try_send(&write).await {
+                if raw.until(1).await.last().is_some_and(|it| it == "closed") {
+                    return;
+                }
+            }
+        });
+    }
+    admin.batch_execute(sql).await.unwrap();
+    let mut next = holder(&bed, &gateway, next.0, next.1).await;
+    let write = query("insert into journal values (2)");
+    assert_eq!(next.outcome(&write, 1).await, ["done INSERT 0 1"]);
+    stop.store(true, Ordering::Relaxed);
+    writers.join_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn overlapping_stale_transactions_do_not_starve_the_next_holder() {
+    admit_amid_writers(0.05, "", ("orders/1", 101)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn transactions_shorter_than_a_batchs_timeout_do_not_starve_it() {
+    admit_amid_writers(0.001, "", ("orders/1", 101)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn overlapping_transactions_do_not_starve_a_new_era() {
+    // Rewriting the table of marks ends the era, because it could have lost marks.
+    admit_amid_writers(0.05, "vacuum full fence.hw", ("orders/2", 1 << 40)).await;
+}
