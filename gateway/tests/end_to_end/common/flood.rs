@@ -80,6 +80,12 @@ fn floods(token: u64) -> Vec<(Vec<u8>, usize, usize)> {
         let bytes: Vec<u8> = parts.iter().flat_map(|sql| query(sql)).collect();
         (bytes.repeat(4), parts.len() * 4, tickets)
     };
+    // A writer that pauses before its commit is almost always in flight during an admission. Other
+    // writers expose a missing row lock only if the scheduler happens to delay their commit.
+    let slow_commit = |with: &str, tickets: usize| {
+        let parts = ["begin", with, "select pg_sleep(0.05)", "commit"];
+        (parts.map(query).concat(), parts.len(), tickets)
+    };
     let units = [pbe(&write), pbe(&insert), sync()].concat();
     let mut copy = query("copy ledger from stdin");
     for _ in 0..50 {
@@ -95,6 +101,8 @@ fn floods(token: u64) -> Vec<(Vec<u8>, usize, usize)> {
         (query(&format!("call inner_commits({token})")), 1, 2),
         (query(&note).repeat(20), 20, 1),
         transaction("read committed", &note, 1),
+        slow_commit(&insert, 2),
+        slow_commit(&note, 1),
     ]
 }
 
