@@ -19,6 +19,9 @@ use crate::telemetry::findings::{Finding, Severity};
 /// Oldest version of the fence whose triggers can be checked.
 const VERSION_MIN: u32 = 4;
 
+/// The version and revision since which the fence has all functions that the checks call.
+const FUNCTIONS_SINCE: (u32, u32) = (5, 3);
+
 const INSTALL: &str = "run `gateway install`";
 
 const SERVER: &str = "
@@ -111,8 +114,8 @@ pub(super) struct Checked {
     findings: Vec<Finding>,
     /// The server's `server_version_num`.
     release: i32,
-    /// Whether the installed fence has the functions of this gateway's revision.
-    is_current: bool,
+    /// Whether the installed fence has the functions that this gateway's checks call.
+    has_functions: bool,
     /// Whether there is a new table on which `fence.guard_new_tables` would install triggers.
     has_new_tables: bool,
     /// The fence can read `pg_hba.conf`.
@@ -127,7 +130,7 @@ impl Checked {
             client,
             findings: Vec::new(),
             release: 0,
-            is_current: false,
+            has_functions: false,
             has_new_tables: false,
             sees_access: false,
         }
@@ -214,7 +217,7 @@ impl Checked {
         let number = |text: Option<&str>| text.and_then(|text| text.parse::<u32>().ok());
         let version = number(comment.strip_prefix(NAME)).unwrap_or(0);
         let revision = number(get(row, 4)?).unwrap_or(1);
-        self.is_current = (version, revision) >= (VERSION, REVISION);
+        self.has_functions = (version, revision) >= FUNCTIONS_SINCE;
         let differs = format!(
             "this gateway is for version {VERSION}, revision {REVISION} of the fence, and this \
              database has {comment:?}, revision {revision}"
@@ -222,7 +225,7 @@ impl Checked {
         let upgrade = "run `gateway install` of this release: the marks stay";
         if version < VERSION_MIN {
             self.problem(differs, upgrade);
-        } else if !self.is_current {
+        } else if (version, revision) < (VERSION, REVISION) {
             self.harmless(differs, upgrade);
         } else if version > VERSION {
             self.harmless(differs, "upgrade this gateway");

@@ -195,7 +195,7 @@ impl Checked {
     }
 
     async fn installed(&self) -> Outcome<Vec<TableRule>> {
-        if !self.is_current {
+        if !self.has_functions {
             return Ok(Vec::new());
         }
         let mut rules = Vec::new();
@@ -251,7 +251,7 @@ impl Checked {
         let migrations: Vec<_> = locks
             .map(|lock| Some(lock.migration_lock()?.as_str()))
             .collect();
-        let state = if self.is_current {
+        let state = if self.has_functions {
             STATE
         } else {
             EARLIER_STATE
@@ -279,7 +279,7 @@ impl Checked {
         }
         let state: &str = get(row, 3)?;
         self.has_new_tables |=
-            self.is_current && state == "new" && (!is_root || rule.has_schema_pattern());
+            self.has_functions && state == "new" && (!is_root || rule.has_schema_pattern());
         let unguarded = || format!("{name} is not under guard, or not as the rule of {rule} says");
         let origin =
             || format!("the guard of {name} is off under session_replication_role = replica");
@@ -320,7 +320,7 @@ impl Checked {
         for row in &self.rows(FORGOTTEN, &[&covered]).await? {
             let (schema, table): (&str, &str) = (get(row, 0)?, get(row, 1)?);
             let name = format!("{schema}.{table}");
-            let remedy = if self.is_current {
+            let remedy = if self.has_functions {
                 let rule = rule_for(installed, schema, table).map(ToString::to_string);
                 let rule = literal(rule.as_deref().unwrap_or(&name));
                 format!("select fence.unguard({rule});")
