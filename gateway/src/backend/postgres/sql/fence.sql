@@ -106,8 +106,8 @@ end $lockd$;
 
 -- The admitted tickets of sessions behind a pooler, which have no backend of their own: one row for
 -- all sessions with a ticket. The gateway gives each of their transactions the unguessable pass,
--- and each write locks the row until its transaction ends. Admitting a higher token deletes the
--- row, which waits for those locks. key: an advisory lock that writers also take, because the
+-- and each write locks the row until its transaction ends. Admitting a higher token waits for
+-- those locks and deletes the row. key: an advisory lock that writers also take, because the
 -- server does not report which backend holds a row lock. closing: no transaction may begin to write
 -- under the row any more, or overlapping writers could block its deletion forever; it is not part
 -- of a key, so setting it waits for no writer. Unlogged: no pass outlives a crash.
@@ -423,7 +423,7 @@ create or replace function fence.begin_era() returns bigint
 language plpgsql security definer set search_path = pg_catalog, fence, pg_temp as $$
 declare
   fresh bigint;
-  give_up timestamptz;
+  began timestamptz;
 begin
   perform set_config('lock_timeout', '1000', true);
   lock table fence.boot in share row exclusive mode;
@@ -436,28 +436,27 @@ begin
       using errcode = 'FN004', hint = 'Finish them: see pg_prepared_xacts.';
   end if;
   delete from fence.boot;
-  begin
-    delete from fence.session;
-    -- Poll as fence.admit does, because overlapping writers never let a delete time out.
-    give_up := clock_timestamp() + interval '1 s';
-    loop
-      delete from fence.epoch e where e.pass = any (array(
-        select o.pass from fence.epoch o for update skip locked));
-      exit when not exists (select from fence.epoch);
-      if clock_timestamp() > give_up then
-        raise exception 'a holder is writing' using errcode = 'lock_not_available';
-      end if;
-      perform pg_sleep(0.002);
-    end loop;
-  exception when lock_not_available then
-    -- Terminate the writers in flight that block the new era, because their admissions are no
-    -- longer valid.
-    perform pg_terminate_backend(l.pid) from pg_locks l join pg_database d on d.oid = l.database
-     where d.datname = current_database() and l.mode = 'RowShareLock' and l.granted
-       and l.relation in ('fence.session'::regclass, 'fence.epoch'::regclass);
-    delete from fence.session;
-    delete from fence.epoch;
-  end;
+  -- Wait a second for the writers in flight, and then terminate them, because their admissions are
+  -- no longer valid. Poll as fence.admit does, because overlapping writers never let a delete time
+  -- out.
+  began := clock_timestamp();
+  loop
+    delete from fence.session s where s.ctid = any (array(
+      select o.ctid from fence.session o for update skip locked));
+    delete from fence.epoch e where e.pass = any (array(
+      select o.pass from fence.epoch o for update skip locked));
+    exit when not exists (select from fence.session) and not exists (select from fence.epoch);
+    if clock_timestamp() > began + interval '5 s' then
+      raise exception 'the writers of the previous era have not ended'
+        using errcode = 'lock_not_available';
+    elsif clock_timestamp() > began + interval '1 s' then
+      perform pg_terminate_backend(l.pid) from pg_locks l join pg_database d on d.oid = l.database
+       where d.datname = current_database() and l.mode = 'RowShareLock' and l.granted
+         and l.relation in ('fence.session'::regclass, 'fence.epoch'::regclass)
+         and l.pid <> pg_backend_pid();
+    end if;
+    perform pg_sleep(0.002);
+  end loop;
   fresh := ('x' || left(replace(gen_random_uuid()::text, '-', ''), 15))::bit(60)::bigint + 1;
   insert into fence.boot (started, era, horizon, marks, database)
     select pg_postmaster_start_time(), fresh, 9223372036854775807, pg_relation_filenode('fence.hw'),
