@@ -124,8 +124,13 @@ impl<'a> Director<'a> {
                 Step::Begin => {
                     let (whom, began) = self.begin(&fault).await;
                     // A fault that begins late, as on a busy machine, still gets its full length.
-                    let ends = (self.begun.elapsed() + fault.lasts).min(self.plan.duration);
-                    let order = (ends, end_rank(fault.kind), index);
+                    // One whose end waits for the cell lasts until all others have ended.
+                    let rank = end_rank(fault.kind);
+                    let ends = match rank {
+                        1 => (self.begun.elapsed() + fault.lasts).min(self.plan.duration),
+                        _ => self.plan.duration,
+                    };
+                    let order = (ends, rank, index);
                     steps.insert(order, Step::End(whom, began));
                 }
                 Step::End(whom, began) => {

@@ -279,7 +279,6 @@ impl Stage {
             self.clients.kill(number);
             self.clients.start(number, &self.network).map_err(reason)?;
         }
-        self.upstream.gateway().kill();
         self.upstream.start_again().map_err(reason)
     }
 

@@ -276,11 +276,13 @@ impl Upstream {
         &mut self.gateway
     }
 
-    /// Starts the gateway again, and does not wait until it serves.
+    /// Restarts the gateway, and does not wait until it serves.
     ///
     /// # Errors
     /// [`UpstreamError::Process`].
     pub fn start_again(&mut self) -> Result<(), UpstreamError> {
+        // A gateway that is still running would keep the new one from opening its store.
+        self.gateway.kill();
         self.gateway = self.starter.spawn()?;
         Ok(())
     }
