@@ -15,7 +15,8 @@ pub const AGENT_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum locks that `lockd agent` keeps between requests, each with a dedicated session.
 pub const AGENT_KEPT_MAX: usize = 4096;
 
-/// Maximum lost locks whose reason `lockd agent` remembers. Every kept lock can be lost at once.
+/// Maximum number of lost locks for which `lockd agent` remembers the reason. It equals the limit
+/// on kept locks, because an outage can lose all of them at the same time.
 pub const AGENT_LOSSES_MAX: usize = AGENT_KEPT_MAX;
 
 /// Shortest time for which the agent keeps a lock without a renewal.

@@ -124,7 +124,8 @@ impl<'a> Director<'a> {
                 Step::Begin => {
                     let (whom, began) = self.begin(&fault).await;
                     // A fault that begins late, as on a busy machine, still gets its full length.
-                    // One whose end waits for the cell lasts until all others have ended.
+                    // A fault of a higher rank waits for the cell when it ends, so it lasts until
+                    // all faults that stop nodes have ended.
                     let rank = end_rank(fault.kind);
                     let ends = match rank {
                         1 => (self.begun.elapsed() + fault.lasts).min(self.plan.duration),

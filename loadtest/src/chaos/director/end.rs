@@ -46,7 +46,8 @@ impl Director<'_> {
         let met = injected.end();
         if kind == Kind::DiskError {
             if met == 0 {
-                // Another fault may have stopped the node, and does not restart a failing one.
+                // Restart the node in case a power cut or a kill stopped it: those faults do not
+                // restart a node whose disk is marked as failing.
                 self.stage.failing.remove(&node);
                 self.broken.extend(self.stage.start_node(node).err());
             } else {

@@ -32,7 +32,8 @@ impl Losses {
         Some(loss.error.clone())
     }
 
-    /// Forgets the loss under `key`, because a Terraform run can acquire its key again.
+    /// Removes the recorded loss of the lock under `key`. Terraform can acquire a lock under the
+    /// same key again, and the new lock must not report the earlier loss.
     pub(super) fn forget(&self, key: &str) {
         self.all().retain(|loss| loss.key != key);
     }

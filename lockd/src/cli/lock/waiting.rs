@@ -22,7 +22,8 @@ pub(super) enum Waited {
     Interrupted(Sent),
 }
 
-/// Runs the acquisition in `builder`. If it takes long, reports a holder of the locks `names`.
+/// Acquires the locks that `builder` requests. After waiting for [`TELL_AFTER`], prints who holds
+/// one of the locks `names`.
 pub(super) async fn acquire(
     builder: LockBuilder,
     names: &[LockName],
