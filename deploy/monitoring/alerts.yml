@@ -154,6 +154,27 @@ groups:
           runbook_url: docs/monitoring.md#alerts
           summary: The gateway at {{ $labels.instance }} has found a problem with the fence
           description: Run `gateway check`.
+      - alert: LockdGatewayFull
+        expr: >-
+          lockd_gateway_connections >= lockd_gateway_connections_max
+          or increase(lockd_gateway_connection_limit_reached_total[2m]) > 0
+        for: 3m
+        labels:
+          severity: critical
+        annotations:
+          runbook_url: docs/monitoring.md#alerts
+          summary: The gateway at {{ $labels.instance }} is at its connection limit
+          description: >-
+            New clients wait. Raise `connections` and the limit on open files, or shrink the pools.
+      - alert: LockdGatewayRefusesHolders
+        expr: sum by (instance) (rate(lockd_gateway_refusals_total{code="FN004"}[2m])) > 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          runbook_url: docs/monitoring.md#alerts
+          summary: The gateway at {{ $labels.instance }} keeps refusing valid tickets with FN004
+          description: Its log has the reason for each refusal.
       - alert: LockdStaleWritesRefused
         expr: sum by (instance, locks) (increase(lockd_gateway_refusals_total{code="FN001"}[5m])) > 0
         labels:

@@ -10,6 +10,13 @@ pub const GUARD_RULES_MAX: usize = 1000;
 /// Most client connections served at once; further ones wait in the listener's queue.
 pub const CONNECTIONS_DEFAULT: usize = 2000;
 
+/// File descriptors that a gateway needs besides those of its clients: for its own connections to
+/// servers and the lock service, for monitoring, and for files.
+pub const DESCRIPTORS_RESERVED: usize = 64;
+
+/// Shortest time between two warnings that the connection limit is reached.
+pub const FULL_WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
 /// How long a client may take from connecting to the end of its login, unless configured.
 pub const HANDSHAKE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 

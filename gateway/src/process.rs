@@ -4,6 +4,7 @@
 //! keeps its sessions until they end. `following` does the same for a new primary. `served` is the
 //! interface to a gateway of any kind.
 
+mod capacity;
 pub(crate) mod error;
 mod following;
 mod lock_service;
@@ -49,6 +50,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// # Errors
 /// [`ServeError`] if the gateway cannot start.
 pub fn serve(config: &Config) -> Result<(), ServeError> {
+    lockd_runtime::open_files::raise_limit();
     // Idle threads sleep. Busy polling gains throughput only for a single client of a server with a
     // fast disk, at several times the CPU time.
     let mut runtime = if config.threads > 1 {
@@ -195,6 +197,8 @@ impl Server {
 
     /// Starts the newest gateway and its background tasks.
     fn begin(&mut self) {
+        let telemetry = self.gateway.telemetry();
+        telemetry.set_capacity(capacity::of(&self.config));
         let (phase, phases) = watch::channel(Phase::Serving);
         if let Some(listener) = self.listener.clone() {
             let serving = Arc::clone(&self.gateway).serve(Entrance {

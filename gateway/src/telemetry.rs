@@ -36,7 +36,9 @@ use self::carriers::Carriers;
 use self::metrics::Metrics;
 use self::refusals::Refusals;
 use crate::config::Policy;
-use crate::limits::{FENCES_LISTED_MAX, REFUSALS_LOG_WINDOW, RULES_COUNTED_MAX};
+use crate::limits::{
+    FENCES_LISTED_MAX, FULL_WARNING_INTERVAL, REFUSALS_LOG_WINDOW, RULES_COUNTED_MAX,
+};
 
 /// The metrics, refusals and ticket holders of one gateway.
 pub struct Telemetry {
@@ -46,6 +48,8 @@ pub struct Telemetry {
     rules: RwLock<Vec<Rule>>,
     policy: Policy,
     begun: Instant,
+    /// The time of the last warning that the connection limit is reached.
+    warned_full: Mutex<Option<Instant>>,
 }
 
 /// A guard rule's resource and lock pattern, as written in the configuration.
@@ -105,6 +109,7 @@ impl Telemetry {
             rules: RwLock::default(),
             policy,
             begun: Instant::now(),
+            warned_full: Mutex::default(),
         };
         telemetry.count_by(rules);
         Arc::new(telemetry)
@@ -117,16 +122,39 @@ impl Telemetry {
             .map(|(resource, locks)| Rule { resource, locks })
             .collect();
         for locks in rules.iter().map(|rule| rule.locks.as_str()).chain([OTHER]) {
-            self.metrics.expect_stale(locks);
+            self.metrics.expect_refusals(locks);
         }
         *self.rules.write().unwrap_or_else(PoisonError::into_inner) = rules;
+    }
+
+    /// Records how many clients the gateway can serve at once.
+    pub(crate) fn set_capacity(&self, clients: usize) {
+        let clients = i64::try_from(clients).unwrap_or(i64::MAX);
+        self.metrics.connections_max.set(clients);
     }
 
     /// Counts a client connection until the returned guard is dropped.
     pub(crate) fn connected(&self) -> Connected {
         self.metrics.accepted.inc();
-        self.metrics.connections.inc();
+        let connections = self.metrics.connections.inc() + 1;
+        if connections == self.metrics.connections_max.get() {
+            self.warn_full(connections);
+        }
         Connected(self.metrics.connections.clone())
+    }
+
+    fn warn_full(&self, connections: i64) {
+        self.metrics.limit_reached.inc();
+        let warned = self.warned_full.lock();
+        let mut warned = warned.unwrap_or_else(PoisonError::into_inner);
+        if warned.is_none_or(|at| at.elapsed() >= FULL_WARNING_INTERVAL) {
+            *warned = Some(Instant::now());
+            tracing::warn!(
+                connections,
+                remedy = "raise `connections` and the limit on open files, or shrink the pools",
+                "the connection limit is reached: further clients wait"
+            );
+        }
     }
 
     /// Counts a refusal, and logs it unless many of its kind were logged just now.

@@ -56,6 +56,10 @@ impl Outcome {
 pub(crate) struct Metrics {
     registry: Registry,
     pub(crate) connections: Gauge,
+    /// The most clients that `connections` and the limit on open files allow at once.
+    pub(super) connections_max: Gauge,
+    /// How often the number of clients has risen to `connections_max`.
+    pub(super) limit_reached: Counter,
     pub(crate) accepted: Counter,
     pub(crate) traffic: Traffic,
     /// The number of connections that have admitted tickets.
@@ -110,6 +114,8 @@ impl Metrics {
         let mut metrics = Metrics {
             registry,
             connections: Gauge::default(),
+            connections_max: Gauge::default(),
+            limit_reached: Counter::default(),
             accepted: Counter::default(),
             traffic: Traffic::default(),
             sessions: Gauge::default(),
@@ -131,6 +137,7 @@ impl Metrics {
             quarantined: Gauge::default(),
         };
         metrics.register();
+        metrics.register_limit();
         metrics.register_sweep();
         if kind == "http" {
             metrics.register_order();
@@ -183,6 +190,14 @@ impl Metrics {
         all.register("problems", help, self.problems.clone());
         let help = "Whether writes would pass without the fence, so that clients are refused";
         all.register("fence_open", help, self.fence_open.clone());
+    }
+
+    fn register_limit(&mut self) {
+        let all = &mut self.registry;
+        let help = "Most client connections that `connections` and the limit on open files allow";
+        all.register("connections_max", help, self.connections_max.clone());
+        let help = "Times that the client connections have risen to their maximum";
+        all.register("connection_limit_reached", help, self.limit_reached.clone());
     }
 
     fn register_sweep(&mut self) {
@@ -239,10 +254,12 @@ impl Metrics {
         self.refusals.get_or_create(&labels(code, locks)).inc();
     }
 
-    /// Creates the counter of stale writes for these locks at zero. Prometheus would miss the first
-    /// increase of a series that starts at one.
-    pub(super) fn expect_stale(&self, locks: &str) {
-        drop(self.refusals.get_or_create(&labels("FN001", locks)));
+    /// Creates the counters of the refusals that have an alert, at zero. Prometheus would miss the
+    /// first increase of a series that starts at one.
+    pub(super) fn expect_refusals(&self, locks: &str) {
+        for code in ["FN001", "FN004"] {
+            drop(self.refusals.get_or_create(&labels(code, locks)));
+        }
     }
 
     pub(crate) fn registry(&self) -> &Registry {

@@ -35,7 +35,7 @@ fn on_sockets(text: &str, listen: &str) -> String {
     text.replace("listen = \"127.0.0.1:0\"", &sockets)
 }
 
-async fn get(dir: &Path, path: &str) -> String {
+pub(crate) async fn get(dir: &Path, path: &str) -> String {
     let mut stream = UnixStream::connect(dir.join("metrics")).await.unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
@@ -45,7 +45,7 @@ async fn get(dir: &Path, path: &str) -> String {
 }
 
 /// Returns the value of the metric with this name and these labels.
-fn metric(metrics: &str, name: &str, labels: &str) -> f64 {
+pub(crate) fn metric(metrics: &str, name: &str, labels: &str) -> f64 {
     let mut lines = metrics.lines();
     let line = lines.find(|line| line.starts_with(name) && line.contains(labels));
     let line = line.unwrap_or_else(|| panic!("no {name} with {labels} in {metrics}"));

@@ -14,6 +14,8 @@ pub mod logging;
 pub mod manual;
 #[cfg(feature = "service")]
 pub mod monitoring;
+#[cfg(feature = "service")]
+pub mod open_files;
 pub mod os;
 pub mod reach;
 #[cfg(feature = "service")]

@@ -20,3 +20,9 @@ pub const MONITORING_CONNECTION_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Maximum size of a monitoring request, bytes.
 pub const MONITORING_REQUEST_BYTES_MAX: usize = 16 * 1024;
+
+/// The soft limit on open files that a server tries first if there is no hard limit.
+pub const OPEN_FILES_MAX: u64 = 1 << 20;
+
+/// The soft limit on open files below which a server stops trying lower values.
+pub const OPEN_FILES_MIN: u64 = 1024;

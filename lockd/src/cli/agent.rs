@@ -28,7 +28,7 @@ use std::io;
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -38,6 +38,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use lockd_client::{Client, ClientBuilder, SessionBuilder};
 use lockd_runtime::listen::{Accepted, Address, Listener, Stream};
 use lockd_runtime::logging::{self, LogFormat, Traced};
+use lockd_runtime::open_files;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
@@ -62,6 +63,9 @@ const FAREWELL: Duration = Duration::from_secs(1);
 
 /// Pause after a failed accept, for example when there are too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// Shortest time between two warnings about failed accepts.
+const ACCEPT_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Gives locks to programs in any language, over HTTP on this machine
 ///
@@ -120,6 +124,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         cell: cells.own().cell,
     };
     logging::start(args.log_format, "info", Some(traced));
+    open_files::raise_limit();
     run_async(async {
         let failed = |error| Failure::other(format!("cannot wait for signals: {error}"));
         let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
@@ -186,11 +191,19 @@ struct Agent {
 
 impl Agent {
     async fn serve(&self, listener: &Listener, served: &mut JoinSet<()>) -> Infallible {
+        let mut next_warning = Instant::now();
         loop {
             while served.try_join_next().is_some() {}
             match self.accept(listener).await {
                 Ok((id, stream)) => drop(served.spawn(self.clone().converse(id, stream))),
-                Err(_) => tokio::time::sleep(ACCEPT_PAUSE).await,
+                Err(error) => {
+                    if Instant::now() >= next_warning {
+                        next_warning = Instant::now() + ACCEPT_WARNING_INTERVAL;
+                        let (limit, remedy) = (open_files::limit(), open_files::REMEDY);
+                        tracing::warn!(%error, limit, remedy, "cannot accept a connection");
+                    }
+                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                }
             }
         }
     }

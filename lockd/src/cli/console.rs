@@ -63,6 +63,7 @@ fn anywhere(text: &str) -> Result<Address, String> {
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
+    lockd_runtime::open_files::raise_limit();
     run_async(async {
         let mut terminate = signal(SignalKind::terminate()).map_err(Failure::other)?;
         let mut interrupt = signal(SignalKind::interrupt()).map_err(Failure::other)?;

@@ -313,3 +313,21 @@ fn agent_listens_only_on_local_addresses() {
     assert_eq!(Said::of(process.wait()).code, 0);
     assert!(!path.exists());
 }
+
+#[test]
+fn agent_and_console_raise_their_soft_limit_on_open_files() {
+    let cell = Cell::start();
+    for server in ["agent", "console"] {
+        let script = "ulimit -Sn 64; exec \"$0\" \"$1\" --listen 127.0.0.1:0 --config \"$2\"";
+        let mut command = std::process::Command::new("sh");
+        command.args(["-c", script, env!("CARGO_BIN_EXE_lockd"), server]);
+        command.arg(cell.operator());
+        let mut process = Process::start(command);
+        process.line();
+        let file = format!("/proc/{}/limits", process.pid().as_raw_nonzero());
+        let limits = std::fs::read_to_string(file).expect("it runs");
+        let (_, rest) = limits.split_once("Max open files").expect("a limit");
+        let mut values = rest.split_whitespace();
+        assert_eq!(values.next(), values.next(), "{server}: {limits}");
+    }
+}

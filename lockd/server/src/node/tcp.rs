@@ -13,8 +13,9 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use lockd_core::limits::CLIENT_CONNECTIONS_MAX;
 use lockd_protocol::limits::RELAY_ALPN;
-use rustix::process::{Resource, getrlimit, setrlimit};
+use lockd_runtime::open_files;
 use rustls::ServerConfig;
 use rustls::server::{Accepted, Acceptor};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -76,18 +77,20 @@ pub(super) fn bind(address: SocketAddr) -> Option<TcpListener> {
 /// A node with its `own_process` first raises the soft limit. An embedded node shares the limit
 /// with the other nodes of its cell and with the program.
 pub(super) fn socket_budget(own_process: bool) -> usize {
-    let mut limit = getrlimit(Resource::Nofile);
-    let wanted = (TCP_SOCKETS_MAX + DESCRIPTORS_RESERVED) as u64;
-    if own_process && limit.current.is_some_and(|soft| soft < wanted) {
-        limit.current = Some(limit.maximum.unwrap_or(wanted).min(wanted));
-        // Ignore a failure to raise the open-file limit: the budget of sockets then follows from
-        // the old limit.
-        let _ = setrlimit(Resource::Nofile, limit);
+    if !own_process {
+        let free = open_files::limit().saturating_sub(DESCRIPTORS_RESERVED);
+        return TCP_SOCKETS_MAX.min(free / 4);
     }
-    let soft = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    let free = usize::try_from(soft).unwrap_or(usize::MAX);
-    let free = free.saturating_sub(DESCRIPTORS_RESERVED);
-    TCP_SOCKETS_MAX.min(if own_process { free } else { free / 4 })
+    let limit = open_files::raise_limit();
+    let sockets = limit.saturating_sub(DESCRIPTORS_RESERVED);
+    if sockets < CLIENT_CONNECTIONS_MAX {
+        tracing::warn!(
+            remedy = open_files::REMEDY,
+            "the limit of {limit} open files is enough for {sockets} TCP connections, and a node \
+             serves up to {CLIENT_CONNECTIONS_MAX} clients"
+        );
+    }
+    TCP_SOCKETS_MAX.min(sockets)
 }
 
 /// Accepts clients' TCP connections, using at most `sockets` file descriptors. Dropping the future

@@ -52,6 +52,44 @@ tests:
           - { labels: '{alertname="LockdFenceProblem"}', value: 1 }
           - { labels: '{alertname="LockdAgentDown"}', value: 1 }
 
+  - name: gateways are at their connection limit
+    interval: 1m
+    input_series:
+      - { series: 'lockd_gateway_connections{instance="idle"}', values: "9+0x19 10+0x20" }
+      - { series: 'lockd_gateway_connections_max{instance="idle"}', values: "10+0x40" }
+      # Clients come and go, and every scrape happens to see a free place.
+      - { series: 'lockd_gateway_connections{instance="busy"}', values: "9+0x40" }
+      - { series: 'lockd_gateway_connections_max{instance="busy"}', values: "10+0x40" }
+      - series: 'lockd_gateway_connection_limit_reached_total{instance="busy"}'
+        values: "0+0x19 5+5x20"
+      - series: 'lockd_gateway_connection_limit_reached_total{instance="one-peak"}'
+        values: "0+0x19 1+0x20"
+    promql_expr_test:
+      - { expr: 'ALERTS{alertname="LockdGatewayFull"}', eval_time: 19m, exp_samples: [] }
+      - expr: 'count by (instance) (ALERTS{alertname="LockdGatewayFull", alertstate="firing"})'
+        eval_time: 23m
+        exp_samples:
+          - { labels: '{instance="idle"}', value: 1 }
+          - { labels: '{instance="busy"}', value: 1 }
+
+  - name: FN004 lasts at one gateway, and passes with a failover at another
+    interval: 1m
+    input_series:
+      - series: 'lockd_gateway_refusals_total{instance="lasting", locks="other", code="FN004"}'
+        values: "0+0x19 1+1x20"
+      - series: 'lockd_gateway_refusals_total{instance="failover", locks="other", code="FN004"}'
+        values: "0+0x19 400 900+0x19"
+      - series: 'lockd_gateway_refusals_total{instance="no-ticket", locks="other", code="FN002"}'
+        values: "0+9x40"
+    promql_expr_test:
+      - expr: 'ALERTS{alertname="LockdGatewayRefusesHolders", alertstate="firing"}'
+        eval_time: 24m
+        exp_samples: []
+      - expr: >-
+          count by (instance) (ALERTS{alertname="LockdGatewayRefusesHolders", alertstate="firing"})
+        eval_time: 25m
+        exp_samples: [{ labels: '{instance="lasting"}', value: 1 }]
+
   - name: all nodes are down
     interval: 1m
     input_series:

@@ -304,6 +304,8 @@ fn connections_leave_file_descriptors_for_the_log() {
     limited.arg(&nodes.layout.nodes[0]);
     nodes.launch(NodeId(1), limited).unwrap();
     nodes.wait_for_leader();
+    let warning = "the limit of 270 open files is enough for 14 TCP connections";
+    assert!(nodes.log(1).contains(warning), "{}", nodes.log(1));
     let _flood: Vec<TcpStream> = (0..300).map(|_| connect(address)).collect();
     wait_until("it warns", || {
         nodes.log(1).contains("refusing TCP connections")
