@@ -53,6 +53,28 @@ pub const HOSTS_MAX: usize = 16;
 /// Most addresses of one name that are probed.
 pub const ADDRESSES_PER_HOST_MAX: usize = 16;
 
+/// Most host names whose addresses are remembered.
+pub const NAMES_MAX: usize = 256;
+
+/// How long the answer of the name service is used without another lookup.
+pub const LOOKUP_LIFETIME: Duration = Duration::from_millis(100);
+
+/// How long the gateway waits for the name service before it uses a name's last good answer.
+pub const LOOKUP_PATIENCE: Duration = Duration::from_millis(200);
+
+/// The time without a lookup after which a name's last good answer counts as outdated.
+pub const LOOKUP_OUTDATED: Duration = Duration::from_secs(30);
+
+/// How long the gateway waits for the name service before it uses an outdated answer.
+pub const LOOKUP_OUTDATED_PATIENCE: Duration = Duration::from_secs(5);
+
+/// How long the primary's address stays in use after its name was last seen to lead to that server.
+pub const ADDRESS_RETENTION: Duration = Duration::from_secs(60);
+
+/// How long the address in use may leave a probe unanswered before the gateway moves to another
+/// address of the same server.
+pub const ADDRESS_PATIENCE: Duration = Duration::from_secs(3);
+
 /// Maximum number of former database primaries that a gateway remembers in order to detect a
 /// failback.
 pub const FORMER_PRIMARIES_MAX: usize = 64;

@@ -8,6 +8,7 @@ pub(crate) mod legs;
 pub mod listen;
 pub(crate) mod phase;
 pub(crate) mod proxy_protocol;
+pub(crate) mod resolver;
 pub(crate) mod stream;
 pub mod tls;
 pub(crate) mod topology;

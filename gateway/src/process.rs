@@ -138,7 +138,7 @@ struct Server {
 impl Server {
     async fn bind(config: &Config) -> Result<(Address, Server), ServeError> {
         let locks = Locks::new(&config.locks)?;
-        let following = Following::new(config).await;
+        let following = Following::new(config, None).await;
         let at_primary = pinned(config, following.as_ref());
         // If there is no single primary yet, postpone the check of the fence until there is one.
         let waits = matches!(
@@ -367,7 +367,7 @@ impl Server {
         for setting in self.config.lasting_changes(&config) {
             tracing::warn!("{setting} has changed: restart the gateway to use it");
         }
-        let following = Following::new(&config).await;
+        let following = Following::new(&config, Some(self)).await;
         let at_primary = pinned(&config, following.as_ref());
         let found = tokio::time::timeout(RECHECK_TIMEOUT, check(&at_primary.upstream)).await;
         let found = match found.map(|found| found.and_then(insist)) {

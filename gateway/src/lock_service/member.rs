@@ -3,10 +3,10 @@
 use std::fmt;
 
 use rustls::pki_types::ServerName;
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use crate::config::{HttpUrl, LockServers};
+use crate::net::resolver::Resolver;
 use crate::net::stream::Stream;
 use crate::net::tls::{self, TlsError};
 use crate::net::wire;
@@ -38,7 +38,9 @@ pub(super) fn all(config: &LockServers) -> Result<Vec<Member>, TlsError> {
 
 impl Member {
     pub(super) async fn dial(&self) -> std::io::Result<Stream> {
-        let stream = TcpStream::connect((self.url.host.as_str(), self.url.port)).await?;
+        let stream = Resolver::system()
+            .connect(&self.url.host, self.url.port)
+            .await?;
         wire::prepare(&stream)?;
         match &self.tls {
             None => Ok(Stream::Plain(stream.into())),

@@ -1,14 +1,18 @@
 //! Finds the primary among the servers of a configuration, and follows it through failovers.
 //!
-//! Each kind of server supplies its hosts and a probe ([`Topology`]). `survey` probes every address
-//! of every host, `choice` decides from the answers, and the process builds a gateway for that one
-//! address. [`Primary`] tells sessions and monitoring whether there is a primary now, and
+//! Each kind of server supplies its hosts and a probe ([`Topology`]). `listing` keeps the hosts,
+//! `survey` probes every address (`candidate`) of every host, `choice` decides from the answers, and
+//! the process builds a gateway for that one address.
+//!
+//! [`Primary`] tells sessions and monitoring whether there is a primary now, and
 //! [`Vigil`] whether it has accepted writes without interruption.
 //!
 //! The choice affects availability only. For safety each session asks on its own connection which
 //! server it has reached, and is admitted only over a connection to the same one.
 
+mod candidate;
 mod choice;
+mod listing;
 mod primary;
 mod survey;
 mod vigil;
@@ -17,6 +21,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 pub(crate) use self::choice::{Choice, Found};
+pub(crate) use self::listing::Listed;
 pub(crate) use self::primary::Primary;
 pub(crate) use self::survey::{Survey, addresses};
 pub(crate) use self::vigil::Vigil;
@@ -39,11 +44,22 @@ pub(crate) trait Topology: Send + Sync {
 }
 
 /// The hosts that may be the primary.
+#[derive(Clone, Debug)]
 pub(crate) struct Hosts {
     pub(crate) all: Vec<Endpoint>,
     /// Whether the failover manager is about to name another primary. The current one may accept
     /// writes until then, and lose them.
     pub(crate) is_failing_over: bool,
+    /// The version of the failover manager's configuration, if a manager names the hosts.
+    pub(crate) epoch: Option<Epoch>,
+}
+
+/// The highest configuration epoch among the Sentinels that have answered.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Epoch {
+    pub(crate) number: u64,
+    /// Whether more than half of the configured Sentinels have answered.
+    pub(crate) is_of_majority: bool,
 }
 
 impl From<Vec<Endpoint>> for Hosts {
@@ -51,6 +67,7 @@ impl From<Vec<Endpoint>> for Hosts {
         Hosts {
             all,
             is_failing_over: false,
+            epoch: None,
         }
     }
 }

@@ -116,6 +116,18 @@ impl CallError {
         }
     }
 
+    /// Returns whether the failure is a refusal of the login or the call, and not a sign that the
+    /// server is down.
+    pub(crate) fn is_refusal(&self) -> bool {
+        matches!(
+            self,
+            CallError::Server(_)
+                | CallError::NotInstalled { .. }
+                | CallError::Unsupported(_)
+                | CallError::Tls(_)
+        )
+    }
+
     /// Returns whether the server has left the call or the connection attempt unanswered.
     pub(crate) fn is_timeout(&self) -> bool {
         matches!(

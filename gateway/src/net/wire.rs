@@ -13,6 +13,7 @@ use tokio::net::{TcpStream, UnixStream};
 
 use crate::limits::{KEEPALIVE_IDLE, KEEPALIVE_PAUSE, KEEPALIVE_PROBES, UNACKNOWLEDGED_MAX};
 use crate::net::phase::Phases;
+use crate::net::resolver::Resolver;
 
 /// Where a server listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,7 +35,7 @@ impl Location {
     pub(crate) async fn connect(&self) -> io::Result<Wire> {
         match self {
             Location::Tcp(host, port) => {
-                let stream = TcpStream::connect((host.as_str(), *port)).await?;
+                let stream = Resolver::system().connect(host, *port).await?;
                 prepare(&stream)?;
                 // Limit the time that data may stay unacknowledged. Clients' connections get no
                 // such limit, because it also disconnects a peer that merely stops reading.

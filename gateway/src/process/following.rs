@@ -8,16 +8,17 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::{ServeError, Server, check};
-use crate::config::Config;
-use crate::limits::{RECHECK_TIMEOUT, SURVEY_PAUSE};
+use crate::config::{Config, Upstream};
+use crate::limits::{FENCE_LOOK_TIMEOUT, SURVEY_PAUSE};
 use crate::net::phase::Phase;
-use crate::net::topology::{self, Choice, Found, Primary, Survey, Topology};
+use crate::net::topology::{self, Choice, Found, Listed, Primary, Survey, Topology};
 use crate::net::upstream::CallError;
 
 /// Tracks which of a configuration's servers is the primary, and which one the gateway uses.
 pub(super) struct Following {
     topology: Arc<dyn Topology>,
     choices: watch::Receiver<Choice>,
+    listed: Listed,
     /// The server that the newest gateway instance was built for.
     used: Option<Found>,
     /// The state for probing the servers, until its task is started. The mutex only makes it
@@ -28,13 +29,18 @@ pub(super) struct Following {
 
 impl Following {
     /// Probes the servers once. Returns `None` for a kind of server whose failovers the gateway
-    /// does not follow.
-    pub(super) async fn new(config: &Config) -> Option<Following> {
+    /// does not follow. At a reload, `earlier` is the running process.
+    pub(super) async fn new(config: &Config, earlier: Option<&Server>) -> Option<Following> {
         let topology = topology::of(&config.upstream)?;
         let mut survey = Survey::new(Arc::clone(&topology));
         // Redis needs no terms, because each promotion changes its replication ID.
         if config.upstream.is_sql() {
             survey = survey.with_failover(config.failover);
+        }
+        if let Some(earlier) = earlier.filter(|it| share_sentinels(&it.config, config))
+            && let Some(following) = &earlier.following
+        {
+            survey = survey.after(&following.listed);
         }
         let choice = survey.first().await;
         let used = match &choice {
@@ -45,6 +51,7 @@ impl Following {
         Some(Following {
             topology,
             choices,
+            listed: survey.listed(),
             used,
             survey: Some((Mutex::new(survey), sender)),
             task: JoinSet::new(),
@@ -80,6 +87,18 @@ impl Following {
             self.task.spawn(survey.follow(sender, Arc::clone(primary)));
         }
     }
+}
+
+/// Whether two configurations ask the same Sentinels about the same primary, so that their epochs
+/// can be compared.
+fn share_sentinels(one: &Config, other: &Config) -> bool {
+    let (Upstream::Redis(one), Upstream::Redis(other)) = (&one.upstream, &other.upstream) else {
+        return false;
+    };
+    let (Some(one), Some(other)) = (&one.sentinel, &other.sentinel) else {
+        return false;
+    };
+    one.master == other.master && one.endpoints.iter().any(|it| other.endpoints.contains(it))
 }
 
 /// Returns a copy of the configuration whose only server is the primary currently in use.
@@ -125,13 +144,16 @@ impl Server {
                 // Record the new primary even if this gateway fails to switch to it: other gateways
                 // may admit holders there.
                 primary.record(Some(&found.incarnation));
-                if following.used.as_ref() != Some(&found) {
+                if following.incarnation() == Some(found.incarnation.as_str()) {
+                    if let Err(error) = self.change_address(found) {
+                        return lose(&format!("the primary {endpoint} cannot be used: {error}"));
+                    }
+                } else {
                     if primary.absence().is_none() {
                         primary.lose("the gateway is switching to a new primary");
                     }
                     let changed = Following::changed(Some(following));
-                    let is_replaced = |used: &mut Found| used.incarnation != found.incarnation;
-                    if following.used.take_if(is_replaced).is_some() {
+                    if following.used.take().is_some() {
                         self.end_sessions();
                     }
                     let switched = tokio::select! {
@@ -157,6 +179,29 @@ impl Server {
         }
     }
 
+    /// Serves new clients at this address of the current primary, unless it is in use already. The
+    /// server and its fence are the same, so no client is held or ended.
+    fn change_address(&mut self, found: Found) -> Result<(), ServeError> {
+        let following = self.following.as_mut();
+        let Some(following) = following.filter(|it| it.used.as_ref() != Some(&found)) else {
+            return Ok(());
+        };
+        let config = Config {
+            upstream: following.topology.at(&found.endpoint),
+            ..self.config.clone()
+        };
+        let Some(next) = self.gateway.successor(&config).transpose()? else {
+            return Ok(());
+        };
+        tracing::info!("new connections reach the primary at {}", found.endpoint);
+        following.used = Some(found);
+        self.replace(next, Phase::Replaced);
+        if let Some(primary) = self.gateway.primary() {
+            primary.announce_move();
+        }
+        Ok(())
+    }
+
     /// Checks the fence on a new primary, and serves new clients there.
     async fn switch(&mut self, found: Found) -> Result<(), ServeError> {
         let Some(following) = &mut self.following else {
@@ -166,19 +211,14 @@ impl Server {
             upstream: following.topology.at(&found.endpoint),
             ..self.config.clone()
         };
-        let findings = tokio::time::timeout(RECHECK_TIMEOUT, check(&config.upstream)).await;
+        let findings = tokio::time::timeout(FENCE_LOOK_TIMEOUT, check(&config.upstream)).await;
         let findings = findings.map_err(|_| CallError::Timeout)??;
         let Some(next) = self.gateway.successor(&config).transpose()? else {
             return Ok(());
         };
-        let is_same_server = following.incarnation() == Some(found.incarnation.as_str());
         following.used = Some(found);
-        if is_same_server {
-            self.replace(next, Phase::Replaced);
-        } else {
-            next.telemetry().metrics.primary_changes.inc();
-            self.replace(next, self.stopping());
-        }
+        next.telemetry().metrics.primary_changes.inc();
+        self.replace(next, self.stopping());
         self.take_findings(findings);
         Ok(())
     }

@@ -10,7 +10,7 @@ use super::link::Link;
 use super::{history, sentinel};
 use crate::config::{Endpoint, RedisConfig, Upstream};
 use crate::limits::ADMIN_CALL_TIMEOUT;
-use crate::net::topology::{self, Call, Hosts, Probe, Prober, Role, Topology};
+use crate::net::topology::{self, Call, Epoch, Hosts, Probe, Prober, Role, Topology};
 use crate::net::upstream::{CallError, InstallError};
 
 /// A Redis node to which the gateway has logged in.
@@ -155,6 +155,10 @@ impl Topology for RedisConfig {
             };
             let view = sentinel::newest_view(self, sentinel).await?;
             Ok(Hosts {
+                epoch: Some(Epoch {
+                    number: view.epoch,
+                    is_of_majority: view.is_of_majority(sentinel),
+                }),
                 all: vec![view.primary],
                 is_failing_over: view.is_failing_over,
             })

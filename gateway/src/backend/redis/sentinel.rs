@@ -14,13 +14,19 @@ use crate::config::{Endpoint, RedisConfig, SentinelConfig};
 use crate::limits::ADMIN_CALL_TIMEOUT;
 use crate::net::upstream::CallError;
 
-/// How long the other Sentinels may take after the first one has answered.
+/// How long the other Sentinels may take after a majority has answered.
 const GRACE: Duration = Duration::from_millis(250);
+
+/// How long the other Sentinels may take after the first one has answered. A minority may have
+/// missed the last failover.
+const MINORITY_GRACE: Duration = Duration::from_millis(800);
 
 /// One Sentinel's view of the deployment.
 pub(super) struct View {
     /// Sentinel's configuration epoch, which rises with each failover.
-    epoch: u64,
+    pub(super) epoch: u64,
+    /// The number of Sentinels whose views were merged into this one.
+    answers: usize,
     pub(super) primary: Endpoint,
     pub(super) replicas: Vec<Endpoint>,
     /// Whether a failover is in progress. Only the Sentinel that leads it knows.
@@ -28,11 +34,16 @@ pub(super) struct View {
 }
 
 impl View {
+    pub(super) fn is_of_majority(&self, sentinel: &SentinelConfig) -> bool {
+        2 * self.answers > sentinel.endpoints.len()
+    }
+
     /// Returns the newer of two views, with any failover that either of them reports.
     fn merge(self, other: View) -> View {
         let is_failing_over = self.is_failing_over || other.is_failing_over;
         View {
             is_failing_over,
+            answers: self.answers + other.answers,
             ..if self.epoch >= other.epoch {
                 self
             } else {
@@ -59,8 +70,12 @@ pub(super) async fn newest_view(
     while let Ok(Some(Ok((endpoint, answer)))) = timeout_at(deadline, asking.join_next()).await {
         match answer {
             Ok(view) => {
-                deadline = deadline.min(Instant::now() + GRACE);
                 newest = newest.into_iter().chain([view]).reduce(View::merge);
+                let has_majority = newest
+                    .as_ref()
+                    .is_some_and(|it| it.is_of_majority(sentinel));
+                let grace = if has_majority { GRACE } else { MINORITY_GRACE };
+                deadline = deadline.min(Instant::now() + grace);
             }
             Err(CallError::NotInstalled { reason, .. }) => reasons.push(format!(
                 "{endpoint}: {reason} (check `sentinel_user` and `sentinel_password`)"
@@ -104,6 +119,7 @@ fn parse(replies: &[Value]) -> Option<View> {
     let replica = |replica: &Value| endpoint(replica.member("ip"), replica.member("port"));
     let flags = master.member("flags").and_then(Value::text);
     Some(View {
+        answers: 1,
         is_failing_over: flags.is_some_and(|flags| flags.contains("failover_in_progress")),
         epoch: master.member("config-epoch")?.text()?.parse().ok()?,
         primary: endpoint(address.items().first(), address.items().get(1))?,

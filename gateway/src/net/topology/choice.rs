@@ -7,12 +7,17 @@ use crate::config::Endpoint;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Report {
     Answered(Probe),
+    /// The server answers on an existing connection, but the address takes no new ones: a server or
+    /// load balancer is shutting down, or drops connections because it is full.
+    Lingering(Probe),
     /// The server is up, but refuses the gateway's login or query.
     Refused(String),
     Unreachable(String),
     /// The server has not answered the probe yet.
     Late {
         was_primary: bool,
+        /// Whether the probe has taken so long that another address of the server is preferred.
+        is_overdue: bool,
     },
 }
 
@@ -48,6 +53,7 @@ impl Report {
                 Role::ReadOnly => "is read-only",
                 Role::Standby => "is a standby that takes no writes",
             },
+            Report::Lingering(_) => "takes no new connections",
             Report::Refused(reason) | Report::Unreachable(reason) => reason,
             Report::Late { .. } => "has not answered yet",
         }
@@ -65,19 +71,26 @@ pub(super) fn choose(
         Some(Choice::Primary(found)) => Some(found),
         _ => None,
     };
-    let with_role = |role: Role| -> Vec<Found> {
-        let answers = reports
-            .iter()
-            .filter_map(|(endpoint, report)| match report {
-                Report::Answered(probe) if probe.role == role => Some(Found {
-                    endpoint: (*endpoint).clone(),
-                    incarnation: probe.incarnation.clone(),
-                }),
-                _ => None,
-            });
+    let with_role = |role: Role, is_lingering: bool| -> Vec<Found> {
+        let answers = reports.iter().filter_map(|(endpoint, report)| {
+            let probe = match (report, is_lingering) {
+                (Report::Answered(probe), false) | (Report::Lingering(probe), true) => probe,
+                _ => return None,
+            };
+            (probe.role == role).then(|| Found {
+                endpoint: (*endpoint).clone(),
+                incarnation: probe.incarnation.clone(),
+            })
+        });
         answers.collect()
     };
-    let (writable, read_only) = (with_role(Role::Primary), with_role(Role::ReadOnly));
+    let (writable, lingering) = (
+        with_role(Role::Primary, false),
+        with_role(Role::Primary, true),
+    );
+    let read_only = [false, true]
+        .map(|it| with_role(Role::ReadOnly, it))
+        .concat();
     let only = one_server(&writable, current);
     if only.is_none() && !writable.is_empty() {
         let all: Vec<_> = writable.iter().map(|it| it.endpoint.to_string()).collect();
@@ -89,24 +102,43 @@ pub(super) fn choose(
     }
     // If several servers were writable, keep reporting that while one of them is slow to answer a
     // probe: it may still be a primary.
-    let is_late_primary = |report: &Report| *report == Report::Late { was_primary: true };
+    let is_late_primary = |report: &Report| {
+        matches!(
+            report,
+            Report::Late {
+                was_primary: true,
+                ..
+            }
+        )
+    };
     if let Some(several @ Choice::Several(_)) = last
         && reports.iter().any(|(_, report)| is_late_primary(report))
     {
         return several.clone();
     }
+    let of_current = reports.iter().find_map(|(endpoint, report)| {
+        current
+            .filter(|it| it.endpoint == **endpoint)
+            .and(Some(*report))
+    });
     // Keep the current primary if it answers a probe late or refuses it: an overloaded server still
     // serves its sessions.
-    let is_undecided = |found: &&Found| {
-        reports.iter().any(|(endpoint, report)| {
-            **endpoint == found.endpoint
-                && matches!(report, Report::Late { .. } | Report::Refused(_))
+    let is_undecided = matches!(of_current, Some(Report::Late { .. } | Report::Refused(_)));
+    // Do not hop between the addresses of a slow server.
+    let is_slow = matches!(
+        of_current,
+        Some(Report::Late {
+            is_overdue: false,
+            ..
         })
-    };
-    let standbys = with_role(Role::Standby);
+    );
+    let is_same = |found: &&Found| current.is_some_and(|it| it.incarnation == found.incarnation);
+    let standbys = with_role(Role::Standby, false);
     let is_alone = hosts == 1 && standbys.is_empty();
     let chosen = only
-        .or(current.filter(is_undecided))
+        .filter(|found| !(is_slow && is_same(found)))
+        .or(current.filter(|_| is_undecided))
+        .or(one_server(&lingering, current))
         .or(one_server(&read_only, current).filter(|_| is_alone));
     if let Some(found) = chosen {
         return Choice::Primary(found.clone());
@@ -167,7 +199,10 @@ mod tests {
         Report::Unreachable("refused".into())
     }
 
-    const LATE: Report = Report::Late { was_primary: true };
+    const LATE: Report = Report::Late {
+        was_primary: true,
+        is_overdue: false,
+    };
 
     #[test]
     fn the_one_writable_server_is_chosen() {
@@ -197,6 +232,17 @@ mod tests {
             [answer("a", Role::Primary), answer("a", Role::Primary)],
         ];
         assert_eq!(play(1, &rounds), ["2", "2"]);
+    }
+
+    #[test]
+    fn only_an_overdue_address_is_left_for_another_of_the_same_server() {
+        let overdue = Report::Late {
+            was_primary: true,
+            is_overdue: true,
+        };
+        let rounds = [answer("a", Role::Primary), LATE, overdue];
+        let rounds = rounds.map(|first| [first, answer("a", Role::Primary)]);
+        assert_eq!(play(1, &rounds), ["1", "1", "2"]);
     }
 
     #[test]

@@ -78,6 +78,11 @@ impl Primary {
         self.absence.send_if_modified(|it| it.take().is_some())
     }
 
+    /// Wakes the tasks that wait for a change, because the primary has another address now.
+    pub(crate) fn announce_move(&self) {
+        self.absence.send_modify(|_| {});
+    }
+
     /// Records which database server instance accepts writes, or `None` if several do.
     pub(crate) fn record(&self, incarnation: Option<&str>) {
         let mut history = self.history.lock().unwrap_or_else(PoisonError::into_inner);

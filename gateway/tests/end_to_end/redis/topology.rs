@@ -151,6 +151,39 @@ async fn the_gateway_follows_sentinel() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_sentinel_that_missed_the_failover_is_not_followed() {
+    let [old, new] = [(); 2].map(|()| RedisBed::bare_in_data(&[]));
+    let start = |bed: &RedisBed, epoch: u8| {
+        let settings = format!("{AS_ROOT}sentinel config-epoch shop {epoch}\n");
+        lockd_servers::redis::sentinel::start(&bed.server, 2, &settings).unwrap()
+    };
+    let (behind, mut current) = (start(&old, 0), start(&new, 1));
+    let both = [behind.address(), current.address()];
+    let text = with_servers(&new, &format!("sentinels = {both:?}\nmaster = \"shop\""));
+    let file = new.dir.path().join("gateway.toml");
+    std::fs::write(&file, text).unwrap();
+    let gateway = start_gateway(&file);
+    let mut app = new.app(gateway.address).await;
+
+    current.crash();
+    let mut observer = Client::connect(behind.address().parse().unwrap()).await;
+    let mut connections = async || {
+        let info = observer.ask(&["INFO", "stats"]).await;
+        let field = |line: &str| {
+            line.strip_prefix("total_connections_received:")?
+                .parse()
+                .ok()
+        };
+        info.lines().find_map::<u32, _>(field).unwrap()
+    };
+    // The gateway opens one connection to the Sentinel for each round of probes.
+    let before = connections().await;
+    until(async || connections().await > before + 2).await;
+    assert_eq!(app.ask(&["SET", "free:1", "kept"]).await, "+OK");
+    assert_eq!(new.root().await.ask(&["GET", "free:1"]).await, "$kept");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_data_fence_follows_sentinel() {
     let [one, two] = [(); 2].map(|()| RedisBed::bare_in_data(REPLICATING));
     two.follow(&one).await;

@@ -1,0 +1,264 @@
+//! Rounds of probes against servers and a name service in memory.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::Mutex;
+
+use super::*;
+use crate::config::Upstream;
+use crate::limits::LOOKUP_LIFETIME;
+use crate::net::topology::{Call, Epoch, Hosts, Probe, Prober, Role};
+
+/// How an address treats new connections. Existing ones work, unless it is `Down`.
+#[derive(Clone, Copy, PartialEq)]
+enum Door {
+    Open,
+    Full,
+    Closed,
+    Down,
+    Unroutable,
+}
+
+#[derive(Clone, Default)]
+struct World(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    hosts: Option<Hosts>,
+    /// The answer of the name service, as the last bytes of addresses in 10.0.0.0/24.
+    name: Vec<u8>,
+    servers: HashMap<u8, (&'static str, Door)>,
+}
+
+struct Connection(World, u8);
+
+impl World {
+    /// Builds a survey of the host `db`, whose name resolves to the address 1 of the server `a`.
+    fn survey() -> (World, Survey) {
+        let world = World::default();
+        world.list(vec![Endpoint::new("db", 1)].into());
+        world.0.lock().unwrap().name = vec![1];
+        world.set(1, "a", Door::Open);
+        let (names, mut survey) = (world.clone(), Survey::new(Arc::new(world.clone())));
+        survey.resolver = Resolver::new(move |_| {
+            let at = |last: &u8| SocketAddr::from(([10, 0, 0, *last], 0));
+            Ok(names.0.lock().unwrap().name.iter().map(at).collect())
+        });
+        (world, survey)
+    }
+
+    fn list(&self, hosts: Hosts) {
+        self.0.lock().unwrap().hosts = Some(hosts);
+    }
+
+    fn set(&self, address: u8, server: &'static str, door: Door) {
+        let mut state = self.0.lock().unwrap();
+        state.servers.insert(address, (server, door));
+    }
+
+    /// Changes the name, and waits until the survey's resolver knows that.
+    async fn point(&self, survey: &Survey, name: &[u8]) {
+        self.0.lock().unwrap().name = name.to_vec();
+        loop {
+            let found = survey.resolver.resolve("db", 1).await.unwrap();
+            if found.iter().map(|it| last_byte(it.ip())).eq(name.to_vec()) {
+                return;
+            }
+            sleep(LOOKUP_LIFETIME).await;
+        }
+    }
+
+    fn server(&self, address: u8) -> (&'static str, Door) {
+        self.0.lock().unwrap().servers[&address]
+    }
+}
+
+fn last_byte(address: IpAddr) -> u8 {
+    match address {
+        IpAddr::V4(address) => address.octets()[3],
+        IpAddr::V6(address) => address.octets()[15],
+    }
+}
+
+impl Topology for World {
+    fn hosts(&self) -> Call<'_, Hosts> {
+        Box::pin(async { Ok(self.0.lock().unwrap().hosts.clone().unwrap()) })
+    }
+
+    fn at(&self, _: &Endpoint) -> Upstream {
+        unreachable!("a survey builds no configuration")
+    }
+
+    fn connect<'a>(&'a self, endpoint: &'a Endpoint) -> Call<'a, Box<dyn Prober>> {
+        Box::pin(async {
+            let address = endpoint.address.or(endpoint.host.parse().ok());
+            let address = last_byte(address.unwrap());
+            match self.server(address).1 {
+                Door::Open => Ok(Box::new(Connection(self.clone(), address)) as Box<dyn Prober>),
+                Door::Full => Err(CallError::Server("too many clients".into())),
+                door => Err(CallError::Unreachable {
+                    address: endpoint.to_string(),
+                    reason: String::new(),
+                    is_closed: door != Door::Unroutable,
+                }),
+            }
+        })
+    }
+}
+
+impl Prober for Connection {
+    fn probe(&mut self) -> Call<'_, Probe> {
+        Box::pin(async {
+            match self.0.server(self.1) {
+                (_, Door::Down) => Err(CallError::Broken(String::new())),
+                (server, _) => Ok(Probe {
+                    incarnation: server.to_owned(),
+                    role: Role::Primary,
+                    is_in_recovery: false,
+                }),
+            }
+        })
+    }
+}
+
+/// Runs a round, and returns the chosen server and the last byte of its address.
+async fn chosen(survey: &mut Survey, is_suspected: bool) -> String {
+    match survey.round(is_suspected).await {
+        Choice::Primary(Found {
+            endpoint,
+            incarnation,
+        }) => {
+            let address = endpoint.address.or(endpoint.host.parse().ok());
+            format!("{incarnation}{}", last_byte(address.unwrap()))
+        }
+        Choice::Several(_) => "several".into(),
+        Choice::Standbys(_) | Choice::Unreachable(_) => "none".into(),
+    }
+}
+
+fn sentinel(primary: &str, number: u64) -> Hosts {
+    Hosts {
+        epoch: Some(Epoch {
+            number,
+            is_of_majority: false,
+        }),
+        ..vec![Endpoint::new(primary, 1)].into()
+    }
+}
+
+#[tokio::test]
+async fn an_address_is_kept_while_the_name_leads_to_the_same_server() {
+    let (world, mut survey) = World::survey();
+    assert_eq!(chosen(&mut survey, false).await, "a1");
+    for (address, server, door, expected) in [
+        (2, "a", Door::Open, "a1"),
+        (3, "a", Door::Full, "a1"),
+        (1, "a", Door::Open, "a1"),
+        (4, "b", Door::Open, "b4"),
+    ] {
+        world.set(address, server, door);
+        world.point(&survey, &[address]).await;
+        assert_eq!(chosen(&mut survey, false).await, expected);
+        assert!(!survey.has_several_servers(), "{address}");
+    }
+}
+
+#[tokio::test]
+async fn an_address_that_the_name_has_left_is_not_kept_for_ever() {
+    let (world, mut survey) = World::survey();
+    survey.first().await;
+    world.set(2, "b", Door::Full);
+    world.point(&survey, &[2]).await;
+    assert_eq!(chosen(&mut survey, false).await, "a1");
+    survey.forget_moved_address(Instant::now() + 2 * ADDRESS_RETENTION);
+    assert_eq!(chosen(&mut survey, false).await, "none");
+}
+
+#[tokio::test]
+async fn a_working_connection_outlives_a_refused_one() {
+    for door in [Door::Full, Door::Closed] {
+        let (world, mut survey) = World::survey();
+        survey.first().await;
+        world.set(1, "a", door);
+        for is_suspected in [true, false, true] {
+            assert_eq!(chosen(&mut survey, is_suspected).await, "a1");
+        }
+        world.set(1, "a", Door::Down);
+        assert_eq!(chosen(&mut survey, false).await, "none");
+    }
+}
+
+#[tokio::test]
+async fn an_address_that_takes_no_connections_yields_to_one_that_does() {
+    for (server, door, expected) in [
+        ("a", Door::Closed, "a2"),
+        ("b", Door::Closed, "b2"),
+        ("b", Door::Full, "several"),
+    ] {
+        let (world, mut survey) = World::survey();
+        survey.first().await;
+        world.set(1, "a", door);
+        world.set(2, server, Door::Open);
+        world.point(&survey, &[1, 2]).await;
+        for is_suspected in [true, false] {
+            assert_eq!(chosen(&mut survey, is_suspected).await, expected);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_superseded_primary_is_not_chosen_again_even_after_a_reload() {
+    let (world, mut survey) = World::survey();
+    world.set(2, "b", Door::Open);
+    world.list(sentinel("10.0.0.2", 1));
+    assert_eq!(chosen(&mut survey, false).await, "b2");
+    world.list(sentinel("10.0.0.1", 0));
+    assert_eq!(chosen(&mut survey, false).await, "b2");
+    let mut reloaded = Survey::new(Arc::new(world.clone())).after(&survey.listed());
+    assert_eq!(chosen(&mut reloaded, false).await, "b2");
+    world.list(sentinel("10.0.0.1", 2));
+    assert_eq!(chosen(&mut reloaded, false).await, "a1");
+}
+
+#[test]
+fn several_addresses_of_one_server_count_as_one() {
+    let (_, mut survey) = World::survey();
+    survey.hosts = 1;
+    for (address, are_several) in [("10.0.0.1", false), ("::1", false), ("10.0.0.2", true)] {
+        survey.candidates.push(Candidate::new(Endpoint {
+            address: address.parse().ok(),
+            ..Endpoint::new("db", 1)
+        }));
+        assert_eq!(survey.has_several_servers(), are_several, "{address}");
+    }
+    for (servers, are_several) in [(["a", "a", "a"], false), (["a", "b", "a"], true)] {
+        for (candidate, server) in survey.candidates.iter_mut().zip(servers) {
+            candidate.server = Some(server.to_owned());
+        }
+        assert_eq!(survey.has_several_servers(), are_several, "{servers:?}");
+    }
+}
+
+#[tokio::test]
+async fn only_a_closed_port_shows_that_another_server_is_down() {
+    let (world, mut survey) = World::survey();
+    world.list(vec![Endpoint::new("10.0.0.1", 1), Endpoint::new("10.0.0.2", 1)].into());
+    for (door, is_down) in [(Door::Down, true), (Door::Unroutable, false)] {
+        world.set(2, "b", door);
+        assert_eq!(chosen(&mut survey, false).await, "a1");
+        assert_eq!(survey.others_were_down_at().is_some(), is_down);
+    }
+}
+
+#[tokio::test]
+async fn rounds_are_frequent_while_a_failover_is_in_progress() {
+    for (is_failing_over, pause) in [(false, SURVEY_PAUSE), (true, SURVEY_PAUSE_MIN)] {
+        let (world, mut survey) = World::survey();
+        world.list(Hosts {
+            is_failing_over,
+            ..sentinel("10.0.0.1", 0)
+        });
+        assert!(matches!(survey.first().await, Choice::Primary(_)));
+        assert_eq!(survey.pause(), pause);
+    }
+}
