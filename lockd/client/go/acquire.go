@@ -135,6 +135,8 @@ func (c *Client) acquire(
 	var timeout <-chan time.Time
 	if request.Wait == 0 {
 		timeout = time.After(c.config.Timeout)
+	} else if err := c.checkSelfWait(ctx, request); err != nil {
+		return nil, err
 	}
 	for {
 		// ErrLost here means that the session ended, or that the grant was broken before it

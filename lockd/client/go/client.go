@@ -11,6 +11,7 @@ import (
 	"context"
 	cryptorand "crypto/rand"
 	"fmt"
+	"log/slog"
 	"maps"
 	"math/rand/v2"
 	"net"
@@ -47,6 +48,9 @@ type Config struct {
 	Labels      map[string]string
 	// Dial opens TCP connections, for example through a proxy. Default: a [net.Dialer].
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
+	// Logger receives changes of the connection, lost locks, and failures of [Client.RunAsLeader].
+	// By default only repeated failures of RunAsLeader are logged, to [slog.Default].
+	Logger *slog.Logger
 }
 
 // A Client holds locks in one cell. It renews its session in the background, follows a change of
@@ -56,12 +60,17 @@ type Client struct {
 	cancel    func()        // ends the connection's goroutines
 	stopped   chan struct{} // closed when they have ended
 	closeOnce func() error
+	records   chan slog.Record // nil without a logger
 
+	// No code of the application runs under mu: no context, connection, error or logger. Such code
+	// may block, or call the client again, and either would stop the renewals.
 	mu       sync.Mutex
+	ended    []cancellation // due when the current step has unlocked mu
 	clock    clock
 	timer    *time.Timer
 	closed   bool
 	link     *link            // nil while disconnected
+	since    time.Time        // when link last changed
 	session  *session.Session // nil until a call needs one
 	openBy   session.Time     // when a session that is still not usable is given up
 	notify   chan error       // tells Connect or Close how the session opened or ended
@@ -91,11 +100,17 @@ func (config Config) Connect(ctx context.Context) (*Client, error) {
 	opened := make(chan error, 1)
 	c := &Client{config: config, notify: opened, locks: map[session.ID]*Lock{}}
 	c.queries, c.failures = map[uint64]query{}, map[string]error{}
+	if config.Logger != nil {
+		c.records = make(chan slog.Record, maxQueuedRecords)
+	}
 	c.timer = time.AfterFunc(session.Never, func() { c.step(func(session.Time) {}) })
 	c.step(c.ensureSession)
 
 	background, cancel := context.WithCancel(context.Background())
 	c.cancel, c.stopped, c.closeOnce = cancel, make(chan struct{}), sync.OnceValue(c.close)
+	if config.Logger != nil {
+		go c.writeLog()
+	}
 	go c.run(background, id)
 	select {
 	case err = <-opened:
@@ -180,7 +195,7 @@ func (c *Client) stop() {
 // through here. The input sees no session or lock whose lease has run out.
 func (c *Client) step(input func(now session.Time)) {
 	c.mu.Lock()
-	defer c.mu.Unlock()
+	defer c.finishStep()
 	now := c.clock.now()
 	if c.session != nil && now >= c.session.NextTick() {
 		c.session.Tick(now)
@@ -200,7 +215,7 @@ func (c *Client) step(input func(now session.Time)) {
 	if c.link != nil {
 		probe, silent := c.link.probe(now, pending)
 		if next = min(next, probe, silent, giveUp); now >= min(silent, giveUp) {
-			c.disconnect(now)
+			c.disconnect(now, "the node does not answer")
 		}
 	}
 	if c.closed && c.session == nil {
@@ -208,6 +223,21 @@ func (c *Client) step(input func(now session.Time)) {
 	} else {
 		c.timer.Reset(next - now)
 	}
+}
+
+// finishStep unlocks the mutex, and then cancels the contexts of the locks that the step has ended.
+func (c *Client) finishStep() {
+	ended := c.ended
+	c.ended = nil
+	c.mu.Unlock()
+	for _, due := range ended {
+		due.cancel(due.cause)
+	}
+}
+
+type cancellation struct {
+	cancel context.CancelCauseFunc
+	cause  error
 }
 
 // drain sends the session's frames and delivers its events.
@@ -294,7 +324,8 @@ func (c *Client) serve(ctx context.Context, l *link) (silent bool) {
 	defer context.AfterFunc(ctx, func() { l.socket.Close() })()
 	go c.write(l, done)
 	c.step(func(now session.Time) {
-		c.link, l.sentAt = l, now
+		c.link, c.since, l.sentAt = l, time.Now(), now
+		c.log(slog.LevelInfo, "lockd: connected", "address", l.address, "relayed", l.relay)
 		clear(c.failures)
 		if c.session != nil {
 			c.session.Connected(now)
@@ -305,12 +336,16 @@ func (c *Client) serve(ctx context.Context, l *link) (silent bool) {
 	})
 	for {
 		frame, err := c.read(l)
+		var reason string
+		if err != nil {
+			reason = err.Error()
+		}
 		c.step(func(now session.Time) {
 			if silent = c.link != l; silent {
 				return
 			}
 			if l.heard(frame.Tag); err != nil {
-				c.disconnect(now)
+				c.disconnect(now, reason)
 			} else if frame.Tag == wire.Answer {
 				c.answer(frame)
 			} else if c.session != nil {
@@ -323,9 +358,12 @@ func (c *Client) serve(ctx context.Context, l *link) (silent bool) {
 	}
 }
 
-func (c *Client) disconnect(now session.Time) {
-	c.link.socket.Close()
-	if c.link = nil; c.session != nil {
+func (c *Client) disconnect(now session.Time, reason string) {
+	go c.link.socket.Close()
+	if !c.closed {
+		c.log(slog.LevelWarn, "lockd: disconnected", "address", c.link.address, "reason", reason)
+	}
+	if c.link, c.since = nil, time.Now(); c.session != nil {
 		c.session.Disconnected(now)
 	}
 }
@@ -333,12 +371,14 @@ func (c *Client) disconnect(now session.Time) {
 // interrupted builds the error of a call whose context has ended.
 func (c *Client) interrupted(ctx context.Context, doing string) error {
 	c.mu.Lock()
-	defer c.mu.Unlock()
-	if refusal, conclusive := c.refusal(); conclusive {
+	refusal, conclusive := c.refusal()
+	connected, failures := c.link != nil, c.describeFailures()
+	c.mu.Unlock()
+	if conclusive {
 		return fmt.Errorf("%w: %s: %w", refusal, doing, ctx.Err())
 	}
-	if c.link == nil {
-		return errorf(ErrUnavailable, "%s: %w%s", doing, ctx.Err(), c.describeFailures())
+	if !connected {
+		return errorf(ErrUnavailable, "%s: %w%s", doing, ctx.Err(), failures)
 	}
 	return fmt.Errorf("lockd: %s: %w", doing, ctx.Err())
 }

@@ -3,13 +3,24 @@
 package lockd
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"time"
 
 	"lockd.invalid/lockd/internal/session"
 	"lockd.invalid/lockd/internal/wire"
+)
+
+const (
+	minCampaignDelay = 100 * time.Millisecond
+	maxCampaignDelay = 10 * time.Second
+	// A term of this length shows that the cause of earlier failures is gone.
+	healthyTerm = time.Minute
+	// From this number of consecutive failures on, each is logged as an error.
+	repeatedFailures = 3
 )
 
 // RunAsLeader waits for the lock of this name, and calls lead while it holds the lock. value, such
@@ -18,18 +29,42 @@ import (
 // The context of lead ends with ctx or when the lock is lost, and lead must then return promptly.
 // After a loss, and while the cell is unavailable, RunAsLeader campaigns again. Otherwise it steps
 // down and returns the result of lead, or the error that ended the campaign.
+//
+// The delay before the next campaign doubles from 100 ms to 10 s, until a term lasts a minute.
+// Repeated failures are logged as errors, to [Config.Logger] or else to [slog.Default].
 func (c *Client) RunAsLeader(
 	ctx context.Context, name string, value []byte, lead func(context.Context, *Lock) error,
 ) error {
+	backoff, failures := newBackoff(minCampaignDelay, maxCampaignDelay), 0
 	for {
 		lock, err := c.Lock(ctx, name, Metadata(value))
-		again := errors.Is(err, ErrUnavailable)
+		again, cause := errors.Is(err, ErrUnavailable), err
 		if err == nil {
+			begun := time.Now()
 			again, err = c.term(ctx, lock, lead)
+			if cause = lock.Err(); time.Since(begun) >= healthyTerm {
+				backoff, failures = newBackoff(minCampaignDelay, maxCampaignDelay), 0
+			}
 		}
 		if !again || ctx.Err() != nil {
 			return err
 		}
+		failures++
+		delay := backoff.Next()
+		c.reportCampaign(ctx, failures, "lock", name, "delay", delay, "error", cause)
+		if !sleep(ctx, delay) {
+			return fmt.Errorf("lockd: campaigning for %q: %w; last failure: %v", name, ctx.Err(), cause)
+		}
+	}
+}
+
+func (c *Client) reportCampaign(ctx context.Context, failures int, attributes ...any) {
+	attributes = append(attributes, "failures", failures)
+	if failures >= repeatedFailures {
+		logger := cmp.Or(c.config.Logger, slog.Default())
+		logger.ErrorContext(ctx, "lockd: RunAsLeader fails repeatedly", attributes...)
+	} else if c.config.Logger != nil {
+		c.config.Logger.WarnContext(ctx, "lockd: RunAsLeader campaigns again", attributes...)
 	}
 }
 

@@ -16,7 +16,8 @@ var (
 	// ErrRefused reports that the cell refused a request, or that the client and the nodes do not
 	// accept each other's certificates.
 	ErrRefused = errors.New("lockd: refused")
-	// ErrDeadlock reports that a wait under an [Owner] could never end.
+	// ErrDeadlock reports that a wait could never end: a wait under an [Owner], or a wait for a
+	// lock that the caller's own fenced transaction keeps.
 	ErrDeadlock = errors.New("lockd: deadlock")
 	// ErrLocked reports that a lock was not free, and the caller did not want to wait.
 	ErrLocked = errors.New("lockd: the lock is not free")
@@ -49,6 +50,9 @@ var (
 	ErrNoGateway = errors.New("lockd: no gateway accepted the ticket: connect through a gateway")
 	// ErrCommitUnknown reports a commit that was not confirmed, and may have taken effect.
 	ErrCommitUnknown = errors.New("lockd: the commit may or may not have happened")
+	// ErrRolledBack reports work that returned nil although its transaction had been rolled back,
+	// by the server or by the work itself.
+	ErrRolledBack = errors.New("lockd: the transaction was rolled back")
 )
 
 // errorf adds details to one of the errors above.

@@ -4,6 +4,7 @@ package lockd
 
 import (
 	"cmp"
+	"crypto/sha256"
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/base64"
@@ -34,6 +35,24 @@ type identity struct {
 	cell  wire.Cell
 	nodes []string
 	tls   *tls.Config
+	file  string // the absolute path of client.toml; empty for LOCKD_IDENTITY
+	// digest covers the addresses, certificates and key.
+	digest [sha256.Size]byte
+}
+
+// reload reads an identity's source again. It returns the same identity, with its TLS session, if
+// nothing has changed, and also after an error: a renewal may have replaced only some files so far.
+func (id *identity) reload() (*identity, error) {
+	fresh, err := loadIdentity(id.file)
+	switch {
+	case err != nil:
+		return id, err
+	case fresh.cell != id.cell:
+		return id, errorf(ErrInvalid, "the configuration now names cell %x", fresh.cell)
+	case fresh.digest == id.digest:
+		return id, nil
+	}
+	return fresh, nil
 }
 
 // loadIdentity reads the file that the program names, or else follows the environment.
@@ -56,6 +75,9 @@ func loadIdentity(file string) (*identity, error) {
 	id, err := readIdentity(file)
 	if err != nil {
 		return nil, errorf(ErrInvalid, "%s: %w", redacted(file), err)
+	}
+	if id.file, err = filepath.Abs(file); err != nil {
+		id.file = file
 	}
 	return id, nil
 }
@@ -140,7 +162,8 @@ func newIdentity(cell wire.Cell, nodes []string, ca, certificate, key []byte) (*
 	if err != nil {
 		return nil, fmt.Errorf("`certificate` and `key` cannot be used: %w", err)
 	}
-	return &identity{cell, nodes, &tls.Config{
+	digest := sha256.Sum256(fmt.Appendf(nil, "%q %q %q %q", nodes, ca, certificate, key))
+	return &identity{cell: cell, nodes: nodes, digest: digest, tls: &tls.Config{
 		MinVersion:         tls.VersionTLS13,
 		ServerName:         serverName,
 		RootCAs:            roots,

@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"slices"
 	"strings"
 	"time"
@@ -16,12 +17,15 @@ import (
 
 // A Lock is a granted acquisition of one or more locks. It is safe for concurrent use.
 type Lock struct {
-	client   *Client
-	request  *wire.Acquire
-	ctx      context.Context
-	cancel   context.CancelCauseFunc
-	decided  chan struct{} // closed once grants or denial is set
-	grants   []Grant
+	client  *Client
+	request *wire.Acquire
+	ctx     context.Context
+	cancel  context.CancelCauseFunc
+	decided chan struct{} // closed once grants or denial is set
+	grants  []Grant       // without their tickets
+	// ticketed returns the grants with their tickets. fmt cannot print the contents of a function,
+	// even where it prints a Lock field by field.
+	ticketed func() []Grant
 	denial   error
 	released chan struct{} // closed once result is set
 	result   error
@@ -30,17 +34,20 @@ type Lock struct {
 	id       session.ID
 	ended    error        // why the lock must no longer be relied on
 	deadline session.Time // set together with ended
-	unlocked bool
-	pins     int // open fenced transactions, which delay the release
+	unlocked bool         // Unlock was called
+	freed    bool         // the release was submitted
+	pins     int          // open fenced transactions, which delay the release
+	outcome  Outcome      // of all fenced work under the lock
 }
 
-// A Grant is one of the locks of an acquisition.
+// A Grant is one of the locks of an acquisition. Its ticket permits writes, so fmt, slog and
+// encoding/json leave the ticket out.
 type Grant struct {
 	Name   string
 	Shared bool
 	Token  uint64 // higher than all earlier tokens of the cell, and below 2^63
 	Slot   int    // the number of a semaphore's permit, from 0
-	Ticket string
+	Ticket string `json:"-"`
 }
 
 // Name returns the name of the lock, or of the first one after [Client.LockAll].
@@ -53,10 +60,10 @@ func (l *Lock) Token() uint64 { return l.grants[0].Token }
 func (l *Lock) Slot() int { return l.grants[0].Slot }
 
 // Grants returns all locks of the acquisition, in the order of their tokens.
-func (l *Lock) Grants() []Grant { return slices.Clone(l.grants) }
+func (l *Lock) Grants() []Grant { return slices.Clone(l.ticketed()) }
 
 // Ticket returns the text to present to a gateway. [Lock.Fenced] does that for SQL databases.
-func (l *Lock) Ticket() string { return tickets(l.grants) }
+func (l *Lock) Ticket() string { return tickets(l.ticketed()) }
 
 // Context returns a context that ends when the lock is lost or unlocked; [context.Cause] says why.
 // It has the values of the context under which the lock was acquired.
@@ -64,8 +71,10 @@ func (l *Lock) Context() context.Context { return lockContext{l.ctx, l.cancel, l
 
 // Err returns nil while the lock is held, and then [ErrLost], [ErrUnlocked] or [ErrClosed]. It
 // reads the clock, so its answer is right even at the first instant after a pause.
+//
+// For a lost lock, [OutcomeOf] says whether fenced work has committed under it.
 func (l *Lock) Err() (err error) {
-	l.client.step(func(session.Time) { err = l.ended })
+	l.client.step(func(session.Time) { err = l.annotate(l.ended) })
 	return err
 }
 
@@ -83,10 +92,31 @@ func (l *Lock) Deadline() (deadline time.Time) {
 //
 // If a fenced transaction is using the lock, Unlock returns nil at once, and the lock is released
 // when that transaction ends.
+//
+// An error does not undo fenced work: [OutcomeOf] says whether any has committed under the lock.
 func (l *Lock) Unlock(ctx context.Context) error {
+	err := l.unlock(ctx)
+	if err != nil {
+		var outcome Outcome
+		l.client.step(func(session.Time) { outcome = l.outcome })
+		err = afterWork(err, outcome)
+	}
+	return err
+}
+
+// SimulateLoss is for tests of an application. It ends the lock as `lockd break --now` would: the
+// lock's context ends, an open fenced transaction cannot commit, and the next waiter gets the lock.
+func (l *Lock) SimulateLoss() {
+	l.client.step(func(now session.Time) {
+		l.lose(errorf(ErrLost, "SimulateLoss was called"))
+		l.release(now)
+	})
+}
+
+func (l *Lock) unlock(ctx context.Context) error {
 	pinned := false
 	l.client.step(func(now session.Time) {
-		if pinned = l.pins > 0; !pinned && !l.unlocked {
+		if pinned = l.pins > 0; !pinned {
 			l.release(now)
 		}
 		l.unlocked = true
@@ -98,7 +128,8 @@ func (l *Lock) Unlock(ctx context.Context) error {
 	case <-l.released:
 	case <-ctx.Done():
 	}
-	ended := l.Err()
+	var ended error
+	l.client.step(func(session.Time) { ended = l.ended })
 	if errors.Is(context.Cause(ctx), ended) {
 		// ctx ended only because it derives from the lock's own context, so keep waiting for the release.
 		select {
@@ -127,8 +158,10 @@ func (l *Lock) pin() (err error) {
 	return err
 }
 
-func (l *Lock) unpin() {
+// unpin also records the outcome of the work for which the lock was pinned.
+func (l *Lock) unpin(outcome Outcome) {
 	l.client.step(func(now session.Time) {
+		l.outcome = max(l.outcome, outcome)
 		if l.pins--; l.pins == 0 && l.unlocked {
 			l.release(now)
 		}
@@ -184,6 +217,7 @@ func (l *Lock) handle(now session.Time, event session.Event) {
 }
 
 func (l *Lock) grant(now session.Time, grants []wire.Grant) {
+	var ticketed []Grant
 	for _, grant := range grants {
 		if l.request.Kind == wire.One {
 			grant.Want = 0 // the protocol leaves the index undefined for a single lock
@@ -194,9 +228,12 @@ func (l *Lock) grant(now session.Time, grants []wire.Grant) {
 			return
 		}
 		want := l.request.Wants[grant.Want]
-		l.grants = append(l.grants,
-			Grant{want.Lock, want.Shared, grant.Token, int(grant.Slot), grant.Ticket})
+		granted := Grant{want.Lock, want.Shared, grant.Token, int(grant.Slot), ""}
+		l.grants = append(l.grants, granted)
+		granted.Ticket = grant.Ticket
+		ticketed = append(ticketed, granted)
 	}
+	l.ticketed = func() []Grant { return ticketed }
 	close(l.decided)
 }
 
@@ -217,11 +254,26 @@ func (l *Lock) end(cause error, deadline session.Time) {
 		l.deny(cause)
 	} else if l.ended == nil {
 		l.ended, l.deadline = fmt.Errorf("%w (lock %q)", cause, l.Name()), deadline
-		l.cancel(l.ended)
+		l.client.ended = append(l.client.ended, cancellation{l.cancel, l.annotate(l.ended)})
+		if errors.Is(cause, ErrLost) {
+			l.client.log(slog.LevelWarn, "lockd: lost a lock", "lock", l, "error", cause)
+		}
 	}
 }
 
+// annotate adds the outcome of the lock's fenced work to a loss.
+func (l *Lock) annotate(err error) error {
+	if !errors.Is(err, ErrLost) {
+		return err
+	}
+	return afterWork(err, l.outcome)
+}
+
 func (l *Lock) release(now session.Time) {
+	if l.freed {
+		return
+	}
+	l.freed = true
 	l.end(ErrUnlocked, now)
 	if l.deadline = min(l.deadline, now); l.inSession() && !l.client.closed {
 		l.client.session.Release(now, l.id)
@@ -282,6 +334,9 @@ func (c lockContext) Done() <-chan struct{} {
 	c.Err()
 	return c.Context.Done()
 }
+
+// String describes the chain of contexts, as the contexts of the standard library do.
+func (c lockContext) String() string { return describeContext(c.Context) }
 
 func (c lockContext) Err() error {
 	if cause := c.lock.Err(); cause != nil {

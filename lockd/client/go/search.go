@@ -6,11 +6,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"maps"
 	"math/rand/v2"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"lockd.invalid/lockd/internal/session"
@@ -18,9 +18,6 @@ import (
 )
 
 const (
-	headStart       = 250 * time.Millisecond // of each address over the next
-	greetTimeout    = 6 * time.Second
-	redirectTimeout = time.Second // short, since the leader's address may be unreachable from here
 	minSearchDelay  = 20 * time.Millisecond
 	maxSearchDelay  = 250 * time.Millisecond
 	refusedDelay    = time.Second // before certificates that were refused are tried again
@@ -34,7 +31,7 @@ func (c *Client) run(ctx context.Context, id *identity) {
 	var last route
 	var silent bool
 	backoff := searchBackoff()
-	for ctx.Err() == nil {
+	for {
 		l, err := c.search(ctx, id, c.routes(id, last, silent))
 		if err == nil {
 			begun := time.Now()
@@ -46,12 +43,16 @@ func (c *Client) run(ctx context.Context, id *identity) {
 				sleep(ctx, backoff.Next())
 			}
 		} else if errors.Is(err, ErrRefused) {
+			c.log(slog.LevelError, "lockd: the cell refuses this client", "error", err)
 			c.step(func(session.Time) { c.failOpening(err) })
 			sleep(ctx, refusedDelay)
-			// Load the client's identity again, because its certificates may have been renewed.
-			if fresh, err := loadIdentity(c.config.File); err == nil && fresh.cell == id.cell {
-				id = fresh
-			}
+		}
+		if ctx.Err() != nil {
+			return
+		}
+		// The certificate may have been renewed, and the old one may have expired.
+		if id, err = id.reload(); err != nil {
+			c.log(slog.LevelWarn, "lockd: keeping the previous identity", "error", err)
 		}
 	}
 }
@@ -76,67 +77,13 @@ func (c *Client) routes(id *identity, last route, silent bool) (routes []route) 
 	return slices.Insert(routes, 0, last)
 }
 
-// search tries all routes repeatedly, until one leads to the leader or the client is refused.
-func (c *Client) search(ctx context.Context, id *identity, routes []route) (*link, error) {
-	var loops sync.WaitGroup
-	defer loops.Wait()
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
-	found := make(chan *link)
-	tried := map[string]bool{} // guarded by c.mu
-	for i, to := range routes {
-		loops.Add(1)
-		go func() {
-			defer loops.Done()
-			backoff := searchBackoff()
-			for delay := time.Duration(i) * headStart; sleep(ctx, delay); delay = backoff.Next() {
-				l, err := c.reach(ctx, id, to)
-				if err == nil {
-					select {
-					case found <- l:
-					case <-ctx.Done():
-						l.socket.Close()
-					}
-					return
-				}
-				if ctx.Err() != nil {
-					return
-				}
-				if refusal := c.noteFailure(tried, to.address, err); refusal != nil {
-					cancel(refusal)
-				}
-			}
-		}()
-	}
-	select {
-	case l := <-found:
-		return l, nil
-	case <-ctx.Done():
-		return nil, context.Cause(ctx)
-	}
-}
-
-// reach greets an address, follows its redirect, and falls back to its relay.
-func (c *Client) reach(ctx context.Context, id *identity, to route) (*link, error) {
-	l, err := c.greet(ctx, id, to, greetTimeout)
-	var leader redirect
-	switch {
-	case err == nil || to.relay:
-		return l, err
-	case errors.As(err, &leader) && leader != "":
-		if l, err := c.greet(ctx, id, route{address: string(leader)}, redirectTimeout); err == nil {
-			return l, nil
-		}
-	case errors.As(err, &leader) || errors.Is(err, ErrRefused) || errors.Is(err, errUnreachable):
-		return nil, err
-	}
-	// A busy follower closes a connection without an answer, but still relays streams to the leader.
-	return c.greet(ctx, id, route{to.address, true}, greetTimeout)
-}
-
 // noteFailure records an error for messages. It returns a refusal if the search should stop. A
 // search first tries every configured address, because an earlier refusal may no longer apply.
 func (c *Client) noteFailure(tried map[string]bool, address string, err error) error {
+	if !errors.Is(err, ErrRefused) {
+		// The error may wrap one of Config.Dial, whose methods must not run under the mutex.
+		err = attemptError{err.Error(), errors.Is(err, errUnreachable)}
+	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.failures[address], tried[address] = err, true
@@ -146,6 +93,15 @@ func (c *Client) noteFailure(tried map[string]bool, address string, err error) e
 	}
 	return refusal
 }
+
+// An attemptError is a copy of the error of an attempt to connect.
+type attemptError struct {
+	text        string
+	unreachable bool
+}
+
+func (e attemptError) Error() string        { return e.text }
+func (e attemptError) Is(target error) bool { return e.unreachable && target == errUnreachable }
 
 // refusal returns the error of a configured address that refuses this client, or nil. A refusal is
 // conclusive if each other configured address refuses too or is unreachable. The caller holds c.mu.
@@ -199,8 +155,11 @@ func (c *Client) learnMembers(frame wire.Frame) error {
 }
 
 func searchBackoff() session.Backoff {
-	random := *rand.NewPCG(rand.Uint64(), 0)
-	return session.Backoff{Min: minSearchDelay, Max: maxSearchDelay, Random: random}
+	return newBackoff(minSearchDelay, maxSearchDelay)
+}
+
+func newBackoff(first, limit time.Duration) session.Backoff {
+	return session.Backoff{Min: first, Max: limit, Random: *rand.NewPCG(rand.Uint64(), 0)}
 }
 
 // sleep waits, and reports whether ctx is still active.

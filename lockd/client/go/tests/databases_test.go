@@ -26,11 +26,13 @@ import (
 	"lockd.invalid/lockd"
 )
 
-// A database has a table ledger, whose rows are guarded by the locks orders/{order_id}.
+// A database has a table ledger, whose rows are guarded by the locks orders/{order_id}, and a table
+// items, guarded by items/%. Its tables plain_items and counters have no guard.
 type database struct {
 	port, gateway string
 	driver        string // of database/sql
 	dsn           string // has a %s for the port
+	admin         string // a DSN of the administrator, which leads to the server itself
 	bareSet       string // presents a session ticket, which is unsafe in a pool
 }
 
@@ -41,6 +43,9 @@ lock = "orders/%%"
 [[guard]]
 table = "%[1]sledger"
 lock = "orders/{order_id}"
+[[guard]]
+table = "%[1]sitems"
+lock = "items/%%"
 `
 
 var postgres = sync.OnceValue(func() *database {
@@ -60,11 +65,16 @@ var postgres = sync.OnceValue(func() *database {
 		create table orders (id bigint primary key, shipped boolean);
 		insert into orders values (42, false);
 		create table ledger (position int generated always as identity, order_id int, token bigint);
-		grant select, insert, update on orders, ledger to app`))
+		create table items (id bigint primary key);
+		create table plain_items (id bigint primary key);
+		create table counters (id int primary key, n int);
+		insert into counters select generate_series(1, 300), 0;
+		alter role app set deadlock_timeout = '20ms';
+		grant select, insert, update on orders, ledger, items, plain_items, counters to app`))
 	upstream := "[postgres]\nurl = 'postgres://gateway:secret@127.0.0.1:" + port + "/postgres'"
 	return &database{
 		port, startGateway(upstream+fmt.Sprintf(guards, "public."), admin), "pgx",
-		"postgres://app@127.0.0.1:%s/postgres?sslmode=disable", "SET fence.ticket = '%s'",
+		"postgres://app@127.0.0.1:%s/postgres?sslmode=disable", admin, "SET fence.ticket = '%s'",
 	}
 })
 
@@ -80,13 +90,20 @@ var mariadb = sync.OnceValue(func() *database {
 		create database shop;
 		create table shop.orders (id bigint primary key, shipped boolean);
 		create table shop.ledger (position serial primary key, order_id int, token bigint);
+		create table shop.items (id bigint primary key);
+		create table shop.plain_items (id bigint primary key);
+		create table shop.counters (id int primary key, n int);
+		insert into shop.counters select seq, 0 from shop.seq_1_to_300;
+		create database scratch;
 		create user app@'%';
+		grant create, alter, drop, insert, select on scratch.* to app@'%';
 		grant select, insert, update on shop.* to app@'%'`))
 	upstream := "[mysql]\nurl = 'mysql://gateway:secret@127.0.0.1:" + port + "/shop'"
 	admin := "mysql://root@127.0.0.1:" + port
 	return &database{
 		port, startGateway(upstream+fmt.Sprintf(guards, ""), admin), "mysql",
-		"app@tcp(127.0.0.1:%s)/shop", "SET @fence_ticket = '%s'",
+		"app@tcp(127.0.0.1:%s)/shop", "root@tcp(127.0.0.1:" + port + ")/shop",
+		"SET @fence_ticket = '%s'",
 	}
 })
 
@@ -117,6 +134,17 @@ func startGateway(upstream, admin string) (port string) {
 	run(command("gateway", "install", "--config", file, "--admin", admin))
 	serve := start(command("gateway", "serve", "--config", file), syscall.SIGKILL)
 	return serve.await(`listening on 127\.0\.0\.1:(\d+)\s`)
+}
+
+// open returns a pool of database/sql, which is closed after the test.
+func (d *database) open(t *testing.T, dsn string) *sql.DB {
+	db := must(sql.Open(d.driver, dsn))
+	t.Cleanup(func() { db.Close() })
+	return db
+}
+
+func (d *database) openGateway(t *testing.T) *sql.DB {
+	return d.open(t, fmt.Sprintf(d.dsn, d.gateway))
 }
 
 // ledger returns the committed tokens of an order, in the order of their writes.

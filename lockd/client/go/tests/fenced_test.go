@@ -1,6 +1,7 @@
 package tests
 
 import (
+	"bytes"
 	"context"
 	"database/sql"
 	"errors"
@@ -14,6 +15,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/jackc/pgx/v5/stdlib"
 
 	"lockd.invalid/lockd"
 )
@@ -103,25 +105,6 @@ func TestIgnoredErrorOfAStatementIsADefiniteRollbackInPostgres(t *testing.T) {
 		equal(t, errors.Is(err, lockd.ErrCommitUnknown), false)
 	}
 	expectLedger(t, postgres(), order)
-}
-
-func TestWorkThatEndsItsOwnTransactionIsToldSo(t *testing.T) {
-	lock, d := must(connect(t).Lock(t.Context(), t.Name())), postgres()
-	db := must(sql.Open("pgx", fmt.Sprintf(d.dsn, d.gateway)))
-	defer db.Close()
-	conn := must(pgx.Connect(t.Context(), fmt.Sprintf(d.dsn, d.gateway)))
-	defer conn.Close(t.Context())
-	for _, err := range []error{
-		lock.Fenced(t.Context(), db, func(_ context.Context, tx *sql.Tx) error {
-			return tx.Rollback()
-		}),
-		lockd.FencedPgx(t.Context(), lock, conn, func(ctx context.Context, tx pgx.Tx) error {
-			return tx.Commit(ctx)
-		}),
-	} {
-		expect(t, err, lockd.ErrCommitUnknown)
-		contains(t, err, "must not call Commit or Rollback")
-	}
 }
 
 func TestWriteThroughThePoolIsRefusedWithAHint(t *testing.T) {
@@ -227,7 +210,12 @@ func TestNestedLockJoinsTheTransactionAndIsKeptUntilItsEnd(t *testing.T) {
 func TestConnectionThatBreaksAtTheCommitGivesAnUnknownOutcome(t *testing.T) {
 	order, name := newOrder()
 	lock, d := must(connect(t).Lock(t.Context(), name)), postgres()
-	conn := must(pgx.Connect(t.Context(), fmt.Sprintf(d.dsn, d.gateway)))
+	config := must(pgx.ParseConfig(fmt.Sprintf(d.dsn, d.gateway)))
+	config.DialFunc = func(ctx context.Context, kind, address string) (net.Conn, error) {
+		conn, err := new(net.Dialer).DialContext(ctx, kind, address)
+		return breakingAtCommit{conn}, err
+	}
+	conn := must(pgx.ConnectConfig(t.Context(), config))
 	defer conn.Close(t.Context())
 	err := lockd.FencedPgx(t.Context(), lock, conn, func(ctx context.Context, tx pgx.Tx) error {
 		return failure(tx.Exec(ctx, entry(-order, lock.Token())))
@@ -235,9 +223,31 @@ func TestConnectionThatBreaksAtTheCommitGivesAnUnknownOutcome(t *testing.T) {
 	var cause *pgconn.PgError
 	equal(t, errors.As(err, &cause) && cause.Code == "FN002", true)
 
-	expect(t, lockd.FencedPgx(t.Context(), lock, conn, func(context.Context, pgx.Tx) error {
-		return conn.PgConn().Conn().(*net.TCPConn).CloseRead()
-	}), lockd.ErrCommitUnknown)
+	db := stdlib.OpenDB(*config)
+	defer db.Close()
+	for _, err := range []error{
+		lockd.FencedPgx(t.Context(), lock, conn, func(context.Context, pgx.Tx) error { return nil }),
+		lock.Fenced(t.Context(), db, func(context.Context, *sql.Tx) error { return nil }),
+		lock.Fenced(t.Context(), db, func(_ context.Context, tx *sql.Tx) error {
+			tx.Commit()
+			return nil
+		}),
+	} {
+		expect(t, err, lockd.ErrCommitUnknown)
+		equal(t, lockd.OutcomeOf(err), lockd.Unknown)
+	}
+	lock.SimulateLoss()
+	equal(t, lockd.OutcomeOf(lock.Err()), lockd.Unknown)
+}
+
+// breakingAtCommit is a connection that sends a commit, and breaks before the answer.
+type breakingAtCommit struct{ net.Conn }
+
+func (c breakingAtCommit) Write(data []byte) (int, error) {
+	if bytes.HasSuffix(data, []byte("commit\x00")) {
+		defer c.Close()
+	}
+	return c.Conn.Write(data)
 }
 
 func TestGormModelsWriteInTheFencedTransaction(t *testing.T) {

@@ -1,0 +1,221 @@
+// The statements that fence a transaction in MariaDB and MySQL.
+//
+// These servers end a transaction on their own: a deadlock rolls it back, and DDL commits it. A
+// later COMMIT then succeeds. A savepoint shows whether the transaction is still the fenced one,
+// and the session's counters of statements show how it ended.
+
+package lockd
+
+import (
+	"context"
+	"database/sql"
+	"database/sql/driver"
+	"errors"
+	"fmt"
+	"io"
+	"strconv"
+	"strings"
+	"sync/atomic"
+)
+
+const (
+	setSavepoint     = "SAVEPOINT lockd_fenced"
+	releaseSavepoint = "RELEASE SAVEPOINT lockd_fenced"
+	noSuchSavepoint  = "42000"
+	// Without autocommit, the statements after a deadlock can be rolled back too.
+	suspendAutocommit = "SET @lockd_autocommit = @@autocommit, autocommit = 0"
+	restoreAutocommit = "SET autocommit = @lockd_autocommit"
+	showEndings       = "SHOW SESSION STATUS WHERE Variable_name IN ('Handler_rollback', " +
+		"'Com_rollback', 'Com_commit', 'Com_truncate', 'Com_lock_tables', 'Com_rename_table', " +
+		"'Com_analyze', 'Com_optimize') OR Variable_name LIKE 'Com_alter%' " +
+		"OR Variable_name LIKE 'Com_create%' OR Variable_name LIKE 'Com_drop%'"
+)
+
+var (
+	errServerRollback = errorf(ErrRolledBack,
+		"the server ended it, as after a deadlock, and the work continued: return such errors")
+	errImplicitCommit = errors.New("lockd: a statement such as ALTER TABLE has committed the work " +
+		"before it and ended the tickets: give the later statements a Fenced of their own")
+	errEndedEarly = errorf(ErrCommitUnknown,
+		"the server ended the transaction early, after a deadlock or a statement that commits")
+)
+
+// endings counts a session's statements that may have ended a transaction. A failed statement
+// counts as a rollback too.
+type endings struct{ commits, rollbacks uint64 }
+
+type mysqlDialect struct {
+	tx *sql.Tx
+	// before is nil unless Fenced began the transaction and can check it.
+	before  *endings
+	marked  atomic.Bool // whether the savepoint was set
+	tickets string      // the last ones that were presented
+}
+
+func beginInMySQL(
+	ctx context.Context, s *scope, db *sql.DB, options *sql.TxOptions,
+) (t transaction, err error) {
+	// Like DB.BeginTx, pass over connections that broke while they were idle.
+	for retries := db.Stats().Idle + 1; ; retries-- {
+		conn, err := db.Conn(ctx)
+		if err != nil {
+			return nil, err
+		}
+		if t, err = beginOnConn(ctx, s, conn, options); retries == 0 || !isBadConn(err) {
+			return t, err
+		}
+	}
+}
+
+func isBadConn(err error) bool { return errors.Is(err, driver.ErrBadConn) }
+
+// beginOnConn reads the counters before BEGIN, since a gateway takes SHOW for a possible snapshot.
+func beginOnConn(
+	ctx context.Context, s *scope, conn *sql.Conn, options *sql.TxOptions,
+) (transaction, error) {
+	d := new(mysqlDialect)
+	err := conn.Raw(func(raw any) (err error) {
+		if conn, ok := raw.(driverConn); ok {
+			d.before, err = readEndings(ctx, conn)
+		}
+		return err
+	})
+	if err == nil {
+		d.tx, err = conn.BeginTx(ctx, options)
+	}
+	if err != nil {
+		conn.Close()
+		return nil, err
+	}
+	t := newSQLTransaction(ctx, s, d.tx)
+	t.dialect, t.returned = d, make(chan struct{})
+	go func() {
+		defer close(t.returned)
+		conn.Close() // waits for the end of the transaction
+	}()
+	if _, err := intercept(t); err != nil {
+		d.before = nil // t works through the public interface
+	}
+	return t, nil
+}
+
+// present uses a literal, because the gateway does not take this statement prepared. It reports
+// the accepted tickets as affected rows, and a bare server reports none.
+func (d *mysqlDialect) present(ctx context.Context, tickets string) error {
+	if tickets == d.tickets {
+		return nil
+	}
+	isFirst := d.before != nil && d.tickets == ""
+	if isFirst {
+		if _, err := d.tx.ExecContext(ctx, suspendAutocommit); err != nil {
+			return err
+		}
+	}
+	result, err := d.tx.ExecContext(ctx, "SET @fence_transaction_ticket = '"+tickets+"'")
+	if err != nil {
+		return err
+	}
+	if accepted, err := result.RowsAffected(); err != nil {
+		return err
+	} else if accepted == 0 {
+		return ErrNoGateway
+	}
+	if d.tickets = tickets; isFirst {
+		_, err = d.tx.ExecContext(ctx, setSavepoint)
+		d.marked.Store(err == nil)
+	}
+	return err
+}
+
+func (d *mysqlDialect) finish(
+	ctx context.Context, conn driverConn, tx driver.Tx, commit bool,
+) ending {
+	if !commit {
+		var cancel func()
+		ctx, cancel = forCleanup(ctx)
+		defer cancel()
+	}
+	var early ending
+	if d.marked.Load() {
+		early = checkSavepoint(ctx, conn, *d.before)
+	} else if d.before == nil && commit {
+		early = checkCallersTransaction(ctx, conn)
+	}
+	commit = commit && (early.err == nil || early.outcome == Committed)
+	ended := finishPlainly(tx, commit)
+	if d.before != nil {
+		restore(ctx, conn, ended)
+	}
+	if early.err == nil || (commit && ended.outcome != RolledBack) {
+		return ended
+	}
+	early.disconnected = early.disconnected || ended.disconnected
+	return early
+}
+
+// checkSavepoint returns an ending with an error unless the fenced transaction is still open.
+func checkSavepoint(ctx context.Context, conn driverConn, before endings) ending {
+	_, err := conn.ExecContext(ctx, releaseSavepoint, nil)
+	if err == nil {
+		return ending{}
+	} else if errorCode(err) != noSuchSavepoint {
+		return endingOfCheck(err)
+	}
+	switch after, err := readEndings(ctx, conn); {
+	case err == nil && after.rollbacks == before.rollbacks:
+		return ending{outcome: Committed, err: errImplicitCommit}
+	case err == nil && after.commits == before.commits:
+		return ending{err: errServerRollback}
+	}
+	return ending{outcome: Unknown, err: errEndedEarly}
+}
+
+// checkCallersTransaction is checkSavepoint for a transaction that the application began, whose
+// own savepoints could remove an earlier one of ours. Outside a transaction SAVEPOINT has no
+// effect. Statements after the end have committed one by one, so a rollback is not the whole story.
+func checkCallersTransaction(ctx context.Context, conn driverConn) ending {
+	if _, err := conn.ExecContext(ctx, setSavepoint, nil); err != nil {
+		return endingOfCheck(err)
+	}
+	early := checkSavepoint(ctx, conn, endings{})
+	if early.err == errServerRollback {
+		return ending{outcome: Unknown, err: errEndedEarly}
+	}
+	return early
+}
+
+// restore switches autocommit back, which would commit an open transaction. In doubt it closes the
+// connection, because the next borrower would lose its writes without autocommit.
+func restore(ctx context.Context, conn driverConn, ended ending) {
+	ctx, cancel := forCleanup(ctx)
+	defer cancel()
+	err := ended.err
+	if err == nil {
+		_, err = conn.ExecContext(ctx, restoreAutocommit, nil)
+	}
+	if err != nil {
+		conn.Close()
+	}
+}
+
+func readEndings(ctx context.Context, conn driverConn) (*endings, error) {
+	rows, err := conn.QueryContext(ctx, showEndings, nil)
+	if err != nil {
+		return nil, err
+	}
+	defer rows.Close()
+	var counted endings
+	row := make([]driver.Value, max(len(rows.Columns()), 2))
+	for err = rows.Next(row); err == nil; err = rows.Next(row) {
+		count, _ := strconv.ParseUint(fmt.Sprintf("%s", row[1]), 10, 64)
+		if name := fmt.Sprintf("%s", row[0]); strings.HasSuffix(name, "_rollback") {
+			counted.rollbacks += count
+		} else if !strings.Contains(name, "temporary") {
+			counted.commits += count
+		}
+	}
+	if err != io.EOF {
+		return nil, err
+	}
+	return &counted, nil
+}

@@ -1,0 +1,110 @@
+// Classifies the errors of fenced work: their outcomes, and the gateway's refusals.
+
+package lockd
+
+import (
+	"errors"
+	"fmt"
+	"regexp"
+)
+
+// An Outcome says what became of fenced work.
+type Outcome int
+
+// The outcomes. If the transactions under one lock differ, the lock has the latest in this list.
+const (
+	// RolledBack means that nothing was committed, so the work can be repeated.
+	RolledBack Outcome = iota
+	// Committed means that a transaction has committed, so its work must not be repeated.
+	Committed
+	// Unknown means that the work may have taken effect. Read the data before repeating it.
+	Unknown
+)
+
+func (o Outcome) String() string {
+	switch o {
+	case RolledBack:
+		return "rolled back"
+	case Committed:
+		return "committed"
+	}
+	return "unknown"
+}
+
+// OutcomeOf returns the outcome that an error reports, and [Committed] for nil. The result of
+// [Lock.Fenced] and its relatives concerns that call. A loss from [Lock.Err] and an error of
+// [Lock.Unlock] concern all fenced work under the lock.
+func OutcomeOf(err error) Outcome {
+	var marked *outcomeError
+	switch {
+	case err == nil:
+		return Committed
+	case errors.As(err, &marked):
+		if marked.outcome == RolledBack || !errors.Is(err, ErrCommitUnknown) {
+			return marked.outcome
+		}
+		return Unknown
+	case errors.Is(err, ErrCommitUnknown):
+		return Unknown
+	}
+	return RolledBack
+}
+
+// RefusalOf returns the gateway's refusal in a driver's error: [ErrStale], [ErrNoTicket],
+// [ErrInvalidTicket], [ErrFenceUnavailable] or [ErrMisplacedTicket]. It returns nil for every other
+// error. It knows the errors of pgx, lib/pq, go-sql-driver/mysql and the Redis clients.
+func RefusalOf(err error) error {
+	if err == nil {
+		return nil
+	}
+	for _, refusal := range refusals {
+		if errors.Is(err, refusal) {
+			return refusal
+		}
+	}
+	return refusals[errorCode(err)]
+}
+
+var refusals = map[string]error{
+	"FN001": ErrStale, "FN002": ErrNoTicket, "FN003": ErrInvalidTicket,
+	"FN004": ErrFenceUnavailable, "FN005": ErrMisplacedTicket,
+}
+
+// codeInText matches the errors of go-sql-driver, which have no method for their SQLSTATE, and the
+// gateway's refusals in Redis.
+var codeInText = regexp.MustCompile(`(?:^|: |\n)Error \d+ \((\w{5})\): |\bFENCED (FN\d{3})\b`)
+
+// errorCode returns the SQLSTATE of a server's error or the code of a refusal, and otherwise "".
+func errorCode(err error) string {
+	if err == nil {
+		return ""
+	}
+	var coded interface{ SQLState() string }
+	if errors.As(err, &coded) {
+		return coded.SQLState()
+	}
+	if match := codeInText.FindStringSubmatch(err.Error()); match != nil {
+		return match[1] + match[2]
+	}
+	return ""
+}
+
+type outcomeError struct {
+	error
+	outcome Outcome
+}
+
+func (e *outcomeError) Unwrap() error { return e.error }
+
+// withOutcome makes [OutcomeOf] report an outcome. It leaves an error that already does unchanged.
+func withOutcome(err error, outcome Outcome) error {
+	if err == nil || OutcomeOf(err) == outcome {
+		return err
+	}
+	return &outcomeError{fmt.Errorf("%w; outcome of the fenced work: %v", err, outcome), outcome}
+}
+
+// afterWork is withOutcome for the error of a lock, whose outcome can only advance.
+func afterWork(err error, outcome Outcome) error {
+	return withOutcome(err, max(outcome, OutcomeOf(err)))
+}

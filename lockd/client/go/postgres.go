@@ -1,0 +1,106 @@
+// The statements that fence a transaction in PostgreSQL.
+
+package lockd
+
+import (
+	"context"
+	"database/sql"
+	"database/sql/driver"
+	"strings"
+)
+
+// postgresCheck runs before the commit. A commit on a broken connection has an unknown outcome,
+// whereas a failure of this statement proves a rollback.
+const postgresCheck = "SELECT 1"
+
+// postgresTickets presents the tickets of one transaction, through database/sql or pgx.
+type postgresTickets struct {
+	exec func(ctx context.Context, statement string) error
+	row  func(ctx context.Context, query string, arguments ...any) PgxRow
+	// keepsSnapshot reports that the first query fixes the transaction's snapshot, after which the
+	// gateway accepts no further ticket.
+	keepsSnapshot bool
+
+	tickets, passes string // the last ones that were presented, and the gateway's answer
+}
+
+// keepsSnapshot reports whether a text names the level REPEATABLE READ or SERIALIZABLE.
+func keepsSnapshot(isolation string) bool {
+	isolation = strings.ToLower(isolation)
+	return strings.Contains(isolation, "repeatable") || strings.Contains(isolation, "serializable")
+}
+
+func (p *postgresTickets) present(ctx context.Context, tickets string) error {
+	const show = "SHOW fence.ticket"
+	var passes string
+	if tickets == p.tickets {
+		// A rollback to a savepoint may have restored an earlier set.
+		if err := p.row(ctx, show).Scan(&passes); err != nil || passes == p.passes {
+			return err
+		}
+	}
+	var err error
+	if !p.keepsSnapshot {
+		// A parameter keeps the tickets out of the statement's text, which tracers record.
+		err = p.row(ctx, "SELECT set_config('fence.ticket', $1, true)", tickets).Scan(&passes)
+	} else if err = p.exec(ctx, "SET LOCAL fence.ticket = '"+tickets+"'"); err == nil {
+		err = p.row(ctx, show).Scan(&passes)
+	}
+	if err != nil {
+		return err
+	}
+	// A gateway replaces the tickets by an array of passes, and a bare server returns them.
+	if !strings.HasPrefix(passes, "{") {
+		return ErrNoGateway
+	}
+	p.tickets, p.passes = tickets, passes
+	return nil
+}
+
+// postgresDialect is the dialect of PostgreSQL for database/sql.
+type postgresDialect struct{ postgresTickets }
+
+func beginInPostgres(
+	ctx context.Context, s *scope, db *sql.DB, options *sql.TxOptions,
+) (transaction, error) {
+	tx, err := db.BeginTx(ctx, options)
+	if err != nil {
+		return nil, err
+	}
+	var level sql.IsolationLevel
+	if options != nil {
+		level = options.Isolation
+	}
+	if level == sql.LevelSnapshot {
+		level = sql.LevelRepeatableRead // as pgx translates it
+	}
+	t := newSQLTransaction(ctx, s, tx)
+	t.dialect = newPostgresDialect(tx, level.String())
+	intercept(t) // after a failure, t works through the public interface
+	return t, nil
+}
+
+func newPostgresDialect(tx *sql.Tx, isolation string) *postgresDialect {
+	return &postgresDialect{postgresTickets{
+		exec: func(ctx context.Context, statement string) error {
+			_, err := tx.ExecContext(ctx, statement)
+			return err
+		},
+		row: func(ctx context.Context, query string, arguments ...any) PgxRow {
+			return tx.QueryRowContext(ctx, query, arguments...)
+		},
+		keepsSnapshot: keepsSnapshot(isolation),
+	}}
+}
+
+func (*postgresDialect) finish(
+	ctx context.Context, conn driverConn, tx driver.Tx, commit bool,
+) ending {
+	if commit {
+		if _, err := conn.ExecContext(ctx, postgresCheck, nil); err != nil {
+			tx.Rollback()
+			return endingOfCheck(err)
+		}
+	}
+	return finishPlainly(tx, commit)
+}

@@ -1,0 +1,199 @@
+// The locks of a fenced transaction: keeps them until it ends, and explains errors by their loss.
+
+package lockd
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"lockd.invalid/lockd/internal/session"
+	"lockd.invalid/lockd/internal/wire"
+)
+
+const (
+	inquiryTimeout = 3 * time.Second
+	inquiryHolders = 100
+)
+
+// The fence ends the session of a stale writer that blocks a newer one. That shows as one of these
+// SQLSTATEs or as a broken connection, which can also have other causes.
+var maybeFenced = []string{"57P01", "40001", "25P02", "70100"}
+
+var errTransactionOver = errorf(ErrInvalid,
+	"the transaction has ended, so no lock can join it: begin another with Fenced")
+
+// A scope is a fenced transaction, and the locks of all calls that have joined it.
+type scope struct {
+	tx        transaction
+	pool      any
+	parent    *scope                  // the scope whose work began this one
+	goroutine string                  // runs the outermost work
+	cancel    context.CancelCauseFunc // nil if the application began the transaction itself
+
+	presenting sync.Mutex // orders the calls of add
+
+	mu     sync.Mutex
+	locks  []*Lock
+	stops  []func() bool // for each lock, ends the watch for its loss
+	over   bool          // whether the transaction has ended
+	result Outcome       // set together with over
+	open   bool          // whether the outermost work is running
+	nested int           // joined calls that are running
+	doom   error         // the error of a joined call, which prevents the commit
+}
+
+// add presents a lock's tickets together with the transaction's earlier tickets.
+func (s *scope) add(ctx context.Context, lock *Lock) error {
+	s.presenting.Lock()
+	defer s.presenting.Unlock()
+	isNew := !slices.Contains(s.currentLocks(), lock)
+	if isNew {
+		if err := s.keep(lock); err != nil {
+			return withOutcome(err, RolledBack)
+		}
+	}
+	var grants []Grant
+	for _, lock := range s.currentLocks() {
+		grants = append(grants, lock.ticketed()...)
+	}
+	err := s.tx.present(ctx, tickets(grants))
+	if err == nil {
+		return nil
+	}
+	if err = s.explain(ctx, err, false); isNew {
+		s.dropLast()
+	}
+	return withOutcome(err, RolledBack)
+}
+
+// keep delays a lock's release until letGo, and makes its loss cancel the transaction.
+func (s *scope) keep(lock *Lock) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.over {
+		return errTransactionOver
+	}
+	if err := lock.pin(); err != nil {
+		return err
+	}
+	stop := context.AfterFunc(lock.ctx, func() {
+		if s.cancel != nil {
+			s.cancel(context.Cause(lock.ctx))
+		}
+	})
+	s.locks, s.stops = append(s.locks, lock), append(s.stops, stop)
+	return nil
+}
+
+// dropLast undoes the last keep.
+func (s *scope) dropLast() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if last := len(s.locks) - 1; !s.over {
+		s.stops[last]()
+		s.locks[last].unpin(RolledBack)
+		s.locks, s.stops = s.locks[:last], s.stops[:last]
+	}
+}
+
+// letGo allows the release of the locks once the transaction has ended. Only the first call counts.
+func (s *scope) letGo(outcome Outcome) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.over {
+		return
+	}
+	s.over, s.result = true, outcome
+	for _, stop := range s.stops {
+		stop()
+	}
+	for _, lock := range s.locks {
+		lock.unpin(outcome)
+	}
+}
+
+// outcomeSoFar returns the outcome of a transaction that has ended, and otherwise RolledBack, which
+// is the outcome after an error.
+func (s *scope) outcomeSoFar() Outcome {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.result
+}
+
+func (s *scope) currentLocks() []*Lock {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return slices.Clone(s.locks)
+}
+
+// lost returns the error of the first of the transaction's locks that was lost or closed.
+func (s *scope) lost() (err error) {
+	for _, lock := range s.currentLocks() {
+		var ended error
+		lock.client.step(func(session.Time) { ended = lock.ended })
+		if err == nil && !errors.Is(ended, ErrUnlocked) {
+			err = ended
+		}
+	}
+	return err
+}
+
+// veto returns the reason for which the transaction must not commit, or nil.
+func (s *scope) veto() error {
+	lost := s.lost()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return cmp.Or(s.doom, lost)
+}
+
+// explain adds the gateway's refusal, or the loss of a lock, to an error. It leaves the outcome to
+// the caller, because a loss has the outcome of the lock's earlier transactions.
+func (s *scope) explain(ctx context.Context, err error, disconnected bool) error {
+	code, locks := errorCode(err), s.currentLocks()
+	refusal := refusals[code]
+	if refusal == ErrStale && len(locks) == 1 {
+		locks[0].client.step(func(session.Time) { locks[0].lose(ErrStale) })
+	} else if refusal == ErrStale || disconnected || slices.Contains(maybeFenced, code) {
+		for _, lock := range locks {
+			lock.inquire(ctx)
+		}
+	}
+	if refusal == ErrNoTicket && !errors.Is(err, ErrNoTicket) {
+		var names []string
+		for _, lock := range locks {
+			for _, grant := range lock.grants {
+				names = append(names, grant.Name)
+			}
+		}
+		const hint = "%w; this transaction has the locks %q, and a write through the pool has none"
+		err = fmt.Errorf(hint, err, names)
+	}
+	for _, cause := range []error{refusal, s.lost()} {
+		known := errors.Is(err, cause) || (errors.Is(err, ErrLost) && cause != ErrStale)
+		if cause != nil && !known {
+			err = fmt.Errorf("%w: %w", cause, err)
+		}
+	}
+	return err
+}
+
+// inquire asks the cell whether the lock is still held, since its notice of a loss may be late.
+func (l *Lock) inquire(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, inquiryTimeout)
+	defer cancel()
+	for _, grant := range l.grants {
+		if ctx.Err() != nil || l.Err() != nil {
+			return
+		}
+		answer, err := l.client.holders(ctx, grant.Name, inquiryHolders)
+		isOwn := func(holder wire.Holder) bool { return holder.Token == grant.Token }
+		if err == nil && !answer.More && !slices.ContainsFunc(answer.Holders, isOwn) {
+			l.client.step(func(session.Time) { l.lose(ErrNotHeld) })
+		}
+	}
+}

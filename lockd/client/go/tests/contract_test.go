@@ -1,0 +1,112 @@
+// The contract of fenced work: the table that all clients share, and the differential test.
+// CONTRACT_FIRST and CONTRACT_PROGRAMS choose the seeds of the random programs.
+
+package tests
+
+import (
+	"cmp"
+	"fmt"
+	"os"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+)
+
+var contract = checkout + "/lockd/client/contract/"
+
+// endingsInGo replaces endings of the table. `defer tx.Rollback()` is a habit in Go, and Fenced
+// must not report success for the writes that it discards. pgx.BeginFunc and GORM fail here too.
+var endingsInGo = map[string]string{"own rollback is the last step": "rolled-back"}
+
+func columns(line string) []string {
+	fields := strings.Split(line, "|")
+	for i := range fields {
+		fields[i] = strings.TrimSpace(fields[i])
+	}
+	return fields
+}
+
+func list[T any](values []T) string {
+	return cmp.Or(strings.ReplaceAll(strings.Trim(fmt.Sprint(values), "[]"), " ", ","), "-")
+}
+
+func accepts(pattern, value string) bool {
+	return pattern == "*" || slices.Contains(strings.Split(pattern, "/"), value)
+}
+
+func TestScenariosOfTheContractHold(t *testing.T) {
+	table := string(must(os.ReadFile(contract + "scenarios.txt")))
+	for _, s := range subjects {
+		t.Run(s.name, func(t *testing.T) {
+			i, server, ran := newInterpreter(t, s), "postgres", 0
+			if i.driver == "mysql" {
+				server = "mariadb"
+			}
+			for line := range strings.Lines(table) {
+				row := columns(line)
+				if row[0] == "" || row[0][0] == '#' || (row[1] != "both" && row[1] != server) {
+					continue
+				}
+				ran++
+				got, ending := i.run(row[2], true), cmp.Or(endingsInGo[row[0]], row[3])
+				if !accepts(ending, got.ending) || !accepts(row[4], list(got.records)) ||
+					!accepts(row[5], list(got.rows)) {
+					t.Errorf("%s: got %v (%v), want %s %q", row[0], got.result, got.err, ending, row[4:])
+				}
+			}
+			equal(t, ran > 0, true)
+		})
+	}
+}
+
+func TestRandomProgramsHaveTheSameResultsWithAndWithoutLockd(t *testing.T) {
+	// MariaDB has one library, which takes as many programs as all those for PostgreSQL.
+	var interpreters []*interpreter
+	var names []string
+	onMariaDB := subjects[len(subjects)-1]
+	mysql := newInterpreter(t, onMariaDB)
+	for _, s := range subjects[:len(subjects)-1] {
+		interpreters = append(interpreters, newInterpreter(t, s), mysql)
+		names = append(names, s.name, onMariaDB.name)
+	}
+	programs := run(command("python3", contract+"programs.py",
+		"--first", cmp.Or(os.Getenv("CONTRACT_FIRST"), "0"),
+		"--count", cmp.Or(os.Getenv("CONTRACT_PROGRAMS"), "200")))
+	counts := map[string]int{}
+	for line := range strings.Lines(programs) {
+		row := columns(line)
+		turn := must(strconv.Atoi(row[0])) % len(interpreters)
+		direct, fenced := interpreters[turn].run(row[1], false), interpreters[turn].run(row[1], true)
+		switch {
+		case direct.String() == fenced.String():
+			counts["equal"]++
+		case isExcused(direct, fenced):
+			counts["excused"]++
+		default:
+			counts["different"]++
+			t.Errorf("seed %s with %s: %s\ndirect: %v (%v)\nfenced: %v (%v)",
+				row[0], names[turn], row[1], direct.result, direct.err, fenced.result, fenced.err)
+		}
+	}
+	t.Log(counts)
+	equal(t, counts["equal"] > 0, true)
+}
+
+// isExcused reports whether a difference is one of the contract's two exceptions. The fenced run
+// must have failed, and have committed nothing but its own commit and the unrelated requests.
+func isExcused(direct, fenced *execution) bool {
+	at := fenced.excusedAt
+	if at < 0 || at > len(direct.records) || !slices.Equal(direct.records[:at], fenced.records[:at]) {
+		return false
+	}
+	var rows []int
+	ending := "rolled-back"
+	if fenced.committed {
+		ending = "committed"
+		isUnrelated := func(row int) bool { return row >= firstUnrelatedRow }
+		rows = slices.DeleteFunc(slices.Clone(direct.rows), isUnrelated)
+	}
+	return (fenced.ending == ending || fenced.ending == "raised") &&
+		slices.Equal(fenced.rows, append(rows, fenced.unrelated...))
+}

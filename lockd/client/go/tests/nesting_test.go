@@ -1,0 +1,96 @@
+// Which calls join a fenced transaction.
+
+package tests
+
+import (
+	"context"
+	"errors"
+	"testing"
+
+	"lockd.invalid/lockd"
+)
+
+func TestOnlyCallsThatBelongToTheWorkJoinItsTransaction(t *testing.T) {
+	type derive func(context.Context, *lockd.Lock) context.Context
+	same := func(ctx context.Context, _ *lockd.Lock) context.Context { return ctx }
+	ofLock := func(_ context.Context, lock *lockd.Lock) context.Context { return lock.Context() }
+	detached := func(ctx context.Context, _ *lockd.Lock) context.Context {
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), patience)
+		t.Cleanup(cancel)
+		return ctx
+	}
+	forEachLibrary(t, func(t *testing.T, p pool) {
+		client := connect(t)
+		for _, test := range []struct {
+			derive             derive
+			inGoroutine, joins bool
+		}{
+			{same, false, true}, {same, true, true},
+			{ofLock, false, true}, {ofLock, true, false},
+			{detached, false, true}, {detached, true, false},
+		} {
+			_, outer := lockOrder(t, client)
+			order, name := newOrder()
+			expect(t, p.fenced(t.Context(), outer, func(ctx context.Context, _ executor) error {
+				inner := must(client.Lock(ctx, name))
+				call := func() error { return p.fenced(test.derive(ctx, inner), inner, writing(order, inner)) }
+				if test.inGoroutine {
+					check(receive(t, background(call)))
+				} else {
+					check(call())
+				}
+				return errWork
+			}), errWork)
+			equal(t, len(p.ledger(order)) == 0, test.joins)
+		}
+	})
+}
+
+func TestTwoLocksJoinASerializableTransactionBeforeItsFirstRead(t *testing.T) {
+	forEachLibrary(t, func(t *testing.T, p pool) {
+		client := connect(t)
+		first, a := lockOrder(t, client)
+		second, b := lockOrder(t, client)
+		expect(t, p.serializable(t.Context(), a, func(ctx context.Context, _ executor) error {
+			return errors.Join(p.fenced(ctx, b, writing(second, b)), p.fenced(ctx, a, writing(first, a)))
+		}))
+		expectLedger(t, p.database, first, a)
+		expectLedger(t, p.database, second, b)
+	})
+}
+
+func TestLockJoinsAgainAfterARollbackToASavepoint(t *testing.T) {
+	forEachLibrary(t, func(t *testing.T, p pool) {
+		client := connect(t)
+		_, outer := lockOrder(t, client)
+		order, inner := lockOrder(t, client)
+		expect(t, p.fenced(t.Context(), outer, func(ctx context.Context, execute executor) error {
+			check(execute("SAVEPOINT attempt"))
+			check(p.fenced(ctx, inner, writing(order, inner)))
+			check(execute("ROLLBACK TO SAVEPOINT attempt"))
+			return p.fenced(ctx, inner, writing(order, inner))
+		}))
+		expectLedger(t, p.database, order, inner)
+	})
+}
+
+func TestWaitForALockThatTheOwnTransactionKeepsIsADeadlock(t *testing.T) {
+	forEachLibrary(t, func(t *testing.T, p pool) {
+		client := connect(t)
+		_, outer := lockOrder(t, client)
+		order, inner := lockOrder(t, client)
+		var unrelated <-chan error
+		expect(t, p.fenced(t.Context(), outer, func(ctx context.Context, _ executor) error {
+			check(p.fenced(ctx, inner, writing(order, inner)))
+			check(inner.Unlock(ctx))
+			expect(t, failure(client.Lock(ctx, inner.Name())), lockd.ErrDeadlock)
+			expect(t, failure(client.LockAny(ctx, []string{inner.Name(), lockOf(-order)})))
+			unrelated = background(func() error {
+				return failure(client.Lock(context.WithoutCancel(ctx), inner.Name()))
+			})
+			sharedCell().awaitWaiters(t, inner.Name(), 1)
+			return nil
+		}))
+		expect(t, receive(t, unrelated))
+	})
+}
