@@ -3,6 +3,9 @@
 //! The fence's hash holds the mark. A *watch key* repeats the mark, and may vanish at any time. A
 //! session watches that key, reads it, and sends a write as a transaction, which the server aborts
 //! if the key was touched. The production code decides the steps of each admission.
+//!
+//! On a full server the write is a script instead, which compares the watch key's value, and the
+//! replication history with the one before the session's admission.
 
 use lockd_fence::admission::{Admission, Admitted, Era, Event, Step};
 use lockd_fence::set::Shown;
@@ -31,6 +34,7 @@ enum Bug {
     SweepKeepsEra,
     SweepKeepsHorizon,
     RefusesAfterAbort,
+    ScriptIgnoresHistory,
 }
 
 /// A token and the era in which it was admitted.
@@ -85,6 +89,8 @@ struct Session {
     admission: Admission,
     watch: Watch,
     was_aborted: bool,
+    /// The replication history that the session's script expects.
+    history: u8,
 }
 
 /// The number of times that each event may still occur in the model.
@@ -136,6 +142,8 @@ struct DataFence {
     sessions: usize,
     bounds: Bounds,
     bug: Option<Bug>,
+    /// The server is out of memory, so writes are scripts.
+    is_full: bool,
 }
 
 impl World {
@@ -271,6 +279,13 @@ impl DataFence {
         let (fence, watch_key) = (world.fence(), world.data.watch_key);
         let reads_first = self.has(Bug::ReadsBeforeWatching);
         let session = &mut world.sessions[at];
+        let is_aborted = match self.is_full {
+            true => {
+                watch_key != Some((session.token, session.era))
+                    || session.history != world.history && !self.has(Bug::ScriptIgnoresHistory)
+            }
+            false => session.watch == Watch::Touched,
+        };
         match session.next {
             Next::Acquire => {
                 world.granted += 1;
@@ -302,7 +317,8 @@ impl DataFence {
                     false => world.admit_again(at),
                 }
             }
-            Next::Exec if session.watch == Watch::Touched => {
+            Next::Exec if is_aborted => {
+                session.history = if self.is_full { world.history } else { 0 };
                 session.was_aborted = true;
                 match self.has(Bug::RefusesAfterAbort) {
                     true => world.refuse(at),
@@ -356,6 +372,7 @@ impl Model for DataFence {
             admission: Admission::default(),
             watch: Watch::None,
             was_aborted: false,
+            history: 0,
         };
         vec![World {
             granted: 0,
@@ -456,6 +473,7 @@ fn instance(sessions: usize, [key_losses, hash_losses, failovers, sweeps]: [u8; 
         sessions,
         bounds,
         bug: None,
+        is_full: false,
     }
 }
 
@@ -471,6 +489,14 @@ fn data_fence_passes_no_stale_write_in_any_order() {
         instance(2, [1, 0, 1, 1]),
         instance(2, [1, 1, 1, 0]),
         instance(3, [1, 0, 0, 0]),
+        DataFence {
+            is_full: true,
+            ..instance(2, [1, 1, 1, 0])
+        },
+        DataFence {
+            is_full: true,
+            ..instance(2, [1, 0, 1, 1])
+        },
     ] {
         let checker = explore(model);
         let states = checker.unique_state_count();
@@ -494,9 +520,11 @@ fn each_planted_bug_breaks_the_data_fence() {
         (Bug::SweepKeepsEra, [0, 0, 0, 1], NO_STALE_WRITE),
         (Bug::SweepKeepsHorizon, [0, 0, 0, 1], NO_STALE_WRITE),
         (Bug::RefusesAfterAbort, [1, 0, 0, 0], HOLDER_IS_SERVED),
+        (Bug::ScriptIgnoresHistory, [0, 0, 1, 0], NO_STALE_WRITE),
     ] {
         let checker = explore(DataFence {
             bug: Some(bug),
+            is_full: bug == Bug::ScriptIgnoresHistory,
             ..instance(3, bounds)
         });
         let path = checker.discovery(property);
