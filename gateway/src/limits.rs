@@ -172,6 +172,10 @@ pub const MYSQL_BATCH_PAUSE: Duration = Duration::from_secs(5);
 /// Maximum number of old marks that a sweep removes in one MariaDB transaction.
 pub const MYSQL_REMOVALS_MAX: usize = 200;
 
+/// Most prepared statements of one MariaDB session whose effects are remembered. By default a server
+/// allows fewer for all its sessions together.
+pub const MYSQL_PREPARED_MAX: usize = 16 * 1024;
+
 /// Longest packet of a MariaDB login, bytes.
 pub const MYSQL_LOGIN_PACKET_BYTES_MAX: usize = 64 * 1024;
 
@@ -267,6 +271,16 @@ pub const REQUEST_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// The maximum number of words in one Redis command, if the fence uses watch keys.
 pub const REQUEST_WORDS_MAX: usize = 1024 * 1024;
+
+/// The longest command, in bytes, that the data fence reads from a client without a login. Redis
+/// takes arguments of 16 KiB from such a client, and an access token can be nearly that long.
+pub const ANONYMOUS_REQUEST_BYTES_MAX: usize = 17 * 1024;
+
+/// The maximum number of words in a command that the data fence reads from a client without a login.
+pub const ANONYMOUS_REQUEST_WORDS_MAX: usize = 64;
+
+/// Most bytes that the gateway reads ahead from a Redis client that does not read its replies.
+pub const BACKLOG_BYTES_MAX: usize = 256 * 1024 * 1024;
 
 /// How long to wait for the reply to the `ECHO` that proves a Redis connection idle. After that, a
 /// second command is sent, which a connection answers in any state.

@@ -83,7 +83,7 @@ impl<W: Writer> Session<W> {
                 Ok(()) => {
                     self.client.carries(&set);
                     text.clone_into(&mut self.carried);
-                    self.set = set;
+                    (self.set, self.unsettled) = (set, false);
                     return Ok(());
                 }
                 Err(refusal) => refusal,

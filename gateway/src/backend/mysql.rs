@@ -9,8 +9,8 @@
 //!
 //! From the outside in: [`Gateway`] accepts connections, `login` connects them to the server using
 //! the parsers in `handshake`, and `relay` moves the bytes that `dialog` lets through. `dialog`
-//! scans the packets of both sides and tracks answers with `response`. `session` presents tickets
-//! to the fence through [`admin`], which also kills older holders that block a holder's statement.
+//! scans the packets of both sides with `command` and `response`. `session` presents tickets to the
+//! fence through [`admin`], which also kills older holders that block a holder's statement.
 //! `transaction` detects when a transaction's tickets expire. The files in `sql/` are the fence
 //! itself, which `script` and `guard` assemble for [`install`].
 
@@ -19,12 +19,13 @@ use std::sync::Arc;
 use tokio_rustls::TlsAcceptor;
 
 use self::admin::{Admin, Applicant};
+use self::handshake::Greeting;
 use self::login::{Greeted, LoggedIn, LoginError};
 use self::messages::Unwelcome;
 use self::relay::Relay;
 use self::session::{Session, Writer};
 use crate::admission::gateway::{self, Fenced, NoSession};
-use crate::config::{Config, MysqlConfig, Upstream};
+use crate::config::{Config, MysqlConfig, Upstream, UpstreamTls};
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{Shown, TicketSet};
 use crate::limits::FENCES_LISTED_MAX;
@@ -40,6 +41,7 @@ pub mod admin;
 mod administrator;
 mod attributes;
 pub mod check;
+mod command;
 pub mod connection;
 mod dialog;
 #[cfg(any(test, feature = "fuzz"))]
@@ -70,6 +72,8 @@ pub struct Mysql {
     /// The name of the gateway's own account. No client may log in under it.
     own_account: String,
     target: Target,
+    /// The server with TLS, for single sessions, if the configuration leaves encryption open.
+    encrypted: Option<Target>,
     /// The gateway's self-signed certificate, used if none is configured, because MariaDB's clients
     /// insist on TLS.
     own_certificate: Option<OwnCertificate>,
@@ -96,7 +100,11 @@ impl Fenced for Mysql {
         Ok(Mysql {
             allow_superusers: mysql.allow_superusers,
             own_account: mysql.user.clone(),
-            target: login::target(mysql)?,
+            target: login::target(mysql, mysql.tls)?,
+            encrypted: match mysql.tls == UpstreamTls::Disable && !mysql.forbids_tls {
+                true => Some(login::target(mysql, UpstreamTls::Require)?),
+                false => None,
+            },
             own_certificate: match config.tls {
                 None => Some(OwnCertificate::new()?),
                 Some(_) => None,
@@ -145,6 +153,15 @@ impl Fenced for Mysql {
     }
 }
 
+impl Mysql {
+    /// Returns the settings for one session's connection to the server.
+    fn target_for(&self, greeting: &Greeting, wishes_tls: bool) -> &Target {
+        let is_wanted = wishes_tls && greeting.offers_tls() && !greeting.is_of_mariadb();
+        let encrypted = self.encrypted.as_ref().filter(|_| is_wanted);
+        encrypted.unwrap_or(&self.target)
+    }
+}
+
 impl Gateway {
     /// Handles a connection from its first byte until the session is ready to be relayed.
     async fn begin(self: Arc<Gateway>, mut client: Wire, peer: Peer) -> Result<Relay, NoSession> {
@@ -176,7 +193,7 @@ impl Gateway {
         let own = self.server.own_certificate.as_ref();
         // Some of MySQL's authentication methods need the client's and the server's connection to
         // be both secure, or neither.
-        let protected = self.server.target.wants_tls() || port.is_none();
+        let protected = self.server.target_for(&greeting, true).wants_tls() || port.is_none();
         let own = own.filter(|_| greeting.is_of_mariadb() || protected);
         let acceptor = match own {
             Some(own) => Some(TlsAcceptor::from(Arc::clone(&own.config))),

@@ -34,6 +34,9 @@ pub struct MysqlConfig {
     pub password_file: Option<PathBuf>,
     /// Whether connections to the server are encrypted, clients' and the gateway's own.
     pub tls: UpstreamTls,
+    /// Whether `tls = "disable"` is written out. Otherwise the session of a client with a protected
+    /// connection is encrypted to a MySQL server, whose password methods depend on that.
+    pub forbids_tls: bool,
     /// Certificate authorities of the server, a PEM file; for [`UpstreamTls::VerifyFull`].
     pub ca: Option<PathBuf>,
     /// Client certificate of the gateway's own logins. Clients' sessions never use it.
@@ -124,6 +127,7 @@ impl Raw {
             password: password.or(from_url(Opts::pass).map(str::to_owned)),
             password_file: self.password_file.map(|file| dir.join(file)),
             tls,
+            forbids_tls: self.tls == Some(UpstreamTls::Disable),
             ca: section.authorities(dir, tls, ca)?,
             allow_superusers: self.allow_superusers,
             eager: self.eager,

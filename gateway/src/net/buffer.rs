@@ -71,6 +71,12 @@ impl Buffer {
         self.filled().get(self.cleared..).unwrap_or_default()
     }
 
+    /// Returns the bytes of [`Buffer::rest`], to be changed in place.
+    pub(crate) fn rest_mut(&mut self) -> &mut [u8] {
+        let rest = self.start + self.cleared..self.end;
+        self.bytes.get_mut(rest).unwrap_or_default()
+    }
+
     /// Approves the next `count` bytes for writing, including bytes that have not arrived yet.
     pub(crate) fn pass(&mut self, count: u64) {
         let here = count.min(self.rest().len() as u64);

@@ -53,13 +53,21 @@ const OVER_FENCE: &str = "INSERT,UPDATE,DELETE,CREATE,DROP,ALTER,TRIGGER,EXECUTE
 pub async fn check(config: &MysqlConfig) -> Result<Vec<Finding>, CallError> {
     let config = &topology::locate(config).await?;
     let mut conn = connection::connect(connection::login(config)).await?;
-    connection::known_server(&mut conn).await?;
+    let is_mariadb = connection::known_server(&mut conn).await?;
     let mut checked = Checked {
         conn,
         version: 0,
         ever_guarded: Vec::new(),
         findings: Vec::new(),
     };
+    if !is_mariadb && config.forbids_tls && !config.host.starts_with('/') {
+        checked.note(
+            "with mysql.tls = \"disable\", a first login with caching_sha2_password works only \
+             for clients that use no TLS and fetch the server's public key",
+            "remove mysql.tls, or set the driver's option: allowPublicKeyRetrieval=true for \
+             Connector/J, --get-server-public-key for mysql",
+        );
+    }
     if checked.server(config).await? {
         checked.fence_rights(config).await?;
         checked.logins(config).await?;

@@ -2,12 +2,11 @@
 //! goes to the server only when the previous answer is complete, so a session that presents a
 //! ticket is idle by construction. Pipelined commands wait in the client's buffer. No I/O.
 
-use super::attributes::text_behind;
+use super::command::{CHANGE_USER, LAST_PREPARED, Look, PREPARE, Prepared, Special, look};
 use super::messages::{Fenced, Refused};
 use super::packet::{self, Fields, HEADER_BYTES, Header, PAYLOAD_MAX};
-use super::response::{Dialect, LOOK_BYTES, Response, Taken, Violation};
-use super::statement::{Verdict, effects, judge};
-use super::transaction::{Effect, Transaction};
+use super::response::{self, Dialect, LOOK_BYTES, Response, Taken, Violation};
+use super::transaction::{Duty, Transaction};
 use crate::limits::{
     ERROR_LOOK_BYTES, MYSQL_SHORT_ANSWER_BYTES_MAX, RELAY_BUFFER_BYTES, STATEMENT_LOOK_BYTES,
 };
@@ -26,24 +25,6 @@ enum Turn {
     Login,
     /// The gateway has to act before the next command runs.
     Gateway(Duty),
-}
-
-/// A task that the gateway performs between the server's answer and the client's next command.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Duty {
-    /// The gateway asks the server whether the transaction has survived an error.
-    AskStatus,
-    /// Removes the tickets of a transaction that has ended.
-    ExpireTickets,
-}
-
-/// A command whose answer the gateway holds back until it has updated the session's tickets.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Special {
-    Show(String),
-    ShowForTransaction(String),
-    Reset,
-    ChangeUser,
 }
 
 /// The server's complete answer to a [`Special`] command, held back at the front of the buffer
@@ -86,6 +67,9 @@ pub(super) struct Dialog {
     pub(super) from_server: Side,
     pub(super) dialect: Dialect,
     pub(super) transaction: Transaction,
+    pub(super) prepared: Prepared,
+    /// The reason to refuse the command that waits for the gateway, whose task has failed.
+    pub(super) objection: Option<Refused>,
     /// The name of the gateway's own account, to which no client may switch by a change of user.
     pub(super) own_account: Option<String>,
     turn: Turn,
@@ -131,6 +115,8 @@ impl Dialog {
             gave_up: false,
             answers: 0,
             transaction: Transaction::default(),
+            prepared: Prepared::default(),
+            objection: None,
         }
     }
 
@@ -155,11 +141,12 @@ impl Dialog {
         answers || !self.fenced.is_empty() || self.gave_up || matches!(self.turn, Turn::Gateway(_))
     }
 
-    /// Returns the gateway's next task once the preceding answer has been written to the client.
+    /// Returns the gateway's next task once all earlier commands and answers have been written.
     /// The caller must perform the task before it scans again.
     pub(super) fn take_duty(&mut self) -> Option<Duty> {
+        let all_sent = self.from_server.buffer.all_sent() && self.from_client.buffer.all_sent();
         match self.turn {
-            Turn::Gateway(duty) if self.from_server.buffer.all_sent() => {
+            Turn::Gateway(duty) if all_sent => {
                 self.turn = Turn::Client;
                 Some(duty)
             }
@@ -271,15 +258,15 @@ impl Dialog {
         }
     }
 
-    /// Handles a command's first packet. Returns `false` if more bytes are needed.
+    /// Handles a command's first packet. Returns `false` if more bytes are needed, or the gateway
+    /// must act first.
     fn command(&mut self, header: Header) -> bool {
         let rest = self.from_client.buffer.rest();
         let wanted = header.payload.min(STATEMENT_LOOK_BYTES);
         let code = rest.get(HEADER_BYTES).copied();
         let needed = match code {
             Some(PREPARE | CHANGE_USER | 0x03) => wanted,
-            _ if self.last_is_refused => wanted.min(1 + LAST_PREPARED.len()),
-            _ => wanted.min(1),
+            _ => wanted.min(1 + LAST_PREPARED.len()),
         };
         let Some(payload) = rest.get(HEADER_BYTES..HEADER_BYTES + needed) else {
             return false;
@@ -302,15 +289,20 @@ impl Dialog {
             _ => look(payload, self.dialect),
         };
         let is_whole = header.payload == payload.len();
-        let looked = match looked {
-            Look::Pass(Some(_), _)
-                if !self
-                    .transaction
-                    .send(command_effects(payload, is_whole, self.dialect)) =>
-            {
-                Look::Refuse(Refused::PastTransaction)
+        let effects = || self.prepared.effects(payload, is_whole, self.dialect);
+        let looked = match (looked, self.objection.take()) {
+            (_, Some(why)) => Look::Refuse(why),
+            (looked @ Look::Pass(Some(_), _), None) => {
+                if let Some(duty) = self.transaction.duty_before(effects()) {
+                    self.turn = Turn::Gateway(duty);
+                    return false;
+                }
+                match self.transaction.send(effects()) {
+                    true => looked,
+                    false => Look::Refuse(Refused::PastTransaction),
+                }
             }
-            looked => looked,
+            (looked, None) => looked,
         };
         if code == Some(PREPARE) {
             self.last_is_refused = matches!(looked, Look::Refuse(_));
@@ -322,6 +314,7 @@ impl Dialog {
             }
             Look::Pass(response, special) => {
                 self.special = special;
+                self.prepared.sent(payload, is_whole);
                 if let Some(response) = response {
                     self.turn = Turn::Server(response);
                 }
@@ -391,6 +384,9 @@ impl Dialog {
                     continue;
                 }
             };
+            if response == Response::Prepared {
+                self.prepared.answered(payload);
+            }
             let taken = response.take(header, payload, self.dialect)?;
             if taken == Taken::Failed && Fenced::is_one(payload) {
                 let end = HEADER_BYTES + header.payload.min(ERROR_LOOK_BYTES);
@@ -404,7 +400,8 @@ impl Dialog {
                 _ => None,
             };
             let over = done.is_some() || taken == Taken::Failed;
-            self.gave_up |= taken == Taken::Failed && is_lock_timeout(payload);
+            self.gave_up |= taken == Taken::Failed && is_error_of(payload, &LOCK_TIMEOUTS);
+            let may_roll_back = is_error_of(payload, &ROLLBACKS);
             self.answers += u64::from(over);
             if over && self.special.is_some() {
                 if header.payload > MYSQL_SHORT_ANSWER_BYTES_MAX {
@@ -418,137 +415,49 @@ impl Dialog {
                     sequence: header.sequence,
                     done: done.map(Option::unwrap_or_default),
                 });
-                self.after_held = self.next_turn(taken);
+                self.after_held = self.next_turn(taken, may_roll_back);
                 return Ok(());
             }
             self.turn = match taken {
-                _ if over => self.next_turn(taken),
+                _ if over => self.next_turn(taken, may_roll_back),
                 Taken::File => Turn::File,
                 Taken::Ask => Turn::Login,
                 _ => Turn::Server(response),
             };
+            if matches!(taken, Taken::Done(Some(_))) && self.transaction.is_unreported() {
+                response::report_transaction(self.from_server.buffer.rest_mut());
+            }
             self.from_server.pass(header);
         }
         Ok(())
     }
 
     /// Records the last packet of an answer, and returns the party that acts next.
-    fn next_turn(&mut self, last: Taken) -> Turn {
+    fn next_turn(&mut self, last: Taken, may_roll_back: bool) -> Turn {
         let duty = match last {
-            Taken::Done(Some(status)) => self
+            Taken::Done(Some(status)) => {
+                self.transaction.succeeded(status).then_some(Duty::Release)
+            }
+            Taken::Failed => self
                 .transaction
-                .succeeded(status)
-                .then_some(Duty::ExpireTickets),
-            Taken::Failed => self.transaction.failed().then_some(Duty::AskStatus),
+                .failed(may_roll_back)
+                .then_some(Duty::AskStatus),
             _ => None,
         };
         duty.map_or(Turn::Client, Turn::Gateway)
     }
 }
 
-/// Returns the effects of a command on the transaction. `is_whole` is false if only the beginning
-/// of the payload was inspected.
-fn command_effects(
-    payload: &[u8],
-    is_whole: bool,
-    dialect: Dialect,
-) -> impl Iterator<Item = Effect> {
-    let (text, unseen) = match payload {
-        [0x03, body @ ..] => {
-            let text = query_text(body, dialect);
-            (text, text.is_none().then_some(Effect::Other))
-        }
-        // These commands execute a prepared statement, once or with many sets of values.
-        [0x17 | 0xfa, ..] => (None, Some(Effect::Other)),
-        _ => (None, None),
-    };
-    // If only the beginning of the text was inspected, assume that its statements may read tables.
-    let seen = effects(text.unwrap_or_default()).map(move |effect| match effect {
-        Effect::Neutral | Effect::Query { .. } if !is_whole => Effect::Other,
-        effect => effect,
-    });
-    seen.chain(unseen)
-}
+/// The errors that report a lock wait timeout, or a failed NOWAIT in MySQL.
+const LOCK_TIMEOUTS: [u16; 2] = [1205, 3572];
 
-fn query_text(body: &[u8], dialect: Dialect) -> Option<&[u8]> {
-    match dialect.query_attributes {
-        true => text_behind(body),
-        false => Some(body),
-    }
-}
+/// The errors with which InnoDB may roll back the whole transaction: a changed row, a failed
+/// commit, a lock wait timeout, a full lock table, a deadlock.
+const ROLLBACKS: [u16; 5] = [1020, 1180, 1205, 1206, 1213];
 
-const CHANGE_USER: u8 = 0x11;
-
-/// The code of the command that prepares a statement, COM_STMT_PREPARE.
-const PREPARE: u8 = 0x16;
-
-/// The statement ID with which MariaDB clients refer to the last prepared statement, so that they
-/// can pipeline commands before they know its real ID.
-const LAST_PREPARED: [u8; 4] = [0xff; 4];
-
-/// Whether an error reports a lock wait timeout, or a failed NOWAIT in MySQL.
-fn is_lock_timeout(payload: &[u8]) -> bool {
-    const ERRORS: [u16; 2] = [1205, 3572];
+fn is_error_of(payload: &[u8], codes: &[u16]) -> bool {
     let code = payload.get(1..).and_then(|rest| rest.first_chunk());
-    code.is_some_and(|code| ERRORS.contains(&u16::from_le_bytes(*code)))
-}
-
-enum Look {
-    Pass(Option<Response>, Option<Special>),
-    Refuse(Refused),
-}
-
-/// Classifies a command by its first bytes.
-fn look(payload: &[u8], dialect: Dialect) -> Look {
-    let Some((&code, body)) = payload.split_first() else {
-        return Look::Pass(Some(Response::Result), None);
-    };
-    let response = match code {
-        // The server does not answer COM_QUIT, COM_STMT_SEND_LONG_DATA and COM_STMT_CLOSE.
-        0x01 | 0x18 | 0x19 => return Look::Pass(None, None),
-        0x03 => {
-            return match query_text(body, dialect) {
-                Some(text) => look_at_text(text, false),
-                // Forward the query uninspected: its attributes exceed the inspected prefix, or the
-                // server will reject them.
-                None => Look::Pass(Some(Response::Result), None),
-            };
-        }
-        PREPARE => return look_at_text(body, true),
-        // The answers to COM_FIELD_LIST and COM_STMT_FETCH are series of packets without a leading
-        // count.
-        0x04 | 0x1c => Response::Rows,
-        // The answer to COM_STATISTICS is one packet of text.
-        0x09 => Response::Count(1),
-        CHANGE_USER => return Look::Pass(Some(Response::Login), Some(Special::ChangeUser)),
-        0x1f => return Look::Pass(Some(Response::Result), Some(Special::Reset)),
-        0x12 | 0x13 | 0x15 | 0x1e | 0x20 => return Look::Refuse(Refused::Replication),
-        _ => Response::Result,
-    };
-    Look::Pass(Some(response), None)
-}
-
-fn look_at_text(text: &[u8], prepare: bool) -> Look {
-    let response = if prepare {
-        Response::Prepared
-    } else {
-        Response::Result
-    };
-    match judge(text) {
-        Verdict::Pass => Look::Pass(Some(response), None),
-        Verdict::Ticket(_) | Verdict::TransactionTicket(_) if prepare => {
-            Look::Refuse(Refused::Misplaced)
-        }
-        Verdict::Ticket(tickets) => {
-            Look::Pass(Some(response), Some(Special::Show(tickets.to_owned())))
-        }
-        Verdict::TransactionTicket(tickets) => {
-            let special = Special::ShowForTransaction(tickets.to_owned());
-            Look::Pass(Some(response), Some(special))
-        }
-        Verdict::Misplaced => Look::Refuse(Refused::Misplaced),
-        Verdict::Xa => Look::Refuse(Refused::Xa),
-    }
+    code.is_some_and(|code| codes.contains(&u16::from_le_bytes(*code)))
 }
 
 const _: () = assert!(HEADER_BYTES + STATEMENT_LOOK_BYTES < RELAY_BUFFER_BYTES);

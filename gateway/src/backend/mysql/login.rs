@@ -14,7 +14,7 @@ use super::handshake::{Answer, Greeting, SSL_REQUEST_BYTES, is_ssl_request};
 use super::messages::Unwelcome;
 use super::packet::{self, ERR, Fields, HEADER_BYTES, Header, OK};
 use super::response::{Dialect, KNOWN_PASSWORD};
-use crate::config::MysqlConfig;
+use crate::config::{MysqlConfig, UpstreamTls};
 use crate::limits::{MYSQL_LOGIN_PACKET_BYTES_MAX, UPSTREAM_CONNECT_TIMEOUT};
 use crate::net::stream::Stream;
 use crate::net::tls::TlsError;
@@ -129,7 +129,6 @@ pub(super) async fn log_in(
     gateway: &Gateway,
     acceptor: Option<TlsAcceptor>,
 ) -> Result<LoggedIn, LoginError> {
-    let target = &gateway.server.target;
     let by_socket = |wire: &Wire| wire.own_port().is_ok_and(|port| port.is_none());
     let (client_by_socket, server_by_socket) = (by_socket(&client), by_socket(&server));
     let hello = packet::packet(0, &greeting.for_client(acceptor.is_some()));
@@ -158,6 +157,9 @@ pub(super) async fn log_in(
             why,
         ));
     }
+    let client_is_safe = client_by_socket || matches!(client, Stream::Client(_));
+    let wishes_tls = client_is_safe && !server_by_socket;
+    let target = gateway.server.target_for(greeting, wishes_tls);
     let over_tls = target.wants_tls();
     if over_tls && !greeting.offers_tls() {
         let reason = "the MariaDB server does not offer TLS; set mysql.tls = \"disable\"";
@@ -175,7 +177,6 @@ pub(super) async fn log_in(
     let offset = header.sequence.wrapping_sub(if over_tls { 2 } else { 1 });
     let (mut from_client, mut from_server) = (Vec::new(), Vec::new());
     let mut scramble = greeting.scramble.clone();
-    let client_is_safe = client_by_socket || matches!(client, Stream::Client(_));
     let server_is_safe = server_by_socket || over_tls;
     // Packets that a client sends during the login without being asked are its first commands, and
     // must wait until the login ends.
@@ -250,10 +251,10 @@ fn tell(client: Stream, header: Header, reason: impl ToString) -> LoginError {
 }
 
 /// Builds the address and TLS settings for connecting to the configured server.
-pub(super) fn target(config: &MysqlConfig) -> Result<Target, TlsError> {
+pub(super) fn target(config: &MysqlConfig, tls: UpstreamTls) -> Result<Target, TlsError> {
     let place = Location::new(&config.host, config.port, |path: &Path, _| path.into());
     let ca = config.ca.as_deref();
-    Ok(Target::new("MariaDB", place, &config.host, config.tls, ca)?.at(config.address))
+    Ok(Target::new("MariaDB", place, &config.host, tls, ca)?.at(config.address))
 }
 
 /// Connects without TLS, because the server greets first. Also returns our local port, as

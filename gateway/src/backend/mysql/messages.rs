@@ -21,6 +21,11 @@ pub(super) enum Refused {
     /// The command contains a statement that would run after the end of the transaction for which
     /// tickets were presented.
     PastTransaction,
+    /// The command may write, and the session's own table locks block the release of expired
+    /// tickets.
+    UnderTableLocks,
+    /// The command may write, and expired tickets could not be released.
+    NotReleased,
     Xa,
     /// The command starts replication, or copies the server's data.
     Replication,
@@ -76,6 +81,21 @@ pub(super) fn refused(sequence: u8, why: Refused) -> Vec<u8> {
     match why {
         Refused::Misplaced => refusal(sequence, &MISPLACED),
         Refused::PastTransaction => refusal(sequence, &PAST_TRANSACTION),
+        Refused::UnderTableLocks => packet::error(
+            sequence,
+            FENCE,
+            "FN002",
+            "the transaction that had the tickets has ended, and this session still locks a \
+             guarded table. Present the tickets again, or send UNLOCK TABLES before other writes.",
+        ),
+        Refused::NotReleased => packet::error(
+            sequence,
+            FENCE,
+            "FN004",
+            "the statement was not run, because the tickets of this session's last transaction \
+             could not be released (does another session hold LOCK TABLES .. WRITE on a guarded \
+             table?). Try again.",
+        ),
         Refused::Xa => packet::error(
             sequence,
             NOT_SUPPORTED,

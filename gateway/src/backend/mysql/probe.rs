@@ -52,8 +52,20 @@ pub(super) async fn reads_committed(server: &mut Stream, dialect: Dialect) -> io
     Ok(level.is_some_and(|level| level.starts_with(b"READ-")))
 }
 
+/// Opens a transaction.
+pub(super) async fn begin(server: &mut Stream, dialect: Dialect) -> io::Result<()> {
+    let answer = query(server, "start transaction", dialect).await?;
+    let refused = || io::Error::other("the server refused START TRANSACTION");
+    answer.status.map(drop).ok_or_else(refused)
+}
+
 /// Returns the first value of a query's last row, or `None` if the server refuses the query.
 async fn value(server: &mut Stream, sql: &str, dialect: Dialect) -> io::Result<Option<Vec<u8>>> {
+    let answer = query(server, sql, dialect).await?;
+    Ok(Fields(&answer.row).counted().map(<[u8]>::to_vec))
+}
+
+async fn query(server: &mut Stream, sql: &str, dialect: Dialect) -> io::Result<Answer> {
     // If the protocol has query attributes, announce zero attributes in one parameter set.
     let attributes: &[u8] = if dialect.query_attributes {
         &[0, 1]
@@ -61,8 +73,7 @@ async fn value(server: &mut Stream, sql: &str, dialect: Dialect) -> io::Result<O
         &[]
     };
     let command = [&[QUERY], attributes, sql.as_bytes()].concat();
-    let answer = ask(server, &command, dialect).await?;
-    Ok(Fields(&answer.row).counted().map(<[u8]>::to_vec))
+    ask(server, &command, dialect).await
 }
 
 #[derive(Default)]

@@ -11,12 +11,13 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::time::Sleep;
 
-use super::dialog::{Dialog, Duty, Held, Special};
+use super::command::{Prepared, Special};
+use super::dialog::{Dialog, Held};
 use super::login::LoggedIn;
 use super::messages::{self, Refused, Unwelcome};
-use super::response::IN_TRANSACTION;
+use super::response::{IN_TRANSACTION, report_transaction};
 use super::session::Session;
-use super::transaction::Isolation;
+use super::transaction::{Duty, Isolation, Tickets};
 use super::{packet, probe};
 use crate::fence::refusal::Refusal;
 use crate::limits::{CLEAR_PAUSE_MAX, DRAIN_LOCK_TIMEOUT};
@@ -203,7 +204,7 @@ impl Relay {
             }
             Special::ShowForTransaction(tickets) => self.show_for_transaction(&tickets).await?,
             Special::Reset => {
-                self.forget_transaction_tickets();
+                self.forget_session();
                 self.session.give_back().await
             }
             Special::ChangeUser => return self.changed_user(held).await,
@@ -225,7 +226,14 @@ impl Relay {
     /// Replaces the session's own tickets by these, until the current or next transaction ends.
     async fn show_for_transaction(&mut self, tickets: &str) -> Result<Result<(), Refusal>, End> {
         let used_at = self.dialog.transaction.used_at();
-        if used_at.is_some() && self.session.carried == tickets {
+        let is_carried = self.session.carried == tickets;
+        if is_carried && !tickets.is_empty() && self.dialog.transaction.tickets == Tickets::Expired
+        {
+            // The fence still has these tickets, and table locks may block a new admission.
+            self.dialog.transaction.tickets = Tickets::Valid;
+            return Ok(Ok(()));
+        }
+        if is_carried && used_at.is_some() {
             return Ok(Ok(()));
         }
         let sees_latest_commits = match used_at {
@@ -249,8 +257,11 @@ impl Relay {
             Ok(true) => self.session.add(tickets).await,
             Err(refusal) => return Ok(Err(refusal)),
         };
-        self.suspended.get_or_insert(own);
-        self.dialog.transaction.set_has_tickets(true);
+        let has_own = !self.suspended.get_or_insert(own).is_empty();
+        match has_own || self.session.carries() {
+            true => self.dialog.transaction.tickets = Tickets::Valid,
+            false => self.forget_transaction_tickets(),
+        }
         Ok(shown)
     }
 
@@ -259,45 +270,80 @@ impl Relay {
     async fn acknowledge(&mut self, held: Held) -> Result<(), End> {
         let answer = self.dialog.from_server.buffer.filled().get(..held.total);
         let count = self.session.set.tickets().len();
-        let answer = packet::with_affected_rows(answer.unwrap_or_default(), count);
+        let mut answer = packet::with_affected_rows(answer.unwrap_or_default(), count);
+        if self.dialog.transaction.is_unreported() {
+            report_transaction(&mut answer);
+        }
         self.dialog.settle(false);
         self.legs.tell_client(&answer).await
     }
 
-    /// Removes a transaction's tickets if the transaction has ended, and presents the session's own
-    /// tickets again.
     async fn perform(&mut self, duty: Duty) -> Result<(), End> {
         // Flush the server's answer first, so that the client does not wait while the tickets are
         // updated.
         self.legs.tell_client(&[]).await?;
-        if duty == Duty::AskStatus {
-            let status = probe::status(&mut self.legs.server, self.dialog.dialect).await;
-            let status = status.map_err(End::ServerBroke)?;
-            if !self.dialog.transaction.status_after_error(status) {
-                return Ok(());
+        let (server, dialect) = (&mut self.legs.server, self.dialog.dialect);
+        match duty {
+            Duty::Begin => {
+                let begun = probe::begin(server, dialect).await;
+                begun.map_err(End::ServerBroke)?;
+                self.dialog.transaction.begun();
             }
-        }
-        let Some(own) = self.suspended.take() else {
-            return Ok(());
-        };
-        if let Err(refusal) = self.session.show(&own).await {
-            self.session.client.refused(&refusal, "");
-            if self.session.is_unsettled() {
-                return Err(End::Told(refusal.to_string()));
+            Duty::AskStatus => {
+                let status = probe::status(server, dialect).await;
+                let status = status.map_err(End::ServerBroke)?;
+                if self.dialog.transaction.status_after_error(status) {
+                    self.release().await;
+                }
+            }
+            Duty::Release => self.release().await,
+            Duty::ReleaseOrRefuse => {
+                self.release().await;
+                let transaction = &self.dialog.transaction;
+                if transaction.tickets == Tickets::Expired {
+                    self.dialog.objection = Some(match transaction.locks_tables() {
+                        true => Refused::UnderTableLocks,
+                        false => Refused::NotReleased,
+                    });
+                }
             }
         }
         Ok(())
     }
 
+    /// Replaces expired tickets by the session's own. If the fence cannot be changed, they stay
+    /// [`Tickets::Expired`], and the next command that may write tries again.
+    async fn release(&mut self) {
+        if self.dialog.transaction.tickets != Tickets::Expired {
+            return;
+        }
+        let own = self.suspended.as_deref().unwrap_or_default();
+        let is_carried = self.session.carried == own && !self.session.is_unsettled();
+        if !is_carried && let Err(refusal) = self.session.show(own).await {
+            self.session.client.refused(&refusal, "");
+            if self.session.is_unsettled() {
+                return;
+            }
+        }
+        self.forget_transaction_tickets();
+    }
+
     fn forget_transaction_tickets(&mut self) {
         self.suspended = None;
-        self.dialog.transaction.set_has_tickets(false);
+        self.dialog.transaction.tickets = Tickets::None;
+    }
+
+    /// Forgets the state that the server drops when it resets a session.
+    fn forget_session(&mut self) {
+        self.suspended = None;
+        self.dialog.transaction.reset();
+        self.dialog.prepared = Prepared::default();
     }
 
     /// Drops the session's tickets after a change of user, and checks that the new account is
     /// allowed.
     async fn changed_user(&mut self, held: Held) -> Result<(), End> {
-        self.forget_transaction_tickets();
+        self.forget_session();
         let given = self.session.give_back().await;
         // Log the user as unknown, because the gateway has not parsed the name of the new account.
         self.session.client.is_known_as(b"?", b"");

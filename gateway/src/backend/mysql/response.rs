@@ -1,7 +1,7 @@
 //! Tracks the server's answer to one command: finds its last packet, and reads the session status
 //! from it. Looks at the first bytes of packets only. No I/O.
 
-use super::packet::{EOF, ERR, Fields, Header, OK};
+use super::packet::{EOF, ERR, Fields, HEADER_BYTES, Header, OK};
 
 /// The number of bytes that the gateway inspects at the start of a packet's payload.
 pub(super) const LOOK_BYTES: usize = 32;
@@ -210,6 +210,22 @@ impl Response {
             return Taken::More;
         }
         Taken::Done(Some(status))
+    }
+}
+
+/// Sets the status flag for an open transaction in the OK or EOF packet that ends an answer.
+pub(super) fn report_transaction(packet: &mut [u8]) {
+    let length = super::packet::header(packet).map_or(0, |header| header.payload);
+    let payload = packet.get_mut(HEADER_BYTES..).unwrap_or_default();
+    let mut fields = Fields(payload);
+    let has_status = match fields.u8() {
+        Some(OK) => fields.number().and_then(|_| fields.number()).is_some(),
+        // Either the number of warnings or two zeros precede the status.
+        _ => fields.u16().is_some(),
+    };
+    let at = payload.len() - fields.0.len();
+    if let Some(flags) = payload.get_mut(at).filter(|_| has_status && at < length) {
+        *flags |= IN_TRANSACTION.to_le_bytes()[0];
     }
 }
 

@@ -111,35 +111,33 @@ fn effect(text: &[u8]) -> Effect {
     const COMMITS: [&str; 7] = [
         "alter", "create", "drop", "rename", "truncate", "grant", "revoke",
     ];
+    const WRITES: [&str; 6] = ["insert", "update", "delete", "replace", "with", "do"];
     let mut rest = Scanner(text);
-    // The server executes the content of `/*!` and `/*M!` comments, although the scanner skips
-    // them.
-    let has_code_in_comment = || contains(text, "/*!") || contains(text, "/*M!");
-    let may_read = || text.contains(&b'(') || has_code_in_comment();
     let first = rest.word();
     let is = |word: &str| first.eq_ignore_ascii_case(word.as_bytes());
     let mut behind_first = rest;
     let second = rest.word();
     if is("select") {
-        let reads_tables = contains(text, "from") || may_read();
+        let reads_tables = contains(text, "from") || may_read(text);
         behind_first.skip_blanks();
         match behind_first.0.first() {
             Some(b'@') if !reads_tables => Effect::Neutral,
             _ => Effect::Query { reads_tables },
         }
+    } else if is_one_of(first, &WRITES) {
+        Effect::Write
     } else if is("set") && !is_one_of(second, &["statement"]) {
-        match isolation(text, second) {
-            _ if text.contains(&b'(') && contains(text, "select") => Effect::Other,
-            Some(isolation) => Effect::Isolation(isolation),
-            None if may_read() => Effect::Query { reads_tables: true },
-            None => Effect::Neutral,
-        }
+        setting(text, behind_first)
     } else if is("begin") && !is_one_of(second, &["not"])
         || is("start") && is_one_of(second, &["transaction"])
-        || is("lock")
     {
-        let snapshot = is("lock") || contains(text, "snapshot");
+        let snapshot = contains(text, "snapshot");
         Effect::Begin { snapshot }
+    } else if is_one_of(first, &["lock", "unlock"]) && is_one_of(second, &["table", "tables"]) {
+        match is("lock") {
+            true => Effect::LockTables,
+            false => Effect::UnlockTables,
+        }
     } else if is("rollback") && (is_one_of(second, &["to"]) || is_one_of(rest.word(), &["to"])) {
         Effect::Neutral
     } else if is("commit") || is("rollback") {
@@ -150,35 +148,91 @@ fn effect(text: &[u8]) -> Effect {
             .iter()
             .any(|word| is_one_of(word, &["temporary", "prepare"]))
         {
-            true => Effect::Other,
+            true => Effect::Write,
             false => Effect::Commits,
         }
-    } else if is_one_of(first, &["savepoint", "release", "use"])
+    } else if is("savepoint") {
+        Effect::Savepoint
+    } else if is_one_of(first, &["release", "use"])
         || is("show") && is_one_of(second, &["warnings", "errors"])
-        || Scanner(text).is_at_end() && !has_code_in_comment()
+        || Scanner(text).is_at_end() && !has_code_in_comment(text)
     {
         Effect::Neutral
+    } else if is_one_of(first, &["show", "describe", "desc", "explain"]) {
+        Effect::Query { reads_tables: true }
+    } else if !is("call") && names_isolation(text) {
+        Effect::HiddenIsolation
     } else {
         Effect::Other
     }
 }
 
-/// Returns the isolation level that a `SET` gives the next transaction. `scope` is its second word.
-fn isolation(text: &[u8], scope: &[u8]) -> Option<Isolation> {
-    let names = ["isolation level", "tx_isolation", "transaction_isolation"];
-    let is_for_one = is_one_of(scope, &["transaction"]);
-    let sets_level = names.iter().any(|name| contains(text, name))
-        || (is_for_one || is_one_of(scope, &["session", "local"])) && contains(text, "isolation");
-    if !sets_level {
-        return None;
+/// Returns the effect of a `SET` statement. `list` begins after its first word.
+fn setting(text: &[u8], mut list: Scanner<'_>) -> Effect {
+    const SCOPES: [&str; 5] = ["session", "local", "global", "persist", "persist_only"];
+    let is_of_session = |scope: &[u8]| is_one_of(scope, &["session", "local"]);
+    let (mut isolation, mut autocommit, mut keyword) = (None, None, &b"session"[..]);
+    loop {
+        let (mut name, mut scope) = (list.word(), None);
+        if is_one_of(name, &SCOPES) {
+            (keyword, scope) = (name, Some(name));
+            name = list.word();
+        }
+        if name.is_empty() && list.skip_text("@@") {
+            name = list.name();
+            if list.skip_text(".") {
+                (scope, name) = (Some(name), list.name());
+            }
+        } else if !is_one_of(name, &["transaction"]) {
+            // A plain name has the scope of the list's latest keyword.
+            scope = Some(keyword);
+            name = if name.is_empty() { list.name() } else { name };
+        }
+        let is_clause = is_one_of(name, &["transaction"]);
+        let sets_level = is_clause && contains(list.0, "isolation")
+            || is_one_of(name, &["tx_isolation", "transaction_isolation"]);
+        match scope {
+            Some(scope) if !is_of_session(scope) => {}
+            Some(_) if sets_level => isolation = Some(Isolation::OfSession),
+            // Without a scope, the level is that of the next transaction only.
+            None if sets_level => isolation = Some(list.level(is_clause)),
+            _ if is_one_of(name, &["autocommit"]) => {
+                list.skip_text(":");
+                list.skip_text("=");
+                let mut value = list;
+                value.skip_text("'");
+                autocommit = Some(!is_one_of(value.word(), &["0", "off", "false"]));
+            }
+            _ => {}
+        }
+        if !list.skip_to_comma() {
+            break;
+        }
     }
-    // `SET @@transaction_isolation` without a scope also applies to the next transaction only.
-    let is_for_one = is_for_one || contains(text, "@@t");
-    Some(match (is_for_one, contains(text, "committed")) {
-        (false, _) => Isolation::OfSession,
-        (true, true) => Isolation::ReadCommitted,
-        (true, false) => Isolation::MayKeepSnapshot,
-    })
+    let has_subquery = text.contains(&b'(') && contains(text, "select");
+    match (isolation, autocommit) {
+        _ if has_code_in_comment(text) && names_isolation(text) => Effect::HiddenIsolation,
+        (Some(_), _) if has_subquery => Effect::HiddenIsolation,
+        (None, _) if has_subquery => Effect::Other,
+        (Some(isolation), _) => Effect::Isolation(isolation),
+        (None, _) if may_read(text) => Effect::Query { reads_tables: true },
+        (None, Some(is_on)) => Effect::Autocommit(is_on),
+        (None, None) => Effect::Neutral,
+    }
+}
+
+fn names_isolation(text: &[u8]) -> bool {
+    contains(text, "isolation") && (contains(text, "transaction") || contains(text, "tx_"))
+}
+
+/// Whether the text has a `/*!` or `/*M!` comment, whose content the server executes although the
+/// scanner skips it.
+fn has_code_in_comment(text: &[u8]) -> bool {
+    contains(text, "/*!") || contains(text, "/*M!")
+}
+
+fn may_read(text: &[u8]) -> bool {
+    text.contains(&b'(') || has_code_in_comment(text)
 }
 
 fn is_one_of(word: &[u8], words: &[&str]) -> bool {
@@ -227,6 +281,43 @@ impl<'a> Scanner<'a> {
         let (word, rest) = self.0.split_at(end);
         self.0 = rest;
         word
+    }
+
+    /// Skips this text if it comes next. Returns whether it did.
+    fn skip_text(&mut self, text: &str) -> bool {
+        self.skip_blanks();
+        let is_next = self.0.starts_with(text.as_bytes());
+        self.skip(if is_next { text.len() } else { 0 });
+        is_next
+    }
+
+    /// Reads a word that may stand in backticks.
+    fn name(&mut self) -> &'a [u8] {
+        let is_quoted = self.skip_text("`");
+        let word = self.word();
+        if is_quoted {
+            self.skip_text("`");
+        }
+        word
+    }
+
+    /// Reads ahead to the isolation level in the clauses of `SET TRANSACTION`, or in an assignment.
+    fn level(mut self, is_clause: bool) -> Isolation {
+        let mut reads_committed = false;
+        if is_clause {
+            while !self.0.is_empty() {
+                match self.word() {
+                    [] => self.skip(1),
+                    word => reads_committed |= is_one_of(word, &["committed", "uncommitted"]),
+                }
+            }
+        } else if let Some(value) = self.assigned_text() {
+            reads_committed = is_one_of(value.as_bytes(), &["read-committed", "read-uncommitted"]);
+        }
+        match reads_committed {
+            true => Isolation::ReadCommitted,
+            false => Isolation::MayKeepSnapshot,
+        }
     }
 
     /// Skips and returns the next variable, if it is one of the two that carry tickets.
@@ -403,6 +494,54 @@ mod tests {
             "'",
         ] {
             assert_eq!(judge(text.as_bytes()), Verdict::Pass, "{text}");
+        }
+    }
+
+    #[test]
+    fn only_an_assignment_to_the_sessions_level_cancels_a_one_shot_level() {
+        let [session, committed, snapshot] = [
+            Isolation::OfSession,
+            Isolation::ReadCommitted,
+            Isolation::MayKeepSnapshot,
+        ]
+        .map(Effect::Isolation);
+        for (text, expected) in [
+            (
+                "set session transaction isolation level serializable",
+                session,
+            ),
+            (
+                "set a = concat(@@a, ',b'), tx_isolation = 'SERIALIZABLE'",
+                session,
+            ),
+            ("set @@session.`transaction_isolation` = 2", session),
+            (
+                "set transaction read write, isolation level read committed",
+                committed,
+            ),
+            ("set @@tx_isolation = 'READ-COMMITTED'", committed),
+            (
+                "set transaction isolation level serializable /* committed */",
+                snapshot,
+            ),
+            ("set @a = 'committed', @@tx_isolation = @b", snapshot),
+            (
+                "set global transaction isolation level read committed",
+                Effect::Neutral,
+            ),
+            ("set global a = 1, tx_isolation = 1", Effect::Neutral),
+            ("set @old = @@session.tx_isolation", Effect::Neutral),
+            ("set transaction read only", Effect::Neutral),
+            (
+                "/*!40101 set transaction isolation level serializable */",
+                Effect::HiddenIsolation,
+            ),
+            (
+                "execute immediate 'set @@tx_isolation = 3'",
+                Effect::HiddenIsolation,
+            ),
+        ] {
+            assert_eq!(effect(text.as_bytes()), expected, "{text}");
         }
     }
 

@@ -3,20 +3,29 @@
 //!
 //! The status in the server's answers says whether a transaction is open. It does not show that one
 //! transaction replaced another (`BEGIN`, `COMMIT AND CHAIN`), so the statements are consulted too.
+//!
+//! With autocommit off, the server reports a transaction only once a table was used, and drivers
+//! skip `COMMIT` and `ROLLBACK` until then. So the gateway reports an open transaction from the
+//! presentation on. It sends `START TRANSACTION` only before a statement whose effect it cannot
+//! predict, because that would forbid `SET TRANSACTION`, and drop savepoints and table locks.
 
 use super::response::{AUTOCOMMIT, IN_TRANSACTION};
 
 /// The effect of one statement on the session's transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Effect {
-    /// The statement reads no table and is not a transaction by itself: a plain `SET`, a savepoint,
-    /// a ping.
+    /// The statement reads no table and is not a transaction by itself: a plain `SET`, a ping.
     Neutral,
+    Savepoint,
+    /// The statement switches autocommit on, which commits, or off.
+    Autocommit(bool),
     Isolation(Isolation),
     /// The statement commits the open transaction, if there is one, and begins another.
     Begin {
         snapshot: bool,
     },
+    LockTables,
+    UnlockTables,
     /// The statement ends the transaction: `COMMIT` or `ROLLBACK`.
     End,
     /// The statement commits the transaction implicitly, as most DDL does.
@@ -25,13 +34,19 @@ pub(super) enum Effect {
     Query {
         reads_tables: bool,
     },
+    /// The statement may write tables, and cannot commit an open transaction.
+    Write,
+    /// The statement may read, write or commit, as `CALL` does.
     Other,
+    /// Like [`Effect::Other`], and the statement may set an isolation level.
+    HiddenIsolation,
 }
 
 /// The isolation level of the open transaction, or of the next one if none is open.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Isolation {
-    /// The transaction uses the session's isolation level, which the gateway can query.
+    /// The transaction uses the session's isolation level, which the gateway can query, or a level
+    /// that keeps no snapshot.
     #[default]
     OfSession,
     /// The isolation level lets each statement see the latest commits.
@@ -40,20 +55,59 @@ pub(super) enum Isolation {
     MayKeepSnapshot,
 }
 
+impl Isolation {
+    /// Returns the level to assume if the server may or may not have gone back to the session's
+    /// level. A statement that uses no table, such as `SELECT 1`, does not make it go back.
+    fn or_of_session(self) -> Isolation {
+        match self {
+            Isolation::ReadCommitted => Isolation::OfSession,
+            other => other,
+        }
+    }
+}
+
+/// The state of the tickets that a session has presented for one transaction.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Tickets {
+    #[default]
+    None,
+    Valid,
+    /// The transaction has ended, but the fence may still have its tickets. No statement that may
+    /// write is forwarded until they are released.
+    Expired,
+}
+
+/// A task that the gateway performs between the server's answer and the client's next command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Duty {
+    /// Asks the server whether the transaction has survived an error.
+    AskStatus,
+    /// Removes the tickets of a transaction that has ended.
+    Release,
+    /// Removes expired tickets for a command that waits, and must be refused if that fails.
+    ReleaseOrRefuse,
+    /// Opens the tickets' transaction in the server, so that its status shows the end.
+    Begin,
+}
+
 /// The state of a session's transaction between two commands, or as predicted for the end of a
 /// command.
 #[derive(Clone, Copy, Debug, Default)]
 struct State {
     open: bool,
+    autocommit: bool,
     /// The open transaction may have read or written a table.
     used: bool,
     isolation: Isolation,
+    has_savepoint: bool,
+    locks_tables: bool,
 }
 
 /// The predicted effect on the transaction of the command in flight.
 #[derive(Clone, Copy, Debug, Default)]
 struct Command {
     after: State,
+    statements: usize,
     /// Whether the command contains a statement that may read a table, or begin or end a
     /// transaction.
     runs: bool,
@@ -62,20 +116,43 @@ struct Command {
     /// Whether the command ends a transaction and begins another, so that the server's answer still
     /// reports an open one.
     chains: bool,
+    /// The command has written with autocommit off, which opens a transaction for most tables.
+    may_have_opened: bool,
+    /// The command's last word on the next transaction's isolation level.
+    level: Level,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Level {
+    #[default]
+    Unchanged,
+    /// `COMMIT` or `ROLLBACK` has restored the session's level, unless the transaction was chained.
+    Restored,
+    Set,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Transaction {
     state: State,
     command: Command,
-    autocommit: bool,
-    /// Whether tickets for one transaction have been presented and have not expired.
-    has_tickets: bool,
+    /// Whether the last error has ended the transaction, unless the server reports an open one.
+    may_have_ended: bool,
+    pub(super) tickets: Tickets,
 }
 
 impl Transaction {
+    /// Whether a transaction is open, as far as the client is concerned.
     pub(super) fn is_open(&self) -> bool {
-        self.state.open
+        self.state.open || self.is_unreported()
+    }
+
+    /// Whether the tickets' transaction has begun, although the server does not report it.
+    pub(super) fn is_unreported(&self) -> bool {
+        self.tickets == Tickets::Valid && !self.state.open && !self.state.autocommit
+    }
+
+    pub(super) fn locks_tables(&self) -> bool {
+        self.state.locks_tables
     }
 
     /// Returns the open transaction's isolation level if it may have read or written a table.
@@ -83,8 +160,48 @@ impl Transaction {
         (self.state.open && self.state.used).then_some(self.state.isolation)
     }
 
-    pub(super) fn set_has_tickets(&mut self, has_tickets: bool) {
-        self.has_tickets = has_tickets;
+    /// Returns the task that must precede a command with these statements.
+    pub(super) fn duty_before(&self, mut effects: impl Iterator<Item = Effect>) -> Option<Duty> {
+        let State {
+            has_savepoint,
+            locks_tables,
+            ..
+        } = self.state;
+        if self.tickets == Tickets::Expired {
+            // A query can write through a stored function. Under `LOCK TABLES` it still comes from
+            // the holder, and refusing it would refuse all reads of the locked tables.
+            let may_write = |effect: Effect| match effect {
+                Effect::Query { reads_tables } => reads_tables && !locks_tables,
+                Effect::Begin { .. } | Effect::LockTables => false,
+                other => !other.is_inert(),
+            };
+            return effects.any(may_write).then_some(Duty::ReleaseOrRefuse);
+        }
+        let may_begin = self.is_unreported() && !has_savepoint && !locks_tables;
+        if !may_begin {
+            return None;
+        }
+        let decides = |effect: &Effect| {
+            matches!(
+                effect,
+                Effect::Other | Effect::Begin { .. } | Effect::LockTables | Effect::Isolation(_)
+            )
+        };
+        (effects.find(decides) == Some(Effect::Other)).then_some(Duty::Begin)
+    }
+
+    /// Records that the gateway has sent `START TRANSACTION`.
+    pub(super) fn begun(&mut self) {
+        self.state.open = true;
+    }
+
+    /// Forgets the transaction and its tickets, after the server has reset the session.
+    pub(super) fn reset(&mut self) {
+        self.state = State {
+            autocommit: self.state.autocommit,
+            ..State::default()
+        };
+        self.tickets = Tickets::None;
     }
 
     /// Notes the statements of a command. Returns `false` if the command must be refused, because
@@ -95,89 +212,159 @@ impl Transaction {
             ..Command::default()
         };
         for effect in effects {
-            if command.ends && self.has_tickets && effect != Effect::Neutral {
+            if command.ends && self.tickets == Tickets::Valid && !effect.is_inert() {
                 return false;
             }
-            command.add(effect, self.autocommit);
+            command.add(effect);
         }
         self.command = command;
         true
     }
 
-    /// Notes the status after a successful command. Returns whether the tickets have expired.
+    /// Notes the status after a successful command. Returns whether tickets must be released now.
     pub(super) fn succeeded(&mut self, status: u16) -> bool {
-        let command = std::mem::take(&mut self.command);
-        let was_open = self.state.open || command.after.open;
+        let (command, before) = (std::mem::take(&mut self.command), self.state);
         self.state = command.after;
-        let ended = match status & IN_TRANSACTION != 0 {
+        let is_open = status & IN_TRANSACTION != 0;
+        let is_switched_on = !before.autocommit && status & AUTOCOMMIT != 0;
+        let ended = match is_open {
             true => command.chains,
-            false => command.ends || was_open,
+            false => command.ends || before.open || command.after.open || is_switched_on,
         };
+        if ended && !is_open {
+            self.state.isolation = match command.level {
+                Level::Unchanged => self.state.isolation.or_of_session(),
+                Level::Restored => Isolation::OfSession,
+                Level::Set => self.state.isolation,
+            };
+        }
+        let has_unlocked = before.locks_tables && !self.state.locks_tables;
+        self.take_status(status, ended) || has_unlocked && self.tickets == Tickets::Expired
+    }
+
+    /// Records a failed command, whose error `may_roll_back` the whole transaction. An error packet
+    /// has no status flags. Returns whether the server must be asked for its status: see
+    /// [`Transaction::status_after_error`].
+    pub(super) fn failed(&mut self, may_roll_back: bool) -> bool {
+        let (command, state) = (std::mem::take(&mut self.command), &mut self.state);
+        self.may_have_ended = state.open || command.after.open || command.ends || may_roll_back;
+        state.used |= command.runs;
+        if command.statements > 1 {
+            state.has_savepoint |= command.after.has_savepoint;
+            state.locks_tables |= command.after.locks_tables;
+        }
+        if command.after.isolation != state.isolation {
+            state.isolation = Isolation::MayKeepSnapshot;
+        } else if command.ends || may_roll_back {
+            state.isolation = state.isolation.or_of_session();
+        }
+        self.tickets == Tickets::Valid && (command.runs || state.open)
+    }
+
+    /// Records the status flags that the gateway requested after an error. Returns whether tickets
+    /// must be released now.
+    pub(super) fn status_after_error(&mut self, status: u16) -> bool {
+        let ended = self.may_have_ended && status & IN_TRANSACTION == 0;
+        if ended {
+            self.state.isolation = self.state.isolation.or_of_session();
+        }
         self.take_status(status, ended)
     }
 
-    /// Records a failed command. An error packet has no status flags, and the transaction may have
-    /// been rolled back. Returns whether the server must be asked for its status: see
-    /// [`Transaction::status_after_error`].
-    pub(super) fn failed(&mut self) -> bool {
-        let command = std::mem::take(&mut self.command);
-        self.state.used |= command.runs;
-        if command.after.isolation != self.state.isolation {
-            self.state.isolation = Isolation::MayKeepSnapshot;
-        }
-        self.has_tickets && (command.runs || self.state.open)
-    }
-
-    /// Records the status flags that the gateway requested after an error. Returns whether the
-    /// transaction's tickets have expired.
-    pub(super) fn status_after_error(&mut self, status: u16) -> bool {
-        self.take_status(status, status & IN_TRANSACTION == 0)
-    }
-
     fn take_status(&mut self, status: u16, ended: bool) -> bool {
-        self.autocommit = status & AUTOCOMMIT != 0;
-        self.state.open = status & IN_TRANSACTION != 0;
-        self.state.used &= self.state.open;
-        if ended && !self.state.open {
-            self.state.isolation = Isolation::OfSession;
+        let state = &mut self.state;
+        state.autocommit = status & AUTOCOMMIT != 0;
+        state.open = status & IN_TRANSACTION != 0;
+        state.used &= state.open;
+        state.has_savepoint &= !ended && !state.autocommit;
+        let expires = ended && self.tickets == Tickets::Valid;
+        if expires {
+            self.tickets = Tickets::Expired;
         }
-        let expired = ended && self.has_tickets;
-        self.has_tickets &= !expired;
-        expired
+        // `LOCK TABLES` also locks the fence's tables that the triggers use, so a release would
+        // wait for this very session.
+        expires && !state.locks_tables
+    }
+}
+
+impl Effect {
+    /// Whether the statement neither uses a table nor begins a transaction.
+    fn is_inert(self) -> bool {
+        matches!(
+            self,
+            Effect::Neutral
+                | Effect::Savepoint
+                | Effect::Autocommit(_)
+                | Effect::Isolation(_)
+                | Effect::UnlockTables
+                | Effect::End
+        )
     }
 }
 
 impl Command {
-    fn add(&mut self, effect: Effect, autocommit: bool) {
+    fn add(&mut self, effect: Effect) {
         let state = &mut self.after;
-        self.runs |= !matches!(effect, Effect::Neutral | Effect::Isolation(_));
+        let is_open = state.open || self.may_have_opened;
+        let is_alone = state.autocommit && !state.open;
+        if self.ends {
+            state.isolation = state.isolation.or_of_session();
+        }
+        self.statements += 1;
+        self.runs |= !effect.is_inert() || effect == Effect::End;
         match effect {
             Effect::Neutral => {}
+            Effect::Savepoint => state.has_savepoint = true,
+            Effect::Autocommit(is_on) => {
+                self.ends |= is_on && !state.autocommit;
+                state.autocommit = is_on;
+            }
             // The open transaction keeps its old isolation level, which the server no longer
             // reports.
-            Effect::Isolation(_) if state.open => state.isolation = Isolation::MayKeepSnapshot,
-            Effect::Isolation(isolation) => state.isolation = isolation,
+            Effect::Isolation(_) if is_open => state.isolation = Isolation::MayKeepSnapshot,
+            Effect::Isolation(isolation) => (state.isolation, self.level) = (isolation, Level::Set),
             Effect::Begin { snapshot } => {
-                self.ends |= state.open;
-                self.chains |= state.open;
-                if state.open && state.isolation != Isolation::OfSession {
-                    state.isolation = Isolation::MayKeepSnapshot;
+                self.ends |= is_open;
+                self.chains |= is_open;
+                if is_open {
+                    state.isolation = state.isolation.or_of_session();
                 }
-                (state.open, state.used) = (true, snapshot);
+                (state.open, state.used, state.locks_tables) = (true, snapshot, false);
+            }
+            Effect::LockTables => {
+                self.ends |= is_open;
+                self.chains |= is_open;
+                self.may_have_opened = !state.autocommit;
+                state.isolation = state.isolation.or_of_session();
+                (state.open, state.used, state.locks_tables) = (false, true, true);
+            }
+            Effect::UnlockTables => {
+                self.ends |= is_open && state.locks_tables;
+                state.locks_tables = false;
             }
             Effect::End => {
-                (self.ends, self.chains) = (true, true);
-                (state.open, state.used) = (false, false);
+                (self.ends, self.chains, self.level) = (true, true, Level::Restored);
+                (state.open, state.used, self.may_have_opened) = (false, false, false);
             }
-            Effect::Commits => (self.ends, state.open, state.used) = (true, false, true),
+            Effect::Commits => {
+                (self.ends, state.open, state.used) = (true, false, true);
+            }
             Effect::Query { reads_tables } => {
-                self.ends |= autocommit && !state.open;
+                self.ends |= is_alone;
                 state.used |= reads_tables;
             }
-            Effect::Other => {
-                self.ends |= autocommit && !state.open;
-                state.open |= !autocommit;
+            Effect::Write => {
+                self.ends |= is_alone;
+                self.may_have_opened |= !state.autocommit;
                 state.used = true;
+            }
+            Effect::Other | Effect::HiddenIsolation => {
+                self.ends |= is_alone;
+                state.open |= !state.autocommit;
+                state.used = true;
+                if effect == Effect::HiddenIsolation {
+                    (state.isolation, self.level) = (Isolation::MayKeepSnapshot, Level::Set);
+                }
             }
         }
     }
@@ -201,7 +388,7 @@ mod tests {
     fn with_tickets(status: u16) -> Transaction {
         let mut transaction = Transaction::default();
         run(&mut transaction, ("set @a = 1", status));
-        transaction.set_has_tickets(true);
+        transaction.tickets = Tickets::Valid;
         transaction
     }
 
@@ -244,6 +431,18 @@ mod tests {
     }
 
     #[test]
+    fn tickets_are_released_only_after_the_tables_are_unlocked() {
+        let mut transaction = with_tickets(MANUAL_IDLE);
+        let duty = |it: &Transaction, text: &str| it.duty_before(effects(text.as_bytes()));
+        assert!(!run(&mut transaction, ("lock tables t write", MANUAL_OPEN)));
+        assert!(!run(&mut transaction, ("commit", MANUAL_IDLE)));
+        assert_eq!(duty(&transaction, "select count(*) from t"), None);
+        let write = duty(&transaction, "delete from t");
+        assert_eq!(write, Some(Duty::ReleaseOrRefuse));
+        assert!(run(&mut transaction, ("unlock tables", MANUAL_IDLE)));
+    }
+
+    #[test]
     fn no_statement_may_follow_the_end_in_one_command() {
         for (status, text, allowed) in [
             (OPEN, "commit; delete from t", false),
@@ -251,6 +450,8 @@ mod tests {
             (IDLE, "delete from t; delete from u", false),
             (IDLE, "begin; delete from t; delete from u; commit;", true),
             (OPEN, "commit; set autocommit = 1", true),
+            (MANUAL_OPEN, "set autocommit = on; delete from t", false),
+            (MANUAL_IDLE, "delete from t; begin; delete from u", false),
             (IDLE, "create procedure p() begin do 1; do 2; end", true),
         ] {
             let sent = with_tickets(status).send(effects(text.as_bytes()));
@@ -264,7 +465,7 @@ mod tests {
         for (status, expired) in [(OPEN, false), (IDLE, true)] {
             let mut transaction = with_tickets(OPEN);
             transaction.send([Effect::Other]);
-            assert!(transaction.failed());
+            assert!(transaction.failed(false));
             assert_eq!(transaction.status_after_error(status), expired);
         }
     }

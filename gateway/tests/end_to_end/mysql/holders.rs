@@ -8,7 +8,9 @@ use gateway::telemetry::findings::Severity;
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row};
 
-use crate::common::mysql::{MysqlBed, connect, is_mysql, number, refused, run, start_server};
+use crate::common::mysql::{
+    MysqlBed, connect, is_mysql, number, refused, run, run_all, start_server,
+};
 use crate::common::{in_time, until};
 
 /// Ways to lock the next holder's rows without writing them.
@@ -65,6 +67,48 @@ async fn paused_reader_is_ended_for_the_next_holder() {
             .await
             .unwrap();
     }
+}
+
+#[tokio::test]
+async fn paused_transaction_with_an_unread_result_is_ended_for_the_next_holder() {
+    let bed = MysqlBed::new().await;
+    let gateway = bed.gateway().await;
+    let rows: Vec<_> = (3..100).map(|id| format!("({id})")).collect();
+    let insert = format!("insert into free (id) values {}", rows.join(", "));
+    run(&mut bed.admin().await, &insert).await.unwrap();
+    let present = |token| {
+        bed.show(&[("orders/1", token)])
+            .replace("e_t", "e_transaction_t")
+    };
+    let large = "select repeat(o.v, 200000) from orders o, free f for update";
+    for (round, autocommit) in (1..).zip(["set autocommit = 0", "set autocommit = 1"]) {
+        let (mut old, mut new) = (bed.app(&gateway).await, bed.app(&gateway).await);
+        run_all(&mut old, &[autocommit, &present(10 * round)]).await;
+        let unread = old.query_iter(large).await.unwrap();
+        let write = "update orders set n = n + 1";
+        run_all(&mut new, &[&present(10 * round + 1), write]).await;
+        assert!(unread.drop_result().await.is_err());
+    }
+}
+
+#[tokio::test]
+async fn a_session_is_not_ended_for_the_ticket_of_an_earlier_transaction() {
+    let bed = MysqlBed::new().await;
+    let gateway = bed.gateway().await;
+    let present = |lock, token| bed.show(&[(lock, token)]).replace("e_t", "e_transaction_t");
+    let (mut pooled, mut new) = (bed.app(&gateway).await, bed.app(&gateway).await);
+    let (unused, current) = (present("orders/1", 3), present("orders/2", 4));
+    let write = "update orders set n = n + 1";
+    let statements = ["set autocommit = 0", &unused, "commit", &current, write];
+    run_all(&mut pooled, &statements).await;
+    run(&mut new, &present("orders/1", 5)).await.unwrap();
+    let waiter = new.id();
+    let writing = tokio::spawn(async move { run(&mut new, write).await });
+    bed.until_waiting(waiter).await;
+    let clear = format!("call fence.clear_way({waiter}, true)");
+    assert_eq!(number(&mut bed.admin().await, &clear).await, 0);
+    run(&mut pooled, "commit").await.unwrap();
+    writing.await.unwrap().unwrap();
 }
 
 #[tokio::test]

@@ -357,6 +357,7 @@ async fn either_leg_may_be_encrypted() {
                     config.tls = to_clients.then(|| files.clone());
                     if let Upstream::Mysql(mysql) = &mut config.upstream {
                         mysql.tls = to_server;
+                        mysql.forbids_tls = to_server == UpstreamTls::Disable;
                         mysql.ca = Some(files.certificate.clone());
                     }
                 })
@@ -379,20 +380,27 @@ async fn either_leg_may_be_encrypted() {
 }
 
 #[tokio::test]
-async fn mariadb_clients_get_a_self_signed_certificate() {
+async fn a_first_login_works_over_the_self_signed_certificate() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
-    let url = bed.url("native:pencil", gateway.address);
+    // MySQL asks for the whole password of an account that has not logged in yet.
+    let user = format!("first_{}", bed.database);
+    let create = format!("create user {user} identified by 'pencil'");
+    let grant = format!("grant select on {}.* to {user}", bed.database);
+    crate::common::mysql::run_all(&mut bed.admin().await, &[&create, &grant]).await;
+    let url = bed.url(&format!("{user}:pencil"), gateway.address);
     let tls = SslOpts::default()
         .with_danger_accept_invalid_certs(true)
         .with_danger_skip_domain_validation(true);
     let opts = OptsBuilder::from_opts(Opts::from_url(&url).unwrap())
         .prefer_socket(false)
         .ssl_opts(Some(tls));
-    // In front of MySQL, the gateway uses TLS neither with the client nor with the server, because
-    // some of MySQL's password methods require that.
-    let is_mysql = crate::common::mysql::is_mysql();
-    assert_eq!(Conn::new(opts).await.is_ok(), !is_mysql);
+    Conn::new(opts).await.unwrap();
+    let mut config = bed.mysql();
+    config.forbids_tls = true;
+    let findings = gateway::backend::mysql::check::check(&config).await;
+    let names_option = format!("{findings:?}").contains("allowPublicKeyRetrieval");
+    assert_eq!(names_option, crate::common::mysql::is_mysql());
 }
 
 #[tokio::test]

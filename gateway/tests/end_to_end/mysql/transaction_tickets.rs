@@ -1,13 +1,16 @@
 //! `SET @fence_transaction_ticket` in MariaDB and MySQL: tickets that last for one transaction.
 
+use mysql_async::consts::StatusFlags;
 use mysql_async::prelude::Queryable;
 
-use crate::common::mysql::{MysqlBed, code, refused, run, run_all};
+use crate::common::mysql::{MysqlBed, code, is_mysql, refused, run, run_all};
 use crate::common::mysql_raw::{RawMysql, query};
 
 const WRITE: &str = "update orders set n = n + 1 where id = 1";
 const WRITE_STOCK: &str = "update stock set n = n + 1 where id = 1";
 const READ: &str = "select v from orders";
+const MANUAL: &str = "set autocommit = 0";
+const REPEATABLE: &str = "set transaction isolation level repeatable read";
 const READ_COMMITTED: &str = "set session transaction isolation level read committed";
 
 fn present(bed: &MysqlBed, tickets: &[(&str, u64)]) -> String {
@@ -136,11 +139,23 @@ async fn earlier_reads_need_read_committed() {
     let bed = MysqlBed::new().await;
     let gateway = bed.gateway().await;
     let set = &present(&bed, &[("orders/1", 5)]);
-    let repeatable = "set transaction isolation level repeatable read";
-    let with_snapshot: [&[&str]; 4] = [
+    let comment = "set @a = 1 /* tx_isolation */";
+    let hidden = format!("/*!40101 {REPEATABLE} */");
+    let with_snapshot: [&[&str]; 9] = [
+        &[READ_COMMITTED, REPEATABLE, "select 1", "begin", READ],
+        &[READ_COMMITTED, REPEATABLE, "do 1", MANUAL, READ],
+        &[READ_COMMITTED, REPEATABLE, comment, "begin", READ],
+        &[READ_COMMITTED, &hidden, "begin", READ],
+        &[
+            READ_COMMITTED,
+            "begin",
+            &format!("commit; {REPEATABLE}"),
+            "begin",
+            READ,
+        ],
         &["begin", READ],
         &["start transaction with consistent snapshot"],
-        &[READ_COMMITTED, repeatable, "begin", READ],
+        &[READ_COMMITTED, REPEATABLE, "begin", READ],
         &["begin", READ, READ_COMMITTED],
     ];
     for statements in with_snapshot {
@@ -153,6 +168,12 @@ async fn earlier_reads_need_read_committed() {
         );
         run(&mut app, "rollback").await.unwrap();
     }
+    let mut app = bed.app(&gateway).await;
+    run(&mut app, READ_COMMITTED).await.unwrap();
+    app.exec_drop(REPEATABLE, ()).await.unwrap();
+    run_all(&mut app, &["begin", READ]).await;
+    assert_eq!(code(&mut app, set).await, "FN005");
+    run_all(&mut app, &["rollback", "begin", READ, set, "rollback"]).await;
     for level in [
         READ_COMMITTED,
         "set transaction isolation level read committed",
@@ -266,4 +287,98 @@ async fn reads_under_session_tickets_do_not_prevent_others() {
         WRITE_STOCK,
     ];
     run_all(&mut app, &statements).await;
+}
+
+#[tokio::test]
+async fn without_autocommit_the_transaction_begins_at_the_ticket() {
+    let bed = MysqlBed::new().await;
+    let gateway = bed.gateway().await;
+    let set = &present(&bed, &[("orders/1", 5)]);
+    let procedures = [
+        "create procedure idle() do 1",
+        "create procedure ends() commit",
+    ];
+    run_all(&mut bed.admin().await, &procedures).await;
+    for first in [
+        "describe orders",
+        "show tables",
+        "create temporary table incoming (id int)",
+        "select now()",
+        "set @a = 1",
+        "call idle()",
+        "prepare one from 'select 1'",
+        "begin",
+        REPEATABLE,
+        "select * from missing",
+    ] {
+        let mut app = bed.app(&gateway).await;
+        run(&mut app, MANUAL).await.unwrap();
+        // Drivers send COMMIT and ROLLBACK only while the answers report a transaction.
+        for sql in [set, first] {
+            if run(&mut app, sql).await.is_ok() {
+                let status = app.last_ok_packet().unwrap().status_flags();
+                assert!(
+                    status.contains(StatusFlags::SERVER_STATUS_IN_TRANS),
+                    "{sql}"
+                );
+            }
+        }
+        run_all(&mut app, &[WRITE, "commit"]).await;
+        assert_eq!(code(&mut app, WRITE).await, "FN002", "{first}");
+        run(&mut app, "rollback").await.unwrap();
+    }
+    let mut app = bed.app(&gateway).await;
+    for end in [
+        "set autocommit = 1",
+        "commit",
+        "call ends()",
+        "analyze table free",
+    ] {
+        run_all(&mut app, &[MANUAL, set, end]).await;
+        assert_eq!(code(&mut app, WRITE).await, "FN002", "{end}");
+        run(&mut app, "rollback").await.unwrap();
+    }
+    let statements = [
+        "savepoint a",
+        set,
+        "call idle()",
+        "rollback to a",
+        "rollback",
+    ];
+    run_all(&mut app, &statements).await;
+}
+
+#[tokio::test]
+async fn table_locks_outlast_the_tickets_of_their_transaction() {
+    let bed = MysqlBed::alone().await;
+    let gateway = bed.gateway().await;
+    let set = &present(&bed, &[("orders/1", 5)]);
+    let mut app = bed.app(&gateway).await;
+    let first = [MANUAL, set, "lock tables orders write", WRITE, "commit"];
+    run_all(&mut app, &first).await;
+    run_all(&mut app, &[set, WRITE, "commit", READ]).await;
+    assert_eq!(code(&mut app, WRITE).await, "FN002");
+    run_all(&mut app, &["unlock tables", "update free set n = 1"]).await;
+    assert_eq!(code(&mut app, WRITE).await, "FN002");
+    run(&mut app, "rollback").await.unwrap();
+    run_all(&mut app, &first).await;
+    run(&mut app, "unlock tables").await.unwrap();
+    assert_eq!(code(&mut app, WRITE).await, "FN002");
+}
+
+#[tokio::test]
+async fn a_blocked_release_ends_no_session_and_lets_no_write_pass() {
+    let bed = MysqlBed::alone().await;
+    let gateway = bed.gateway().await;
+    let (mut app, mut admin) = (bed.app(&gateway).await, bed.admin().await);
+    run_all(&mut app, &["begin", &present(&bed, &[("orders/1", 5)])]).await;
+    let block = match is_mysql() {
+        true => "lock tables stock write",
+        false => "select * from fence.session for update",
+    };
+    run_all(&mut admin, &[MANUAL, block]).await;
+    run_all(&mut app, &["commit", "select 1"]).await;
+    assert_eq!(code(&mut app, WRITE).await, "FN004");
+    run_all(&mut admin, &["rollback", "unlock tables"]).await;
+    assert_eq!(code(&mut app, WRITE).await, "FN002");
 }
