@@ -28,6 +28,8 @@ struct Keys {
     at: Option<KeyPosition>,
     /// The server's access list requires write access to these keys.
     wants_writing: bool,
+    /// The distance between two of these keys.
+    step: Option<usize>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -141,6 +143,7 @@ impl Keys {
         );
         Some(Keys {
             at,
+            step: number(find, "keystep"),
             wants_writing: has("insert") || has("delete") || has("update"),
         })
     }
@@ -192,6 +195,20 @@ impl Command {
             }
         }
         Some(words.into_iter().map(str::to_owned).collect())
+    }
+
+    /// Returns the position of the number of keys and the step between them, if all keys of the
+    /// command directly follow that number.
+    pub(super) fn counted_keys(&self) -> Option<(usize, usize)> {
+        let [keys] = self.keys.as_slice() else {
+            return None;
+        };
+        match (keys.at?, keys.step?) {
+            (KeyPosition::Counted(at, first), step @ 1..) if first.checked_sub(at) == Some(1) => {
+                Some((at, step))
+            }
+            _ => None,
+        }
     }
 
     pub(super) fn is_in(&self, category: &str) -> bool {
@@ -260,7 +277,12 @@ mod tests {
             let (numbers, flags) = words.split_at(numbers.count());
             let find = match numbers {
                 [_, count, first] => {
-                    vec![("keynumidx", number(count)), ("firstkey", number(first))]
+                    let step = ("keystep", Value::Number(2));
+                    vec![
+                        ("keynumidx", number(count)),
+                        ("firstkey", number(first)),
+                        step,
+                    ]
                 }
                 _ => vec![("lastkey", Value::Number(0))],
             };
@@ -376,6 +398,14 @@ mod tests {
             .filter(|command| command.may_write())
             .collect();
         assert_eq!(may_write.len(), 4);
+    }
+
+    #[test]
+    fn counted_keys_are_reported_only_if_they_are_all_keys() {
+        let counted = |keys| one(entry("x", -4, "write", "", keys)).counted_keys();
+        assert_eq!(counted(&["1 0 1 OW update"]), Some((1, 2)));
+        assert_eq!(counted(&["1 0 2 OW update"]), None);
+        assert_eq!(counted(&["1 OW update", "2 0 1 RO access"]), None);
     }
 
     #[test]

@@ -12,6 +12,7 @@
 //! | module | job |
 //! |---|---|
 //! | `admitting` | raises marks and writes watch keys |
+//! | `full` | replaces transactions by scripts while the server is out of memory |
 //! | `table` | finds the keys that a command writes |
 //! | `setup` | `install`, `check` and `uninstall` |
 
@@ -21,6 +22,7 @@ use crate::fence::admission::Era;
 use crate::fence::set::Shown;
 
 pub(super) mod admitting;
+pub(super) mod full;
 pub(super) mod setup;
 pub(super) mod table;
 

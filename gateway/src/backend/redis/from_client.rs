@@ -154,7 +154,24 @@ impl FromClient {
 
     /// Makes the scanner leave all commands to [`FromClient::next_request`].
     pub(super) fn read_whole(&mut self) {
-        self.requests = Some(Requests::default());
+        self.requests = Some(Requests {
+            reader: Reader::before_login(),
+            ..Requests::default()
+        });
+    }
+
+    /// Continues after [`Unreadable::NeedsLogin`], with the limits of a client that has logged in.
+    pub(super) fn lift_login_limits(&mut self) {
+        if let Some(requests) = &mut self.requests {
+            requests.reader.lift_login_limits();
+            requests.next = None;
+        }
+    }
+
+    /// Whether the buffer has more than the commands that the relay has taken.
+    pub(super) fn has_more(&self) -> bool {
+        let has_next = self.requests.as_ref().is_some_and(|it| it.next.is_some());
+        has_next || !self.buffer.rest().is_empty()
     }
 
     /// Removes the next command from the buffer, once it is complete.

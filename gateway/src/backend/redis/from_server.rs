@@ -85,6 +85,8 @@ pub(super) struct FromServer {
     is_resp3: bool,
     /// Whether the server's last reply was the error `NOAUTH`.
     demands_login: bool,
+    /// Whether the server has run a command that needs a login.
+    has_served: bool,
 }
 
 enum Look {
@@ -112,6 +114,7 @@ impl FromServer {
             replies: 0,
             is_resp3: false,
             demands_login: false,
+            has_served: false,
         }
     }
 
@@ -183,6 +186,11 @@ impl FromServer {
         self.demands_login
     }
 
+    /// Whether the client has logged in at some time, or needs no login.
+    pub(super) fn has_served(&self) -> bool {
+        self.has_served
+    }
+
     /// Whether the scanner has lost track of the boundaries between the server's replies.
     pub(super) fn is_blind(&self) -> bool {
         self.blind
@@ -207,6 +215,8 @@ impl FromServer {
                 self.push = rest.first() == Some(&b'>');
                 self.is_resp3 |= rest.first() == Some(&b'%');
                 self.demands_login = rest.starts_with(b"-NOAUTH");
+                // Without a login, only `RESET` and `QUIT` succeed, and `QUIT` ends the connection.
+                self.has_served |= !matches!(rest, [b'-' | b'!', ..] | [b'+'] | [b'+', b'R', ..]);
             }
             let look = self.element(rest, begins && !self.push);
             let is_own = matches!(&look, Look::Stop(stop, _) if !stop.is_refusal());
@@ -255,6 +265,7 @@ impl FromServer {
         }
         match kind {
             b'-' => self.error(rest, reply),
+            b'+' if rest.len() == 1 => Look::More,
             b'+' | b':' | b',' | b'#' | b'(' | b'_' => Look::Line,
             b'$' | b'=' | b'!' | b'*' | b'~' | b'>' | b'%' | b'|' => {
                 self.counted(rest, kind, reply)

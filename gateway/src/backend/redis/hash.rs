@@ -77,6 +77,8 @@ pub(super) struct Connected {
     /// The digest of this gateway's guard rules, if the fence uses watch keys instead of the access
     /// list.
     data_rules: Option<String>,
+    /// With watch keys as the fence: the fields of the fence's hash, as they were last read.
+    seen: Vec<(String, Value)>,
 }
 
 /// A snapshot of the fence's state.
@@ -154,6 +156,7 @@ impl Connected {
             link,
             unswept: SWEEP_AFTER_ADMISSIONS,
             data_rules: config.is_in_data().then(|| config.rules.clone()),
+            seen: Vec::new(),
         }
     }
 
@@ -216,6 +219,9 @@ impl Connected {
                 "HMGET does not answer with a list".into(),
             ));
         };
+        if is_in_data {
+            self.seen = fields.into_iter().skip(2).zip(values.clone()).collect();
+        }
         let mut values = values.into_iter();
         let written = values.next();
         let number = |value: Option<Value>| value?.text()?.parse::<i64>().ok();
@@ -277,6 +283,9 @@ impl Connected {
                     refused(reply)?;
                 }
                 Ok(true)
+            }
+            _ if self.data_rules.is_some() && replies.iter().any(data::full::is_full) => {
+                data::full::change_fence(&mut self.link, &self.seen, commands).await
             }
             // The first error names the cause; the last one is only EXECABORT.
             _ => {

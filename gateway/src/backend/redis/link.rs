@@ -75,6 +75,11 @@ impl Batch {
         self.count == 0
     }
 
+    /// Returns the commands in RESP.
+    pub(super) fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
     /// Adds an `ACL SETUSER` command to the batch.
     pub(super) fn set_user<A: AsRef<str>>(&mut self, name: &str, rules: &[A]) {
         let mut words = vec!["ACL", "SETUSER", name];

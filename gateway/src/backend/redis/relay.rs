@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+use self::backlog::Backlog;
 use self::routing::Connection;
 use super::from_client::FromClient;
 use super::from_server::{Awaited, FromServer, Stop};
@@ -24,6 +25,7 @@ use crate::net::legs::{Allowed, End, Legs, Silent};
 use crate::net::stream::Stream;
 use crate::telemetry::{Client, Refused};
 
+mod backlog;
 mod guarded;
 mod routing;
 
@@ -31,6 +33,7 @@ mod routing;
 pub(super) struct Relay {
     legs: Legs,
     from_client: FromClient,
+    backlog: Backlog,
     from_server: FromServer,
     session: Session,
     sentinel: Option<Emulation>,
@@ -52,6 +55,7 @@ impl Relay {
         Relay {
             legs: Legs::new(client, server),
             from_client: FromClient::new(filter),
+            backlog: Backlog::default(),
             from_server: FromServer::new(),
             session,
             sentinel,
@@ -143,8 +147,11 @@ impl Relay {
     }
 
     fn poll_move(&mut self, cx: &mut Context<'_>, silent: &mut Silent) -> Poll<Result<(), End>> {
+        if self.backlog.refill(&mut self.from_client.buffer) {
+            return Poll::Ready(Ok(()));
+        }
         let allowed = Allowed {
-            hear_client: true,
+            hear_client: self.backlog.is_empty(),
             end_server: self.from_client.is_empty(),
             at_rest: self.from_client.is_empty()
                 && !self.from_client.in_multi()
@@ -157,7 +164,19 @@ impl Relay {
         if self.legs.client_ended() && !before {
             self.from_client.end();
         }
+        if went.is_pending() && self.may_deadlock() {
+            let read = self.backlog.read(&mut self.legs.client, cx);
+            if read.map_err(End::ClientBroke)? {
+                return Poll::Ready(Ok(()));
+            }
+        }
         went
+    }
+
+    /// Whether the relay waits for the client to read, while the client may be waiting to send.
+    fn may_deadlock(&self) -> bool {
+        let is_full = self.from_client.will_stop() && !self.from_client.buffer.has_room();
+        is_full && !self.from_server.buffer.all_sent() && self.from_server.has_served()
     }
 
     /// Answers a Sentinel client's command, once the client has the replies to its earlier ones.
@@ -243,13 +262,18 @@ impl Relay {
         };
         self.from_client.take_out();
         match settled {
-            Ok(()) => self.legs.tell_client(b"+OK\r\n").await,
-            Err(refusal) => {
+            Ok(()) => self.answer(b"+OK\r\n"),
+            Err(refusal) if self.session.is_unsettled() => {
                 self.refused(&refusal);
                 self.legs.tell_client(&refused(&refusal)).await?;
-                self.end_if_unsettled()
+                return self.end_if_unsettled();
+            }
+            Err(refusal) => {
+                self.refused(&refusal);
+                self.answer(&refused(&refusal));
             }
         }
+        Ok(())
     }
 
     /// Admits the tickets, and lists them for operators under the client's current names.

@@ -8,7 +8,10 @@ use std::ops::Range;
 use std::str::FromStr;
 
 use super::resp::{HEADER_BYTES_MAX, first_line, header, number};
-use crate::limits::{COMMAND_LOOK_BYTES, REQUEST_BYTES_MAX, REQUEST_WORDS_MAX};
+use crate::limits::{
+    ANONYMOUS_REQUEST_BYTES_MAX, ANONYMOUS_REQUEST_WORDS_MAX, COMMAND_LOOK_BYTES,
+    REQUEST_BYTES_MAX, REQUEST_WORDS_MAX,
+};
 use crate::net::buffer::Buffer;
 
 /// A client's Redis command that has been read completely.
@@ -28,6 +31,10 @@ pub(super) enum Unreadable {
         REQUEST_BYTES_MAX >> 20
     )]
     TooLong,
+    /// The command is too long for a client without a login. Reading continues after
+    /// [`Reader::lift_login_limits`].
+    #[error("Protocol error: this command is too long for a client that has not logged in")]
+    NeedsLogin,
 }
 
 /// Collects a command that arrives in pieces.
@@ -40,6 +47,8 @@ pub(super) struct Reader {
     bytes_due: usize,
     /// Whether the line end after the current argument is still to arrive.
     is_in_word: bool,
+    /// Whether the limits for a client without a login apply.
+    is_anonymous: bool,
 }
 
 impl Request {
@@ -91,6 +100,18 @@ impl Request {
 }
 
 impl Reader {
+    /// Builds a reader for a client that has not logged in.
+    pub(super) fn before_login() -> Reader {
+        Reader {
+            is_anonymous: true,
+            ..Reader::default()
+        }
+    }
+
+    pub(super) fn lift_login_limits(&mut self) {
+        self.is_anonymous = false;
+    }
+
     /// Whether the reader is between two commands.
     pub(super) fn is_idle(&self) -> bool {
         self.partial.bytes.is_empty()
@@ -144,10 +165,16 @@ impl Reader {
         match (self.words_due, count) {
             (0, Ok(0) | Err(_)) => {}
             (0, Ok(words)) if words > REQUEST_WORDS_MAX => return Err(Unreadable::TooLong),
+            (0, Ok(words)) if self.is_anonymous && words > ANONYMOUS_REQUEST_WORDS_MAX => {
+                return Err(Unreadable::NeedsLogin);
+            }
             (0, Ok(words)) => (self.partial, self.words_due) = (Request::with_header(words), words),
             (_, Ok(length)) if line.first() == Some(&b'$') => {
-                if length.saturating_add(self.partial.bytes.len()) > REQUEST_BYTES_MAX {
+                let total = length.saturating_add(self.partial.bytes.len());
+                if total > REQUEST_BYTES_MAX {
                     return Err(Unreadable::TooLong);
+                } else if self.is_anonymous && total > ANONYMOUS_REQUEST_BYTES_MAX {
+                    return Err(Unreadable::NeedsLogin);
                 }
                 self.partial.begin_word(length);
                 self.words_due -= 1;

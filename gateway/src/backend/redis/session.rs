@@ -308,6 +308,11 @@ impl Session {
         values.len() == tickets.len() && expected.zip(values).all(|(a, b)| b.text() == Some(&a))
     }
 
+    /// Returns the era of the session's last admission, unless that must be repeated.
+    pub(super) fn era(&self) -> Option<Era> {
+        self.writer.era
+    }
+
     /// Requires a new admission before the next guarded write.
     pub(super) fn expire_admission(&mut self) {
         self.writer.era = None;

@@ -6,6 +6,7 @@ use crate::common::redis::{Client, RedisBed, assert_code, command, show};
 use crate::common::stall::Stall;
 
 mod commands;
+mod limits;
 mod losses;
 mod setup;
 
@@ -277,4 +278,31 @@ async fn a_user_without_transactions_or_a_login_writes_nothing() {
     assert_eq!(client.show(&[("orders/1", 7)]).await, "+OK");
     let commands = "SET orders:1 a; AUTH plain plain; SET orders:1 b; GET orders:1";
     check(&mut client, commands, "+OK +OK -NOPERM $a").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_behind_a_refused_ticket_takes_effect() {
+    let bed = RedisBed::hosted(&[]).await;
+    let gateway = bed.gateway().await;
+    let mut new = bed.holder(gateway.address, &[("orders/1", 8)]).await;
+    check(&mut new, "SET orders:1 new", "+OK").await;
+    let script = "EVAL redis.call('set','orders:'..1,'late') 0";
+    let stale = crate::common::ticket("orders/1", 7);
+    for (ticket, code) in [(stale.as_str(), "FN001"), ("nonsense", "FN003")] {
+        let mut old = bed.app(gateway.address).await;
+        let commands = format!(
+            "FENCE TICKET {ticket}; {script}; SET free:1 a; PUBLISH done 1; GET orders:1; \
+             MULTI; {script}; EXEC"
+        );
+        let replies = format!("{code} {code} {code} {code} $new +OK {code} -EXECABORT");
+        check(&mut old, &commands, &replies).await;
+        // The rest of a pipeline may arrive at any time, so scripts stay refused.
+        check(&mut old, script, code).await;
+        check(&mut old, "INCR free:n; DEL free:n free:1", ":1 :1").await;
+        check(&mut old, "FENCE TICKET; EVAL return(1) 0", "+OK :1").await;
+    }
+    let mut early = Client::connect(gateway.address).await;
+    let commands = format!("FENCE TICKET {stale}; AUTH app app; {script}");
+    check(&mut early, &commands, "-NOAUTH +OK FN005").await;
+    check(&mut new, "GET orders:1", "$new").await;
 }

@@ -1,6 +1,6 @@
 //! Finds the keys that a command writes, and the commands that the data fence forbids. Pure.
 //!
-//! The commands of Redis 7 are listed here, because some providers block `COMMAND`. The server's
+//! The commands of Redis 8 and Valkey 9 are listed here, because some providers block `COMMAND`. The server's
 //! own description adds newer commands and those of modules. Any other command is refused.
 
 use std::collections::HashMap;
@@ -30,8 +30,9 @@ enum Keys {
     /// The command writes a range of keys, given by the first position, the last one (negative:
     /// counted from the end), and the step.
     Range(usize, i64, usize),
-    /// The command's argument at this position is the number of written keys, which follow it.
-    Counted(usize),
+    /// The command's argument at this position is the number of written keys, which follow it with
+    /// this step.
+    Counted(usize, usize),
     Script,
     /// The command writes the key that follows each `STORE` or `STOREDIST`.
     Stored,
@@ -66,11 +67,16 @@ const BUILT_IN: &[(Keys, &str)] = &[
          zinterstore zpopmax zpopmin zrangestore zrem zremrangebylex zremrangebyrank \
          zremrangebyscore zunionstore",
     ),
-    // Commands of Redis 7.4 and newer that applications commonly use.
-    (Keys::None, "hexpiretime hpexpiretime hpttl httl"),
+    // Commands of Redis 7.4 and newer, and of Valkey.
+    (
+        Keys::None,
+        "asking clusterscan digest hexpiretime hpexpiretime hpttl httl vcard vdim vemb vgetattr \
+         vinfo vismember vlinks vrandmember vrange vsim",
+    ),
     (
         Keys::Range(1, 1, 1),
-        "hexpire hexpireat hgetdel hgetex hpersist hpexpire hpexpireat hsetex xackdel xdelex",
+        "delex delifeq hexpire hexpireat hgetdel hgetex hpersist hpexpire hpexpireat hsetex vadd \
+         vrem vsetattr xackdel xcfgset xdelex",
     ),
     (
         Keys::Range(1, 2, 1),
@@ -80,8 +86,9 @@ const BUILT_IN: &[(Keys, &str)] = &[
     (Keys::Range(1, -1, 1), "del unlink"),
     (Keys::Range(1, -1, 2), "mset msetnx"),
     (Keys::Range(1, -2, 1), "blpop brpop bzpopmax bzpopmin"),
-    (Keys::Counted(1), "lmpop zmpop"),
-    (Keys::Counted(2), "blmpop bzmpop"),
+    (Keys::Counted(1, 1), "lmpop zmpop"),
+    (Keys::Counted(2, 1), "blmpop bzmpop"),
+    (Keys::Counted(1, 2), "msetex"),
     (Keys::Script, "eval evalsha fcall"),
     (Keys::Stored, "georadius georadiusbymember sort"),
     (Keys::Streams, "xreadgroup"),
@@ -122,7 +129,10 @@ impl Table {
                 _ if command.is_in("admin") => Keys::Forbidden,
                 _ if !command.may_write() => Keys::None,
                 Some((first, last, step)) => Keys::Range(first, last, step),
-                None => Keys::Forbidden,
+                None => match command.counted_keys() {
+                    Some((at, step)) => Keys::Counted(at, step),
+                    None => Keys::Forbidden,
+                },
             };
             (command.name.as_bytes().to_vec(), keys)
         };
@@ -142,9 +152,12 @@ impl Table {
         };
         // A key count that cannot be parsed is treated as zero, because the server rejects such a
         // command anyway.
-        let counted = |at: usize| {
+        let counted = |at: usize, step: usize| {
             let keys = request.number::<usize>(at).unwrap_or(0);
-            words(at + 1..keys.saturating_add(at + 1), 1)
+            words(
+                at + 1..keys.saturating_mul(step).saturating_add(at + 1),
+                step,
+            )
         };
         match keys {
             Keys::None => Effect::None,
@@ -157,8 +170,8 @@ impl Table {
                 };
                 Effect::Writes(words(first..end, step))
             }
-            Keys::Counted(at) => Effect::Writes(counted(at)),
-            Keys::Script => Effect::Script(counted(2)),
+            Keys::Counted(at, step) => Effect::Writes(counted(at, step)),
+            Keys::Script => Effect::Script(counted(2, 1)),
             Keys::Stored => {
                 let stores = |at: &usize| request.is(*at, "store") || request.is(*at, "storedist");
                 let places = (2..count.saturating_sub(1)).filter(stores);
@@ -189,6 +202,15 @@ impl Table {
 
 /// Returns the timeout of a command that waits for data and then writes. Zero means for ever.
 pub(in crate::backend::redis) fn blocking_timeout(request: &Request) -> Option<Duration> {
+    let at = timeout_position(request)?;
+    match request.is(0, "xreadgroup") {
+        true => request.number(at).map(Duration::from_millis),
+        false => Duration::try_from_secs_f64(request.number(at)?).ok(),
+    }
+}
+
+/// Returns the position of the timeout among the words of a command that waits and then writes.
+pub(super) fn timeout_position(request: &Request) -> Option<usize> {
     const TIMEOUT_IS_LAST: [&str; 6] = [
         "blmove",
         "blpop",
@@ -197,18 +219,15 @@ pub(in crate::backend::redis) fn blocking_timeout(request: &Request) -> Option<D
         "bzpopmax",
         "bzpopmin",
     ];
-    let at = if TIMEOUT_IS_LAST.iter().any(|name| request.is(0, name)) {
-        request.len() - 1
+    if TIMEOUT_IS_LAST.iter().any(|name| request.is(0, name)) {
+        Some(request.len() - 1)
     } else if request.is(0, "blmpop") || request.is(0, "bzmpop") {
-        1
+        Some(1)
     } else if request.is(0, "xreadgroup") {
-        return request
-            .number(group_read(request)?.1?)
-            .map(Duration::from_millis);
+        group_read(request)?.1
     } else {
-        return None;
-    };
-    Duration::try_from_secs_f64(request.number(at)?).ok()
+        None
+    }
 }
 
 /// Parses the options of `XREADGROUP`. Returns the positions of the first stream and the timeout.
@@ -245,6 +264,8 @@ mod tests {
             ("SeT a b", "a"),
             ("set", ""),
             ("mset a 1 b 2", "a b"),
+            ("msetex 2 a 1 b 2 ex 10", "a b"),
+            ("delifeq a 1", "a"),
             ("copy a b", "b"),
             ("blpop a b 0", "a b"),
             ("blpop", ""),

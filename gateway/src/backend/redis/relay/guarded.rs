@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::Relay;
 use crate::backend::redis::admin::OTHER_SERVER;
-use crate::backend::redis::data::watch_key;
+use crate::backend::redis::data::{full, watch_key};
 use crate::backend::redis::from_server::{Awaited, Stop};
 use crate::backend::redis::request::Request;
 use crate::backend::redis::resp::{self, Value, status};
@@ -244,12 +244,55 @@ impl Relay {
             if let Err(refusal) = self.arm().await? {
                 return Ok(Outcome::Refused(refusal));
             }
-            match self.attempt(commands, form).await? {
-                Outcome::Aborted(_) => {}
-                outcome => return Ok(outcome),
+            let outcome = match (self.attempt(commands, form).await?, commands) {
+                (Outcome::Failed(error), [command])
+                    if form != Form::List && full::is_full(&error) && full::may_run(command) =>
+                {
+                    self.attempt_in_script(command, form, error).await?
+                }
+                (outcome, _) => outcome,
+            };
+            if !matches!(outcome, Outcome::Aborted(_)) {
+                return Ok(outcome);
             }
         }
         Ok(Outcome::Refused(Refusal::Unavailable(KEYS_VANISH.into())))
+    }
+
+    /// Sends a write that a full server has refused to queue, with the error `is_full`.
+    async fn attempt_in_script(
+        &mut self,
+        command: &Request,
+        form: Form,
+        is_full: Value,
+    ) -> Result<Outcome, End> {
+        let Some(era) = self.session.era() else {
+            return Ok(Outcome::Failed(is_full));
+        };
+        let write = full::Write {
+            tickets: self.session.set.tickets(),
+            era,
+            history: &self.connection.history,
+            database: self.connection.database.as_deref(),
+            is_resp3: self.from_server.is_resp3(),
+        };
+        let script = write.encode(command);
+        self.send(&script);
+        let outcome = match self.read_executed(form, None).await? {
+            Outcome::Failed(error) => match full::other_history(&error) {
+                Some(history) => {
+                    history.clone_into(&mut self.connection.history);
+                    Outcome::Aborted(b"*-1\r\n")
+                }
+                // This user may not run the script, so the server's first answer stands.
+                None => Outcome::Failed(is_full),
+            },
+            outcome => outcome,
+        };
+        if matches!(outcome, Outcome::Aborted(_)) {
+            self.session.expire_admission();
+        }
+        Ok(outcome)
     }
 
     async fn attempt(&mut self, commands: &[Request], form: Form) -> Result<Outcome, End> {
@@ -293,11 +336,25 @@ impl Relay {
                 cause.get_or_insert(error);
             }
         }
+        let outcome = self.read_executed(form, cause).await?;
+        // Ignore a failure to renew the `WATCH`: the next write retries it and reports the error.
+        let _ = self.read_watch().await?;
+        if matches!(outcome, Outcome::Aborted(_)) {
+            // Require a new admission after an aborted transaction: a watch key may have changed
+            // and been rolled back, so its value proves nothing.
+            self.connection.watch = Watch::Unsure;
+            self.session.expire_admission();
+        }
+        Ok(outcome)
+    }
+
+    /// Reads the reply to `EXEC`. `cause` is the first error among the replies to queued commands.
+    async fn read_executed(&mut self, form: Form, cause: Option<Value>) -> Result<Outcome, End> {
         let awaited = match form {
             Form::IfFound => Awaited::Found,
             _ => Awaited::Executed,
         };
-        let outcome = match self.own(awaited).await? {
+        Ok(match self.own(awaited).await? {
             Stop::Executed(replies) => {
                 if form == Form::List {
                     self.answer(format!("*{replies}\r\n").as_bytes());
@@ -311,16 +368,7 @@ impl Relay {
                 Outcome::Failed(cause.filter(|_| form != Form::List).unwrap_or(error))
             }
             _ => return Err(out_of_step()),
-        };
-        // Ignore a failure to renew the `WATCH`: the next write retries it and reports the error.
-        let _ = self.read_watch().await?;
-        if matches!(outcome, Outcome::Aborted(_)) {
-            // Require a new admission after an aborted transaction: a watch key may have changed
-            // and been rolled back, so its value proves nothing.
-            self.connection.watch = Watch::Unsure;
-            self.session.expire_admission();
-        }
-        Ok(outcome)
+        })
     }
 
     /// Ensures that the next transaction is aborted unless the session's tickets are still the

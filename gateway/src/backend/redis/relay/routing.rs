@@ -6,6 +6,7 @@
 
 use std::convert::Infallible;
 use std::future::poll_fn;
+use std::task::Poll;
 
 use super::guarded::{Transaction, Watch, out_of_step};
 use super::{LAST_WORDS_WAIT, Relay, refused};
@@ -39,6 +40,13 @@ pub(super) struct Connection {
     /// The client has subscribed to a channel. Its replies can then not be counted, because
     /// messages look like replies.
     has_subscribed: bool,
+    /// The refusal of the connection's last ticket. The client's scripts are meant to run under
+    /// that ticket, and may write keys that they do not name, so they are refused as well.
+    refusal: Option<Refusal>,
+    /// Whether the next command was sent before the client could know of that refusal.
+    is_behind_refusal: bool,
+    /// The server's replication ID, as read before the last admission: see `full`.
+    pub(super) history: String,
 }
 
 /// How the gateway handles a command that does not change the connection's state.
@@ -46,6 +54,8 @@ enum Route {
     Forward,
     Guarded,
     Uncovered,
+    /// The command depends on a ticket that was refused.
+    BehindRefusal(Refusal),
     Forbidden(&'static str),
 }
 
@@ -71,12 +81,41 @@ impl Relay {
             match self.from_client.next_request() {
                 Ok(Some(request)) => self.dispatch(request).await?,
                 Ok(None) => self.move_once().await?,
+                Err(Unreadable::NeedsLogin) if self.may_send_commands().await? => {
+                    self.from_client.lift_login_limits();
+                }
                 Err(error) => return Err(self.refuse_input(error).await),
             }
         }
     }
 
+    /// Whether the client has logged in or needs no login, once its earlier commands have run.
+    async fn may_send_commands(&mut self) -> Result<bool, End> {
+        if !self.from_server.has_served() {
+            self.await_replies().await?;
+        }
+        if self.from_server.has_served() {
+            return Ok(true);
+        }
+        self.send(&resp::command(&["PING"]));
+        let reply = self.own_reply().await?;
+        Ok(!matches!(reply, Value::Error(error) if error.starts_with("NOAUTH")))
+    }
+
+    /// Whether the client has already sent more than the command that is being handled.
+    async fn has_sent_more(&mut self) -> Result<bool, End> {
+        if self.from_client.has_more() || !self.backlog.is_empty() {
+            return Ok(true);
+        }
+        let read = poll_fn(|cx| Poll::Ready(self.backlog.read(&mut self.legs.client, cx)));
+        read.await.map_err(End::ClientBroke)
+    }
+
     async fn dispatch(&mut self, request: Request) -> Result<(), End> {
+        let is_behind_refusal = self.connection.is_behind_refusal;
+        if is_behind_refusal {
+            self.connection.is_behind_refusal = self.has_sent_more().await?;
+        }
         match self.from_client.intercept(&request) {
             Some(Intercepted::Tickets(tickets)) => return self.present(&tickets).await,
             Some(Intercepted::Sentinel(words)) => return self.answer_as_sentinel(&words).await,
@@ -103,19 +142,23 @@ impl Relay {
             self.renew_watch().await?;
             self.connection.client_watches = request.len() > 1;
         }
-        match self.route(&request) {
+        match self.route(&request, is_behind_refusal) {
             Route::Forward => self.forward(&request),
             Route::Guarded if in_multi => return self.queue_guarded(&request).await,
             Route::Guarded => return self.write(request).await,
             Route::Uncovered => return self.refuse(&self.session.why_uncovered()).await,
+            Route::BehindRefusal(refusal) => return self.refuse_behind(&refusal).await,
             Route::Forbidden(reason) => return self.forbid(&request, reason).await,
         }
         Ok(())
     }
 
-    fn route(&self, request: &Request) -> Route {
+    fn route(&self, request: &Request, is_behind_refusal: bool) -> Route {
         let profile = self.session.gateway.admin.known_profile();
         let (keys, is_script) = match profile.commands.effect(request) {
+            Effect::None if request.is(0, "publish") || request.is(0, "spublish") => {
+                (Vec::new(), false)
+            }
             Effect::None => return Route::Forward,
             Effect::Writes(keys) => (keys, false),
             Effect::Script(keys) => (keys, true),
@@ -137,9 +180,12 @@ impl Relay {
                 return Route::Uncovered;
             }
         }
-        match is_guarded {
-            true => Route::Guarded,
-            false => Route::Forward,
+        match &self.connection.refusal {
+            _ if is_guarded => Route::Guarded,
+            Some(refusal) if is_script || is_behind_refusal => {
+                Route::BehindRefusal(refusal.clone())
+            }
+            _ => Route::Forward,
         }
     }
 
@@ -202,7 +248,9 @@ impl Relay {
             && bytes < RELAY_BUFFER_BYTES
             && let Ok(Some(next)) = self.from_client.next_request()
         {
-            if !matches!(self.route(&next), Route::Guarded) || blocking_timeout(&next).is_some() {
+            if !matches!(self.route(&next, false), Route::Guarded)
+                || blocking_timeout(&next).is_some()
+            {
                 self.from_client.put_back(next);
                 break;
             }
@@ -215,9 +263,14 @@ impl Relay {
 
     /// Handles `FENCE TICKET`.
     async fn present(&mut self, tickets: &str) -> Result<(), End> {
+        // Assume a refusal until the tickets are admitted, so that no early return overlooks it.
+        let unfit = Refusal::Misplaced("the connection had no login, or was subscribed");
+        self.connection.refusal = (!tickets.is_empty()).then_some(unfit);
+        self.connection.is_behind_refusal = false;
         if self.connection.transaction.is_some() {
             self.give_back().await?;
             let misplaced = Refusal::Misplaced("send FENCE TICKET <ticket>.. outside MULTI");
+            self.note_refusal(&misplaced).await?;
             return self.refuse(&misplaced).await;
         }
         self.connection.watch = self.connection.watch.unsure();
@@ -228,6 +281,7 @@ impl Relay {
         if !self.connection.is_logged_in {
             self.send(&resp::command(&["PING"]));
             if let error @ Value::Error(_) = self.own_reply().await? {
+                self.connection.is_behind_refusal = self.has_sent_more().await?;
                 self.answer(&status(&error));
                 return self.give_back().await;
             }
@@ -239,14 +293,35 @@ impl Relay {
             shown => shown,
         };
         match admitted {
-            Ok(()) => self.answer(b"+OK\r\n"),
+            Ok(()) => {
+                self.connection.refusal = None;
+                self.answer(b"+OK\r\n");
+            }
             Err(refusal) => {
                 self.refused(&refusal);
+                self.note_refusal(&refusal).await?;
                 self.answer(&refused(&refusal));
                 self.give_back().await?;
             }
         }
         Ok(())
+    }
+
+    /// Records the refusal of a ticket. Must be called before the client is answered.
+    async fn note_refusal(&mut self, refusal: &Refusal) -> Result<(), End> {
+        self.connection.refusal = Some(refusal.clone());
+        self.connection.is_behind_refusal = self.has_sent_more().await?;
+        Ok(())
+    }
+
+    async fn refuse_behind(&mut self, refusal: &Refusal) -> Result<(), End> {
+        self.refused(refusal);
+        let text = format!(
+            "FENCED {} this command follows a refused ticket ({refusal}); present another one, or \
+             send FENCE TICKET alone to continue without",
+            refusal.code()
+        );
+        self.fail(&resp::line('-', &text)).await
     }
 
     pub(super) fn forward(&mut self, request: &Request) {
