@@ -52,6 +52,12 @@ def postgres(cell: Path) -> Iterator[Server]:
                 grant select, update on orders to app;
                 create table writes (n bigint generated always as identity, id int, token bigint);
                 grant select, insert on writes to app;
+                create table entries (id bigint primary key);
+                create table unguarded_entries (id bigint primary key);
+                create table counters (id int primary key, n int);
+                insert into counters select generate_series(1, 300), 0;
+                grant select, insert, update on entries, unguarded_entries, counters to app;
+                alter role app set deadlock_timeout = '10ms';
             """
             psql = [f"{binaries}/psql", "-h", "127.0.0.1", "-p", port, "-U", "postgres"]
             subprocess.run([*psql, "-c", sql], check=True, capture_output=True)
@@ -63,6 +69,9 @@ def postgres(cell: Path) -> Iterator[Server]:
                 lock = "orders/%"
                 [[guard]]
                 table = "public.writes"
+                lock = "orders/%"
+                [[guard]]
+                table = "public.entries"
                 lock = "orders/%"
             """
             admin = f"postgres://postgres@127.0.0.1:{port}/postgres"
@@ -89,7 +98,15 @@ def mariadb(cell: Path) -> Iterator[Server]:
                 insert into shop.orders values (42, false);
                 create user app@'%';
                 create table shop.writes (n serial, id int, token bigint);
+                create table shop.entries (id bigint primary key);
+                create table shop.unguarded_entries (id bigint primary key);
+                create table shop.counters (id int primary key, n int);
+                insert into shop.counters select seq, 0 from shop.seq_1_to_300;
                 grant select, insert, update on shop.* to app@'%';
+                create database scratch;
+                grant create, drop, select, create temporary tables on scratch.* to app@'%';
+                create procedure scratch.finish() commit;
+                grant execute on procedure scratch.finish to app@'%';
             """
             mysql = ["mariadb", "--no-defaults", f"--socket={socket_file}", "-u", "root"]
             subprocess.run([*mysql, "-e", sql], check=True, capture_output=True)
@@ -101,6 +118,9 @@ def mariadb(cell: Path) -> Iterator[Server]:
                 lock = "orders/%"
                 [[guard]]
                 table = "writes"
+                lock = "orders/%"
+                [[guard]]
+                table = "entries"
                 lock = "orders/%"
             """
             admin = f"mysql://root@127.0.0.1:{port}"

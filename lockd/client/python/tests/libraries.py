@@ -83,6 +83,15 @@ def django_alias(port: int, **settings: Any) -> str:
     return alias
 
 
+def finish(scenario: Coroutine[Any, Any, None]) -> None:
+    """Run the scenario of a synchronous library."""
+    try:
+        scenario.send(None)
+    except StopIteration:
+        return
+    raise AssertionError("a synchronous scenario has suspended")
+
+
 class Library:
     """The part of the interface that is the same for all libraries."""
 
@@ -108,13 +117,6 @@ class Sync(Library):
     """Subclasses have `open`, `source`, and `autocommit`, which borrow from the pool."""
 
     def run(self, *scenarios: Coroutine[Any, Any, None]) -> None:
-        def finish(scenario: Coroutine[Any, Any, None]) -> None:
-            try:
-                scenario.send(None)
-            except StopIteration:
-                return
-            raise AssertionError("a synchronous scenario has suspended")
-
         with self.closing:
             self.open()
             with ThreadPoolExecutor(len(scenarios)) as threads:

@@ -12,14 +12,17 @@ from typing import TYPE_CHECKING, Any
 
 import asyncpg
 import celery.exceptions
+import httpx
 import psycopg
 import pytest
+import sqlalchemy
 from celery.contrib.testing.worker import start_worker
 from libraries import PATIENCE, conninfo
 from programs import program
 
 import lockd
 import lockd.testing
+from lockd._lost import holding
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -158,9 +161,41 @@ assert client.who("orders/42") is None
     assert is_shipped(port)
 
 
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_fastapi_answers_only_after_the_commit(cell: Cell, port: int, is_lost: bool) -> None:
+    names: dict[str, Any] = {"DATABASE_URL": conninfo(port).replace("://", "+asyncpg://")}
+    exec(recipe("FastAPI"), names)
+
+    def lose(*_: object) -> None:
+        held = holding("orders/42")
+        cell.break_lock("orders/42", "--now")
+        assert all(lost.wait(PATIENCE) for lost in held.values())
+
+    async def post() -> int:
+        transport = httpx.ASGITransport(names["app"])
+        async with httpx.AsyncClient(transport=transport, base_url="http://shop") as http:
+            status = (await http.post("/orders/42/ship")).status_code
+        await names["engine"].dispose()
+        return status
+
+    if is_lost:
+        sqlalchemy.event.listen(names["engine"].sync_engine, "after_cursor_execute", lose)
+    with names["client"]:
+        assert (asyncio.run(post()), is_shipped(port)) == ((503, False) if is_lost else (200, True))
+
+
+def test_the_example_of_the_readme_works(here: Path, port: int) -> None:
+    readme = (GUIDE.parents[1] / "README.md").read_text()
+    example = readme.partition("```python\n")[2].partition("```")[0]
+    assert "app:secret@127.0.0.1:6543/shop" in example
+    (here / "ship.py").write_text(example.replace("6543/shop", f"{port}/postgres"))
+    subprocess.run([sys.executable, "ship.py"], check=True)
+    assert is_shipped(port)
+
+
 def test_the_examples_of_the_python_page_work(port: int) -> None:
     page = GUIDE.with_name("python.md").read_text()
-    first, coroutine, decorator, test = [
+    first, coroutine, nested, decorator, test = [
         it.partition("```")[0] for it in page.split("```python\n")[1:]
     ]
     names: dict[str, Any] = {"DATABASE_URL": conninfo(port).replace("://", "+psycopg://")}
@@ -176,6 +211,7 @@ def test_the_examples_of_the_python_page_work(port: int) -> None:
     exec(coroutine, names)
     asyncio.run(ship())
     assert is_shipped(port)
+    exec(nested, names)
     exec(test, names)
     with lockd.testing.Cell() as cell:
         names["test_a_lost_lock_stops_the_work"](cell)

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from weakref import WeakSet
 
 from lockd._decorator import decorate
-from lockd._errors import Error
+from lockd._errors import Error, widen_outcome
+from lockd._fencing import Fencing
 from lockd._hold import Hold, check_not_deferred
 from lockd._lock import Lock
 from lockd._refusals import is_stale, lock_lost_and_driver_error, may_be_fence
@@ -18,7 +19,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterator, Mapping
 
     from lockd import _lockd
-    from lockd._fenced import Fenced
     from lockd._sessions import Sessions
 
 T = TypeVar("T")
@@ -35,7 +35,7 @@ class Wanted(NamedTuple):
     is_any: bool = False
 
 
-class Acquisition:
+class Acquisition(Fencing):
     """Locks that are not held yet. Make one for each `with` block."""
 
     def __init__(self, sessions: Sessions, wanted: Wanted, options: dict[str, Any]) -> None:
@@ -69,14 +69,14 @@ class Acquisition:
     async def arelease(self) -> None:
         await self._take_kept().arelease()
 
-    def fenced(self, database: object) -> Fenced:
-        """Call `Lock.fenced` on the lock that this thread or task has acquired."""
+    def _own_hold(self) -> Hold:
+        """Return the lock that this thread or task has acquired."""
         actor = current_actor()
         # Never use the lock of another thread or task: a late holder would write under its
         # successor's ticket.
         for hold, its_actor in [(self._hold, self._entered_by), *self._kept.copy().items()][::-1]:
             if hold is not None and its_actor is actor and not hold.is_released:
-                return Lock(hold).fenced(database)
+                return hold
         raise RuntimeError(
             "this thread or task does not hold the lock: call `acquire()` first, or call `fenced` "
             "on the lock that `acquire()` returned"
@@ -108,6 +108,7 @@ class Acquisition:
         if error is None:
             hold.release()
             return
+        widen_outcome(error, hold.outcome)
         try:
             if hold.is_shown and (
                 is_stale(error) or (may_be_fence(error) and hold.is_taken_away())
@@ -128,6 +129,7 @@ class Acquisition:
         if error is None:
             await hold.arelease()
             return
+        widen_outcome(error, hold.outcome)
         try:
             if hold.is_shown and (
                 is_stale(error) or (may_be_fence(error) and await hold.is_taken_away_async())

@@ -7,82 +7,117 @@ next holder could read before the commit, and would then have this transaction a
 from __future__ import annotations
 
 import asyncio
-import contextlib
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
 from lockd import _lockd
-from lockd._errors import Error, LockLost
-from lockd._refusals import is_stale, lock_lost, may_be_fence
+from lockd._errors import Outcome, UnknownError
+from lockd._hold import release_all, release_all_async
+from lockd._refusals import is_stale, may_be_fence, outcome_of_failed_commit, stopped_by_fence
+from lockd._scope import Scope, calling_subjects
+from lockd._tickets import ticket_set
 from lockd._waiting import current_actor
 
 if TYPE_CHECKING:
+    from lockd._drivers import Target
+    from lockd._errors import LockLost
     from lockd._hold import Hold
 
 
 class Transaction:
-    """A database transaction, or for Redis the loan of a connection."""
+    """The database transaction of a block and its nested blocks, or for Redis their connection.
 
-    def __init__(self, source: object, keys: list[object]) -> None:
+    If a block commits or rolls back by itself, this object continues with the next transaction.
+    """
+
+    def __init__(self, target: Target) -> None:
         # The argument of `fenced` is kept so that its `id` stays unique.
-        self.source = source
+        self.source = target.source
+        self.pool = None if target.pool is None else _key(target.pool)
         self.handle: Any = None
-        self.actor = current_actor()
+        # The adapter's state for this transaction, which nested blocks share.
+        self.adapter: Any = None
         # The `fenced` blocks whose tickets are presented in this transaction.
         self.blocks: list[Block] = []
-        # The keys of this transaction in `_OPEN`.
-        self.keys = keys
-        # Whether the program has committed a part of its work inside the block.
-        self.has_committed = False
+        # The number of database transactions that have ended.
+        self.ended = 0
+        # Whether the caller has begun this transaction, and will end it after the blocks.
+        self.is_joined = False
+        self.is_committing = False
+        self.is_closed = False
+        # Removes this transaction from `_OPEN`, and its hooks from the library's objects.
+        self.hooks = ExitStack()
 
     @property
     def holds(self) -> list[Hold]:
         return list(dict.fromkeys(block.hold for block in self.blocks))
 
+    @property
+    def running(self) -> list[Block]:
+        """The blocks that have not ended, the outermost first."""
+        return [block for block in self.blocks if block.is_running]
+
+    def is_current(self) -> bool:
+        return any(block.scope.is_current() for block in self.running)
+
+    def register(self, handle: object) -> None:
+        """Let blocks join this transaction by passing `handle`."""
+        _OPEN[_key(handle)] = self
+        self.hooks.callback(_OPEN.pop, _key(handle), None)
+
     def tickets(self) -> str:
-        holds = [block.hold for block in self.blocks if not block.hold.is_test]
+        """Return the tickets to present. They are empty for the locks of a test cell."""
+        holds = [hold for hold in self.holds if not hold.is_test]
         # A reentrant lock has the same token in each of its holds.
-        unique = {(hold.name, hold.tokens[hold.name]): hold.held.ticket for hold in holds}
-        return " ".join(unique.values())
+        return ticket_set({(hold.name, hold.tokens[hold.name]): hold for hold in holds}.values())
 
     def check(self) -> None:
         """Raise `LockLost` if one of the locks is lost."""
         for hold in self.holds:
-            if (reason := hold.lost.reason) is not None:
-                raise self._lost(f"lock {hold.name}: {reason}")
+            hold.check_not_lost(Outcome.ROLLED_BACK)
 
     def loss(self, error: BaseException, holds: list[Hold]) -> LockLost | None:
         """Return the `LockLost` that replaces a driver's error, if the fence caused the error."""
         if is_stale(error) or (may_be_fence(error) and any(it.is_taken_away() for it in holds)):
-            return self._lost(str(lock_lost(holds, error)))
+            return stopped_by_fence(holds, error, self.outcome_after(error))
         return None
 
     async def loss_async(self, error: BaseException, holds: list[Hold]) -> LockLost | None:
         if is_stale(error) or (
             may_be_fence(error) and any([await it.is_taken_away_async() for it in holds])
         ):
-            return self._lost(str(lock_lost(holds, error)))
+            return stopped_by_fence(holds, error, self.outcome_after(error))
         return None
 
-    def _lost(self, message: str) -> LockLost:
-        kept = "; the work before the block's last `commit()` stays committed"
-        return LockLost(message + kept if self.has_committed else message)
+    def outcome_after(self, error: BaseException) -> Outcome:
+        return outcome_of_failed_commit(error) if self.is_committing else Outcome.ROLLED_BACK
+
+    def finish(self, outcome: Outcome) -> list[Hold]:
+        """Record the end of a database transaction. Return the locks that are due for release."""
+        self.ended += 1
+        self.is_committing = False
+        for block in self.blocks:
+            block.record(outcome)
+        return self._keep(self.running)
 
     def end(self) -> None:
-        _release(self.close())
+        release_all(self.close())
 
     async def end_async(self) -> None:
-        await _release_async(self.close())
+        await release_all_async(self.close())
 
     def close(self) -> list[Hold]:
-        """Return the locks that are due to be released."""
-        for key in self.keys:
-            _OPEN.pop(key, None)
-        blocks, self.blocks, self.keys = self.blocks, [], []
-        return [block.hold for block in blocks if block.hold.unpin(block)]
+        """Return the locks that are due for release."""
+        self.is_closed = True
+        self.hooks.close()
+        return self._keep([])
+
+    def _keep(self, kept: list[Block]) -> list[Hold]:
+        blocks, self.blocks = self.blocks, kept
+        return [block.hold for block in blocks if block not in kept and block.hold.unpin(block)]
 
 
-# The open transactions, by the `_key` of the connection that a block yields, and by that of its
-# pool plus the thread or task.
+# The open transactions, by the `_key` of the object that their blocks yield.
 _OPEN: dict[object, Transaction] = {}
 
 
@@ -93,25 +128,25 @@ def _key(target: object) -> object:
 class Block:
     """One `with lock.fenced(..)` block. A nested block joins the transaction of the outer one."""
 
-    def __init__(self, hold: Hold, target: object, is_pool: bool) -> None:
-        hold.check()
+    def __init__(self, hold: Hold, target: Target) -> None:
+        hold.check(Outcome.ROLLED_BACK)
         self.hold = hold
-        key = (_key(target), current_actor()) if is_pool else _key(target)
-        new = Transaction(target, [key])
-        self.transaction = _OPEN.setdefault(key, new)
+        self.source = target.source
+        new = Transaction(target)
+        self.transaction = _find(target, new)
         self.is_nested = self.transaction is not new
-        # A connection that `fenced` took from a pool cannot be shared by mistake, because only the
-        # code in the outer block knows it.
-        is_shared = self.is_nested and self.transaction.source is target
-        if is_shared and self.transaction.actor is not current_actor():
-            raise RuntimeError(
-                f"another thread or task is using this {type(target).__name__} in `fenced`: "
-                "pass a pool, or give each its own connection"
-            )
-        self.target = self.transaction.handle if self.is_nested else target
-        # True if the block has joined the caller's transaction, which the driver ends later.
-        self.is_joined = False
+        self._is_outermost = not self.transaction.running
+        if self.is_nested:
+            _check_turn(self.transaction, target)
+        elif target.pool is None:
+            new.hooks.callback(_OPEN.pop, _key(target.source), None)
+        self.target = self.transaction.handle if self.is_nested else target.source
+        self.outcome = Outcome.ROLLED_BACK
+        self.is_running = True
+        # Whether the program's code in the block has ended without an exception.
+        self.is_complete = False
         self._has_begun = False
+        self.scope: Scope = Scope(self)
         self.transaction.blocks.append(self)
         hold.pin(self)
 
@@ -119,9 +154,10 @@ class Block:
     def holds(self) -> list[Hold]:
         return list(dict.fromkeys([*self.transaction.holds, self.hold]))
 
-    def tickets(self) -> str:
-        """Return the tickets to present. They are empty for the locks of a test cell."""
-        return self.transaction.tickets()
+    @property
+    def commits(self) -> bool:
+        """Whether the transaction ends with this block."""
+        return self._is_outermost and not self.transaction.is_joined
 
     def begin(self, handle: object) -> None:
         """Note that the tickets were accepted."""
@@ -129,12 +165,22 @@ class Block:
         if not self.is_nested:
             self.transaction.handle = handle
             if handle is not self.transaction.source:
-                self.transaction.keys.append(_key(handle))
-                _OPEN[_key(handle)] = self.transaction
+                self.transaction.register(handle)
 
-    def check(self) -> None:
+    def complete(self) -> None:
+        """Note the normal end of the block's code, and raise an error if it must not commit."""
+        self.is_complete = True
+        if self.is_nested and self.transaction.is_closed:
+            raise UnknownError(
+                f"the transaction that lock {self.hold.name} had joined ended before the inner "
+                "`fenced` block did: wait for that block inside the outer one"
+            )
         self.transaction.check()
-        self.hold.check_not_lost()
+        self.hold.check_not_lost(Outcome.ROLLED_BACK)
+
+    def record(self, outcome: Outcome) -> None:
+        if outcome is not Outcome.ROLLED_BACK:
+            self.outcome = self.hold.outcome = outcome
 
     def withdraw(self) -> None:
         """Take this block's tickets out of the set, because no uncommitted write needs them."""
@@ -142,31 +188,49 @@ class Block:
             self.transaction.blocks.remove(self)
 
     def end(self) -> None:
-        _release(self._close())
+        release_all(self._close())
 
     async def end_async(self) -> None:
-        await _release_async(self._close())
+        await release_all_async(self._close())
 
     def _close(self) -> list[Hold]:
-        if not self.is_nested and not (self.is_joined and self._has_begun):
-            return self.transaction.close()
+        self.is_running = False
+        self.scope.close()
         if not self._has_begun:
             self.withdraw()
-        is_due = self not in self.transaction.blocks and self.hold.unpin(self)
-        return [self.hold] if is_due else []
+        is_last = self.commits or not (self.is_nested or self._has_begun)
+        due = self.transaction.close() if is_last else []
+        if self not in self.transaction.blocks and self.hold.unpin(self):
+            due.append(self.hold)
+        return due
 
 
-# The two release functions below ignore errors: the transaction is over, so a lock loss that they
-# find cannot have affected its writes.
+def _find(target: Target, new: Transaction) -> Transaction:
+    """Return the transaction that a block on `target` joins, or else `new`."""
+    if target.pool is None:
+        return _OPEN.setdefault(_key(target.source), new)
+    callers = (it.transaction for it in calling_subjects() if isinstance(it, Block))
+    return next((it for it in callers if it.pool == new.pool and not it.is_closed), new)
 
 
-def _release(holds: list[Hold]) -> None:
-    for hold in holds:
-        with contextlib.suppress(Error):
-            hold.release()
-
-
-async def _release_async(holds: list[Hold]) -> None:
-    if holds:
-        releases = asyncio.gather(*(hold.arelease() for hold in holds), return_exceptions=True)
-        await asyncio.shield(releases)
+def _check_turn(transaction: Transaction, target: Target) -> None:
+    """Refuse a block whose work an unrelated or concurrent block could roll back."""
+    running = transaction.running
+    if not running or target.pool is not None:
+        return
+    name = type(target.source).__name__
+    # A connection that `fenced` took from a pool cannot be shared by mistake, because only the code
+    # in the outer block knows it.
+    may_be_shared = transaction.source is target.source and not target.is_private
+    if may_be_shared and not transaction.is_current():
+        raise RuntimeError(
+            f"another thread or task is using this {name} in `fenced`: "
+            "pass a pool, or give each its own connection"
+        )
+    innermost = running[-1].scope
+    are_tasks = all(isinstance(it, asyncio.Task) for it in (innermost.actor, current_actor()))
+    if len(running) > 1 and are_tasks and target.has_savepoints and not innermost.is_inherited():
+        raise RuntimeError(
+            f"another task has an inner `fenced` block on this {name}, and their savepoints would "
+            "overlap: await one block at a time"
+        )

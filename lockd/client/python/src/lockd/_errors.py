@@ -1,8 +1,23 @@
 """A class for each kind of error, and some for specific errors that programs catch."""
 
+import enum
+
+
+class Outcome(enum.Enum):
+    """The state of the fenced work after an error."""
+
+    # Nothing was committed, so the work can be repeated.
+    ROLLED_BACK = "rolled-back"
+    # A transaction has committed.
+    COMMITTED = "committed"
+    # The work may have been committed. Read the data before you repeat it.
+    UNKNOWN = "unknown"
+
 
 class Error(Exception):
     """Any error of this package: a `DefiniteError`, a `RetryError` or an `UnknownError`."""
+
+    outcome: Outcome = Outcome.ROLLED_BACK
 
 
 class DefiniteError(Error):
@@ -15,6 +30,8 @@ class RetryError(Error):
 
 class UnknownError(Error):
     """It may have been done or not."""
+
+    outcome = Outcome.UNKNOWN
 
 
 class InvalidArgument(DefiniteError, ValueError):
@@ -38,4 +55,29 @@ class NoGateway(DefiniteError):
 
 
 class LockLost(DefiniteError):
-    """The lock must not be relied on any more."""
+    """The lock must not be relied on any more.
+
+    `outcome` covers all fenced work in the `with` blocks that this error has left.
+    """
+
+    def __str__(self) -> str:
+        return super().__str__() + _CONSEQUENCES[self.outcome]
+
+
+_CONSEQUENCES = {
+    Outcome.ROLLED_BACK: "",
+    Outcome.COMMITTED: "; the work up to the last commit stays committed, so do not repeat it",
+    Outcome.UNKNOWN: "; the work may have taken effect, so read the data before you repeat it",
+}
+
+
+def lock_lost(message: str, outcome: Outcome) -> LockLost:
+    error = LockLost(message)
+    error.outcome = outcome
+    return error
+
+
+def widen_outcome(error: BaseException, outcome: Outcome) -> None:
+    """Make a `LockLost` cover the earlier commits of a `with` block that it leaves."""
+    if isinstance(error, LockLost) and error.outcome is Outcome.ROLLED_BACK:
+        error.outcome = outcome

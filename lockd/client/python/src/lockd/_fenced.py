@@ -7,10 +7,11 @@ talk to the libraries.
 from __future__ import annotations
 
 from contextlib import asynccontextmanager, contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from lockd import _drivers
 from lockd._block import Block
+from lockd._errors import Outcome, widen_outcome
 from lockd._refusals import hiding_tickets
 
 if TYPE_CHECKING:
@@ -18,18 +19,25 @@ if TYPE_CHECKING:
     from contextlib import AbstractAsyncContextManager, AbstractContextManager
     from types import TracebackType
 
+    import typing_extensions
+
     from lockd._hold import Hold
 
+    # The default keeps `Fenced` without a parameter valid in annotations.
+    T_co = typing_extensions.TypeVar("T_co", covariant=True, default=Any)
+else:
+    T_co = TypeVar("T_co", covariant=True)
 
-class Fenced:
+
+class Fenced(Generic[T_co]):
     """A fenced transaction, for one `with` or `async with` block."""
 
     def __init__(self, hold: Hold, target: object) -> None:
-        self._sync: AbstractContextManager[Any] = _fenced(hold, target)
-        self._async: AbstractAsyncContextManager[Any] = _fenced_async(hold, target)
+        self._sync: AbstractContextManager[T_co] = _fenced(hold, target)
+        self._async: AbstractAsyncContextManager[T_co] = _fenced_async(hold, target)
         self._is_entered = False
 
-    def __enter__(self) -> Any:
+    def __enter__(self) -> T_co:
         self._enter()
         return self._sync.__enter__()
 
@@ -41,7 +49,7 @@ class Fenced:
     ) -> None:
         self._sync.__exit__(kind, error, traceback)
 
-    async def __aenter__(self) -> Any:
+    async def __aenter__(self) -> T_co:
         self._enter()
         return await self._async.__aenter__()
 
@@ -64,14 +72,18 @@ def _fenced(hold: Hold, target: object) -> Iterator[Any]:
     driver, is_async = _drivers.find(target)
     if is_async:
         raise TypeError(f"{type(target)} belongs to asyncio: use `async with lock.fenced(..)`")
-    block = Block(hold, *driver.resolve(target))
+    block = Block(hold, driver.resolve(target))
     try:
         with hiding_tickets(), driver.transaction(block.target, block) as handle:
             block.begin(handle)
             yield handle
-            block.check()
+            block.complete()
+        if block.commits:
+            block.record(Outcome.COMMITTED)
     except Exception as error:
-        if lost := block.transaction.loss(error, block.holds):
+        lost = block.transaction.loss(error, block.holds)
+        widen_outcome(lost or error, block.outcome)
+        if lost:
             raise lost from error
         raise
     finally:
@@ -83,15 +95,19 @@ async def _fenced_async(hold: Hold, target: object) -> AsyncIterator[Any]:
     driver, is_async = _drivers.find(target)
     if not is_async:
         raise TypeError(f"{type(target)} does not belong to asyncio: use `with lock.fenced(..)`")
-    block = Block(hold, *driver.resolve(target))
+    block = Block(hold, driver.resolve(target))
     try:
         with hiding_tickets():
             async with driver.transaction_async(block.target, block) as handle:
                 block.begin(handle)
                 yield handle
-                block.check()
+                block.complete()
+        if block.commits:
+            block.record(Outcome.COMMITTED)
     except Exception as error:
-        if lost := await block.transaction.loss_async(error, block.holds):
+        lost = await block.transaction.loss_async(error, block.holds)
+        widen_outcome(lost or error, block.outcome)
+        if lost:
             raise lost from error
         raise
     finally:

@@ -6,14 +6,16 @@ import asyncio
 import contextlib
 from typing import TYPE_CHECKING
 
-from lockd._errors import Deadlock, Error, LockLost
+from lockd._errors import Deadlock, Error, Outcome, lock_lost
 from lockd._lost import Lost
-from lockd._waiting import current_actor, wait, wait_async
+from lockd._scope import Scope
+from lockd._waiting import wait, wait_async
 from lockd._who import who
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
 
+    from lockd._block import Block
     from lockd._lockd import Held, Session
     from lockd._sessions import Sessions
     from lockd._who import Who
@@ -21,9 +23,8 @@ if TYPE_CHECKING:
 # How long to wait for the cell when asking whether a lock is still held.
 QUERY_SECONDS_MAX = 3.0
 
-# Locks whose release waits for the end of a transaction, each with the thread or task that released
-# it.
-_DEFERRED: dict[Hold, object] = {}
+# Locks whose release waits for the end of a transaction, each with the scope that released it.
+_DEFERRED: dict[Hold, Scope] = {}
 
 
 class Hold:
@@ -37,47 +38,81 @@ class Hold:
         self.is_released = False
         # Whether `show` has presented the ticket on some connection.
         self.is_shown = False
+        # The state of the work under this lock. It is unknown once the program has the ticket.
+        self.outcome = Outcome.ROLLED_BACK
         self.session = session
         # This reference keeps the sessions alive, so that they are closed at exit while a lock
         # still uses them.
         self._sessions = sessions
-        self._pins: set[object] = set()
+        self._pins: set[Block] = set()
 
-    def check(self) -> None:
-        self.check_not_lost()
+    def check(self, outcome: Outcome | None = None) -> None:
+        """Raise `LockLost` unless the lock is held.
+
+        By default, the error has the outcome of the running block, or else of the whole lock.
+        """
+        if outcome is None:
+            running = (block.outcome for block in self._pins.copy() if block.scope.is_current())
+            outcome = next(running, self.outcome)
+        self.check_not_lost(outcome)
         if self.is_released:
-            raise LockLost(f"lock {self.name}: it was released")
+            raise lock_lost(f"lock {self.name}: it was released", outcome)
 
-    def check_not_lost(self) -> None:
+    def check_not_lost(self, outcome: Outcome) -> None:
         if (reason := self.lost.reason) is not None:
-            raise LockLost(f"lock {self.name}: {reason}")
+            raise lock_lost(f"lock {self.name}: {reason}", outcome)
+
+    def expose(self) -> None:
+        """Note that the ticket may be used outside of `fenced`, where no commit is observed."""
+        if self.outcome is Outcome.ROLLED_BACK:
+            self.outcome = Outcome.UNKNOWN
+
+    @contextlib.contextmanager
+    def reporting_outcome(self) -> Iterator[None]:
+        """Add this lock's outcome to the errors of the Rust client."""
+        try:
+            yield
+        except Error as error:
+            error.outcome = self.outcome
+            raise
 
     def release(self) -> None:
         if self._begin_release():
-            wait(self.held.release())
+            with self.reporting_outcome():
+                wait(self.held.release())
 
     async def arelease(self) -> None:
         if self._begin_release():
-            await wait_async(self.held.release())
+            with self.reporting_outcome():
+                await wait_async(self.held.release())
 
     def _begin_release(self) -> bool:
         """Return whether the lock can be released now."""
         self.is_released = True
-        _DEFERRED[self] = current_actor()
+        if self._pins and self not in _DEFERRED:
+            _DEFERRED[self] = Scope(self)
+        # Read the pins again, because another thread may have ended the transaction meanwhile.
         if self._pins:
-            self.check_not_lost()
+            self.check_not_lost(self.outcome)
             return False
-        _DEFERRED.pop(self, None)
+        if scope := _DEFERRED.pop(self, None):
+            scope.close()
         return True
 
-    def pin(self, user: object) -> None:
+    def pin(self, block: Block) -> None:
         """Defer a release until `unpin`."""
-        self._pins.add(user)
+        self._pins.add(block)
 
-    def unpin(self, user: object) -> bool:
+    def unpin(self, block: Block) -> bool:
         """Return whether a deferred release is due now."""
-        self._pins.discard(user)
+        if block not in self._pins:
+            return False
+        self._pins.discard(block)
         return self.is_released and not self._pins
+
+    def is_kept_by_caller(self) -> bool:
+        """Return whether the running code is inside a transaction that keeps this lock."""
+        return any(block.transaction.is_current() for block in self._pins.copy())
 
     def is_taken_away(self) -> bool:
         """Ask the cell, because the database may notice a new holder before this client does."""
@@ -100,10 +135,26 @@ class Hold:
 
 def check_not_deferred(session: Session, names: Iterable[str]) -> None:
     """Refuse a wait for a lock that only the caller's own open transaction keeps."""
-    for hold, actor in _DEFERRED.copy().items():
-        is_own = hold.session is session and actor is current_actor()
-        if is_own and any(it in hold.tokens for it in names):
+    for hold, scope in _DEFERRED.copy().items():
+        is_wanted = hold.session is session and any(it in hold.tokens for it in names)
+        if is_wanted and (scope.is_current() or hold.is_kept_by_caller()):
             raise Deadlock(
                 f"lock {hold.name} is kept until the enclosing transaction ends, because `fenced` "
                 "used it there: acquire it once for the whole transaction"
             )
+
+
+# The two release functions below ignore errors: the transaction is over, so a lock loss that they
+# find cannot have affected its writes.
+
+
+def release_all(holds: list[Hold]) -> None:
+    for hold in holds:
+        with contextlib.suppress(Error):
+            hold.release()
+
+
+async def release_all_async(holds: list[Hold]) -> None:
+    if holds:
+        releases = asyncio.gather(*(hold.arelease() for hold in holds), return_exceptions=True)
+        await asyncio.shield(releases)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from lockd import _drivers
-from lockd._fenced import Fenced
+from lockd._fencing import Fencing
 from lockd._refusals import hiding_tickets
 from lockd._waiting import wait, wait_async
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from lockd._hold import Hold
 
 
-class Lock:
+class Lock(Fencing):
     """A held lock, or several that were acquired together.
 
     The program can be paused just after any check of the lock. So write in `lock.fenced(..)`, or
@@ -40,22 +40,13 @@ class Lock:
     @property
     def ticket(self) -> str:
         """The ticket for a gateway; of several locks, all tickets."""
+        self._hold.expose()
         return self._held.ticket
 
     @property
     def slot(self) -> int:
         """Which permit of a semaphore this is, counted from 0."""
         return self._held.slot
-
-    def fenced(self, database: object) -> Fenced:
-        """Run a `with` or `async with` block as one transaction under this lock's tickets.
-
-        Takes a pool or a connection of SQLAlchemy, Django, psycopg, psycopg2, asyncpg, PyMySQL or
-        redis-py, and yields the session, connection or client to use in the block. Commits at the
-        end of the block, and rolls back on an exception. Raises `LockLost` if the lock is lost or
-        the fence refuses its ticket, and `NoGateway` if the connection bypasses the gateway.
-        """
-        return Fenced(self._hold, database)
 
     def show(self, connection: object) -> None:
         """Present the ticket for the rest of a connection's session. Prefer `fenced`.
@@ -69,6 +60,7 @@ class Lock:
         self.check()
         if not self._hold.is_test:
             self._hold.is_shown = True
+            self._hold.expose()
             with hiding_tickets():
                 driver.show(connection, self._hold)
 
@@ -80,6 +72,7 @@ class Lock:
         self.check()
         if not self._hold.is_test:
             self._hold.is_shown = True
+            self._hold.expose()
             with hiding_tickets():
                 await driver.show_async(connection, self._hold)
 
@@ -89,10 +82,12 @@ class Lock:
 
     def set_metadata(self, metadata: str | bytes) -> int:
         """Put something else on the lock for others to read. Returns its version."""
-        return wait(self._held.set_metadata(metadata))
+        with self._hold.reporting_outcome():
+            return wait(self._held.set_metadata(metadata))
 
     async def aset_metadata(self, metadata: str | bytes) -> int:
-        return await wait_async(self._held.set_metadata(metadata))
+        with self._hold.reporting_outcome():
+            return await wait_async(self._held.set_metadata(metadata))
 
     def release(self) -> None:
         """Release the lock. Raises `LockLost` if another client may have had it meanwhile.
@@ -103,6 +98,9 @@ class Lock:
 
     async def arelease(self) -> None:
         await self._hold.arelease()
+
+    def _own_hold(self) -> Hold:
+        return self._hold
 
     def __repr__(self) -> str:
         return f"<lockd.Lock {self.name} token={self.token}>"

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from lockd import _drivers
-from lockd._errors import Error, LockLost
+from lockd._errors import Error, LockLost, Outcome, UnknownError, lock_lost
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -36,6 +36,13 @@ _POSTGRES_CLOSED = (
 _MYSQL_ENDED = (0, 1020, 1317, 1927, 2006, 2013)
 _MYSQL_REFUSED = 1644
 
+# The beginnings of the SQLSTATEs that leave the result of a COMMIT open: a broken connection, a
+# shutdown, a system or internal error, "completion unknown", and a gateway without its server.
+_POSTGRES_UNDECIDED = ("08", "57P", "58", "XX", "40003", "FN004")
+# MySQL error codes with which a COMMIT reports a rollback: changed since last read, lock wait
+# timeout, and deadlock.
+_MYSQL_ROLLED_BACK = (1020, 1205, 1213)
+
 # Matches a ticket or just its start, because Redis truncates the arguments that it quotes.
 _TICKET = re.compile(r"\blk1\.[\w.-]+")
 
@@ -50,10 +57,18 @@ def may_be_fence(error: BaseException) -> bool:
     return any(map(_is_ended, _driver_errors(error)))
 
 
-def lock_lost(holds: list[Hold], error: BaseException) -> LockLost:
+def outcome_of_failed_commit(error: BaseException) -> Outcome:
+    """Return `ROLLED_BACK` only if the server has answered the COMMIT with a refusal."""
+    if isinstance(error, Error):
+        return error.outcome
+    is_refused = any(map(_is_refused_commit, _driver_errors(error)))
+    return Outcome.ROLLED_BACK if is_refused else Outcome.UNKNOWN
+
+
+def stopped_by_fence(holds: list[Hold], error: BaseException, outcome: Outcome) -> LockLost:
     names = ", ".join(dict.fromkeys(hold.name for hold in holds))
     what = "refused a stale ticket" if is_stale(error) else "ended the session of an earlier holder"
-    return LockLost(f"lock {names}: the fence has {what}")
+    return lock_lost(f"lock {names}: the fence has {what}", outcome)
 
 
 def lock_lost_and_driver_error(hold: Hold, error: BaseException) -> BaseException:
@@ -61,18 +76,36 @@ def lock_lost_and_driver_error(hold: Hold, error: BaseException) -> BaseExceptio
 
     Programs that call `show` may have such a handler around the lock's `with` block.
     """
-    lost = lock_lost([hold], error)
-    kind: Any = type("LockLost", (LockLost, type(error)), {"__module__": "lockd"})
+    return _combine(stopped_by_fence([hold], error, hold.outcome), error)
+
+
+def unknown_commit(holds: list[Hold], error: BaseException) -> BaseException:
+    """Return an `UnknownError` that handlers of the driver's exception class catch as well."""
+    names = ", ".join(dict.fromkeys(hold.name for hold in holds))
+    unknown = UnknownError(
+        f"the commit under lock {names} was not confirmed and may have taken effect, so read the "
+        "data before you repeat the work"
+    )
+    try:
+        return _combine(unknown, error)
+    except TypeError:
+        # Some classes of extension modules cannot be combined with another base class.
+        return unknown
+
+
+def _combine(own: Error, error: BaseException) -> BaseException:
+    """Return an exception that is an instance of the classes of both arguments."""
+    kind: Any = type(type(own).__name__, (type(own), type(error)), {"__module__": "lockd"})
     # Set these attributes after creating the class, because asyncpg registers each class that is
     # created with a `sqlstate`.
     for name in ("sqlstate", "pgcode"):
         if hasattr(error, name):
             setattr(kind, name, getattr(error, name))
-    kind.__str__ = lambda _: f"{lost}: {error}"
-    kind.__reduce__ = lambda _: (LockLost, lost.args)
+    kind.__str__ = lambda _: f"{own}: {error}"
+    kind.__reduce__ = lambda _: own.__reduce__()
     both: BaseException = type(error).__new__(kind)
     both.args = error.args
-    vars(both).update(vars(error))
+    vars(both).update(vars(error), outcome=own.outcome)
     return both
 
 
@@ -136,6 +169,14 @@ def _is_ended(error: BaseException) -> bool:
     if sqlstate := _sqlstate(error):
         return sqlstate in _POSTGRES_ENDED or sqlstate.startswith("08")
     return isinstance(error, ConnectionError) or kind in _POSTGRES_CLOSED
+
+
+def _is_refused_commit(error: BaseException) -> bool:
+    if _drivers.package_of(error) in _drivers.MYSQL:
+        return bool(error.args) and error.args[0] in _MYSQL_ROLLED_BACK
+    if sqlstate := _sqlstate(error):
+        return not sqlstate.startswith(_POSTGRES_UNDECIDED)
+    return type(error).__name__ == "IntegrityError"
 
 
 def _sqlstate(error: BaseException) -> str | None:

@@ -9,6 +9,7 @@ import weakref
 from typing import TYPE_CHECKING
 
 from lockd._errors import DefiniteError
+from lockd._tickets import ticket_set
 from lockd._waiting import current_actor
 
 if TYPE_CHECKING:
@@ -56,7 +57,7 @@ def claim(connection: object, hold: Hold, loan: object = None) -> str:
     except DefiniteError:
         shown.remove(own)
         raise
-    return " ".join(it.held.ticket for it in [*others.values(), hold])
+    return ticket_set([*others.values(), hold])
 
 
 def _check_addition(hold: Hold, other: Hold, entry: Shown) -> None:

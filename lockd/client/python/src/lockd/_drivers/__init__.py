@@ -2,7 +2,7 @@
 
 Each adapter has some of these functions:
 
-- `resolve(target)` returns the object that identifies the target, and whether that is a pool.
+- `resolve(target)` returns the `Target` for the argument of `fenced`.
 - `transaction(target, block)` is a context manager that begins a transaction, presents the block's
   tickets, yields the object to work with, and commits or rolls back. In a nested block, `target` is
   the object that the outer block yielded, and a savepoint replaces the transaction.
@@ -13,7 +13,7 @@ Each adapter has some of these functions:
 from __future__ import annotations
 
 from importlib import import_module
-from typing import Any
+from typing import Any, NamedTuple
 
 MYSQL = ("pymysql", "MySQLdb")
 
@@ -29,6 +29,18 @@ _ADAPTERS = {
 }
 
 
+class Target(NamedTuple):
+    """The argument of `fenced`."""
+
+    # The connection, session, pool or factory, without any thread-local proxy.
+    source: Any
+    # The pool from which the block takes a connection, unless `source` has one.
+    pool: object = None
+    # Whether `source` always belongs to one request, on whichever thread that runs.
+    is_private: bool = False
+    has_savepoints: bool = True
+
+
 def find(target: object) -> tuple[Any, bool]:
     """Return the adapter for an object, and whether the object belongs to asyncio."""
     name = _known_class(target)
@@ -38,7 +50,10 @@ def find(target: object) -> tuple[Any, bool]:
             "present `lock.ticket` yourself"
         )
     adapter = _ADAPTERS[name.partition(".")[0]]
-    return import_module(f"{__name__}.{adapter}"), "async" in name.lower()
+    # SQLAlchemy's plain `sessionmaker` can make sessions for asyncio.
+    made = getattr(target, "class_", None) if adapter == "sqlalchemy" else None
+    is_async = "async" in name.lower() or hasattr(made, "run_sync")
+    return import_module(f"{__name__}.{adapter}"), is_async
 
 
 def package_of(value: object) -> str | None:

@@ -5,11 +5,14 @@ from __future__ import annotations
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
-from lockd._drivers import sql
+from lockd._drivers import Target, sql
+from lockd._drivers.channel import fencing_async
+from lockd._drivers.channel_postgres import PostgresChannel
+from lockd._drivers.link import Link, Status
 from lockd._shown import claim
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncIterator, Sequence
 
     from lockd._block import Block
     from lockd._hold import Hold
@@ -17,8 +20,56 @@ if TYPE_CHECKING:
 _PRESENT = sql.postgres_for_transaction("$1")
 
 
-def resolve(target: Any) -> tuple[object, bool]:
-    return target, _is_pool(target)
+class _Link(Link):
+    # asyncpg's connections have no such calls, but a block can send COMMIT as a statement.
+    sees_commits = False
+    is_async = True
+
+    def __init__(self, connection: Any) -> None:
+        # A pool's proxy stops working when its connection breaks.
+        super().__init__(getattr(connection, "_con", None) or connection)
+        # The program can nest `connection.transaction()` only in a transaction of this kind.
+        self._transaction: Any = None
+
+    def status(self) -> Status:
+        if self.connection.is_closed():
+            return Status.CLOSED
+        return Status.UNREPORTED if self.connection.is_in_transaction() else Status.IDLE
+
+    def placeholder(self, position: int) -> str:
+        return f"${position}"
+
+    async def execute(self, statement: str, *parameters: str) -> Any:
+        if statement.startswith(("SELECT", "SHOW")):
+            return await self.connection.fetchval(statement, *parameters)
+        return await self.connection.execute(statement)
+
+    async def begin_with(self, statements: Sequence[Sequence[str]]) -> list[Any]:
+        if self._transaction is None:
+            self._transaction = self.connection.transaction()
+            await self._transaction.start()
+        elif self.status() is Status.IDLE:
+            await self.execute("BEGIN")
+        return await super().begin_with(statements)
+
+    async def commit(self) -> None:
+        await self._transaction.commit()
+
+    async def rollback(self) -> None:
+        transaction, self._transaction = self._transaction, None
+        with suppress(Exception):
+            await transaction.rollback()
+            return
+        # Send a plain ROLLBACK, because asyncpg refuses `transaction.rollback()` after a failed or
+        # cancelled BEGIN or COMMIT.
+        await self.execute("ROLLBACK")
+
+    def close(self) -> None:
+        self.connection.terminate()
+
+
+def resolve(target: Any) -> Target:
+    return Target(target, target if _is_pool(target) else None)
 
 
 @asynccontextmanager
@@ -27,47 +78,12 @@ async def transaction_async(target: Any, block: Block) -> AsyncIterator[Any]:
         async with target.acquire() as connection, transaction_async(connection, block):
             yield connection
         return
-    if not block.is_nested and target.is_in_transaction():
-        raise sql.in_transaction_block()
-    transaction = target.transaction()
-    try:
-        await transaction.start()
-        if tickets := block.tickets():
-            sql.require(sql.postgres_accepted(await target.fetchval(_PRESENT, tickets)))
+    if not block.is_nested:
+        if target.is_in_transaction():
+            raise sql.in_transaction_block()
+        block.transaction.adapter = PostgresChannel(_Link(target), block.transaction)
+    async with fencing_async(block.transaction.adapter, block):
         yield target
-        await _check_not_aborted(target)
-        await transaction.commit()
-    except BaseException:
-        await _roll_back(target, transaction, block)
-        raise
-
-
-async def _check_not_aborted(connection: Any) -> None:
-    try:
-        await connection.execute(sql.POSTGRES_PROBE)
-    except Exception as error:
-        if getattr(error, "sqlstate", None) == sql.POSTGRES_ABORTED:
-            raise sql.aborted() from None
-        raise
-
-
-async def _roll_back(connection: Any, transaction: Any, block: Block) -> None:
-    """End the transaction on every path, if necessary by closing its connection."""
-    is_ended = False
-    try:
-        with suppress(Exception):
-            await transaction.rollback()
-            is_ended = True
-        if not is_ended and not block.is_nested:
-            # Send a plain ROLLBACK, because asyncpg refuses `transaction.rollback()` after a failed
-            # or cancelled BEGIN or COMMIT.
-            with suppress(Exception):
-                await connection.execute("ROLLBACK")
-                is_ended = True
-    finally:
-        if not is_ended:
-            with suppress(Exception):
-                connection.terminate()
 
 
 async def show_async(connection: Any, hold: Hold) -> None:

@@ -7,7 +7,11 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from lockd import _drivers
-from lockd._drivers import sql
+from lockd._drivers import Target, sql
+from lockd._drivers.channel import Channel
+from lockd._drivers.channel_mysql import MysqlChannel
+from lockd._drivers.channel_postgres import PostgresChannel
+from lockd._drivers.link import Link, first_value, run
 from lockd._shown import forget
 
 if TYPE_CHECKING:
@@ -21,84 +25,95 @@ _atomic = import_module("django.db.transaction").atomic
 _request_finished = import_module("django.core.signals").request_finished
 
 
-def resolve(target: Any) -> tuple[object, bool]:
+class _Link(Link):
+    def __init__(self, wrapper: Any) -> None:
+        super().__init__(wrapper.connection)
+        self._wrapper = wrapper
+        self._commit, self._rollback, self._close = wrapper.commit, wrapper.rollback, wrapper.close
+
+    async def execute(self, statement: str, *parameters: str) -> Any:
+        # Use the driver's cursor, because Django's would log the tickets.
+        with self._wrapper.wrap_database_errors:
+            return first_value(self.connection.cursor(), statement, parameters)
+
+    def close(self) -> None:
+        self._close()
+
+
+def resolve(target: Any) -> Target:
     """Return this thread's connection, for which `django.db.connection` is a proxy."""
     if not hasattr(target, "alias"):
         raise TypeError("pass `django.db.connection`, or one of `django.db.connections`")
     connection = _db.connections[target.alias]
     if hasattr(type(target), "ensure_connection") and connection is not target:
         raise TypeError("this connection is not the current thread's in `django.db.connections`")
-    return connection, False
+    return Target(connection)
 
 
 @contextmanager
 def transaction(connection: Any, block: Block) -> Iterator[Any]:
-    # A `TestCase` wraps everything in a transaction that never commits.
-    is_test = any(getattr(it, "_from_testcase", False) for it in connection.atomic_blocks)
-    joins = not block.is_nested and not is_test and not connection.get_autocommit()
+    followed = block.transaction
+    is_enclosed = not connection.get_autocommit()
+    if not block.is_nested:
+        # A `TestCase` wraps everything in a transaction that never commits.
+        is_test = any(getattr(it, "_from_testcase", False) for it in connection.atomic_blocks)
+        followed.is_joined = is_enclosed and not is_test
     with _atomic(using=connection.alias):
-        if tickets := block.tickets():
-            _present(connection, tickets)
-        if joins:
-            block.is_joined = True
-            _follow_transaction(connection, block.transaction)
+        connection.validate_no_broken_transaction()
+        if not block.is_nested:
+            followed.adapter = _channel(connection, followed, is_enclosed=is_enclosed)
+            _follow_transaction(connection, followed.adapter)
+        run(followed.adapter.present())
         yield connection
-        if _is_aborted(connection):
+        # In these states the atomic block would end in a rollback without an error.
+        if connection.needs_rollback or connection.closed_in_transaction:
             raise sql.aborted()
+        run(followed.adapter.check_not_failed())
 
 
-def _is_aborted(connection: Any) -> bool:
-    """Return whether the atomic block would end in a rollback without an error."""
-    if connection.needs_rollback or connection.closed_in_transaction:
-        return True
-    return connection.vendor == "postgresql" and sql.postgres_is_aborted(connection.connection)
-
-
-def _present(connection: Any, tickets: str) -> None:
-    present = {"postgresql": sql.present_postgres, "mysql": sql.present_mysql}
-    if connection.vendor not in present:
+def _channel(connection: Any, followed: Transaction, *, is_enclosed: bool) -> Channel:
+    link = _Link(connection)
+    if connection.vendor == "postgresql":
+        return PostgresChannel(link, followed)
+    if connection.vendor == "mysql":
+        channel = MysqlChannel(link, followed, is_enclosed=is_enclosed)
+        if hasattr(link.connection, "query"):
+            query = channel.observing(link.connection.query)
+            followed.hooks.enter_context(sql.replacing(link.connection, query=query))
+        return channel
+    if followed.tickets():
         raise sql.no_gateway(connection.vendor)
-    with connection.cursor() as cursor:
-        sql.require(present[connection.vendor](cursor, tickets))
+    return Channel(link, followed)
 
 
-def _follow_transaction(connection: Any, joined: Transaction) -> None:
-    """Check the locks before the enclosing transaction commits, and end `joined` with it.
+def _follow_transaction(connection: Any, channel: Channel) -> None:
+    """Check the locks before the outermost atomic block commits, and release them afterwards.
 
     This replaces methods of the connection, because Django's only hook runs after a commit.
     """
-    originals = {name: getattr(connection, name) for name in ("commit", "rollback", "close")}
-    patched = {name: it for name, it in vars(connection).items() if name in originals}
 
-    def restore() -> None:
-        for name in originals:
-            vars(connection).pop(name, None)
-        vars(connection).update(patched)
+    def ending(name: str, step: Callable[[], object]) -> Callable[[], object]:
+        original = getattr(connection, name)
 
-    def commit() -> None:
-        try:
-            with sql.committing(originals["commit"], originals["rollback"], originals["close"]):
-                joined.check()
-        except _db.Error as error:
-            if lost := joined.loss(error, joined.holds):
-                raise lost from error
-            raise
-
-    def ending(name: str) -> Callable[[], None]:
-        def end() -> None:
+        def end() -> object:
             # Inside an atomic block, Django refuses `commit` and `rollback`, and the transaction
             # continues.
-            is_end = name == "close" or not connection.in_atomic_block
+            if name != "close" and connection.in_atomic_block:
+                return original()
             try:
-                (commit if is_end and name == "commit" else originals[name])()
+                return step()
             finally:
-                if is_end:
-                    restore()
-                    joined.end()
+                channel.transaction.end()
 
         return end
 
-    vars(connection).update({name: ending(name) for name in originals})
+    hooks = sql.replacing(
+        connection,
+        commit=ending("commit", lambda: run(channel.commit())),
+        rollback=ending("rollback", lambda: run(channel.rollback())),
+        close=ending("close", connection.close),
+    )
+    channel.transaction.hooks.enter_context(hooks)
 
 
 def show(connection: Any, hold: Hold) -> None:

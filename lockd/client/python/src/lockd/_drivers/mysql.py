@@ -2,41 +2,79 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
-from lockd._drivers import sql
+from lockd._drivers import Target, sql
+from lockd._drivers.channel import fencing
+from lockd._drivers.channel_mysql import MysqlChannel
+from lockd._drivers.link import Link, run
 from lockd._shown import claim
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from lockd._block import Block
+    from lockd._block import Block, Transaction
     from lockd._hold import Hold
 
 _STATUS_IN_TRANSACTION = 1
 
 
-def resolve(target: Any) -> tuple[object, bool]:
-    return target, False
+class _Link(Link):
+    sees_begin = True
+
+
+def resolve(target: Any) -> Target:
+    return Target(target)
 
 
 @contextmanager
 def transaction(connection: Any, block: Block) -> Iterator[Any]:
-    with sql.savepoint(connection, id(block)) if block.is_nested else _outermost(connection):
-        if tickets := block.tickets():
-            with connection.cursor() as cursor:
-                sql.require(sql.present_mysql(cursor, tickets))
-        yield connection
+    with ExitStack() as stack:
+        if not block.is_nested:
+            stack.enter_context(_without_autocommit(connection))
+            stack.enter_context(_following(connection, block.transaction))
+        with fencing(block.transaction.adapter, block):
+            yield connection
 
 
 @contextmanager
-def _outermost(connection: Any) -> Iterator[None]:
-    with sql.committing(connection.commit, connection.rollback, connection.close):
-        # BEGIN would commit an open transaction.
-        is_open = getattr(connection, "server_status", 0) & _STATUS_IN_TRANSACTION
-        if connection.get_autocommit() and not is_open:
-            sql.execute(connection, "BEGIN")
+def _without_autocommit(connection: Any) -> Iterator[None]:
+    """Turn autocommit off. After BEGIN, the statements that follow a deadlock would commit."""
+    if not connection.get_autocommit():
+        yield
+        return
+    connection.autocommit(False)
+    try:
+        yield
+    finally:
+        # If the connection is lost, PyMySQL still keeps the setting for its next one.
+        with suppress(connection.Error):
+            connection.autocommit(True)
+
+
+@contextmanager
+def _following(connection: Any, followed: Transaction) -> Iterator[None]:
+    channel = followed.adapter = MysqlChannel(_Link(connection), followed, is_enclosed=False)
+    # Only PyMySQL reports whether a transaction is open.
+    status = getattr(connection, "server_status", _STATUS_IN_TRANSACTION)
+    channel.has_work = bool(status & _STATUS_IN_TRANSACTION)
+    connect: Any = getattr(connection, "connect", None)
+
+    def reconnect(*arguments: object) -> None:
+        channel.is_doomed |= channel.is_fenced
+        # PyMySQL sends statements while it connects, which must not begin the transaction.
+        with sql.replacing(connection, query=query):
+            connect(*arguments)
+
+    query = connection.query
+    methods = {
+        "query": channel.observing(query),
+        "begin": channel.observing(connection.begin, "BEGIN"),
+        "commit": lambda: run(channel.commit()),
+        "rollback": lambda: run(channel.rollback()),
+    }
+    with sql.replacing(connection, **methods, **({"connect": reconnect} if connect else {})):
         yield
 
 

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
 import psycopg
 from psycopg.pq import PipelineStatus, TransactionStatus
 from psycopg.rows import tuple_row
 
-from lockd._drivers import sql
+from lockd._drivers import Target, sql
+from lockd._drivers.channel import fencing, fencing_async
+from lockd._drivers.channel_postgres import PostgresChannel
+from lockd._drivers.link import Link, run
+from lockd._errors import DefiniteError, Outcome
 from lockd._shown import claim, forget
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator
+    from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 
     from lockd._block import Block
     from lockd._hold import Hold
@@ -21,8 +25,86 @@ if TYPE_CHECKING:
 _PRESENT = sql.postgres_for_transaction("%s")
 
 
-def resolve(target: Any) -> tuple[object, bool]:
-    return target, hasattr(target, "getconn")
+class _Link(Link):
+    """A connection for threads or for asyncio."""
+
+    def __init__(self, connection: Any) -> None:
+        super().__init__(connection)
+        self.is_async = isinstance(connection, psycopg.AsyncConnection)
+
+    def keeps_snapshot(self) -> bool | None:
+        level = self.connection.isolation_level
+        return None if level is None else bool(level >= psycopg.IsolationLevel.REPEATABLE_READ)
+
+    async def execute(self, statement: str, *parameters: str) -> Any:
+        self._check_not_streaming()
+        cursor = await self._send(statement, *parameters)
+        await self.synchronize()
+        return await self._first_value(cursor)
+
+    async def begin_with(self, statements: Sequence[Sequence[str]]) -> list[Any]:
+        await self.synchronize()
+        connection = self.connection
+        if not _is_idle(connection):
+            return await super().begin_with(statements)
+        statements = [[_begin_statement(connection)], *statements]
+        with _without_implicit_begin(connection):
+            if psycopg.Pipeline.is_supported():
+                cursors = await self._send_together(statements)
+            else:
+                cursors = [await self._send(*statement) for statement in statements]
+        return [await self._first_value(cursor) for cursor in cursors[1:]]
+
+    async def synchronize(self) -> None:
+        self._check_not_streaming()
+        if not self.connection.closed and _is_in_pipeline(self.connection):
+            await self._send_together([])
+
+    async def commit(self) -> None:
+        await self._result(self._commit())
+
+    async def rollback(self) -> None:
+        self._check_not_streaming()
+        await self._result(self._rollback())
+
+    def close(self) -> None:
+        _close(self.connection)
+
+    async def _send_together(self, statements: Sequence[Sequence[str]]) -> list[Any]:
+        """Execute statements in one round trip, and return their cursors."""
+        if self.is_async:
+            async with self.connection.pipeline():
+                return [await self._send(*statement) for statement in statements]
+        with self.connection.pipeline():
+            return [await self._send(*statement) for statement in statements]
+
+    async def _send(self, statement: str, *parameters: str) -> Any:
+        # Use a plain cursor, because the connection's own factories may use other placeholders and
+        # row types.
+        kind: Any = psycopg.AsyncCursor if self.is_async else psycopg.Cursor
+        cursor = kind(self.connection, row_factory=tuple_row)
+        return await self._result(cursor.execute(statement, parameters or None, prepare=False))
+
+    async def _first_value(self, cursor: Any) -> Any:
+        return (await self._result(cursor.fetchone()))[0] if cursor.description else None
+
+    async def _result(self, returned: Any) -> Any:
+        return await returned if self.is_async else returned
+
+    def _check_not_streaming(self) -> None:
+        """Refuse a statement that would wait for ever, behind an unfinished `stream()`."""
+        connection = self.connection
+        if connection.closed or _is_in_pipeline(connection):
+            return
+        if connection.info.transaction_status == TransactionStatus.ACTIVE:
+            raise DefiniteError(
+                "`fenced` cannot use the connection while a statement is running on it: finish or "
+                "close `stream()` and `copy()` first"
+            )
+
+
+def resolve(target: Any) -> Target:
+    return Target(target, target if hasattr(target, "getconn") else None)
 
 
 @contextmanager
@@ -31,25 +113,8 @@ def transaction(target: Any, block: Block) -> Iterator[Any]:
         with target.connection() as connection, transaction(connection, block):
             yield connection
         return
-    is_adopted = _is_adopted(target, block)
-    try:
-        with ExitStack() as stack:
-            tickets = block.tickets()
-            if tickets and _can_pipeline(target):
-                _begin_with(tickets, target, stack)
-            else:
-                stack.enter_context(
-                    sql.committing(target.commit, target.rollback, target.close)
-                    if is_adopted
-                    else target.transaction()
-                )
-                if tickets:
-                    sql.require(sql.postgres_accepted(_value(target, _PRESENT, tickets)))
-            yield target
-            _check_not_aborted(target)
-    finally:
-        if _is_left_open(target, block):
-            target.close()
+    with _following(target, block), fencing(block.transaction.adapter, block):
+        yield target
 
 
 @asynccontextmanager
@@ -58,50 +123,62 @@ async def transaction_async(target: Any, block: Block) -> AsyncIterator[Any]:
         async with target.connection() as connection, transaction_async(connection, block):
             yield connection
         return
-    is_adopted = _is_adopted(target, block)
-    try:
-        async with AsyncExitStack() as stack:
-            tickets = block.tickets()
-            if tickets and _can_pipeline(target):
-                await _begin_with_async(tickets, target, stack)
-            else:
-                await stack.enter_async_context(
-                    _committing(target) if is_adopted else target.transaction()
-                )
-                if tickets:
-                    passes = await _value_async(target, _PRESENT, tickets)
-                    sql.require(sql.postgres_accepted(passes))
+    with _following(target, block):
+        async with fencing_async(block.transaction.adapter, block):
             yield target
-            _check_not_aborted(target)
-    finally:
-        if _is_left_open(target, block):
-            await target.close()
 
 
-def _can_pipeline(connection: Any) -> bool:
-    """Return whether BEGIN is due, and can share a round trip with the tickets."""
-    is_off = connection.pgconn.pipeline_status == PipelineStatus.OFF
-    return bool(is_off and _is_idle(connection) and psycopg.Pipeline.is_supported())
+def _following(connection: Any, block: Block) -> ExitStack:
+    """Intercept the block's own commits and rollbacks, until the returned stack is closed."""
+    if block.is_nested:
+        return ExitStack()
+    if _is_in_transaction_block(connection):
+        raise sql.in_transaction_block()
+    followed = block.transaction
+    link = _Link(connection)
+    channel = followed.adapter = PostgresChannel(link, followed)
+
+    def intercept(original: Any, step: Callable[[], Coroutine[Any, Any, None]]) -> object:
+        def call() -> object:
+            # psycopg refuses a commit or rollback in a transaction block, and continues that block.
+            if _is_in_transaction_block(connection):
+                return original()
+            return step() if link.is_async else run(step())
+
+        return call
+
+    async def commit() -> None:
+        await channel.commit()
+        await channel.resume()
+
+    async def rollback() -> None:
+        await channel.rollback()
+        await channel.resume()
+
+    def close(original: Any = connection.close) -> object:
+        # `with connection` commits and closes. That is not the loss of a transaction.
+        channel.is_fenced &= block.outcome is not Outcome.COMMITTED or connection.closed
+        return original()
+
+    hooks = sql.replacing(
+        connection,
+        commit=intercept(connection.commit, commit),
+        rollback=intercept(connection.rollback, rollback),
+        close=close,
+    )
+    followed.hooks.enter_context(hooks)
+    return followed.hooks
 
 
-def _begin_with(tickets: str, connection: Any, stack: ExitStack) -> None:
-    """Begin a transaction that `stack` ends, and present the tickets in the same round trip."""
-    with psycopg.Cursor(connection, row_factory=tuple_row) as cursor:
-        with connection.pipeline(), _without_implicit_begin(connection):
-            # Create the transaction directly: `connection.transaction()` would wait a round trip
-            # for the reply to BEGIN.
-            stack.enter_context(psycopg.Transaction(connection))
-            cursor.execute(_PRESENT, [tickets], prepare=False)
-        sql.require(sql.postgres_accepted(cursor.fetchall()[0][0]))
-
-
-async def _begin_with_async(tickets: str, connection: Any, stack: AsyncExitStack) -> None:
-    async with psycopg.AsyncCursor(connection, row_factory=tuple_row) as cursor:
-        async with connection.pipeline():
-            with _without_implicit_begin(connection):
-                await stack.enter_async_context(psycopg.AsyncTransaction(connection))
-                await cursor.execute(_PRESENT, [tickets], prepare=False)
-        sql.require(sql.postgres_accepted((await cursor.fetchall())[0][0]))
+def _begin_statement(connection: Any) -> str:
+    words = ["BEGIN"]
+    if connection.isolation_level is not None:
+        words.append(f"ISOLATION LEVEL {connection.isolation_level.name.replace('_', ' ')}")
+    if connection.read_only is not None:
+        words.append("READ ONLY" if connection.read_only else "READ WRITE")
+    if connection.deferrable is not None:
+        words.append("DEFERRABLE" if connection.deferrable else "NOT DEFERRABLE")
+    return " ".join(words)
 
 
 @contextmanager
@@ -117,38 +194,16 @@ def _without_implicit_begin(connection: Any) -> Iterator[None]:
         connection._autocommit = before  # noqa: SLF001
 
 
-@asynccontextmanager
-async def _committing(connection: Any) -> AsyncIterator[None]:
-    try:
-        yield
-    except BaseException:
-        with suppress(psycopg.Error):
-            await connection.rollback()
-        raise
-    await connection.commit()
+def _is_in_transaction_block(connection: Any) -> bool:
+    return bool(getattr(connection, "_num_transactions", 0))
 
 
-def _is_adopted(connection: Any, block: Block) -> bool:
-    """Return whether the block continues a transaction that an earlier statement began."""
-    if block.is_nested:
-        return False
-    if getattr(connection, "_num_transactions", 0):
-        raise sql.in_transaction_block()
-    return not _is_idle(connection)
-
-
-def _is_left_open(connection: Any, block: Block) -> bool:
-    """Return whether an interruption has prevented the rollback."""
-    return not block.is_nested and not _is_idle(connection)
+def _is_in_pipeline(connection: Any) -> bool:
+    return bool(connection.pgconn.pipeline_status != PipelineStatus.OFF)
 
 
 def _is_idle(connection: Any) -> bool:
     return bool(connection.closed or connection.info.transaction_status == TransactionStatus.IDLE)
-
-
-def _check_not_aborted(connection: Any) -> None:
-    if sql.postgres_is_aborted(connection):
-        raise sql.aborted()
 
 
 def _value(connection: Any, query: str, *parameters: str) -> Any:

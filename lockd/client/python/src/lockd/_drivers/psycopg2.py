@@ -6,20 +6,60 @@ from contextlib import contextmanager
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from lockd._drivers import sql
+from lockd._drivers import Target, sql
+from lockd._drivers.channel import fencing
+from lockd._drivers.channel_postgres import PostgresChannel
+from lockd._drivers.link import Link, Status, first_value
+from lockd._errors import UnknownError
 from lockd._shown import claim
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
     from lockd._block import Block
     from lockd._hold import Hold
 
 _extensions = import_module("psycopg2.extensions")
 
+# The value of `connection.closed` after `close()`. A broken connection has the value 2.
+_CLOSED_BY_PROGRAM = 1
 
-def resolve(target: Any) -> tuple[object, bool]:
-    return target, hasattr(target, "getconn")
+
+class _Link(Link):
+    # The methods of psycopg2's connections cannot be overridden.
+    sees_commits = False
+
+    async def execute(self, statement: str, *parameters: str) -> Any:
+        return first_value(_cursor(self.connection), statement, parameters)
+
+    async def begin_with(self, statements: Sequence[Sequence[str]]) -> list[Any]:
+        if self.connection.autocommit and self.status() is Status.IDLE:
+            await self.execute("BEGIN")
+        return await super().begin_with(statements)
+
+    async def synchronize(self) -> None:
+        if self.connection.closed == _CLOSED_BY_PROGRAM:
+            raise UnknownError(
+                "the block has closed its connection, so `fenced` cannot tell whether its work "
+                "was committed: close the connection after the block"
+            )
+
+    async def commit(self) -> None:
+        await self._end("commit")
+
+    async def rollback(self) -> None:
+        await self._end("rollback")
+
+    async def _end(self, statement: str) -> None:
+        # In autocommit mode, psycopg2 ends only transactions that it began itself.
+        if self.connection.autocommit and self.connection.status == _extensions.STATUS_READY:
+            await self.execute(statement)
+        else:
+            getattr(self.connection, statement)()
+
+
+def resolve(target: Any) -> Target:
+    return Target(target, target if hasattr(target, "getconn") else None)
 
 
 @contextmanager
@@ -30,30 +70,13 @@ def transaction(target: Any, block: Block) -> Iterator[Any]:
             with transaction(connection, block):
                 yield connection
         finally:
+            block.transaction.hooks.close()
             target.putconn(connection)
         return
-    with sql.savepoint(target, id(block)) if block.is_nested else _outermost(target):
-        if tickets := block.tickets():
-            with _cursor(target) as cursor:
-                sql.require(sql.present_postgres(cursor, tickets))
+    if not block.is_nested:
+        block.transaction.adapter = PostgresChannel(_Link(target), block.transaction)
+    with fencing(block.transaction.adapter, block):
         yield target
-        if sql.postgres_is_aborted(target):
-            raise sql.aborted()
-
-
-@contextmanager
-def _outermost(connection: Any) -> Iterator[None]:
-    def end(statement: str) -> None:
-        # In autocommit mode, psycopg2 ends only transactions that it began itself.
-        if connection.autocommit and connection.status == _extensions.STATUS_READY:
-            sql.execute(connection, statement)
-        else:
-            getattr(connection, statement)()
-
-    with sql.committing(lambda: end("commit"), lambda: end("rollback"), connection.close):
-        if connection.autocommit and _is_idle(connection):
-            sql.execute(connection, "BEGIN")
-        yield
 
 
 def show(connection: Any, hold: Hold) -> None:

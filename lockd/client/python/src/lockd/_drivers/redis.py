@@ -16,9 +16,11 @@ from weakref import WeakKeyDictionary
 import redis
 import redis.asyncio
 
-from lockd._drivers import sql
+from lockd._drivers import Target, sql
+from lockd._errors import Outcome
 from lockd._refusals import hiding_tickets
 from lockd._shown import Shown, claim
+from lockd._tickets import Secret
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
@@ -32,12 +34,13 @@ if TYPE_CHECKING:
 _COMMAND = ("FENCE",) if redis.VERSION[:2] < (5, 3) else ()
 
 
-def resolve(target: Any) -> tuple[object, bool]:
+def resolve(target: Any) -> Target:
     if not isinstance(target, (redis.Redis, redis.asyncio.Redis)) and not _is_pool(target):
         raise TypeError(f"{type(target)} is neither a `Redis` client nor a connection pool")
     if hasattr(target, "command_stack"):
         raise TypeError("pass the client, and make the pipeline from the client of the block")
-    return target, not isinstance(getattr(target, "connection_pool", None), _Loan)
+    is_bound = isinstance(getattr(target, "connection_pool", None), _Loan)
+    return Target(target, None if is_bound else target, has_savepoints=False)
 
 
 @contextmanager
@@ -46,7 +49,8 @@ def transaction(target: Any, block: Block) -> Iterator[Any]:
         loan = target.connection_pool
         try:
             loan.present_again()
-            yield target
+            with loan.recording(block):
+                yield target
         finally:
             # The inner lock's writes are complete, so its release need not wait for the outer
             # block.
@@ -61,16 +65,17 @@ def transaction(target: Any, block: Block) -> Iterator[Any]:
     try:
         loan.present(loan.connection)
         loan.connection.register_connect_callback(loan.present)
-        yield _bind(client, loan)
-        if loan.close() and block.tickets():
+        with loan.recording(block):
+            yield _bind(client, loan)
+        if loan.close() and block.transaction.tickets():
             with suppress(redis.RedisError):
                 _send(loan.connection, "")
                 is_clean = True
     finally:
         loan.close()
-        if not is_clean and block.tickets():
+        if not is_clean and block.transaction.tickets():
             loan.connection.disconnect()
-        pool.release(loan.connection)
+        loan.give_back()
 
 
 @asynccontextmanager
@@ -79,7 +84,8 @@ async def transaction_async(target: Any, block: Block) -> AsyncIterator[Any]:
         loan = target.connection_pool
         try:
             await loan.present_again()
-            yield target
+            with loan.recording(block):
+                yield target
         finally:
             block.withdraw()
             with suppress(redis.RedisError):
@@ -92,16 +98,17 @@ async def transaction_async(target: Any, block: Block) -> AsyncIterator[Any]:
     try:
         await loan.present(loan.connection)
         loan.connection.register_connect_callback(loan.present)
-        yield _bind(client, loan)
-        if loan.close() and block.tickets():
+        with loan.recording(block):
+            yield _bind(client, loan)
+        if loan.close() and block.transaction.tickets():
             with suppress(redis.RedisError):
                 await _send_async(loan.connection, "")
                 is_clean = True
     finally:
         loan.close()
-        if not is_clean and block.tickets():
+        if not is_clean and block.transaction.tickets():
             await loan.connection.disconnect(nowait=True)
-        await asyncio.shield(pool.release(loan.connection))
+        await asyncio.shield(loan.give_back())
 
 
 def _is_pool(target: Any) -> bool:
@@ -112,6 +119,8 @@ def _bind(client: Any, loan: _Loan) -> Any:
     bound = copy.copy(client)
     bound.connection_pool, bound.connection = loan, None
     bound.auto_close_connection_pool = False
+    # These occupy a connection and write no keys, so they take another one from the pool.
+    bound.pubsub, bound.monitor = client.pubsub, client.monitor
     for flag in ("single_connection_client", "_single_connection_client"):
         if flag in vars(bound):
             setattr(bound, flag, False)
@@ -128,6 +137,11 @@ class _Loan:
         self._is_closed = False
         # The number of commands and pipelines that are using the connection now.
         self._users = 0
+        # The number of commands and pipelines that have used the connection.
+        self._uses = 0
+        # Whether the last user has to return the connection to the pool.
+        self._is_overdue = False
+        self._is_returned = False
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._pool, name)
@@ -138,6 +152,16 @@ class _Loan:
         self.connection.deregister_connect_callback(self.present)
         return self._users == 0
 
+    @contextmanager
+    def recording(self, block: Block) -> Iterator[None]:
+        """Record the block's outcome. Redis cannot roll back the commands before an error."""
+        before = self._uses
+        try:
+            yield
+        finally:
+            if self._uses != before:
+                block.record(Outcome.COMMITTED if block.is_complete else Outcome.UNKNOWN)
+
     def _check_open(self) -> None:
         if self._is_closed:
             raise RuntimeError("this client belongs to a `lock.fenced(..)` block that has ended")
@@ -147,10 +171,12 @@ class _SyncLoan(_Loan):
     def __init__(self, pool: Any, connection: Any, transaction: Transaction) -> None:
         super().__init__(pool, connection, transaction)
         self._turn = threading.RLock()
+        self._returning = threading.RLock()
 
     def get_connection(self, *_: object, **__: object) -> Any:
         self._turn.acquire()
         self._users += 1
+        self._uses += 1
         try:
             self._check_open()
         except RuntimeError:
@@ -161,6 +187,17 @@ class _SyncLoan(_Loan):
     def release(self, _: object) -> None:
         self._users -= 1
         self._turn.release()
+        if self._is_overdue:
+            self.give_back()
+
+    def give_back(self) -> None:
+        """Return the connection, unless a pipeline could still use it under the next ticket."""
+        with self._returning:
+            self._is_overdue = True
+            if self._users or self._is_returned:
+                return
+            self._is_returned = True
+        self._pool.release(self.connection)
 
     def present(self, connection: Any) -> None:
         """Present the tickets. redis-py calls this after a reconnect too."""
@@ -186,6 +223,7 @@ class _AsyncLoan(_Loan):
             await self._turn.acquire()
             self._task = asyncio.current_task()
         self._users += 1
+        self._uses += 1
         try:
             self._check_open()
         except RuntimeError:
@@ -198,6 +236,14 @@ class _AsyncLoan(_Loan):
         if self._users == 0:
             self._task = None
             self._turn.release()
+        if self._is_overdue:
+            await self.give_back()
+
+    async def give_back(self) -> None:
+        self._is_overdue = True
+        if not self._users and not self._is_returned:
+            self._is_returned = True
+            await self._pool.release(self.connection)
 
     async def present(self, connection: Any) -> None:
         if tickets := self._transaction.tickets():
@@ -238,7 +284,7 @@ def _through_gateway() -> Iterator[None]:
 _CARRIERS: WeakKeyDictionary[object, list[Shown]] = WeakKeyDictionary()
 
 
-class _Ticket(str):
+class _Ticket(Secret):
     """Hides a ticket from the error of a pipeline, which quotes the failed command."""
 
     __slots__ = ()

@@ -2,32 +2,22 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 from lockd._errors import DefiniteError, InvalidArgument, NoGateway
 from lockd._shown import warn_no_gateway
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
 
     from lockd._hold import Hold
 
 POSTGRES_RESET = "RESET fence.ticket"
 # A gateway keeps the session's tickets from the server, so only a bare server returns them.
 POSTGRES_ECHO = "SELECT current_setting('fence.ticket', true)"
-# A probe that fails with `POSTGRES_ABORTED` in an aborted transaction, for drivers that do not
-# report that state.
-POSTGRES_PROBE = "SELECT 1"
-POSTGRES_ABORTED = "25P02"
 MYSQL_RESET = "SET @fence_ticket = ''"
-
-_PQTRANS_INERROR = 3
-
-
-def postgres_is_aborted(connection: Any) -> bool:
-    """Return whether COMMIT would roll back on a connection of psycopg or psycopg2."""
-    return bool(connection.info.transaction_status == _PQTRANS_INERROR)
+_MYSQL_DOES_NOT_EXIST = 1305
 
 
 def postgres_for_transaction(placeholder: str) -> str:
@@ -58,11 +48,6 @@ def present_postgres(cursor: Any, tickets: str) -> bool:
     return postgres_accepted(cursor.fetchone()[0])
 
 
-def present_mysql(cursor: Any, tickets: str) -> bool:
-    cursor.execute(mysql_for_transaction(tickets))
-    return mysql_accepted(cursor.rowcount)
-
-
 def require(is_accepted: bool) -> None:
     if not is_accepted:
         raise no_gateway()
@@ -90,42 +75,32 @@ def in_transaction_block() -> InvalidArgument:
 def aborted() -> DefiniteError:
     return DefiniteError(
         "the fenced block's uncommitted work was rolled back, because a statement failed and the "
-        "block ignored the error: let it propagate, or put the statement in a savepoint"
+        "block ignored the error: let it propagate, or put the statement in a savepoint. After a "
+        "deadlock or a broken connection, repeat the whole transaction"
     )
 
 
+def is_missing_savepoint(error: BaseException) -> bool:
+    """Recognize MySQL's error for a savepoint whose transaction has ended."""
+    return mysql_error_is(error, _MYSQL_DOES_NOT_EXIST)
+
+
+def mysql_error_is(error: BaseException, code: int) -> bool:
+    found = getattr(error, "orig", None) or error
+    return code in (*found.args[:1], getattr(found, "errno", None))
+
+
 @contextmanager
-def committing(
-    commit: Callable[[], object], rollback: Callable[[], object], close: Callable[[], object]
-) -> Iterator[None]:
-    """End the transaction on every path, if necessary by closing its connection."""
+def replacing(target: object, **methods: object) -> Iterator[None]:
+    """Override methods of one object, for libraries that have no hook for their commits."""
+    earlier = {name: it for name, it in vars(target).items() if name in methods}
+    vars(target).update(methods)
     try:
         yield
-        commit()
-    except BaseException:
-        is_rolled_back = False
-        try:
-            with suppress(Exception):
-                rollback()
-                is_rolled_back = True
-        finally:
-            if not is_rolled_back:
-                with suppress(Exception):
-                    close()
-        raise
-
-
-@contextmanager
-def savepoint(connection: Any, number: int) -> Iterator[None]:
-    """Run a nested block on a DB-API connection."""
-    name = f"SAVEPOINT lockd_{number}"
-    execute(connection, name)
-    with committing(
-        lambda: execute(connection, f"RELEASE {name}"),
-        lambda: execute(connection, f"ROLLBACK TO {name}"),
-        connection.close,
-    ):
-        yield
+    finally:
+        for name in methods:
+            vars(target).pop(name, None)
+        vars(target).update(earlier)
 
 
 def execute(connection: Any, statement: str) -> None:

@@ -2,41 +2,45 @@
 
 from __future__ import annotations
 
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import TYPE_CHECKING, Any
-from weakref import WeakKeyDictionary
 
-from sqlalchemy import event, exc, orm, text, util
+from sqlalchemy import event, orm
 from sqlalchemy.engine import Connection, Engine
 
 from lockd import _drivers
-from lockd._drivers import sql
+from lockd._drivers import Target, sql
+from lockd._drivers.link import run
+from lockd._drivers.sqlalchemy_hooks import Follower
 from lockd._errors import InvalidArgument
-from lockd._refusals import hiding_tickets
 from lockd._shown import forget
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
 
-    from sqlalchemy.engine import ExceptionContext
-
-    from lockd._block import Block, Transaction
+    from lockd._block import Block
     from lockd._hold import Hold
 
-_PRESENT = text(sql.postgres_for_transaction(":tickets"))
-
-# The key under which this module keeps its state in the `info` of sessions and connections.
+# The key under which `show` keeps its state in the `info` of connections.
 _INFO = "lockd"
 
-# The connections of callers' transactions that a block has joined.
-_JOINED: WeakKeyDictionary[Connection, Transaction] = WeakKeyDictionary()
 
-
-def resolve(target: Any) -> tuple[object, bool]:
+def resolve(target: Any) -> Target:
     if hasattr(target, "session_factory"):
         # The target is a SQLAlchemy scoped session; calling it returns the actual session.
-        target = target()
-    return target, not hasattr(target, "in_transaction")
+        return Target(target())
+    if hasattr(target, "in_transaction"):
+        return Target(target, is_private=isinstance(target, orm.Session))
+    engine = _engine(target)
+    return Target(target, target if engine is None else engine.pool)
+
+
+def _engine(factory: Any) -> Engine | None:
+    """Return the only engine behind an engine or a `sessionmaker`."""
+    options = getattr(factory, "kw", {"bind": factory})
+    binds = {options.get("bind"), *(options.get("binds") or {}).values()} - {None}
+    engine = getattr(bind := binds.pop(), "sync_engine", bind) if len(binds) == 1 else None
+    return engine if isinstance(engine, Engine) else None
 
 
 @contextmanager
@@ -78,200 +82,133 @@ async def transaction_async(target: Any, block: Block) -> AsyncIterator[Any]:
 
 @contextmanager
 def _fence(target: Any, block: Block) -> Iterator[None]:
-    if isinstance(target, Connection):
-        with _fence_connection(target, block):
-            yield
+    followed = block.transaction
+    if block.is_nested:
+        _check_same_options(block)
     else:
-        with _fence_session(target, block):
+        followed.is_joined = _joins(target, block)
+        followed.adapter = Follower(target, followed)
+    with _committing(target, block):
+        # Present the tickets before creating a savepoint, which flushes pending changes.
+        followed.adapter.present()
+        if block.commits:
+            _forget_reads(target)
             yield
+        else:
+            with _savepoint(target, block):
+                _forget_reads(target)
+                yield
 
 
 @contextmanager
-def _fence_connection(connection: Connection, block: Block) -> Iterator[None]:
-    if not block.is_nested and getattr(connection, "_trans_context_manager", None):
-        raise sql.in_transaction_block()
-    ends = connection.begin_nested() if block.is_nested else connection
-    with sql.committing(ends.commit, ends.rollback, connection.invalidate):
-        _present(connection, block.tickets())
-        yield
-        _check_not_aborted(connection)
-
-
-@contextmanager
-def _fence_session(session: orm.Session, block: Block) -> Iterator[None]:
-    if block.is_nested or _has_explicit_transaction(session):
-        # Present the tickets before creating the savepoint, which flushes pending changes.
-        connection = session.connection()
-        _present(connection, block.tickets())
-        if not block.is_nested:
-            block.is_joined = True
-            _Listener.of(session).join(connection, block.transaction)
-        savepoint = session.begin_nested()
-        with sql.committing(savepoint.commit, savepoint.rollback, session.invalidate):
-            session.expire_all()
-            yield
-            _check_session(session, connection if savepoint.is_active else None)
-        return
-    bind = session.bind
-    is_external = isinstance(bind, Connection) and bind.in_transaction()
-    if is_external and not session.in_transaction() and block.tickets():
-        raise sql.in_transaction_block()
-    with sql.committing(session.commit, session.rollback, session.invalidate):
-        connection = session.connection()
-        _present(connection, block.tickets())
-        # Objects that were loaded before the lock was held may be out of date.
-        session.flush()
-        session.expire_all()
-        listener = _Listener.of(session)
-        listener.presenting = connection.engine, block.transaction
-        listener.connection = connection
-        try:
-            yield
-            _check_session(session, listener.connection)
-            # Flush while tickets are still presented: after a commit in the block, the flush may
-            # begin one more transaction.
-            session.flush()
-        finally:
-            listener.presenting = listener.connection = None
-
-
-def _check_session(session: orm.Session, connection: Connection | None) -> None:
-    # A failed flush deactivates the session.
-    if not session.is_active:
-        raise sql.aborted()
-    if connection is not None:
-        _check_not_aborted(connection)
-
-
-def _check_not_aborted(connection: Connection) -> None:
-    """Raise an error if PostgreSQL would turn the COMMIT into a ROLLBACK."""
-    if connection.dialect.name != "postgresql" or not connection.in_transaction():
-        return
-    if connection.invalidated:
-        raise sql.aborted()
-    inner = connection.connection.driver_connection
-    if _drivers.package_of(inner) in ("psycopg", "psycopg2"):
-        if sql.postgres_is_aborted(inner):
-            raise sql.aborted()
-        return
+def _committing(target: Any, block: Block) -> Iterator[None]:
+    """End the transaction with the block, unless an outer block or the caller will end it."""
     try:
-        connection.exec_driver_sql(sql.POSTGRES_PROBE).close()
-    except exc.DBAPIError as error:
-        if getattr(error.orig, "sqlstate", None) == sql.POSTGRES_ABORTED:
-            raise sql.aborted() from None
+        yield
+        if block.commits and target.in_transaction():
+            _check_active(target)
+            target.commit()
+    except BaseException:
+        if block.commits:
+            is_rolled_back = False
+            try:
+                with suppress(Exception):
+                    target.rollback()
+                    is_rolled_back = True
+            finally:
+                if not is_rolled_back:
+                    with suppress(Exception):
+                        target.invalidate()
         raise
 
 
-def _has_explicit_transaction(session: orm.Session) -> bool:
+@contextmanager
+def _savepoint(target: Any, block: Block) -> Iterator[None]:
+    followed = block.transaction
+    savepoint, made_at = target.begin_nested(), followed.ended
+
+    def exists() -> bool:
+        return bool(savepoint.is_active or target.get_nested_transaction() is savepoint)
+
+    try:
+        yield
+        _check_active(target)
+        run(followed.adapter.channel.check_not_failed())
+        if exists():
+            savepoint.commit()
+        elif followed.ended != made_at and not block.commits:
+            if isinstance(target, orm.Session):
+                target.flush()
+            run(followed.adapter.channel.withdraw(block))
+    except BaseException:
+        if followed.is_closed:
+            raise
+        is_undone = False
+        try:
+            with suppress(Exception):
+                if exists():
+                    savepoint.rollback()
+                    is_undone = True
+                elif followed.ended != made_at:
+                    # The current transaction began in this block, so it has no other work.
+                    target.rollback()
+                    block.withdraw()
+                    is_undone = True
+        finally:
+            followed.adapter.channel.is_doomed |= not is_undone
+        raise
+
+
+def _forget_reads(target: Any) -> None:
+    """Expire the objects that were loaded before the lock was held, since they may be stale."""
+    if isinstance(target, orm.Session):
+        target.flush()
+        target.expire_all()
+
+
+def _check_active(target: Any) -> None:
+    # A failed flush deactivates a session, and a failed commit a connection's transaction.
+    state = target if isinstance(target, orm.Session) else target.get_transaction()
+    if state is not None and not state.is_active:
+        raise sql.aborted()
+
+
+def _joins(target: Any, block: Block) -> bool:
     """Return whether the caller has begun a transaction that it will end itself."""
-    current = session.get_transaction()
-    is_explicit = current is not None and current.origin.name != "AUTOBEGIN"
-    return is_explicit or session.in_nested_transaction()
+    if isinstance(target, Connection):
+        if getattr(target, "_trans_context_manager", None):
+            raise sql.in_transaction_block()
+        return False
+    current = target.get_transaction()
+    if current is not None:
+        return bool(current.origin.name != "AUTOBEGIN" or target.in_nested_transaction())
+    is_external = isinstance(target.bind, Connection) and target.bind.in_transaction()
+    if is_external and block.transaction.tickets():
+        raise sql.in_transaction_block()
+    return False
 
 
-class _Listener:
-    """Follows the transactions of one session. Listeners cannot be removed during an event."""
-
-    def __init__(self) -> None:
-        # The engine and transaction of the running `fenced` block, kept so that the block can
-        # continue after `session.commit()`.
-        self.presenting: tuple[Engine, Transaction] | None = None
-        # The connection of the running `fenced` block's current transaction.
-        self.connection: Connection | None = None
-        # The caller's transaction that a `fenced` block has joined, with its connection, until that
-        # transaction ends.
-        self.joined: tuple[Connection, Transaction] | None = None
-
-    @staticmethod
-    def of(session: orm.Session) -> _Listener:
-        listener: _Listener | None = session.info.get(_INFO)
-        if listener is None:
-            listener = session.info[_INFO] = _Listener()
-            event.listen(session, "after_begin", listener.began)
-            event.listen(session, "before_commit", listener.committing)
-            event.listen(session, "after_commit", listener.committed)
-            event.listen(session, "after_transaction_end", listener.ended)
-        return listener
-
-    def join(self, connection: Connection, joined: Transaction) -> None:
-        self.joined = connection, joined
-        _JOINED[connection] = joined
-        if not event.contains(connection.dialect, "handle_error", _translate):
-            event.listen(connection.dialect, "handle_error", _translate, retval=True)
-
-    def began(self, _: object, begun: orm.SessionTransaction, connection: Connection) -> None:
-        if self.presenting and self.presenting[0] is connection.engine and not begun.nested:
-            self.connection = connection
-            _present(connection, self.presenting[1].tickets())
-
-    def committing(self, session: orm.Session) -> None:
-        if current := self.presenting or self.joined:
-            current[1].check()
-        if self.connection is not None and not session.in_nested_transaction():
-            _check_not_aborted(self.connection)
-
-    def committed(self, session: orm.Session) -> None:
-        if self.presenting and not session.in_nested_transaction():
-            self.presenting[1].has_committed = True
-
-    def ended(self, _: object, ended: orm.SessionTransaction) -> None:
-        if ended.parent is not None:
-            return
-        self.connection = None
-        if self.joined is not None:
-            (connection, joined), self.joined = self.joined, None
-            _JOINED.pop(connection, None)
-            if connection.dialect.is_async:
-                util.await_only(joined.end_async())
-            else:
-                joined.end()
-
-
-def _translate(context: ExceptionContext) -> BaseException | None:
-    """Return `LockLost` for the fence's errors in a joined transaction, also after its block."""
-    joined = None if context.connection is None else _JOINED.get(context.connection)
-    if joined is None:
-        return None
-    error = context.original_exception
-    if context.dialect.is_async:
-        return util.await_only(joined.loss_async(error, joined.holds))
-    return joined.loss(error, joined.holds)
-
-
-@hiding_tickets()
-def _present(connection: Connection, tickets: str) -> None:
-    if not tickets:
-        return
-    dialect = connection.dialect.name
-    if dialect not in ("postgresql", "mysql", "mariadb"):
-        raise sql.no_gateway(dialect)
-    if _is_autocommit(connection.connection.dbapi_connection):
-        raise InvalidArgument("`lock.fenced(..)` needs a transaction: do not use AUTOCOMMIT for it")
-    if dialect == "postgresql":
-        result = connection.execute(_PRESENT, {"tickets": tickets})
-        sql.require(sql.postgres_accepted(result.scalar_one()))
-    else:
-        result = connection.exec_driver_sql(sql.mysql_for_transaction(tickets))
-        sql.require(sql.mysql_accepted(result.rowcount))
-
-
-def _is_autocommit(dbapi: Any) -> bool:
-    # The MySQL drivers have methods where the others have an attribute.
-    value = dbapi.get_autocommit() if hasattr(dbapi, "get_autocommit") else dbapi.autocommit
-    return value is True
+def _check_same_options(block: Block) -> None:
+    """Refuse to join by an engine whose options, such as a schema, the outer session lacks."""
+    inner, outer = _engine(block.source), _engine(block.transaction.source)
+    if inner and outer and inner.get_execution_options() != outer.get_execution_options():
+        raise InvalidArgument(
+            "this engine shares its pool with the enclosing `fenced` block, but has other "
+            "execution options: pass the session of that block, or an engine with its own pool"
+        )
 
 
 def show(target: Any, hold: Hold) -> None:
-    target, is_pool = resolve(target)
-    if is_pool:
+    target, pool, *_ = resolve(target)
+    if pool is not None:
         raise TypeError(f"{type(target)} is no connection: use `lock.fenced(engine)`")
     inner = _watch(target if isinstance(target, Connection) else target.connection())
     _drivers.find(inner)[0].show(inner, hold)
 
 
 async def show_async(target: Any, hold: Hold) -> None:
-    target, is_pool = resolve(target)
-    if is_pool:
+    target, pool, *_ = resolve(target)
+    if pool is not None:
         raise TypeError(f"{type(target)} is no connection: use `lock.fenced(engine)`")
     connection = target if hasattr(target, "get_raw_connection") else await target.connection()
     inner = await connection.run_sync(_watch)

@@ -1,0 +1,134 @@
+"""Presents tickets to PostgreSQL, and detects a transaction that has failed or ended."""
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING
+
+from lockd._drivers import sql
+from lockd._drivers.channel import Channel
+from lockd._drivers.link import Status
+from lockd._errors import Outcome
+from lockd._tickets import Secret
+
+if TYPE_CHECKING:
+    from lockd._block import Block, Transaction
+    from lockd._drivers.link import Link
+
+_IN_FAILED_TRANSACTION = "25P02"
+# Unlike a SELECT, a SHOW does not take the transaction's snapshot.
+_SHOW_LEVEL = "SHOW transaction_isolation"
+_SHOW_PASSES = "SHOW fence.ticket"
+# A setting of the session, which keeps its new value only if the transaction commits.
+_RECEIPT = "lockd.receipt"
+
+
+class PostgresChannel(Channel):
+    def __init__(self, link: Link, transaction: Transaction) -> None:
+        super().__init__(link, transaction)
+        self._keeps_snapshot = False
+        self._has_begun = False
+        # The values that `fence.ticket` has had in the current transaction. A rollback to a
+        # savepoint restores an earlier one.
+        self._passes: list[str] = []
+        # The value of `_RECEIPT` in the current transaction, if the link does not see commits.
+        self._receipt: str | None = None
+
+    async def notice_end(self) -> None:
+        await self.link.synchronize()
+        status = self.link.status()
+        if not self._has_begun or status in (Status.FAILED, Status.CLOSED):
+            return
+        if status is not Status.IDLE and (self.link.sees_commits or await self._is_same()):
+            return
+        outcome = Outcome.UNKNOWN
+        try:
+            # A pooler may send this query to another session, so only a match is conclusive.
+            if self._receipt and self._receipt == await self._setting(_RECEIPT):
+                outcome = Outcome.COMMITTED
+        finally:
+            await self.finish(outcome)
+
+    async def check_not_failed(self) -> None:
+        await self.link.synchronize()
+        await super().check_not_failed()
+        status = self.link.status()
+        if status is Status.FAILED or (status is Status.UNREPORTED and await self._has_failed()):
+            raise sql.aborted()
+
+    async def withdraw(self, block: Block) -> None:
+        is_replaceable = self.is_fenced and not self._keeps_snapshot
+        if is_replaceable and await self.link.execute("SELECT txid_current_if_assigned()") is None:
+            block.withdraw()
+            await self.present()
+        else:
+            await super().withdraw(block)
+
+    async def finish(self, outcome: Outcome) -> None:
+        self._has_begun, self._passes, self._receipt = False, [], None
+        await super().finish(outcome)
+
+    async def _present(self, tickets: str) -> None:
+        link = self.link
+        if not tickets:
+            # Any statement makes the driver begin the transaction.
+            await link.begin_with([[_SHOW_LEVEL]])
+            self._has_begun = True
+            return
+        self._keeps_snapshot = await self._find_keeps_snapshot()
+        if self._keeps_snapshot:
+            # `set_config` would take the snapshot, after which no second lock could join. It is
+            # better elsewhere, because its parameter keeps the tickets out of the statement's text.
+            statements = [[f"SET LOCAL fence.ticket = '{tickets}'"], [_SHOW_PASSES]]
+        else:
+            statements = [[sql.postgres_for_transaction(link.placeholder(1)), tickets]]
+            if not link.sees_commits:
+                self._receipt = self._receipt or os.urandom(8).hex()
+                statements[0][0] += f", set_config('{_RECEIPT}', {link.placeholder(2)}, false)"
+                statements[0].append(self._receipt)
+        passes = Secret((await link.begin_with(statements))[-1])
+        sql.require(sql.postgres_accepted(passes))
+        self._passes.append(passes)
+        self._has_begun = True
+
+    async def _find_keeps_snapshot(self) -> bool:
+        """Ask the server once for each connection. A wrong answer can only cause a refusal."""
+        if (known := self.link.keeps_snapshot()) is not None:
+            return known
+        notes, key = self.link.notes(), (_SHOW_LEVEL, self.link.isolation())
+        if key not in notes:
+            (notes[key],) = await self.link.begin_with([[_SHOW_LEVEL]])
+        return notes[key] in ("repeatable read", "serializable")
+
+    async def _is_same(self) -> bool:
+        """Return whether the open transaction is the one in which the tickets were presented."""
+        if not self._passes:
+            return True
+        try:
+            if self._keeps_snapshot:
+                return await self.link.execute(_SHOW_PASSES) in self._passes
+            return await self._setting("fence.ticket") in self._passes
+        except Exception as error:
+            if _is_in_failed_transaction(error):
+                return True
+            raise
+
+    async def _has_failed(self) -> bool:
+        try:
+            await self.link.execute(_SHOW_LEVEL)
+        except Exception as error:
+            if _is_in_failed_transaction(error):
+                return True
+            raise
+        return False
+
+    async def _setting(self, name: str) -> object:
+        return await self.link.execute(f"SELECT current_setting('{name}', true)")
+
+    async def _verify(self) -> None:
+        # An earlier end of the transaction matters only if this commit fails.
+        await self.check_not_failed()
+
+
+def _is_in_failed_transaction(error: Exception) -> bool:
+    return getattr(getattr(error, "orig", error), "sqlstate", None) == _IN_FAILED_TRANSACTION
