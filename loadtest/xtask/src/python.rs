@@ -14,6 +14,9 @@ use crate::{Failure, step, workspace_root};
 /// The file that lists the Python tools and libraries that the checks need.
 const REQUIREMENTS: &str = "tests/requirements.txt";
 
+/// The generator of the random programs with which all clients are tested.
+const PROGRAMS: &str = "../contract/programs.py";
+
 /// Builds and checks the Python package, with `variables` set for every child process.
 pub(crate) fn check(variables: &[(&'static str, OsString)]) -> Result<(), Failure> {
     let mut workshop = Workshop::new("python", variables)?;
@@ -48,9 +51,12 @@ pub(crate) fn check(variables: &[(&'static str, OsString)]) -> Result<(), Failur
     let install = ["install", "--quiet", "--force-reinstall", "--no-index"];
     let package = ["--find-links", &wheels, "lockd"];
     run("pip", &[&install[..], &package].concat())?;
-    run("ruff", &["check"])?;
-    run("ruff", &["format", "--check"])?;
+    // Without `--config`, ruff would use its defaults for a file outside of the package.
+    let files = ["--config", "pyproject.toml", ".", PROGRAMS];
+    run("ruff", &[&["check"][..], &files].concat())?;
+    run("ruff", &[&["format", "--check"][..], &files].concat())?;
     run("mypy", &[])?;
+    run("mypy", &[PROGRAMS])?;
     // Checks that the type stub matches the Rust code.
     run("stubtest", &["lockd._lockd", "--ignore-disjoint-bases"])?;
     run("pytest", &["--quiet"])
