@@ -33,10 +33,12 @@ pub(crate) fn check(variables: &[(&'static str, OsString)]) -> Result<(), Failur
     let mut workshop = Workshop::new("node", variables)?;
     workshop.lint()?;
     workshop.cargo(&["build", "--locked"])?;
+    let contract = workspace_root().join("lockd/client/contract");
     workshop.variables.extend([
         // `LOCKD_PROFILE` names the cargo profile with which the native library was just built.
         ("LOCKD_PROFILE", "debug".into()),
         ("GUIDE", workspace_root().join("docs/node.md").into()),
+        ("CONTRACT", contract.into()),
     ]);
 
     let copy = &workshop.directory;

@@ -4,6 +4,7 @@ import { type Acquisition, Held, type Options } from './binding.js';
 import { cancelling } from './cancelling.js';
 import { checked, InvalidArgument } from './errors.js';
 import { Grant, type Origin } from './grant.js';
+import { unlessKept, type Wants } from './kept.js';
 import { Lock } from './lock.js';
 import { checkCount, checkOptions } from './options.js';
 
@@ -31,10 +32,12 @@ export function checkAcquire(call: string, options: AcquireOptions, ...more: str
 export async function acquire(
   origin: Origin,
   acquisition: Acquisition,
+  wants: Wants,
   options: AcquireOptions,
 ): Promise<Lock> {
   const { signal } = options;
-  const outcome = await cancelling(signal, acquisition, () => acquisition.acquire(options));
+  const waiting = cancelling(signal, acquisition, () => acquisition.acquire(options));
+  const outcome = await unlessKept(waiting, acquisition, { origin, wants, options });
   if (signal?.aborted) {
     // The lock may have been granted just as the signal aborted the wait.
     if (outcome instanceof Held) {
@@ -42,5 +45,5 @@ export async function acquire(
     }
     throw signal.reason;
   }
-  return new Lock(new Grant(checked(outcome), origin));
+  return new Lock(new Grant(checked(outcome), origin, wants));
 }

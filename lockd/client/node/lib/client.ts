@@ -7,12 +7,21 @@ import { Election } from './election.js';
 import { checked, DefiniteError, InvalidArgument } from './errors.js';
 import { close, closeAtExit } from './exit.js';
 import type { Origin } from './grant.js';
+import { allOf, anyOf, permitOf } from './kept.js';
 import type { Lock } from './lock.js';
 import { type Locked, locked } from './locked.js';
+import { nestingOf } from './nesting.js';
 import { checkCount, checkOptions } from './options.js';
 
 /** @internal */
-export const SETTINGS = ['ttl', 'description', 'labels', 'connectTimeout', 'requestTimeout'];
+export const SETTINGS = [
+  'ttl',
+  'description',
+  'labels',
+  'connectTimeout',
+  'requestTimeout',
+  'nesting',
+];
 
 export interface LockOptions extends AcquireOptions {
   /** Acquire in shared mode, which admits only other shared holders. */
@@ -42,9 +51,10 @@ export async function connect(
   checkOptions('connect', settings, isPath ? SETTINGS : ['config', ...SETTINGS]);
   const source = sourceOf(isPath ? (first as string | URL) : settings.config);
   const description = settings.description ?? program();
+  const nesting = nestingOf(settings);
   const session = checked(await open(source, { ...settings, description }));
   closeAtExit(session);
-  return new Client({ session, isTestCell: false }, source);
+  return new Client({ session, isTestCell: false, nesting, kept: new Set() }, source);
 }
 
 function sourceOf(config: string | URL | undefined): Source {
@@ -85,7 +95,9 @@ export class Client {
   /** Locks exclusively, or together with other `shared` holders. */
   async lock(name: string, options: LockOptions = {}): Promise<Lock> {
     checkAcquire('lock', options, 'shared');
-    return await acquire(this.#origin, this.#session.lock(name, options.shared ?? false), options);
+    const acquisition = this.#session.lock(name, options.shared ?? false);
+    const wants = options.shared ? allOf([], [name]) : allOf([name]);
+    return await acquire(this.#origin, acquisition, wants, options);
   }
 
   /** Locks as long as `work` runs, and returns what it returns. */
@@ -102,6 +114,8 @@ export class Client {
       const result = await work(lock);
       await lock.endBlock();
       return result;
+    } catch (error) {
+      throw lock.withOutcome(error);
     } finally {
       // Ignore a failed release, because an error thrown by `work` is more informative. A second
       // release does nothing.
@@ -127,19 +141,22 @@ export class Client {
   async semaphore(name: string, permits: number, options: AcquireOptions = {}): Promise<Lock> {
     checkAcquire('semaphore', options);
     checkCount('permits', permits);
-    return await acquire(this.#origin, this.#session.semaphore(name, permits), options);
+    const acquisition = this.#session.semaphore(name, permits);
+    return await acquire(this.#origin, acquisition, permitOf(name, permits), options);
   }
 
   /** Locks all of these in one step: `names` exclusively, and others as `shared`. */
   async allOf(names: string[], options: SeveralOptions = {}): Promise<Lock> {
     checkAcquire('allOf', options, 'shared');
-    return await acquire(this.#origin, this.#session.allOf(names, options.shared ?? []), options);
+    const acquisition = this.#session.allOf(names, options.shared ?? []);
+    return await acquire(this.#origin, acquisition, allOf(names, options.shared), options);
   }
 
   /** Locks the first of these that is free. The lock's `name` says which one it is. */
   async anyOf(names: string[], options: SeveralOptions = {}): Promise<Lock> {
     checkAcquire('anyOf', options, 'shared');
-    return await acquire(this.#origin, this.#session.anyOf(names, options.shared ?? []), options);
+    const acquisition = this.#session.anyOf(names, options.shared ?? []);
+    return await acquire(this.#origin, acquisition, anyOf(names, options.shared), options);
   }
 
   /** Returns the holders and waiters of a lock. */
@@ -151,7 +168,7 @@ export class Client {
     return new Election(this.#origin, name);
   }
 
-  /** Reads the configuration again, after a certificate was renewed. Locks stay. */
+  /** Reads the configuration again. A renewed certificate needs no call. Locks stay. */
   async reload(): Promise<void> {
     if (this.#source !== undefined) {
       checked(await this.#session.reload(this.#source));

@@ -5,6 +5,7 @@ import type { Leader } from './binding.js';
 import { cancelling } from './cancelling.js';
 import { checked } from './errors.js';
 import type { Origin } from './grant.js';
+import { allOf } from './kept.js';
 import type { Lock } from './lock.js';
 import { checkOptions } from './options.js';
 
@@ -21,7 +22,8 @@ export class Election {
   /** Leads as long as the lock is held. Its `metadata` are the leader's value. */
   async campaign(options: AcquireOptions = {}): Promise<Lock> {
     checkAcquire('campaign', options);
-    return await acquire(this.#origin, this.#origin.session.lock(this.#name, false), options);
+    const acquisition = this.#origin.session.lock(this.#name, false);
+    return await acquire(this.#origin, acquisition, allOf([this.#name]), options);
   }
 
   async leader(): Promise<Leader | null> {

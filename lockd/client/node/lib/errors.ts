@@ -2,9 +2,16 @@
 
 import { type Code, Failure } from './binding.js';
 
+/**
+ * What became of the fenced work. After `rolled-back` it can be repeated, and after `committed` it
+ * must not be. After `unknown`, read the data first.
+ */
+export type Outcome = 'rolled-back' | 'committed' | 'unknown';
+
 /** Any error of this package: a `DefiniteError`, a `RetryError` or an `UnknownError`. */
 export abstract class LockdError extends Error {
   abstract readonly code: Code;
+  outcome: Outcome = 'rolled-back';
 
   override get name(): string {
     return this.constructor.name;
@@ -24,6 +31,7 @@ export class RetryError extends LockdError {
 /** It may have been done or not. */
 export class UnknownError extends LockdError {
   readonly code = 'UNKNOWN';
+  override outcome: Outcome = 'unknown';
 }
 
 /** An argument that is not allowed, such as the name of a lock. */

@@ -1,7 +1,9 @@
 /** The state of a granted lock, which `Lock`, `fenced` and `show` share. */
 
-import { Failure, type Held, type Session } from './binding.js';
-import { checked, LockLost } from './errors.js';
+import { Failure, type Held, type Nesting, type Session } from './binding.js';
+import { checked, LockdError, LockLost, type Outcome } from './errors.js';
+import type { Wants } from './kept.js';
+import type { Frame } from './nesting.js';
 
 /** How long the cell may take to say whether a lock is still held, after a database error. */
 const INQUIRY_MS_MAX = 3000;
@@ -10,10 +12,14 @@ const INQUIRY_MS_MAX = 3000;
 const MODE_AT = 37;
 const SHARED = 1;
 
-/** A client's session, and whether its cell is the one of `lockd/testing`. */
+/** The client that a lock belongs to. */
 export interface Origin {
   session: Session;
+  /** Whether the cell is the one of `lockd/testing`. */
   isTestCell: boolean;
+  nesting: Nesting;
+  /** The locks that the program has released, and that open transactions still keep. */
+  kept: Set<Grant>;
 }
 
 export class Grant {
@@ -23,39 +29,43 @@ export class Grant {
   /** The tickets that permit writes. No gateway could verify those of a test cell. */
   readonly tickets: string[];
   isReleased = false;
-  /** Whether the program was told that the lock is lost. */
-  isTold = false;
+  /** The last error that told the program of the lock's loss. */
+  told: LockLost | undefined;
+  /** The combined outcome of all transactions under this lock. */
+  outcome: Outcome = 'rolled-back';
+  readonly origin: Origin;
+  readonly wants: Wants;
+  /** The blocks whose open transactions carry the tickets. */
+  readonly pins = new Set<Frame>();
   /** Called once, when the program releases the lock. */
   readonly onRelease = new Set<() => void>();
 
-  readonly #session: Session;
-  /** The number of open transactions that carry the tickets. */
-  #pins = 0;
-
-  constructor(held: Held, { session, isTestCell }: Origin) {
+  constructor(held: Held, origin: Origin, wants: Wants) {
     this.held = held;
-    this.#session = session;
+    this.origin = origin;
+    this.wants = wants;
     this.tokens = new Map(held.locks.map((lock) => [lock.name, lock.token]));
     this.name = held.locks[0]?.name ?? '';
-    this.tickets = isTestCell ? [] : writable(held.ticket.split(' '));
+    this.tickets = origin.isTestCell ? [] : writable(held.ticket.split(' '));
   }
 
-  check(): void {
+  check(outcome = this.outcome): void {
     const reason = this.held.loss() ?? (this.isReleased ? 'it was released' : null);
     if (reason !== null) {
-      throw this.lost(reason);
+      throw this.lost(reason, { outcome });
     }
   }
 
-  lost(reason: string, options?: ErrorOptions): LockLost {
-    this.isTold = true;
-    return new LockLost(`lock ${this.name}: ${reason}`, options);
+  lost(reason: string, options: ErrorOptions & { outcome?: Outcome } = {}): LockLost {
+    this.told = new LockLost(`lock ${this.name}: ${reason}`, options);
+    this.told.outcome = options.outcome ?? this.outcome;
+    return this.told;
   }
 
   /** Returns why the lock is lost. Asks the cell, whose notice may still be on its way. */
   async inquire(): Promise<string | null> {
     const asked = [...this.tokens].map(async ([name, token]) => {
-      const who = await this.#session.who(name);
+      const who = await this.origin.session.who(name);
       return who instanceof Failure || who.holders.some((holder) => holder.token === token);
     });
     let timer: NodeJS.Timeout | undefined;
@@ -74,23 +84,34 @@ export class Grant {
       tell();
     }
     this.onRelease.clear();
-    if (this.#pins === 0) {
+    if (this.pins.size > 0) {
+      this.origin.kept.add(this);
+      return;
+    }
+    try {
       checked(await this.held.release());
+    } catch (error) {
+      if (error instanceof LockdError) {
+        error.outcome = this.outcome;
+      }
+      throw error;
     }
   }
 
-  pin(): void {
-    this.#pins += 1;
-  }
-
-  async unpin(): Promise<void> {
-    this.#pins -= 1;
-    if (this.#pins === 0 && this.isReleased) {
+  async unpin(frame: Frame): Promise<void> {
+    this.pins.delete(frame);
+    if (this.pins.size === 0 && this.isReleased) {
+      this.origin.kept.delete(this);
       // A failed release does not change the transaction's outcome. A lock that is not released
       // ends with its lease.
       await this.held.release();
     }
   }
+}
+
+/** Returns the outcome of work that consists of two parts. */
+export function combined(one: Outcome, other: Outcome): Outcome {
+  return one === 'unknown' || other === 'rolled-back' ? one : other;
 }
 
 /** Returns the tickets of several grants without duplicates, which reentrant locks have. */

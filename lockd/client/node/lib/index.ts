@@ -10,10 +10,10 @@
  */
 
 export type { AcquireOptions } from './acquiring.js';
-export type { Code, Holder, Leader, Settings, Waiter, Who } from './binding.js';
+export type { Code, Holder, Leader, Nesting, Settings, Waiter, Who } from './binding.js';
 export { type Client, connect, type LockOptions, type SeveralOptions } from './client.js';
 export type { TransactionOptions } from './drivers/driver.js';
-export type { Fenced } from './drivers/index.js';
+export type { Database, Fenced } from './drivers/index.js';
 export type { Election } from './election.js';
 export * from './errors.js';
 export type { Lock } from './lock.js';

@@ -1,11 +1,13 @@
 /** A lock that is held, and its loss. */
 
 import { setMaxListeners } from 'node:events';
+import { isPromise } from 'node:util/types';
 import type { TransactionOptions } from './drivers/driver.js';
-import type { Fenced } from './drivers/index.js';
+import type { Database, Fenced } from './drivers/index.js';
 import { checked, InvalidArgument, LockLost } from './errors.js';
-import { fenced, type Work } from './fenced.js';
-import type { Grant } from './grant.js';
+import { fenced, placeOf } from './fenced.js';
+import { combined, type Grant } from './grant.js';
+import type { Work } from './scope.js';
 import { type Connection, show } from './tickets.js';
 import { OpenTransactions, type Transaction } from './transaction.js';
 
@@ -25,8 +27,6 @@ export class Lock {
   readonly token: bigint;
   /** The fencing token of each lock. */
   readonly tokens: ReadonlyMap<string, bigint>;
-  /** What a gateway takes; of several locks, all tickets. */
-  readonly ticket: string;
   /** Which permit of a semaphore this is, counted from 0. */
   readonly slot: number;
 
@@ -39,7 +39,6 @@ export class Lock {
     this.name = grant.name;
     this.token = grant.tokens.get(grant.name) as bigint;
     this.tokens = new Map(grant.tokens);
-    this.ticket = grant.held.ticket;
     this.slot = grant.held.slot;
     this.#grant = grant;
     this.#transactions = new OpenTransactions(grant);
@@ -60,6 +59,14 @@ export class Lock {
         lock.#lost?.abort(lock.#grant.lost(reason));
       }
     }
+  }
+
+  /**
+   * What a gateway takes; of several locks, all tickets. Anyone who has it can write under the
+   * lock, so it is a getter, which loggers and `JSON.stringify` leave out.
+   */
+  get ticket(): string {
+    return this.#grant.held.ticket;
   }
 
   /** Aborts if the lock is lost before it is released. Its reason is the `LockLost`. */
@@ -91,27 +98,31 @@ export class Lock {
    * Commits if `work` resolves, and rolls back if it rejects. Throws `LockLost` if the fence
    * refuses the work.
    *
-   * Takes a pool or connection of pg or mysql2, an instance of knex, Drizzle or Prisma, or a client
-   * of ioredis or redis. A nested call joins the enclosing transaction and adds its tickets.
+   * Takes a pool or connection of pg or mysql2, an instance of Postgres.js, knex, Drizzle or
+   * Prisma, or a client of ioredis or redis. With the object that another block got, it joins that
+   * block's transaction and adds its tickets.
    */
-  fenced<D extends object, T>(
+  fenced<D extends Database, T>(
     database: D,
     work: (connection: Fenced<D>) => T | Promise<T>,
     options?: TransactionOptions,
   ): Promise<T>;
   /** Begins a fenced transaction for `await using`. It rolls back unless you call `commit`. */
-  fenced<D extends object>(
+  fenced<D extends Database>(
     database: D,
     options?: TransactionOptions,
   ): Promise<Transaction<Fenced<D>>>;
   async fenced(database: object, second?: object, third?: object): Promise<unknown> {
-    if (typeof second === 'function') {
-      return await fenced(this.#grant, database, second as Work<unknown>, optionsOf(third));
-    }
-    if (third !== undefined) {
+    const hasWork = typeof second === 'function';
+    if (!hasWork && third !== undefined) {
       throw new InvalidArgument('`fenced` takes the function before the options');
     }
-    return await this.#transactions.begin(database, optionsOf(second));
+    const options = optionsOf(hasWork ? third : second);
+    const found = placeOf(this.#grant, database);
+    const place = isPromise(found) ? await found : found;
+    return await (hasWork
+      ? fenced(this.#grant, place, second as Work<unknown>, options)
+      : this.#transactions.begin(place, options));
   }
 
   /**
@@ -145,6 +156,9 @@ export class Lock {
    */
   async endBlock(): Promise<void> {
     const leftOpen = await this.#transactions.abandon();
+    if (leftOpen !== undefined) {
+      leftOpen.outcome = this.#grant.outcome;
+    }
     try {
       await this.release();
     } catch (error) {
@@ -155,13 +169,28 @@ export class Lock {
     }
   }
 
+  /**
+   * Adds the lock's earlier transactions to the outcome of a `LockLost` that leaves the lock's
+   * block, because a handler outside of it would repeat them too.
+   *
+   * @internal
+   */
+  withOutcome(error: unknown): unknown {
+    if (error instanceof LockLost) {
+      error.outcome = combined(error.outcome, this.#grant.outcome);
+    }
+    return error;
+  }
+
   async [Symbol.asyncDispose](): Promise<void> {
+    // Disposal does not see the block's error, which is probably the last one of this lock.
+    this.withOutcome(this.#grant.told);
     try {
       await this.endBlock();
     } catch (error) {
       // Do not throw `LockLost` again if the block may already be throwing it: JavaScript would
       // hide both errors in a `SuppressedError`.
-      if (!(this.#grant.isTold && error instanceof LockLost)) {
+      if (!(this.#grant.told !== undefined && error instanceof LockLost)) {
         throw error;
       }
     }

@@ -4,12 +4,29 @@
 const DEPTH_MAX = 6;
 
 /** The properties in which the supported libraries keep an inner error. */
-const INNER = ['cause', 'meta', 'driverAdapterError', 'previousErrors', 'replies', 'errors'];
+const INNER = [
+  'cause',
+  'meta',
+  'driverAdapterError',
+  'driverError',
+  'previousErrors',
+  'replies',
+  'errors',
+];
 
 /** A terminated session, or the follow-up errors of a stale transaction in PostgreSQL. */
 const SUSPECT_CODES = ['57P01', '40001', '25P02'];
 
-const CLOSED_CODES = ['57P01', 'ECONNRESET', 'EPIPE', 'PROTOCOL_CONNECTION_LOST', 'P1017'];
+const CLOSED_CODES = [
+  ...['08000', '08003', '08006', '08007', '57P01', '57P02', '25P03'],
+  ...['ECONNRESET', 'EPIPE', 'ETIMEDOUT', 'EHOSTUNREACH', 'PROTOCOL_CONNECTION_LOST', 'P1017'],
+  ...['CONNECTION_CLOSED', 'CONNECTION_DESTROYED'],
+];
+
+/** The messages with which pg and mysql2 stop waiting for a statement that may still succeed. */
+const TIMEOUT_TEXT = /query (read|inactivity) timeout/i;
+
+const TICKET = /lk1\.[\w-]{16,}/g;
 
 /** MariaDB's `ER_CONNECTION_KILLED` and `ER_QUERY_INTERRUPTED`. */
 const KILLED_NUMBERS = [1927, 1317];
@@ -35,6 +52,26 @@ export function isDisconnection(error: unknown): boolean {
       KILLED_NUMBERS.includes(it.errno as number) ||
       CLOSED_TEXT.test(String(it.message)),
   );
+}
+
+/** Whether the server may have executed the statement that failed with this error. */
+export function isUnanswered(error: unknown): boolean {
+  return isDisconnection(error) || some(error, (it) => TIMEOUT_TEXT.test(String(it.message)));
+}
+
+/** Removes the tickets from an error, in which libraries repeat the statement that failed. */
+export function withoutTickets<T>(error: T, depth = 0): T {
+  if (typeof error === 'object' && error !== null && depth <= DEPTH_MAX) {
+    for (const name of Object.getOwnPropertyNames(error)) {
+      const value: unknown = Reflect.get(error, name);
+      if (typeof value === 'string') {
+        Reflect.set(error, name, value.replace(TICKET, '<ticket>'));
+      } else if (!ArrayBuffer.isView(value)) {
+        withoutTickets(value, depth + 1);
+      }
+    }
+  }
+  return error;
 }
 
 /** Whether the fence may have caused the error. Only the state of the lock can confirm it. */

@@ -14,6 +14,7 @@ import { type Cell, type Settings, startCell as start } from './binding.js';
 import { Client, SETTINGS } from './client.js';
 import { checked, DefiniteError } from './errors.js';
 import { Lock } from './lock.js';
+import { nestingOf } from './nesting.js';
 import { checkOptions } from './options.js';
 
 export async function startCell(): Promise<TestCell> {
@@ -32,8 +33,9 @@ export class TestCell {
   /** Connects a client with a session of its own, which is closed with the cell. */
   async connect(settings: Omit<Settings, 'config'> = {}): Promise<Client> {
     checkOptions('connect', settings, SETTINGS);
+    const nesting = nestingOf(settings);
     const session = checked(await this.#running().connect(settings));
-    const client = new Client({ session, isTestCell: true });
+    const client = new Client({ session, isTestCell: true, nesting, kept: new Set() });
     this.#clients.push(client);
     return client;
   }

@@ -7,7 +7,7 @@ import { presentInRedis } from './drivers/redis.js';
 import { literal, mysqlAccepted, presentInMysql } from './drivers/sql.js';
 import { InvalidArgument } from './errors.js';
 import { type Grant, ticketsOf } from './grant.js';
-import { isRefusal } from './refusals.js';
+import { isRefusal, withoutTickets } from './refusals.js';
 
 /** A connection of pg or mysql2, or a client of ioredis or redis; not a pool of them. */
 export type Connection = Postgres | Mysql | MysqlOfCallbacks | Ioredis | Redis;
@@ -81,7 +81,7 @@ export async function show(grant: Grant, connection: Connection): Promise<void> 
   }
   const accepted = await carrier.present(ticketsOf(grants)).catch((error) => {
     grants.delete(grant);
-    throw error;
+    throw withoutTickets(error);
   });
   if (!accepted && !warned.has(carrier.key)) {
     warned.add(carrier.key);

@@ -2,7 +2,7 @@
 
 import type { TransactionOptions } from './drivers/driver.js';
 import { DefiniteError, InvalidArgument } from './errors.js';
-import { fenced } from './fenced.js';
+import { fenced, type Place } from './fenced.js';
 import type { Grant } from './grant.js';
 
 /** Ends the suspended callback. An enclosing transaction throws it instead of committing. */
@@ -70,8 +70,8 @@ export class OpenTransactions {
     this.#grant = grant;
   }
 
-  begin<C>(target: object, options: TransactionOptions): Promise<Transaction<C>> {
-    const entry: Entry = { transactional: true };
+  begin<C>(place: Place, options: TransactionOptions): Promise<Transaction<C>> {
+    const entry: Entry = { transactional: place.driver.transactional };
     this.#open.add(entry);
     return new Promise((begun, failed) => {
       const suspend = (connection: object) =>
@@ -94,9 +94,7 @@ export class OpenTransactions {
           entry.transaction = transaction;
           begun(transaction);
         });
-      const running = fenced(this.#grant, target, suspend, options, (it) => {
-        entry.transactional = it;
-      });
+      const running = fenced(this.#grant, { ...place, isSuspended: true }, suspend, options);
       running.catch((error) => {
         this.#open.delete(entry);
         failed(error);

@@ -13,6 +13,9 @@ const run = promisify(execFile);
 /** Debian's `nobody`: databases refuse to run as root. */
 const USER = process.getuid?.() === 0 ? { uid: 65_534, gid: 65_534 } : {};
 
+/** The number of rows in the unguarded table `counters`. */
+const COUNTERS = 10_000;
+
 /** The port of each database, by the port of its gateway. */
 export const behind = new Map<number, number>();
 
@@ -40,6 +43,12 @@ export async function postgres(): Promise<number> {
     grant select, update on orders to app;
     create table ledger (position int generated always as identity, order_id int, token bigint);
     grant select, insert on ledger to app;
+    create table items (id int primary key);
+    create table plain_items (id int primary key);
+    create table counters as select generate_series(0, ${COUNTERS - 1}) as id, 0 as n;
+    alter table counters add primary key (id);
+    grant select, insert, update on items, plain_items, counters to app;
+    alter role app set deadlock_timeout = '20ms';
   `;
   const admin = `postgres://postgres@127.0.0.1:${port}/postgres`;
   await run(`${programs}/psql`, [admin, '-c', sql]);
@@ -49,6 +58,9 @@ export async function postgres(): Promise<number> {
     [[guard]]
     table = "public.orders"
     lock = "orders/%"
+    [[guard]]
+    table = "public.items"
+    lock = "items/%"
     [[guard]]
     table = "public.ledger"
     lock = "orders/{order_id}"
@@ -76,8 +88,13 @@ export async function mariadb(): Promise<number> {
     create table shop.orders (id bigint primary key, shipped boolean);
     insert into shop.orders values (42, false);
     create table shop.ledger (position serial primary key, order_id int, token bigint);
+    create table shop.items (id int primary key);
+    create table shop.plain_items (id int primary key);
+    create table shop.counters (id int primary key, n int);
+    use shop;
+    insert into counters select seq, 0 from seq_0_to_${COUNTERS - 1};
     create user app@'%';
-    grant select, insert, update on shop.* to app@'%';
+    grant select, insert, update, create on shop.* to app@'%';
   `;
   await run('mariadb', ['--no-defaults', socket, '--user=root', '--execute', sql]);
   const upstream = `
@@ -86,6 +103,9 @@ export async function mariadb(): Promise<number> {
     [[guard]]
     table = "orders"
     lock = "orders/%"
+    [[guard]]
+    table = "items"
+    lock = "items/%"
     [[guard]]
     table = "ledger"
     lock = "orders/{order_id}"

@@ -257,8 +257,7 @@ test('a single connection serves one transaction at a time', async (test) => {
   await postgres.connect();
   const mariadb = mysql.createConnection(mysqlOptions(ports.mariadb));
   test.after(() => Promise.all([postgres.end(), mariadb.promise().end()]));
-  type Queries = { query(text: string): Promise<unknown> };
-  for (const connection of [postgres, mariadb.promise()] as Queries[]) {
+  for (const connection of [postgres, mariadb.promise()] as pg.Client[]) {
     const { order, lock } = await lockOrder();
     const first = lock.fenced(connection, (it) => it.query(insert(order)));
     await assert.rejects(
@@ -310,6 +309,7 @@ test('a refusal inside MULTI throws LockLost', async (test) => {
 test('wrong targets and options are reported', async () => {
   const { lock } = await lockOrder();
   await assert.rejects(
+    // @ts-expect-error
     lock.fenced(new Map(), () => {}),
     /does not know a Map/,
   );

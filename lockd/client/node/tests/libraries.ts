@@ -6,10 +6,12 @@ import { drizzle as drizzleOfMysql } from 'drizzle-orm/mysql2';
 import { drizzle as drizzleOfPg } from 'drizzle-orm/node-postgres';
 import { Redis } from 'ioredis';
 import knex from 'knex';
-import type { Fenced, Lock } from 'lockd';
+import type { Database, Fenced, Lock } from 'lockd';
 import mysqlOfCallbacks from 'mysql2';
 import mysql from 'mysql2/promise';
 import pg from 'pg';
+import postgres from 'postgres';
+import postgres3 from 'postgres3';
 import { createClient, createClientPool } from 'redis';
 
 export type Server = 'postgres' | 'mariadb' | 'redis';
@@ -18,7 +20,7 @@ export type Server = 'postgres' | 'mariadb' | 'redis';
 export type Append = (order: number, token: bigint) => Promise<unknown>;
 
 export interface Library {
-  target: object;
+  target: Database;
   fenced<T>(lock: Lock, work: (append: Append) => Promise<T>): Promise<T>;
   appendOn(connection: unknown): Append;
   /** Appends on any connection of the pool. */
@@ -111,6 +113,22 @@ export const LIBRARIES: Record<string, [Server, (port: number) => Promise<Librar
       return { ...sql(prisma, SET_PG, run, () => prisma.$disconnect()), ...of(prisma, appendOn) };
     },
   ],
+  'Postgres.js 4': [
+    'postgres',
+    async (port) => {
+      const pool = postgres(postgresUrl(port), { max: 2 });
+      const run = (on: typeof pool | postgres.TransactionSql, text: string) => on.unsafe(text);
+      return sql(pool, SET_PG, run, () => pool.end());
+    },
+  ],
+  'Postgres.js 3': [
+    'postgres',
+    async (port) => {
+      const pool = postgres3(postgresUrl(port), { max: 2 });
+      const run = (on: typeof pool | postgres3.TransactionSql, text: string) => on.unsafe(text);
+      return sql(pool, SET_PG, run, () => pool.end({ timeout: 0 }));
+    },
+  ],
   ioredis: [
     'redis',
     async (port) => {
@@ -144,7 +162,7 @@ const SET_PG = 'SET fence.ticket';
 const SET_MYSQL = 'SET @fence_ticket';
 
 /** The signatures make the compiler check the type that `fenced` infers for each library. */
-function of<D extends object>(target: D, appendOn: (on: D | Fenced<D>) => Append) {
+function of<D extends Database>(target: D, appendOn: (on: D | Fenced<D>) => Append) {
   return {
     target,
     fenced: <T>(lock: Lock, work: (append: Append) => Promise<T>) =>
@@ -154,7 +172,7 @@ function of<D extends object>(target: D, appendOn: (on: D | Fenced<D>) => Append
   };
 }
 
-function sql<D extends object>(
+function sql<D extends Database>(
   target: D,
   set: string,
   run: NoInfer<(on: D | Fenced<D>, text: string) => Promise<unknown>>,
@@ -175,7 +193,7 @@ function sql<D extends object>(
   };
 }
 
-function lists<D extends object>(
+function lists<D extends Database>(
   target: D,
   send: NoInfer<(on: D | Fenced<D>, words: string[]) => Promise<unknown>>,
   close: () => unknown,

@@ -1,6 +1,6 @@
 /** The interface between `fenced` and a database library. No library is imported here. */
 
-import { DefiniteError, NoGateway } from '../errors.js';
+import { DefiniteError, NoGateway, type Outcome } from '../errors.js';
 
 /** Options of a transaction. knex, Drizzle and Prisma get them unchanged, and accept more. */
 export interface TransactionOptions {
@@ -8,30 +8,46 @@ export interface TransactionOptions {
   [option: string]: unknown;
 }
 
-/** An open transaction, or a Redis connection that serves one block. */
-export interface Unit {
-  /** The object that the application runs its statements on. */
-  connection: object;
-  /**
-   * Begins the transaction and presents its first tickets, if any. Missing if the library has
-   * begun the transaction already.
-   */
-  begin?(tickets: string[]): Promise<void>;
-  /** Presents tickets in place of earlier ones, and verifies that a gateway accepted them. */
-  present(tickets: string[]): Promise<void>;
-  /** Throws if the transaction has already failed, so that a commit would roll it back. */
-  confirm(): Promise<void>;
-}
-
 export interface Driver {
   /** Whether the methods of `Unit.connection` return plain promises, which can be wrapped. */
   wrappable: boolean;
   /** False for Redis, where each command takes effect at once. */
   transactional: boolean;
-  /** The connection that the target consists of, if it is not a pool. */
-  single?: object | undefined;
-  /** Commits if `body` resolves and rolls back if it rejects. Leaves no ticket behind. */
-  run(options: TransactionOptions, body: (unit: Unit) => Promise<void>): Promise<void>;
+  /** The pool or connection behind the target: the same object for all of its wrappers. */
+  source: object;
+  /** Whether `source` is one connection, and not a pool. */
+  isSingle?: boolean;
+  /** Performs the block and commits, or rolls back if it fails. Leaves no ticket behind. */
+  run(options: TransactionOptions, block: Block): Promise<void>;
+}
+
+/** The outermost `fenced` block of a connection, as its driver sees it. */
+export interface Block {
+  tickets(): string[];
+  /** Throws if a lock is lost. */
+  checkLocks(): void;
+  /** Runs the application's work. */
+  perform(unit: Unit): Promise<void>;
+  /** Throws if the transaction must not be committed. */
+  check(): void;
+  /** Records the end of a transaction, and gives up the locks that only it has kept. */
+  ended(outcome: Outcome): Promise<void>;
+  /** Whether the running code was started by the work. */
+  isInside(): boolean;
+  /** Lets an inner `fenced` join by this object, which belongs to the same transaction. */
+  alias(connection: object): void;
+}
+
+/** A connection that serves one block. */
+export interface Unit {
+  /** The object that the application runs its statements on. */
+  connection: object;
+  /** The connection of pg or mysql2 below an ORM's `connection`. */
+  plain?: object | undefined;
+  /** Presents the block's tickets after a lock has joined. */
+  present(): Promise<void>;
+  /** False between a commit or rollback by the work and its next statement. */
+  hasTransaction(): boolean;
 }
 
 export interface Emitter {
@@ -49,8 +65,8 @@ export function requireGateway(accepted: boolean): void {
   }
 }
 
-export function blockEnded(): never {
-  throw new DefiniteError('the `fenced` block of this connection has ended: await all its work');
+export function blockEnded(): DefiniteError {
+  return new DefiniteError('the `fenced` block of this connection has ended: await all its work');
 }
 
 /**

@@ -5,22 +5,42 @@ import type { Driver } from './driver.js';
 import { mysql } from './mysql.js';
 import { drizzle, knex, prisma } from './orm.js';
 import { pg } from './pg.js';
+import { postgresJs } from './postgres-js.js';
 import { ioredis, nodeRedis, nodeRedisPool } from './redis.js';
+
+/** The objects that `fenced` takes, by the members that identify each library. */
+export type Database =
+  | Has<'$queryRawUnsafe'>
+  | Has<'raw' | 'transaction' | 'client'>
+  | Has<'execute' | 'transaction'>
+  | Has<'unsafe' | 'typed'>
+  | Has<'totalCount' | 'connect'>
+  | Has<'escapeIdentifier' | 'query'>
+  | (Has<'getConnection' | 'query'> & Lacks<'activeConnections'>)
+  | (Has<'beginTransaction' | 'query' | 'threadId'> & Lacks<'batch'>)
+  | (Has<'call' | 'duplicate' | 'options'> & Lacks<'nodes'>)
+  | Has<'totalClients' | 'execute'>
+  | (Has<'isReady' | 'duplicate' | 'sendCommand'> & Lacks<'masters' | 'getMasterNode'>);
+
+type Has<Names extends string> = { [Name in Names]: unknown };
+type Lacks<Names extends string> = { [Name in Names]?: never };
 
 /** The type of the connection or transaction that `fenced` provides for a target. */
 export type Fenced<D> = D extends { $transaction: unknown }
   ? Omit<D, '$connect' | '$disconnect' | '$on' | '$extends'>
-  : D extends { transaction(body: (transaction: infer T) => never, ...rest: never[]): unknown }
-    ? T
-    : D extends { totalCount: number; on(event: 'connect', on: (client: never) => void): unknown }
-      ? PgCheckout<D>
-      : D extends { promise(): infer P }
-        ? Fenced<P>
-        : D extends { getConnection(): Promise<infer C> }
-          ? C
-          : D extends { totalClients: number; execute(work: (client: infer C) => never): unknown }
+  : D extends { unsafe: unknown; begin(mode: string, body: (sql: infer S) => never): unknown }
+    ? S
+    : D extends { transaction(body: (transaction: infer T) => never, ...rest: never[]): unknown }
+      ? T
+      : D extends { totalCount: number; on(event: 'connect', on: (client: never) => void): unknown }
+        ? PgCheckout<D>
+        : D extends { promise(): infer P }
+          ? Fenced<P>
+          : D extends { getConnection(): Promise<infer C> }
             ? C
-            : D;
+            : D extends { totalClients: number; execute(work: (client: infer C) => never): unknown }
+              ? C
+              : D;
 
 /** Inference sees the last overload of `pg.Pool.connect`, which takes a callback. */
 type PgCheckout<D> = D extends {
@@ -34,6 +54,7 @@ const DRIVERS: [string[], (target: never) => Driver][] = [
   [['$queryRawUnsafe'], prisma],
   [['raw', 'transaction', 'client'], knex],
   [['execute', 'transaction', 'dialect'], drizzle],
+  [['unsafe', 'typed'], postgresJs],
   [['totalCount', 'connect'], pg],
   [['escapeIdentifier', 'query'], pg],
   [['getConnection', 'query'], mysql],
@@ -52,7 +73,8 @@ export function driverOf(target: unknown): Driver {
   if (found === undefined) {
     throw new InvalidArgument(
       `\`fenced\` does not know a ${object.constructor?.name}: it takes pg, mysql2, knex, ` +
-        'Drizzle, Prisma, ioredis and redis',
+        'Postgres.js, Drizzle, Prisma, ioredis and redis; the manual has recipes for Kysely and ' +
+        'TypeORM',
     );
   }
   return found[1](target as never);

@@ -1,23 +1,28 @@
 /** mysql2: a pool or one connection, with callbacks or with promises. */
 
-import { type Driver, type Emitter, requireGateway, Watch } from './driver.js';
-import {
-  alreadyInTransaction,
-  isolationLevel,
-  mysqlAccepted,
-  presentInMysql,
-  transact,
-} from './sql.js';
+import { type EventEmitter, errorMonitor } from 'node:events';
+import { InvalidArgument } from '../errors.js';
+import { type Block, type Driver, type Emitter, Watch } from './driver.js';
+import type { Run } from './gate.js';
+import { alreadyInTransaction, checkPlainOptions, mysqlAccepted, presentInMysql } from './sql.js';
+import { type Checkout, overriding, reserve, transact } from './transact.js';
 
 /** A connection of `mysql2/promise`. */
 export interface MysqlConnection {
   connection: MysqlCore;
   query(text: string): Promise<[{ serverStatus: number }, unknown]>;
+  release?(): void;
 }
 
 /** A connection of `mysql2`, which each connection of `mysql2/promise` wraps. */
 export interface MysqlCore extends Emitter {
+  config: object;
+  query: Method;
+  /** Missing in the older package `mysql`, which knex can use. */
+  execute?: Method;
+  prepare(options: unknown, done: (error: unknown, statement?: Prepared) => void): unknown;
   promise(): MysqlConnection;
+  resume(): void;
   destroy(): void;
   release?(): void;
   /** Set while the connection belongs to a pool. */
@@ -25,59 +30,179 @@ export interface MysqlCore extends Emitter {
 }
 
 interface MysqlPool {
+  /** The pool of `mysql2` that this pool of `mysql2/promise` wraps. */
+  pool?: object;
   getConnection(): Promise<MysqlConnection>;
 }
 
 export type Mysql = MysqlPool | MysqlConnection | { promise(): MysqlPool | MysqlConnection };
+
+interface Prepared {
+  query: string;
+}
+
+/** A statement whose rows arrive as events. */
+interface Command extends EventEmitter {
+  sql: string;
+}
+
+type Method = (...values: unknown[]) => unknown;
 
 /** `SERVER_STATUS_IN_TRANS` of the protocol. */
 const IN_TRANSACTION = 1;
 
 export function mysql(given: Mysql): Driver {
   const target = 'promise' in given ? given.promise() : given;
-  const single = 'getConnection' in target ? undefined : target;
+  const isPool = 'getConnection' in target;
   return {
     wrappable: true,
     transactional: true,
-    single: single?.connection,
-    async run(options, body) {
-      const level = isolationLevel(options);
-      // `BEGIN` would silently commit the caller's transaction.
-      if (single !== undefined && (await single.query('DO 0'))[0].serverStatus & IN_TRANSACTION) {
-        throw alreadyInTransaction();
-      }
-      const connection = single ?? (await (target as MysqlPool).getConnection());
-      const core = connection.connection;
-      const present = async (tickets: string[]) =>
-        requireGateway(mysqlAccepted(await connection.query(presentInMysql(tickets))));
-      await transact(
-        {
-          connection,
-          watch: new Watch(core),
-          async begin(tickets) {
-            if (level !== undefined) {
-              await connection.query(`SET TRANSACTION ISOLATION LEVEL ${level}`);
-            }
-            await connection.query('BEGIN');
-            if (tickets.length > 0) {
-              await present(tickets);
-            }
-          },
-          present,
-          async commit() {
-            await connection.query('COMMIT');
-          },
-          rollback: () => connection.query('ROLLBACK'),
-          release(isClean) {
-            if (!isClean) {
-              core.destroy();
-            } else if (single === undefined) {
-              core.release?.();
-            }
-          },
-        },
-        body,
-      );
+    source: (isPool ? target.pool : target.connection) ?? target,
+    isSingle: !isPool,
+    async run(options, block) {
+      checkPlainOptions(options);
+      await transact(() => takeFromMysql(target, block), { options, block, isMysql: true });
     },
   };
+}
+
+/** Returns a checkout whose view has promises. */
+export async function takeFromMysql(given: Mysql, block: Block): Promise<Checkout> {
+  const target = 'promise' in given ? given.promise() : given;
+  const isPool = 'getConnection' in target;
+  const connection = isPool ? await target.getConnection() : target;
+  const core = connection?.connection;
+  if (core?.promise === undefined) {
+    if (isPool) {
+      connection?.release?.();
+    }
+    throw new InvalidArgument('for MariaDB and MySQL, `fenced` takes the objects of mysql2');
+  }
+  // `BEGIN` would silently commit the caller's transaction.
+  if (!isPool && (await connection.query('DO 0'))[0].serverStatus & IN_TRANSACTION) {
+    throw alreadyInTransaction();
+  }
+  const giveBack = (isClean: boolean) => (isClean ? isPool && core.release?.() : core.destroy());
+  const checkout = checkoutOfMysql(core, giveBack, isPool ? undefined : block);
+  const view = (run: Run) =>
+    Object.create(connection, { connection: { value: checkout.view(run) } });
+  return { ...checkout, view };
+}
+
+/** `sharedWith` is the block if the application can reach the connection by another way. */
+export function checkoutOfMysql(
+  core: MysqlCore,
+  giveBack: (isClean: boolean) => unknown,
+  sharedWith?: Block,
+): Checkout {
+  const watch = new Watch(core);
+  const [query, execute] = [core.query.bind(core), core.execute?.bind(core)];
+  const send = (text: string) => call(query, [text]);
+  const methodsOf = (run: Run) => ({
+    query: gated(query, run, (values) => stream(core, query, values, run)),
+    execute: execute && gated(execute, run, refuseEvents),
+  });
+  let restore: (() => void) | undefined;
+  return {
+    link: {
+      isMysql: true,
+      send,
+      present: async (tickets) => mysqlAccepted(await send(presentInMysql(tickets))),
+      inspect: (result) => ({ isOpen: isOpenAfter(result as unknown[] | undefined) }),
+      confirm: () => watch.check(),
+    },
+    view(run) {
+      restore = sharedWith && reserve(core, sharedWith, run, methodsOf);
+      return viewOf(core, methodsOf(run), run);
+    },
+    release(isClean) {
+      restore?.();
+      giveBack(isClean);
+      if (isClean) {
+        watch.stop();
+      }
+    },
+  };
+}
+
+function viewOf(core: MysqlCore, methods: { query: Method }, run: Run): MysqlCore {
+  const through = (owner: object, name: string, text: string) =>
+    gated(Reflect.get(owner, name).bind(owner), (_, send) => run(text, send), refuseEvents);
+  const view: MysqlCore = overriding(core, {
+    ...methods,
+    beginTransaction: (done: unknown) => methods.query('START TRANSACTION', done),
+    commit: (done: unknown) => methods.query('COMMIT', done),
+    rollback: (done: unknown) => methods.query('ROLLBACK', done),
+    promise: () => Object.create(core.promise(), { connection: { value: view } }),
+    // These two roll the transaction back.
+    reset: (...values: unknown[]) => through(core, 'reset', 'ROLLBACK')(...values),
+    changeUser: (...values: unknown[]) => through(core, 'changeUser', 'ROLLBACK')(...values),
+    // A prepared statement keeps its connection, which later carries another holder's tickets.
+    prepare: (options: unknown, done: Method) =>
+      core.prepare(options, (error, statement) => {
+        const execute = statement && through(statement, 'execute', statement.query);
+        done(error, statement && Object.create(statement, { execute: { value: execute } }));
+      }),
+  });
+  return view;
+}
+
+/** Only the result of a statement without rows has the server's status. */
+function isOpenAfter([rows, fields]: unknown[] = []): boolean | undefined {
+  const isSeveral = Array.isArray(fields) && (fields[0] == null || Array.isArray(fields[0]));
+  const header = isSeveral && Array.isArray(rows) ? rows.at(-1) : rows;
+  const status = (header as { serverStatus?: unknown } | undefined)?.serverStatus;
+  return typeof status === 'number' ? (status & IN_TRANSACTION) !== 0 : undefined;
+}
+
+/** Calls a method that takes a callback, and returns the rows and the fields. */
+function call(method: Method, values: unknown[]): Promise<unknown[]> {
+  return new Promise((resolve, reject) => {
+    method(...values, (error: unknown, ...result: unknown[]) =>
+      error ? reject(error) : resolve(result),
+    );
+  });
+}
+
+function gated(method: Method, run: Run, withoutCallback: (values: unknown[]) => unknown): Method {
+  return (...values) => {
+    const at = values.findIndex((it) => typeof it === 'function');
+    if (at < 0) {
+      return withoutCallback(values);
+    }
+    const [statement, done] = [values[0] as string | { sql?: string }, values[at] as Method];
+    const text = typeof statement === 'string' ? statement : (statement?.sql ?? '');
+    run(text, () => call(method, values.slice(0, at))).then((it) => done(null, ...it), done);
+    return undefined;
+  };
+}
+
+function refuseEvents(): never {
+  throw new InvalidArgument('inside `fenced`, this call needs a callback: only `query` streams');
+}
+
+function stream(core: MysqlCore, query: Method, [sql, values]: unknown[], run: Run): Command {
+  const { createQuery } = core.constructor as unknown as { createQuery: Method };
+  const isCommand = typeof sql === 'object' && sql !== null && 'emit' in sql;
+  const command = (isCommand ? sql : createQuery(sql, values, undefined, core.config)) as Command;
+  let isSent = false;
+  const send = () =>
+    new Promise<void>((resolve, reject) => {
+      // A broken connection reports its error in place of the command.
+      const finish = (error?: unknown) => {
+        core.off('error', finish);
+        return error === undefined ? resolve() : reject(error);
+      };
+      core.on('error', finish);
+      command.once(errorMonitor, finish).once('end', () => finish());
+      query(command);
+      isSent = true;
+    });
+  // A stream that nobody reads has paused the connection.
+  const stop = () => {
+    command.removeAllListeners('result');
+    core.resume();
+  };
+  run(command.sql, send, stop).catch((error) => isSent || command.emit('error', error));
+  return command;
 }

@@ -1,36 +1,45 @@
-/** knex, Drizzle and Prisma: the tickets are the first statement of the library's transaction. */
+/** knex, Drizzle and Prisma: the work runs in a transaction that the library has begun. */
 
 import { InvalidArgument } from '../errors.js';
-import {
-  blockEnded,
-  type Driver,
-  requireGateway,
-  type TransactionOptions,
-  type Unit,
-  Watch,
-} from './driver.js';
+import type { Driver, TransactionOptions } from './driver.js';
+import { Gate, type Link } from './gate.js';
+import { checkoutOfMysql, mysql, takeFromMysql } from './mysql.js';
+import { checkoutOfPg, pg, takeFromPg } from './pg.js';
+import { postgresJs, type Sql, transactInPostgresJs } from './postgres-js.js';
 import {
   alreadyInTransaction,
+  beginning,
   literal,
   mysqlAccepted,
   postgresAccepted,
   presentInMysql,
   presentInPostgres,
 } from './sql.js';
+import { kindOf } from './statements.js';
+import { type Checkout, suspend, transact, transactInLibrary } from './transact.js';
 
 type Begin<T> = (body: (transaction: T) => Promise<void>, options?: object) => Promise<unknown>;
 
 export interface Knex {
   isTransaction?: boolean;
-  client: { dialect: string };
-  raw(text: string, values?: string[]): Promise<unknown>;
+  client: {
+    dialect: string;
+    pool?: object;
+    acquireConnection(): Promise<KnexConnection>;
+    releaseConnection(connection: KnexConnection): unknown;
+    destroyRawConnection(connection: KnexConnection): Promise<unknown>;
+  };
   transaction: Begin<Knex>;
 }
 
+interface KnexConnection {
+  /** Makes knex's pool discard the connection. */
+  __knex__disposed?: unknown;
+}
+
 export interface Drizzle {
-  $client?: object;
   dialect: { escapeName(name: string): string };
-  session?: { client?: object };
+  session: { client?: object; transaction: Begin<Drizzle> };
   rollback?: unknown;
   execute(text: string): Promise<unknown>;
   transaction: Begin<Drizzle>;
@@ -45,27 +54,39 @@ export interface Prisma {
 /** Sent before a commit, which PostgreSQL silently turns into a rollback after an error. */
 const PROBE = 'SELECT 1';
 
+/** Returns the connection below a transaction or savepoint of knex or Drizzle. */
+export function connectionBelow(target: object): object | Promise<object> | undefined {
+  const { isTransaction, client, rollback, session } = target as Partial<Knex & Drizzle>;
+  return isTransaction ? client?.acquireConnection() : rollback ? session?.client : undefined;
+}
+
 export function knex(database: Knex): Driver {
-  const { dialect } = database.client;
+  const { client } = database;
   if (database.isTransaction) {
     throw alreadyInTransaction();
   }
-  if (dialect !== 'postgresql' && dialect !== 'mysql') {
-    throw new InvalidArgument(`the gateway serves PostgreSQL and MySQL, not ${dialect}`);
+  if (client.dialect !== 'postgresql' && client.dialect !== 'mysql') {
+    throw new InvalidArgument(`the gateway serves PostgreSQL and MySQL, not ${client.dialect}`);
   }
-  return orm(database.transaction.bind(database), (connection) => ({
-    connection,
-    async present(tickets) {
-      requireGateway(
-        dialect === 'mysql'
-          ? mysqlAccepted(await connection.raw(presentInMysql(tickets)))
-          : postgresAccepted(
-              rows(await connection.raw(presentInPostgres('?'), [tickets.join(' ')])),
-            ),
-      );
-    },
-    confirm: async () => void (await connection.raw(PROBE)),
-  }));
+  const isMysql = client.dialect === 'mysql';
+  const take = async (): Promise<Checkout> => {
+    const connection = await client.acquireConnection();
+    const giveBack = (isClean: boolean) => {
+      if (!isClean) {
+        connection.__knex__disposed ??= 'its rollback failed';
+        client.destroyRawConnection(connection).catch(() => {});
+      }
+      client.releaseConnection(connection);
+    };
+    return (isMysql ? checkoutOfMysql : checkoutOfPg)(connection as never, giveBack);
+  };
+  return orm({ source: client.pool ?? database }, (options, block) =>
+    transact(
+      take,
+      { options, block, isMysql },
+      (connection) => (body) => database.transaction(body, { ...options, connection }),
+    ),
+  );
 }
 
 export function drizzle(database: Drizzle): Driver {
@@ -73,41 +94,47 @@ export function drizzle(database: Drizzle): Driver {
     throw alreadyInTransaction();
   }
   const isMysql = database.dialect.escapeName('a').startsWith('`');
-  const client = database.$client ?? {};
-  const begin: Begin<Drizzle> = async (body, options) => {
-    let watch: Watch | undefined;
-    let session: Drizzle['session'];
-    const work = (transaction: Drizzle) => {
-      session = transaction.session;
-      // Drizzle does not listen for errors of the pg client that it has checked out.
-      if (session?.client !== undefined && 'escapeIdentifier' in session.client) {
-        watch = new Watch(session.client as never);
-      }
-      return body(transaction);
-    };
-    try {
-      await database.transaction(work, options);
-    } finally {
-      watch?.stop();
-      // Drizzle would run late statements on the pooled connection, under its next user's tickets.
-      if (session !== undefined && session !== database.session) {
-        session.client = { query: blockEnded, execute: blockEnded };
-      }
-    }
-  };
-  const driver = orm(begin, (connection) => ({
-    connection,
-    async present(tickets) {
-      requireGateway(
-        isMysql
-          ? mysqlAccepted(await connection.execute(presentInMysql(tickets)))
-          : postgresAccepted(rows(await connection.execute(presentInPostgres(literal(tickets))))),
-      );
-    },
-    confirm: async () => void (await connection.execute(PROBE)),
-  }));
-  const isSingle = 'escapeIdentifier' in client || 'threadId' in client;
-  return { ...driver, single: isSingle ? client : undefined };
+  const below = database.session.client ?? {};
+  // Drizzle's prepared statements keep the session's client, so it must be the block's view.
+  const sessionOn = (client: object): Drizzle['session'] =>
+    Object.create(database.session, { client: { value: client } });
+  // Drizzle writes invalid SQL if the transaction options are an empty object.
+  const given = (options: TransactionOptions) =>
+    Object.keys(options).length > 0 ? options : undefined;
+
+  if ('unsafe' in below) {
+    const wrap = (view: object) =>
+      new Promise<object>((resolve) => {
+        const client = { begin: (body: (sql: object) => unknown) => body(view) };
+        sessionOn(client).transaction(async (transaction) => resolve(transaction));
+      });
+    return orm(postgresJs(below as Sql), (options, block) =>
+      transactInPostgresJs(below as Sql, options, block, wrap),
+    );
+  }
+  const marks = isMysql ? ['getConnection', 'threadId'] : ['totalCount', 'escapeIdentifier'];
+  if (marks.some((name) => name in below)) {
+    const [driver, take] = isMysql ? [mysql, takeFromMysql] : [pg, takeFromPg];
+    return orm(driver(below as never), (options, block) =>
+      transact(
+        () => take(below as never, block),
+        { options, block, isMysql },
+        (view) => (body) => sessionOn(view).transaction(body, given(options)),
+      ),
+    );
+  }
+  // With any other driver, the work's statements cannot be followed.
+  return orm({ source: database }, async (options, block) => {
+    const begin = beginning(options, isMysql);
+    const library = await suspend<Drizzle>((body) => database.transaction(body, given(options)));
+    const send = (text: string) => library.transaction.execute(text);
+    const present = async (tickets: string[]) =>
+      isMysql
+        ? mysqlAccepted(await send(presentInMysql(tickets)))
+        : postgresAccepted(rows(await send(presentInPostgres(literal(tickets)))));
+    const gate = new Gate({ ...probed(send, present), isMysql, isOpaque: true }, block, begin);
+    await transactInLibrary(gate, library);
+  });
 }
 
 /** For PostgreSQL only: Prisma prepares each statement, and MySQL's tickets are plain text. */
@@ -119,41 +146,58 @@ export function prisma(database: Prisma): Driver {
   if (provider !== 'postgresql') {
     throw new InvalidArgument(`\`fenced\` supports Prisma with PostgreSQL, not with ${provider}`);
   }
-  return orm(database.$transaction.bind(database), (connection) => ({
-    connection,
-    async present(tickets) {
-      const passes = await connection.$queryRawUnsafe(presentInPostgres('$1'), tickets.join(' '));
-      requireGateway(postgresAccepted(passes));
-    },
-    confirm: async () => void (await connection.$queryRawUnsafe(PROBE)),
-  }));
+  return orm({ source: database }, async (options, block) => {
+    const begin = beginning(options, false);
+    const library = await suspend<Prisma>((body) => database.$transaction(body, options));
+    const send = async (text: string, ...values: string[]) =>
+      await library.transaction.$queryRawUnsafe(text, ...values);
+    const present = async (tickets: string[]) =>
+      postgresAccepted(await send(presentInPostgres('$1'), tickets.join(' ')));
+    const gate = new Gate(probed(send, present), block, begin);
+    const transaction = viewOfPrisma(library.transaction, gate);
+    await transactInLibrary(gate, { ...library, transaction });
+  });
 }
 
-/** pg returns an object with rows, Postgres.js the rows themselves. */
+/** Prisma's statements bypass the gate, except for a raw `COMMIT` or `ROLLBACK`. */
+function viewOfPrisma(transaction: Prisma, gate: Gate): Prisma {
+  return new Proxy(transaction, {
+    get(_, name) {
+      const value: unknown = Reflect.get(transaction, name);
+      if (value === undefined) {
+        return undefined;
+      }
+      gate.touch();
+      if (!/^\$(execute|query)Raw/.test(String(name))) {
+        return value;
+      }
+      return (statement: string | string[] | { sql?: string }, ...rest: unknown[]) => {
+        const call = () => Reflect.apply(value as never, transaction, [statement, ...rest]);
+        const text = String((statement as { sql?: string })?.sql ?? statement);
+        const kind = kindOf(text, false);
+        if (kind !== 'commit' && kind !== 'rollback') {
+          return call();
+        }
+        const ended = gate.run(text, async () => await call());
+        return ended.then((result) => gate.resume().then(() => result));
+      };
+    },
+  });
+}
+
+/** Returns the link of a library that does not report the state of its transaction. */
+function probed(send: Link['send'], present: Link['present']): Link {
+  return { isMysql: false, send, present, inspect: () => ({}), confirm: () => send(PROBE) };
+}
+
+/** Some drivers return an object with rows, and others the rows themselves. */
 function rows(result: unknown): unknown {
   return (result as { rows?: unknown }).rows ?? result;
 }
 
-function orm<T>(begin: Begin<T>, unit: (transaction: T) => Unit): Driver {
-  return {
-    wrappable: false,
-    transactional: true,
-    async run(options: TransactionOptions, body) {
-      let failure: { error: unknown } | undefined;
-      const work = (transaction: T) =>
-        body(unit(transaction)).catch((error) => {
-          failure = { error };
-          throw error;
-        });
-      // Drizzle writes invalid SQL if the transaction options are an empty object.
-      const given = Object.keys(options).length > 0 ? options : undefined;
-      // On a broken connection the libraries throw the error of their rollback, not the first one.
-      await begin(work, given).catch((error) => {
-        failure ??= { error };
-      });
-      if (failure !== undefined) {
-        throw failure.error;
-      }
-    },
-  };
+function orm(
+  { source, isSingle }: Pick<Driver, 'source' | 'isSingle'>,
+  run: Driver['run'],
+): Driver {
+  return { wrappable: false, transactional: true, source, isSingle: isSingle ?? false, run };
 }

@@ -6,12 +6,18 @@
 
 import { NoGateway } from '../errors.js';
 import { checkOptions } from '../options.js';
+import { withoutTickets } from '../refusals.js';
 import { type Driver, type Emitter, NO_GATEWAY, Watch } from './driver.js';
 
 export interface Ioredis extends Emitter {
   options: { db?: number };
   /** Has the database that `select` chose. */
   condition?: { select: number } | null;
+  /** The commands that `defineCommand` and `addBuiltinCommand` have added. */
+  scriptsSet?: Record<string, { lua: string; numberOfKeys?: number; readOnly?: boolean }>;
+  addedBuiltinSet?: Set<string>;
+  defineCommand(name: string, definition: object): void;
+  addBuiltinCommand(name: string): void;
   duplicate(options: object): Ioredis;
   connect(): Promise<unknown>;
   call(command: string, ...words: string[]): Promise<unknown>;
@@ -40,13 +46,19 @@ interface Copy {
 type Send = (command: string, ...words: string[]) => Promise<unknown>;
 
 export function ioredis(client: Ioredis): Driver {
-  return copying(() => {
+  return copying(client, () => {
     const connection = client.duplicate({
       db: client.condition?.select ?? client.options.db ?? 0,
       lazyConnect: true,
       retryStrategy: null,
       reconnectOnError: null,
     });
+    for (const [name, { lua, numberOfKeys, readOnly }] of Object.entries(client.scriptsSet ?? {})) {
+      connection.defineCommand(name, { lua, numberOfKeys, readOnly });
+    }
+    for (const name of client.addedBuiltinSet ?? []) {
+      connection.addBuiltinCommand(name);
+    }
     return {
       connection,
       send: (...words) => connection.call(...words),
@@ -56,7 +68,7 @@ export function ioredis(client: Ioredis): Driver {
 }
 
 export function nodeRedis(client: NodeRedis): Driver {
-  return copying(() => {
+  return copying(client, () => {
     const connection = client.duplicate({
       socket: { ...client.options?.socket, reconnectStrategy: false },
       // A cached value may predate the last write of the previous holder.
@@ -75,7 +87,8 @@ export function nodeRedisPool(pool: NodeRedisPool): Driver {
   return {
     wrappable: true,
     transactional: false,
-    run: (options, body) => pool.execute((client) => nodeRedis(client).run(options, body)),
+    source: pool,
+    run: (options, block) => pool.execute((client) => nodeRedis(client).run(options, block)),
   };
 }
 
@@ -87,15 +100,16 @@ export async function presentInRedis(send: Send, tickets: string[]): Promise<voi
     if (/^ERR unknown command/.test(String((error as Error).message))) {
       throw new NoGateway(NO_GATEWAY);
     }
-    throw error;
+    throw withoutTickets(error);
   }
 }
 
-function copying(copy: () => Copy): Driver {
+function copying(source: object, copy: () => Copy): Driver {
   return {
     wrappable: true,
     transactional: false,
-    async run(options, body) {
+    source,
+    async run(options, block) {
       checkOptions('fenced with Redis', options, []);
       const { connection, send, close } = copy();
       const watch = new Watch(connection);
@@ -103,12 +117,20 @@ function copying(copy: () => Copy): Driver {
         await connection.connect().catch((error) => {
           throw watch.error ?? error;
         });
-        await body({
-          connection,
-          present: (tickets) => presentInRedis(send, tickets),
-          // Replies arrive in order, so this waits for commands that the block did not await.
-          confirm: async () => void (await send('PING')),
-        });
+        let shown: string[] = [];
+        const present = async () => {
+          const tickets = block.tickets();
+          if (tickets.some((it) => !shown.includes(it))) {
+            await presentInRedis(send, tickets);
+            shown = tickets;
+          }
+        };
+        block.checkLocks();
+        await present();
+        await block.perform({ connection, present, hasTransaction: () => true });
+        // Replies arrive in order, so this waits for commands that the block did not await.
+        await send('PING');
+        block.check();
       } finally {
         close();
       }

@@ -1,19 +1,36 @@
-/** Statements and the transaction flow that pg and mysql2 share. */
+/** The SQL that `fenced` and `show` send. */
 
 import { InvalidArgument } from '../errors.js';
 import { checkOptions } from '../options.js';
-import type { TransactionOptions, Unit, Watch } from './driver.js';
+import type { TransactionOptions } from './driver.js';
 
 const LEVELS = ['read uncommitted', 'read committed', 'repeatable read', 'serializable'];
 
-/** Returns the level as SQL, or `undefined` for the server's default. */
-export function isolationLevel(options: TransactionOptions): string | undefined {
+/** Checks the options for a library that has none of its own. */
+export function checkPlainOptions(options: TransactionOptions): void {
   checkOptions('fenced', options, ['isolationLevel']);
-  const level = options.isolationLevel?.toLowerCase();
+  modeOf(options);
+}
+
+/** Returns the transaction's characteristics as SQL, from the options of any supported library. */
+export function modeOf(options: TransactionOptions): string {
+  // Prisma writes `ReadCommitted`.
+  const level = options.isolationLevel?.replace(/(?<=[a-z])(?=[A-Z])/, ' ').toLowerCase();
   if (level !== undefined && !LEVELS.includes(level)) {
     throw new InvalidArgument(`\`isolationLevel\` must be one of: ${LEVELS.join(', ')}`);
   }
-  return level;
+  const isReadOnly = options.readOnly === true || options.accessMode === 'read only';
+  const parts = [level && `ISOLATION LEVEL ${level}`, isReadOnly && 'READ ONLY'];
+  return parts.filter(Boolean).join(', ');
+}
+
+/** Returns the statements that begin a transaction. */
+export function beginning(options: TransactionOptions, isMysql: boolean): string[] {
+  const mode = modeOf(options);
+  if (mode === '') {
+    return ['BEGIN'];
+  }
+  return isMysql ? [`SET TRANSACTION ${mode}`, 'BEGIN'] : [`BEGIN ${mode}`];
 }
 
 /** Tickets consist of base64url and a dot, so they need no escaping. */
@@ -46,38 +63,4 @@ export function alreadyInTransaction(): InvalidArgument {
     '`fenced` begins and commits a transaction, and this connection is already in one: pass the ' +
       'pool or the ORM instance, or end the transaction first',
   );
-}
-
-/** A connection that is checked out for one transaction. */
-export interface Checkout extends Omit<Unit, 'confirm'> {
-  watch: Watch;
-  begin(tickets: string[]): Promise<void>;
-  commit(): Promise<void>;
-  rollback(): Promise<unknown>;
-  /** Returns the connection to its pool, or closes it if it may still carry tickets. */
-  release(isClean: boolean): void;
-}
-
-export async function transact(
-  checkout: Checkout,
-  body: (unit: Unit) => Promise<void>,
-): Promise<void> {
-  const { connection, begin, present, watch } = checkout;
-  let isClean = false;
-  try {
-    await body({ connection, begin, present, confirm: async () => watch.check() });
-    await checkout.commit();
-    isClean = true;
-  } catch (error) {
-    isClean = await checkout.rollback().then(
-      () => true,
-      () => false,
-    );
-    throw error;
-  } finally {
-    checkout.release(isClean);
-    if (isClean) {
-      watch.stop();
-    }
-  }
 }

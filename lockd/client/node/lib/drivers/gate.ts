@@ -1,0 +1,319 @@
+/**
+ * Follows the transaction of one SQL connection through the statements of a `fenced` block.
+ *
+ * A transaction can end before its block does: the work commits, MySQL commits before DDL, or the
+ * server rolls back after a deadlock. Its tickets end with it, and the connection would continue in
+ * autocommit mode. So after an end that the work asked for, the next statement begins a new fenced
+ * transaction. After any other end, statements are refused, unless the work first rolls back.
+ */
+
+import { DefiniteError, InvalidArgument, type Outcome, UnknownError } from '../errors.js';
+import { isDisconnection, isRefusal, isUnanswered, withoutTickets } from '../refusals.js';
+import { type Block, blockEnded, requireGateway } from './driver.js';
+import { type Kind, kindOf } from './statements.js';
+
+/** A connection's own calls, which bypass the gate. */
+export interface Link {
+  isMysql: boolean;
+  /** Whether the work can use the transaction without the gate's knowledge. */
+  isOpaque?: boolean;
+  send(text: string): Promise<unknown>;
+  /** Replaces the transaction's tickets. Returns whether a gateway accepted them. */
+  present(tickets: string[]): Promise<boolean>;
+  /** Sends `BEGIN` and presents the tickets in one round trip. */
+  begin?(statement: string, tickets: string[]): Promise<boolean>;
+  /** Returns what a statement's result shows of the transaction. */
+  inspect(result: unknown): Report;
+  /** Throws if the transaction is known to have failed. */
+  confirm(): unknown;
+}
+
+export interface Report {
+  /** Whether the connection is in a transaction; missing if the library does not tell. */
+  isOpen?: boolean | undefined;
+  /** PostgreSQL's command tags. */
+  commands?: unknown[];
+}
+
+/** Ends a cursor or stream that the work has left open, and that blocks its connection. */
+export type Stop = (hasFailed: boolean) => void;
+
+/** Calls `send` when the statement with this text may run. */
+export type Run = <T>(text: string, send: () => Promise<T>, stop?: Stop) => Promise<T>;
+
+export class Gate {
+  readonly #link: Link;
+  readonly #block: Block;
+  /** The statements that begin a transaction with the block's options. */
+  readonly #begin: string[];
+
+  /** `starting` lasts while the library sends its own `BEGIN`. */
+  #state: 'starting' | 'open' | 'between' = 'starting';
+  /** Whether the work has sent a statement in the open transaction. */
+  #isUsed = false;
+  /** Whether the work has ended. */
+  #isSealed = false;
+  #isClosed = false;
+  /** The presented tickets that no rollback to a savepoint can remove. */
+  #firm: string[] = [];
+  /** The error that ended the transaction. It is final once the work has tried to continue. */
+  #failure: { cause: unknown; isFinal?: boolean } | undefined;
+  #stop: Stop | undefined;
+
+  /** Resolves when all statements so far have finished. */
+  #tail: Promise<unknown> = Promise.resolve();
+  #pending = 0;
+  /** The number of pending statements that later ones must wait for. */
+  #barriers = 0;
+
+  /** The error of the last commit. Libraries replace it if their rollback fails too. */
+  commitError: unknown;
+
+  constructor(link: Link, block: Block, begin: string[]) {
+    this.#link = link;
+    this.#block = block;
+    this.#begin = begin;
+  }
+
+  /** Presents the first tickets, and performs the work with this object for its statements. */
+  async perform(connection: object, options: { hasBegun: boolean; plain?: object }): Promise<void> {
+    await (options.hasBegun ? this.#adopt() : this.#start());
+    let hasFailed = true;
+    try {
+      await this.#block.perform({
+        connection,
+        plain: options.plain,
+        present: () => this.#enqueue(true, () => this.#extend()),
+        hasTransaction: () => this.#state === 'open' || this.#pending > 0,
+      });
+      hasFailed = false;
+    } finally {
+      this.#isSealed = true;
+      this.#stop?.(hasFailed);
+      await this.#tail;
+    }
+    this.#checkFailure();
+  }
+
+  readonly run: Run = (text, send, stop) => {
+    const kind = kindOf(text, this.#link.isMysql);
+    if (this.#isClosed || (this.#isSealed && kind !== 'commit' && kind !== 'rollback')) {
+      return Promise.reject(blockEnded());
+    }
+    if (this.#state === 'starting') {
+      return send();
+    }
+    // MySQL would run a statement in autocommit mode if a deadlock ended the one before it.
+    const isBarrier =
+      this.#link.isMysql || kind !== 'other' || this.#state !== 'open' || stop !== undefined;
+    const sent = stop === undefined ? send : () => this.#stream(send, stop);
+    return this.#enqueue(isBarrier, () => this.#execute(kind, sent));
+  };
+
+  /** Records that the work uses the transaction by a way that bypasses the gate. */
+  touch(): void {
+    this.#isUsed = true;
+  }
+
+  /** Begins the next transaction now, if the last one has ended. */
+  async resume(): Promise<void> {
+    await this.#enqueue(true, async () => this.#state === 'between' && (await this.#start()));
+  }
+
+  /** Refuses all further statements. Returns whether a transaction may still be open. */
+  close(): boolean {
+    this.#isClosed = true;
+    return this.#state !== 'between';
+  }
+
+  #enqueue<T>(isBarrier: boolean, task: () => Promise<T>): Promise<T> {
+    const blocks = isBarrier || this.#barriers > 0;
+    const started = blocks && this.#pending > 0 ? this.#tail.then(task) : task();
+    this.#pending += 1;
+    this.#barriers += Number(blocks);
+    const finish = () => {
+      this.#pending -= 1;
+      this.#barriers -= Number(blocks);
+    };
+    const [earlier, finished] = [this.#tail, started.then(finish, finish)];
+    this.#tail = finished.then(() => earlier);
+    // A new promise, so that Node.js still reports a rejection that the work does not handle.
+    return started.then();
+  }
+
+  async #execute<T>(kind: Kind, send: () => Promise<T>): Promise<T> {
+    if (kind === 'rollback') {
+      const result = await send();
+      this.#failure = this.#failure?.isFinal ? this.#failure : undefined;
+      await this.#ended('rolled-back', result);
+      return result;
+    }
+    this.#checkFailure();
+    if (kind === 'table-lock') {
+      throw new InvalidArgument(
+        '`LOCK TABLES` would end the transaction of `fenced`: use `SELECT .. FOR UPDATE`',
+      );
+    }
+    if (this.#state === 'between') {
+      if (kind === 'begin' || kind === 'commit' || kind === 'setup') {
+        const result = await send();
+        await (kind === 'begin' ? this.#adopt() : undefined);
+        return result;
+      }
+      await this.#start();
+    }
+    const commits = kind === 'commit' || (kind === 'begin' && this.#link.isMysql);
+    return await (commits ? this.#commit(send) : this.#statement(kind, send));
+  }
+
+  async #statement<T>(kind: Kind, send: () => Promise<T>): Promise<T> {
+    if (kind === 'definition') {
+      this.#block.check();
+    }
+    this.#isUsed = true;
+    const result = await send().catch(async (cause) => {
+      await this.#examine(kind, cause);
+      throw cause;
+    });
+    const { isOpen, commands } = this.#link.inspect(result);
+    if (commands?.includes('COMMIT') || (isOpen === false && this.#link.isMysql)) {
+      await this.#ended('committed', result);
+    } else if (isOpen === false) {
+      await this.#ended('rolled-back', result);
+    }
+    return result;
+  }
+
+  /** Finds out whether a failed statement has taken its transaction with it. */
+  async #examine(kind: Kind, cause: unknown): Promise<void> {
+    const ask = async () => this.#link.inspect(await this.#link.send('DO 0')).isOpen;
+    // PostgreSQL keeps a failed transaction open, and reports the failure at the commit.
+    const isOpen = this.#link.isMysql
+      ? await ask().catch(() => undefined)
+      : !isDisconnection(cause);
+    if (kind === 'definition' && !isOpen) {
+      await this.#ended(isOpen === false ? 'committed' : 'unknown');
+    }
+    const hasCommitted = kind === 'definition' && isOpen === false;
+    if (isRefusal(cause, 'FN001') || !(isOpen || hasCommitted)) {
+      this.#failure ??= { cause };
+    }
+  }
+
+  async #commit<T>(send: () => Promise<T>): Promise<T> {
+    let result: T;
+    let isSent = false;
+    try {
+      await this.#link.confirm();
+      this.#block.check();
+      isSent = true;
+      result = await send();
+      if (this.#link.inspect(result).commands?.includes('ROLLBACK')) {
+        throw new DefiniteError('the transaction was rolled back: a statement in it failed');
+      }
+    } catch (cause) {
+      this.#failure = { cause };
+      this.commitError = cause;
+      if (isSent && isUnanswered(cause)) {
+        await this.#block.ended('unknown');
+        this.commitError = new UnknownError(
+          'the connection broke during the commit, which may or may not have happened: read the ' +
+            'data before you repeat the work',
+          { cause },
+        );
+      }
+      throw this.commitError;
+    }
+    await this.#ended(this.#isUsed ? 'committed' : 'rolled-back', result);
+    return result;
+  }
+
+  async #stream<T>(send: () => Promise<T>, stop: Stop): Promise<T> {
+    if (this.#isSealed) {
+      throw blockEnded();
+    }
+    this.#stop = stop;
+    try {
+      return await send();
+    } finally {
+      this.#stop = undefined;
+    }
+  }
+
+  #checkFailure(): void {
+    if (this.#failure !== undefined) {
+      const { cause } = this.#failure;
+      this.#failure.isFinal = true;
+      if (this.commitError instanceof UnknownError) {
+        throw this.commitError;
+      }
+      throw new DefiniteError(
+        `the transaction was rolled back after an earlier error (${(cause as Error)?.message}): ` +
+          'repeat the whole `fenced` block, not one statement',
+        { cause },
+      );
+    }
+  }
+
+  async #ended(outcome: Outcome, result?: unknown): Promise<void> {
+    this.#state = 'between';
+    await this.#block.ended(outcome);
+    // The statement may have begun the next transaction, as `COMMIT AND CHAIN` does.
+    if (result !== undefined && this.#link.inspect(result).isOpen) {
+      await this.#adopt();
+    }
+  }
+
+  /** Begins a transaction with the block's tickets. */
+  async #start(): Promise<void> {
+    const [link, [first = '']] = [this.#link, this.#begin];
+    await this.#open(async (tickets) => {
+      if (link.begin !== undefined && tickets.length > 0) {
+        return await link.begin(first, tickets);
+      }
+      for (const statement of this.#begin) {
+        await link.send(statement);
+      }
+      return tickets.length === 0 || (await link.present(tickets));
+    });
+  }
+
+  /** Presents the block's tickets in a transaction that has just begun. */
+  async #adopt(): Promise<void> {
+    await this.#open(async (tickets) => tickets.length === 0 || this.#link.present(tickets));
+  }
+
+  async #open(present: (tickets: string[]) => Promise<boolean>): Promise<void> {
+    this.#state = 'open';
+    this.#isUsed = this.#link.isOpaque ?? false;
+    try {
+      // The wait for a connection may have been long.
+      this.#block.checkLocks();
+      this.#firm = this.#block.tickets();
+      requireGateway(await present(this.#firm));
+    } catch (cause) {
+      this.#failure = { cause };
+      throw withoutTickets(cause);
+    }
+  }
+
+  /** Adds the tickets of a lock that has joined. */
+  async #extend(): Promise<void> {
+    this.#checkFailure();
+    const tickets = this.#block.tickets();
+    if (this.#state !== 'open' || tickets.every((it) => this.#firm.includes(it))) {
+      return;
+    }
+    if (!this.#isUsed && !this.#link.isMysql) {
+      // In PostgreSQL the first tickets have taken the snapshot, after which only READ COMMITTED
+      // accepts more. The work has done nothing yet, so the transaction can begin again.
+      await this.#link.send('ROLLBACK AND CHAIN');
+      return await this.#adopt();
+    }
+    const accepted = await this.#link.present(tickets).catch((cause) => {
+      throw withoutTickets(cause);
+    });
+    requireGateway(accepted);
+    this.#firm = this.#link.isMysql ? tickets : this.#firm;
+  }
+}

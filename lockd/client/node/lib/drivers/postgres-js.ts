@@ -1,0 +1,258 @@
+/**
+ * Postgres.js. Version 3 keeps a transaction's `sql` bound to its pool slot after the connection
+ * has closed, so late statements would run on the slot's next connection, under the tickets of
+ * another holder. It also returns the connection to the pool as soon as no transaction is open. No
+ * statement leaves here after either event.
+ */
+
+import { setTimeout as sleep } from 'node:timers/promises';
+import { InvalidArgument } from '../errors.js';
+import type { Block, Driver, TransactionOptions } from './driver.js';
+import { Gate, type Run } from './gate.js';
+import {
+  alreadyInTransaction,
+  beginning,
+  checkPlainOptions,
+  modeOf,
+  postgresAccepted,
+  presentInPostgres,
+} from './sql.js';
+import { kindOf } from './statements.js';
+import { suspend, transactInLibrary } from './transact.js';
+
+export interface Sql {
+  (...values: unknown[]): unknown;
+  unsafe(text: string, values?: string[]): Promise<unknown>;
+  begin(mode: string, body: (sql: Sql) => Promise<void>): Promise<unknown>;
+  /** Missing in a transaction and on a reserved connection. */
+  end?: unknown;
+  /** Only in a transaction of version 4 or later. */
+  rollback?: unknown;
+}
+
+/** A statement, which calls `handler` when it is first awaited. */
+interface Query extends Promise<unknown> {
+  strings: string[];
+  handler(query: Query): void;
+  reject(error: unknown): void;
+  cursorFn?: unknown;
+}
+
+type Method = (...values: unknown[]) => unknown;
+
+export function postgresJs(sql: Sql): Driver {
+  if (sql.end === undefined) {
+    throw alreadyInTransaction();
+  }
+  return {
+    wrappable: false,
+    transactional: true,
+    source: sql,
+    async run(options, block) {
+      checkPlainOptions(options);
+      await transactInPostgresJs(sql, options, block, async (view) => view);
+    },
+  };
+}
+
+/** `wrap` makes the object for the work from the transaction's `sql`. */
+export async function transactInPostgresJs(
+  sql: Sql,
+  options: TransactionOptions,
+  block: Block,
+  wrap: (view: object) => Promise<object>,
+): Promise<void> {
+  const mode = modeOf(options).replace(',', '');
+  const library = await suspend<Sql>((body) => sql.begin(mode, body));
+  const connection = new Connection(library.finished, library.transaction.rollback === undefined);
+  const send = (text: string, values?: string[]) =>
+    connection.whileOpen(() => library.transaction.unsafe(text, values));
+  const gate = new Gate(
+    {
+      isMysql: false,
+      send,
+      present: async (tickets) =>
+        postgresAccepted(await send(presentInPostgres('$1'), [tickets.join(' ')])),
+      inspect: (result) => ({ commands: commandsOf(result), isOpen: connection.isChained(result) }),
+      confirm: () => connection.check(),
+    },
+    block,
+    beginning(options, false),
+  );
+  const view = new Views(gate.run, connection, block).of(library.transaction, true);
+  await transactInLibrary(gate, {
+    transaction: await wrap(view),
+    commit: async () => (connection.isAbandoned ? undefined : await library.commit()),
+    async rollback(error) {
+      await connection.settle();
+      await (connection.isAbandoned ? undefined : library.rollback(error));
+    },
+  });
+}
+
+/** Returns the command tags of a result, which is a list of results for several statements. */
+function commandsOf(result: unknown): unknown[] {
+  const results = Array.isArray(result) && Array.isArray(result[0]) ? result : [];
+  return [result, ...results].map((it) => (it as { command?: string } | undefined)?.command);
+}
+
+/** Tracks whether the transaction still has its connection. */
+class Connection {
+  /** Whether the library has taken the connection back without ending its `begin`. */
+  isAbandoned = false;
+  readonly #isVersion3: boolean;
+  /** The results of statements that have begun the next transaction. */
+  readonly #chained = new WeakSet<object>();
+  #closed: { error: unknown } | undefined;
+  readonly #waiting = new Set<(error: unknown) => void>();
+
+  constructor(finished: Promise<unknown>, isVersion3: boolean) {
+    this.#isVersion3 = isVersion3;
+    finished.catch((error) => {
+      this.#closed = { error };
+      for (const reject of this.#waiting) {
+        reject(error);
+      }
+    });
+  }
+
+  get isClosed(): boolean {
+    return this.#closed !== undefined;
+  }
+
+  check(): void {
+    if (this.#closed !== undefined) {
+      throw this.#closed.error;
+    }
+  }
+
+  isChained(result: unknown): true | undefined {
+    return this.#chained.has(result as object) || undefined;
+  }
+
+  /** Sends a statement of the work by calling `handler`, and returns its result. */
+  async execute(query: Query, handler: Query['handler']): Promise<unknown> {
+    const kind = kindOf(query.strings.join('?'), false);
+    const chains = this.#isVersion3 && (kind === 'commit' || kind === 'rollback');
+    if (chains) {
+      query.strings = [`${kind} and chain`];
+    }
+    handler(query);
+    // The promise of a cursor in `for await` never settles.
+    if (query.cursorFn) {
+      return undefined;
+    }
+    const result: unknown = await Promise.prototype.then.call(query, undefined, (error) => {
+      this.#abandonIf(chains);
+      throw error;
+    });
+    if (chains) {
+      this.#chained.add(result as object);
+    }
+    this.#abandonIf(this.#isVersion3 && !chains && commandsOf(result).includes('COMMIT'));
+    return result;
+  }
+
+  #abandonIf(hasEnded: boolean): void {
+    if (hasEnded) {
+      const text = 'Postgres.js 3 has taken the connection back: begin another `fenced` block';
+      this.isAbandoned = true;
+      this.#closed ??= { error: new InvalidArgument(text) };
+    }
+  }
+
+  /** Waits for the close event of a socket that has just failed a statement. */
+  async settle(): Promise<void> {
+    await sleep(1);
+  }
+
+  /** Runs `send` unless the connection has closed, and rejects as soon as it closes. */
+  async whileOpen<T>(send: () => Promise<T>): Promise<T> {
+    this.check();
+    return await new Promise((resolve, reject) => {
+      this.#waiting.add(reject);
+      send()
+        .then(resolve, reject)
+        .finally(() => this.#waiting.delete(reject));
+    });
+  }
+}
+
+/** Makes the views of a transaction's `sql`, and of the `sql` of each savepoint in it. */
+class Views {
+  readonly #run: Run;
+  readonly #connection: Connection;
+  readonly #block: Block;
+
+  constructor(run: Run, connection: Connection, block: Block) {
+    this.#run = run;
+    this.#connection = connection;
+    this.#block = block;
+  }
+
+  of(sql: Sql, isOutermost: boolean): Sql {
+    const view = new Proxy(sql, {
+      apply: (_, __, values) => this.#gated(sql(...values)),
+      get: (_, name) => {
+        const method = Reflect.get(sql, name) as Method | undefined;
+        if (method === undefined) {
+          return undefined;
+        }
+        if (name === 'unsafe' || name === 'file' || name === 'batch' || name === 'notify') {
+          return (...values: unknown[]) =>
+            name === 'notify' ? this.#send('', method, values) : this.#gated(method(...values));
+        }
+        if (name === 'rollback') {
+          return () => this.#send(isOutermost ? 'ROLLBACK' : '', method, []);
+        }
+        if (name === 'savepoint' || name === 'begin') {
+          return (...values: unknown[]) => this.#savepoint(method, values);
+        }
+        return method;
+      },
+    });
+    this.#block.alias(view);
+    return view;
+  }
+
+  #send(text: string, method: Method, values: unknown[]): Promise<unknown> {
+    return this.#run(text, () => this.#connection.whileOpen(async () => await method(...values)));
+  }
+
+  #gated(made: unknown): unknown {
+    if (!(made instanceof Promise && 'handler' in made)) {
+      return made;
+    }
+    const query = made as Query;
+    const { handler } = query;
+    const send = () => this.#connection.execute(query, handler);
+    const gated = () => {
+      const sent = this.#run(query.strings.join('?'), () => this.#connection.whileOpen(send));
+      sent.catch((error) => query.reject(error));
+    };
+    query.handler = Object.assign(gated, handler);
+    return query;
+  }
+
+  async #savepoint(method: Method, values: unknown[]): Promise<unknown> {
+    const given = values.at(-1);
+    const isFunction = typeof given === 'function';
+    const work = isFunction ? (given as Method) : (sql: Method) => sql(...values);
+    const body = async (sql: Sql) => {
+      try {
+        const result = work(this.of(sql, false) as never);
+        return await (Array.isArray(result) ? Promise.all(result) : result);
+      } catch (error) {
+        await this.#connection.settle();
+        // The library would send `ROLLBACK TO` on another caller's connection.
+        return await (this.#connection.isClosed ? new Promise(() => {}) : Promise.reject(error));
+      }
+    };
+    // Pass the gate first, which refuses a late savepoint or begins a transaction for it.
+    await this.#run('', async () => {});
+    const names = isFunction ? values.slice(0, -1) : [];
+    const result = await this.#connection.whileOpen(async () => await method(...names, body));
+    this.#connection.check();
+    return result;
+  }
+}

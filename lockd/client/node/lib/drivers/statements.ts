@@ -1,0 +1,38 @@
+/** Recognises the SQL statements that begin or end a transaction. */
+
+export type Kind =
+  | 'begin'
+  | 'commit'
+  | 'rollback'
+  /** MySQL's `SET TRANSACTION`, which must precede the transaction that it describes. */
+  | 'setup'
+  /** A statement before which MySQL commits. */
+  | 'definition'
+  /** MySQL's `LOCK TABLES`, which commits, and whose locks the next `BEGIN` would release. */
+  | 'table-lock'
+  | 'other';
+
+/** The number of characters that are read of a statement. */
+const HEAD_MAX = 1000;
+
+const COMMENT = /--[^\n]*|\/\*.*?\*\//gs;
+
+/** Each pattern matches a statement in lower case, with single spaces and without comments. */
+const COMMON: [RegExp, Kind][] = [
+  [/^(commit|end)( work| transaction)?( and( no)? chain)?$/, 'commit'],
+  [/^(rollback|abort)( work| transaction)?( and( no)? chain)?$/, 'rollback'],
+  [/^(begin(?! not atomic)|start transaction)( [a-z ,]*)?$/, 'begin'],
+];
+
+const OF_MYSQL: [RegExp, Kind][] = [
+  ...COMMON,
+  [/^set transaction /, 'setup'],
+  [/^lock tables? /, 'table-lock'],
+  [/^(create(?! (or replace )?temporary)|drop(?! temporary)|alter|rename|truncate) /, 'definition'],
+];
+
+export function kindOf(text: string, isMysql: boolean): Kind {
+  const head = text.slice(0, HEAD_MAX).replace(COMMENT, ' ').replace(/\s+/g, ' ');
+  const words = head.replace(/; ?$/, '').trim().toLowerCase();
+  return (isMysql ? OF_MYSQL : COMMON).find(([pattern]) => pattern.test(words))?.[1] ?? 'other';
+}

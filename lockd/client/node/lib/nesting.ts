@@ -1,0 +1,90 @@
+/**
+ * Finds out which `fenced` blocks wait for the running code.
+ *
+ * The async context cannot tell: a queue or an event emitter runs the jobs of other requests in
+ * the context of the request that woke it. V8's async stack trace can, because it follows each
+ * promise to the function that awaits it. So each block runs below a function with a unique name.
+ */
+
+import { AsyncLocalStorage } from 'node:async_hooks';
+import { setImmediate as nextTurn, setTimeout as sleep } from 'node:timers/promises';
+import type { Nesting, Settings } from './binding.js';
+import { InvalidArgument } from './errors.js';
+
+const NESTINGS: Nesting[] = ['awaited', 'explicit', 'context'];
+
+/** The number of stack frames that are searched for a block. */
+const FRAMES_MAX = 500;
+
+/** A block that has stored an inner call's promise has this many pauses to begin awaiting it. */
+const PAUSES_MAX = 25;
+const PAUSE_MS = 10;
+
+/** The blocks in whose async context the running code is, innermost first. */
+const context = new AsyncLocalStorage<Frame[]>();
+
+let lastFrame = 0;
+
+/** The place of one block's work on the async stack. */
+export class Frame {
+  readonly name = `fenced block ${++lastFrame}`;
+  /** Whether the block is one of `await using`, whose work runs outside of this frame. */
+  readonly isSuspended: boolean;
+  isRunning = false;
+
+  constructor(isSuspended: boolean) {
+    this.isSuspended = isSuspended;
+  }
+
+  async run<T>(work: () => T | Promise<T>): Promise<T> {
+    const named = { [this.name]: async () => await work() }[this.name] as () => Promise<T>;
+    const frames = [this, ...framesInContext()];
+    this.isRunning = true;
+    try {
+      return await context.run(frames, named);
+    } finally {
+      this.isRunning = false;
+    }
+  }
+}
+
+export function nestingOf({ nesting = 'awaited' }: Settings): Nesting {
+  if (!NESTINGS.includes(nesting)) {
+    throw new InvalidArgument(`\`nesting\` must be one of: ${NESTINGS.join(', ')}`);
+  }
+  return nesting;
+}
+
+/** Returns the running blocks in whose async context the caller is, innermost first. */
+export function framesInContext(): Frame[] {
+  return context.getStore()?.filter((frame) => frame.isRunning) ?? [];
+}
+
+/** Returns the first of these blocks that awaits the caller, now or shortly. */
+export async function awaiting(frames: Frame[]): Promise<Frame | undefined> {
+  // The callers attach to their promises only after this function has returned its own.
+  await nextTurn();
+  for (let pauses = 0; ; pauses++) {
+    const found = awaitingNow(frames);
+    if (found !== undefined || pauses === PAUSES_MAX || !frames.some((it) => it.isRunning)) {
+      return found;
+    }
+    await sleep(PAUSE_MS);
+  }
+}
+
+/** Returns the first of these blocks that awaits the caller, which must have been suspended once. */
+export function awaitingNow(frames: Frame[]): Frame | undefined {
+  const { prepareStackTrace, stackTraceLimit } = Error;
+  const set = (prepare: unknown, limit: number) => {
+    Reflect.set(Error, 'prepareStackTrace', prepare);
+    Reflect.set(Error, 'stackTraceLimit', limit);
+  };
+  set((_: Error, sites: NodeJS.CallSite[]) => sites.map((it) => it.getFunctionName()), FRAMES_MAX);
+  try {
+    const names: unknown = new Error().stack;
+    return frames.find((frame) => Array.isArray(names) && names.includes(frame.name));
+  } finally {
+    set(prepareStackTrace, stackTraceLimit);
+  }
+}

@@ -1,0 +1,249 @@
+/** One connection's `fenced` block, and the locks of all blocks that have joined it. */
+
+import { isPromise } from 'node:util/types';
+import {
+  type Block,
+  blockEnded,
+  type Driver,
+  type TransactionOptions,
+  type Unit,
+} from './drivers/driver.js';
+import { InvalidArgument, LockdError, LockLost, type Outcome, UnknownError } from './errors.js';
+import { combined, type Grant, ticketsOf } from './grant.js';
+import { Frame, framesInContext } from './nesting.js';
+import { isRefusal, mayBeFencing } from './refusals.js';
+
+export type Work<T> = (connection: object) => T | Promise<T>;
+
+/** Each scope by its frame, and by the objects that its work was given. */
+const scopes = new WeakMap<object, Scope>();
+
+/** Methods that would hand the connection to others while it has tickets. */
+const RESERVED: PropertyKey[] = ['release', Symbol.dispose, Symbol.asyncDispose];
+
+export function scopeOf(object: object): Scope | undefined {
+  return scopes.get(object);
+}
+
+export class Scope<T = unknown> implements Block {
+  readonly driver: Driver;
+  readonly #target: object;
+  readonly #work: Work<T>;
+  readonly #frame: Frame;
+  /** The locks of the transaction, each with the number of its blocks that are running. */
+  readonly #grants = new Map<Grant, number>();
+  /** Set while the work runs. */
+  #open: { unit: Unit; connection: object } | undefined;
+  #nested = 0;
+  /** An error that prevents the commit, even if the work has caught it. */
+  #doom: { error: unknown } | undefined;
+  /** The combined outcome of the block's transactions that have ended. */
+  #outcome: Outcome = 'rolled-back';
+  #result: T | undefined;
+
+  constructor(target: object, driver: Driver, work: Work<T>, isSuspended: boolean) {
+    this.driver = driver;
+    this.#target = target;
+    this.#work = work;
+    this.#frame = new Frame(isSuspended);
+    scopes.set(this.#frame, this);
+  }
+
+  async run(grant: Grant, options: TransactionOptions): Promise<T> {
+    this.#count(grant, 1);
+    try {
+      await this.driver.run(options, this);
+      return this.#result as T;
+    } catch (cause) {
+      throw await this.#explain(cause);
+    } finally {
+      if (!this.driver.transactional) {
+        this.#record(this.#outcome);
+      }
+      await this.#unpin([...this.#grants.keys()]);
+    }
+  }
+
+  /** Adds a lock's tickets. The outermost block commits, and a failure here rolls all back. */
+  async join<R>(grant: Grant, work: () => R | Promise<R>): Promise<R> {
+    const unit = this.#open?.unit;
+    if (unit === undefined) {
+      throw blockEnded();
+    }
+    this.#nested += 1;
+    this.#count(grant, 1);
+    try {
+      await unit.present();
+      return await work();
+    } catch (cause) {
+      const error = await this.#explain(cause);
+      if (this.driver.transactional && unit.hasTransaction()) {
+        this.#doom ??= { error };
+      }
+      throw error;
+    } finally {
+      this.#nested -= 1;
+      if (this.#grants.has(grant)) {
+        this.#count(grant, -1);
+      }
+      if (!unit.hasTransaction()) {
+        await this.#unpinIdle();
+      }
+    }
+  }
+
+  /** Returns the object for an inner block on another wrapper of the same pool, if there is one. */
+  connectionFor(target: object, driver: Driver): object | undefined {
+    const open = this.#open;
+    if (target === this.#target || (driver.wrappable && this.driver.wrappable)) {
+      return open?.connection;
+    }
+    return driver.wrappable && open?.unit.plain ? this.#wrap(open.unit.plain) : undefined;
+  }
+
+  tickets(): string[] {
+    return ticketsOf(this.#grants.keys());
+  }
+
+  async perform(unit: Unit): Promise<void> {
+    const connection = this.driver.wrappable ? this.#wrap(unit.connection) : unit.connection;
+    this.alias(connection);
+    this.#open = { unit, connection };
+    // Each Redis command takes effect at once, so work that stops midway has had some effect.
+    this.#outcome = this.driver.transactional ? this.#outcome : 'unknown';
+    try {
+      this.#result = await this.#frame.run(() => this.#work(connection));
+    } finally {
+      this.#open = undefined;
+    }
+    if (this.#doom !== undefined) {
+      throw this.#doom.error;
+    }
+    if (this.#nested > 0) {
+      throw new InvalidArgument('a nested `fenced` outlives the one around it: await it');
+    }
+  }
+
+  check(): void {
+    if (this.#doom !== undefined) {
+      throw this.#doom.error;
+    }
+    this.#outcome = this.driver.transactional ? this.#outcome : 'committed';
+    this.checkLocks();
+  }
+
+  async ended(outcome: Outcome): Promise<void> {
+    this.#record(outcome);
+    if (!(this.#doom?.error instanceof LockLost)) {
+      this.#doom = undefined;
+    }
+    await this.#unpinIdle();
+  }
+
+  isInside(): boolean {
+    return framesInContext().includes(this.#frame);
+  }
+
+  alias(connection: object): void {
+    scopes.set(connection, this);
+  }
+
+  #count(grant: Grant, change: number): void {
+    this.#grants.set(grant, (this.#grants.get(grant) ?? 0) + change);
+    grant.pins.add(this.#frame);
+  }
+
+  #record(outcome: Outcome): void {
+    this.#outcome = combined(this.#outcome, outcome);
+    for (const grant of this.#grants.keys()) {
+      grant.outcome = combined(grant.outcome, outcome);
+    }
+  }
+
+  async #unpinIdle(): Promise<void> {
+    await this.#unpin([...this.#grants.keys()].filter((it) => this.#grants.get(it) === 0));
+  }
+
+  async #unpin(grants: Grant[]): Promise<void> {
+    for (const grant of grants) {
+      this.#grants.delete(grant);
+    }
+    await Promise.all(grants.map((it) => it.unpin(this.#frame)));
+  }
+
+  checkLocks(): void {
+    for (const grant of this.#grants.keys()) {
+      const reason = grant.held.loss();
+      if (reason !== null) {
+        throw grant.lost(reason, { outcome: this.#outcome });
+      }
+    }
+  }
+
+  /** Returns `LockLost` for an error that the fence caused, and any other error unchanged. */
+  async #explain(thrown: unknown): Promise<unknown> {
+    const cause = unwrapped(thrown);
+    if (cause instanceof LockLost) {
+      cause.outcome = combined(cause.outcome, this.#outcome);
+      return cause;
+    }
+    const isStale = isRefusal(cause, 'FN001');
+    if (cause instanceof UnknownError || !(isStale || mayBeFencing(cause))) {
+      return cause;
+    }
+    const grants = [...this.#grants.keys()];
+    const options = { cause, outcome: this.#outcome };
+    for (const grant of grants) {
+      const reason = isStale && grants.length === 1 ? grant.held.loss() : await grant.inquire();
+      if (reason !== null) {
+        return grant.lost(reason, options);
+      }
+    }
+    return (isStale && grants[0]?.lost('the fence has admitted a newer holder', options)) || cause;
+  }
+
+  /**
+   * Wraps a connection so that its statements throw `LockLost`, and so that it is useless after
+   * the block: by then it may carry the tickets of another holder.
+   */
+  #wrap(connection: object): object {
+    const rethrow = async (cause: unknown) => {
+      const error = await this.#explain(cause);
+      if (error instanceof LockLost) {
+        this.#doom ??= { error };
+      }
+      throw error;
+    };
+    const wrapped: object = new Proxy(connection, {
+      get: (_, name) => {
+        const value: unknown = Reflect.get(connection, name);
+        if (typeof value !== 'function' || name === 'constructor') {
+          return value;
+        }
+        return (...values: unknown[]) => {
+          if (this.#open === undefined) {
+            throw blockEnded();
+          }
+          if (RESERVED.includes(name)) {
+            throw new InvalidArgument('`fenced` releases its connection itself');
+          }
+          const result: unknown = Reflect.apply(value, connection, values);
+          return isPromise(result)
+            ? result.catch(rethrow)
+            : result === connection
+              ? wrapped
+              : result;
+        };
+      },
+    });
+    this.alias(wrapped);
+    return wrapped;
+  }
+}
+
+/** Returns this package's error if Drizzle or TypeORM has wrapped it in the error of a query. */
+function unwrapped(error: unknown): unknown {
+  const { query, cause, driverError } = Object(error) as Record<string, unknown>;
+  const inner = driverError ?? cause;
+  return query !== undefined && inner instanceof LockdError ? inner : error;
+}

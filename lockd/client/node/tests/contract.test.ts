@@ -1,0 +1,96 @@
+/**
+ * The table and the random programs of `lockd/client/contract`, with each SQL library.
+ * `CONTRACT_FIRST` and `CONTRACT_PROGRAMS` choose the seeds, which the libraries divide among them.
+ */
+
+import assert from 'node:assert/strict';
+import { execFileSync } from 'node:child_process';
+import { readFileSync } from 'node:fs';
+import { join } from 'node:path';
+import { describe, type TestContext, test } from 'node:test';
+import { inspect, isDeepStrictEqual } from 'node:util';
+import { client } from './cell.js';
+import { Run, type Setting } from './contract/interpreter.js';
+import { LIBRARIES } from './contract/libraries.js';
+import { Rival } from './contract/rival.js';
+import { behind, mariadb, postgres } from './databases.js';
+
+const { CONTRACT = '../contract', CONTRACT_FIRST = '0', CONTRACT_PROGRAMS = '300' } = process.env;
+
+const own = await client();
+const [ofPostgres, ofMariadb] = await Promise.all([postgres(), mariadb()]);
+const ports = { postgres: ofPostgres, mariadb: ofMariadb };
+
+const scenarios = table(readFileSync(join(CONTRACT, 'scenarios.txt'), 'utf8'));
+const generate = [join(CONTRACT, 'programs.py'), '--first', CONTRACT_FIRST];
+const programs = table(
+  execFileSync('python3', [...generate, '--count', CONTRACT_PROGRAMS], {
+    encoding: 'utf8',
+    maxBuffer: Number.POSITIVE_INFINITY,
+  }),
+);
+
+describe('the contract of fenced', { concurrency: true }, () => {
+  const libraries = Object.entries(LIBRARIES);
+  for (const [at, [name, [server, connect]]] of libraries.entries()) {
+    const open = async (test: TestContext, isFenced: boolean): Promise<Setting> => {
+      const direct = behind.get(ports[server]) as number;
+      const library = connect(isFenced ? ports[server] : direct);
+      const rival = await Rival.connect(server, direct);
+      test.after(() => Promise.all([library.close(), rival.close()]));
+      return { server, library, rival, ...(isFenced && { client: own }) };
+    };
+
+    test(`${name} gives the results of the table`, async (test) => {
+      const setting = await open(test, true);
+      const rows = scenarios.filter(([, servers]) => servers === 'both' || servers === server);
+      const wrong = [];
+      for (const [title, , program = '', ...expected] of rows) {
+        const run = new Run(setting);
+        const { ending, records, rows } = await run.perform(program);
+        const found = [ending, records.join() || '-', rows.join() || '-'];
+        if (!expected.every((it, at) => it === '*' || it.split('/').includes(found[at] ?? ''))) {
+          wrong.push(`${title}: ${found.join(' | ')}: ${run.error}`);
+        }
+      }
+      assert.deepEqual(wrong, []);
+      assert(rows.length > 0);
+    });
+
+    test(`${name} runs random programs as it does without lockd`, async (test) => {
+      const settings = { direct: await open(test, false), fenced: await open(test, true) };
+      const share = programs.filter((_, line) => line % libraries.length === at);
+      const wrong = [];
+      for (const [seed, program = ''] of share) {
+        const difference = await compare(program, settings.direct, settings.fenced);
+        if (difference !== undefined) {
+          wrong.push(`seed ${seed}: ${program}: ${difference}`);
+        }
+      }
+      test.diagnostic(`${share.length} programs`);
+      assert.deepEqual(wrong, []);
+    });
+  }
+});
+
+async function compare(program: string, ofDirect: Setting, ofFenced: Setting) {
+  const [plain, run] = [new Run(ofDirect), new Run(ofFenced)];
+  const [direct, fenced] = [await plain.perform(program), await run.perform(program)];
+  if (isDeepStrictEqual(direct, fenced)) {
+    return undefined;
+  }
+  // A program that continues after the server's rollback may fail, but must commit nothing more.
+  const before = run.recordsAtFailure;
+  const isExcused =
+    before !== undefined &&
+    fenced.ending === 'rolled-back' &&
+    isDeepStrictEqual(fenced.records.slice(0, before), direct.records.slice(0, before)) &&
+    isDeepStrictEqual(run.commits, plain.commits.slice(0, run.commits.length)) &&
+    isDeepStrictEqual(fenced.rows, [...(run.commits.at(-1) ?? []), ...run.others]);
+  return isExcused ? undefined : `${inspect({ direct, fenced })} ${run.error}`;
+}
+
+function table(text: string): string[][] {
+  const lines = text.split('\n').filter((line) => line !== '' && !line.startsWith('#'));
+  return lines.map((line) => line.split('|').map((cell) => cell.trim()));
+}

@@ -1,0 +1,200 @@
+/** The calls with which each SQL library performs the steps of the contract's programs. */
+
+import { PrismaPg } from '@prisma/adapter-pg';
+import { PrismaClient } from '@prisma/client';
+import { drizzle as drizzleOfMysql } from 'drizzle-orm/mysql2';
+import { drizzle as drizzleOfPg } from 'drizzle-orm/node-postgres';
+import { drizzle as drizzleOfPostgresJs } from 'drizzle-orm/postgres-js';
+import knex from 'knex';
+import type { Database, TransactionOptions } from 'lockd';
+import mysql from 'mysql2/promise';
+import pg from 'pg';
+import postgres from 'postgres';
+import postgres3 from 'postgres3';
+import { mysqlOptions, postgresUrl } from '../libraries.js';
+
+export type Server = 'postgres' | 'mariadb';
+export type Rows = Record<string, unknown>[];
+
+/** A library's pool. `C` is its connection or transaction. */
+export interface Library<C = Database> {
+  pool: Database;
+  options: TransactionOptions;
+  /** Runs `work` in a transaction, without lockd. */
+  transaction(work: (connection: C) => Promise<void>): Promise<unknown>;
+  query(on: C, text: string): Promise<Rows>;
+  /** Releases the savepoint if `work` resolves, and otherwise rolls back to it. */
+  savepoint(on: C, work: (connection: C) => Promise<void>): Promise<unknown>;
+  /** Missing if the library ends a transaction in the middle only by SQL. */
+  end?(on: C, how: 'commit' | 'rollback'): Promise<unknown>;
+  /** Whether the library refuses all statements after `end`. */
+  isOverAfterEnd?: boolean;
+  close(): unknown;
+}
+
+const READ_COMMITTED = { isolationLevel: 'read committed' } as const;
+
+export const LIBRARIES: Record<string, [Server, (port: number) => Library]> = {
+  pg: ['postgres', (port) => erased(ofPg(pgPool(port)))],
+  mysql2: ['mariadb', (port) => erased(ofMysql(mysqlPool(port)))],
+  'knex on PostgreSQL': ['postgres', (port) => erased(ofKnex('pg', postgresUrl(port)))],
+  'knex on MariaDB': ['mariadb', (port) => erased(ofKnex('mysql2', mysqlOptions(port)))],
+  'Drizzle on PostgreSQL': [
+    'postgres',
+    (port) => ofDrizzle(drizzleOfPg(pgPool(port)), (result) => (result as pg.QueryResult).rows),
+  ],
+  'Drizzle on MariaDB': [
+    'mariadb',
+    (port) => ofDrizzle(drizzleOfMysql(mysqlPool(port)), (result) => (result as [Rows])[0]),
+  ],
+  'Drizzle on Postgres.js': [
+    'postgres',
+    (port) =>
+      ofDrizzle(drizzleOfPostgresJs(postgres(postgresUrl(port), QUIET)), (rows) => rows as Rows),
+  ],
+  Prisma: ['postgres', (port) => erased(ofPrisma(port))],
+  'Postgres.js 4': ['postgres', (port) => erased(ofPostgresJs(postgres(postgresUrl(port), QUIET)))],
+  'Postgres.js 3': [
+    'postgres',
+    (port) => erased(ofPostgresJs(postgres3(postgresUrl(port), QUIET) as never)),
+  ],
+};
+
+const QUIET = { max: 2, onnotice() {} };
+
+function pgPool(port: number): pg.Pool {
+  return new pg.Pool({ connectionString: postgresUrl(port), max: 2 }).on('error', () => {});
+}
+
+function mysqlPool(port: number): mysql.Pool {
+  const pool = mysql.createPool({ ...mysqlOptions(port), connectionLimit: 2 });
+  // The direct run's transactions after an own commit need this level too.
+  pool.pool.on('connection', (connection) => {
+    connection.query('SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED', () => {});
+  });
+  return pool;
+}
+
+function ofPg(pool: pg.Pool): Library<pg.PoolClient> {
+  const query = async (on: pg.PoolClient, text: string) => (await on.query(text)).rows;
+  return { ...bySql(() => pool.connect(), query), pool, close: () => pool.end() };
+}
+
+function ofMysql(pool: mysql.Pool): Library<mysql.PoolConnection> {
+  const query = async (on: mysql.PoolConnection, text: string) => (await on.query(text))[0] as Rows;
+  return {
+    ...bySql(() => pool.getConnection(), query),
+    pool,
+    end: (on, how) => on[how](),
+    close: () => pool.end(),
+  };
+}
+
+function ofKnex(client: string, connection: string | object): Library<knex.Knex.Transaction> {
+  const pool = knex({ client, connection, pool: { min: 0, max: 2 }, log: { warn() {} } });
+  // knex settles at an own commit, while the work still runs.
+  const whole = async (on: knex.Knex, work: (on: knex.Knex.Transaction) => Promise<void>) => {
+    let working: Promise<void> | undefined;
+    const body = (transaction: knex.Knex.Transaction) => {
+      // knex calls this function even if the savepoint has failed.
+      working = transaction.isCompleted() ? Promise.resolve() : work(transaction);
+      return working;
+    };
+    await on.transaction(body, on.isTransaction ? {} : READ_COMMITTED).finally(() => working);
+  };
+  return {
+    pool,
+    options: READ_COMMITTED,
+    transaction: (work) => whole(pool, work),
+    query: (on, text) => on.raw(text).then((result) => result.rows ?? result[0]),
+    savepoint: whole,
+    end: (on, how) => Promise.resolve(on[how]()).then(() => on.executionPromise),
+    isOverAfterEnd: true,
+    close: () => pool.destroy(),
+  };
+}
+
+interface Drizzle {
+  execute(text: string): Promise<unknown>;
+  transaction(work: (transaction: Drizzle) => Promise<void>, options?: never): Promise<unknown>;
+}
+
+function ofDrizzle(pool: Drizzle & { $client: { end(): unknown } }, rows: (of: unknown) => Rows) {
+  return erased<Drizzle>({
+    pool,
+    options: READ_COMMITTED,
+    transaction: (work) => pool.transaction(work),
+    query: async (on, text) => rows(await on.execute(text)),
+    savepoint: (on, work) => on.transaction(work),
+    close: () => pool.$client.end(),
+  });
+}
+
+function ofPrisma(port: number): Library<Pick<PrismaClient, '$queryRawUnsafe'>> {
+  const adapter = new PrismaPg({ connectionString: postgresUrl(port), max: 2 });
+  const transactionOptions = { maxWait: 120_000, timeout: 120_000 };
+  const pool = new PrismaClient({ adapter, transactionOptions });
+  const query = (on: Pick<PrismaClient, '$queryRawUnsafe'>, text: string) =>
+    on.$queryRawUnsafe<Rows>(text);
+  return {
+    pool,
+    options: { isolationLevel: 'ReadCommitted' },
+    transaction: (work) => pool.$transaction(work),
+    query,
+    savepoint: savepointBy(query),
+    close: () => pool.$disconnect(),
+  };
+}
+
+function ofPostgresJs(pool: postgres.Sql): Library<postgres.TransactionSql> {
+  return {
+    pool,
+    options: READ_COMMITTED,
+    transaction: (work) => pool.begin(work),
+    query: (on, text) => on.unsafe(text),
+    savepoint: (on, work) => on.savepoint(work),
+    close: () => pool.end({ timeout: 0 }),
+  };
+}
+
+function bySql<C extends { release(): void }>(take: () => Promise<C>, query: Library<C>['query']) {
+  return {
+    options: READ_COMMITTED,
+    query,
+    savepoint: savepointBy(query),
+    async transaction(work: (connection: C) => Promise<void>) {
+      const connection = await take();
+      try {
+        await query(connection, 'BEGIN');
+        await work(connection);
+        await query(connection, 'COMMIT');
+      } catch (error) {
+        await query(connection, 'ROLLBACK');
+        throw error;
+      } finally {
+        connection.release();
+      }
+    },
+  };
+}
+
+let lastSavepoint = 0;
+
+function savepointBy<C>(query: Library<C>['query']): Library<C>['savepoint'] {
+  return async (on, work) => {
+    const name = `s${++lastSavepoint}`;
+    await query(on, `SAVEPOINT ${name}`);
+    try {
+      await work(on);
+    } catch (error) {
+      await query(on, `ROLLBACK TO SAVEPOINT ${name}`);
+      throw error;
+    }
+    await query(on, `RELEASE SAVEPOINT ${name}`);
+  };
+}
+
+/** The interpreter passes connections around without knowing their type. */
+function erased<C>(library: Library<C>): Library {
+  return library as unknown as Library;
+}

@@ -1,0 +1,181 @@
+/** Which transaction an inner `fenced` runs in, and what becomes of its lock. */
+
+import assert from 'node:assert/strict';
+import { EventEmitter, once } from 'node:events';
+import { test } from 'node:test';
+import { drizzle } from 'drizzle-orm/node-postgres';
+import knex from 'knex';
+import { type Client, Deadlock, InvalidArgument, type Lock } from 'lockd';
+import PQueue from 'p-queue';
+import pg from 'pg';
+import { client } from './cell.js';
+import { postgres } from './databases.js';
+import { postgresUrl } from './libraries.js';
+import { atEnd } from './programs.js';
+
+const own = await client();
+const url = postgresUrl(await postgres());
+const pool = new pg.Pool({ connectionString: url });
+atEnd(() => pool.end());
+let lastOrder = 0;
+
+const insert = (order: number) => `INSERT INTO ledger (order_id, token) VALUES (${order}, 1)`;
+
+async function isStored(order: number): Promise<boolean> {
+  return (await pool.query('SELECT 1 FROM ledger WHERE order_id = $1', [order])).rowCount === 1;
+}
+
+function locked<T>(work: (lock: Lock) => Promise<T>, order = ++lastOrder, by = own): Promise<T> {
+  return by.withLock(`orders/${order}`, {}, work);
+}
+
+/** Calls `nest` in a block that then fails, and returns whether the inner write has survived. */
+async function survives(nest: (job: () => Promise<unknown>) => unknown, by: Client = own) {
+  const order = ++lastOrder;
+  const job = () => locked((lock) => lock.fenced(pool, (db) => db.query(insert(order))), order, by);
+  const work = async () => {
+    await nest(job);
+    throw new RangeError('declined');
+  };
+  await assert.rejects(
+    locked((lock) => lock.fenced(pool, work)),
+    RangeError,
+  );
+  return await isStored(order);
+}
+
+const AWAITED: Record<string, (job: () => Promise<unknown>) => unknown> = {
+  directly: (job) => job(),
+  'through an async function': async (job) => job(),
+  'through then and finally': (job) => job().then(String).finally(String),
+  'through Promise.all': (job) => Promise.all([job()]),
+  'through Promise.allSettled': (job) => Promise.allSettled([job()]),
+  'through Promise.race': (job) => Promise.race([job(), new Promise(() => {})]),
+  'through Promise.any': (job) => Promise.any([job()]),
+  'through a block on another pool': async (job) => {
+    const other = new pg.Pool({ connectionString: url });
+    await locked((lock) => lock.fenced(other, job));
+    await other.end();
+  },
+};
+
+for (const [how, nest] of Object.entries(AWAITED)) {
+  test(`a block that is awaited ${how} joins the transaction`, async () => {
+    assert.equal(await survives(nest), false);
+  });
+}
+
+/** Runs `job` as the job of another request, after one of the caller's own. */
+async function throughQueue(job: () => Promise<unknown>): Promise<void> {
+  const queue = new PQueue({ concurrency: 1 });
+  await Promise.all([queue.add(async () => {}), queue.add(job)]);
+}
+
+test('a job that a queue runs in the context of a block commits by itself', async () => {
+  const warned = once(process, 'warning');
+  assert.equal(await survives(throughQueue), true);
+  assert.equal((await warned)[0].code, 'LOCKD_OWN_TRANSACTION');
+});
+
+test('an event listener commits by itself', async () => {
+  const nest = (job: () => Promise<unknown>) => {
+    const events = new EventEmitter();
+    events.on('paid', () => job().then(() => events.emit('shipped')));
+    events.emit('paid');
+    return once(events, 'shipped');
+  };
+  assert.equal(await survives(nest), true);
+});
+
+test('the setting nesting joins always or never', async () => {
+  assert.equal(await survives(throughQueue, await client({ nesting: 'context' })), false);
+  assert.equal(await survives((job) => job(), await client({ nesting: 'explicit' })), true);
+  await assert.rejects(client({ nesting: 'never' as never }), /`nesting` must be one of/);
+});
+
+test('another wrapper of the same pool joins, or is refused', async () => {
+  const [orm, order] = [drizzle(pool), ++lastOrder];
+  const work = async () => {
+    await locked((lock) => lock.fenced(pool, (db) => db.query(insert(order))), order);
+    throw new RangeError('declined');
+  };
+  await assert.rejects(
+    locked((lock) => lock.fenced(orm, work)),
+    RangeError,
+  );
+  assert.equal(await isStored(order), false);
+  const inOrm = () => locked((lock) => lock.fenced(orm, () => assert.fail('it ran')));
+  await assert.rejects(
+    locked((lock) => lock.fenced(pool, inOrm)),
+    InvalidArgument,
+  );
+});
+
+test('a second lock joins a serializable transaction that has not read yet', async (test) => {
+  const orm = knex({ client: 'pg', connection: url });
+  test.after(() => orm.destroy());
+  const order = ++lastOrder;
+  const work = (outer: knex.Knex.Transaction) =>
+    locked(
+      (lock) =>
+        lock.fenced(outer, async () => {
+          await outer.raw(insert(order));
+          return (await outer.raw('SHOW transaction_isolation')).rows;
+        }),
+      order,
+    );
+  const rows = await locked((lock) => lock.fenced(orm, work, { isolationLevel: 'serializable' }));
+  assert.deepEqual(rows, [{ transaction_isolation: 'serializable' }]);
+  assert(await isStored(order));
+});
+
+test('a commit releases the inner locks, which then do not count towards the limit', async () => {
+  const batch = async (db: pg.PoolClient) => {
+    for (let count = 0; count < 20; count++) {
+      const order = ++lastOrder;
+      await locked((lock) => lock.fenced(db, () => db.query(insert(order))), order);
+      await db.query('COMMIT');
+      assert.deepEqual((await own.who(`orders/${order}`)).holders, []);
+      assert(await isStored(order));
+    }
+  };
+  await locked((lock) => lock.fenced(pool, batch));
+});
+
+for (const isParallel of [false, true]) {
+  test(`a lock that the own transaction keeps is a deadlock (parallel: ${isParallel})`, async () => {
+    const order = ++lastOrder;
+    const twice = async (db: pg.PoolClient) => {
+      const job = () => locked((lock) => lock.fenced(db, () => {}), order);
+      await (isParallel ? Promise.all([job(), job()]) : job().then(job));
+    };
+    await assert.rejects(
+      locked((lock) => lock.fenced(pool, twice)),
+      Deadlock,
+    );
+    assert.deepEqual(await own.who(`orders/${order}`), { holders: [], waiters: [] });
+  });
+}
+
+test('a lock that an `await using` transaction keeps is not awaited for ever', async () => {
+  const order = ++lastOrder;
+  await using outer = await own.lock(`orders/${++lastOrder}`);
+  await using transaction = await outer.fenced(pool);
+  const job = () => locked((lock) => lock.fenced(transaction.connection, () => {}), order);
+  await job();
+  await assert.rejects(job, Deadlock);
+  await transaction.commit();
+});
+
+test('another request waits for a lock that a transaction keeps', async () => {
+  const order = ++lastOrder;
+  let waiting: Promise<unknown> | undefined;
+  const work = async (db: pg.PoolClient) => {
+    await locked((lock) => lock.fenced(db, () => {}), order);
+    waiting = locked(async () => {}, order);
+    // Longer than the interval at which a waiter looks for a deadlock.
+    await db.query('SELECT pg_sleep(0.3)');
+  };
+  await locked((lock) => lock.fenced(pool, work));
+  await waiting;
+});

@@ -1,0 +1,23 @@
+/** Compiles only if `fenced` rejects the objects that it does not support. */
+
+import type { Cluster } from 'ioredis';
+import type { Kysely } from 'kysely';
+import type { Lock } from 'lockd';
+import type { PoolClient } from 'pg';
+import type { createCluster } from 'redis';
+import type { DataSource, EntityManager } from 'typeorm';
+
+export function unsupported(lock: Lock, work: () => void): void {
+  // @ts-expect-error
+  lock.fenced({} as Kysely<object>, work);
+  // @ts-expect-error
+  lock.fenced({} as DataSource, work);
+  // @ts-expect-error
+  lock.fenced({} as EntityManager, work);
+  // @ts-expect-error
+  lock.fenced({} as Cluster, work);
+  // @ts-expect-error
+  lock.fenced({} as ReturnType<typeof createCluster>, work);
+  // @ts-expect-error
+  lock.fenced({} as Promise<PoolClient>, work);
+}
