@@ -188,6 +188,10 @@ pub const ADMISSION_TIMEOUT_DEFAULT: Duration = Duration::from_secs(15);
 /// How long one call on an admin connection may take.
 pub const ADMIN_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How long the gateway shares its open admin connections after the server has refused a new one,
+/// before it tries again.
+pub const RECONNECT_PAUSE: Duration = Duration::from_secs(2);
+
 /// Most servers of etcd or ZooKeeper in a configuration.
 pub const LOCK_MEMBERS_MAX: usize = 7;
 

@@ -27,11 +27,12 @@ use crate::backend::mysql;
 use crate::backend::postgres;
 use crate::backend::redis;
 use crate::config::{Config, Policy, Upstream};
-use crate::limits::{RECHECK_PAUSE, RECHECK_TIMEOUT};
+use crate::limits::{PROBE_PAUSE, RECHECK_PAUSE, RECHECK_TIMEOUT};
 use crate::net::draining::Draining;
 use crate::net::listen::{Address, Entrance, Listener, Serving};
 use crate::net::phase::Phase;
 use crate::net::topology::{self, Choice};
+use crate::net::upstream::CallError;
 use crate::process::lock_service::Locks;
 use crate::telemetry::certificates;
 use crate::telemetry::endpoint;
@@ -109,6 +110,25 @@ pub async fn check(upstream: &Upstream) -> Result<Vec<Finding>, ServeError> {
         Upstream::Http(config) => http::check::check(config).await?,
         Upstream::Store(_) => Vec::new(),
     })
+}
+
+/// Runs the periodic check. Unlike [`check`], it fails if the gateway is not allowed to look.
+async fn recheck(upstream: &Upstream) -> Result<Vec<Finding>, ServeError> {
+    match upstream {
+        Upstream::Redis(config) => Ok(Box::pin(redis::check::recheck(config)).await?),
+        _ => Box::pin(check(upstream)).await,
+    }
+}
+
+/// Keeps one of the gateway's own connections open, because the server may refuse a new one when a
+/// holder needs it. With `metrics`, the health probes do that.
+async fn stay_connected(gateway: Arc<dyn Served>) {
+    loop {
+        if let Err(error) = gateway.ping().await {
+            tracing::debug!(%error, "the gateway has no connection of its own to the server");
+        }
+        tokio::time::sleep(PROBE_PAUSE).await;
+    }
 }
 
 /// The listening gateway, and its predecessors that still have sessions.
@@ -225,6 +245,8 @@ impl Server {
             let draining = Arc::clone(&self.draining);
             self.beside
                 .spawn(endpoint::serve(metrics, gateway, cell, draining));
+        } else {
+            self.beside.spawn(stay_connected(Arc::clone(&self.gateway)));
         }
     }
 
@@ -321,15 +343,16 @@ impl Server {
             .gateway
             .primary()
             .is_some_and(|it| it.absence().is_some());
-        if self.gateway.health().is_none() || has_no_primary {
+        let Some(health) = self.gateway.health().filter(|_| !has_no_primary) else {
             return;
-        }
-        let upstream = pinned(&self.config, self.following.as_ref()).upstream;
-        let found = tokio::time::timeout(RECHECK_TIMEOUT, check(&upstream)).await;
-        // Keep the last findings: an unreachable server takes no writes either.
-        let Ok(Ok(found)) = found else {
-            return tracing::debug!("the fence cannot be looked at for now");
         };
+        let upstream = pinned(&self.config, self.following.as_ref()).upstream;
+        let found = tokio::time::timeout(RECHECK_TIMEOUT, recheck(&upstream)).await;
+        let found = found.unwrap_or_else(|_| Err(CallError::Timeout.into()));
+        let failure = found.as_ref().err().map(ToString::to_string);
+        health.note_check(failure, self.gateway.telemetry());
+        // Keep the last findings: a refused login or a full server says nothing about the fence.
+        let Ok(found) = found else { return };
         // If the fence seems not to hold, reload the configuration first: an operator may have
         // changed the guard rules and the fence together.
         let is_open = self.config.policy == Policy::Require && found.iter().any(|it| it.opens);

@@ -3,8 +3,9 @@
 //! A table that was swapped for a view, a trigger that was disabled or a user that a restart forgot
 //! silently opens the fence. So every problem stops the service unless it is marked harmless:
 //! `serve` refuses to start, and a running gateway ends its sessions and refuses new ones until the
-//! fence is mended.
+//! fence is mended. A check that cannot run changes nothing, but counts as a problem.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -17,12 +18,17 @@ use crate::telemetry::findings::{Finding, Severity};
 #[derive(Debug)]
 pub(crate) struct FenceHealth {
     findings: watch::Sender<Vec<Finding>>,
+    /// Whether the last periodic check could not run.
+    is_unchecked: AtomicBool,
 }
 
 impl Default for FenceHealth {
     fn default() -> FenceHealth {
         let (findings, _) = watch::channel(Vec::new());
-        FenceHealth { findings }
+        FenceHealth {
+            findings,
+            is_unchecked: AtomicBool::new(false),
+        }
     }
 }
 
@@ -50,11 +56,21 @@ impl FenceHealth {
         self.findings.send_replace(known);
     }
 
+    /// Records whether a periodic check could run. `failure` is the reason if it could not.
+    pub(crate) fn note_check(&self, failure: Option<String>, telemetry: &Telemetry) {
+        let was_unchecked = self.is_unchecked.swap(failure.is_some(), Ordering::SeqCst);
+        if let Some(error) = failure.filter(|_| !was_unchecked) {
+            tracing::warn!(
+                error,
+                "the fence cannot be checked; its last findings stay in force"
+            );
+        }
+        self.count_problems(&self.findings.borrow(), telemetry);
+    }
+
     /// Records the findings of a check, and logs the new ones.
     pub(crate) fn update(&self, found: Vec<Finding>, telemetry: &Telemetry) {
-        let problems = found.iter().filter(|f| f.severity == Severity::Problem);
-        let problems = i64::try_from(problems.count()).unwrap_or(i64::MAX);
-        telemetry.metrics.problems.set(problems);
+        self.count_problems(&found, telemetry);
         let is_open = objection(&found).is_some();
         telemetry.metrics.fence_open.set(i64::from(is_open));
         self.findings.send_if_modified(|last| {
@@ -70,6 +86,13 @@ impl FenceHealth {
             *last = found;
             true
         });
+    }
+
+    fn count_problems(&self, found: &[Finding], telemetry: &Telemetry) {
+        let problems = found.iter().filter(|f| f.severity == Severity::Problem);
+        let problems = problems.count() + usize::from(self.is_unchecked.load(Ordering::SeqCst));
+        let problems = i64::try_from(problems).unwrap_or(i64::MAX);
+        telemetry.metrics.problems.set(problems);
     }
 }
 
@@ -133,6 +156,17 @@ mod tests {
         );
         health.update(Vec::new(), &telemetry);
         assert_eq!(health.objection(), None);
+    }
+
+    #[test]
+    fn a_check_that_cannot_run_is_a_problem_that_refuses_nobody() {
+        let (health, telemetry) = (FenceHealth::default(), telemetry());
+        health.note_check(Some("too many clients".into()), &telemetry);
+        health.update(Vec::new(), &telemetry);
+        assert_eq!(telemetry.metrics.problems.get(), 1);
+        assert_eq!(health.objection(), None);
+        health.note_check(None, &telemetry);
+        assert_eq!(telemetry.metrics.problems.get(), 0);
     }
 
     #[test]

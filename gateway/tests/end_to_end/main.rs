@@ -17,5 +17,6 @@ mod passwords;
 mod postgres;
 mod processes;
 mod redis;
+mod refused_connections;
 mod reload;
 mod store;

@@ -1,7 +1,7 @@
 //! The gateway's own connections to the server, which carry every call of the fence's procedures.
 //! Handles SQL and reconnection; makes no decisions.
 //!
-//! The calls for one session take effect in order: they go over one connection (`links`), or share
+//! The calls for one session take effect in order: they follow each other (`links`), or share
 //! a batch with other sessions (`batches`). Each call is one statement and one transaction, so a
 //! call whose answer was lost is simply repeated. Separate connections wait for older writers, end
 //! the writers that block them, and sweep old marks (`marks`).
@@ -65,13 +65,16 @@ pub(crate) struct Identity {
 
 /// The pool of the gateway's own connections.
 pub struct Admin {
-    links: Arc<Links>,
-    /// The connections for calls on behalf of sessions, chosen by the session's connection number.
+    /// The connections for `sessions` and `drains`.
+    links: Links,
+    /// The sequences of calls on behalf of sessions, chosen by the session's connection number.
     sessions: Vec<Mutex<Link>>,
     batches: Arc<Batches>,
     drains: Vec<Mutex<Link>>,
     evictor: Mutex<Evictor>,
+    evictions: Links,
     sweeper: Mutex<Link>,
+    sweeps: Links,
     telemetry: Arc<Telemetry>,
 }
 
@@ -89,16 +92,15 @@ impl Admin {
     #[must_use]
     pub fn new(config: &MysqlConfig, telemetry: Arc<Telemetry>) -> Admin {
         let places = || (0..config.admin_connections).map(|_| Mutex::default());
-        let links = Arc::new(Links {
-            config: config.clone(),
-        });
         Admin {
-            batches: Arc::new(Batches::new(Arc::clone(&links))),
-            links,
+            batches: Arc::new(Batches::new(Links::new(config))),
+            links: Links::new(config),
             sessions: places().collect(),
             drains: places().collect(),
             evictor: Mutex::default(),
+            evictions: Links::new(config),
             sweeper: Mutex::default(),
+            sweeps: Links::new(config),
             telemetry,
         }
     }
@@ -189,7 +191,7 @@ impl Admin {
         let mut link = place(&self.sessions, 0)?.lock().await;
         let live = self.links.take(&mut link).await?;
         let thread = live.thread;
-        link.live = Some(live);
+        self.links.put(&mut link, live);
         Ok(thread)
     }
 
@@ -225,7 +227,12 @@ impl Admin {
     /// # Errors
     /// [`CallError`] with the reason.
     pub async fn ping(&self) -> Result<(), CallError> {
-        self.marks(0).await.map(drop)
+        self.marks(0).await?;
+        // Ending an older writer takes two connections at once, so the second is opened early.
+        if let Err(error) = self.evictions.reserve().await {
+            tracing::debug!(%error, "no connection is in reserve for ending older writers");
+        }
+        Ok(())
     }
 
     /// Whether any XA transaction is prepared. MySQL cannot run `XA RECOVER` as a prepared
@@ -236,7 +243,7 @@ impl Admin {
         let asked = live.conn.query_first::<Row, _>("xa recover");
         match tokio::time::timeout(ADMIN_CALL_TIMEOUT, asked).await {
             Ok(Ok(first)) => {
-                link.live = Some(live);
+                self.links.put(&mut link, live);
                 Ok(first.is_some())
             }
             Ok(Err(error)) => {
@@ -277,7 +284,7 @@ impl Admin {
         drained
             .map_err(|_| CallError::Timeout)?
             .map_err(|error| server_error(&error))?;
-        link.live = Some(live);
+        self.links.put(&mut link, live);
         Ok(ended)
     }
 
@@ -330,7 +337,10 @@ impl Admin {
             }
             evictor.renewed = Some(Instant::now());
         }
-        let ended = self.links.call(&mut evictor.link, sql, parameters).await;
+        let ended = self
+            .evictions
+            .call(&mut evictor.link, sql, parameters)
+            .await;
         evictor.looked = Some(Instant::now());
         first(&ended?)
     }

@@ -9,6 +9,7 @@
 //! A call for a session names the server that the session is on, and is never sent to another.
 
 pub(super) mod batches;
+mod links;
 mod sweeping;
 mod values;
 
@@ -16,21 +17,22 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use lockd_protocol::types::Token;
-use tokio::sync::{Mutex, OnceCell};
+use tokio::sync::Mutex;
 use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation};
 use tokio_postgres::types::ToSql;
-use tokio_postgres::{Client, Row, Statement};
+use tokio_postgres::{Client, Row};
 
 use self::batches::Batches;
+use self::links::{Lenders, Link, forsake};
 use self::values::ends_connection;
 pub(super) use self::values::{columns, get, server_error, signed};
 use super::binding::AsItIs;
 use super::bounded_stream::Bounded;
-use super::incarnation::{self, Incarnation};
+use super::incarnation::Incarnation;
 use super::upstream;
 use crate::config::{PostgresConfig, current_password};
 use crate::fence::set::{Shown, TicketSet};
-use crate::limits::{ADMIN_CALL_TIMEOUT, HOSTS_MAX};
+use crate::limits::ADMIN_CALL_TIMEOUT;
 use crate::net::upstream::{CallError, Target};
 pub use crate::telemetry::Mark;
 use crate::telemetry::{Cause, Listed, Telemetry};
@@ -121,26 +123,11 @@ pub(super) struct Identity {
 /// The pool of the gateway's own connections.
 pub struct Admin {
     links: Vec<Mutex<Link>>,
+    lenders: Lenders,
     batches: Batches,
     target: Target,
     config: PostgresConfig,
     telemetry: Arc<Telemetry>,
-}
-
-/// Holds one of the gateway's own connections to the server, which is opened on demand.
-#[derive(Default)]
-struct Link {
-    connected: Option<Arc<Connected>>,
-    /// Backends of earlier connections that may still be alive, at most one for each server.
-    previous: Vec<Backend>,
-}
-
-struct Connected {
-    client: Client,
-    /// The statements that call the fence's functions. Each is prepared on first use, because a
-    /// fence installed by an earlier release lacks some functions.
-    statements: [OnceCell<Statement>; CALLS.len()],
-    server: Incarnation,
 }
 
 impl Admin {
@@ -152,6 +139,7 @@ impl Admin {
             .collect();
         Admin {
             links,
+            lenders: Lenders::default(),
             batches: Batches::default(),
             target,
             config: config.clone(),
@@ -393,66 +381,6 @@ impl Admin {
         let link = self.links.get(place);
         link.ok_or_else(|| CallError::Broken("no connection is configured".into()))
     }
-
-    async fn connected(&self, link: &Mutex<Link>) -> Result<Arc<Connected>, CallError> {
-        let mut link = link.lock().await;
-        if let Some(connected) = &link.connected {
-            if !connected.client.is_closed() {
-                return Ok(Arc::clone(connected));
-            }
-            link.connected = None;
-        }
-        let connecting = self.connect(&link.previous);
-        let (connected, backend) = tokio::time::timeout(ADMIN_CALL_TIMEOUT, connecting)
-            .await
-            .map_err(|_| CallError::Timeout)??;
-        let connected = Arc::new(connected);
-        link.connected = Some(Arc::clone(&connected));
-        link.previous
-            .retain(|earlier| earlier.server != backend.server);
-        link.previous.insert(0, backend);
-        link.previous.truncate(HOSTS_MAX);
-        Ok(connected)
-    }
-
-    async fn connect(&self, previous: &[Backend]) -> Result<(Connected, Backend), CallError> {
-        let mut login = login(&self.config);
-        let client = log_in(&self.target, login.options(SETTINGS)).await?;
-        let own = format!("select pg_backend_pid(), {}", incarnation::EXPRESSION);
-        let own = client.query_one(&own, &[]).await;
-        let own = own.map_err(|error| server_error(&error))?;
-        let server = Incarnation::parse(get(&own, 1)?)
-            .ok_or_else(|| CallError::Broken("the server's start time is malformed".into()))?;
-        let connected = Connected {
-            client,
-            statements: Default::default(),
-            server,
-        };
-        if let Some(&Backend { pid, started, .. }) = previous.iter().find(|it| it.server == server)
-        {
-            let gone: bool = get(&connected.ask(Call::Retire, &[&pid, &started]).await?, 0)?;
-            if !gone {
-                return Err(CallError::Server(format!(
-                    "the gateway's earlier connection (backend {pid}) does not end"
-                )));
-            }
-        }
-        let pid: i32 = get(&own, 0)?;
-        let identity = connected.ask(Call::Identify, &[&pid]).await?;
-        let (started, port) = (
-            get(&identity, 0)?,
-            get::<Option<i32>>(&identity, 2)?.unwrap_or(-1),
-        );
-        Ok((
-            connected,
-            Backend {
-                server,
-                pid,
-                started,
-                port,
-            },
-        ))
-    }
 }
 
 /// Builds the login settings of the gateway's own role.
@@ -495,36 +423,7 @@ pub(super) async fn log_in(
     Ok(client)
 }
 
-impl Connected {
-    async fn ask(&self, call: Call, parameters: &[&(dyn ToSql + Sync)]) -> Result<Row, CallError> {
-        let rows = self.query(call, parameters).await;
-        last_row(rows.map_err(|error| server_error(&error))?)
-    }
-
-    async fn query(
-        &self,
-        call: Call,
-        parameters: &[&(dyn ToSql + Sync)],
-    ) -> Result<Vec<Row>, tokio_postgres::Error> {
-        let prepare = || self.client.prepare(CALLS[call as usize]);
-        let statement = self.statements[call as usize].get_or_try_init(prepare);
-        self.client.query(statement.await?, parameters).await
-    }
-}
-
 fn last_row(mut rows: Vec<Row>) -> Result<Row, CallError> {
     rows.pop()
         .ok_or_else(|| CallError::Server("a function of the fence gave no row".into()))
-}
-
-/// Takes a connection out of use, unless another task has already replaced it.
-async fn forsake(link: &Mutex<Link>, used: &Arc<Connected>) {
-    let mut link = link.lock().await;
-    if link
-        .connected
-        .as_ref()
-        .is_some_and(|current| Arc::ptr_eq(current, used))
-    {
-        link.connected = None;
-    }
 }

@@ -10,12 +10,13 @@ use super::batching::{self, Job, Reply};
 use super::data::admitting;
 pub use super::hash::LockMark;
 use super::hash::{Connected, Page, Registration, State, locks};
-use super::history;
-use super::link::Link;
+use super::link::{Link, is_temporary};
 use super::mark::Mark;
 use super::profile::Profile;
 use super::registering::{self, Admission};
+use super::report::Report;
 use super::sweeping::{self, STEP_MARKS, Step};
+use super::{check, history};
 use crate::admission::batch::{self, Batching, Queue};
 use crate::admission::sweep::Marks;
 use crate::config::RedisConfig;
@@ -24,6 +25,7 @@ use crate::fence::refusal::Refusal;
 use crate::fence::set::{Shown, TicketSet};
 use crate::fence::{TokenOrder, standing};
 use crate::limits::ADMIN_CALL_TIMEOUT;
+use crate::net::pool::Pool;
 use crate::net::upstream::{CallError, Target};
 use crate::telemetry::Telemetry;
 
@@ -34,17 +36,19 @@ pub(super) const OTHER_SERVER: &str = "this connection is not on the server that
 
 /// The gateway's own connections to the Redis server.
 pub struct Admin {
-    /// The connection that changes the fence, one request at a time.
-    link: Mutex<Option<Connected>>,
+    /// The idle connections. Each of the three locks below allows one request at a time, so there
+    /// are at most three.
+    pool: Pool<Connected>,
+    /// The lock for requests that change the fence.
+    changing: Mutex<()>,
     /// Admissions and releases that wait for the gateway's own Redis connection, so that they can
     /// share one transaction.
     queue: Queue<Job, Reply>,
-    /// A separate connection for reading the fence, so that refused clients do not delay
-    /// admissions.
-    looking: Mutex<Option<Connected>>,
-    /// A separate connection for checking that no failover has happened, so that holders do not
+    /// A separate lock for reading the fence, so that refused clients do not delay admissions.
+    looking: Mutex<()>,
+    /// A separate lock for checking that no failover has happened, so that holders do not
     /// wait behind the gateway's other requests.
-    confirming: Mutex<Option<Connected>>,
+    confirming: Mutex<()>,
     /// The last confirmation that no failover has happened: the server's run ID (or the era, if the
     /// fence lives in the data), and the time at which it expires.
     confirmed: Mutex<Option<(String, Time)>>,
@@ -81,6 +85,10 @@ enum Request<'a> {
     Page(u64),
     Marks(usize),
     Highest,
+    /// Runs the periodic check of the fence.
+    Check,
+    /// Runs one command that does not touch the fence.
+    Command(&'a [&'a str]),
 }
 
 impl<'a> Request<'a> {
@@ -108,15 +116,17 @@ enum Answer {
     Page(Page),
     Marks(Vec<LockMark>),
     Highest(Token),
+    Report(Box<Report>),
 }
 
 impl Admin {
     pub(super) fn new(config: &RedisConfig, target: Target, telemetry: Arc<Telemetry>) -> Admin {
         Admin {
-            link: Mutex::new(None),
+            pool: Pool::default(),
+            changing: Mutex::default(),
             queue: Queue::default(),
-            looking: Mutex::new(None),
-            confirming: Mutex::new(None),
+            looking: Mutex::default(),
+            confirming: Mutex::default(),
             confirmed: Mutex::new(None),
             target,
             config: config.clone(),
@@ -337,42 +347,58 @@ impl Admin {
         self.call(Request::Look(&[])).await.map(drop)
     }
 
-    /// Performs a request, and retries once if the connection broke. A request that fails or is
-    /// cancelled drops its connection.
+    /// Checks the fence over a connection that is open already.
+    pub(super) async fn check(&self) -> Result<Report, CallError> {
+        match self.call(Request::Check).await? {
+            Answer::Report(report) => Ok(*report),
+            _ => Err(mismatched()),
+        }
+    }
+
+    /// Runs an idempotent command as the gateway's own user.
+    pub(super) async fn command(&self, words: &[&str]) -> Result<(), CallError> {
+        self.call(Request::Command(words)).await.map(drop)
+    }
+
+    /// Performs a request, and retries if the connection broke.
     async fn call(&self, request: Request<'_>) -> Result<Answer, CallError> {
-        let link = match request {
+        let turn = match request {
             Request::Look(_) | Request::Page(_) | Request::Marks(_) | Request::Highest => {
                 &self.looking
             }
+            Request::Check | Request::Command(_) => &self.looking,
             Request::Confirm(_) | Request::Era => &self.confirming,
-            _ => &self.link,
+            _ => &self.changing,
         };
-        let mut place = link.lock().await;
+        let _turn = turn.lock().await;
         let mut broken = None;
-        let fits = |c: &Connected| request.run_id().is_none_or(|id| id == c.link.run_id);
-        for _ in 0..2 {
-            let attempt = async {
-                let mut connected = match place.take().filter(fits) {
-                    Some(connected) => connected,
-                    None => self.connect().await?,
-                };
-                if !fits(&connected) {
-                    return Err(CallError::Unsupported(OTHER_SERVER.into()));
-                }
-                let answer = self.perform(&mut connected, request).await?;
-                Ok((answer, connected))
-            };
-            match tokio::time::timeout(ADMIN_CALL_TIMEOUT, attempt).await {
-                Ok(Ok((answer, connected))) => {
-                    *place = Some(connected);
-                    return Ok(answer);
-                }
+        for _ in 0..2 + self.pool.idle_count() {
+            match tokio::time::timeout(ADMIN_CALL_TIMEOUT, self.attempt(request)).await {
                 Ok(Err(CallError::Broken(reason))) => broken = Some(reason),
-                Ok(Err(error)) => return Err(error),
+                Ok(answer) => return answer,
                 Err(_) => return Err(CallError::Timeout),
             }
         }
         Err(CallError::Broken(broken.unwrap_or_default()))
+    }
+
+    /// Performs a request once. Drops the connection if the request is cancelled, or fails for a
+    /// reason that a new connection may not have.
+    async fn attempt(&self, request: Request<'_>) -> Result<Answer, CallError> {
+        let fits = |c: &Connected| request.run_id().is_none_or(|id| id == c.link.run_id);
+        self.pool.retain(fits);
+        let (mut connected, loan) = self.pool.take(|| self.connect()).await?;
+        if !fits(&connected) {
+            self.pool.put(connected, loan);
+            return Err(CallError::Unsupported(OTHER_SERVER.into()));
+        }
+        let answer = self.perform(&mut connected, request).await;
+        match &answer {
+            Ok(_) => self.pool.put(connected, loan),
+            Err(CallError::Server(text)) if is_temporary(text) => self.pool.put(connected, loan),
+            Err(_) => {}
+        }
+        answer
     }
 
     async fn perform(&self, c: &mut Connected, request: Request<'_>) -> Result<Answer, CallError> {
@@ -438,6 +464,11 @@ impl Admin {
             Request::Page(cursor) => Answer::Page(c.page(cursor).await?),
             Request::Marks(most) => Answer::Marks(c.marks(most).await?),
             Request::Highest => Answer::Highest(c.highest().await?),
+            Request::Check => {
+                let report = Box::pin(check::over(&mut c.link, &self.config)).await?;
+                Answer::Report(Box::new(report.if_conclusive()?))
+            }
+            Request::Command(words) => c.link.ask(words).await.map(|_| Answer::Done)?,
         })
     }
 

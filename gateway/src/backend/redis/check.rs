@@ -4,10 +4,10 @@
 //! The server rewrites access rules, so their text is not compared. Instead `ACL DRYRUN` tests each
 //! user's rights, for every command that this server has.
 
-use super::acl::REGISTRATION;
+use super::acl::{self, REGISTRATION};
 use super::commands::{self, Command};
 use super::hash::{OTHER_RULES, OTHER_RULES_REMEDY};
-use super::link::{Batch, Link, field, refused};
+use super::link::{self, Batch, Link, field, refused};
 use super::nodes::{self, Nodes};
 use super::profile::{self, Profile};
 use super::report::Report;
@@ -35,6 +35,15 @@ pub async fn check(config: &RedisConfig) -> Result<Vec<Finding>, CallError> {
     }
     findings.sort_by_key(|finding| finding.severity == Severity::Note);
     Ok(findings)
+}
+
+/// Runs the check for a running gateway, on the one server that it uses.
+///
+/// # Errors
+/// [`CallError`] if the server cannot be asked, or refuses the gateway's login or commands.
+pub(crate) async fn recheck(config: &RedisConfig) -> Result<Vec<Finding>, CallError> {
+    let report = one_server(&nodes::primary(config).await?).await?;
+    Ok(report.if_conclusive()?.findings)
 }
 
 /// Returns the problems that the other nodes would have after a promotion. They are harmless until
@@ -65,19 +74,29 @@ async fn other_nodes(config: &RedisConfig, primary: &str) -> Outcome<Vec<Finding
 
 /// Checks the fence on the first Redis host in the configuration.
 pub(super) async fn one_server(config: &RedisConfig) -> Outcome<Report> {
-    if config.is_in_data() {
-        return data::setup::check(config).await;
-    }
-    let link = match Link::own(config).await {
-        Ok(link) => link,
-        Err(CallError::NotInstalled { reason, .. }) => {
-            return Ok(Report {
-                findings: vec![without_login(config, &reason).await],
-                ..Report::default()
-            });
+    let (finding, is_inconclusive) = match Link::own(config).await {
+        Ok(mut link) => return over(&mut link, config).await,
+        Err(CallError::Unsupported(what)) if config.is_in_data() => {
+            (Finding::problem(what, data::setup::RIGHTS), true)
         }
+        Err(CallError::NotInstalled { reason, .. }) => (
+            without_login(config, &reason).await,
+            !has_lost_its_users(config).await,
+        ),
         Err(error) => return Err(error),
     };
+    Ok(Report {
+        findings: vec![finding],
+        is_inconclusive,
+        ..Report::default()
+    })
+}
+
+/// Checks the fence on the server that a connection has reached.
+pub(super) async fn over(link: &mut Link, config: &RedisConfig) -> Outcome<Report> {
+    if config.is_in_data() {
+        return data::setup::check(link, config).await;
+    }
     let report = Report {
         run_id: link.run_id.clone(),
         ..Report::default()
@@ -92,6 +111,7 @@ pub(super) async fn one_server(config: &RedisConfig) -> Outcome<Report> {
             let user = &config.user;
             let what = format!("the user {user:?} may not look at the fence: {reason}");
             checked.problem(what, INSTALL);
+            checked.report.is_inconclusive = true;
         }
         done => done?,
     }
@@ -107,8 +127,18 @@ async fn without_login(config: &RedisConfig, reason: &str) -> Finding {
     })
 }
 
+/// Whether the server accepts anonymous clients although the fence has switched them off.
+async fn has_lost_its_users(config: &RedisConfig) -> bool {
+    match link::target(config) {
+        Ok(target) if !acl::serves_everybody(&config.users) => {
+            Link::connect(&target, "default", None).await.is_ok()
+        }
+        _ => false,
+    }
+}
+
 struct Checked<'a> {
-    link: Link,
+    link: &'a mut Link,
     config: &'a RedisConfig,
     report: Report,
 }
@@ -142,8 +172,12 @@ impl Checked<'_> {
 
     /// Returns whether the server can have the fence at all.
     async fn server(&mut self) -> Outcome<bool> {
-        let obstacle = match support::kind_of_server(&mut self.link, self.config).await? {
-            None => support::access_list(&mut self.link).await?,
+        let obstacle = match support::kind_of_server(self.link, self.config).await? {
+            None => {
+                let refusal = support::access_list(self.link).await?;
+                self.report.is_inconclusive = refusal.is_some();
+                refusal
+            }
             obstacle => obstacle,
         };
         if let Some(obstacle) = obstacle {
@@ -151,7 +185,7 @@ impl Checked<'_> {
             return Ok(false);
         }
         // The check continues on a replica, because its users matter once it is promoted.
-        let role = support::role(&mut self.link).await?;
+        let role = support::role(self.link).await?;
         self.report.findings.extend(role);
         Ok(true)
     }
@@ -175,15 +209,16 @@ impl Checked<'_> {
         let missing = needed.iter().zip(may).filter(|(_, may)| !may);
         let in_short = |words: &[&str]| words.iter().take(2).copied().collect::<Vec<_>>().join(" ");
         let missing: Vec<String> = missing.map(|(words, _)| in_short(words)).collect();
-        if !missing.is_empty() {
-            let user = &self.config.user;
-            let what = format!("the user {user:?} may not run {}", missing.join(", "));
-            self.problem(what, INSTALL);
-        }
         let removal = words_of(&[&["HDEL", FENCE_KEY, "f"]]);
         if self.may_each(&self.config.user, &removal).await? == [false] {
             let what = "the gateway's user may not run HDEL, so old marks are never removed";
             self.note(what, Some(INSTALL));
+        }
+        if !missing.is_empty() {
+            let user = &self.config.user;
+            let what = format!("the user {user:?} may not run {}", missing.join(", "));
+            self.problem(what, INSTALL);
+            self.report.is_inconclusive = true;
         }
         Ok(missing.is_empty())
     }
@@ -201,7 +236,7 @@ impl Checked<'_> {
 
     /// Checks that no command lets an application write a guarded key without a ticket.
     async fn applications(&mut self) -> Outcome<()> {
-        let (profile, commands) = Profile::read(&mut self.link, self.config).await?;
+        let (profile, commands) = Profile::read(self.link, self.config).await?;
         self.report.profile = Some(profile);
         let writes: Vec<_> = commands.iter().filter(|of| of.may_write()).collect();
         for user in &self.config.users {
@@ -332,7 +367,7 @@ impl Checked<'_> {
                         clients of the gateway need only a password";
             self.note(what, Some("restrict who can reach `listen`"));
         }
-        let notes = install::notes(&mut self.link, self.config).await?;
+        let notes = install::notes(self.link, self.config).await?;
         self.report.findings.extend(notes);
         // Valkey 9.1 lists its built-in Lua engine as a module.
         let modules = info.lines().filter_map(|line| line.strip_prefix("module:"));

@@ -1,8 +1,8 @@
 //! One of the gateway's own connections: logs in, pipelines commands, and reads their replies in
 //! order. Knows nothing of the fence.
 //!
-//! A connection on which anything went wrong is dropped, never used again: its next reply could
-//! be another command's.
+//! A connection that broke or missed a reply is dropped, never used again: its next reply could be
+//! another command's.
 
 use std::path::Path;
 
@@ -200,7 +200,8 @@ impl Link {
         let mut end = End::default();
         while replies.len() < batch.count {
             let Some(length) = end.find(&self.received)? else {
-                self.receive().await?;
+                let received = self.receive().await;
+                received.map_err(|error| why_closed(&replies).unwrap_or(error))?;
                 continue;
             };
             let whole = self.received.get(..length).unwrap_or_default();
@@ -235,6 +236,23 @@ impl Link {
         batch.add(arguments);
         Ok(self.send(&batch).await?.pop().ok_or(Malformed)?)
     }
+}
+
+/// Returns the error with which a full server has closed a new connection.
+fn why_closed(replies: &[Value]) -> Option<CallError> {
+    match replies {
+        [Value::Error(text)] if text.starts_with("ERR max number of clients") => {
+            Some(CallError::Server(text.clone()))
+        }
+        _ => None,
+    }
+}
+
+/// Whether an error reply reports a state of the server that passes. The connection is still usable
+/// after such a reply.
+pub(super) fn is_temporary(text: &str) -> bool {
+    let code = text.split_ascii_whitespace().next().unwrap_or_default();
+    matches!(code, "OOM" | "BUSY" | "MISCONF" | "NOREPLICAS")
 }
 
 /// Converts an error reply into a [`CallError`].

@@ -8,10 +8,12 @@
 use std::time::Instant;
 
 use tokio::sync::Mutex;
+use tokio::time::timeout;
 
 use super::admin::OTHER_SERVER;
 use super::link::Link;
-use super::{Gateway, check, history, resp};
+use super::report::Report;
+use super::{Gateway, acl, check, history, resp};
 use crate::fence::refusal::Refusal;
 use crate::limits::{ADMIN_CALL_TIMEOUT, FENCE_LOOK_PAUSE, FENCE_LOOK_TIMEOUT, FENCE_RETRY_PAUSE};
 use crate::net::stream::Stream;
@@ -19,8 +21,8 @@ use crate::net::upstream::CallError;
 
 #[derive(Default)]
 pub(super) struct Monitor {
-    /// The result of the last check of the fence. The mutex is held during a check, so that all
-    /// waiting connections share that check.
+    /// The result of the last check of the fence. The mutex is held during a check that clients
+    /// wait for, so that they share it.
     checked: Mutex<Option<Checked>>,
 }
 
@@ -42,7 +44,7 @@ pub(super) enum Unserved {
     #[error("{0}")]
     NoPrimary(String),
     /// The gateway could not complete its check of the server's fence.
-    #[error(transparent)]
+    #[error("cannot check the fence: {0}; see `gateway check`")]
     Check(CallError),
 }
 
@@ -76,15 +78,15 @@ impl Monitor {
                 .await
                 .map(|()| (stream, String::new()));
         }
-        let password = config.own_password();
-        let identified = Link::identify(stream, &config.user, &password);
-        let identified = tokio::time::timeout(ADMIN_CALL_TIMEOUT, identified).await;
-        let (stream, run_id) = match identified.map_err(|_| CallError::Timeout)? {
+        let (stream, run_id) = match identify(stream, &config.user, &config.own_password()).await {
             Err(CallError::NotInstalled { reason, .. }) => {
-                return Err(Unserved::Open(format!(
-                    "the server does not know the gateway's user ({reason}): has it restarted \
-                     without its users?"
-                )));
+                let identified = Box::pin(identify_without_password(gateway)).await;
+                identified.map_err(|_| {
+                    Unserved::Open(format!(
+                        "the server refuses the gateway's user ({reason}): has it restarted \
+                         without its users, or has the password changed?"
+                    ))
+                })?
             }
             identified => identified?,
         };
@@ -94,7 +96,7 @@ impl Monitor {
             checked.run_id == run_id && (is_fresh || gateway.health.objection().is_none())
         };
         if !checked.as_ref().is_some_and(is_settled) {
-            *checked = Some(run_check(gateway).await?);
+            *checked = Some(apply(gateway, run_check(gateway).await?));
         }
         if let Some(objection) = gateway.health.objection() {
             return Err(Unserved::Open(objection));
@@ -114,7 +116,7 @@ impl Monitor {
             checked.at.elapsed() < FENCE_RETRY_PAUSE || gateway.health.objection().is_none()
         };
         if !checked.as_ref().is_some_and(is_settled) {
-            *checked = Some(run_check(gateway).await?);
+            *checked = Some(apply(gateway, run_check(gateway).await?));
         }
         let objection = gateway.health.objection();
         objection.map_or(Ok(()), |objection| Err(Unserved::Open(objection)))
@@ -126,7 +128,7 @@ impl Monitor {
             loop {
                 tokio::time::sleep(FENCE_LOOK_PAUSE).await;
                 if let Err(error) = self.check_again(gateway).await {
-                    tracing::warn!(%error, "cannot check the fence");
+                    tracing::warn!(%error, "the periodic check has failed");
                 }
             }
         };
@@ -142,24 +144,60 @@ impl Monitor {
     }
 
     pub(super) async fn check_again(&self, gateway: &Gateway) -> Result<(), Unserved> {
+        // New clients do not wait for this check, which takes long on a slow server.
+        let report = run_check(gateway).await?;
         let mut checked = self.checked.lock().await;
-        *checked = Some(run_check(gateway).await?);
+        *checked = Some(apply(gateway, report));
         drop(checked);
         Ok(gateway.admin.watch_history().await?)
     }
 }
 
-async fn run_check(gateway: &Gateway) -> Result<Checked, Unserved> {
-    let report = check::one_server(&gateway.admin.config);
-    let report = tokio::time::timeout(FENCE_LOOK_TIMEOUT, report).await;
+async fn identify(
+    stream: Stream,
+    user: &str,
+    password: &str,
+) -> Result<(Stream, String), CallError> {
+    let identified = timeout(ADMIN_CALL_TIMEOUT, Link::identify(stream, user, password)).await;
+    identified.map_err(|_| CallError::Timeout)?
+}
+
+/// Connects and identifies the server while it refuses the gateway's password. One of the gateway's
+/// open connections creates a user for this one login, which may only run `INFO`.
+async fn identify_without_password(gateway: &Gateway) -> Result<(Stream, String), CallError> {
+    // The name is that of a holder's user without a connection, so a leftover gets cleaned up.
+    let name = acl::registration_name("", 0);
+    let password = format!("{:032x}", rand::random::<u128>());
+    let rule = format!(">{password}");
+    let create = ["ACL", "SETUSER", &name, "on", &rule, "+info"];
+    gateway.admin.command(&create).await?;
+    let dialled = gateway.server.target.dial().await;
+    let identified = async { identify(dialled?, &name, &password).await }.await;
+    gateway.admin.command(&["ACL", "DELUSER", &name]).await?;
+    identified
+}
+
+/// Checks the fence over a new connection, or over an open one if the server refuses that.
+async fn run_check(gateway: &Gateway) -> Result<Report, Unserved> {
+    let checking = async {
+        let report = check::one_server(&gateway.admin.config).await;
+        match report.and_then(Report::if_conclusive) {
+            Ok(report) => Ok(report),
+            Err(error) => gateway.admin.check().await.map_err(|_| error),
+        }
+    };
+    let report = timeout(FENCE_LOOK_TIMEOUT, Box::pin(checking)).await;
     let report = report.map_err(|_| CallError::Timeout)?;
-    let report = report.map_err(Unserved::Check)?;
+    report.map_err(Unserved::Check)
+}
+
+fn apply(gateway: &Gateway, report: Report) -> Checked {
     if let Some(profile) = report.profile {
         gateway.admin.learn(profile);
     }
     gateway.health.update(report.findings, &gateway.telemetry);
-    Ok(Checked {
+    Checked {
         run_id: report.run_id,
         at: Instant::now(),
-    })
+    }
 }

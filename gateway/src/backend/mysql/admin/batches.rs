@@ -6,7 +6,6 @@
 //! batch has been answered or its connection has been ended.
 
 use std::fmt::Write as _;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use tokio::sync::Mutex;
@@ -45,7 +44,7 @@ pub(super) enum Reply {
 /// The database connection for batches of admissions and releases, and the requests that wait for
 /// the next batch.
 pub(super) struct Batches {
-    links: Arc<Links>,
+    links: Links,
     queue: Queue<Request, Reply>,
     caller: Mutex<Caller>,
     /// Counts the batched requests whose outcome is unknown, because they were cancelled or their
@@ -77,7 +76,7 @@ impl Drop for Doubt<'_> {
 }
 
 impl Batches {
-    pub(super) fn new(links: Arc<Links>) -> Batches {
+    pub(super) fn new(links: Links) -> Batches {
         Batches {
             links,
             queue: Queue::default(),

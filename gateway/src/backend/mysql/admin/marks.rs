@@ -20,7 +20,7 @@ impl Admin {
         parameters: impl Into<Params>,
     ) -> Result<Vec<Row>, CallError> {
         let mut link = self.sweeper.lock().await;
-        self.links.call(&mut link, sql, parameters.into()).await
+        self.sweeps.call(&mut link, sql, parameters.into()).await
     }
 }
 

@@ -62,23 +62,17 @@ pub(in crate::backend::redis) async fn uninstall(
     }
 }
 
-/// Checks the fence on the first Redis host in the configuration, and reads that server's list of
-/// commands.
-pub(in crate::backend::redis) async fn check(config: &RedisConfig) -> Result<Report, CallError> {
-    let mut link = match Link::own(config).await {
-        Err(CallError::Unsupported(what)) => {
-            return Ok(Report {
-                findings: vec![Finding::problem(what, RIGHTS)],
-                ..Report::default()
-            });
-        }
-        link => link?,
-    };
+/// Checks the fence on the server that a connection has reached, and reads its list of commands.
+pub(in crate::backend::redis) async fn check(
+    link: &mut Link,
+    config: &RedisConfig,
+) -> Result<Report, CallError> {
     let mut report = Report {
         run_id: link.run_id.clone(),
         ..Report::default()
     };
-    if let Some(obstacle) = obstacle(&mut link, config).await? {
+    if let Some(obstacle) = obstacle(link, config).await? {
+        report.is_inconclusive = obstacle.remedy.as_deref() == Some(RIGHTS);
         report.findings.push(obstacle);
         return Ok(report);
     }
@@ -90,7 +84,7 @@ pub(in crate::backend::redis) async fn check(config: &RedisConfig) -> Result<Rep
         let problem = Finding::problem(OTHER_RULES, OTHER_RULES_REMEDY);
         report.findings.push(problem.harmless());
     }
-    report.findings.extend(notes(&mut link).await?);
+    report.findings.extend(notes(link).await?);
     let described = commands::parse(&link.try_ask(&["COMMAND"]).await?);
     if described.is_empty() {
         let what = "the server blocks COMMAND, so the gateway refuses the commands of modules";
@@ -100,8 +94,8 @@ pub(in crate::backend::redis) async fn check(config: &RedisConfig) -> Result<Rep
     Ok(report)
 }
 
-const RIGHTS: &str = "in the provider's console, allow the gateway's user INFO, @transaction, \
-                      @read and @write on the keys `lockd:fence` and `{lockd:fence}:*`";
+pub(in crate::backend::redis) const RIGHTS: &str = "in the provider's console, allow the gateway's \
+    user INFO, @transaction, @read and @write on the keys `lockd:fence` and `{lockd:fence}:*`";
 
 /// Returns the first reason why this server cannot have the fence.
 async fn obstacle(link: &mut Link, config: &RedisConfig) -> Result<Option<Finding>, CallError> {
