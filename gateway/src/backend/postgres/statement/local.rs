@@ -5,8 +5,9 @@
 //! SELECT set_config(name, value, is_local) [ [ AS ] alias ] [, ...]
 //! ```
 //!
-//! An argument is a literal or a parameter, with an optional cast. The grammar is narrow on
-//! purpose: the gateway must be able to describe these statements without asking the server.
+//! An argument is a literal or a parameter, with optional casts and parentheses, which drivers
+//! add when they put parameters into the text. The grammar is narrow on purpose:
+//! the gateway must be able to describe these statements without asking the server.
 
 use std::ops::Range;
 
@@ -19,6 +20,9 @@ const BOOL_OID: u32 = 16;
 
 /// Longest column name, bytes. The server truncates longer ones.
 const NAME_BYTES_MAX: usize = 63;
+
+/// Most parentheses around one argument.
+const NESTING_MAX: usize = 8;
 
 /// A statement that assigns settings.
 #[derive(Debug, PartialEq, Eq)]
@@ -168,23 +172,43 @@ impl Parser<'_> {
     }
 
     /// Parses the separator `before` and an argument, whose type is `oid` unless it has a cast.
-    fn argument(&mut self, before: &[u8], mut oid: u32) -> Option<Argument> {
+    fn argument(&mut self, before: &[u8], oid: u32) -> Option<Argument> {
         self.symbol(before).then_some(())?;
-        let is_cast = self.keyword(b"cast") && self.symbol(b"(");
-        let argument = self.value()?;
-        if (is_cast && self.keyword(b"as")) || self.symbol(b"::") {
-            oid = match self.rest.word().to_ascii_lowercase().as_slice() {
-                b"text" => TEXT_OID,
-                b"varchar" => VARCHAR_OID,
-                b"bool" | b"boolean" => BOOL_OID,
-                _ => return None,
-            };
-        }
-        (!is_cast || self.symbol(b")")).then_some(())?;
-        Some(match argument {
-            Argument::Parameter(index, _) => Argument::Parameter(index, oid),
-            literal => literal,
+        Some(match self.expression(NESTING_MAX)? {
+            (Argument::Parameter(index, _), cast) => {
+                Argument::Parameter(index, cast.unwrap_or(oid))
+            }
+            (literal, _) => literal,
         })
+    }
+
+    /// Parses a value with its parentheses and casts, and returns the type of the innermost cast.
+    fn expression(&mut self, depth: usize) -> Option<(Argument, Option<u32>)> {
+        let is_cast = self.keyword(b"cast");
+        let (argument, mut cast) = if self.symbol(b"(") {
+            let (argument, mut cast) = self.expression(depth.checked_sub(1)?)?;
+            if is_cast {
+                self.keyword(b"as").then_some(())?;
+                cast = cast.or(Some(self.type_name()?));
+            }
+            self.symbol(b")").then_some((argument, cast))?
+        } else {
+            (self.value().filter(|_| !is_cast)?, None)
+        };
+        while self.symbol(b"::") {
+            cast = cast.or(Some(self.type_name()?));
+        }
+        Some((argument, cast))
+    }
+
+    fn type_name(&mut self) -> Option<u32> {
+        match self.rest.word().to_ascii_lowercase().as_slice() {
+            b"text" => Some(TEXT_OID),
+            b"varchar" => Some(VARCHAR_OID),
+            b"character" => self.keyword(b"varying").then_some(VARCHAR_OID),
+            b"bool" | b"boolean" => Some(BOOL_OID),
+            _ => None,
+        }
     }
 
     fn value(&mut self) -> Option<Argument> {
@@ -203,8 +227,13 @@ impl Parser<'_> {
 
     fn string(&mut self) -> Option<Argument> {
         let start = self.position();
+        let has_escapes = matches!(self.rest.0, [b'e' | b'E', b'\'', ..]);
+        self.rest.skip(usize::from(has_escapes));
         let value = self.rest.string()?;
-        let span = start..start + value.len() + 2;
+        if has_escapes && value.contains(&b'\\') {
+            return None;
+        }
+        let span = start..self.length - self.rest.0.len();
         Some(Argument::Literal(value.to_vec(), span))
     }
 
@@ -273,6 +302,23 @@ mod tests {
     }
 
     #[test]
+    fn parameters_that_a_driver_has_put_into_the_text_are_literals() {
+        for (value, replaced) in [
+            ("('a')", "'a'"),
+            ("(E'a')", "E'a'"),
+            ("('a'::varchar)", "'a'"),
+            ("cast(('a') as character varying)::text", "'a'"),
+        ] {
+            let text = format!("SELECT set_config(('fence.ticket'), {value}, ('TRUE'::boolean))");
+            let found = find(text.as_bytes());
+            let Argument::Literal(value, span) = &found[0].assignments[0].value else {
+                panic!("{found:?}");
+            };
+            assert_eq!((&value[..], &text[span.clone()]), (&b"a"[..], replaced));
+        }
+    }
+
+    #[test]
     fn statements_outside_the_grammar_are_not_parsed() {
         for text in [
             "select set_config('fence.ticket', t, true) from tickets",
@@ -283,6 +329,9 @@ mod tests {
             "select set_config('fence.ticket', $1::name, true)",
             "select set_config('fence.ticket', 'a', true",
             "set local fence.ticket = $1",
+            "select set_config('fence.ticket', ('a', true)",
+            "select set_config('fence.ticket', E'a\\b', true)",
+            "select set_config('fence.ticket', ((((((((('a'))))))))), true)",
         ] {
             assert_eq!(parse(text.as_bytes()), None, "{text}");
         }
