@@ -82,14 +82,22 @@ pub async fn check(config: &PostgresConfig) -> Result<Vec<Finding>, CallError> {
 pub async fn recheck(config: &PostgresConfig) -> Result<Vec<Finding>, CallError> {
     let mut checked = Checked::connect(config).await?;
     checked.all(config).await?;
-    if checked.has_new_tables
-        && let Err(error) = checked.rows("select fence.guard_new_tables()", &[]).await
-    {
-        tracing::warn!(%error, "new tables cannot be put under guard");
-    }
-    // Repeat the check of the fence before acting on it: a migration that commits between two of
-    // the check's queries must not make the gateway end all sessions.
-    if checked.has_new_tables || checked.findings.iter().any(|finding| finding.opens) {
+    // Repeat the check of the fence before acting on it: a migration or restore that commits
+    // between two of the check's queries must not make the gateway end all sessions.
+    for repetition in 0..2 {
+        let opens = checked.findings.iter().any(|finding| finding.opens);
+        let is_settled = match repetition {
+            0 => !opens && !checked.has_new_tables,
+            _ => !opens || !checked.has_new_tables,
+        };
+        if is_settled {
+            break;
+        }
+        if std::mem::take(&mut checked.has_new_tables)
+            && let Err(error) = checked.rows("select fence.guard_new_tables()", &[]).await
+        {
+            tracing::warn!(%error, "new tables cannot be put under guard");
+        }
         checked.findings.clear();
         checked.all(config).await?;
     }
@@ -222,7 +230,7 @@ impl Checked {
             "this gateway is for version {VERSION}, revision {REVISION} of the fence, and this \
              database has {comment:?}, revision {revision}"
         );
-        let upgrade = "run `gateway install` of this release: the marks stay";
+        let upgrade = "run `gateway install` with this gateway's program: the marks stay";
         if version < VERSION_MIN {
             self.problem(differs, upgrade);
         } else if (version, revision) < (VERSION, REVISION) {

@@ -13,6 +13,7 @@ const GUARDS: &str = include_str!("sql/guards.sql");
 pub(super) const JOIN_OWNER: &str = include_str!("sql/join_owner.sql");
 const LEAVE_OWNER: &str = include_str!("sql/leave_owner.sql");
 const NEW_TABLES: &str = include_str!("sql/new_tables.sql");
+const RESTORES: &str = include_str!("sql/restores.sql");
 const ROWS: &str = include_str!("sql/rows.sql");
 const SWEEP: &str = include_str!("sql/sweep.sql");
 const TAKE_TURN: &str = include_str!("sql/take_turn.sql");
@@ -27,7 +28,7 @@ pub(super) const VERSION: u32 = 5;
 
 /// The revision within the fence's version. It rises with changes that earlier gateways can still
 /// work with.
-pub(super) const REVISION: u32 = 4;
+pub(super) const REVISION: u32 = 5;
 
 /// Begins the transaction of an installation or removal. Under READ COMMITTED, its checks see the
 /// result of a concurrent installation that it has waited for.
@@ -62,6 +63,7 @@ pub(super) fn body(config: &PostgresConfig) -> String {
         &GUARDS.replace("{observes}", &observes.to_string()),
         ROWS,
         &TRIGGERS.replace("{revision}", &REVISION.to_string()),
+        RESTORES,
         NEW_TABLES,
         &APPLY_RULES.replace("{gateway_role}", GATEWAY_ROLE),
         VIEWS,

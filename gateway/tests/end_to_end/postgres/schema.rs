@@ -3,6 +3,7 @@
 mod findings;
 mod migrations;
 mod new_tables;
+mod restores;
 
 use std::path::PathBuf;
 

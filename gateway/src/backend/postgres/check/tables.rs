@@ -92,6 +92,12 @@ const REPLICA_BY_GRANT: &str = "
     select exists (select from pg_roles r
       where not r.rolsuper and has_parameter_privilege(r.oid, 'session_replication_role', 'set'))";
 
+/// Lists the tables with a lock that keeps a trigger from being created, such as that of a `COPY`.
+const IN_USE: &str = "
+    select l.relation from pg_locks l join pg_database d on d.oid = l.database
+     where d.datname = current_database() and l.locktype = 'relation' and l.granted
+       and l.mode not in ('AccessShareLock', 'RowShareLock', 'SIReadLock')";
+
 const HAS_EVENT_TRIGGER: &str = "
     select exists (select from pg_event_trigger e
       where e.evtname = 'fence_guard_new_tables' and e.evtenabled in ('O', 'A'))";
@@ -113,12 +119,18 @@ impl Checked {
         let tables: Vec<_> = named.iter().filter(|named| named.is_table).collect();
         let rows = self.trees(&tables).await?;
         let may_be_replica = self.may_be_replica().await?;
+        let in_use = self.in_use(&rows).await?;
         let mut covered = Vec::with_capacity(rows.len());
         for row in &rows {
             covered.push(get::<u32>(row, 1)?);
             let number = usize::try_from(get::<i64>(row, 0)?).unwrap_or(0);
             if let Some(root) = tables.get(number.wrapping_sub(1)) {
-                self.table(root, row, may_be_replica)?;
+                let is_its_rule =
+                    |it: &TableRule| it.schema == root.rule.schema && it.table == root.rule.table;
+                let is_loading = in_use.contains(&root.oid)
+                    && root.rule.has_schema_pattern()
+                    && installed.iter().any(is_its_rule);
+                self.table(root, row, may_be_replica, is_loading)?;
             }
         }
         self.forgotten(&covered, &installed).await?;
@@ -261,8 +273,24 @@ impl Checked {
             .await
     }
 
+    /// Returns the tables that cannot get a trigger now, if any table in `trees` has none.
+    async fn in_use(&self, trees: &[Row]) -> Outcome<Vec<u32>> {
+        if !trees.iter().any(|row| matches!(get(row, 3), Ok("new"))) {
+            return Ok(Vec::new());
+        }
+        let rows = self.rows(IN_USE, &[]).await?;
+        rows.iter().map(|row| get(row, 0)).collect()
+    }
+
     /// Checks the triggers of one table: `root` itself, or one of its partitions or child tables.
-    fn table(&mut self, root: &Named<'_>, row: &Row, may_be_replica: bool) -> Outcome<()> {
+    /// `is_loading` is true for a tenant that the gateway will guard once its writer has finished.
+    fn table(
+        &mut self,
+        root: &Named<'_>,
+        row: &Row,
+        may_be_replica: bool,
+        is_loading: bool,
+    ) -> Outcome<()> {
         let (rule, name) = (root.rule, get::<&str>(row, 2)?);
         let is_root = get::<u32>(row, 1)? == root.oid;
         if let Some(unusable) = get::<Option<&str>>(row, 5)? {
@@ -288,6 +316,10 @@ impl Checked {
             // A new partition without triggers is harmless: writes through its parent are guarded,
             // and the gateway adds the triggers next.
             "new" if !is_root => self.harmless(unguarded(), INSTALL),
+            "new" if is_loading => self.harmless(
+                format!("{name} is not under guard yet: a restore or another writer has locked it"),
+                "wait: a gateway guards it as soon as that transaction has ended",
+            ),
             // After a plain `ENABLE TRIGGER`, the trigger does not fire under
             // `session_replication_role = replica`.
             "origin" if may_be_replica => {

@@ -170,15 +170,18 @@ end $$;
 -- Refuses a write because the session's tickets are stale, or do not include the required lock.
 -- Changes applied by a logical replication subscription were checked on the publisher: its row
 -- changes fire no statement trigger, and this function lets its TRUNCATE and its initial copy
--- through.
+-- through. It also lets a dump load its rows into a new table.
 create or replace function fence.refuse(
   at_schema text, at_table text, of_lock text, needed text) returns void
 language plpgsql as $$
 declare
   told text := fence.told();
   gone record;
+  presented text;
 begin
-  if exists (select from pg_stat_get_subscription(null) s where s.pid = pg_backend_pid()) then
+  if exists (select from pg_stat_get_subscription(null) s where s.pid = pg_backend_pid())
+     or fence.loads_dump(at_schema, at_table)
+  then
     return;
   elsif fence.observes() then
     perform fence.note(at_schema, at_table, of_lock);
@@ -230,6 +233,23 @@ begin
       using errcode = 'FN001', schema = at_schema, table = at_table,
         detail = format('lock=%s token_shown=%s token_needed=newer', gone.lock, gone.shown),
         hint = 'Acquire the lock again and present the new ticket.';
+  end if;
+  select string_agg(format('"%s"', w.lock), ', ' order by w.lock) into presented
+    from fence.shown() w;
+  if presented is not null and needed like '%, and has none' then
+    needed := left(needed, -length('none'));
+    if fence.carried() is null then
+      raise exception 'a write to %.% needs % tickets that are no longer admitted: %',
+          at_schema, at_table, needed || 'only', presented
+        using errcode = 'FN002', schema = at_schema, table = at_table,
+          hint = 'The fence forgets its admissions when the server restarts or is replaced. '
+            || 'Present the tickets again, in a new transaction.';
+    end if;
+    raise exception 'a write to %.% needs % tickets of other locks: %',
+        at_schema, at_table, needed || 'only', presented
+      using errcode = 'FN002', schema = at_schema, table = at_table,
+        hint = 'Acquire the lock that the guard rule names, and present its ticket. A presentation '
+          || 'replaces the earlier ones, so present all tickets together, separated by spaces.';
   end if;
   raise exception 'a write to %.% needs %', at_schema, at_table, needed
     using errcode = 'FN002', schema = at_schema, table = at_table,

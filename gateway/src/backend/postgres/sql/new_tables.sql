@@ -133,7 +133,7 @@ exception when insufficient_privilege or undefined_function then
   return;
 end $$;
 
--- Three functions run with the rights of the administrator, because fence_owner has no right to the
+-- Four functions run with the rights of the administrator, because fence_owner has no right to the
 -- tables. Their names begin with rows_ because earlier gateways require that all other functions
 -- belong to fence_owner.
 do $lockd$
@@ -141,6 +141,7 @@ declare
   own pg_roles := (select r from pg_roles r where r.rolname = current_user);
   owner oid := (select p.proowner from pg_proc p
     where p.oid = to_regprocedure('fence.rows_installer_guard(oid[])'));
+  t record;
 begin
   -- A superuser does not create these privileged functions if fence_owner has an ordinary member,
   -- who could replace the functions that they call and become a superuser.
@@ -151,26 +152,22 @@ begin
     return;
   elsif owner = 'fence_owner'::regrole or own.rolsuper and owner <> own.oid then
     drop function if exists fence.rows_installer_guard, fence.rows_installer_event,
-      fence.rows_installer_access cascade;
+      fence.rows_installer_restore, fence.rows_installer_access cascade;
   elsif owner <> own.oid then
     return;
   end if;
 
   create or replace function fence.rows_installer_guard(tables oid[]) returns int
   language sql security definer set search_path = pg_catalog, fence, pg_temp as $$
-    select fence.guard_new(tables, fence.rules())
+    select fence.guard_restored(tables, fence.rules())
   $$;
 
   create or replace function fence.rows_installer_event() returns event_trigger
   language plpgsql security definer set search_path = pg_catalog, fence, pg_temp as $$
   declare
-    -- Detect the restore of a dump by these two settings. A dump loads a table's rows first, and
-    -- then creates its triggers itself.
-    restoring boolean := current_setting('check_function_bodies') = 'off'
-      and current_setting('row_security') = 'off';
     tables oid[];
   begin
-    if restoring or current_setting('fence.guarding', true) = 'on' then return; end if;
+    if current_setting('fence.guarding', true) = 'on' then return; end if;
     tables := array(
       select d.objid from pg_event_trigger_ddl_commands() d
        where d.classid = 'pg_class'::regclass and d.schema_name <> 'pg_temp'
@@ -178,10 +175,25 @@ begin
       select c.oid from pg_event_trigger_ddl_commands() d
         join pg_class c on d.classid = 'pg_namespace'::regclass and c.relnamespace = d.objid
        where d.command_tag = 'ALTER SCHEMA');
-    if tables <> '{}' then perform fence.guard_new(tables, fence.rules()); end if;
+    if tables = '{}' then
+      return;
+    elsif fence.has_dump_settings() then
+      perform fence.guard_restored(tables, fence.rules());
+    else
+      perform fence.guard_new(tables, fence.rules());
+    end if;
   exception when others then
     raise warning 'new tables are not put under guard: %', sqlerrm
       using hint = 'Run `gateway install`.';
+  end $$;
+
+  create or replace function fence.rows_installer_restore() returns event_trigger
+  language plpgsql security definer set search_path = pg_catalog, fence, pg_temp as $$
+  begin
+    if fence.has_dump_settings() and current_setting('fence.guarding', true) is distinct from 'on'
+    then
+      perform fence.yield_to_dump(tg_event = 'ddl_command_start', fence.rules());
+    end if;
   end $$;
 
   create or replace function fence.rows_installer_access(
@@ -200,7 +212,7 @@ begin
   $$;
 
   revoke all on function fence.rows_installer_guard, fence.rows_installer_event,
-    fence.rows_installer_access from public;
+    fence.rows_installer_restore, fence.rows_installer_access from public;
   grant execute on function fence.rows_installer_guard, fence.rows_installer_access to fence_owner;
   if not exists (select from pg_event_trigger e where e.evtname = 'fence_guard_new_tables') then
     begin
@@ -213,4 +225,19 @@ begin
       null; -- `gateway check` names the function to call instead.
     end;
   end if;
+  for t in
+    select * from (values
+      ('fence_guard_restore_start', 'ddl_command_start when tag in (''CREATE TRIGGER'')'),
+      ('fence_guard_restore_end',
+       'ddl_command_end when tag in (''CREATE TRIGGER'', ''DROP TRIGGER'')')
+    ) w (name, event) where not exists (select from pg_event_trigger e where e.evtname = w.name)
+  loop
+    begin
+      execute format('create event trigger %I on %s execute function %s()',
+        t.name, t.event, 'fence.rows_installer_restore');
+      execute format('alter event trigger %I enable always', t.name);
+    exception when insufficient_privilege then
+      null;
+    end;
+  end loop;
 end $lockd$;

@@ -61,7 +61,7 @@ begin
   elsif tg_op = 'TRUNCATE' then
     perform fence.refuse(tg_table_schema, tg_table_name, {pattern},
       'DELETE in place of TRUNCATE: each row has a lock of its own, and ' || coalesce(
-        'the ticket of lock "' || tg_argv[0] || '" was not shown', 'none covers them all'));
+        'the ticket of lock "' || tg_argv[0] || '" was not presented', 'none covers them all'));
     return null;
   elsif tg_level = 'ROW' and fence.observes() then
     -- In observe mode, the statement-level trigger records the write, once for all rows.
@@ -89,7 +89,7 @@ begin
   end if;
   if found then
     perform fence.refuse(tg_table_schema, tg_table_name, coalesce(needed, {pattern}), coalesce(
-      'the ticket of lock "' || needed || '" for one of its rows, and it was not shown',
+      'the ticket of lock "' || needed || '" for one of its rows, and has none',
       'a value in each column that names the lock of a row, and one of its rows has a null'));
   end if;
   return null;
