@@ -176,6 +176,9 @@ pub const MYSQL_REMOVALS_MAX: usize = 200;
 /// allows fewer for all its sessions together.
 pub const MYSQL_PREPARED_MAX: usize = 16 * 1024;
 
+/// Most schemas that are remembered as a MariaDB session's possible default, after failed changes.
+pub const MYSQL_SCHEMAS_MAX: usize = 16;
+
 /// Longest packet of a MariaDB login, bytes.
 pub const MYSQL_LOGIN_PACKET_BYTES_MAX: usize = 64 * 1024;
 

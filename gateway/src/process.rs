@@ -515,7 +515,9 @@ fn announce(address: &Address) -> std::io::Result<()> {
 fn insist(findings: Vec<Finding>) -> Result<Vec<Finding>, ServeError> {
     for finding in &findings {
         match finding.severity {
-            _ if finding.opens => return Err(ServeError::Unguarded(finding.what.clone())),
+            _ if finding.stops_service() => {
+                return Err(ServeError::Unguarded(finding.what.clone()));
+            }
             Severity::Problem => tracing::error!(remedy = finding.remedy, "{}", finding.what),
             Severity::Note => tracing::info!(note = finding.what, "a way around the fence"),
         }

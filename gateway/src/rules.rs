@@ -253,7 +253,8 @@ pub fn rule_for<'a>(rules: &'a [TableRule], schema: &str, table: &str) -> Option
     matching.min_by_key(|rule| rule.has_schema_pattern())
 }
 
-fn matches_pattern(pattern: &str, name: &str) -> bool {
+/// Whether a name matches a pattern in which `*` stands for any text.
+pub(crate) fn matches_pattern(pattern: &str, name: &str) -> bool {
     let Some((first, others)) = pattern.split_once('*') else {
         return pattern == name;
     };

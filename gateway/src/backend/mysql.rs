@@ -59,6 +59,7 @@ mod response;
 mod script;
 mod session;
 mod statement;
+mod tenants;
 mod topology;
 mod transaction;
 pub mod uninstall;
@@ -71,6 +72,8 @@ pub struct Mysql {
     allow_superusers: bool,
     /// The name of the gateway's own account. No client may log in under it.
     own_account: String,
+    /// The guard rules' patterns of schemas.
+    tenants: Vec<String>,
     target: Target,
     /// The server with TLS, for single sessions, if the configuration leaves encryption open.
     encrypted: Option<Target>,
@@ -97,7 +100,9 @@ impl Fenced for Mysql {
     }
 
     fn new(config: &Config, mysql: &MysqlConfig) -> Result<Mysql, TlsError> {
+        let of_tenants = mysql.guards.iter().filter(|it| it.has_schema_pattern());
         Ok(Mysql {
+            tenants: of_tenants.map(|rule| rule.schema.clone()).collect(),
             allow_superusers: mysql.allow_superusers,
             own_account: mysql.user.clone(),
             target: login::target(mysql, mysql.tls)?,

@@ -17,6 +17,9 @@ pub struct Finding {
     pub remedy: Option<String>,
     /// Stale writes may take effect while this finding holds, so the gateway refuses clients.
     pub opens: bool,
+    /// The one tenant's schema in which the fence is open. The gateway then refuses only the
+    /// statements for that schema.
+    pub tenant: Option<String>,
 }
 
 impl Finding {
@@ -29,6 +32,7 @@ impl Finding {
             what: what.into(),
             remedy: Some(remedy.into()),
             opens: true,
+            tenant: None,
         }
     }
 
@@ -40,7 +44,14 @@ impl Finding {
             what: what.into(),
             remedy,
             opens: false,
+            tenant: None,
         }
+    }
+
+    /// Whether the gateway refuses all clients while this finding holds.
+    #[must_use]
+    pub fn stops_service(&self) -> bool {
+        self.opens && self.tenant.is_none()
     }
 
     /// Marks a problem that cannot let a stale write through. The gateway logs it and keeps

@@ -40,9 +40,9 @@ impl FenceHealth {
 
     /// Returns the pause between the last check and the next one.
     pub(crate) fn recheck_pause(&self) -> Duration {
-        match self.objection() {
-            Some(_) => RECHECK_OPEN_PAUSE,
-            None => RECHECK_PAUSE,
+        match self.findings.borrow().iter().any(|finding| finding.opens) {
+            true => RECHECK_OPEN_PAUSE,
+            false => RECHECK_PAUSE,
         }
     }
 
@@ -100,6 +100,17 @@ impl FenceHealth {
 pub(crate) struct Changes(watch::Receiver<Vec<Finding>>);
 
 impl Changes {
+    /// Returns the schemas of the tenants whose fence is open.
+    pub(crate) fn open_tenants(&mut self) -> Vec<String> {
+        let findings = self.0.borrow_and_update();
+        findings.iter().filter_map(|it| it.tenant.clone()).collect()
+    }
+
+    /// Whether the findings have changed since they were last read.
+    pub(crate) fn has_changed(&self) -> bool {
+        self.0.has_changed().unwrap_or(false)
+    }
+
     /// Waits until a check finds that writes would bypass the fence.
     pub(crate) async fn opened(&mut self) {
         while self.0.changed().await.is_ok() {
@@ -112,13 +123,18 @@ impl Changes {
 }
 
 fn objection(findings: &[Finding]) -> Option<String> {
-    let open = findings.iter().find(|finding| finding.opens);
+    let open = findings.iter().find(|finding| finding.stops_service());
     open.map(|finding| format!("the fence does not hold: {}", finding.what))
 }
 
 fn log(finding: &Finding) {
     let remedy = finding.remedy.as_deref().unwrap_or_default();
     match finding.severity {
+        Severity::Problem if finding.tenant.is_some() => tracing::error!(
+            remedy,
+            "{}: statements for this tenant are refused until it is mended",
+            finding.what
+        ),
         Severity::Problem if finding.opens => tracing::error!(
             remedy,
             "{}: clients are refused until it is mended",

@@ -10,6 +10,7 @@ mod holders;
 mod relay;
 mod schema;
 mod sweep;
+mod tenants;
 mod topology;
 mod transaction_tickets;
 mod transparency;

@@ -75,8 +75,14 @@ pub async fn check(config: &MysqlConfig) -> Result<Vec<Finding>, CallError> {
             checked.ever_guarded.push((field(row, 0)?, field(row, 1)?));
         }
         for rule in &config.guards {
+            let has_tenants = rule.has_schema_pattern();
             for (rule, is_new) in checked.tables_of(rule, &config.guards).await? {
-                if checked.table(&rule, is_new).await? {
+                let known = checked.findings.len();
+                let is_table = checked.table(&rule, is_new).await?;
+                for finding in checked.findings.iter_mut().skip(known) {
+                    finding.tenant = (has_tenants && finding.opens).then(|| rule.schema.clone());
+                }
+                if is_table {
                     checked.key_columns(&rule).await?;
                     checked.cascades(&rule, &config.guards).await?;
                     checked.table_rights(&rule).await?;

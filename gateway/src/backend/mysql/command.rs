@@ -152,7 +152,7 @@ fn effects_of(text: &[u8], is_whole: bool) -> impl Iterator<Item = Effect> {
     })
 }
 
-fn query_text(body: &[u8], dialect: Dialect) -> Option<&[u8]> {
+pub(super) fn query_text(body: &[u8], dialect: Dialect) -> Option<&[u8]> {
     match dialect.query_attributes {
         true => text_behind(body),
         false => Some(body),

@@ -6,7 +6,8 @@ use super::command::{CHANGE_USER, LAST_PREPARED, Look, PREPARE, Prepared, Specia
 use super::messages::{Fenced, Refused};
 use super::packet::{self, Fields, HEADER_BYTES, Header, PAYLOAD_MAX};
 use super::response::{self, Dialect, LOOK_BYTES, Response, Taken, Violation};
-use super::transaction::{Duty, Transaction};
+use super::tenants::Tenants;
+use super::transaction::{Duty, Effect, Transaction};
 use crate::limits::{
     ERROR_LOOK_BYTES, MYSQL_SHORT_ANSWER_BYTES_MAX, RELAY_BUFFER_BYTES, STATEMENT_LOOK_BYTES,
 };
@@ -68,6 +69,7 @@ pub(super) struct Dialog {
     pub(super) dialect: Dialect,
     pub(super) transaction: Transaction,
     pub(super) prepared: Prepared,
+    pub(super) tenants: Tenants,
     /// The reason to refuse the command that waits for the gateway, whose task has failed.
     pub(super) objection: Option<Refused>,
     /// The name of the gateway's own account, to which no client may switch by a change of user.
@@ -116,6 +118,7 @@ impl Dialog {
             answers: 0,
             transaction: Transaction::default(),
             prepared: Prepared::default(),
+            tenants: Tenants::default(),
             objection: None,
         }
     }
@@ -265,7 +268,7 @@ impl Dialog {
         let wanted = header.payload.min(STATEMENT_LOOK_BYTES);
         let code = rest.get(HEADER_BYTES).copied();
         let needed = match code {
-            Some(PREPARE | CHANGE_USER | 0x03) => wanted,
+            Some(PREPARE | CHANGE_USER | 0x02 | 0x03) => wanted,
             _ => wanted.min(1 + LAST_PREPARED.len()),
         };
         let Some(payload) = rest.get(HEADER_BYTES..HEADER_BYTES + needed) else {
@@ -290,7 +293,10 @@ impl Dialog {
         };
         let is_whole = header.payload == payload.len();
         let effects = || self.prepared.effects(payload, is_whole, self.dialect);
-        let looked = match (looked, self.objection.take()) {
+        let tenant = self.tenants.unguarded_in(payload, self.dialect);
+        let tenant = tenant.filter(|_| effects().any(Effect::may_write));
+        let objection = self.objection.take().or(tenant.map(Refused::Unguarded));
+        let looked = match (looked, objection) {
             (_, Some(why)) => Look::Refuse(why),
             (looked @ Look::Pass(Some(_), _), None) => {
                 if let Some(duty) = self.transaction.duty_before(effects()) {
@@ -315,6 +321,7 @@ impl Dialog {
             Look::Pass(response, special) => {
                 self.special = special;
                 self.prepared.sent(payload, is_whole);
+                self.tenants.sent(payload, self.dialect);
                 if let Some(response) = response {
                     self.turn = Turn::Server(response);
                 }
@@ -386,6 +393,7 @@ impl Dialog {
             };
             if response == Response::Prepared {
                 self.prepared.answered(payload);
+                self.tenants.prepared(payload);
             }
             let taken = response.take(header, payload, self.dialect)?;
             if taken == Taken::Failed && Fenced::is_one(payload) {
@@ -434,6 +442,7 @@ impl Dialog {
 
     /// Records the last packet of an answer, and returns the party that acts next.
     fn next_turn(&mut self, last: Taken, may_roll_back: bool) -> Turn {
+        self.tenants.answered(last != Taken::Failed);
         let duty = match last {
             Taken::Done(Some(status)) => {
                 self.transaction.succeeded(status).then_some(Duty::Release)

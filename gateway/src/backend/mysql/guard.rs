@@ -106,6 +106,18 @@ pub(super) fn grants(rule: &TableRule) -> Vec<String> {
         .collect()
 }
 
+/// Returns the statement that lets the fence's owner run the triggers in every schema of a pattern,
+/// so that a tenant made from another tenant's dump works at once.
+pub(super) fn grant_on_pattern(rule: &TableRule) -> String {
+    let escaped = rule.schema.replace('\\', "\\\\").replace('_', "\\_");
+    let schemas = identifier(&escaped.replace('%', "\\%").replace('*', "%"));
+    let select = match rule.lock {
+        TableLock::Any(_) => "",
+        TableLock::OfRow(_) => "select, ",
+    };
+    format!("grant {select}trigger on {schemas}.* to {OWNER}")
+}
+
 /// Returns the statements that install a trigger on MariaDB or MySQL, replacing any old one. MySQL
 /// cannot replace a trigger, so a copy guards the table in the meantime.
 pub(super) fn replace(rule: &TableRule, event: &str) -> Vec<String> {

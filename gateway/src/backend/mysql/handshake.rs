@@ -130,6 +130,8 @@ impl Greeting {
 pub(super) struct Answer {
     payload: Vec<u8>,
     pub(super) user: Vec<u8>,
+    /// The default schema that the client asks for, or an empty name.
+    pub(super) schema: Vec<u8>,
     /// The client's `program_name` attribute.
     pub(super) application: Vec<u8>,
     /// The unparsed tickets in the client's connection attribute.
@@ -176,10 +178,14 @@ impl Answer {
             Some(_) if capabilities & MYSQL == 0 => extended & EXTENDED_KNOWN,
             _ => 0,
         };
+        let schema = { rest }
+            .text()
+            .filter(|_| capabilities & CONNECT_WITH_DB != 0);
         let both = capabilities & greeting.capabilities;
         Ok(Answer {
             payload: payload.to_vec(),
             user,
+            schema: schema.unwrap_or_default().to_vec(),
             application: attribute(rest, capabilities, "program_name").unwrap_or_default(),
             tickets: attribute(rest, capabilities, VARIABLE)
                 .and_then(|tickets| String::from_utf8(tickets).ok()),

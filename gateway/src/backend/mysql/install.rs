@@ -93,6 +93,12 @@ async fn install_fence(
     if config.guards.iter().any(TableRule::has_schema_pattern) {
         admin.change(FENCE, SEE_ALL_TABLES).await?;
     }
+    for rule in config.guards.iter().filter(|it| it.has_schema_pattern()) {
+        // An administrator with rights on single schemas cannot grant this, and need not.
+        if let Err(error) = admin.change(FENCE, &guard::grant_on_pattern(rule)).await {
+            tracing::warn!(%error, "a new tenant of {rule} will need `gateway install`");
+        }
+    }
     if let Some(password) = config.password.as_ref().filter(|_| sets_password) {
         let (user, password) = (identifier(&config.user), literal(password));
         let change = format!("alter user {user}@'%' identified by {password}");

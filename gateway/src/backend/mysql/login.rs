@@ -30,6 +30,8 @@ pub(super) struct LoggedIn {
     /// The user name and the application name that the client gave.
     pub(super) user: Vec<u8>,
     pub(super) application: Vec<u8>,
+    /// The session's default schema, or an empty name.
+    pub(super) schema: Vec<u8>,
     /// The tickets that came with the login.
     pub(super) tickets: Option<String>,
     pub(super) dialect: Dialect,
@@ -191,6 +193,7 @@ pub(super) async fn log_in(
                     server,
                     connection: greeting.connection,
                     user: answer.user,
+                    schema: answer.schema,
                     application: answer.application,
                     tickets: answer.tickets,
                     dialect: answer.dialect,

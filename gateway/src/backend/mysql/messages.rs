@@ -14,7 +14,7 @@ const HANDSHAKE: u16 = 1043;
 const INSECURE: u16 = 3159;
 
 /// Why the gateway refuses a command instead of forwarding it to the server.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Refused {
     /// The command presents a ticket in an unsupported form.
     Misplaced,
@@ -26,6 +26,8 @@ pub(super) enum Refused {
     UnderTableLocks,
     /// The command may write, and expired tickets could not be released.
     NotReleased,
+    /// The command may write to this tenant's schema, in which a table lacks its guard.
+    Unguarded(String),
     Xa,
     /// The command starts replication, or copies the server's data.
     Replication,
@@ -96,6 +98,13 @@ pub(super) fn refused(sequence: u8, why: Refused) -> Vec<u8> {
              could not be released (does another session hold LOCK TABLES .. WRITE on a guarded \
              table?). Try again.",
         ),
+        Refused::Unguarded(schema) => {
+            let text = format!(
+                "the statement was not run, because a table of {schema} is not under guard. Wait \
+                 for the end of its restore, or ask the operator to run `gateway install`."
+            );
+            packet::error(sequence, FENCE, "FN004", &text)
+        }
         Refused::Xa => packet::error(
             sequence,
             NOT_SUPPORTED,

@@ -15,13 +15,15 @@ use super::command::{Prepared, Special};
 use super::dialog::{Dialog, Held};
 use super::login::LoggedIn;
 use super::messages::{self, Refused, Unwelcome};
-use super::response::{IN_TRANSACTION, report_transaction};
+use super::response::{IN_TRANSACTION, Violation, report_transaction};
 use super::session::Session;
+use super::tenants::Tenants;
 use super::transaction::{Duty, Isolation, Tickets};
 use super::{packet, probe};
 use crate::fence::refusal::Refusal;
 use crate::limits::{CLEAR_PAUSE_MAX, DRAIN_LOCK_TIMEOUT};
 use crate::net::legs::{Allowed, End, Legs, Silent};
+use crate::telemetry::health::Changes;
 
 /// The client and server connections of a session, and the protocol state between them.
 pub(super) struct Relay {
@@ -29,6 +31,7 @@ pub(super) struct Relay {
     dialog: Dialog,
     session: Session,
     patience: Patience,
+    findings: Changes,
     /// The session's own tickets, saved while tickets for one transaction replace them.
     suspended: Option<String>,
 }
@@ -67,7 +70,11 @@ impl Relay {
         let ahead = [login.done, login.server_ahead].concat();
         let mut dialog = Dialog::new(login.dialect, &login.client_ahead, &ahead);
         dialog.own_account = Some(session.gateway.server.own_account.clone());
+        let mut findings = session.gateway.health.changes();
+        dialog.tenants = Tenants::new(session.gateway.server.tenants.iter(), &login.schema);
+        dialog.tenants.set_unguarded(&findings.open_tenants());
         Relay {
+            findings,
             legs: Legs::new(login.client, login.server),
             dialog,
             session,
@@ -91,7 +98,7 @@ impl Relay {
 
     async fn relay(&mut self) -> End {
         loop {
-            let scanned = self.dialog.scan();
+            let scanned = self.scan();
             for refused in self.dialog.take_fenced() {
                 self.session.client.refused_by_server(refused.as_told());
             }
@@ -102,8 +109,15 @@ impl Relay {
                 return End::ServerBroke(io::Error::other(violation));
             }
             if let Some((refused, sequence)) = self.dialog.refused() {
-                if refused == Refused::Misplaced {
-                    self.session.client.refused(&messages::MISPLACED, "");
+                match &refused {
+                    Refused::Misplaced => self.session.client.refused(&messages::MISPLACED, ""),
+                    Refused::Unguarded(schema) => {
+                        let reason = format!("a table of {schema} is not under guard");
+                        self.session
+                            .client
+                            .refused(&Refusal::Unavailable(reason), "");
+                    }
+                    _ => {}
                 }
                 let answer = messages::refused(sequence, refused);
                 if let Err(end) = self.legs.tell_client(&answer).await {
@@ -135,6 +149,14 @@ impl Relay {
         }
     }
 
+    fn scan(&mut self) -> Result<(), Violation> {
+        if self.findings.has_changed() {
+            let unguarded = self.findings.open_tenants();
+            self.dialog.tenants.set_unguarded(&unguarded);
+        }
+        self.dialog.scan()
+    }
+
     /// Whether a holder's input is waiting, and its tickets must be checked against a failback
     /// first.
     fn needs_recheck(&self) -> bool {
@@ -158,7 +180,7 @@ impl Relay {
                     self.session.clear_way(false);
                 }
             }
-            if self.dialog.scan().is_err() || self.dialog.has_business() {
+            if self.scan().is_err() || self.dialog.has_business() {
                 return Poll::Ready(Ok(()));
             }
         }
@@ -338,6 +360,7 @@ impl Relay {
         self.suspended = None;
         self.dialog.transaction.reset();
         self.dialog.prepared = Prepared::default();
+        self.dialog.tenants.reset();
     }
 
     /// Drops the session's tickets after a change of user, and checks that the new account is

@@ -288,6 +288,17 @@ impl Transaction {
 }
 
 impl Effect {
+    /// Whether the statement may write rows, by itself or through a stored function.
+    pub(super) fn may_write(self) -> bool {
+        matches!(
+            self,
+            Effect::Query { reads_tables: true }
+                | Effect::Write
+                | Effect::Other
+                | Effect::HiddenIsolation
+        )
+    }
+
     /// Whether the statement neither uses a table nor begins a transaction.
     fn is_inert(self) -> bool {
         matches!(

@@ -1,0 +1,54 @@
+//! Tenants of a pattern are restored and created while the gateway serves the others.
+
+use mysql_async::prelude::Queryable;
+use mysql_async::{Conn, Row};
+
+use crate::common::mysql::{MysqlBed, code, connect, number, run, run_all};
+use crate::common::until;
+
+const TABLE: &str = "create table bills (id int primary key)";
+
+/// Returns the triggers of `tenant_a.bills`, as its dump has them.
+async fn dumped_triggers(admin: &mut Conn) -> Vec<String> {
+    let mut triggers = Vec::new();
+    for event in ["i", "u", "d"] {
+        let show = format!("show create trigger tenant_a.fence_{event}_bills");
+        let row: Row = admin.query_first(show).await.unwrap().unwrap();
+        triggers.push(row.get(2).unwrap());
+    }
+    triggers
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tenant_without_its_guard_stops_no_other_tenant() {
+    let mut bed = MysqlBed::alone().await;
+    let mut admin = bed.admin().await;
+    let grant = "grant all on `tenant\\_%`.* to app";
+    let first = [grant, "create database tenant_a", "use tenant_a", TABLE];
+    run_all(&mut admin, &first).await;
+    bed.add_rule("tenant_*.bills", "bills/{id}");
+    bed.install().await;
+    // A dump has its triggers after its rows, so the gateway starts in the middle of a restore.
+    let rows = "insert into bills values (1), (2)";
+    let restore = ["create database tenant_b", "use tenant_b", TABLE, rows];
+    run_all(&mut admin, &restore).await;
+    let gateway = bed.gateway_process();
+    let url = |schema: &str| format!("mysql://app@{}/{schema}", gateway.address);
+    let mut other = connect(&url("tenant_a")).await;
+    let mut restored = connect(&url("tenant_b")).await;
+    let (ticket, write) = (bed.show(&[("bills/3", 5)]), "insert into bills values (3)");
+    run_all(&mut other, &[&ticket, "begin", write]).await;
+    assert_eq!(
+        code(&mut other, "delete from tenant_b.bills").await,
+        "FN004"
+    );
+    assert_eq!(code(&mut restored, write).await, "FN004");
+
+    for trigger in dumped_triggers(&mut admin).await {
+        run(&mut admin, &trigger).await.unwrap();
+    }
+    until(async || code(&mut restored, write).await == "FN002").await;
+    run_all(&mut restored, &[&ticket, write]).await;
+    run(&mut other, "commit").await.unwrap();
+    assert_eq!(number(&mut admin, "select count(*) from bills").await, 3);
+}
