@@ -138,9 +138,14 @@ pub const TICKET_STATEMENTS_MAX: usize = 256;
 /// How long one admission waits for writers in flight before it ends them.
 pub const DRAIN_LOCK_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Pause between two checks of a session that waits in a transaction, if the database cannot
-/// identify the session by its backend. It may have locked rows that a newer holder needs.
-pub const OVERTAKEN_PAUSE: Duration = Duration::from_millis(100);
+/// How long a holder's statement may go unanswered before the gateway has PostgreSQL end the stale
+/// holders that may block it. The pause doubles while the statement runs, up to the maximum.
+pub const UNBLOCK_PAUSE_MIN: Duration = Duration::from_millis(500);
+pub const UNBLOCK_PAUSE_MAX: Duration = Duration::from_secs(8);
+
+/// Most sets of tickets that one PostgreSQL transaction announces. Each takes room in the server's
+/// table of locks until the transaction ends.
+pub const ANNOUNCEMENTS_MAX: u32 = 64;
 
 /// How long one attempt to terminate stale writers waits for the server to report that they have
 /// ended.

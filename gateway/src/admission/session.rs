@@ -120,6 +120,16 @@ impl<W: Writer> Session<W> {
         }
     }
 
+    /// Whether the session may write under any ticket, its own or that of a transaction.
+    pub(crate) fn has_tickets(&self) -> bool {
+        !self.set.is_empty() || !self.local.is_empty()
+    }
+
+    /// Returns the session's own tickets, and those of its transactions since it was last idle.
+    pub(crate) fn tickets(&self) -> Vec<Shown> {
+        [self.set.tickets(), &self.local].concat()
+    }
+
     /// Whether [`Session::recheck`] must succeed before more of the client's input is forwarded,
     /// because another server may have admitted a newer holder.
     pub(crate) fn needs_recheck(&self) -> bool {

@@ -30,7 +30,8 @@
 //! the server. `relay` moves bytes between `from_client` and `from_server`, which scan message
 //! headers and update `idle`. `session` presents tickets to the fence through `admitting` and
 //! `admin`. `ticket_injection` sends them to the server in transaction mode, and `local_tickets`
-//! handles tickets that last one transaction. `sql/fence.sql` is the fence itself;
+//! handles tickets that last one transaction. `announcement` lets the fence find the backend of a
+//! transaction with passes. `sql/fence.sql` is the fence itself;
 //! `sql/batches.sql` has the usual case of an admission, and `sql/sweep.sql` removes old marks.
 
 use std::sync::Arc;
@@ -60,6 +61,7 @@ use crate::telemetry::{Client, LockFence, Telemetry, Who};
 
 pub mod admin;
 mod admitting;
+mod announcement;
 mod binding;
 mod bounded_stream;
 mod bypasses;

@@ -2,6 +2,7 @@
 
 pub(crate) mod administration;
 pub(crate) mod batches;
+mod blockers;
 mod escapes;
 mod failover;
 mod fatal_errors;

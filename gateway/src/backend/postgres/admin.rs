@@ -31,7 +31,7 @@ use super::bounded_stream::Bounded;
 use super::incarnation::Incarnation;
 use super::upstream;
 use crate::config::{PostgresConfig, current_password};
-use crate::fence::set::{Shown, TicketSet};
+use crate::fence::set::Shown;
 use crate::limits::ADMIN_CALL_TIMEOUT;
 use crate::net::upstream::{CallError, Target};
 pub use crate::telemetry::Mark;
@@ -68,7 +68,7 @@ pub(super) enum Call {
     Highest,
     IsBehind,
     IsCurrent,
-    IsOvertaken,
+    Unblock,
     Refusals,
     AdmitMany,
     MarksAfter,
@@ -92,7 +92,8 @@ const CALLS: [&str; 19] = [
     "select fence.highest()",
     "select fence.is_behind($1, $2)",
     "select fence.is_current($1, $2)",
-    "select fence.is_overtaken($1, $2)",
+    "select case when exists (select from pg_locks where not granted)
+            then fence.evict($1, $2, $3, 0) end",
     "select code, resource, lock, role, application, client, writes,
             extract(epoch from last)::bigint from fence.refusals($1)",
     "select admitted, passes, advanced from fence.admit_many($1, $2, $3, $4, $5, $6)",
@@ -218,16 +219,19 @@ impl Admin {
         get(&self.row(link, Call::IsBehind, &[&lock, &token]).await?, 0)
     }
 
-    /// Whether a newer holder has been admitted for any of these tickets' locks.
-    pub(super) async fn is_overtaken(&self, set: &TicketSet) -> Result<bool, CallError> {
-        let (locks, tokens) = columns(set);
-        let link = i32::try_from(tokens.first().map_or(0, |token| token & 0xffff)).unwrap_or(0);
-        get(
-            &self
-                .row(link, Call::IsOvertaken, &[&locks, &tokens])
-                .await?,
-            0,
-        )
+    /// If any session waits for a lock, terminates the holders of lower tokens that have rows
+    /// locked, except for the backend `own`.
+    pub(super) async fn unblock(
+        &self,
+        server: Option<Incarnation>,
+        own: Option<Backend>,
+        tickets: &[Shown],
+    ) -> Result<(), CallError> {
+        let (locks, tokens) = columns(tickets);
+        let pid = own.map(|backend| backend.pid);
+        self.row_on(server, 0, Call::Unblock, &[&locks, &tokens, &pid])
+            .await
+            .map(drop)
     }
 
     /// Whether a backend has admitted tickets, and none of them is stale.
@@ -373,7 +377,7 @@ impl Admin {
             // Evictions of stale writers use separate connections because they are slow. They may
             // safely be repeated or arrive late, so they need not be ordered with a session's other
             // calls.
-            Call::Evict => each + own,
+            Call::Evict | Call::Unblock => each + own,
             Call::AdmitMany => 2 * each,
             Call::MarksAfter | Call::RaiseHorizon | Call::RemoveMarks => 2 * each + 1,
             _ => own,

@@ -177,7 +177,7 @@ impl Fence for Admitting<'_> {
         if let Some(admitted) = self.admit_in_batch(set, registration).await? {
             return Ok(admitted);
         }
-        let (locks, tokens) = columns(set);
+        let (locks, tokens) = columns(set.tickets());
         let wait = millis(DRAIN_LOCK_TIMEOUT);
         let pid = self.backend.map(|backend| backend.pid);
         let started = self.backend.map(|backend| backend.started);
@@ -195,7 +195,7 @@ impl Fence for Admitting<'_> {
     }
 
     async fn evict(&self, (): (), set: &TicketSet) -> Result<i32, CallError> {
-        let (locks, tokens) = columns(set);
+        let (locks, tokens) = columns(set.tickets());
         let pid = self.backend.map(|backend| backend.pid);
         let wait = millis(EVICT_WAIT);
         let parameters: [&(dyn tokio_postgres::types::ToSql + Sync); 4] =

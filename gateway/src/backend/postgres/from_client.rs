@@ -6,6 +6,7 @@
 
 use lockd_protocol::ticket;
 
+use super::announcement::Announcer;
 use super::idle::Idle;
 use super::local_tickets::{Deferred, Presentation};
 use super::messages::{self, HEADER_BYTES, Header, bound_values, c_string};
@@ -16,6 +17,8 @@ use super::statement::{Verdict, judge, local};
 use super::ticket_injection::{self, TicketInjection};
 use crate::limits::{RELAY_BUFFER_BYTES, STATEMENT_LOOK_BYTES};
 use crate::net::buffer::Buffer;
+
+mod additions;
 
 /// The reason why the scan of a client's input stopped at a message. The relay handles that message
 /// once all earlier bytes are sent.
@@ -33,11 +36,12 @@ pub(super) enum Stop {
     Reset,
     /// The gateway refuses the client's message.
     Refuse(Refused),
-    /// A transaction may begin with a message of this type and length, and may need the session's
-    /// tickets first.
+    /// A message of this type and length may need messages of the gateway in front of it.
     Inject {
         kind: u8,
         total: usize,
+        /// Whether a transaction may begin with the message, and lack the session's tickets.
+        may_begin: bool,
     },
     /// A new unit of messages begins, and the gateway must first make the session read-only or
     /// writable.
@@ -83,6 +87,7 @@ pub(super) enum Why {
 #[derive(Debug)]
 pub(super) struct FromClient {
     pub(super) buffer: Buffer,
+    pub(super) announcer: Announcer,
     /// Bytes of a removed message that have not arrived yet and must be discarded.
     dropping: usize,
     stop: Option<Stop>,
@@ -126,6 +131,7 @@ impl FromClient {
     pub(super) fn new(ahead: &[u8]) -> FromClient {
         FromClient {
             buffer: Buffer::holding(ahead, RELAY_BUFFER_BYTES),
+            announcer: Announcer::default(),
             dropping: 0,
             stop: None,
             prepared: PreparedStatements::default(),
@@ -160,8 +166,8 @@ impl FromClient {
     /// Forwards the client's message at which the scan stopped, and resumes the scan.
     pub(super) fn let_through(&mut self, total: usize, kind: u8, idle: &mut Idle) {
         self.stop = None;
-        self.record(Header { kind, total }, idle);
-        self.buffer.pass(total as u64);
+        let header = Header { kind, total };
+        self.pass(header, self.control_of(header), idle);
     }
 
     /// Forwards the message that presented tickets ([`Stop::Present`]) with `bytes` in place of its
@@ -169,7 +175,8 @@ impl FromClient {
     pub(super) fn let_through_as(&mut self, message: &Presentation, bytes: &[u8], idle: &mut Idle) {
         self.stop = None;
         let (kind, total) = (message.kind(), message.total);
-        self.record(Header { kind, total }, idle);
+        let header = Header { kind, total };
+        self.record(header, self.control_of(header), idle);
         self.buffer.consume(message.replaced_bytes());
         self.buffer.put_ahead(bytes);
         self.buffer.pass((total - message.replaced_bytes()) as u64);
@@ -293,18 +300,23 @@ impl FromClient {
                 Look::Pass | Look::More => None,
             };
             let follows_end = runs && self.end == PipelinedEnd::Executed && injection.is_on();
+            let may_begin = (begins && injection.is_due(idle)) || follows_end;
+            self.announcer.observe(idle);
             if begins && read_only.is_due() && !self.asks(header, read_only) {
                 self.stop = Some(Stop::Settle);
             } else if let Some(refused) = self.look_closer(header, begins, read_only) {
                 self.stop = Some(Stop::Refuse(refused));
             } else if let Some(presentation) = presentation {
                 self.stop = Some(Stop::Present(presentation));
-            } else if (begins && injection.is_due(idle)) || follows_end {
+            } else if may_begin || self.needs_additions(header, control) {
                 let Header { kind, total } = header;
-                self.stop = Some(Stop::Inject { kind, total });
+                self.stop = Some(Stop::Inject {
+                    kind,
+                    total,
+                    may_begin,
+                });
             } else {
-                self.record_as(header, control, idle);
-                self.buffer.pass(header.total as u64);
+                self.pass(header, control, idle);
             }
         }
     }
@@ -361,18 +373,18 @@ impl FromClient {
             return statement_text(kind, total, message).map_or_else(Control::default, Control::of);
         }
         let name = looked_at(total, message).and_then(bound_statement);
-        match name.and_then(|name| self.prepared.get(name)) {
-            Some(Prepared::Control(control)) => *control,
-            _ => Control::default(),
-        }
+        self.prepared.control(name.unwrap_or_default())
+    }
+
+    /// Forwards the next message unchanged.
+    fn pass(&mut self, header: Header, control: Control, idle: &mut Idle) {
+        self.follow(header, control);
+        self.record(header, control, idle);
+        self.buffer.pass(header.total as u64);
     }
 
     /// Records that the next message goes to the server.
-    fn record(&mut self, header: Header, idle: &mut Idle) {
-        self.record_as(header, self.control_of(header), idle);
-    }
-
-    fn record_as(&mut self, Header { kind, total }: Header, control: Control, idle: &mut Idle) {
+    fn record(&mut self, Header { kind, total }: Header, control: Control, idle: &mut Idle) {
         idle.sent(kind);
         let message = self.buffer.rest();
         let body = looked_at(total, message).unwrap_or_default();

@@ -2,6 +2,7 @@
 //! whether the session is idle. All messages reach the client unchanged, except the answers to the
 //! gateway's own messages. No I/O.
 
+use super::announcement;
 use super::idle::Idle;
 use super::messages::{self, HEADER_BYTES, Refused, Severity};
 use super::read_only::ReadOnly;
@@ -11,6 +12,9 @@ use crate::net::buffer::Buffer;
 
 /// The number of bytes that the gateway inspects at the start of a command tag.
 const TAG_LOOK_BYTES: usize = 16;
+
+/// Length of an announcement's RowDescription: the number of columns, a name, and its type.
+const ANNOUNCEMENT_BYTES: usize = HEADER_BYTES + 2 + announcement::COLUMN.len() + 1 + 18;
 
 /// Bytes received from the server and not yet sent to the client.
 #[derive(Debug)]
@@ -79,7 +83,21 @@ impl FromServer {
             let Some(header) = messages::header(rest)? else {
                 return Ok(());
             };
-            if injection.is_answer(header.kind) {
+            if header.kind == b'T' && injection.awaits_announcement() {
+                let Some(description) = rest.get(..header.total.min(ANNOUNCEMENT_BYTES)) else {
+                    return Ok(());
+                };
+                if header.total == ANNOUNCEMENT_BYTES && describes_announcement(description) {
+                    if !self.buffer.all_sent() {
+                        return Ok(());
+                    }
+                    self.buffer.consume(header.total);
+                    injection.announced();
+                    continue;
+                }
+            }
+            let is_injected = injection.is_answer(header.kind);
+            if is_injected || idle.is_own_answer(header.kind) {
                 let body_max = if header.kind == b'C' {
                     TAG_LOOK_BYTES
                 } else {
@@ -94,7 +112,10 @@ impl FromServer {
                     return Ok(());
                 }
                 self.buffer.consume(header.total);
-                injection.answered();
+                match is_injected {
+                    true => injection.answered(),
+                    false => idle.heard(header.kind),
+                }
                 continue;
             }
             if header.kind == b'C' {
@@ -150,6 +171,11 @@ impl FromServer {
             self.buffer.pass(header.total as u64);
         }
     }
+}
+
+fn describes_announcement(description: &[u8]) -> bool {
+    let name = description.get(HEADER_BYTES + 2..).unwrap_or_default();
+    name.starts_with(announcement::COLUMN.as_bytes())
 }
 
 #[cfg(test)]

@@ -180,7 +180,7 @@ impl Talk<'_> {
         let (total, form, tickets) = match self.from_client.stopped() {
             None => return Some(false),
             Some(Stop::Violation(_)) => return None,
-            Some(&Stop::Inject { kind, total }) => {
+            Some(&Stop::Inject { kind, total, .. }) => {
                 if !self.idle.is_idle() {
                     return Some(false);
                 }
@@ -210,7 +210,7 @@ impl Talk<'_> {
             }
             Some(Stop::Present(message)) => {
                 let passes = vec!["{}".to_owned(); message.tickets.len()];
-                let rewritten = message.rewrite(&passes, "", None);
+                let rewritten = message.rewrite(&passes, "", &[], None);
                 self.stops.push((self.up.gone, format!("{rewritten:?}")));
                 let (total, kind) = (message.total, message.kind());
                 self.from_client.let_through(total, kind, &mut self.idle);

@@ -37,6 +37,8 @@ enum Sent {
     Sync,
     /// A run of unanswered extended-protocol messages. An Execute among them may begin a COPY.
     Extended(usize),
+    /// A run of the gateway's own unanswered messages, whose answers are hidden from the client.
+    Own(usize),
     /// One CopyData message, or several in a row.
     CopyData,
     CopyEnd,
@@ -160,6 +162,18 @@ impl Idle {
         }
     }
 
+    /// Records extended-protocol messages of the gateway, in front of the client's next one.
+    pub(super) fn sent_own(&mut self, messages: usize) {
+        if messages > 0 {
+            self.push(Sent::Own(messages));
+        }
+    }
+
+    /// Whether a server message of this type answers a message of [`Idle::sent_own`].
+    pub(super) fn is_own_answer(&self, kind: u8) -> bool {
+        matches!(self.unanswered.front(), Some(Sent::Own(_))) && b"123C".contains(&kind)
+    }
+
     fn extended(&mut self, does: Unit) {
         self.uncountable |= self.copying;
         self.unit = self.unit.max(does);
@@ -181,7 +195,7 @@ impl Idle {
 
     /// Records a server message of this type, which may answer an extended-protocol message.
     pub(super) fn heard(&mut self, kind: u8) {
-        let Some(Sent::Extended(count)) = self.unanswered.front_mut() else {
+        let Some(Sent::Extended(count) | Sent::Own(count)) = self.unanswered.front_mut() else {
             return;
         };
         if matches!(kind, b'1' | b'2' | b'3' | b'C' | b'I' | b's' | b'n' | b'T') {
@@ -197,7 +211,7 @@ impl Idle {
         // After an error the server also discards any remaining COPY data.
         self.copying = false;
         let of_unit = match self.unanswered.front() {
-            Some(sent) => matches!(sent, Sent::Extended(_)),
+            Some(sent) => matches!(sent, Sent::Extended(_) | Sent::Own(_)),
             // If no message is unanswered, the error comes from a COPY that was begun since the
             // last Sync, if there is one.
             None => self.unit != Unit::None,
@@ -276,7 +290,7 @@ impl Idle {
                     self.answers_due -= 1;
                 }
                 Sent::CopyData => self.copy_data = true,
-                Sent::Extended(_) => {}
+                Sent::Extended(_) | Sent::Own(_) => {}
                 Sent::CopyEnd => self.copying = false,
             }
             self.unanswered.remove(behind);

@@ -49,7 +49,8 @@ pub(super) struct Presented {
     pub(super) is_local: bool,
     /// Whether this assignment to `fence.ticket` is in the first statement of its message.
     pub(super) is_first: bool,
-    statement: Range<usize>,
+    /// The position of the assignment's statement in the SQL text.
+    pub(super) statement: Range<usize>,
     source: Source,
 }
 
@@ -141,12 +142,21 @@ impl Presentation {
         if self.statement.is_some() { b'B' } else { b'Q' }
     }
 
+    /// Returns the inspected part of the SQL text that the message runs.
+    pub(super) fn text(&self) -> &[u8] {
+        match &self.statement {
+            Some(statement) => &statement.text,
+            None => c_string(&self.head).map_or(&self.head[..], |(text, _)| text),
+        }
+    }
+
     /// How many bytes of the client's message [`Presentation::rewrite`] replaces.
     pub(super) fn replaced_bytes(&self) -> usize {
         HEADER_BYTES + self.head.len()
     }
 
-    /// Builds the start of the message with `passes` in place of the tickets, in their order.
+    /// Builds the start of the message with `passes` in place of the tickets, in their order, and
+    /// with `insertions` at their offsets in the SQL text.
     ///
     /// Only for a Query: `prefix` goes in front of the text, and `refusal` replaces the statement
     /// of the first tickets that have no passes.
@@ -154,9 +164,12 @@ impl Presentation {
         &self,
         passes: &[String],
         prefix: &str,
+        insertions: &[(usize, String)],
         refusal: Option<&str>,
     ) -> Vec<u8> {
-        let (mut in_text, mut in_bind): (Vec<Edit>, Vec<Edit>) = Default::default();
+        let inserted = |(offset, text): &(usize, String)| (*offset..*offset, text.clone().into());
+        let mut in_text: Vec<Edit> = insertions.iter().map(inserted).collect();
+        let mut in_bind: Vec<Edit> = Vec::new();
         for (presented, passes) in self.tickets.iter().zip(passes) {
             match presented.source.clone() {
                 Source::Literal(range) => in_text.push((range, format!("'{passes}'").into())),
@@ -258,14 +271,14 @@ mod tests {
             format!("set local fence.ticket = '{a}'; select set_config('fence.ticket','{b}',true)")
         };
         let passes = ["{1}".to_owned(), "{2}".to_owned()];
-        let rewritten = of_query(&text("a", "bbbbbb")).rewrite(&passes, "", None);
+        let rewritten = of_query(&text("a", "bbbbbb")).rewrite(&passes, "", &[], None);
         assert_eq!(rewritten, query(&text("{1}", "{2}")));
     }
 
     #[test]
     fn a_refusal_replaces_only_its_own_statement() {
         let presentation = of_query("begin; set local fence.ticket = 'a'; commit");
-        let rewritten = presentation.rewrite(&[], "first; ", Some("refuse"));
+        let rewritten = presentation.rewrite(&[], "first; ", &[], Some("refuse"));
         assert_eq!(rewritten, query("first; begin; refuse; commit"));
     }
 
@@ -278,7 +291,7 @@ mod tests {
         assert_eq!(presentation.tickets[0].text, "a");
         let bind = message(b'B', b"\0s\0\0\0\0\x01\0\0\0\x03{1}\0\0");
         assert_eq!(
-            presentation.rewrite(&["{1}".to_owned()], "", None),
+            presentation.rewrite(&["{1}".to_owned()], "", &[], None),
             [close_statement(b"s"), prepared, bind].concat()
         );
     }

@@ -253,6 +253,25 @@ pub(super) fn execute(portal: &[u8]) -> Vec<u8> {
     message(b'E', &[portal, &[0; 5]].concat())
 }
 
+/// Builds the messages that run a statement of the gateway's own. Each has one answer, besides
+/// rows.
+pub(super) fn own_statement(statement: &str) -> [Vec<u8>; 6] {
+    [
+        // Close the gateway's prepared statement first, because a cancelled run may have left it
+        // behind.
+        close_statement(OWN_STATEMENT),
+        parse(OWN_STATEMENT, statement),
+        bind(OWN_STATEMENT, OWN_STATEMENT),
+        execute(OWN_STATEMENT),
+        close_portal(OWN_STATEMENT),
+        close_statement(OWN_STATEMENT),
+    ]
+}
+
+/// Name of the prepared statement and portal for the gateway's own statements. The client may still
+/// need its unnamed ones.
+const OWN_STATEMENT: &[u8] = b"lockd_setting";
+
 /// Builds a Close for a prepared statement, which need not exist.
 pub(super) fn close_statement(name: &[u8]) -> Vec<u8> {
     message(b'C', &[b"S", name, b"\0"].concat())

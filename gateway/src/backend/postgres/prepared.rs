@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use super::local_tickets::Deferred;
-use super::statement::control::{self, Control, Deallocation};
+use super::statement::control::{self, Control, Deallocation, Kind};
 use crate::limits::TICKET_STATEMENTS_MAX;
 
 /// A prepared statement that the gateway acts on at each Bind.
@@ -22,42 +22,84 @@ pub(super) enum Prepared {
 
 /// Prepared statements by name, at most [`TICKET_STATEMENTS_MAX`].
 #[derive(Debug, Default)]
-pub(super) struct PreparedStatements(HashMap<Vec<u8>, Prepared>);
+pub(super) struct PreparedStatements {
+    by_name: HashMap<Vec<u8>, Prepared>,
+    /// Whether a statement that is no query was not remembered, for lack of room.
+    is_incomplete: bool,
+}
 
 impl PreparedStatements {
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.by_name.is_empty()
     }
 
     pub(super) fn get(&self, name: &[u8]) -> Option<&Prepared> {
-        self.0.get(name)
+        self.by_name.get(name)
     }
 
     /// Whether there is room to remember a prepared statement of this name.
     pub(super) fn has_room_for(&self, name: &[u8]) -> bool {
-        self.0.len() < TICKET_STATEMENTS_MAX || self.0.contains_key(name)
+        self.by_name.len() < TICKET_STATEMENTS_MAX || self.by_name.contains_key(name)
     }
 
     pub(super) fn insert(&mut self, name: &[u8], prepared: Prepared) {
-        self.0.insert(name.to_vec(), prepared);
+        self.by_name.insert(name.to_vec(), prepared);
     }
 
     pub(super) fn remove(&mut self, name: &[u8]) {
-        self.0.remove(name);
+        self.by_name.remove(name);
     }
 
     /// Records the Parse of a statement without tickets.
     pub(super) fn parsed(&mut self, name: &[u8], control: Control) {
         self.remove(name);
-        // Half of the capacity for remembered statements is reserved for statements with tickets.
-        if control != Control::default() && self.0.len() < TICKET_STATEMENTS_MAX / 2 {
-            self.insert(name, Prepared::Control(control));
+        if control == Control::default() {
+            return;
         }
+        // Half of the capacity for remembered statements is reserved for statements with tickets,
+        // and a quarter for statements that end a transaction or reset the session.
+        let is_important = control.ends || control.rolls_back_to || control.resets;
+        let room = TICKET_STATEMENTS_MAX
+            / if is_important || name.is_empty() {
+                2
+            } else {
+                4
+            };
+        match self.by_name.len() < room {
+            true => self.insert(name, Prepared::Control(control)),
+            false => self.is_incomplete = true,
+        }
+    }
+
+    /// Returns the effects of running the prepared statement of this name.
+    pub(super) fn control(&self, name: &[u8]) -> Control {
+        match self.get(name) {
+            Some(Prepared::Control(control)) => *control,
+            Some(Prepared::SessionTickets { .. }) => Control {
+                kind: Kind::WithoutSnapshot,
+                ..Control::default()
+            },
+            // Like `LOCK TABLE`, an unknown statement must not get a snapshot in front of it.
+            _ if self.is_incomplete => Control {
+                kind: Kind::Lock,
+                ..Control::default()
+            },
+            _ => Control::default(),
+        }
+    }
+
+    /// Returns the names of the deferred statements that a `DEALLOCATE` in `text` names.
+    pub(super) fn deferred_dropped_by(&self, text: &[u8]) -> impl Iterator<Item = Vec<u8>> {
+        let is_deferred = |name: &[u8]| matches!(self.get(name), Some(Prepared::LocalTickets(_)));
+        control::deallocations(text).filter_map(move |deallocation| match deallocation {
+            Deallocation::One(name) if !name.is_empty() && is_deferred(&name) => Some(name),
+            _ => None,
+        })
     }
 
     /// Records that the client has bound this prepared statement.
     pub(super) fn bound(&mut self, name: &[u8]) {
-        if let Some(Prepared::SessionTickets { is_fresh, .. }) = self.0.get_mut(name) {
+        if let Some(Prepared::SessionTickets { is_fresh, .. }) = self.by_name.get_mut(name) {
             *is_fresh = false;
         }
     }
@@ -66,12 +108,12 @@ impl PreparedStatements {
     /// session tickets are kept: if the command failed, a later Bind would otherwise leave the
     /// session under its previous tickets.
     pub(super) fn deallocate(&mut self, text: &[u8]) {
-        if self.0.is_empty() {
+        if self.by_name.is_empty() {
             return;
         }
         for deallocation in control::deallocations(text) {
-            self.0.retain(|name, prepared| {
-                let is_dropped = match deallocation {
+            self.by_name.retain(|name, prepared| {
+                let is_dropped = match &deallocation {
                     Deallocation::All => !name.is_empty(),
                     Deallocation::One(dropped) => dropped == name,
                 };

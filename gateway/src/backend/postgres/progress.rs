@@ -26,7 +26,7 @@ pub(super) struct Progress {
     pub(super) transaction: Transaction,
     /// Whether the transaction has run a statement that takes its snapshot under `REPEATABLE READ`.
     pub(super) has_snapshot: bool,
-    /// The transaction has made a savepoint, so it keeps its locks after an error.
+    /// Whether the transaction has made a savepoint.
     pub(super) has_savepoint: bool,
     /// The tickets that the client has presented for this transaction.
     pub(super) tickets: TicketSet,

@@ -7,7 +7,6 @@
 
 use std::future::poll_fn;
 use std::io;
-use std::pin::pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -17,11 +16,12 @@ use self::own_messages::Turn;
 use super::from_client::{self, Form, FromClient, Shown, Stop};
 use super::from_server::FromServer;
 use super::idle::{Idle, Transaction};
-use super::messages::{self, Severity};
+use super::messages::{self, Header, Severity};
 use super::read_only::ReadOnly;
 use super::session::Session;
 use super::ticket_injection::TicketInjection;
 use crate::fence::refusal::Refusal;
+use crate::limits::{UNBLOCK_PAUSE_MAX, UNBLOCK_PAUSE_MIN};
 use crate::net::legs::{Allowed, End, Legs, Silent};
 use crate::net::stream::Stream;
 
@@ -40,9 +40,18 @@ pub(super) struct Relay {
     /// Whether the gateway has sent a Flush to obtain the answers that the server buffers until a
     /// Sync.
     flushed: bool,
-    /// Whether the client is idle in a transaction whose tickets have gone stale, but which blocks
-    /// no other session.
-    is_harmless: bool,
+    /// How long the current [`Stall`] may last before the gateway acts on it.
+    stall_pause: Duration,
+}
+
+/// A state of a holder's session on which the gateway acts if it lasts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stall {
+    /// A statement is unanswered. It may wait for a stale holder that the admission did not end,
+    /// because that holder locked its rows later.
+    Unanswered,
+    /// The client is idle in a transaction that may hold locks, and has not announced its tickets.
+    Unannounced,
 }
 
 impl Relay {
@@ -53,19 +62,19 @@ impl Relay {
         server_ahead: &[u8],
         session: Session,
     ) -> Relay {
-        let mut injection = TicketInjection::default();
-        injection.carry(session.told());
-        Relay {
+        let mut relay = Relay {
             legs: Legs::new(client, server),
             from_client: FromClient::new(client_ahead).with_login_tickets(&session.carried),
             from_server: FromServer::new(server_ahead),
             idle: Idle::default(),
-            injection,
+            injection: TicketInjection::default(),
             read_only: ReadOnly::new(session.is_read_only_without_tickets()),
             session,
             flushed: false,
-            is_harmless: false,
-        }
+            stall_pause: UNBLOCK_PAUSE_MIN,
+        };
+        relay.carry_tickets();
+        relay
     }
 
     /// Relays until the session ends, sends the client any final message, and cleans up.
@@ -172,46 +181,51 @@ impl Relay {
         scanned.map_err(io::Error::other)
     }
 
-    /// Forwards bytes between client and server until the gateway has to intervene. If the database
-    /// does not know the session by its backend, it cannot terminate a session that blocks a newer
-    /// holder, so the gateway does.
+    /// Forwards bytes between client and server until the gateway has to intervene.
     async fn move_bytes(&mut self) -> Result<(), End> {
-        let waits = self.waits_in_transaction();
-        self.is_harmless &= waits;
-        if !waits || self.is_harmless {
-            return poll_fn(|cx| self.poll_relay(cx, waits)).await;
-        }
-        let local = &self.injection.progress.tickets;
-        let tickets = if local.is_empty() {
-            &self.session.set
-        } else {
-            local
+        let pause = std::mem::replace(&mut self.stall_pause, UNBLOCK_PAUSE_MIN);
+        let stall = self.stall();
+        let moving = poll_fn(|cx| self.poll_relay(cx, stall));
+        let Some(stall) = stall else {
+            return moving.await;
         };
-        let mut overtaken = pin!(self.session.overtaken(tickets));
-        let is_overtaken = poll_fn(|cx| match overtaken.as_mut().poll(cx) {
-            Poll::Ready(()) => Poll::Ready(Ok(true)),
-            Poll::Pending => self.poll_relay(cx, waits).map_ok(|()| false),
-        });
-        match is_overtaken.await? {
-            true => self.give_way().await,
-            false => Ok(()),
+        if let Ok(moved) = tokio::time::timeout(pause, moving).await {
+            return moved;
+        }
+        self.stall_pause = (2 * pause).min(UNBLOCK_PAUSE_MAX);
+        match stall {
+            Stall::Unanswered => self.session.unblock(),
+            Stall::Unannounced if self.from_server.is_silent() => {
+                if let Some(statement) = self.from_client.announcer.take_statement() {
+                    self.run_aside(&statement).await?;
+                }
+            }
+            Stall::Unannounced => {}
+        }
+        Ok(())
+    }
+
+    fn stall(&self) -> Option<Stall> {
+        if !self.session.has_tickets() || self.session.observes() {
+            return None;
+        }
+        if !self.idle.is_idle() {
+            return Some(Stall::Unanswered);
+        }
+        let is_open = self.idle.transaction() == Transaction::Open;
+        (is_open && self.from_client.announcer.is_overdue()).then_some(Stall::Unannounced)
+    }
+
+    /// Passes the session's new tickets on to the parts of the relay that send them to the server.
+    fn carry_tickets(&mut self) {
+        self.injection.carry(self.session.told());
+        if !self.session.observes() {
+            let (set, is_injected) = (&self.session.set, self.session.injects());
+            self.from_client.announcer.carry(set, is_injected);
         }
     }
 
-    /// Whether the client is idle in a transaction that may have rows locked, and that the fence
-    /// knows only by its tickets, not by its backend.
-    fn waits_in_transaction(&self) -> bool {
-        let may_hold_rows = match self.idle.transaction() {
-            Transaction::None => false,
-            Transaction::Open => true,
-            // Without a savepoint, a failed transaction has released its row locks.
-            Transaction::Failed => self.injection.progress.has_savepoint,
-        };
-        let has_passes = self.injection.is_on() || !self.injection.progress.tickets.is_empty();
-        has_passes && !self.session.observes() && self.idle.is_idle() && may_hold_rows
-    }
-
-    fn poll_relay(&mut self, cx: &mut Context<'_>, waits: bool) -> Poll<Result<(), End>> {
+    fn poll_relay(&mut self, cx: &mut Context<'_>, stall: Option<Stall>) -> Poll<Result<(), End>> {
         let mut silent = Silent::default();
         loop {
             if self.needs_recheck() {
@@ -220,7 +234,7 @@ impl Relay {
             ready!(self.poll_move(cx, &mut silent))?;
             self.scan()?;
             let is_due = self.injection.sync_due() || self.from_client.will_stop();
-            if is_due || self.waits_in_transaction() != waits {
+            if is_due || self.stall() != stall {
                 return Poll::Ready(Ok(()));
             }
         }
@@ -256,7 +270,7 @@ impl Relay {
                 let (why, form, total) = (*why, form.clone(), *total);
                 self.refuse(why, total, &form).await
             }
-            Some(&Stop::Inject { kind, total }) => self.inject(kind, total).await,
+            Some(&Stop::Inject { kind, total, may_begin }) => self.inject(Header { kind, total }, may_begin).await,
             Some(Stop::Settle) => self.settle().await,
             Some(Stop::Reset) => self.reset().await,
             Some(Stop::Present(message)) => self.present(message.clone()).await,
@@ -281,7 +295,7 @@ impl Relay {
         }
         if !self.idle.is_unit_boundary() {
             let reason = if self.idle.is_countable() {
-                "something else comes before it in its unit"
+                "send SET fence.ticket first after a Sync, or use SET LOCAL fence.ticket"
             } else {
                 "the gateway lost track of this session's requests in flight"
             };
@@ -301,7 +315,7 @@ impl Relay {
             return self.refuse_shown(Refusal::Misplaced(reason)).await;
         }
         let shown = self.session.show(tickets).await;
-        self.injection.carry(self.session.told());
+        self.carry_tickets();
         self.read_only.shown();
         match shown {
             Ok(()) => self.admitted().await,
@@ -309,24 +323,31 @@ impl Relay {
         }
     }
 
-    /// Injects the session's tickets, in one write with the message, if its transaction does not
-    /// have them yet. Called when a unit begins, or continues after a `COMMIT` or `ROLLBACK`.
-    async fn inject(&mut self, kind: u8, total: usize) -> Result<bool, End> {
-        let front = if self.idle.is_unit_boundary() {
+    /// Sends the gateway's own messages in one write with the client's. They include the session's
+    /// tickets if the transaction does not have them yet: `may_begin` is true when a unit begins,
+    /// or continues after a `COMMIT` or `ROLLBACK`.
+    async fn inject(&mut self, header: Header, may_begin: bool) -> Result<bool, End> {
+        let Header { kind, total } = header;
+        let transaction = if !may_begin {
+            None
+        } else if self.idle.is_unit_boundary() {
             if !self.idle.is_idle() {
                 return Ok(false);
             }
-            self.injection.put_in_front(self.idle.transaction(), kind)
+            Some(self.idle.transaction())
         } else {
             match self.turn().await? {
                 Turn::Wait => return Ok(false),
                 Turn::Skipping | Turn::Unknown => None,
-                Turn::Ready => {
-                    let transaction = self.injection.progress.transaction;
-                    self.injection.put_in_front(transaction, kind)
-                }
+                Turn::Ready => Some(self.injection.progress.transaction),
             }
         };
+        self.from_client.announcer.observe(&self.idle);
+        if let Some(query) = self.from_client.query_with_additions(header) {
+            return self.present(query).await;
+        }
+        let front = transaction.and_then(|it| self.injection.put_in_front(it, kind));
+        self.from_client.add_in_front(header, &mut self.idle);
         self.from_client.let_through(total, kind, &mut self.idle);
         self.scan_client();
         if let Some(mut bytes) = front {

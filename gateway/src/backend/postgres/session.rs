@@ -11,7 +11,6 @@ use crate::admission::session::{self, Writer as _};
 use crate::config::Unguarded;
 use crate::fence::refusal::Refusal;
 use crate::fence::set::TicketSet;
-use crate::limits::OVERTAKEN_PAUSE;
 use crate::net::upstream::CallError;
 
 /// The fencing state of a client's session in front of PostgreSQL.
@@ -185,18 +184,15 @@ impl Session {
         registered.await.map(|()| true)
     }
 
-    /// Returns once a newer holder has been admitted for one of these tickets' locks.
-    pub(super) fn overtaken(&self, set: &TicketSet) -> impl Future<Output = ()> + Send + use<> {
-        let (gateway, set) = (Arc::clone(&self.gateway), set.clone());
-        async move {
-            loop {
-                tokio::time::sleep(OVERTAKEN_PAUSE).await;
-                match gateway.admin.is_overtaken(&set).await {
-                    Ok(true) => return,
-                    Ok(false) => {}
-                    Err(error) => tracing::debug!(%error, "cannot ask for newer holders"),
-                }
+    /// Has the fence end the stale holders of this session's locks that have rows locked, in the
+    /// background.
+    pub(super) fn unblock(&self) {
+        let (gateway, tickets) = (Arc::clone(&self.gateway), self.tickets());
+        let (server, own) = (self.writer.server, self.writer.registered());
+        tokio::spawn(async move {
+            if let Err(error) = gateway.admin.unblock(server, own, &tickets).await {
+                tracing::debug!(%error, "cannot look for stale holders that block a statement");
             }
-        }
+        });
     }
 }

@@ -7,6 +7,7 @@ use crate::rules::{LockPattern, TableLock, TableRule};
 
 const APPLY_RULES: &str = include_str!("sql/apply_rules.sql");
 const BATCHES: &str = include_str!("sql/batches.sql");
+const BLOCKERS: &str = include_str!("sql/blockers.sql");
 const FENCE: &str = include_str!("sql/fence.sql");
 const GATEWAY_ROLE: &str = include_str!("sql/gateway_role.sql");
 const GUARDS: &str = include_str!("sql/guards.sql");
@@ -58,6 +59,7 @@ pub(super) fn body(config: &PostgresConfig) -> String {
         &FENCE
             .replace("{join_owner}", JOIN_OWNER)
             .replace("{version}", &format!("{NAME}{VERSION}")),
+        BLOCKERS,
         BATCHES,
         SWEEP,
         &GUARDS.replace("{observes}", &observes.to_string()),

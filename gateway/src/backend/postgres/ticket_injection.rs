@@ -67,6 +67,8 @@ pub(super) struct TicketInjection {
     answers_due: usize,
     /// Command tags still to come for statements that the gateway put into a Query.
     tags_due: usize,
+    /// Announcements that the gateway put into a Query, and whose results are still to come.
+    announcements_due: usize,
     /// Whether the client's message that follows the injected tickets is answered by
     /// `ReadyForQuery` without a Sync.
     lone: bool,
@@ -126,6 +128,21 @@ impl TicketInjection {
         self.tags_due = statements;
     }
 
+    /// Hides the results of this many announcements, wherever they are in the next Query.
+    pub(super) fn hide_announcements(&mut self, statements: usize) {
+        self.announcements_due = statements;
+    }
+
+    pub(super) fn awaits_announcement(&self) -> bool {
+        self.announcements_due > 0
+    }
+
+    /// Records that the description of an announcement's result was removed. Its tag comes next.
+    pub(super) fn announced(&mut self) {
+        self.announcements_due -= 1;
+        self.tags_due += 1;
+    }
+
     /// Whether a server message of this type answers one of the gateway's own messages.
     pub(super) fn is_answer(&self, kind: u8) -> bool {
         match kind {
@@ -172,7 +189,7 @@ impl TicketInjection {
         self.progress.ready(transaction);
         // Expect no more answers to the gateway's own messages: the server does not answer messages
         // that it has discarded.
-        (self.answers_due, self.tags_due) = (0, 0);
+        (self.answers_due, self.tags_due, self.announcements_due) = (0, 0, 0);
     }
 
     /// Whether a Sync has to be sent in the client's place.

@@ -10,12 +10,16 @@ use gateway::backend::postgres::uninstall::uninstall;
 use gateway::config::Policy;
 use tokio_postgres::Client;
 
-use crate::common::{Bed, run_gateway, show, start_server, start_server_with, until};
+use crate::common::{
+    Bed, connect, in_time, run_gateway, show, start_server, start_server_with, until,
+};
 use crate::postgres::administration::{RELEASED, Released};
+use crate::postgres::batches::local;
 use crate::postgres::schema::{
     assert_no_problem, code, installed, parsed, rule, run, text_with, try_install, write_config,
 };
 
+const FENCE_OF_95DF9FBF: &str = include_str!("../released/fence_95df9fbf.sql");
 const WRITE: &str = "update orders set v = 'x' where id = 1";
 
 /// Runs a transaction again and again until `done`, and once more.
@@ -265,7 +269,7 @@ async fn an_admin_url_of_another_place_stops_both_commands() {
 }
 
 /// Upgrades a released fence while its gateway admits holders, and while holders write.
-async fn upgrade_under_load(released: &str) {
+async fn upgrade_under_load(released: &str, revision: u32) {
     let bed = Bed::on(Arc::new(start_server())).await;
     let url = bed.server.url("postgres", &bed.database);
     uninstall(&bed.postgres(), Some(&url)).await.unwrap();
@@ -276,7 +280,9 @@ async fn upgrade_under_load(released: &str) {
     let config = parsed(&bed, &text_with(&bed, &rules));
     let found = check(&config).await.unwrap();
     assert!(
-        found.iter().any(|it| it.what.contains("revision 1")),
+        found
+            .iter()
+            .any(|it| it.what.ends_with(&format!("revision {revision}"))),
         "{found:?}"
     );
 
@@ -315,10 +321,38 @@ async fn upgrade_under_load(released: &str) {
 
 #[tokio::test]
 async fn the_fence_of_8254c1e_is_upgraded_under_load() {
-    upgrade_under_load(RELEASED).await;
+    upgrade_under_load(RELEASED, 1).await;
 }
 
 #[tokio::test]
 async fn the_fence_of_a261fdc_is_upgraded_under_load() {
-    upgrade_under_load(include_str!("../released/fence_a261fdc.sql")).await;
+    upgrade_under_load(include_str!("../released/fence_a261fdc.sql"), 1).await;
+}
+
+#[tokio::test]
+async fn the_fence_of_95df9fbf_is_upgraded_under_load() {
+    upgrade_under_load(FENCE_OF_95DF9FBF, 4).await;
+}
+
+#[tokio::test]
+async fn a_transaction_announced_to_the_fence_of_95df9fbf_is_found_after_the_upgrade() {
+    let bed = Bed::on(Arc::new(start_server())).await;
+    let url = bed.server.url("postgres", &bed.database);
+    uninstall(&bed.postgres(), Some(&url)).await.unwrap();
+    let admin = bed.admin().await;
+    run(&admin, FENCE_OF_95DF9FBF).await;
+    run(&admin, "select fence.set_horizon(fence.begin_era(), 0)").await;
+    let gateway = bed.gateway().await;
+    let (old, new) = (bed.app(&gateway).await, bed.app(&gateway).await);
+    let under = |token, sql| format!("begin; {}; {sql}", local("orders/1", token));
+    run(&old, &under(5, WRITE)).await;
+    run(&old, "commit").await;
+    run(&old, &under(5, "select from orders for update")).await;
+    installed(&bed, &rule("orders", "orders/%")).await;
+    in_time(run(&new, &under(6, WRITE))).await;
+    assert!(old.batch_execute("commit").await.is_err());
+    // Earlier gateways still ask this about their own sessions.
+    let earlier = connect(&bed.server.url("fence_gateway", &bed.database)).await;
+    let overtaken = earlier.query_one("select fence.is_overtaken('{orders/1}', '{5}')", &[]);
+    assert!(overtaken.await.unwrap().get::<_, bool>(0));
 }

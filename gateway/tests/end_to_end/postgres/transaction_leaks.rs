@@ -284,7 +284,7 @@ async fn an_idle_transaction_does_not_block_admission() {
 }
 
 /// Leak 5 (an open transaction blocks newer holders) with rows that are locked for a later write,
-/// which no trigger sees. The database or the session's own gateway terminates the session.
+/// which no trigger sees. The database terminates the session.
 #[tokio::test]
 async fn row_locks_do_not_block_a_newer_holder() {
     let bed = Bed::new().await;
@@ -311,8 +311,7 @@ async fn row_locks_do_not_block_a_newer_holder() {
 }
 
 /// Leak 5 (an open transaction blocks newer holders) after a failed statement. The savepoint before
-/// it keeps the rows locked, and the failed transaction runs no query that could detect a newer
-/// holder.
+/// it keeps the rows locked.
 #[tokio::test]
 async fn a_failed_transaction_blocks_no_newer_holder() {
     let bed = Bed::new().await;

@@ -16,8 +16,8 @@ const WRITE: &str = "update orders set v = 'x' where id = 1";
 const PRESENT: &str = "select set_config('fence.ticket', $1, true)";
 
 /// The routes from a client to the server.
-struct Routes {
-    addresses: Vec<(&'static str, SocketAddr)>,
+pub(super) struct Routes {
+    pub(super) addresses: Vec<(&'static str, SocketAddr)>,
     _running: (
         Running,
         [crate::postgres::transaction_fence::Way; 2],
@@ -25,7 +25,7 @@ struct Routes {
     ),
 }
 
-async fn routes(bed: &Bed) -> Routes {
+pub(super) async fn routes(bed: &Bed) -> Routes {
     let (rows, ways) = (bed.gateway().await, ways(bed).await);
     let front = PrivatePooler::start(rows.address.port(), 2);
     let pooler = SocketAddr::from(([127, 0, 0, 1], front.config().port));
@@ -37,7 +37,7 @@ async fn routes(bed: &Bed) -> Routes {
     }
 }
 
-fn local(lock: &str, token: u64) -> String {
+pub(super) fn local(lock: &str, token: u64) -> String {
     format!("set local fence.ticket = '{}'", ticket(lock, token))
 }
 
@@ -52,7 +52,7 @@ fn bind_values(name: &str, values: &[&str]) -> Vec<u8> {
 }
 
 /// Returns the messages of each way to present a ticket, without a Sync after extended ones.
-fn forms(token: u64) -> Vec<Vec<u8>> {
+pub(super) fn forms(token: u64) -> Vec<Vec<u8>> {
     let ticket = ticket("orders/1", token);
     let literal = format!("select pg_catalog.set_config('fence.ticket', '{ticket}', true)");
     let bound =
@@ -71,12 +71,16 @@ fn forms(token: u64) -> Vec<Vec<u8>> {
             "select set_config('app.user', $1, true), set_config('fence.ticket', $2, true)",
             &["alice", &ticket],
         ),
+        // The JDBC driver's simple query mode puts parameters into the text.
+        query(&format!(
+            "SELECT set_config('fence.ticket', ('{ticket}'), ('TRUE'::boolean))"
+        )),
     ]
 }
 
 /// Sends one way of presenting a ticket as a unit of its own, and returns the last command tag or
 /// error.
-async fn present(raw: &mut Raw, form: &[u8]) -> String {
+pub(super) async fn present(raw: &mut Raw, form: &[u8]) -> String {
     let end = if form[0] == b'Q' { Vec::new() } else { sync() };
     let said = raw.outcome(&[form, &end].concat(), 1).await;
     assert_eq!(said.len(), 1, "{said:?}");
@@ -84,7 +88,7 @@ async fn present(raw: &mut Raw, form: &[u8]) -> String {
 }
 
 /// Runs each statement as a Query, and returns its SQLSTATE, or `ok`.
-async fn run(raw: &mut Raw, statements: &[&str]) -> String {
+pub(super) async fn run(raw: &mut Raw, statements: &[&str]) -> String {
     let mut outcomes = Vec::new();
     for statement in statements {
         let said = raw.outcome(&query(statement), 1).await;
@@ -412,6 +416,65 @@ async fn deallocated_statements_free_their_room() {
         ];
         let said = raw.outcome(&sent.concat(), 2).await;
         assert!(said.iter().all(|word| word.starts_with("done")), "{said:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_statement_that_never_ran_can_be_deallocated() {
+    let bed = Bed::new().await;
+    let (gateway, server) = (
+        bed.gateway().await,
+        format!("127.0.0.1:{}", bed.server.port()),
+    );
+    let (mut through, mut direct) = (bed.raw(gateway.address).await, bed.raw(server).await);
+    let prepare = [parse("a1", "select set_config($1, $2, true)"), sync()].concat();
+    for (dropped, ready) in [
+        (query("deallocate a1"), 1),
+        (query("DEALLOCATE PREPARE A1; deallocate a1"), 1),
+        (
+            [pbe("select 1"), pbe("deallocate \"a1\""), sync()].concat(),
+            1,
+        ),
+        (
+            [query("select 1 / 0"), query("rollback; deallocate a1")].concat(),
+            2,
+        ),
+    ] {
+        let sent = [query("begin"), prepare.clone(), dropped, query("commit")].concat();
+        through.send(&sent).await;
+        direct.send(&sent).await;
+        assert_eq!(
+            through.until(ready + 3).await,
+            direct.until(ready + 3).await
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_missing_ticket_is_told_from_a_wrong_one_and_a_forgotten_one() {
+    let bed = Bed::new().await;
+    bed.guard("stock", "stock/{id}").await;
+    let (admin, gateway) = (bed.admin().await, bed.gateway().await);
+    let mut raw = bed.raw(gateway.address).await;
+    for write in [WRITE, "update stock set v = 'x'"] {
+        for (present, change, end) in [
+            ("select 1", "", "and has none"),
+            (
+                &local("other/1", 5),
+                "",
+                "and has only tickets of other locks: \"other/1\"",
+            ),
+            (
+                &local("other/1", 5),
+                "delete from fence.epoch",
+                "no longer admitted: \"other/1\"",
+            ),
+        ] {
+            run(&mut raw, &["rollback", "begin", present]).await;
+            admin.batch_execute(change).await.unwrap();
+            let said = raw.ask(write).await.remove(0);
+            assert!(said.starts_with("FN002") && said.ends_with(end), "{said}");
+        }
     }
 }
 

@@ -3,7 +3,6 @@
 //! A session's other calls use another connection, and must not overtake a batch that may still
 //! register the session. So the batch has to be answered, or its backend terminated, before them.
 
-use std::fmt::Write as _;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
@@ -12,6 +11,7 @@ use tokio_postgres::types::ToSql;
 use super::{Admin, Backend, Call, ELSEWHERE, get, signed};
 use crate::admission::batch::{Batching, Queue};
 use crate::backend::postgres::Gateway;
+use crate::backend::postgres::announcement::in_words;
 use crate::backend::postgres::incarnation::Incarnation;
 use crate::fence::set::Shown;
 use crate::limits::BATCH_FAILURE_PAUSE;
@@ -132,7 +132,7 @@ impl Admin {
                 has_advanced: advanced.contains(&position),
                 told: match session {
                     Some(_) => None,
-                    None => Some(told(passes.get(at)?, shown)),
+                    None => Some(format!("{{{}}}{}", passes.get(at)?, in_words(shown))),
                 },
             })
         };
@@ -149,14 +149,4 @@ impl Admin {
 /// the batch asks for passes, and so has no sessions.
 fn column<T>(requests: &[Request], field: fn(Registration) -> T) -> Option<Vec<T>> {
     requests.iter().map(|it| it.session.map(field)).collect()
-}
-
-/// Formats a ticket's pass as `{pass} token:lock`, with the lock name in hexadecimal.
-fn told(pass: &str, shown: &Shown) -> String {
-    let mut told = format!("{{{pass}}} {}:", shown.token);
-    for byte in shown.lock.as_str().bytes() {
-        // Formatting into a `String` cannot fail, so the result is ignored.
-        let _ = write!(told, "{byte:02x}");
-    }
-    told
 }

@@ -189,7 +189,7 @@ fn each_unit_stops_where_its_transaction_may_need_tickets() {
     for wanted in [b'P', b'Q'] {
         from_client.scan(&mut idle, "", &injection, &mut ReadOnly::default());
         from_client.buffer.sent(from_client.buffer.cleared().len());
-        let Some(&Stop::Inject { kind, total }) = from_client.stopped() else {
+        let Some(&Stop::Inject { kind, total, .. }) = from_client.stopped() else {
             panic!("{from_client:?}");
         };
         assert_eq!(kind, wanted);

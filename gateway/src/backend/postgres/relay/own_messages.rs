@@ -9,7 +9,7 @@ use tokio::io::AsyncReadExt;
 
 use super::super::from_client::{Form, Why};
 use super::super::idle::Transaction;
-use super::super::messages::{self, HEADER_BYTES, Severity};
+use super::super::messages::{self, HEADER_BYTES};
 use super::super::read_only;
 use super::Relay;
 use crate::fence::refusal::Refusal;
@@ -161,43 +161,17 @@ impl Relay {
         Ok(true)
     }
 
-    /// Handles the admission of a newer holder while the client is idle in a transaction. If the
-    /// transaction has locked rows of a guarded table, ends the session, because the newer holder's
-    /// writes would wait for it. A failed transaction cannot be queried, so its session always
-    /// ends.
-    pub(super) async fn give_way(&mut self) -> Result<(), End> {
-        if !self.waits_in_transaction() || !self.from_server.is_silent() {
-            return Ok(());
-        }
-        let can_be_asked = self.idle.transaction() == Transaction::Open;
-        if can_be_asked && !self.run_aside(HOLDS_ROWS).await? {
-            self.is_harmless = true;
-            return Ok(());
-        }
-        let text = "terminating connection: its transaction may have rows locked, and a newer \
-                    holder of its lock has been admitted";
-        let hint = "Stop: a newer holder was admitted. Connect and acquire it again.";
-        let error = messages::error(Severity::Fatal, "57P01", text, None, Some(hint));
-        self.tell_fatal(&error).await?;
-        Err(End::Told(text.to_owned()))
-    }
-
     /// Runs a statement of the gateway's on the idle session, and hides the answers from the
-    /// client. Returns whether the statement's only row is `true`.
-    pub(super) async fn run_aside(&mut self, statement: &str) -> Result<bool, End> {
-        let mut own = own_statement(statement).concat();
+    /// client.
+    pub(super) async fn run_aside(&mut self, statement: &str) -> Result<(), End> {
+        let mut own = messages::own_statement(statement).concat();
         own.extend(messages::message(b'S', b""));
         self.legs.tell_server(&own).await?;
-        let mut says_true = false;
-        let is_own = |kind, body: &[u8]| {
-            says_true |= kind == b'D' && body.ends_with(b"t");
-            match kind {
-                b'S' => body.starts_with(read_only::SETTING.as_bytes()),
-                kind => b"123CD".contains(&kind),
-            }
+        let is_own = |kind, body: &[u8]| match kind {
+            b'S' => body.starts_with(read_only::SETTING.as_bytes()),
+            kind => b"123CD".contains(&kind),
         };
-        self.hear_until_ready(is_own).await?;
-        Ok(says_true)
+        self.hear_until_ready(is_own).await.map(drop)
     }
 
     /// Reads up to the next `ReadyForQuery`, and returns its transaction state. Forwards the
@@ -243,33 +217,6 @@ impl Relay {
         }
     }
 }
-
-/// Builds the messages that run a statement of the gateway's own. Each has one answer, besides
-/// rows.
-pub(super) fn own_statement(statement: &str) -> [Vec<u8>; 6] {
-    [
-        // Close the gateway's prepared statement first, because a cancelled run may have left it
-        // behind.
-        messages::close_statement(STATEMENT),
-        messages::parse(STATEMENT, statement),
-        messages::bind(STATEMENT, STATEMENT),
-        messages::execute(STATEMENT),
-        messages::close_portal(STATEMENT),
-        messages::close_statement(STATEMENT),
-    ]
-}
-
-/// Name of the prepared statement and portal for the gateway's own statements. The client may still
-/// need its unnamed ones.
-const STATEMENT: &[u8] = b"lockd_setting";
-
-/// Queries whether a session has written to a guarded table in its transaction, or locked rows
-/// there.
-const HOLDS_ROWS: &str = "
-    select exists (select from pg_catalog.pg_locks l
-      join pg_catalog.pg_trigger g on g.tgrelid = l.relation and g.tgname = 'fence_guard'
-     where l.pid = pg_catalog.pg_backend_pid() and l.locktype = 'relation'
-       and l.mode not in ('AccessShareLock', 'SIReadLock'))";
 
 /// The refusal for a ticket in an unsupported form.
 const MISPLACED: Refusal = Refusal::Misplaced(

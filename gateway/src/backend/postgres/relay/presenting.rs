@@ -1,12 +1,13 @@
 //! The relay's steps for tickets that last one transaction, and for `RESET ALL`. `local_tickets`
 //! explains the design.
 
+use super::super::announcement::Plan;
 use super::super::from_client::Form;
 use super::super::idle::Transaction;
 use super::super::local_tickets::{Deferred, NO_PASSES, Presentation, Presented};
 use super::super::messages::{self, Severity};
 use super::Relay;
-use super::own_messages::{self, Turn};
+use super::own_messages::Turn;
 use crate::fence::refusal::Refusal;
 use crate::fence::set::TicketSet;
 use crate::net::legs::End;
@@ -66,18 +67,21 @@ impl Relay {
         match self.turn().await? {
             Turn::Wait => return Ok(false),
             Turn::Skipping => return Ok(self.pass_on(message.total, &form)),
+            Turn::Unknown if form == Form::Query && message.tickets.is_empty() => {
+                return Ok(self.pass_on(message.total, &form));
+            }
             Turn::Unknown => {
                 let raising = messages::raising_refusal(&UNCOUNTABLE);
                 return self.raise(message.total, &form, &raising).await;
             }
             Turn::Ready => {}
         }
-        let (mut passes, mut tickets, mut raising) = (Vec::new(), None, None);
+        let (mut passes, mut sets, mut raising) = (Vec::new(), Vec::new(), None);
         for presented in &message.tickets {
-            match self.admit(presented).await {
-                Ok((told, set)) => {
-                    passes.push(told);
-                    tickets = Some(set);
+            match self.exchange_for_passes(presented).await {
+                Ok((its_passes, set)) => {
+                    passes.push(its_passes);
+                    sets.push(set);
                 }
                 Err(refusal) => {
                     // Do not count the refusal here: it is counted when the server's error passes
@@ -91,13 +95,14 @@ impl Relay {
             return self.raise(message.total, &form, raising).await;
         }
         let is_first = message.tickets.first().is_some_and(|it| it.is_first);
-        let has_tickets = tickets.as_ref().is_some_and(|set| !set.is_empty());
+        let has_tickets = sets.last().is_some_and(|set| !set.is_empty());
         let preliminaries = match is_first && has_tickets {
             true => self.preliminaries(),
             false => Vec::new(),
         };
-        self.forward(&message, &passes, &preliminaries, raising.as_deref());
-        if let Some(tickets) = tickets {
+        let plan = self.plan_announcements(&message, &sets);
+        self.forward(&message, &passes, &preliminaries, &plan, raising.as_deref());
+        if let Some(tickets) = sets.pop() {
             self.injection.progress.tickets = tickets;
         }
         Ok(true)
@@ -131,7 +136,7 @@ impl Relay {
             self.tell_fatal(&error).await?;
             return Err(End::Told(refusal.to_string()));
         }
-        self.injection.carry(self.session.told());
+        self.carry_tickets();
         self.read_only.shown();
         self.from_client.finish_reset();
         Ok(true)
@@ -139,7 +144,10 @@ impl Relay {
 
     /// Admits tickets for one transaction. Returns the passes that the server gets in their place,
     /// and the verified tickets.
-    async fn admit(&mut self, presented: &Presented) -> Result<(String, TicketSet), Refusal> {
+    async fn exchange_for_passes(
+        &mut self,
+        presented: &Presented,
+    ) -> Result<(String, TicketSet), Refusal> {
         let admitted = match presented.is_local {
             true => self.session.admit_for_transaction(&presented.text).await,
             false => Err(FOR_SESSION),
@@ -174,6 +182,15 @@ impl Relay {
         statements
     }
 
+    fn plan_announcements(&mut self, message: &Presentation, sets: &[TicketSet]) -> Plan {
+        if self.session.observes() {
+            return Plan::default();
+        }
+        let announcer = &mut self.from_client.announcer;
+        announcer.observe(&self.idle);
+        announcer.plan(message, sets, self.injection.progress.transaction)
+    }
+
     /// Sends the client's rewritten message, preceded by the session's own tickets and the
     /// gateway's preparatory statements, whose answers are hidden from the client.
     fn forward(
@@ -181,25 +198,35 @@ impl Relay {
         message: &Presentation,
         passes: &[String],
         preliminaries: &[String],
+        plan: &Plan,
         raising: Option<&str>,
     ) {
         let (transaction, kind) = (self.injection.progress.transaction, message.kind());
         let front = self.injection.put_in_front(transaction, kind);
         let mut bytes = front.unwrap_or_default();
-        let mut prefix = String::new();
+        let (mut own, mut prefix) = (Vec::new(), String::new());
         if message.statement.is_some() {
-            for statement in preliminaries {
-                let own = own_messages::own_statement(statement);
-                self.injection.hide_answers(own.len());
-                bytes.extend(own.concat());
-            }
+            own.extend(
+                preliminaries
+                    .iter()
+                    .flat_map(|it| messages::own_statement(it)),
+            );
             self.injection
                 .hide_answers(Presentation::MESSAGES_BEFORE_BIND);
         } else {
+            own.extend(self.from_client.placeholders(message.text()));
             prefix.extend(preliminaries.iter().map(|it| format!("{it}; ")));
             self.injection.hide_tags_of_query(preliminaries.len());
+            self.injection.hide_announcements(plan.statements);
         }
-        bytes.extend(message.rewrite(passes, &prefix, raising));
+        own.extend(
+            plan.in_front
+                .iter()
+                .flat_map(|it| messages::own_statement(it)),
+        );
+        self.injection.hide_answers(own.len());
+        bytes.extend(own.concat());
+        bytes.extend(message.rewrite(passes, &prefix, &plan.insertions, raising));
         self.from_client
             .let_through_as(message, &bytes, &mut self.idle);
         self.injection

@@ -143,6 +143,9 @@ begin
       raise lock_not_available;
     end if;
   end if;
+  if advanced is not null then
+    if fence.is_obstructed(locks, tokens) then raise lock_not_available; end if;
+  end if;
 
   -- A ticket that is presented again has its pass already, and needs no write.
   if pids is null and coalesce(cardinality(admitted), 0) < cardinality(locks) then

@@ -169,37 +169,6 @@ begin
   delete from fence.session s where s.pid = p and s.started is distinct from identify.started;
 end $$;
 
--- Returns the backends with lower tokens that would block a newer holder: each has written to a
--- guarded table (and so locked its row of fence.session), or has locked rows there with SELECT ..
--- FOR UPDATE. A backend that waits for the caller is left out, because its write will be refused.
--- Uses pg_locks, because a role may have track_activities off.
-create or replace function fence.in_the_way(locks text[], tokens bigint[], own int) returns int[]
-language plpgsql as $$
-declare
-  pids int[];
-  starts timestamptz[];
-begin
-  select array_agg(s.pid), array_agg(s.started) into pids, starts from fence.session s
-   where s.lock = any (locks) and s.token < tokens[array_position(locks, s.lock)]
-     and s.pid is distinct from own
-     and (select a.state <> 'idle' or a.state is null from pg_stat_get_activity(s.pid) a);
-  -- Skip pg_locks if all candidates are idle, because reading it briefly stalls every backend of
-  -- the server. An idle backend, as most in an application's pool are, has no transaction and so no
-  -- locks on tables.
-  if pids is null then return null; end if;
-  return (
-    with holding as materialized (
-      select distinct s.pid
-        from unnest(pids, starts) s (pid, started)
-        join pg_stat_get_activity(s.pid) a on a.backend_start = s.started
-        join pg_locks l on l.pid = s.pid and l.locktype = 'relation' and l.granted
-         and l.database = a.datid and l.mode not in ('AccessShareLock', 'SIReadLock')
-       where l.relation = 'fence.session'::regclass or exists (
-         select from pg_trigger g where g.tgrelid = l.relation and g.tgname = 'fence_guard'))
-    select array_agg(h.pid) from holding h
-     where pg_backend_pid() <> all (pg_blocking_pids(h.pid)));
-end $$;
-
 -- Admits a set of tickets, sorted by lock: shuts out lower tokens, waits up to wait_ms for their
 -- writers, and records the tickets for the session's backend. One transaction; idempotent; any
 -- gateway may call it. Without a backend, it records the tickets in fence.epoch, and returns in
@@ -314,7 +283,8 @@ begin
         if clock_timestamp() > asked_at + interval '2 ms' then
           perform pg_stat_clear_snapshot();
         end if;
-        exit when fence.in_the_way(locks, tokens, session_pid) is null;
+        exit when fence.in_the_way(locks, tokens, session_pid) is null
+          and not fence.is_obstructed(locks, tokens);
         if clock_timestamp() > asked_at + wait_ms * interval '1 ms' then
           raise exception 'an older holder has rows locked' using errcode = 'lock_not_available';
         end if;
@@ -365,9 +335,6 @@ declare
   n int;
   asked_at timestamptz := clock_timestamp();
 begin
-  select fence.in_the_way(array_agg(w.lock), array_agg(w.token), session_pid) into victims
-    from unnest(locks, tokens) w (lock, token)
-    join fence.hw h on h.lock = w.lock and h.token = w.token;
   -- Wait briefly for transactions that use the pass of a lower token. They can write no more, so
   -- most of them soon end by themselves.
   loop
@@ -381,6 +348,10 @@ begin
     exit when told is null or clock_timestamp() > asked_at + interval '100 ms';
     perform pg_sleep(0.002);
   end loop;
+  select fence.in_the_way(array_agg(w.lock), array_agg(w.token), session_pid)
+         || array_remove(fence.announced_in_the_way(locks, tokens), session_pid) into victims
+    from unnest(locks, tokens) w (lock, token)
+    join fence.hw h on h.lock = w.lock and h.token = w.token;
   select array_agg(a.pid), array_agg(a.backend_start) into pids, starts
     from pg_stat_get_activity(null) a where a.pid = any (victims) or a.pid = any (told);
   if pids is null then return 0; end if;
@@ -530,7 +501,7 @@ language sql stable security definer set search_path = pg_catalog, fence, pg_tem
     where s.pid = p and s.started = p_started and not s.stale and s.home = s.tableoid)
 $$;
 
--- Whether a newer holder has been admitted for any of these locks.
+-- Whether a newer holder has been admitted for any of these locks. Gateways before 0.3.0 call it.
 create or replace function fence.is_overtaken(locks text[], tokens bigint[]) returns boolean
 language sql stable security definer set search_path = pg_catalog, fence, pg_temp as $$
   select exists (select from fence.hw h

@@ -1,0 +1,285 @@
+//! A stale holder with passes never blocks its successor, whatever it does with its locked rows,
+//! and a valid holder is not ended for a ticket that it has replaced.
+
+use tokio_postgres::Client;
+
+use crate::common::raw::{Raw, msg, pbe, query, sync};
+use crate::common::{Bed, show, ticket, until};
+use crate::postgres::transaction_fence::{holder, ways};
+use crate::postgres::transaction_tickets::{forms, local, present, routes, run};
+
+const WRITE: &str = "update orders set v = 'new' where id = 1";
+const LOCK_ROW: &str = "select from orders where id = 1 for update";
+const LOCK_ROW_AND_SLEEP: &str =
+    "select pg_sleep(600) from (select from orders where id = 1 for update) r";
+
+async fn until_row_is_locked(admin: &Client) {
+    let free = format!("{LOCK_ROW} skip locked");
+    until(async || admin.query(&free, &[]).await.unwrap().is_empty()).await;
+}
+
+/// Waits until no transaction is so young that an admission would overlook it.
+async fn until_transactions_are_old(admin: &Client) {
+    let young = "select from pg_stat_activity where datname = current_database()
+        and backend_xid is not null and xact_start > clock_timestamp() - interval '60 ms'";
+    until(async || admin.query(young, &[]).await.unwrap().is_empty()).await;
+}
+
+/// Asserts that the admission of `token` alone frees the row.
+async fn take_over(admin: &Client, new: &mut Raw, token: u64) {
+    until_row_is_locked(admin).await;
+    until_transactions_are_old(admin).await;
+    let nowait = format!("{LOCK_ROW} nowait");
+    let script = ["begin", &local("orders/1", token), &nowait, WRITE, "commit"];
+    assert_eq!(run(new, &script).await, "ok ok ok ok ok", "token {token}");
+}
+
+#[tokio::test]
+async fn a_running_statement_is_ended_after_each_form_of_presentation() {
+    let bed = Bed::new().await;
+    let (admin, routes) = (bed.admin().await, routes(&bed).await);
+    let mut token = 10;
+    for (route, (_, address)) in routes.addresses.iter().enumerate() {
+        let mut new = bed.raw(address).await;
+        // Each route takes a third of the pairs of a form and a protocol.
+        for pair in (route..2 * forms(1).len()).step_by(routes.addresses.len() - 1) {
+            token += 2;
+            let mut old = bed.raw(address).await;
+            run(&mut old, &["begin"]).await;
+            assert!(
+                present(&mut old, &forms(token)[pair / 2])
+                    .await
+                    .starts_with("done")
+            );
+            let ways = [
+                query(LOCK_ROW_AND_SLEEP),
+                [pbe(LOCK_ROW_AND_SLEEP), sync()].concat(),
+            ];
+            old.send(&ways[pair % 2]).await;
+            take_over(&admin, &mut new, token + 1).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn row_locks_are_found_however_they_were_taken() {
+    let bed = Bed::new().await;
+    let (admin, gateway) = (bed.admin().await, bed.gateway().await);
+    let mut new = bed.raw(gateway.address).await;
+    let scripts: [&[&str]; 7] = [
+        &["begin; {present}; {lock}"],
+        &[
+            "begin",
+            "{present}",
+            "declare c cursor for {lock}",
+            "fetch c",
+        ],
+        &["begin", "{present}", "{lock}", "copy free from stdin"],
+        &[
+            "begin",
+            "{present}",
+            "do $$ begin perform from orders for update; end $$",
+        ],
+        &[
+            "begin",
+            "{present}",
+            "savepoint s",
+            "select 1",
+            "rollback to s",
+            "{lock}",
+        ],
+        &["begin", "{other}", "select 1", "{present}", "{lock}"],
+        &[
+            "begin",
+            "{present}",
+            "savepoint s",
+            "{other}",
+            "select 1",
+            "rollback to s; {lock}",
+        ],
+    ];
+    for (script, token) in scripts.iter().zip((10..).step_by(2)) {
+        let mut old = bed.raw(gateway.address).await;
+        for statement in *script {
+            let statement = statement
+                .replace("{present}", &local("orders/1", token))
+                .replace("{other}", &local("orders/2", 5))
+                .replace("{lock}", LOCK_ROW);
+            old.send(&query(&statement)).await;
+        }
+        take_over(&admin, &mut new, token + 1).await;
+    }
+}
+
+#[tokio::test]
+async fn session_tickets_in_transaction_mode_are_announced() {
+    let bed = Bed::new().await;
+    let admin = bed.admin().await;
+    let mut token = 10;
+    for way in ways(&bed).await {
+        let mut new = bed.raw(way.gateway.address).await;
+        for sent in [
+            query(LOCK_ROW_AND_SLEEP),
+            [pbe(LOCK_ROW_AND_SLEEP), sync()].concat(),
+            [pbe("begin"), pbe(LOCK_ROW), msg(b'H', b"")].concat(),
+        ] {
+            token += 2;
+            let mut old = holder(&bed, &way, token).await;
+            old.send(&sent).await;
+            take_over(&admin, &mut new, token + 1).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_holder_is_ended_although_its_gateway_is_paused() {
+    let bed = Bed::new().await;
+    let (admin, gateway, paused) = (
+        bed.admin().await,
+        bed.gateway().await,
+        bed.gateway_process(),
+    );
+    let (mut old, mut new) = (
+        bed.raw(paused.address).await,
+        bed.raw(gateway.address).await,
+    );
+    run(&mut old, &["begin", &local("orders/1", 5), LOCK_ROW]).await;
+    paused.signal(rustix::process::Signal::STOP);
+    take_over(&admin, &mut new, 6).await;
+}
+
+#[tokio::test]
+async fn locks_taken_after_the_successors_admission_do_not_block_it() {
+    let bed = Bed::new().await;
+    let gateway = bed.gateway().await;
+    for (is_local, lock, token) in [
+        (true, LOCK_ROW, 10),
+        (true, "lock table orders in exclusive mode", 20),
+        (false, LOCK_ROW, 30),
+    ] {
+        let (mut old, mut new) = (
+            bed.raw(gateway.address).await,
+            bed.raw(gateway.address).await,
+        );
+        match is_local {
+            true => run(&mut old, &["begin", &local("orders/1", token)]).await,
+            false => run(&mut old, &[&show(&[("orders/1", token)]), "begin"]).await,
+        };
+        run(&mut new, &["begin", &local("orders/1", token + 1)]).await;
+        assert_eq!(run(&mut old, &[lock]).await, "ok");
+        assert_eq!(run(&mut new, &[WRITE, "commit"]).await, "ok ok");
+        assert!(old.until(1).await[0].starts_with("error 57P01"), "{lock}");
+    }
+}
+
+#[tokio::test]
+async fn a_replaced_ticket_does_not_end_its_transaction() {
+    let bed = Bed::new().await;
+    bed.guard("orders", "orders/{id}").await;
+    let (admin, rows, [direct, _]) = (bed.admin().await, bed.gateway().await, ways(&bed).await);
+    let scripts: [&[&str]; 6] = [
+        &[
+            "begin",
+            "{kept}",
+            "savepoint s",
+            "{both}",
+            "select 1",
+            "rollback to s",
+            WRITE,
+        ],
+        &["begin", "{both}", "select 1", "{kept}", WRITE],
+        &["begin", "{kept}", WRITE, "{both}", "select 1", "{kept}"],
+        &["{session}", "begin", "{kept}", WRITE],
+        &["{session}", "begin", "select 1", "{kept}", LOCK_ROW],
+        &[
+            "{own}",
+            "begin",
+            "{both}",
+            "select 1",
+            "set local fence.ticket to default",
+            WRITE,
+        ],
+    ];
+    let mut token = 10;
+    for address in [rows.address, direct.gateway.address] {
+        for script in scripts {
+            token += 2;
+            let (mut worker, mut other) = (bed.raw(address).await, bed.raw(address).await);
+            let both = format!("{} {}", ticket("orders/1", 5), ticket("orders/2", token));
+            for statement in script {
+                let statement = statement
+                    .replace("{kept}", &local("orders/1", 5))
+                    .replace("{both}", &format!("set local fence.ticket = '{both}'"))
+                    .replace("{own}", &show(&[("orders/1", 5)]))
+                    .replace("{session}", &show(&[("orders/2", token)]));
+                assert_eq!(run(&mut worker, &[&statement]).await, "ok", "{script:?}");
+            }
+            until_transactions_are_old(&admin).await;
+            assert_eq!(
+                run(&mut other, &[&local("orders/2", token + 1)]).await,
+                "ok"
+            );
+            let evict = format!(
+                "select fence.evict('{{orders/2}}', '{{{}}}', null, 1000)",
+                token + 1
+            );
+            admin.batch_execute(&evict).await.unwrap();
+            assert_eq!(run(&mut worker, &["commit"]).await, "ok", "{script:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn announcements_are_invisible_to_the_client() {
+    let bed = Bed::new().await;
+    let (gateway, server) = (
+        bed.gateway().await,
+        format!("127.0.0.1:{}", bed.server.port()),
+    );
+    let (mut through, mut direct) = (bed.raw(gateway.address).await, bed.raw(server).await);
+    let present = local("orders/1", 5);
+    let level = "set transaction isolation level serializable";
+    let scripts = [
+        vec!["begin", &present, level, "select 1", "rollback"],
+        vec![
+            "begin",
+            &present,
+            "savepoint s",
+            "select 1 / 0",
+            "rollback to s",
+            "select 2",
+            "end",
+        ],
+        vec![
+            "begin",
+            &present,
+            "set work_mem = 'x'",
+            "select 1",
+            "rollback",
+        ],
+    ];
+    for script in scripts {
+        let count = script.len();
+        for (sent, ready) in [
+            (script.iter().flat_map(|it| query(it)).collect(), count),
+            (
+                script
+                    .iter()
+                    .flat_map(|it| [pbe(it), sync()].concat())
+                    .collect(),
+                count,
+            ),
+            (query(&script.join("; ")), 1),
+            (
+                [script.iter().flat_map(|it| pbe(it)).collect(), sync()].concat(),
+                1,
+            ),
+        ] {
+            let sent = [sent, query("rollback")].concat();
+            through.send(&sent).await;
+            direct.send(&sent).await;
+            let expected = direct.until(ready + 1).await;
+            assert_eq!(through.until(ready + 1).await, expected, "{script:?}");
+        }
+    }
+}
