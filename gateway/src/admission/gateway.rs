@@ -12,7 +12,7 @@ use tokio_rustls::TlsAcceptor;
 use crate::admission::accept;
 use crate::admission::eager::Epochs;
 use crate::admission::failback::Failback;
-use crate::admission::steps::{self, Fence};
+use crate::admission::steps::{self, Answer, Fence};
 use crate::admission::sweep::{self, Marks};
 use crate::config::{Config, Policy, Upstream};
 use crate::fence::continuity::Term;
@@ -274,14 +274,14 @@ impl<S: Fenced> Gateway<S> {
         let _ = timeout(self.handshake_timeout, told).await;
     }
 
-    /// Admits a session as [`steps::admit`] does.
-    pub(crate) async fn admit<F: Fence + Sync>(
+    /// Checks the tickets against a failback, and then admits them with [`steps::run`].
+    pub(crate) async fn admit<A: Answer, F: Fence<A> + Sync>(
         &self,
         fence: &F,
         session: F::Session,
         set: &TicketSet,
         registration: i64,
-    ) -> Result<(), Refusal> {
+    ) -> Result<A::Passes, Refusal> {
         let (cell, timeout) = (self.cell.as_ref(), self.admission_timeout);
         if let Some(reason) = self.primary.absence() {
             return Err(Refusal::Unavailable(reason));
@@ -296,9 +296,9 @@ impl<S: Fenced> Gateway<S> {
             })?;
             failback = Some(checked);
         }
-        let admitted = steps::admit(fence, cell, session, set, registration, timeout).await;
+        let admitted = steps::run(fence, cell, session, set, registration, timeout).await;
         match (&admitted, failback) {
-            (Ok(()), Some(failback)) => failback.note_admitted(set),
+            (Ok(_), Some(failback)) => failback.note_admitted(set),
             (Err(Refusal::Unavailable(_)), _) => self.primary.suspect(),
             _ => {}
         }

@@ -15,8 +15,8 @@ use crate::telemetry::{Outcome, Telemetry, Work};
 
 /// The fence of one kind of database, as the gateway reaches it over connections of its own.
 /// Each call is one transaction there and may be repeated; all calls for one session are done in
-/// order.
-pub(crate) trait Fence {
+/// order. `A` is the answer to an attempt, if that is more than [`Admitted`].
+pub(crate) trait Fence<A: Answer = Admitted> {
     /// The client connection to admit, as the database knows it.
     type Session: Copy + Send;
     /// The error of a call to the database that failed, or whose outcome is unknown.
@@ -30,12 +30,12 @@ pub(crate) trait Fence {
 
     /// Shuts out lower tokens, waits for their writers if possible, and admits the session.
     /// `registration` numbers the session's admissions.
-    fn admit(
+    fn attempt(
         &self,
         session: Self::Session,
         set: &TicketSet,
         registration: i64,
-    ) -> impl Future<Output = Result<Admitted, Self::Error>> + Send;
+    ) -> impl Future<Output = Result<A, Self::Error>> + Send;
 
     /// Terminates the writers that block these tickets, and returns how many remain.
     fn evict(
@@ -67,29 +67,47 @@ pub(crate) trait Fence {
     ) -> impl Future<Output = Result<(), Self::Error>> + Send;
 }
 
-/// Admits a session under a set of tickets, or returns the refusal. The session must be idle, and
-/// none of its input may be forwarded until this returns.
-pub(crate) async fn admit<F: Fence + Sync>(
+/// A fence's answer to [`Fence::attempt`].
+pub(crate) trait Answer: Send {
+    /// The values that stand for the admitted tickets, if the fence issues any.
+    type Passes: Default + Send;
+
+    fn into_parts(self) -> (Admitted, Self::Passes);
+}
+
+impl Answer for Admitted {
+    type Passes = ();
+
+    fn into_parts(self) -> (Admitted, ()) {
+        (self, ())
+    }
+}
+
+/// Admits a session under a set of tickets, and returns their passes or the refusal. The session
+/// must be idle, and none of its input may be forwarded until this returns.
+pub(crate) async fn run<A: Answer, F: Fence<A> + Sync>(
     fence: &F,
     cell: &dyn Cell,
     session: F::Session,
     set: &TicketSet,
     registration: i64,
     timeout: Duration,
-) -> Result<(), Refusal> {
+) -> Result<A::Passes, Refusal> {
     let begun = Instant::now();
     let _span = Work::begin("admission", set);
     let left = AtomicI32::new(0);
     let steps = async {
         let (mut admission, mut step) = Admission::start();
-        let mut outcome = Outcome::Admitted;
+        let (mut outcome, mut passes) = (Outcome::Admitted, A::Passes::default());
         loop {
             step = match step {
-                Step::Admitted => return Ok(outcome),
+                Step::Admitted => return Ok((outcome, passes)),
                 Step::Refused(refusal) => return Err(refusal),
                 step => {
                     let done = perform(fence, cell, session, set, registration, step, &left).await;
-                    let event = done.unwrap_or_else(Event::Failed);
+                    let failed = |error| (Event::Failed(error), A::Passes::default());
+                    let event;
+                    (event, passes) = done.unwrap_or_else(failed);
                     if let Event::Admit(Admitted::Busy | Admitted::Advanced) = event {
                         outcome = Outcome::Advanced;
                     }
@@ -111,24 +129,27 @@ pub(crate) async fn admit<F: Fence + Sync>(
         }
     };
     let outcome = match &admitted {
-        Ok(outcome) => *outcome,
+        Ok((outcome, _)) => *outcome,
         Err(refusal) => Outcome::Refused(refusal.code()),
     };
     let metrics = &fence.telemetry().metrics;
     metrics.admission(outcome, begun.elapsed());
-    admitted.map(drop)
+    admitted.map(|(_, passes)| passes)
 }
 
 /// Builds the message for an admission that timed out.
 fn in_the_way(timeout: Duration, still_there: i32) -> String {
-    let within = format!("it was not done within {} s", timeout.as_secs());
+    let within = format!("the admission timed out after {} s", timeout.as_secs());
     match still_there {
-        0 => format!("{within} (does an older writer not end?)"),
-        some => format!("{within}: older writers that were ended and are still there: {some}"),
+        0 => format!("{within}; an older holder's transaction may still be open"),
+        some => {
+            format!("{within}; older sessions that were terminated, and have not ended: {some}")
+        }
     }
 }
 
-async fn perform<F: Fence + Sync>(
+/// Performs one step, and returns its result with the passes that it has obtained.
+async fn perform<A: Answer, F: Fence<A> + Sync>(
     fence: &F,
     cell: &dyn Cell,
     session: F::Session,
@@ -136,12 +157,13 @@ async fn perform<F: Fence + Sync>(
     registration: i64,
     step: Step,
     still_there: &AtomicI32,
-) -> Result<Event, String> {
+) -> Result<(Event, A::Passes), String> {
     let by_server = |error: F::Error| error.to_string();
-    Ok(match step {
+    let event = match step {
         Step::Admit => {
-            let admitted = fence.admit(session, set, registration).await;
-            Event::Admit(admitted.map_err(by_server)?)
+            let answer = fence.attempt(session, set, registration).await;
+            let (admitted, passes) = answer.map_err(by_server)?.into_parts();
+            return Ok((Event::Admit(admitted), passes));
         }
         Step::Evict => {
             let left = fence.evict(session, set).await.map_err(by_server)?;
@@ -169,5 +191,6 @@ async fn perform<F: Fence + Sync>(
             Event::Noted
         }
         Step::Admitted | Step::Refused(_) => Event::Failed("nothing is left to do".into()),
-    })
+    };
+    Ok((event, A::Passes::default()))
 }

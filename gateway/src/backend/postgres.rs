@@ -40,7 +40,6 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::Instant;
 
 use self::admin::{Admin, Backend};
-use self::admitting::Admitting;
 use self::incarnation::Reached;
 use self::messages::Severity;
 use self::relay::Relay;
@@ -158,8 +157,7 @@ impl Fenced for Postgres {
     }
 
     async fn close(gateway: &Gateway, set: &TicketSet) -> Result<(), Refusal> {
-        let admitting = Admitting::epoch(&gateway.admin, set);
-        gateway.admit(&admitting, (), set, 0).await
+        gateway.shut_out_older(set).await
     }
 
     async fn converse(gateway: Arc<Gateway>, stream: Wire, peer: Peer) {

@@ -168,7 +168,7 @@ impl Lanes {
             seen: tokio::sync::Mutex::new(self.changes.subscribe()),
             held: Mutex::default(),
         };
-        steps::admit(&admitting, cell, (), set, 0, self.admission_timeout).await?;
+        steps::run(&admitting, cell, (), set, 0, self.admission_timeout).await?;
         if let Some(lease) = &mut lease {
             let held = admitting.held.into_inner();
             lease.held = held.unwrap_or_else(PoisonError::into_inner);
@@ -266,7 +266,7 @@ impl Fence for Admitting<'_> {
         &self.lanes.telemetry
     }
 
-    async fn admit(&self, (): (), set: &TicketSet, _: i64) -> Result<Admitted, Unready> {
+    async fn attempt(&self, (): (), set: &TicketSet, _: i64) -> Result<Admitted, Unready> {
         // Mark the change counter as seen before reading the state, so that any later change wakes
         // this request.
         self.seen.lock().await.borrow_and_update();

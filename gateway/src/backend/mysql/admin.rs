@@ -369,7 +369,7 @@ impl Fence for Admin {
         &self.telemetry
     }
 
-    async fn admit(
+    async fn attempt(
         &self,
         applicant: Applicant,
         set: &TicketSet,

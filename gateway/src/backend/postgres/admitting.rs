@@ -1,12 +1,11 @@
-//! Maps each step of a session's admission to a function of the PostgreSQL fence. Converts SQL
-//! values; makes no decisions.
+//! The entry points of an admission in PostgreSQL, and the fence's function for each of its steps.
+//! Converts SQL values; makes no decisions.
 //!
-//! The fence records the tickets for the session's backend. In transaction mode a session has no
-//! backend of its own, so the fence records each lock and token with a pass, and returns the passes
-//! to name in each of the session's transactions.
+//! The fence records session tickets for the session's backend. Tickets for one transaction, and
+//! those of a session in transaction mode, name no backend: the fence records each with a pass.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use lockd_protocol::types::{LockName, Token};
@@ -14,85 +13,102 @@ use tokio_postgres::Row;
 
 use super::Gateway;
 use super::admin::batches::{Registration, Request};
-use super::admin::{Admin, Backend, Call, columns, get, signed};
+use super::admin::{Admin, Call, columns, get, signed};
 use super::incarnation::Incarnation;
 use crate::admission::batch;
-use crate::admission::steps::Fence;
+use crate::admission::steps::{Answer, Fence};
 use crate::fence::admission::{Admitted, Era};
+use crate::fence::refusal::Refusal;
 use crate::fence::set::{Shown, TicketSet};
 use crate::limits::{DRAIN_LOCK_TIMEOUT, EVICT_WAIT};
 use crate::net::upstream::CallError;
 use crate::telemetry::Telemetry;
 
-/// The admission of one session.
-pub(super) struct Admitting<'a> {
+impl Gateway {
+    /// Admits tickets on `server`, and returns their passes: `{pass,..}`, and then ` token:lock`
+    /// for each ticket, with the lock in hexadecimal.
+    pub(super) async fn obtain_passes(
+        self: &Arc<Gateway>,
+        server: Option<Incarnation>,
+        set: &TicketSet,
+    ) -> Result<String, Refusal> {
+        let admitting = Admitting {
+            server,
+            batch: Some(self),
+            ..Admitting::new(&self.admin, set)
+        };
+        self.admit(&admitting, (), set, 0).await
+    }
+
+    /// Admits tickets, and registers a session's backend under them.
+    pub(super) async fn register_backend(
+        self: &Arc<Gateway>,
+        registration: Registration,
+        set: &TicketSet,
+    ) -> Result<(), Refusal> {
+        let admitting = Admitting {
+            link: registration.backend.pid,
+            server: Some(registration.backend.server),
+            session: Some(registration),
+            batch: Some(self),
+            ..Admitting::new(&self.admin, set)
+        };
+        let admitted = self.admit(&admitting, (), set, registration.number).await;
+        admitted.map(drop)
+    }
+
+    /// Shuts out the lower tokens of these locks, on behalf of no session.
+    pub(super) async fn shut_out_older(&self, set: &TicketSet) -> Result<(), Refusal> {
+        let admitting = Admitting::new(&self.admin, set);
+        self.admit(&admitting, (), set, 0).await.map(drop)
+    }
+}
+
+/// One admission.
+struct Admitting<'a> {
     admin: &'a Admin,
     /// Selects one of the gateway's own connections. A backend always uses the same one, so that
     /// its calls stay in order.
     link: i32,
-    backend: Option<Backend>,
+    /// The session to register, or `None` to obtain passes.
+    session: Option<Registration>,
     /// The server that the session is connected to. No other server may admit the session.
     server: Option<Incarnation>,
-    told: OnceLock<String>,
-    /// Set if the admission may be batched: the gateway that collects the batch, and the sequence
-    /// number under which the session last registered tickets successfully.
-    batch: Option<(&'a Arc<Gateway>, i64)>,
+    /// The gateway that collects batches, if the first attempt may join one.
+    batch: Option<&'a Arc<Gateway>>,
     is_repeated: AtomicBool,
 }
 
-impl<'a> Admitting<'a> {
-    pub(super) fn backend(admin: &'a Admin, backend: Backend) -> Admitting<'a> {
-        Admitting {
-            admin,
-            link: backend.pid,
-            backend: Some(backend),
-            server: Some(backend.server),
-            batch: None,
-            is_repeated: AtomicBool::new(false),
-            told: OnceLock::new(),
-        }
-    }
+/// The answer to one attempt, with the passes if it has obtained any.
+struct Attempt(Admitted, String);
 
-    /// Prepares to admit these tickets without a backend, to obtain their passes. No per-session
-    /// state depends on the order of the calls, so any connection will do.
-    pub(super) fn epoch(admin: &'a Admin, set: &TicketSet) -> Admitting<'a> {
+impl Answer for Attempt {
+    type Passes = String;
+
+    fn into_parts(self) -> (Admitted, String) {
+        (self.0, self.1)
+    }
+}
+
+impl<'a> Admitting<'a> {
+    /// Prepares an admission without a backend. No session depends on the order of its calls, so
+    /// any connection will do.
+    fn new(admin: &'a Admin, set: &TicketSet) -> Admitting<'a> {
         let first = set.tickets().first().map_or(0, |ticket| ticket.token.0);
         Admitting {
             admin,
             link: i32::try_from(first & 0xffff).unwrap_or(0),
-            backend: None,
+            session: None,
             server: None,
             batch: None,
             is_repeated: AtomicBool::new(false),
-            told: OnceLock::new(),
         }
-    }
-
-    /// Restricts the admission to this server, if one is given.
-    pub(super) fn on(self, server: Option<Incarnation>) -> Admitting<'a> {
-        Admitting { server, ..self }
-    }
-
-    /// Makes the admission of a single ticket try a batch before a separate call. `first` is the
-    /// sequence number under which the session last registered tickets successfully.
-    pub(super) fn batched(self, gateway: &'a Arc<Gateway>, first: i64) -> Admitting<'a> {
-        let batch = Some((gateway, first));
-        Admitting { batch, ..self }
-    }
-
-    /// Returns the passes to send before each transaction of the admitted session; may be empty.
-    pub(super) fn told(self) -> String {
-        self.told.into_inner().unwrap_or_default()
     }
 
     /// Tries to admit a ticket as part of a batch. Returns `None` if the admission needs a separate
     /// call to the database.
-    async fn admit_in_batch(
-        &self,
-        set: &TicketSet,
-        number: i64,
-    ) -> Result<Option<Admitted>, CallError> {
-        let (Some((gateway, first)), [shown]) = (self.batch, set.tickets()) else {
+    async fn attempt_in_batch(&self, set: &TicketSet) -> Result<Option<Attempt>, CallError> {
+        let (Some(gateway), [shown]) = (self.batch, set.tickets()) else {
             return Ok(None);
         };
         if self.is_repeated.swap(true, Ordering::Relaxed) || !self.admin.takes_batches() {
@@ -101,28 +117,22 @@ impl<'a> Admitting<'a> {
         let request = Request {
             shown: shown.clone(),
             server: self.server,
-            session: self.backend.map(|backend| Registration {
-                backend,
-                number,
-                first,
-            }),
+            session: self.session,
         };
         let Some(reply) = batch::submit(gateway, request).await.flatten() else {
-            if let Some(backend) = self.backend {
-                self.admin.end_broken_batch(backend.server).await?;
+            if let Some(session) = self.session {
+                self.admin.end_broken_batch(session.backend.server).await?;
             }
             return Ok(None);
         };
-        if let Some(told) = reply.told {
-            self.told.get_or_init(|| told);
-        }
-        Ok(Some(match reply.has_advanced {
+        let admitted = match reply.has_advanced {
             true => Admitted::Advanced,
             false => Admitted::Done,
-        }))
+        };
+        Ok(Some(Attempt(admitted, reply.passes.unwrap_or_default())))
     }
 
-    fn answer(&self, row: &Row) -> Result<Admitted, CallError> {
+    fn status(row: &Row) -> Result<Admitted, CallError> {
         let shown = || -> Result<Shown, CallError> {
             let lock = get::<&str>(row, 1)?;
             let lock = LockName::new(lock).map_err(|e| CallError::Server(e.to_string()))?;
@@ -132,17 +142,8 @@ impl<'a> Admitting<'a> {
             })
         };
         match get::<&str>(row, 0)? {
-            status @ ("ok" | "advanced") => {
-                if let Some(told) = get::<Option<String>>(row, 5)? {
-                    // Keep the first passes if they are set already: a repeated admission returns
-                    // the same ones.
-                    let _ = self.told.set(told);
-                }
-                Ok(match status {
-                    "ok" => Admitted::Done,
-                    _ => Admitted::Advanced,
-                })
-            }
+            "ok" => Ok(Admitted::Done),
+            "advanced" => Ok(Admitted::Advanced),
             "busy" => Ok(Admitted::Busy),
             "unseeded" => Ok(Admitted::Unseeded),
             "gone" => Ok(Admitted::Gone),
@@ -160,7 +161,7 @@ impl<'a> Admitting<'a> {
     }
 }
 
-impl Fence for Admitting<'_> {
+impl Fence<Attempt> for Admitting<'_> {
     type Session = ();
     type Error = CallError;
 
@@ -168,20 +169,20 @@ impl Fence for Admitting<'_> {
         self.admin.telemetry()
     }
 
-    async fn admit(
+    async fn attempt(
         &self,
         (): (),
         set: &TicketSet,
         registration: i64,
-    ) -> Result<Admitted, CallError> {
-        if let Some(admitted) = self.admit_in_batch(set, registration).await? {
-            return Ok(admitted);
+    ) -> Result<Attempt, CallError> {
+        if let Some(attempt) = self.attempt_in_batch(set).await? {
+            return Ok(attempt);
         }
         let (locks, tokens) = columns(set.tickets());
         let wait = millis(DRAIN_LOCK_TIMEOUT);
-        let pid = self.backend.map(|backend| backend.pid);
-        let started = self.backend.map(|backend| backend.started);
-        let port = self.backend.map(|backend| backend.port);
+        let pid = self.session.map(|session| session.backend.pid);
+        let started = self.session.map(|session| session.backend.started);
+        let port = self.session.map(|session| session.backend.port);
         let row = self
             .admin
             .row_on(
@@ -191,12 +192,13 @@ impl Fence for Admitting<'_> {
                 &[&locks, &tokens, &pid, &started, &port, &registration, &wait],
             )
             .await?;
-        self.answer(&row)
+        let passes = get::<Option<String>>(&row, 5)?.unwrap_or_default();
+        Ok(Attempt(Self::status(&row)?, passes))
     }
 
     async fn evict(&self, (): (), set: &TicketSet) -> Result<i32, CallError> {
         let (locks, tokens) = columns(set.tickets());
-        let pid = self.backend.map(|backend| backend.pid);
+        let pid = self.session.map(|session| session.backend.pid);
         let wait = millis(EVICT_WAIT);
         let parameters: [&(dyn tokio_postgres::types::ToSql + Sync); 4] =
             [&locks, &tokens, &pid, &wait];

@@ -218,7 +218,7 @@ impl Relay {
 
     /// Passes the session's new tickets on to the parts of the relay that send them to the server.
     fn carry_tickets(&mut self) {
-        self.injection.carry(self.session.told());
+        self.injection.carry(self.session.passes());
         if !self.session.observes() {
             let (set, is_injected) = (&self.session.set, self.session.injects());
             self.from_client.announcer.carry(set, is_injected);
@@ -270,7 +270,11 @@ impl Relay {
                 let (why, form, total) = (*why, form.clone(), *total);
                 self.refuse(why, total, &form).await
             }
-            Some(&Stop::Inject { kind, total, may_begin }) => self.inject(Header { kind, total }, may_begin).await,
+            Some(&Stop::Inject {
+                kind,
+                total,
+                may_begin,
+            }) => self.inject(Header { kind, total }, may_begin).await,
             Some(Stop::Settle) => self.settle().await,
             Some(Stop::Reset) => self.reset().await,
             Some(Stop::Present(message)) => self.present(message.clone()).await,

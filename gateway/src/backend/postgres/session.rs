@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use super::admin::Backend;
-use super::admitting::Admitting;
+use super::admin::batches::Registration;
 use super::incarnation::Incarnation;
 use super::{Gateway, Postgres};
 use crate::admission::session::{self, Writer as _};
@@ -33,7 +33,7 @@ pub(super) struct Writer {
     /// The server that the session's connection reached at its login.
     server: Option<Incarnation>,
     /// The passes to inject before each transaction, in the format of `fence.admit`; may be empty.
-    told: String,
+    passes: String,
     /// The sequence number of the session's latest request for admission.
     registration: i64,
     /// The sequence number under which this session last registered tickets with the fence
@@ -49,7 +49,7 @@ impl Writer {
         Writer {
             identity,
             server,
-            told: String::new(),
+            passes: String::new(),
             registration: 0,
             succeeded: 0,
             is_in_doubt: false,
@@ -80,9 +80,12 @@ impl session::Writer for Writer {
     type Server = Postgres;
 
     async fn register(&mut self, gateway: &Arc<Gateway>, set: &TicketSet) -> Result<(), Refusal> {
-        let admitting = match self.identity {
-            WriterIdentity::Backend(Some(backend)) => Admitting::backend(&gateway.admin, backend),
-            WriterIdentity::Injected => Admitting::epoch(&gateway.admin, set).on(self.server),
+        let backend = match self.identity {
+            WriterIdentity::Backend(Some(backend)) => backend,
+            WriterIdentity::Injected => {
+                self.passes = gateway.obtain_passes(self.server, set).await?;
+                return Ok(());
+            }
             WriterIdentity::Backend(None) => {
                 return Err(Refusal::Unavailable(
                     "the server has not told the number of this session's backend; behind a \
@@ -92,19 +95,22 @@ impl session::Writer for Writer {
             }
         };
         self.settle(gateway).await?;
-        let admitting = admitting.batched(gateway, self.succeeded);
         self.registration += 1;
+        let registration = Registration {
+            backend,
+            number: self.registration,
+            first: self.succeeded,
+        };
         self.is_in_doubt = true;
-        let admitted = gateway.admit(&admitting, (), set, self.registration).await;
+        let admitted = gateway.register_backend(registration, set).await;
         self.is_in_doubt = matches!(admitted, Err(Refusal::Unavailable(_)));
         admitted?;
         self.succeeded = self.registration;
-        self.told = admitting.told();
         Ok(())
     }
 
     async fn release(&mut self, gateway: &Gateway) -> Result<(), CallError> {
-        self.told.clear();
+        self.passes.clear();
         self.settle(gateway).await?;
         match self.registered() {
             Some(backend) => gateway.admin.give_back(backend, self.registration).await,
@@ -128,8 +134,8 @@ impl Session {
     }
 
     /// Returns the passes to inject before each transaction; may be empty.
-    pub(super) fn told(&self) -> &str {
-        &self.writer.told
+    pub(super) fn passes(&self) -> &str {
+        &self.writer.passes
     }
 
     /// Whether the session's tickets are injected before its transactions. If so, the server
@@ -145,12 +151,12 @@ impl Session {
         text: &str,
     ) -> Result<(String, TicketSet), Refusal> {
         let set = self.gateway.tickets.read(text).await?;
-        let mut writer = Writer::new(WriterIdentity::Injected, self.writer.server);
-        if !set.is_empty() {
-            writer.register(&self.gateway, &set).await?;
-            self.note_local(&set);
+        if set.is_empty() {
+            return Ok((String::new(), set));
         }
-        Ok((writer.told, set))
+        let passes = self.gateway.obtain_passes(self.writer.server, &set).await?;
+        self.note_local(&set);
+        Ok((passes, set))
     }
 
     /// Whether the session is read-only while it carries no tickets.

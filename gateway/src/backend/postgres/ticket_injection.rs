@@ -80,10 +80,10 @@ pub(super) struct TicketInjection {
 impl TicketInjection {
     /// Sets the session's tickets, in the format of `fence.admit`: `{pass,..}`, then ` token:lock`
     /// for each ticket. The session must be idle and outside a transaction.
-    pub(super) fn carry(&mut self, told: &str) {
-        (self.front, self.answers) = match told {
+    pub(super) fn carry(&mut self, admitted: &str) {
+        (self.front, self.answers) = match admitted {
             "" => (Vec::new(), 0),
-            told => front(told),
+            admitted => front(admitted),
         };
     }
 
@@ -210,8 +210,8 @@ pub(super) fn begins_unit(kind: u8) -> bool {
 
 /// Builds the messages that inject tickets: they bind a portal for each pass, and for each piece of
 /// the text that lists tokens and locks. Also returns the number of messages.
-fn front(told: &str) -> (Vec<u8>, usize) {
-    let (passes, words) = told.split_once(' ').unwrap_or((told, ""));
+fn front(admitted: &str) -> (Vec<u8>, usize) {
+    let (passes, words) = admitted.split_once(' ').unwrap_or((admitted, ""));
     let passes = passes.trim_matches(['{', '}']).split(',');
     let passes = passes
         .enumerate()

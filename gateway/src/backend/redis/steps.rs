@@ -31,7 +31,7 @@ impl Fence for Registering<'_> {
         &self.admin.telemetry
     }
 
-    async fn admit(&self, (): (), set: &TicketSet, _: i64) -> Result<Admitted, CallError> {
+    async fn attempt(&self, (): (), set: &TicketSet, _: i64) -> Result<Admitted, CallError> {
         if let Some(new) = self.new {
             let (new, earlier) = (new.clone(), self.earlier.cloned());
             let job = Job::Admit { new, earlier };
@@ -100,7 +100,7 @@ impl Fence for Admitting<'_> {
         &self.admin.telemetry
     }
 
-    async fn admit(&self, (): (), set: &TicketSet, _: i64) -> Result<Admitted, CallError> {
+    async fn attempt(&self, (): (), set: &TicketSet, _: i64) -> Result<Admitted, CallError> {
         let job = Job::AdmitToData(set.clone());
         if let Some((admitted, era)) = self.admin.in_batch(job).await? {
             self.progress().era = Some(era);

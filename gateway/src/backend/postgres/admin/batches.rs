@@ -53,7 +53,7 @@ pub(crate) struct Reply {
     pub(crate) has_advanced: bool,
     /// The admitted ticket's pass, in the format that `fence.admit` returns, if the request asked
     /// for a pass.
-    pub(crate) told: Option<String>,
+    pub(crate) passes: Option<String>,
 }
 
 impl Batching for Gateway {
@@ -130,7 +130,7 @@ impl Admin {
             let at = admitted.iter().position(|it| *it == shown.lock.as_str())?;
             Some(Reply {
                 has_advanced: advanced.contains(&position),
-                told: match session {
+                passes: match session {
                     Some(_) => None,
                     None => Some(format!("{{{}}}{}", passes.get(at)?, in_words(shown))),
                 },
