@@ -7,8 +7,14 @@ use lockd_fence::limits::TICKETS_PER_SESSION_MAX;
 /// Most guard rules in one configuration.
 pub const GUARD_RULES_MAX: usize = 1000;
 
-/// Most client connections served at once; further ones wait in the listener's queue.
+/// Most client connections served at once; further ones wait.
 pub const CONNECTIONS_DEFAULT: usize = 2000;
+
+/// Most PostgreSQL logins that wait at the connection limit; further ones are refused.
+pub const LOGINS_WAITING_MAX: usize = 512;
+
+/// Connections beyond all sessions and waiting logins, on which cancel requests can still arrive.
+pub const CANCEL_REQUESTS_MAX: usize = 64;
 
 /// File descriptors that a gateway needs besides those of its clients: for its own connections to
 /// servers and the lock service, for monitoring, and for files.

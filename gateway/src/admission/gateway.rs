@@ -48,6 +48,9 @@ pub trait Fenced: Sized + Send + Sync + 'static {
     const KIND: &'static str;
     /// Protocols that clients may ask for in a TLS handshake.
     const ALPN: &'static [&'static [u8]] = &[];
+    /// How many connections are accepted beyond `connections`. If there are any, the backend has to
+    /// limit its sessions itself.
+    const SPARE_CONNECTIONS: usize = 0;
 
     /// Returns this server's section of the configuration, or `None` if another kind of server is
     /// configured.
@@ -211,7 +214,8 @@ impl<S: Fenced> Gateway<S> {
         });
         Box::pin(async move {
             let converse = |stream, peer| S::converse(Arc::clone(&self), stream, peer);
-            let accept = accept::serve(entrance, self.connections, self.as_ref(), converse);
+            let most = self.connections + S::SPARE_CONNECTIONS;
+            let accept = accept::serve(entrance, most, self.as_ref(), converse);
             let chores = async {
                 S::look_after(&self).await;
                 std::future::pending().await

@@ -42,6 +42,7 @@ use tokio::time::Instant;
 use self::admin::{Admin, Backend};
 use self::incarnation::Reached;
 use self::messages::Severity;
+use self::places::Places;
 use self::relay::Relay;
 use self::session::{Session, Writer, WriterIdentity};
 use self::startup::{Opening, Startup};
@@ -49,7 +50,10 @@ use crate::admission::gateway::{self, Fenced, NoSession};
 use crate::config::{Config, FenceMode, Policy, PostgresConfig, Unguarded, Upstream};
 use crate::fence::refusal::Refusal;
 use crate::fence::set::{Shown, TicketSet};
-use crate::limits::{FENCES_LISTED_MAX, LOGIN_HOLD, OBSERVED_FOLD_PAUSE, SURVEY_PAUSE_MIN};
+use crate::limits::{
+    CANCEL_REQUESTS_MAX, FENCES_LISTED_MAX, LOGIN_HOLD, LOGINS_WAITING_MAX, OBSERVED_FOLD_PAUSE,
+    SURVEY_PAUSE_MIN,
+};
 use crate::net::listen::Peer;
 use crate::net::stream::Stream;
 use crate::net::tls::TlsError;
@@ -75,6 +79,7 @@ pub mod install;
 mod local_tickets;
 mod login;
 mod messages;
+mod places;
 mod prepared;
 mod primary;
 mod progress;
@@ -106,6 +111,7 @@ pub struct Postgres {
     /// Whether a pooler sits between the gateway and the server, so that sessions have no dedicated
     /// backend.
     pooled: bool,
+    places: Places,
 }
 
 impl Fenced for Postgres {
@@ -114,6 +120,7 @@ impl Fenced for Postgres {
 
     const KIND: &'static str = "postgres";
     const ALPN: &'static [&'static [u8]] = &[startup::ALPN];
+    const SPARE_CONNECTIONS: usize = LOGINS_WAITING_MAX + CANCEL_REQUESTS_MAX;
 
     fn section(upstream: &Upstream) -> Option<&PostgresConfig> {
         match upstream {
@@ -126,7 +133,7 @@ impl Fenced for Postgres {
         postgres.guards.iter().flat_map(Guard::of_table).collect()
     }
 
-    fn new(_: &Config, postgres: &PostgresConfig) -> Result<Postgres, TlsError> {
+    fn new(config: &Config, postgres: &PostgresConfig) -> Result<Postgres, TlsError> {
         Ok(Postgres {
             database: postgres.database.clone(),
             role: postgres.user.clone(),
@@ -136,6 +143,7 @@ impl Fenced for Postgres {
             mode: postgres.mode,
             unguarded: postgres.unguarded,
             pooled: postgres.pooler.is_some(),
+            places: Places::new(config.connections),
         })
     }
 
@@ -161,7 +169,17 @@ impl Fenced for Postgres {
     }
 
     async fn converse(gateway: Arc<Gateway>, stream: Wire, peer: Peer) {
-        let beginning = Box::pin(gateway.begin(stream, peer));
+        let opening = Box::pin(gateway.open(stream));
+        let Some((client, startup)) = gateway.begun(peer, opening).await.flatten() else {
+            return;
+        };
+        let place = gateway.server.places.take(gateway.handshake_timeout).await;
+        let beginning = Box::pin(async {
+            match place.is_some() {
+                true => gateway.begin(client, startup, peer).await,
+                false => Err(too_many_clients(client)),
+            }
+        });
         if let Some(relay) = gateway.begun(peer, beginning).await.flatten() {
             let end = relay.run().await;
             tracing::debug!(%peer, %end, "a session ended");
@@ -182,27 +200,31 @@ impl Gateway {
         loop {
             tokio::time::sleep(OBSERVED_FOLD_PAUSE).await;
             if let Err(error) = self.admin.refusals(0).await {
-                tracing::warn!(%error, "what was observed is not counted for now");
+                tracing::warn!(%error, "cannot aggregate the observed refusals");
             }
         }
     }
 
-    /// Handles a connection from its first byte until the session is ready to be relayed. Returns
-    /// `None` for a cancel request.
-    async fn begin(
-        self: &Arc<Gateway>,
-        stream: Wire,
-        peer: Peer,
-    ) -> Result<Option<Relay>, NoSession> {
-        let (mut client, mut startup) = match startup::open(stream, self.tls.as_ref()).await {
-            Ok(Opening::Login(client, startup)) => (client, startup),
+    /// Reads a connection's start-up packet. Returns `None` after forwarding a cancel request.
+    async fn open(&self, stream: Wire) -> Result<Option<(Stream, Startup)>, NoSession> {
+        match startup::open(stream, self.tls.as_ref()).await {
+            Ok(Opening::Login(client, startup)) => Ok(Some((client, startup))),
             Ok(Opening::Cancel(client, bytes)) => {
                 let done = self.cancel(&bytes).await;
                 drop(client);
-                return done.map(|()| None).map_err(NoSession::Quiet);
+                done.map(|()| None).map_err(NoSession::Quiet)
             }
-            Err(error) => return Err(NoSession::Quiet(error.to_string())),
-        };
+            Err(error) => Err(NoSession::Quiet(error.to_string())),
+        }
+    }
+
+    /// Handles a connection from its start-up packet until the session is ready to be relayed.
+    async fn begin(
+        self: &Arc<Gateway>,
+        mut client: Stream,
+        mut startup: Startup,
+        peer: Peer,
+    ) -> Result<Option<Relay>, NoSession> {
         // Whichever database pg_isready names, answer for the one that this gateway serves.
         let is_probe = startup.asks_for_readiness();
         if is_probe {
@@ -414,6 +436,13 @@ fn significant(name: &[u8]) -> &[u8] {
 /// host and `pg_isready` fails.
 fn cannot_connect_now(client: Stream, text: &str) -> NoSession {
     refused(client, "57P03", text, "Try again later.")
+}
+
+fn too_many_clients(client: Stream) -> NoSession {
+    let text = "the gateway already serves as many clients as `connections` allows";
+    let hint =
+        "Try again later. The operator can raise `connections` in the gateway's configuration.";
+    refused(client, "53300", text, hint)
 }
 
 fn refused(client: Stream, code: &str, text: &str, hint: &str) -> NoSession {

@@ -328,37 +328,40 @@ async fn a_half_closed_client_gets_all_responses() {
     assert!(String::from_utf8_lossy(&answers).contains("INSERT 0 1"));
 }
 
-/// Returns the number of connections that the listener on this loopback address has not accepted.
-fn accept_queue(address: SocketAddr) -> Option<u32> {
-    let listener = format!("0100007F:{:04X} 00000000:0000 0A ", address.port());
-    let sockets = std::fs::read_to_string("/proc/net/tcp").unwrap();
-    // In `/proc/net/tcp`, a socket's state is followed by `tx_queue:rx_queue`, in eight hexadecimal
-    // digits each.
-    let (_, queues) = sockets.split_once(&listener)?;
-    u32::from_str_radix(&queues[9..17], 16).ok()
-}
-
 #[tokio::test]
-async fn clients_beyond_the_limit_wait_for_a_place() {
+async fn at_the_limit_logins_wait_and_cancel_requests_pass() {
     let bed = Bed::new().await;
     let gateway = bed.gateway_with(|config| config.connections = 1).await;
-    let mut first = bed.raw(gateway.address).await;
+    let (admin, mut first) = (bed.admin().await, bed.raw(gateway.address).await);
     let mut second = Box::pin(bed.raw(gateway.address));
-    let stays_queued = async {
-        until(async || accept_queue(gateway.address) == Some(1)).await;
-        // The gateway runs on this thread, so a round trip gives it the chance to accept.
-        first.outcome(&query("select 1"), 1).await;
-        until(async || accept_queue(gateway.address) == Some(1)).await;
+    let is_cancelled = async {
+        first.send(&query("select pg_sleep(60)")).await;
+        let sleeps = "select from pg_stat_activity where pid = $1 and wait_event = 'PgSleep'";
+        until(async || !admin.query(sleeps, &[&first.pid]).await.unwrap().is_empty()).await;
+        assert!(answer_to(gateway.address, &cancel(&first)).await.is_empty());
+        let said = first.outcome(b"", 1).await;
+        assert!(said[0].starts_with("error 57014"), "{said:?}");
     };
     tokio::select! {
         _ = &mut second => panic!("served beyond the limit"),
-        () = stays_queued => {}
+        () = is_cancelled => {}
     }
     drop(first);
     assert_eq!(
         second.await.outcome(&query("select 1"), 1).await,
         ["done SELECT 1"]
     );
+}
+
+#[tokio::test]
+async fn a_login_that_gets_no_place_is_told_the_setting() {
+    let bed = Bed::new().await;
+    let gateway = bed
+        .gateway_with(|config| (config.connections, config.handshake_timeout) = (1, SHORT_TIMEOUT))
+        .await;
+    let _first = bed.raw(gateway.address).await;
+    let (code, text) = refused(try_connect(&bed.url("app", gateway.address)).await);
+    assert!(code == "53300" && text.contains("`connections`"), "{text}");
 }
 
 #[tokio::test]
