@@ -70,13 +70,14 @@ async fn overlapping_transactions_do_not_starve_a_new_era() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_era_ends_an_open_transaction_in_both_modes() {
     let write = query("begin; update orders set v = 'old' where id = 1");
-    for is_session_mode in [true, false] {
-        let bed = Bed::new().await;
+    // Both modes share the database: without a bed in between, the server would be created twice.
+    let bed = Bed::new().await;
+    for (is_session_mode, token) in [(true, 100), (false, 1 << 40)] {
         let gateway = match is_session_mode {
             true => bed.gateway().await,
             false => bed.transaction_gateway(None).await,
         };
-        let mut old = holder(&bed, &gateway, "orders/1", 100).await;
+        let mut old = holder(&bed, &gateway, "orders/1", token).await;
         assert_eq!(old.outcome(&write, 1).await[1], "done UPDATE 1");
         let admin = bed.admin().await;
         admin.batch_execute("vacuum full fence.hw").await.unwrap();
