@@ -69,7 +69,7 @@ async fn a_tenant_is_restored_in_steps_and_is_guarded_after_each() {
     let (bed, config) = tenants("things/{id}").await;
     let (admin, app) = (bed.admin().await, bed.bypass().await);
     let create = "create schema tenant_1;
-        create table tenant_1.orders (id int primary key) partition by list (id);
+        create table tenant_1.orders (id int) partition by list (id);
         create table tenant_1.\"Part 7\" partition of tenant_1.orders default";
     run(&app, create).await;
     let holder = bed.gateway().await;
