@@ -76,7 +76,8 @@ impl ClientBuilder {
         self
     }
 
-    /// Reads the configuration from a `client.toml`, which may name several cells.
+    /// Reads the configuration from a `client.toml`, which may name several cells. The client
+    /// reads its certificate again whenever it reconnects, so a renewal needs no restart.
     ///
     /// # Errors
     /// [`ConfigError`] names the file or the field.
@@ -214,8 +215,10 @@ impl ClientBuilder {
         let (clock, place) = (self.place.clock(), self.place.clone());
         let (cell, dial_history) = (config.cell, DialHistory::default());
         let seen = dial_history.clone();
+        let file = self.cells.as_ref().and_then(|cells| cells.file_of(cell));
         let opening = async move {
             let dialer = place.dialer(&config, transport)?.with_dial_history(seen);
+            dialer.follow(file);
             let clock = place.clock();
             let mut endpoints = EndpointCore::new(config.nodes.clone(), rand::random());
             let first = match at_once {

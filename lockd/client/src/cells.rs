@@ -1,10 +1,11 @@
 //! The configurations of a client that uses several cells: its own, and others for the lock names
 //! that begin with a prefix. Connects to nothing.
 
-use std::path::Path;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 
-use lockd_protocol::CellMap;
 use lockd_protocol::cell_map::InvalidPrefix;
+use lockd_protocol::{CellId, CellMap};
 
 use crate::config::{ClientConfig, Loaded, PrefixTable, field, place};
 use crate::error::ConfigError;
@@ -19,6 +20,8 @@ pub struct Cells {
     map: CellMap,
     /// One configuration per cell, beginning with the client's own (default) cell.
     configs: Vec<ClientConfig>,
+    /// The absolute path of each cell's `client.toml`, if its configuration came from one.
+    files: BTreeMap<CellId, PathBuf>,
     transport: Transport,
 }
 
@@ -27,13 +30,15 @@ impl From<ClientConfig> for Cells {
         Cells {
             map: CellMap::new(own.cell),
             configs: vec![own],
+            files: BTreeMap::new(),
             transport: Transport::Auto,
         }
     }
 }
 
 impl Cells {
-    /// Reads a `client.toml`, and the files that its `[[prefix]]` tables name.
+    /// Reads a `client.toml`, and the files that its `[[prefix]]` tables name. A client with
+    /// these cells reads its certificates again whenever it reconnects.
     ///
     /// # Errors
     /// [`ConfigError`] names the file or the field.
@@ -47,13 +52,16 @@ impl Cells {
         } = ClientConfig::load_with_prefixes(path)?;
         let mut cells = Cells::from(own);
         cells.transport = transport;
+        cells.remember_file(cells.own().cell, path);
         let directory = path.parent().unwrap_or(Path::new("."));
         for PrefixTable {
             names,
             client_config,
         } in prefixes
         {
-            let config = ClientConfig::load(directory.join(client_config))?;
+            let file = directory.join(client_config);
+            let config = ClientConfig::load(&file)?;
+            cells.remember_file(config.cell, &file);
             cells.insert(names.get_ref(), config).map_err(|problem| {
                 let place = place(path, &text, names.span().start);
                 field("names", format!("{place} {problem}"))
@@ -102,6 +110,19 @@ impl Cells {
         Ok(())
     }
 
+    fn remember_file(&mut self, cell: CellId, file: &Path) {
+        // The program may change its working directory. Links stay unresolved, because Kubernetes
+        // replaces a secret by changing one.
+        if let Ok(file) = std::path::absolute(file) {
+            self.files.entry(cell).or_insert(file);
+        }
+    }
+
+    /// Returns the `client.toml` that the configuration of this cell was read from.
+    pub(crate) fn file_of(&self, cell: CellId) -> Option<PathBuf> {
+        self.files.get(&cell).cloned()
+    }
+
     /// Returns the `transport` setting from `client.toml`, which applies to all cells.
     #[must_use]
     pub fn transport(&self) -> Transport {
@@ -146,8 +167,6 @@ fn is_same(one: &ClientConfig, other: &ClientConfig) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use lockd_protocol::CellId;
-
     use super::*;
 
     fn config(cell: u8, node: &str) -> ClientConfig {

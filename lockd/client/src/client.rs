@@ -1,5 +1,6 @@
 //! The `Client` type: one session with a cell, and the methods that use it.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use lockd_protocol::client::{Operation, Wants};
@@ -123,11 +124,16 @@ impl Client {
     }
 
     /// Uses another certificate and other addresses from the next connection on, as from a
-    /// configuration that was [read](ClientConfig::load) again. Sessions and locks stay.
+    /// configuration that was [read](ClientConfig::load) again. Sessions and locks stay. The
+    /// client no longer reads the files of its earlier configuration when it reconnects.
     ///
     /// # Errors
     /// [`ConfigError`] if the configuration is invalid or for another cell. Nothing changes then.
     pub fn reload(&self, config: ClientConfig) -> Result<(), ConfigError> {
+        self.reload_from(config, None)
+    }
+
+    fn reload_from(&self, config: ClientConfig, file: Option<PathBuf>) -> Result<(), ConfigError> {
         config.check()?;
         let sessions = self.each_session().iter();
         let mut cells = sessions.map(|session| &session.shared);
@@ -138,7 +144,7 @@ impl Client {
         };
         // Ignore a failed send: if the background task is gone, no further connection needs the
         // configuration.
-        let _ = shared.send(Command::Reload(Box::new(config)));
+        let _ = shared.send(Command::Reload(Box::new(config), file));
         Ok(())
     }
 
@@ -159,7 +165,10 @@ impl Client {
         }
         cells.configs().iter().try_for_each(ClientConfig::check)?;
         let mut configs = cells.configs().iter().cloned();
-        configs.try_for_each(|config| self.reload(config))
+        configs.try_for_each(|config| {
+            let file = cells.file_of(config.cell);
+            self.reload_from(config, file)
+        })
     }
 
     /// Returns the map from lock name prefixes to the cells that own them.

@@ -1,15 +1,18 @@
 //! Connects to the nodes of a cell, trying several addresses at once.
 //!
 //! * `network`: connects to one address, over QUIC or TCP. `quic` has the QUIC settings.
+//! * `redial`: overlaps attempts to an address that may be a load balancer's.
 //! * `greeting`: exchanges the initial Hello and Welcome messages.
 
 mod greeting;
 mod network;
 mod quic;
+mod redial;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::ops::RangeInclusive;
+use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -47,14 +50,6 @@ const TURN: Duration = Duration::from_millis(100);
 
 /// The range of hours after which a client gets new TLS session tickets.
 const TICKETS_RENEWED_HOURS: RangeInclusive<u64> = 24..=120;
-
-/// The pause before each redial of the configured addresses (such as a load balancer) while other
-/// connection attempts are pending.
-const ENTRANCE_PAUSE: Duration = Duration::from_millis(500);
-
-/// The timeout for the first redial of a configured address (such as a load balancer), which may
-/// lead to a frozen node. It doubles with each later redial.
-const ENTRANCE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Which node a connection is meant to reach.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -114,6 +109,14 @@ impl Dialer {
             .map_or(Ok(()), |network| network.identity.reload(config))
     }
 
+    /// Makes the dialer, and its clones, read the certificate that this `client.toml` names before
+    /// they connect. With `None`, they keep the present one.
+    pub(crate) fn follow(&self, file: Option<PathBuf>) {
+        if let Some(network) = self.real() {
+            network.identity.follow(file);
+        }
+    }
+
     /// Makes the dialer record the outcome of each connection attempt in `dial_history`, for error
     /// messages.
     pub(crate) fn with_dial_history(self, dial_history: DialHistory) -> Dialer {
@@ -162,7 +165,8 @@ impl Dialer {
         if matches!(self.network, Network::Memory(_)) {
             return self.dial_each(plan.addresses).await;
         }
-        let attempts = plan.addresses.into_iter().enumerate().map(|(at, address)| {
+        let addresses = plan.addresses.clone().into_iter();
+        let attempts = addresses.enumerate().map(|(at, address)| {
             let dialer = self.clone();
             let relays = plan.relay_from.is_some_and(|first| at >= first);
             let route = if relays { Route::Relay } else { Route::Leader };
@@ -174,31 +178,50 @@ impl Dialer {
         // A forked process never gets back the dialling permits that its parent had taken, so
         // continue without a permit after a timeout.
         let turn = timeout(ATTEMPT_TIMEOUT, TURNS.acquire()).await;
-        let mut dialling = pin!(reach::first_of(attempts, plan.head_start));
-        let soon = timeout(TURN, &mut dialling).await;
-        drop(turn);
-        let reached = match soon {
-            Ok(reached) => reached,
-            Err(_) => tokio::select! {
-                reached = dialling => reached,
-                link = Box::pin(self.keep_dialling(&plan.entrances)) => Ok(link),
-            },
+        let dialling = in_turn(turn, reach::first_of(attempts, plan.head_start));
+        let reached = tokio::select! {
+            biased;
+            reached = dialling => reached,
+            link = Box::pin(self.keep_dialling(&plan)) => Ok(link),
         };
         reached.map_err(DialErrors)
     }
 
-    /// Dials these addresses in turn until one leads to a node. Never resolves if there is none.
-    async fn keep_dialling(&self, entrances: &[String]) -> Link {
-        let mut within = ENTRANCE_TIMEOUT;
-        for address in entrances.iter().cycle() {
-            sleep(ENTRANCE_PAUSE).await;
-            match timeout(within, self.dial(address, Route::Relay)).await {
-                Ok(Ok(link)) => return link,
-                Ok(Err(_)) => {}
-                Err(_) => within = ATTEMPT_TIMEOUT.min(within * 2),
+    /// Dials the plan's addresses that may be load balancers again and again, until one leads to a
+    /// node. Never resolves if the client knows that it reaches the nodes directly.
+    async fn keep_dialling(&self, plan: &Plan) -> Link {
+        let Some(network) = self.real() else {
+            return std::future::pending().await;
+        };
+        let (addresses, transport, route) = match network.transport {
+            transport if !plan.entrances.is_empty() => {
+                (&plan.entrances[..], transport, Route::Relay)
             }
-        }
-        std::future::pending().await
+            // Before the first connection, any address may be a load balancer's. Only TCP is
+            // repeated: all QUIC packets come from one port, and would reach the same node.
+            Transport::Auto | Transport::Tcp if !network.has_connected() => {
+                (&plan.addresses[..], Transport::Tcp, Route::Leader)
+            }
+            _ => (&[][..], Transport::Tcp, Route::Leader),
+        };
+        let attempt = |address: &str| {
+            // Skip a redial while other clients of this process wait for their first attempt.
+            let turn = TURNS.try_acquire().ok()?;
+            let (network, history) = (Arc::clone(network), self.dial_history.clone());
+            let address = address.to_owned();
+            Some(async move {
+                let dialling = Box::pin(network.dial_over(transport, &address, route));
+                let dialled = in_turn(turn, dialling).await;
+                match &dialled {
+                    Ok(_) => history.welcomed(&address),
+                    // The first attempt reports network errors, for both transports.
+                    Err(error) if error.is_of_network() => {}
+                    Err(error) => history.dial_failed(&address, error),
+                }
+                dialled.ok()
+            })
+        };
+        redial::until_reached(addresses, attempt).await
     }
 
     /// Tries the nodes one at a time until one answers, for clients without a runtime to try them
@@ -311,6 +334,17 @@ impl Dialer {
         };
         // Ignore the timeout: the nodes then detect the closed connections by themselves.
         let _ = tokio::time::timeout(LAST_PACKETS, endpoint.wait_idle()).await;
+    }
+}
+
+/// Awaits `dialling`, and gives up `turn` when it ends or after [`TURN`].
+async fn in_turn<T>(turn: impl Sized, dialling: impl Future<Output = T>) -> T {
+    let mut dialling = pin!(dialling);
+    let soon = timeout(TURN, &mut dialling).await;
+    drop(turn);
+    match soon {
+        Ok(dialled) => dialled,
+        Err(_) => dialling.await,
     }
 }
 

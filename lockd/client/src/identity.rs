@@ -1,21 +1,44 @@
 //! The certificate that a client presents to nodes, and the TLS sessions with them that it may
 //! resume.
 
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
+use lockd_protocol::CellId;
 use lockd_protocol::limits::{CLIENT_ALPN, RELAY_ALPN, SESSION_TICKETS};
 use quinn::TransportConfig;
 use quinn::crypto::rustls::QuicClientConfig;
 use rustls::CipherSuite;
 use rustls::client::{Resumption, TicketRequest};
+use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::time::timeout;
 
-use crate::config::ClientConfig;
+use crate::cells::Cells;
+use crate::config::{ClientConfig, field};
 use crate::error::{ConfigError, ConnectError};
+
+/// The shortest time between two readings of the identity's files. During an outage, connection
+/// attempts follow each other much faster.
+const READ_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a connection attempt waits for the identity's files, which may be on a stalled disk.
+const READ_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// A client's TLS identity, shared by all of its connections.
 pub(crate) struct Identity {
     transport: Arc<TransportConfig>,
     loaded: Mutex<Loaded>,
+    /// `None` if the identity did not come from a file.
+    source: Mutex<Option<Arc<tokio::sync::Mutex<Source>>>>,
+}
+
+/// The `client.toml` that names the identity's files.
+struct Source {
+    file: PathBuf,
+    last_read: Option<Instant>,
+    /// A reading that has not finished in time. No second one begins beside it.
+    reading: Option<JoinHandle<Result<ClientConfig, ConfigError>>>,
 }
 
 /// The client's most recently loaded certificates and key, and the TLS configurations built from
@@ -39,7 +62,45 @@ impl Identity {
     ) -> Result<Identity, ConnectError> {
         let transport = Arc::new(transport);
         let loaded = Mutex::new(Loaded::new(config, &transport)?);
-        Ok(Identity { transport, loaded })
+        Ok(Identity {
+            transport,
+            loaded,
+            source: Mutex::new(None),
+        })
+    }
+
+    /// Sets the `client.toml` that [`Identity::refresh`] reads.
+    pub(crate) fn follow(&self, file: Option<PathBuf>) {
+        *self.source() = file.map(|file| {
+            Arc::new(tokio::sync::Mutex::new(Source {
+                file,
+                last_read: None,
+                reading: None,
+            }))
+        });
+    }
+
+    /// Reads the identity's files again, because the certificate may have been renewed. Keeps the
+    /// present identity if they are unreadable, do not match each other, or are of another cell.
+    pub(crate) async fn refresh(&self, cell: CellId) {
+        let Some(source) = self.source().clone() else {
+            return;
+        };
+        let reading = async { source.lock().await.read().await };
+        let Ok(Some(read)) = timeout(READ_TIMEOUT, reading).await else {
+            return;
+        };
+        let is_followed = matches!(&*self.source(), Some(it) if Arc::ptr_eq(it, &source));
+        let reloaded = match read {
+            // The program has reloaded another configuration meanwhile.
+            _ if !is_followed => Ok(()),
+            Ok(config) if config.cell == cell => self.reload(&config),
+            Ok(config) => Err(field("cell", format!("has changed to {}", config.cell)).into()),
+            Err(error) => Err(error.into()),
+        };
+        if let Err(error) = reloaded {
+            tracing::debug!(%error, "the client keeps its previous certificate");
+        }
     }
 
     /// Returns the QUIC configuration for the next connection.
@@ -67,6 +128,27 @@ impl Identity {
 
     fn lock(&self) -> MutexGuard<'_, Loaded> {
         self.loaded.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn source(&self) -> MutexGuard<'_, Option<Arc<tokio::sync::Mutex<Source>>>> {
+        self.source.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Source {
+    /// Reads the files, unless they were just read. Cancel-safe.
+    async fn read(&mut self) -> Option<Result<ClientConfig, ConfigError>> {
+        if self
+            .last_read
+            .is_some_and(|at| at.elapsed() < READ_INTERVAL)
+        {
+            return None;
+        }
+        let file = self.file.clone();
+        let begin = || spawn_blocking(|| Cells::load_own(file));
+        let read = self.reading.get_or_insert_with(begin).await;
+        (self.reading, self.last_read) = (None, Some(Instant::now()));
+        read.ok()
     }
 }
 
@@ -155,5 +237,33 @@ mod tests {
         assert_eq!(place(), before, "nothing was rebuilt");
         identity.reload(&gateway).unwrap();
         assert_ne!(place(), before);
+    }
+
+    #[tokio::test]
+    async fn refresh_takes_only_a_complete_identity_of_the_same_cell() {
+        let directory = tempfile::tempdir().unwrap();
+        let init_in = |name| init(&directory.path().join(name), &InitOptions::default()).unwrap();
+        let (own, foreign) = (init_in("own"), init_in("foreign"));
+        let [first, next] = [0, 1].map(|at| ClientConfig::load(&own.clients[at]).unwrap());
+        let identity = Identity::new(&first, TransportConfig::default()).unwrap();
+        let refresh_from = async |file: &PathBuf| {
+            identity.follow(Some(file.clone()));
+            let source = identity.source().clone().unwrap();
+            while source.lock().await.last_read.is_none() {
+                identity.refresh(first.cell).await;
+            }
+        };
+        let file = &own.clients[0];
+        refresh_from(&foreign.clients[0]).await;
+        assert!(identity.lock().is_of(&first), "another cell");
+        std::fs::remove_file(file.with_file_name("cert.pem")).unwrap();
+        refresh_from(file).await;
+        assert!(identity.lock().is_of(&first), "a missing file");
+        std::fs::write(file.with_file_name("cert.pem"), &next.certificate).unwrap();
+        refresh_from(file).await;
+        assert!(identity.lock().is_of(&first), "the key does not match");
+        std::fs::write(file.with_file_name("key.pem"), &next.key).unwrap();
+        refresh_from(file).await;
+        assert!(identity.lock().is_of(&next));
     }
 }

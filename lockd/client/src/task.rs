@@ -10,6 +10,7 @@ mod slot;
 mod watches;
 
 use std::collections::HashMap;
+use std::path::PathBuf;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -468,7 +469,7 @@ impl Task {
         for command in inbox.drain(..) {
             match command {
                 Command::Query { query, reply } => self.ask(query, reply),
-                Command::Reload(config) => self.reload(*config),
+                Command::Reload(config, file) => self.reload(*config, file),
                 Command::Watch(command) => self.watches.command(command, &mut self.sessions),
                 command => self.sessions.take_command(now, command),
             }
@@ -477,7 +478,8 @@ impl Task {
     }
 
     /// Applies a new configuration to future connections. The current connection is unaffected.
-    fn reload(&mut self, config: ClientConfig) {
+    fn reload(&mut self, config: ClientConfig, file: Option<PathBuf>) {
+        self.dialer.follow(file);
         match self.dialer.reload(&config) {
             Ok(()) => self.endpoints.configure(config.nodes),
             // `Client::reload` has already validated the configuration, so this error should not

@@ -59,9 +59,10 @@ impl fmt::Display for TicketText {
     }
 }
 
+/// Hides the text, because anyone who reads a ticket in a log can write under its lock.
 impl fmt::Debug for TicketText {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+        f.write_str("TicketText(..)")
     }
 }
 

@@ -4,6 +4,7 @@ use std::fs;
 use std::time::{Duration, SystemTime};
 
 use lockd::renewal::renew;
+use lockd_client::Client;
 use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 
@@ -127,6 +128,34 @@ fn expired_client_certificate_is_reported_at_once() {
         line.contains("certificate has expired") && line.contains("lockd cert renew"),
         "{line}"
     );
+}
+
+#[test]
+fn client_reconnects_with_its_renewed_certificate() {
+    let mut nodes = Nodes::started_with(1);
+    let (root, cell) = (nodes.root(), nodes.layout.cell);
+    let config = nodes.layout.clients[0].clone();
+    let own = [config.with_file_name("cert.pem")];
+    let patience = Duration::from_secs(120);
+    // On a busy machine the first certificate may expire before the client has connected.
+    let connected = [3, 10, 60].into_iter().find_map(|seconds| {
+        let expiry = SystemTime::now() + Duration::from_secs(seconds);
+        renew(&root, cell, &own, Some(expiry)).expect("renewed");
+        let builder = Client::builder().config_file(&config).expect("readable");
+        let builder = builder.ttl(patience).connect_timeout(patience);
+        let client = builder.request_timeout(patience).connect_blocking().ok()?;
+        Some((client, expiry))
+    });
+    let (client, expiry) = connected.expect("connected");
+    let guard = client.lock("a").acquire().expect("free");
+    renew(&root, cell, &own, None).expect("renewed");
+    wait_until("the first certificate has expired", || {
+        SystemTime::now() > expiry + Duration::from_secs(1)
+    });
+    nodes.kill(1);
+    nodes.start(1);
+    let _next = client.lock("b").acquire().expect("the client has returned");
+    assert_eq!(guard.check(), Ok(()));
 }
 
 #[test]

@@ -129,6 +129,17 @@ fn frozen_leader_is_left_behind_a_load_balancer() {
     });
 }
 
+#[test]
+fn first_connection_passes_silent_nodes_behind_a_load_balancer() {
+    let site = Site::start(1, "");
+    site.leader();
+    // The firewall accepts a client's connection and never answers, as a frozen node does.
+    let (silent, node) = (site.firewalls[0].address, site.address(1));
+    let balancer = Forwarder::to(&[silent, silent, node]);
+    let config = site.config("client", balancer.address);
+    succeed(&config, &["lock", "a", "--", "true"]);
+}
+
 /// Checks that a holder keeps its lock through `failure`, and that a waiting client gets the lock
 /// afterwards.
 fn hand_over_after(site: &mut Site, port: &Forwarder, failure: impl FnOnce(&mut Site)) {

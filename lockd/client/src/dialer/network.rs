@@ -85,12 +85,18 @@ impl Network {
         self.dial_over(self.transport, address, route).await
     }
 
-    async fn dial_over(
+    /// Whether the client has ever had a connection that allowed no relay.
+    pub(super) fn has_connected(&self) -> bool {
+        self.memory().used_tcp.is_some()
+    }
+
+    pub(super) async fn dial_over(
         &self,
         transport: Transport,
         address: &str,
         route: Route,
     ) -> Result<Link, DialError> {
+        Box::pin(self.identity.refresh(self.cell)).await;
         let attempt = |remote| async move {
             match transport {
                 Transport::Auto => Box::pin(self.over_either(address, remote, route)).await,

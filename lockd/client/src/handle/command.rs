@@ -1,5 +1,6 @@
 //! Commands to the background task, and the channels for their outcomes.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -69,8 +70,9 @@ pub(crate) enum Command {
         query: Query,
         reply: oneshot::Sender<Answer>,
     },
-    /// Asks the background task to use this configuration for future connections.
-    Reload(Box<ClientConfig>),
+    /// Asks the background task to use this configuration for future connections, and to read
+    /// renewed certificates through this `client.toml`.
+    Reload(Box<ClientConfig>, Option<PathBuf>),
     /// Asks the background task to close a client's session, and to open no further one for that
     /// client.
     Close {

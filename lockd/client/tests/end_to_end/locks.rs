@@ -8,6 +8,21 @@ use lockd_client::{AcquireError, Client, GuardState, LostReason, ReleaseOutcome,
 use crate::{connect, operator, until};
 
 #[tokio::test]
+async fn debug_output_contains_no_ticket() {
+    let cell = DevCell::start(None).expect("a cell");
+    let client = connect(&cell).await;
+    let guard = client.lock("orders/42").acquire().await.expect("free");
+    let shown = format!(
+        "{guard:?} {:#?} {:?} {client:?}",
+        guard.locks(),
+        guard.ticket()
+    );
+    assert!(guard.tickets().starts_with("lk1."));
+    assert!(shown.contains("orders/42"), "{shown}");
+    assert!(!shown.contains("lk1."), "{shown}");
+}
+
+#[tokio::test]
 async fn a_lock_is_held_by_one_client_at_a_time_and_tokens_rise() {
     let cell = DevCell::start(None).expect("a cell");
     let (a, b) = (connect(&cell).await, connect(&cell).await);
