@@ -57,30 +57,44 @@ final class Acquisition {
   }
 
   private Optional<Guard> acquire() {
+    // Guards that have left this thread must not count as its own in the search for deadlocks.
+    thread.active();
     // This thread's open transaction may still hold the lock after the lock's guard was closed.
-    for (Hold hold : thread.pinned) {
-      if (hold.wants.equals(wants) && hold.reopen(thread)) {
-        return Optional.of(new Guard(request.client, hold));
+    for (Hold.Pin pin : thread.pins) {
+      if (pin.hold().wants.equals(wants) && pin.hold().reopen(thread)) {
+        return guard(pin.hold());
       }
     }
     while (true) {
-      Session session = engine.session();
-      Session.Call call = engine.apply(now -> session.acquire(now, encode(now)));
-      Outcome outcome = await(session, call);
-      if (outcome instanceof Frame.Granted granted) {
-        Hold hold = new Hold(engine, session, call, wants, grants(session, call, granted));
-        return Optional.of(new Guard(request.client, hold));
+      Attempt attempt = new Attempt();
+      Outcome outcome = attempt.run();
+      if (attempt.hold != null) {
+        return guard(attempt.hold);
       } else if (outcome instanceof Frame.Refusal refusal) {
         return refused(refusal);
       } else if (outcome == Plain.NOT_AVAILABLE || outcome == Plain.TIMED_OUT) {
         return Optional.empty();
       }
       // At this point the session has ended, or the lock was broken before its grant arrived.
-      engine.checkOpened(session);
-      if (call.isQueued()) {
-        answerBy = engine.now() + engine.timeout;
+      engine.checkNotClosed();
+      engine.checkOpened(attempt.session);
+      long now = engine.now();
+      if (attempt.call.isQueued()) {
+        answerBy = now + engine.timeout;
       }
-      engine.patience(answerBy, action);
+      engine.patience(now, answerBy, action);
+    }
+  }
+
+  private Optional<Guard> guard(Hold hold) {
+    Guard guard = null;
+    try {
+      guard = new Guard(request.client, hold, thread);
+      return Optional.of(guard);
+    } catch (Error e) {
+      hold.dropGuard();
+      thread.guards.remove(guard);
+      throw e;
     }
   }
 
@@ -89,44 +103,6 @@ final class Acquisition {
     out.bool(true); // with tickets
     out.bool(true).string(thread.owner()).number(1); // an owner that may not reenter
     return out.bool(false).number(request.delay).bytes(request.metadata); // without barging
-  }
-
-  /** Waits for the final outcome. Cancels the call if the wait ends in any other way. */
-  private Outcome await(Session session, Session.Call call) {
-    while (true) {
-      long sleep = 0;
-      synchronized (engine) {
-        if (call.outcome.isDone()) {
-          return call.outcome.join();
-        }
-        try {
-          sleep = timeLeft(call);
-        } finally {
-          if (sleep <= 0) {
-            engine.run(now -> session.cancel(now, call));
-          }
-        }
-      }
-      if (sleep <= 0) {
-        return Plain.TIMED_OUT;
-      }
-      try {
-        Engine.await(call.outcome, sleep);
-      } catch (InterruptedException e) {
-        wasInterrupted = true;
-      }
-    }
-  }
-
-  private long timeLeft(Session.Call call) {
-    if (isInterruptible && wasInterrupted) {
-      return 0;
-    } else if (call.isQueued()) {
-      // A new leader restarts the timeout of a queued acquisition, so the client tracks the timeout
-      // too.
-      return waitUntil - engine.now();
-    }
-    return engine.patience(answerBy, action);
   }
 
   private Optional<Guard> refused(Frame.Refusal refusal) {
@@ -143,7 +119,7 @@ final class Acquisition {
     throw new LockdException(Code.DEADLOCK, text + refusal.text());
   }
 
-  private List<Grant> grants(Session session, Session.Call call, Frame.Granted granted) {
+  private List<Grant> grants(Frame.Granted granted) {
     int expected = wants.kind() == Wants.Kind.ALL ? wants.each().size() : 1;
     List<Grant> grants = new ArrayList<>();
     for (Frame.Slot slot : granted.slots()) {
@@ -156,9 +132,74 @@ final class Acquisition {
       }
     }
     if (grants.size() != expected) {
-      engine.apply(now -> session.release(now, call));
       throw new LockdException(Code.REFUSED, "the node's grant does not match lock " + wants);
     }
     return List.copyOf(grants);
+  }
+
+  /** The request in one session. Its chore withdraws the request unless a hold has resulted. */
+  private final class Attempt extends Chore {
+    private final Signal signal = new Signal();
+    private Session session;
+    private Session.Call call;
+    private Hold hold;
+    private Outcome outcome;
+
+    /** Waits for the final outcome. The thread wakes only for an event or a deadline. */
+    Outcome run() {
+      try {
+        engine.waiters.add(signal);
+        for (long sleep = engine.apply(this::submit); outcome == null; ) {
+          try {
+            signal.await(sleep);
+          } catch (InterruptedException e) {
+            wasInterrupted = true;
+          }
+          sleep = engine.apply(this::poll);
+        }
+        return outcome;
+      } finally {
+        engine.waiters.remove(signal);
+        if (hold == null && call != null) {
+          complete(engine);
+        }
+      }
+    }
+
+    @Override
+    void perform() {
+      engine.run(now -> session.withdraw(now, call));
+    }
+
+    private long submit(long now) {
+      session = engine.session(now);
+      call = Session.Call.acquisition(encode(now));
+      signal.raiseAt(call.outcome);
+      if (hasLimit) {
+        signal.raiseAt(call.queued);
+      }
+      session.submit(now, call);
+      return poll(now);
+    }
+
+    /** Sets the outcome if the wait is over. Otherwise returns how long the thread may sleep. */
+    private long poll(long now) {
+      engine.checkNotClosed();
+      outcome = call.outcome.getNow(null);
+      if (outcome instanceof Frame.Granted granted) {
+        Hold created = new Hold(request, session, call, grants(granted));
+        engine.holds.add(created);
+        hold = created;
+      } else if (outcome == null) {
+        // A new leader restarts the timeout of a queued acquisition, so the client tracks the
+        // timeout too.
+        if (isInterruptible && wasInterrupted || call.isQueued() && now >= waitUntil) {
+          outcome = Plain.TIMED_OUT;
+        } else {
+          return call.isQueued() ? waitUntil - now : engine.patience(now, answerBy, action);
+        }
+      }
+      return 0;
+    }
   }
 }

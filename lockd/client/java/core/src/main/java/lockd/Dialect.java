@@ -6,6 +6,7 @@ import java.sql.ResultSet;
 import java.sql.SQLException;
 import java.sql.SQLFeatureNotSupportedException;
 import java.sql.Statement;
+import java.util.Set;
 
 /** The statements with which each kind of database takes tickets for one transaction. */
 enum Dialect {
@@ -22,8 +23,16 @@ enum Dialect {
       }
     }
 
+    /** An aborted transaction refuses every query, but pgjdbc's commit would report nothing. */
     @Override
-    void end(Connection connection, String command) {}
+    boolean canCommit(Connection connection) {
+      try {
+        send(connection, "SELECT 1");
+        return true;
+      } catch (SQLException e) {
+        return false;
+      }
+    }
   },
 
   MYSQL {
@@ -42,27 +51,82 @@ enum Dialect {
      * stay for the next transaction, which may be another thread's.
      */
     @Override
-    void end(Connection connection, String command) throws SQLException {
-      try (Statement statement = connection.createStatement()) {
-        statement.execute(command);
+    boolean end(Connection connection, String command) throws SQLException {
+      send(connection, command);
+      return true;
+    }
+
+    @Override
+    boolean beginsAgainAfter(Connection connection, SQLException error) {
+      for (Throwable cause : SqlErrors.causes(error)) {
+        if (cause instanceof SQLException sql) {
+          // MySQL's driver gives a timeout the state of a deadlock.
+          if (sql.getErrorCode() == LOCK_WAIT_TIMEOUT) {
+            return rollsBackOnTimeout(connection);
+          } else if (SqlErrors.state(sql).startsWith("40")
+              || SqlErrors.isBrokenConnection(sql)
+              || ROLLBACKS.contains(sql.getErrorCode())) {
+            return true;
+          }
+        }
       }
+      return false;
+    }
+
+    private boolean rollsBackOnTimeout(Connection connection) {
+      try (Statement statement = connection.createStatement();
+          ResultSet result = statement.executeQuery("SELECT @@innodb_rollback_on_timeout")) {
+        return result.next() && result.getBoolean(1);
+      } catch (SQLException e) {
+        return true;
+      }
+    }
+  },
+
+  /** Any other database, which serves only transactions without tickets. */
+  UNSUPPORTED {
+    @Override
+    boolean present(Connection connection, String tickets) throws SQLException {
+      throw new SQLFeatureNotSupportedException(
+          "lockd fences PostgreSQL, MariaDB and MySQL, and this database is "
+              + connection.getMetaData().getDatabaseProductName());
     }
   };
 
+  private static final int LOCK_WAIT_TIMEOUT = 1205;
+
+  /** InnoDB's errors for a changed row under snapshot isolation, a full lock table, a deadlock. */
+  private static final Set<Integer> ROLLBACKS = Set.of(1020, 1206, 1213);
+
   static Dialect of(Connection connection) throws SQLException {
-    String product = connection.getMetaData().getDatabaseProductName();
-    return switch (product) {
+    return switch (connection.getMetaData().getDatabaseProductName()) {
       case "PostgreSQL" -> POSTGRESQL;
       case "MariaDB", "MySQL" -> MYSQL;
-      default ->
-          throw new SQLFeatureNotSupportedException(
-              "lockd fences PostgreSQL, MariaDB and MySQL, and this database is " + product);
+      default -> UNSUPPORTED;
     };
+  }
+
+  static void send(Connection connection, String sql) throws SQLException {
+    try (Statement statement = connection.createStatement()) {
+      statement.execute(sql);
+    }
   }
 
   /** Presents the tickets until the transaction ends. Returns whether a gateway accepted them. */
   abstract boolean present(Connection connection, String tickets) throws SQLException;
 
-  /** Sends COMMIT or ROLLBACK, unless the driver's own method is enough to end the tickets. */
-  abstract void end(Connection connection, String command) throws SQLException;
+  /** Sends COMMIT or ROLLBACK and returns true, unless the driver's method ends the tickets. */
+  boolean end(Connection connection, String command) throws SQLException {
+    return false;
+  }
+
+  /** Returns whether the error has rolled the transaction back, while statements can continue. */
+  boolean beginsAgainAfter(Connection connection, SQLException error) {
+    return false;
+  }
+
+  /** Returns whether a transaction in which an error has occurred can still commit. */
+  boolean canCommit(Connection connection) throws SQLException {
+    return !connection.isClosed();
+  }
 }

@@ -1,7 +1,5 @@
 package lockd;
 
-import static java.util.concurrent.TimeUnit.MILLISECONDS;
-
 import java.io.IOException;
 import java.net.ConnectException;
 import java.net.NoRouteToHostException;
@@ -9,24 +7,25 @@ import java.net.SocketTimeoutException;
 import java.net.UnknownHostException;
 import java.util.ArrayList;
 import java.util.Collections;
-import java.util.LinkedHashSet;
+import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Optional;
 import java.util.Set;
-import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
-import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.Executor;
 import java.util.function.Supplier;
 
-/** Finds the leader. Each address has a loop of its own, so a frozen node delays no other. */
+/**
+ * Finds the leader. Attempts overlap, also at one address, so a frozen node delays no other, even
+ * behind a load balancer. This object's monitor guards the search.
+ */
 final class Dialer {
-  private static final long HEAD_START_MS = 250;
+  private static final long ATTEMPT_INTERVAL_MS = 250;
+  private static final int ATTEMPTS_PER_ADDRESS_MAX = 4;
   private static final long GREETING_MS = 6000;
   private static final long REDIRECTED_GREETING_MS = 1000;
   private static final long RETRY_MIN_MS = 20;
-  private static final long RETRY_MAX_MS = 250;
 
   /** The pause after a node has rejected this client, whose files may then be replaced. */
   private static final long REJECTED_RETRY_MS = 1000;
@@ -38,34 +37,28 @@ final class Dialer {
 
   private final Supplier<Config> source;
   private final Executor threads;
+  private final Runnable onRejected;
 
   /** The last failure at each address. */
   private final Map<String, IOException> failures = new ConcurrentHashMap<>();
 
   private volatile Tls tls;
-  private volatile Link previous;
+  private Link previous;
   private List<String> learned = List.of();
   private long epoch;
-  private Search search;
   private boolean isClosed;
 
-  Dialer(Supplier<Config> source, Executor threads) {
+  /** Creates a dialer that calls {@code onRejected} when {@link #isRejected} becomes true. */
+  Dialer(Supplier<Config> source, Executor threads, Runnable onRejected) {
     this.source = source;
     this.threads = threads;
+    this.onRejected = onRejected;
     this.tls = new Tls(source.get());
   }
 
   /** Blocks until it has a link to the leader. Returns null once this dialer is closed. */
-  Link find() {
-    Search started = new Search();
-    synchronized (this) {
-      if (isClosed) {
-        return null;
-      }
-      search = started;
-    }
-    started.begin();
-    previous = started.found.join();
+  synchronized Link find() throws InterruptedException {
+    previous = new Search().run();
     failures.clear();
     return previous;
   }
@@ -119,27 +112,13 @@ final class Dialer {
 
   synchronized void close() {
     isClosed = true;
-    if (search != null) {
-      search.finish(null);
-    }
+    notifyAll();
   }
 
-  /** Returns the addresses to try. The node whose link has just failed comes last. */
-  private synchronized List<String> addresses() {
-    List<String> configured = new ArrayList<>(tls.config.nodes());
-    Collections.shuffle(configured);
-    Set<String> all = new LinkedHashSet<>(configured);
-    all.addAll(learned);
-    // Try the previous node last, unless only one address is configured: behind a forwarded port,
-    // that address is the only one that works.
-    Link last = previous;
-    if (last != null && configured.size() > 1 && all.remove(last.address)) {
-      all.add(last.address);
-    }
-    return List.copyOf(all);
-  }
-
-  /** Reads the configuration again, because its certificate may have been renewed. */
+  /**
+   * Reads the configuration again, because its certificate may have been renewed. Keeps the
+   * previous one while the files are unreadable, or only some of them have been replaced.
+   */
   private void reload() {
     try {
       Config config = source.get();
@@ -158,102 +137,222 @@ final class Dialer {
         || failure instanceof UnknownHostException;
   }
 
-  /** One search, which ends when any of its loops has found the leader. */
+  private static long now() {
+    return Math.floorDiv(System.nanoTime(), 1_000_000);
+  }
+
+  /** One search, which ends when any of its attempts has found the leader. */
   private final class Search {
-    private final CompletableFuture<Link> found = new CompletableFuture<>();
-    private final CountDownLatch ended = new CountDownLatch(1);
-    private final Set<String> started = ConcurrentHashMap.newKeySet();
-    private final Set<Link> attempts = ConcurrentHashMap.newKeySet();
+    /** The addresses in the order of their next attempts. */
+    private final List<String> turns = new ArrayList<>(tls.config.nodes());
 
-    /** Starts a loop for each address that has none. */
-    void begin() {
-      long delay = 0;
-      for (String address : addresses()) {
-        if (started.add(address)) {
-          long first = delay;
-          threads.execute(() -> loop(address, first));
-          delay += HEAD_START_MS;
-        }
+    private final List<Attempt> pending = new ArrayList<>();
+    private final Map<String, Long> rejectedUntil = new HashMap<>();
+
+    /** The addresses at which further attempts offer the relay at once. */
+    private final Set<String> relays = ConcurrentHashMap.newKeySet();
+
+    private final Backoff backoff = new Backoff(RETRY_MIN_MS, ATTEMPT_INTERVAL_MS, now());
+    private long nextAt = now();
+    private Link found;
+    private boolean isOver;
+
+    Link run() throws InterruptedException {
+      Collections.shuffle(turns);
+      addNewAddresses();
+      // Try the previous node last, unless only one address is configured: behind a forwarded port,
+      // that address is the only one that works.
+      if (previous != null && tls.config.nodes().size() > 1 && turns.remove(previous.address)) {
+        turns.add(previous.address);
       }
-    }
-
-    void finish(Link link) {
-      found.complete(link);
-      ended.countDown();
-      attempts.stream().filter(other -> other != found.join()).forEach(Link::close);
-    }
-
-    private void loop(String address, long delay) {
-      Backoff backoff = new Backoff(RETRY_MIN_MS, RETRY_MAX_MS, System.nanoTime());
+      if (previous != null && previous.offersRelay) {
+        relays.add(previous.address);
+      }
       try {
-        while (!ended.await(delay, MILLISECONDS)) {
-          try {
-            reload();
-            reach(address);
-          } catch (IOException e) {
-            if (!found.isDone()) {
-              failures.put(address, e);
-              begin();
+        while (found == null && !isClosed) {
+          long now = now();
+          pending.forEach(attempt -> attempt.endGreetingIfLate(now));
+          if (now >= nextAt) {
+            // On a busy machine, further handshakes would only slow down one that makes progress.
+            long delay = pending.stream().mapToLong(it -> it.untilSilent(now)).max().orElse(0);
+            nextAt = now + (delay > 0 ? delay : ATTEMPT_INTERVAL_MS);
+            if (delay <= 0) {
+              startNext(now);
             }
-            delay = e instanceof Link.Rejected ? REJECTED_RETRY_MS : backoff.next();
           }
+          Dialer.this.wait(nextAt - now);
         }
-      } catch (InterruptedException e) {
-        started.remove(address);
+        return found;
+      } finally {
+        isOver = true;
+        pending.forEach(Attempt::drop);
       }
     }
 
-    /** Ends the search by way of {@code address}, or throws. */
-    private void reach(String address) throws IOException {
-      Link last = previous;
-      boolean wasRelayed = last != null && last.offersRelay && last.address.equals(address);
-      if (!wasRelayed && reachDirectly(address)) {
-        return;
+    private void addNewAddresses() {
+      for (List<String> addresses : List.of(tls.config.nodes(), learned)) {
+        addresses.stream().filter(it -> !turns.contains(it)).forEach(turns::add);
       }
-      if (greet(new Link(address, true), GREETING_MS) != null) {
-        throw new IOException("the node knows no leader that it can reach");
+      turns.removeIf(it -> !tls.config.nodes().contains(it) && !learned.contains(it));
+    }
+
+    private void startNext(long now) {
+      addNewAddresses();
+      for (int i = 0; i < turns.size(); i++) {
+        String address = turns.get(0);
+        Collections.rotate(turns, -1);
+        if (now >= rejectedUntil.getOrDefault(address, now)) {
+          start(address);
+          return;
+        }
       }
     }
 
-    /** Returns false if the relay is worth a try. */
-    private boolean reachDirectly(String address) throws IOException {
-      Link first = new Link(address, false);
-      Frame.Redirect redirect;
-      try {
-        redirect = greet(first, GREETING_MS);
-      } catch (IOException e) {
-        // A busy follower closes the connection without an answer, but still relays.
-        if (e instanceof Link.Rejected || !first.wasConnected()) {
+    private void start(String address) {
+      List<Attempt> earlier = pending.stream().filter(it -> it.address.equals(address)).toList();
+      if (earlier.size() >= ATTEMPTS_PER_ADDRESS_MAX) {
+        // One attempt gets its full time. Otherwise a client whose greeting takes over a second,
+        // on a slow network or a busy machine, would never connect.
+        earlier.get(1).drop();
+        pending.remove(earlier.get(1));
+        failures.putIfAbsent(address, new SocketTimeoutException("no answer"));
+      }
+      Attempt attempt = new Attempt(address);
+      threads.execute(attempt::run);
+      pending.add(attempt);
+    }
+
+    /** Follows one address to the leader, on a thread of its own. */
+    private final class Attempt {
+      private final String address;
+      private Link link;
+      private long lateAt = now() + GREETING_MS;
+      private volatile boolean isDropped;
+
+      Attempt(String address) {
+        this.address = address;
+      }
+
+      void run() {
+        IOException failure = null;
+        try {
+          reload();
+          reach();
+        } catch (IOException e) {
+          failure = e;
+        } catch (Error e) {
+          // The heap may be full for a moment, and the next attempt follows anyway.
+        } finally {
+          ended(failure);
+        }
+      }
+
+      void drop() {
+        isDropped = true;
+        if (link != null && link != found) {
+          link.close();
+        }
+      }
+
+      /** Returns the time until this attempt has had no answer for a whole interval. */
+      long untilSilent(long now) {
+        return now >= lateAt ? 0 : ATTEMPT_INTERVAL_MS - (link == null ? 0 : link.silentMillis());
+      }
+
+      void endGreetingIfLate(long now) {
+        if (link != null && now >= lateAt) {
+          link.timeOut();
+        }
+      }
+
+      private void ended(IOException failure) {
+        synchronized (Dialer.this) {
+          pending.remove(this);
+          if (failure == null || isDropped || isOver || found != null) {
+            return;
+          }
+          boolean wasRejected = isRejected();
+          failures.put(address, failure);
+          if (failure instanceof Link.Rejected) {
+            rejectedUntil.put(address, now() + REJECTED_RETRY_MS);
+          }
+          if (!wasRejected && isRejected()) {
+            onRejected.run();
+          }
+          nextAt = Math.min(nextAt, now() + backoff.next());
+          Dialer.this.notifyAll();
+        }
+      }
+
+      /** Ends the search by way of this attempt's address, or throws. */
+      private void reach() throws IOException {
+        if (!relays.contains(address) && reachDirectly()) {
+          return;
+        }
+        try {
+          if (greet(new Link(address, true), GREETING_MS) != null) {
+            throw new IOException("the node knows no leader that it can reach");
+          }
+        } catch (IOException e) {
+          // The client may reach a leader that the follower cannot.
+          if (!isDropped) {
+            relays.remove(address);
+          }
           throw e;
         }
-        failures.put(address, e);
-        return false;
       }
-      if (redirect == null) {
-        return true;
-      } else if (redirect.leader() == null) {
-        throw new IOException("the node knows no leader");
-      }
-      try {
-        return greet(new Link(redirect.leader(), false), REDIRECTED_GREETING_MS) == null;
-      } catch (IOException e) {
-        return false;
-      }
-    }
 
-    /** Greets a node, and ends the search if it leads. Otherwise returns its redirect. */
-    private Frame.Redirect greet(Link link, long timeout) throws IOException {
-      attempts.add(link);
-      try {
-        Frame.Redirect redirect = found.isDone() ? null : link.greet(tls, timeout, Dialer.this);
-        if (redirect == null) {
-          finish(link);
+      /** Returns false if the relay is worth a try. */
+      private boolean reachDirectly() throws IOException {
+        Link first = new Link(address, false);
+        Frame.Redirect redirect;
+        try {
+          redirect = greet(first, GREETING_MS);
+        } catch (IOException e) {
+          // A busy follower closes the connection without an answer, but still relays.
+          if (e instanceof Link.Rejected || !first.wasConnected()) {
+            throw e;
+          }
+          return false;
         }
-        return redirect;
-      } finally {
-        attempts.remove(link);
-        if (found.getNow(null) != link) {
-          link.close();
+        if (redirect == null) {
+          return true;
+        } else if (redirect.leader() == null) {
+          throw new IOException("the node knows no leader");
+        }
+        // A firewall may keep this attempt waiting until it is dropped.
+        relays.add(address);
+        try {
+          return greet(new Link(redirect.leader(), false), REDIRECTED_GREETING_MS) == null;
+        } catch (IOException e) {
+          return false;
+        }
+      }
+
+      /** Greets a node, and ends the search if it leads. Otherwise returns its redirect. */
+      private Frame.Redirect greet(Link next, long timeout) throws IOException {
+        boolean hasWon = false;
+        try {
+          synchronized (Dialer.this) {
+            if (isDropped || isOver) {
+              throw new IOException("the attempt was dropped");
+            }
+            link = next;
+            lateAt = now() + timeout;
+          }
+          Frame.Redirect redirect = next.greet(tls, Dialer.this);
+          synchronized (Dialer.this) {
+            hasWon = redirect == null && found == null && !isDropped && !isOver;
+            if (hasWon) {
+              found = next;
+              Dialer.this.notifyAll();
+            }
+          }
+          return redirect;
+        } finally {
+          if (!hasWon) {
+            next.close();
+          }
         }
       }
     }

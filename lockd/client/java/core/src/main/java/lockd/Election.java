@@ -1,7 +1,6 @@
 package lockd;
 
 import java.util.Optional;
-import lockd.LockdException.Code;
 
 /** A leader election: the holder of the lock of this name leads, and publishes a value. */
 public final class Election {
@@ -28,11 +27,6 @@ public final class Election {
 
   /** Asks the cell for the leader, which was not deposed before this call began. */
   public Optional<Leader> leader() throws InterruptedException {
-    Frame.Answer answer = client.engine.query(name);
-    if (answer.refusal() == null) {
-      return Optional.ofNullable(answer.holder());
-    }
-    String text = "cannot query lock " + name + ": " + answer.refusal().text();
-    throw new LockdException(answer.refusal().retry() ? Code.UNAVAILABLE : Code.REFUSED, text);
+    return client.engine.query(name, 0, 1).holders().stream().findFirst();
   }
 }

@@ -1,18 +1,22 @@
 package lockd;
 
 import static java.lang.System.Logger.Level.DEBUG;
+import static java.lang.System.Logger.Level.WARNING;
 
 import java.io.IOException;
 import java.security.SecureRandom;
+import java.util.ArrayList;
 import java.util.HashMap;
+import java.util.HashSet;
+import java.util.List;
 import java.util.Map;
+import java.util.Set;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.ExecutionException;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Executor;
 import java.util.concurrent.SynchronousQueue;
 import java.util.concurrent.ThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
-import java.util.concurrent.TimeoutException;
 import java.util.concurrent.locks.LockSupport;
 import java.util.function.LongConsumer;
 import java.util.function.LongFunction;
@@ -21,7 +25,10 @@ import lockd.LockdException.Code;
 
 /**
  * Connects a {@link Session} to the clock and the network, and replaces it when it has ended. This
- * object's monitor guards the session. No I/O and no code of the user runs under it.
+ * object's monitor guards the sessions. No I/O and no code of the user runs under it.
+ *
+ * <p>The engine's threads survive any {@link Error}, because another part of the program may fill
+ * the heap for a moment. They then connect again, which repeats all unanswered requests.
  */
 final class Engine {
   static final System.Logger LOG = System.getLogger("lockd");
@@ -32,9 +39,7 @@ final class Engine {
   /** The shortest time between two connections, in case a node welcomes clients and then fails. */
   private static final long RECONNECT_MIN_MS = 100;
 
-  /** How often a caller that has no answer yet checks whether the nodes reject this client. */
-  private static final long REJECTION_CHECK_MS = 100;
-
+  private static final long PAUSE_AFTER_ERROR_NS = 50_000_000;
   private static final long QUERY_RETRY_MIN_MS = 20;
   private static final long QUERY_RETRY_MAX_MS = 250;
 
@@ -48,222 +53,375 @@ final class Engine {
   /** The time that the cell has for its first answer to a call, milliseconds. */
   final long timeout;
 
+  /** The waiting callers, who are woken when the client is closed or the nodes reject it. */
+  final Set<Signal> waiters = ConcurrentHashMap.newKeySet();
+
+  /** The current session's acquisitions that are not released. The monitor guards the set. */
+  final Set<Hold> holds = new HashSet<>();
+
+  /** Callers queue here, so that renewals compete for the monitor with only one of them. */
+  private final Object turnstile = new Object();
+
   private final Session.Settings settings;
   private final Dialer dialer;
   private final LeaseClock clock = new LeaseClock();
   private final SecureRandom random = new SecureRandom();
   private final Map<Long, Query> queries = new HashMap<>();
+  private final Chore.Backlog backlog = new Chore.Backlog();
+  private final CompletableFuture<Void> stopped = new CompletableFuture<>();
+
+  /** The sessions that use the link: {@link #session}, and those of {@link Cooldown}s. */
+  private final List<Session> sessions = new ArrayList<>();
+
   private Session session;
-  private Link link;
+  private volatile Link link;
   private Silence silence;
   private long lastQuery;
   private long wakeAt;
-  private boolean isClosed;
-  private boolean isStopped;
+  private long stopAt = Session.NEVER;
+
+  /** An {@link Error} may have kept a request from being sent. */
+  private volatile boolean mayHaveDroppedFrame;
+
+  private volatile boolean isClosed;
 
   Engine(Supplier<Config> source, Session.Settings settings, long timeout) {
     this.settings = settings;
     this.timeout = timeout;
-    this.dialer = new Dialer(source, threads);
+    this.dialer = new Dialer(source, threads, this::wakeWaiters);
   }
 
   /** Starts the threads, and waits for the first session. */
   void start() throws InterruptedException {
-    Session first = session();
+    Session first = apply(this::session);
     threads.execute(this::keepTime);
     threads.execute(this::keepConnected);
     awaitAnswer(first.settled, "connect", now() + timeout);
     checkOpened(first);
   }
 
-  synchronized long now() {
-    return clock.now();
+  long now() {
+    return apply(now -> now);
   }
 
-  /** Returns the current session, which is a new one if the last one has ended. */
-  synchronized Session session() {
+  ConnectionState state() {
+    if (isClosed) {
+      return ConnectionState.CLOSED;
+    } else if (link != null) {
+      return ConnectionState.CONNECTED;
+    }
+    return dialer.isRejectedWhereReachable() ? ConnectionState.REFUSED : ConnectionState.CONNECTING;
+  }
+
+  /** Runs an action under the monitor, with the current time. */
+  <T> T apply(LongFunction<T> action) {
+    if (Thread.holdsLock(this)) {
+      return enter(action);
+    }
+    synchronized (turnstile) {
+      return enter(action);
+    }
+  }
+
+  void run(LongConsumer action) {
+    apply(
+        now -> {
+          action.accept(now);
+          return null;
+        });
+  }
+
+  synchronized void postpone(Chore chore) {
+    backlog.add(chore);
+  }
+
+  /** Returns the current session, or a new one if the last has ended. Needs the monitor. */
+  Session session(long now) {
     checkNotClosed();
-    long now = clock.now();
     if (session == null || !session.isAlive(now)) {
-      byte[] nonce = new byte[19];
-      random.nextBytes(nonce);
-      for (int i = 0; i < nonce.length; i++) {
-        nonce[i] |= (byte) 0x80;
-      }
-      nonce[nonce.length - 1] = 1;
-      session = new Session(nonce, settings, this::send, dialer::describeRejection);
-      if (link != null) {
-        session.connected(now);
-      }
-      reschedule();
+      holds.clear();
+      session = attach(now, create(settings));
     }
     return session;
   }
 
-  /** Runs an action on a session, with the current time. */
-  synchronized <T> T apply(LongFunction<T> action) {
-    T result = action.apply(clock.now());
-    reschedule();
-    return result;
+  /** Creates a further session, which the cell ends after {@code ttl} once it is detached. */
+  Session createUnrenewed(long ttl) {
+    return create(
+        new Session.Settings(ttl, ttl, ttl / 2, settings.description(), settings.labels()));
   }
 
-  synchronized void run(LongConsumer action) {
-    action.accept(clock.now());
-    reschedule();
+  /** Lets a session use the link. Needs the monitor. */
+  Session attach(long now, Session added) {
+    if (!sessions.contains(added)) {
+      sessions.add(added);
+      if (link != null) {
+        added.connected(now);
+      }
+    }
+    return added;
+  }
+
+  /** Stops renewing a session, without closing it. Needs the monitor. */
+  void detach(long now, Session removed) {
+    sessions.remove(removed);
+    removed.disconnected(now);
   }
 
   /** Throws if the cell has refused to open this session. */
-  synchronized void checkOpened(Session opened) {
-    if (opened.refusal() != null) {
-      throw new LockdException(Code.REFUSED, "cannot open a session: " + opened.refusal().text());
+  void checkOpened(Session opened) {
+    Frame.Refusal refusal = apply(now -> opened.refusal());
+    if (refusal != null) {
+      throw new LockdException(Code.REFUSED, "cannot open a session: " + refusal.text());
     }
   }
 
-  /** Asks the leader for the first holder of a lock. Retries a busy cell until the timeout. */
-  Frame.Answer query(String lock) throws InterruptedException {
+  void checkNotClosed() {
+    if (isClosed) {
+      throw closed();
+    }
+  }
+
+  /** Asks the leader for a page of a lock's holders. Retries a busy cell until the timeout. */
+  Frame.Answer query(String lock, int skipped, int limit) throws InterruptedException {
     long giveUpAt = now() + timeout;
     Backoff backoff = new Backoff(QUERY_RETRY_MIN_MS, QUERY_RETRY_MAX_MS, System.nanoTime());
     while (true) {
-      Frame.Answer answer = queryOnce(lock, giveUpAt);
+      Frame.Answer answer = queryOnce(lock, skipped, limit, giveUpAt);
+      Frame.Refusal refusal = answer.refusal();
       long delay = backoff.next();
-      if (answer.refusal() == null || !answer.refusal().retry() || now() + delay >= giveUpAt) {
+      if (refusal == null) {
         return answer;
+      } else if (!refusal.retry() || now() + delay >= giveUpAt) {
+        String text = "cannot query lock " + lock + ": " + refusal.text();
+        throw new LockdException(refusal.retry() ? Code.UNAVAILABLE : Code.REFUSED, text);
       }
       Thread.sleep(delay);
     }
   }
 
-  private Frame.Answer queryOnce(String lock, long giveUpAt) throws InterruptedException {
-    long id;
-    Query query;
-    synchronized (this) {
-      checkNotClosed();
-      id = ++lastQuery;
-      Encoder frame = new Encoder().number(4).number(id).number(2).string(lock);
-      // The query's last fields: skip no holders, skip no waiters, list at most one, and accept no
-      // stale answer.
-      frame.number(0).number(0).number(1).bool(false);
-      query = new Query(frame.finish(), new CompletableFuture<>());
-      queries.put(id, query);
-      send(query.frame());
-      reschedule();
-    }
+  /** Waits for a future that an answer of the cell completes. */
+  <T> T awaitAnswer(CompletableFuture<T> answer, String action, long giveUpAt)
+      throws InterruptedException {
+    Signal signal = new Signal().raiseAt(answer);
     try {
-      return awaitAnswer(query.answer(), "query lock " + lock, giveUpAt);
-    } finally {
-      synchronized (this) {
-        queries.remove(id);
+      waiters.add(signal);
+      while (!answer.isDone()) {
+        signal.await(patience(now(), giveUpAt, action));
       }
+      return answer.getNow(null);
+    } finally {
+      waiters.remove(signal);
     }
   }
 
   /** Returns how long a caller without an answer may sleep. Throws if it should give up. */
-  long patience(long giveUpAt, String action) {
-    checkNotClosed();
-    long left = giveUpAt - now();
-    if (dialer.isRejected() || left <= 0 && dialer.isRejectedWhereReachable()) {
+  long patience(long now, long giveUpAt, String action) {
+    long left = giveUpAt - now;
+    if (stopped.isDone()) {
+      throw closed();
+    } else if (dialer.isRejected() || left <= 0 && dialer.isRejectedWhereReachable()) {
       throw new LockdException(Code.REFUSED, "cannot " + action + dialer.describeFailures());
     } else if (left <= 0) {
       String text = "cannot " + action + ": no leader answered over TCP within " + timeout + " ms";
       throw new LockdException(Code.UNAVAILABLE, text + dialer.describeFailures());
     }
-    return Math.min(left, REJECTION_CHECK_MS);
+    return left;
   }
 
-  /** Closes the session, and waits for the cell's confirmation up to the timeout. */
+  /**
+   * Gives up all locks but those that are kept at close, and waits for the cell's confirmation up
+   * to the timeout. The session ends with its last lock.
+   */
   void close() {
-    CompletableFuture<Frame.Outcome> closed;
-    synchronized (this) {
-      if (isClosed) {
-        return;
+    CompletableFuture<?> confirmed = apply(this::beginClose);
+    wakeWaiters();
+    try {
+      if (confirmed == stopped) {
+        Signal.join(stopped);
+      } else {
+        new Signal().raiseAt(confirmed).await(timeout);
       }
-      isClosed = true;
+    } catch (InterruptedException e) {
+      Thread.currentThread().interrupt();
+    }
+  }
+
+  static Thread daemon(Runnable task) {
+    Thread thread = new Thread(null, task, "lockd", 0, false);
+    thread.setDaemon(true);
+    return thread;
+  }
+
+  private synchronized <T> T enter(LongFunction<T> action) {
+    try {
+      T result = action.apply(clock.now());
+      reschedule();
+      return result;
+    } catch (Error e) {
+      mayHaveDroppedFrame = true;
+      notifyAll();
+      throw e;
+    }
+  }
+
+  private Session create(Session.Settings chosen) {
+    byte[] nonce = new byte[19];
+    random.nextBytes(nonce);
+    for (int i = 0; i < nonce.length; i++) {
+      nonce[i] |= (byte) 0x80;
+    }
+    nonce[nonce.length - 1] = 1;
+    return new Session(nonce, chosen, this::send, dialer::describeRejection);
+  }
+
+  private Frame.Answer queryOnce(String lock, int skipped, int limit, long giveUpAt)
+      throws InterruptedException {
+    checkNotClosed();
+    long id = apply(now -> ++lastQuery);
+    Encoder frame = new Encoder().number(4).number(id).number(2).string(lock);
+    // Skip no waiters, and accept no stale answer.
+    frame.number(skipped).number(0).number(limit).bool(false);
+    Query query = new Query(frame.finish(), new CompletableFuture<>());
+    try {
+      run(
+          now -> {
+            queries.put(id, query);
+            send(query.frame());
+          });
+      return awaitAnswer(query.answer(), "query lock " + lock, giveUpAt);
+    } finally {
+      run(now -> queries.remove(id));
+    }
+  }
+
+  private CompletableFuture<?> beginClose(long now) {
+    if (isClosed) {
+      return CompletableFuture.completedFuture(null);
+    }
+    isClosed = true;
+    closeIfUnused(now);
+    if (stopAt != Session.NEVER) {
+      return stopped;
+    }
+    return CompletableFuture.allOf(
+        List.copyOf(holds).stream()
+            .filter(hold -> !hold.outlivesClient())
+            .map(hold -> hold.abandon(Session.CLIENT_CLOSED))
+            .toArray(CompletableFuture<?>[]::new));
+  }
+
+  /** Continues closing the client, unless a running job still has a lock. */
+  private void closeIfUnused(long now) {
+    if (stopAt == Session.NEVER && holds.stream().noneMatch(Hold::outlivesClient)) {
       // A session that was never usable holds no locks, so do not wait for the cell to confirm its
       // end.
       boolean isUsable = session.deadline() != Session.NEVER;
-      closed = apply(session::close).outcome.copy();
-      closed.completeOnTimeout(null, isUsable ? timeout : 0, TimeUnit.MILLISECONDS);
+      session.close(now);
+      stopAt = now + (isUsable ? timeout : 0);
     }
-    closed.join();
-    synchronized (this) {
-      isStopped = true;
+    if (now >= stopAt || stopAt != Session.NEVER && session.end() != null) {
       session.abort();
       disconnect();
+      dialer.close();
+      stopped.complete(null);
+      wakeWaiters();
       notifyAll();
     }
-    dialer.close();
   }
 
-  /** Waits at most {@code millis} for a future that never fails. Returns whether it is done. */
-  static boolean await(CompletableFuture<?> future, long millis) throws InterruptedException {
-    try {
-      future.get(millis, TimeUnit.MILLISECONDS);
-      return true;
-    } catch (TimeoutException | ExecutionException e) {
-      return future.isDone();
-    }
+  private void wakeWaiters() {
+    waiters.forEach(Signal::raise);
   }
 
-  private <T> T awaitAnswer(CompletableFuture<T> answer, String action, long giveUpAt)
-      throws InterruptedException {
-    while (!answer.isDone()) {
-      await(answer, patience(giveUpAt, action));
-    }
-    return answer.join();
-  }
-
-  private synchronized void checkNotClosed() {
-    if (isClosed) {
-      throw new LockdException(Code.CLOSED, "the client is closed: connect a new one");
-    }
-  }
-
-  private synchronized void keepTime() {
-    while (!isStopped) {
-      long now = clock.now();
-      session.tick(now);
-      if (link != null && now >= Math.min(silence.giveUpAt(), session.suspectAt())) {
-        disconnect();
-      } else if (link != null && now >= pingDue()) {
-        link.send(Link.PING);
-        silence.pinged(now);
-      }
-      wakeAt = Math.min(due(), now + SLEEP_MAX_MS);
+  private void keepTime() {
+    while (!stopped.isDone()) {
       try {
-        wait(Math.max(1, wakeAt - now));
+        tickAndSleep();
       } catch (InterruptedException e) {
         // Ignore the interrupt: renewals stop only when the client is closed.
+      } catch (RuntimeException | Error e) {
+        mayHaveDroppedFrame = true;
+        pauseAfter(e);
       }
     }
+  }
+
+  private synchronized void tickAndSleep() throws InterruptedException {
+    long now = clock.now();
+    for (Session each : sessions) {
+      each.tick(now);
+    }
+    sessions.removeIf(each -> each != session && each.end() != null);
+    if (link != null && (now >= giveUpAt() || mayHaveDroppedFrame && isWaiting())) {
+      disconnect();
+    } else if (link != null && now >= pingDue()) {
+      link.send(Link.PING);
+      silence.pinged(now);
+    }
+    mayHaveDroppedFrame = false;
+    backlog.retry(this);
+    if (isClosed) {
+      closeIfUnused(now);
+    }
+    wakeAt = Math.min(due(), now + SLEEP_MAX_MS);
+    wait(Math.max(1, wakeAt - now));
   }
 
   private void keepConnected() {
-    for (Link found = dialer.find(); found != null; found = dialer.find()) {
-      LOG.log(DEBUG, "connected to the leader by way of {0}", found.address);
-      long since = now();
-      threads.execute(found::writeAll);
+    Link found = null;
+    long nextAt = 0;
+    while (true) {
       try {
-        connected(found);
-        while (true) {
-          receive(found, found.read());
+        if (found != null) {
+          disconnect();
+          found.close();
+          found = null;
+          LockSupport.parkNanos(nextAt - System.nanoTime());
         }
-      } catch (IOException e) {
-        disconnect();
-        found.close();
-        LOG.log(DEBUG, "disconnected from {0}: {1}", found.address, e);
+        found = dialer.find();
+        if (found == null) {
+          return;
+        }
+        nextAt = System.nanoTime() + TimeUnit.MILLISECONDS.toNanos(RECONNECT_MIN_MS);
+        serve(found);
+      } catch (InterruptedException | RuntimeException | Error e) {
+        pauseAfter(e);
       }
-      LockSupport.parkNanos(TimeUnit.MILLISECONDS.toNanos(since + RECONNECT_MIN_MS - now()));
+    }
+  }
+
+  /** Receives frames until the link fails. */
+  private void serve(Link found) {
+    LOG.log(DEBUG, "connected to the leader by way of {0}", found.address);
+    threads.execute(found::writeAll);
+    try {
+      connected(found);
+      while (true) {
+        receive(found, found.read());
+      }
+    } catch (IOException e) {
+      LOG.log(DEBUG, "disconnected from {0}: {1}", found.address, e);
+    }
+  }
+
+  private static void pauseAfter(Throwable error) {
+    try {
+      LockSupport.parkNanos(PAUSE_AFTER_ERROR_NS);
+      LOG.log(WARNING, "a thread of lockd continues after {0}", error);
+    } catch (RuntimeException | Error e) {
+      // Logging needs memory too.
     }
   }
 
   private synchronized void connected(Link found) throws IOException {
-    if (isStopped) {
+    if (stopped.isDone()) {
       throw new IOException("the client is closed");
     }
     long now = clock.now();
-    link = found;
     silence = new Silence(now, found.greetingMillis());
-    session.connected(now);
+    link = found;
+    sessions.forEach(each -> each.connected(now));
     queries.values().forEach(query -> send(query.frame()));
     reschedule();
   }
@@ -278,7 +436,10 @@ final class Engine {
     } else if (frame instanceof Frame.Answer answer && queries.containsKey(answer.id())) {
       queries.get(answer.id()).answer().complete(answer);
     } else {
-      session.receive(clock.now(), frame);
+      long now = clock.now();
+      for (Session each : sessions) {
+        each.receive(now, frame);
+      }
     }
     reschedule();
   }
@@ -287,7 +448,8 @@ final class Engine {
     if (link != null) {
       link.close();
       link = null;
-      session.disconnected(clock.now());
+      long now = clock.now();
+      sessions.forEach(each -> each.disconnected(now));
     }
   }
 
@@ -300,26 +462,37 @@ final class Engine {
 
   /** Wakes the timer if something has become due before the end of its sleep. */
   private void reschedule() {
-    if (due() < wakeAt) {
+    if (isClosed || due() < wakeAt) {
       notifyAll();
     }
   }
 
   private long due() {
-    if (link == null) {
-      return session.due();
+    long due = link == null ? stopAt : Math.min(stopAt, Math.min(giveUpAt(), pingDue()));
+    for (Session each : sessions) {
+      due = Math.min(due, each.due());
     }
-    long giveUpAt = Math.min(silence.giveUpAt(), session.suspectAt());
-    return Math.min(session.due(), Math.min(giveUpAt, pingDue()));
+    return due;
+  }
+
+  private long giveUpAt() {
+    return Math.min(silence.giveUpAt(), session.suspectAt());
   }
 
   private long pingDue() {
-    return silence.pingDue(session.hasPending() || !queries.isEmpty());
+    return silence.pingDue(isWaiting());
   }
 
-  private static Thread daemon(Runnable task) {
-    Thread thread = new Thread(null, task, "lockd", 0, false);
-    thread.setDaemon(true);
-    return thread;
+  private boolean isWaiting() {
+    for (Session each : sessions) {
+      if (each.hasPending()) {
+        return true;
+      }
+    }
+    return !queries.isEmpty();
+  }
+
+  private static LockdException closed() {
+    return new LockdException(Code.CLOSED, "the client is closed: connect a new one");
   }
 }

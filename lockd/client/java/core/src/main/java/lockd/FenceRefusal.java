@@ -16,9 +16,6 @@ public enum FenceRefusal {
   /** A ticket cannot be presented at this point, for example after the transaction's snapshot. */
   MISPLACED("FN005");
 
-  /** Limits the search, because causes can form a cycle. */
-  private static final int CAUSES_MAX = 16;
-
   private final String sqlState;
 
   FenceRefusal(String sqlState) {
@@ -27,9 +24,9 @@ public enum FenceRefusal {
 
   /** Finds a refusal in an exception or among its causes, where Spring and JPA put it. */
   public static Optional<FenceRefusal> of(Throwable error) {
-    for (int depth = 0; error != null && depth < CAUSES_MAX; depth++, error = error.getCause()) {
+    for (Throwable cause : SqlErrors.causes(error)) {
       for (FenceRefusal refusal : values()) {
-        if (error instanceof SQLException sql && refusal.sqlState.equals(sql.getSQLState())) {
+        if (cause instanceof SQLException sql && refusal.sqlState.equals(sql.getSQLState())) {
           return Optional.of(refusal);
         }
       }

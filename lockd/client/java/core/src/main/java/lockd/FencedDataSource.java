@@ -18,6 +18,7 @@ import javax.sql.DataSource;
  *   <li>The tickets end with the transaction, so the pool gets the connection back without them.
  *   <li>A lock stays held until the transactions that have run under it end.
  *   <li>Once a lock is lost, statements and the commit fail with {@link FenceRefusal#STALE}.
+ *   <li>A commit that returns has stored the work. {@link Outcome#of} tells the effect of an error.
  * </ul>
  *
  * <p>A thread without locks presents nothing, and the gateway refuses its writes to guarded tables.

@@ -43,8 +43,9 @@ sealed interface Frame {
 
   record Lost(long session, long acquire, String reason) implements OfSession {}
 
-  /** The answer to a query for a lock. The holder is null if the lock is free. */
-  record Answer(long id, Election.Leader holder, Refusal refusal) implements Frame {}
+  /** The answer to a query for a lock: a page of its holders, or a refusal. */
+  record Answer(long id, List<Election.Leader> holders, boolean hasMore, Refusal refusal)
+      implements Frame {}
 
   /** A frame of a later version, which is ignored. */
   record Unknown() implements Frame {}
@@ -52,7 +53,13 @@ sealed interface Frame {
   /** The result of a request. */
   sealed interface Outcome {}
 
-  record Granted(List<Slot> slots, List<String> tickets) implements Outcome {}
+  record Granted(List<Slot> slots, List<String> tickets) implements Outcome {
+    /** Leaves out the tickets. */
+    @Override
+    public String toString() {
+      return "Granted" + slots;
+    }
+  }
 
   /** One granted lock: the index of the lock in the request, its token and its permit's number. */
   record Slot(int want, long token, int number) {}
@@ -174,14 +181,14 @@ sealed interface Frame {
           retry
               ? "the cell is busy"
               : tag == Refusal.NO_RIGHT ? "the certificate gives no right to it" : "refusal " + tag;
-      return new Answer(id, null, new Refusal(retry, text, tag));
+      return new Answer(id, List.of(), false, new Refusal(retry, text, tag));
     } else if (kind != 2) {
       throw Decoder.malformed();
     }
-    return new Answer(id, in.optional(Frame::firstHolder), null);
+    return in.bool() ? holders(id, in) : new Answer(id, List.of(), false, null);
   }
 
-  private static Election.Leader firstHolder(Decoder in) throws ProtocolException {
+  private static Answer holders(long id, Decoder in) throws ProtocolException {
     in.string(); // lock
     in.optional(mode -> mode.number() == 2 ? mode.number() : 0);
     in.number(); // number of holders
@@ -191,8 +198,7 @@ sealed interface Frame {
     in.optional(Decoder::number); // token
     in.number(); // number of waiters
     in.optional(Decoder::number); // time for which the lock stays closed
-    List<Election.Leader> holders = in.list(Frame::holder);
-    return holders.isEmpty() ? null : holders.get(0);
+    return new Answer(id, in.list(Frame::holder), in.bool(), null);
   }
 
   private static Election.Leader holder(Decoder in) throws ProtocolException {

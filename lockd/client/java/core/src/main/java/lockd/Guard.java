@@ -5,6 +5,7 @@ import java.util.List;
 import java.util.Objects;
 import java.util.concurrent.Callable;
 import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.function.BooleanSupplier;
 import java.util.function.Consumer;
 
 /**
@@ -16,14 +17,18 @@ import java.util.function.Consumer;
  */
 public final class Guard implements AutoCloseable {
   final Hold hold;
+  final ThreadLocks home;
+
+  /** Tells the acquiring thread whether it still does the work for which it took the lock. */
+  volatile BooleanSupplier scope = () -> true;
+
   private final Lockd client;
-  private final ThreadLocks home;
   private final AtomicBoolean isClosed = new AtomicBoolean();
 
-  Guard(Lockd client, Hold hold) {
+  Guard(Lockd client, Hold hold, ThreadLocks home) {
     this.client = client;
     this.hold = hold;
-    this.home = client.threadLocks();
+    this.home = home;
     home.guards.add(this);
   }
 
@@ -60,7 +65,7 @@ public final class Guard implements AutoCloseable {
    */
   public void check() {
     if (isClosed.get()) {
-      throw new LockLostException(hold.wants, Hold.RELEASED);
+      throw hold.lost(Hold.RELEASED);
     }
     hold.check();
   }
@@ -108,6 +113,9 @@ public final class Guard implements AutoCloseable {
       return work.call();
     } finally {
       thread.borrowed.remove(this);
+      if (!isClosed.get()) {
+        keepForJpa(thread);
+      }
     }
   }
 
@@ -117,27 +125,55 @@ public final class Guard implements AutoCloseable {
    */
   public void abandon(String reason) {
     if (!isClosed.get()) {
-      hold.abandon(reason);
+      hold.abandon(new Session.Loss(LockLostException.Reason.RELEASED, reason));
     }
   }
 
   /**
    * Releases the lock, and waits until the cell confirms it or the lease ends. If an open
-   * transaction has run under the lock, this returns at once, and the end of that transaction
-   * releases it. Further calls do nothing.
+   * transaction has run under the lock, or the thread is in a JPA transaction, this returns at
+   * once, and the end of that transaction releases it. Further calls do nothing.
    *
    * @throws LockLostException if the lock was lost before its release was confirmed
    */
   @Override
   public void close() {
     if (!isClosed.getAndSet(true)) {
-      home.guards.remove(this);
-      hold.closeGuard();
+      try {
+        ThreadLocks thread = client.threadLocks();
+        boolean wasBound = home.guards.remove(this) && thread == home && scope.getAsBoolean();
+        if (wasBound || thread.borrowed.contains(this)) {
+          keepForJpa(thread);
+        }
+      } finally {
+        hold.closeGuard();
+      }
     }
   }
 
   @Override
   public String toString() {
     return "Guard" + grants();
+  }
+
+  /** Returns false once the acquiring thread must no longer present this guard's tickets. */
+  boolean staysWithThread() {
+    return !isClosed.get() && scope.getAsBoolean();
+  }
+
+  /** Closes a guard under which no work has run. */
+  void discard() {
+    home.guards.remove(this);
+    try {
+      close();
+    } catch (LockLostException e) {
+      // No work depended on the lock.
+    }
+  }
+
+  private void keepForJpa(ThreadLocks thread) {
+    if (client.hasFence) {
+      Jpa.keep(hold, thread);
+    }
   }
 }

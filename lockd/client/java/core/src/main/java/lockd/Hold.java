@@ -4,12 +4,11 @@ import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.Consumer;
-import lockd.Frame.Outcome;
 import lockd.LockLostException.Reason;
 import lockd.Session.Loss;
 
 /**
- * A granted acquisition. It is released once its guard is closed and no transaction pins it, so a
+ * A granted acquisition. It is released once its guard is closed and nothing pins it, so a
  * transaction that outlasts the guard still commits under the lock. The engine's monitor guards the
  * state.
  */
@@ -21,119 +20,222 @@ final class Hold {
   private final Engine engine;
   private final Session session;
   private final Session.Call call;
+  private final boolean isKeptAtClose;
+  private final List<Pin> pins = new ArrayList<>();
 
-  /** The thread of each open transaction that has run a statement under this acquisition. */
-  private final List<ThreadLocks> pins = new ArrayList<>();
+  private final Chore release =
+      new Chore() {
+        @Override
+        void perform() {
+          engine.apply(Hold.this::releaseIfUnused);
+        }
+      };
 
-  private boolean hasGuard = true;
+  /** The outcome of the transactions that have ended under this acquisition. */
+  private Outcome outcome = Outcome.ROLLED_BACK;
+
+  private volatile boolean hasGuard = true;
   private boolean isReleased;
 
-  Hold(Engine engine, Session session, Session.Call call, Wants wants, List<Grant> grants) {
-    this.engine = engine;
+  Hold(LockRequest request, Session session, Session.Call call, List<Grant> grants) {
+    this.engine = request.client.engine;
     this.session = session;
     this.call = call;
-    this.wants = wants;
+    this.wants = request.wants;
+    this.isKeptAtClose = request.isKeptAtClose;
     this.grants = grants;
   }
 
   /** Returns the reason why the locks are no longer held, or null. Reads the clock first. */
   Loss loss() {
-    synchronized (engine) {
-      session.isAlive(engine.now());
-      return call.loss.getNow(isReleased ? RELEASED : null);
-    }
+    return engine.apply(this::loss);
   }
 
   void check() {
     Loss loss = loss();
     if (loss != null) {
-      throw new LockLostException(wants, loss);
+      throw lost(loss);
     }
+  }
+
+  LockLostException lost(Loss loss) {
+    return new LockLostException(wants, loss, outcome());
+  }
+
+  Outcome outcome() {
+    return engine.apply(
+        now -> pins.stream().anyMatch(pin -> pin.isCommitting) ? Outcome.UNKNOWN : outcome);
+  }
+
+  int countTickets() {
+    return (int) grants.stream().filter(grant -> !grant.shared()).count();
   }
 
   long remainingMillis() {
-    synchronized (engine) {
-      return loss() == null ? Math.max(0, session.deadline() - engine.now()) : 0;
-    }
+    return engine.apply(now -> loss(now) == null ? Math.max(0, session.deadline() - now) : 0);
   }
 
   void onLost(Consumer<LockLostException> listener) {
-    // Avoid thenAcceptAsync, which would swallow an exception of the listener.
-    call.loss.thenAccept(
-        loss -> engine.threads.execute(() -> listener.accept(new LockLostException(wants, loss))));
+    Chore notify =
+        new Chore() {
+          @Override
+          void perform() {
+            engine.threads.execute(() -> listener.accept(lost(call.loss.getNow(null))));
+          }
+        };
+    call.loss.thenRun(() -> notify.complete(engine));
   }
 
-  /** Keeps the locks for a transaction of this thread, until {@link #unpin}. */
-  void pin(ThreadLocks thread) {
-    synchronized (engine) {
-      check();
-      pins.add(thread);
-      thread.pinned.add(this);
-    }
-  }
-
-  void unpin(ThreadLocks thread) {
-    synchronized (engine) {
-      pins.remove(thread);
-      thread.pinned.remove(this);
-      releaseIfUnused();
+  /** Keeps the locks for a transaction of this thread, or for no thread if it is null. */
+  Pin pin(ThreadLocks thread) {
+    Pin pin = new Pin(thread);
+    try {
+      engine.run(now -> pins.add(pin));
+      if (thread != null) {
+        thread.pins.add(pin);
+      }
+      return pin;
+    } catch (Error e) {
+      pin.end();
+      throw e;
     }
   }
 
   /** Allows a new guard if only transactions of this thread keep the locks. */
   boolean reopen(ThreadLocks thread) {
-    synchronized (engine) {
-      if (hasGuard || pins.isEmpty() || pins.stream().anyMatch(other -> other != thread)) {
-        return false;
-      }
-      check();
-      hasGuard = true;
-      return true;
-    }
+    return engine.apply(
+        now -> {
+          if (hasGuard || pins.isEmpty() || pins.stream().anyMatch(pin -> pin.thread != thread)) {
+            return false;
+          }
+          check();
+          hasGuard = true;
+          return true;
+        });
   }
 
   /** Ends the guard's share, and waits for the release if there is one. Throws after a loss. */
   void closeGuard() {
-    CompletableFuture<Outcome> release;
-    synchronized (engine) {
-      hasGuard = false;
-      Loss loss = loss();
-      release = releaseIfUnused();
-      if (loss != null) {
-        throw new LockLostException(wants, loss);
-      }
+    hasGuard = false;
+    CompletableFuture<Frame.Outcome> released;
+    try {
+      released =
+          engine.apply(
+              now -> {
+                // Another thread may have ended the last pin, and so released the locks.
+                session.isAlive(now);
+                Loss loss = call.loss.getNow(null);
+                CompletableFuture<Frame.Outcome> sent = releaseIfUnused(now);
+                if (loss != null) {
+                  throw lost(loss);
+                }
+                return sent;
+              });
+    } catch (Error e) {
+      engine.postpone(release);
+      throw e;
     }
     // The wait for the release's confirmation ends with the session's lease at the latest.
-    Outcome outcome = release == null ? Frame.Plain.DONE : release.join();
-    if (outcome == Frame.Plain.SESSION_ENDED) {
-      throw new LockLostException(wants, engine.apply(now -> session.end()));
-    } else if (outcome instanceof Frame.Refusal refusal) {
+    Frame.Outcome answer = released == null ? Frame.Plain.DONE : Signal.join(released);
+    if (answer == Frame.Plain.SESSION_ENDED) {
+      throw lost(engine.apply(now -> session.end()));
+    } else if (answer instanceof Frame.Refusal refusal) {
       String text = "cannot release lock " + wants + ": " + refusal.text();
-      throw new LockdException(LockdException.Code.REFUSED, text);
-    } else if (outcome != Frame.Plain.DONE) {
-      throw new LockLostException(wants, new Loss(Reason.BROKEN, "an operator broke it"));
+      throw outcome().attachTo(new LockdException(LockdException.Code.REFUSED, text));
+    } else if (answer != Frame.Plain.DONE) {
+      throw lost(new Loss(Reason.BROKEN, "an operator broke it"));
     }
   }
 
-  /** Releases the locks now, in spite of the guard and of transactions. */
-  void abandon(String reason) {
-    synchronized (engine) {
-      if (!isReleased) {
-        call.loss.complete(new Loss(Reason.RELEASED, reason));
-        release();
-      }
-    }
+  /** Ends the share of a guard that could not be created. */
+  void dropGuard() {
+    hasGuard = false;
+    release.complete(engine);
   }
 
-  private CompletableFuture<Outcome> releaseIfUnused() {
+  /** Releases the locks now, in spite of the guard and of pins. Returns the confirmation. */
+  CompletableFuture<Frame.Outcome> abandon(Loss loss) {
+    return engine.apply(
+        now -> {
+          if (isReleased) {
+            return CompletableFuture.completedFuture(Frame.Plain.DONE);
+          }
+          call.loss.complete(loss);
+          return release(now);
+        });
+  }
+
+  /** Returns whether a job still works under a lock that closing the client must not release. */
+  boolean outlivesClient() {
+    return isKeptAtClose
+        && !call.loss.isDone()
+        && (hasGuard || pins.stream().anyMatch(pin -> pin.thread != null));
+  }
+
+  private Loss loss(long now) {
+    session.isAlive(now);
+    return call.loss.getNow(isReleased ? RELEASED : null);
+  }
+
+  private CompletableFuture<Frame.Outcome> releaseIfUnused(long now) {
     // An open transaction does not keep a lost lock: it cannot commit, and a broken lock passes to
     // the next holder only when it is released.
     boolean isUsed = hasGuard || !pins.isEmpty() && !call.loss.isDone();
-    return isUsed || isReleased ? null : release();
+    return isUsed || isReleased ? null : release(now);
   }
 
-  private CompletableFuture<Outcome> release() {
+  private CompletableFuture<Frame.Outcome> release(long now) {
+    Session.Call sent = session.release(now, call);
     isReleased = true;
-    return engine.apply(now -> session.release(now, call)).outcome;
+    engine.holds.remove(this);
+    return sent.outcome;
+  }
+
+  /** Keeps the locks held until {@link #end}, and records the outcome of a transaction. */
+  final class Pin extends Chore {
+    private final ThreadLocks thread;
+    private boolean isCommitting;
+
+    private Pin(ThreadLocks thread) {
+      this.thread = thread;
+    }
+
+    Hold hold() {
+      return Hold.this;
+    }
+
+    /** Checks the locks. Until {@link #record}, a loss then has an unknown outcome. */
+    void beginCommit() {
+      engine.run(
+          now -> {
+            check();
+            isCommitting = true;
+          });
+    }
+
+    void record(Outcome ended) {
+      engine.run(
+          now -> {
+            outcome = outcome.and(ended);
+            isCommitting = false;
+          });
+    }
+
+    void end() {
+      complete(engine);
+    }
+
+    @Override
+    void perform() {
+      if (thread != null) {
+        thread.pins.remove(this);
+      }
+      engine.run(
+          now -> {
+            outcome = isCommitting ? Outcome.UNKNOWN : outcome;
+            pins.remove(this);
+            releaseIfUnused(now);
+          });
+    }
   }
 }

@@ -12,6 +12,8 @@ import java.sql.ResultSet;
 import java.sql.SQLException;
 import java.sql.Savepoint;
 import java.sql.Statement;
+import java.util.ArrayList;
+import java.util.List;
 import java.util.Set;
 
 /**
@@ -33,13 +35,16 @@ final class JdbcProxy implements InvocationHandler {
   /** The wrapper of the object that made the target; null for the connection. */
   private final JdbcProxy parent;
 
-  /** The text of a prepared statement, or the empty string. */
-  private final String sql;
+  /** The text of a prepared statement, or null. */
+  private final SqlText sql;
+
+  /** The texts in a plain statement's batch. */
+  private final List<String> batch = new ArrayList<>();
 
   private final Object proxy;
 
   private JdbcProxy(
-      Transactions transactions, Class<?> type, Object target, JdbcProxy parent, String sql) {
+      Transactions transactions, Class<?> type, Object target, JdbcProxy parent, SqlText sql) {
     this.transactions = transactions;
     this.target = target;
     this.parent = parent;
@@ -47,9 +52,15 @@ final class JdbcProxy implements InvocationHandler {
     this.proxy = Proxy.newProxyInstance(getClass().getClassLoader(), new Class<?>[] {type}, this);
   }
 
-  static Connection wrap(Lockd client, Connection connection) {
-    Transactions transactions = new Transactions(client, connection);
-    return (Connection) new JdbcProxy(transactions, Connection.class, connection, null, "").proxy;
+  static Connection wrap(Lockd client, Connection connection) throws SQLException {
+    try {
+      Transactions transactions = new Transactions(client, connection);
+      return (Connection)
+          new JdbcProxy(transactions, Connection.class, connection, null, null).proxy;
+    } catch (SQLException | Error e) {
+      connection.close();
+      throw e;
+    }
   }
 
   @Override
@@ -61,18 +72,53 @@ final class JdbcProxy implements InvocationHandler {
           case "equals" -> self == first;
           case "hashCode" -> System.identityHashCode(self);
           case "unwrap" -> ((Class<?>) first).isInstance(self) ? self : transactions.unwrap(call);
-          case "execute",
-              "executeQuery",
-              "executeUpdate",
-              "executeLargeUpdate",
-              "executeBatch",
-              "executeLargeBatch" ->
+          case "execute", "executeQuery", "executeUpdate", "executeLargeUpdate" ->
               transactions.execute(
-                  (Statement) target, first instanceof String text ? text : sql, call);
-          case "insertRow", "updateRow", "deleteRow" -> transactions.execute(null, "", call);
-          default -> parent == null ? onConnection(method.getName(), first, call) : call.run();
+                  (Statement) target,
+                  first instanceof String text ? new SqlText(text) : textOrUnseen(),
+                  call);
+          case "addBatch", "clearBatch", "executeBatch", "executeLargeBatch" ->
+              onBatch(method.getName(), first, call);
+          case "insertRow", "updateRow", "deleteRow" ->
+              transactions.execute(null, SqlText.WRITE, call);
+          // Another thread cancels a statement, and must not wait for that statement.
+          case "cancel" -> call.run();
+          default -> {
+            if (parent == null) {
+              yield onConnection(method.getName(), first, call);
+            }
+            yield queriesCatalog(method) ? transactions.lookUp(call) : transactions.watch(call);
+          }
         };
     return result == null ? null : wrapResult(method, first, result);
+  }
+
+  private SqlText textOrUnseen() {
+    return sql == null ? SqlText.UNSEEN : sql;
+  }
+
+  private static boolean queriesCatalog(Method method) {
+    return method.getDeclaringClass() == DatabaseMetaData.class
+        && (method.getReturnType() == ResultSet.class || method.getName().equals("getSQLKeywords"));
+  }
+
+  private Object onBatch(String method, Object first, Transactions.Action call)
+      throws SQLException {
+    if (method.equals("addBatch")) {
+      call.run();
+      if (first instanceof String text) {
+        batch.add(text);
+      }
+      return null;
+    }
+    try {
+      boolean isLarge = method.equals("executeLargeBatch");
+      return method.equals("clearBatch")
+          ? call.run()
+          : transactions.executeBatch((Statement) target, sql, batch, isLarge, call);
+    } finally {
+      batch.clear();
+    }
   }
 
   private Object onConnection(String method, Object first, Transactions.Action call)
@@ -80,12 +126,15 @@ final class JdbcProxy implements InvocationHandler {
     return switch (method) {
       case "commit" -> transactions.commit();
       case "rollback" ->
-          first instanceof Savepoint to ? transactions.rollback(to) : transactions.rollback(call);
+          first instanceof Savepoint to
+              ? transactions.rollback(to, call)
+              : transactions.rollback(call);
       case "setSavepoint" -> transactions.setSavepoint(call);
       case "setAutoCommit" -> transactions.setAutoCommit((Boolean) first);
       case "close" -> transactions.close();
       case "abort" -> transactions.abort(call);
-      default -> call.run();
+      case "getSchema" -> transactions.getSchema(call);
+      default -> transactions.watch(call);
     };
   }
 
@@ -99,7 +148,7 @@ final class JdbcProxy implements InvocationHandler {
         return above.proxy;
       }
     }
-    String text = parent == null && first instanceof String prepared ? prepared : "";
+    SqlText text = parent == null && first instanceof String it ? new SqlText(it) : null;
     return new JdbcProxy(transactions, type, result, this, text).proxy;
   }
 

@@ -13,7 +13,6 @@ import java.net.SocketTimeoutException;
 import java.util.Arrays;
 import java.util.HexFormat;
 import java.util.concurrent.BlockingQueue;
-import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.TimeUnit;
 import javax.net.ssl.SSLException;
@@ -38,7 +37,7 @@ final class Link {
 
   final String address;
   final boolean offersRelay;
-  private final Socket socket = new Socket();
+  private final WatchedSocket socket = new WatchedSocket();
 
   /** Bounded in effect: by the session's window, and because a silent link is closed. */
   private final BlockingQueue<byte[]> outbox = new LinkedBlockingQueue<>();
@@ -46,6 +45,7 @@ final class Link {
   private DataInputStream in;
   private DataOutputStream out;
   private long greetingMillis;
+  private volatile boolean isLate;
 
   Link(String address, boolean offersRelay) {
     this.address = address;
@@ -53,17 +53,8 @@ final class Link {
   }
 
   /** Connects and greets the node. Returns its redirect, or null if it is the leader. */
-  Frame.Redirect greet(Tls tls, long timeout, Dialer dialer) throws IOException {
+  Frame.Redirect greet(Tls tls, Dialer dialer) throws IOException {
     long start = System.nanoTime();
-    CompletableFuture<Boolean> isLate = new CompletableFuture<>();
-    isLate
-        .completeOnTimeout(true, timeout, TimeUnit.MILLISECONDS)
-        .thenAccept(
-            late -> {
-              if (late) {
-                close();
-              }
-            });
     try {
       connect(tls);
       return exchangeGreetings(HexFormat.of().parseHex(tls.config.cell()), dialer);
@@ -72,17 +63,27 @@ final class Link {
       if (refusal != null) {
         throw new Rejected(refusal);
       }
-      if (isLate.isDone()) {
-        throw new SocketTimeoutException("no answer within " + timeout + " ms");
+      if (isLate) {
+        throw new SocketTimeoutException("no answer in time");
       } else if (isHangUp(e)) {
         String detail = e.getMessage() == null ? "connection closed" : e.getMessage();
         throw new IOException("the node is busy, or this is not a node's port: " + detail, e);
       }
       throw e;
     } finally {
-      isLate.complete(false);
       greetingMillis = TimeUnit.NANOSECONDS.toMillis(System.nanoTime() - start);
     }
+  }
+
+  /** Ends a greeting that has taken too long. */
+  void timeOut() {
+    isLate = true;
+    close();
+  }
+
+  /** Returns how long the greeting has been waiting for the peer, or 0 while it computes. */
+  long silentMillis() {
+    return socket.silentMillis();
   }
 
   /** Returns whether the TCP connection was established, even if it has failed since. */
@@ -116,19 +117,19 @@ final class Link {
           out.flush();
         }
       }
-    } catch (IOException | InterruptedException e) {
+    } catch (IOException | InterruptedException | Error e) {
       close();
     }
   }
 
   /** Closes the TCP socket and not the TLS socket, which would wait for a blocked write. */
   void close() {
-    outbox.add(END);
     try {
       socket.close();
     } catch (IOException e) {
       // Ignore a failed close: the socket is unusable either way.
     }
+    outbox.add(END);
   }
 
   /** Returns whether the peer accepted the connection, and then closed it or failed in TLS. */
@@ -143,7 +144,7 @@ final class Link {
       throw new IOException("this is not an address");
     }
     socket.setTcpNoDelay(true);
-    socket.connect(new InetSocketAddress(named.getHostString(), named.getPort()));
+    socket.connect(named.getHostString(), named.getPort());
     Socket secured = tls.secure(socket, offersRelay);
     in = new DataInputStream(new BufferedInputStream(secured.getInputStream()));
     out = new DataOutputStream(new BufferedOutputStream(secured.getOutputStream()));

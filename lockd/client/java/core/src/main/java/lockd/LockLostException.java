@@ -22,10 +22,23 @@ public final class LockLostException extends LockdException {
   }
 
   private final Reason reason;
+  private final Outcome outcome;
 
-  LockLostException(Object locks, Session.Loss loss) {
-    super(Code.LOCK_LOST, "lock " + locks + " is no longer held: " + loss.text());
+  LockLostException(Object locks, Session.Loss loss, Outcome outcome) {
+    super(
+        Code.LOCK_LOST,
+        "lock "
+            + locks
+            + " is no longer held: "
+            + loss.text()
+            + (outcome == Outcome.ROLLED_BACK ? "" : " (" + outcome.describe() + ")"));
     this.reason = loss.reason();
+    this.outcome = outcome;
+  }
+
+  /** Returns whether a transaction on a fenced data source has committed writes under the lock. */
+  public Outcome outcome() {
+    return outcome;
   }
 
   /** Returns the reason why the lock is no longer held. */

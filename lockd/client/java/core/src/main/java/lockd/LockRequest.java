@@ -22,16 +22,19 @@ public final class LockRequest {
   final Wants wants;
   final byte[] metadata;
   final long delay;
+  final boolean isKeptAtClose;
 
   LockRequest(Lockd client, Wants wants) {
-    this(client, wants, new byte[0], 0);
+    this(client, wants, new byte[0], 0, false);
   }
 
-  private LockRequest(Lockd client, Wants wants, byte[] metadata, long delay) {
+  private LockRequest(
+      Lockd client, Wants wants, byte[] metadata, long delay, boolean isKeptAtClose) {
     this.client = client;
     this.wants = wants;
     this.metadata = metadata;
     this.delay = delay;
+    this.isKeptAtClose = isKeptAtClose;
   }
 
   /** Returns a request that shows this text, of at most 4,096 bytes, in {@code lockd who}. */
@@ -41,7 +44,7 @@ public final class LockRequest {
       throw new IllegalArgumentException(
           "metadata may have at most " + METADATA_BYTES_MAX + " bytes");
     }
-    return new LockRequest(client, wants, bytes, delay);
+    return new LockRequest(client, wants, bytes, delay, isKeptAtClose);
   }
 
   /**
@@ -52,7 +55,15 @@ public final class LockRequest {
     if (delay.isNegative() || delay.compareTo(DELAY_MAX) > 0) {
       throw new IllegalArgumentException("the delay after expiry must be between 0 and 60 s");
     }
-    return new LockRequest(client, wants, metadata, delay.toMillis());
+    return new LockRequest(client, wants, metadata, delay.toMillis(), isKeptAtClose);
+  }
+
+  /**
+   * Returns a request whose lock {@link Lockd#close} does not release, for a job that may still run
+   * during a shutdown. The lock is renewed until its guard is closed or the process exits.
+   */
+  public LockRequest keptAtClose() {
+    return new LockRequest(client, wants, metadata, delay, true);
   }
 
   /** Waits for the lock without a limit. An interrupt gives up the place in the queue. */

@@ -30,6 +30,9 @@ public final class Lockd implements AutoCloseable {
   final Engine engine;
   private final ThreadLocal<ThreadLocks> threads = ThreadLocal.withInitial(ThreadLocks::new);
 
+  /** Whether any transaction can present this client's tickets. */
+  volatile boolean hasFence;
+
   private Lockd(Engine engine) {
     this.engine = engine;
   }
@@ -95,17 +98,44 @@ public final class Lockd implements AutoCloseable {
    * others. See {@link FencedDataSource}.
    */
   public FencedDataSource fence(DataSource pool) {
+    hasFence = true;
     return new FencedDataSource(this, Objects.requireNonNull(pool));
   }
 
-  /** Releases all locks and ends all waits. Guards that are still open report a loss. */
+  /** Returns the state of the connection to the cell, without waiting. */
+  public ConnectionState state() {
+    return engine.state();
+  }
+
+  /**
+   * Makes this client lose the lock of this name as if an operator had broken it, so that a test
+   * can reach the code that handles a loss. Returns false if the client does not hold the lock.
+   */
+  public boolean simulateLoss(String name) {
+    var loss = new Session.Loss(LockLostException.Reason.BROKEN, "a test simulated its loss");
+    return engine.apply(
+        now -> {
+          List<Hold> held =
+              engine.holds.stream()
+                  .filter(hold -> hold.grants.stream().anyMatch(it -> it.name().equals(name)))
+                  .filter(hold -> hold.loss() == null)
+                  .toList();
+          held.forEach(hold -> hold.abandon(loss));
+          return !held.isEmpty();
+        });
+  }
+
+  /**
+   * Ends all waits, and releases all locks that are not {@linkplain LockRequest#keptAtClose kept}.
+   * Their guards report a loss.
+   */
   @Override
   public void close() {
     engine.close();
   }
 
   ThreadLocks threadLocks() {
-    return threads.get();
+    return threads.get().ofRunningTask();
   }
 
   private LockRequest one(String name, Mode mode, int permits) {
@@ -115,7 +145,7 @@ public final class Lockd implements AutoCloseable {
   private LockRequest several(Kind kind, List<LockRequest> locks) {
     List<Wants.Want> each = new ArrayList<>();
     for (LockRequest lock : locks) {
-      boolean hasOptions = lock.metadata.length > 0 || lock.delay > 0;
+      boolean hasOptions = lock.metadata.length > 0 || lock.delay > 0 || lock.isKeptAtClose;
       if (lock.client != this || lock.wants.kind() != Kind.ONE || hasOptions) {
         throw new IllegalArgumentException(
             "combine single locks of this client, and set options on the result");

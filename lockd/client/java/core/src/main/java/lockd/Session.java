@@ -1,12 +1,12 @@
 package lockd;
 
-import java.util.ArrayDeque;
 import java.util.Arrays;
-import java.util.Deque;
 import java.util.HashMap;
+import java.util.LinkedHashSet;
 import java.util.Map;
 import java.util.NavigableMap;
 import java.util.Optional;
+import java.util.Set;
 import java.util.TreeMap;
 import java.util.TreeSet;
 import java.util.concurrent.CompletableFuture;
@@ -21,10 +21,15 @@ import lockd.LockLostException.Reason;
  * The state machine of one session, from its opening to its end. It has no socket, clock or thread,
  * so that tests can replay the conformance transcripts against it. Times are milliseconds. Not
  * thread-safe.
+ *
+ * <p>Any allocation can fail. So each step adds to its new place before it removes from the old
+ * one, and can be repeated after an {@link OutOfMemoryError}.
  */
 final class Session {
   /** A time that is never reached, and to which a duration can be added without overflow. */
   static final long NEVER = Long.MAX_VALUE / 4;
+
+  static final Loss CLIENT_CLOSED = new Loss(Reason.CLIENT_CLOSED, "the client was closed");
 
   /** How far sequence numbers may run ahead of the oldest unanswered request. */
   private static final int WINDOW = 1024;
@@ -62,6 +67,9 @@ final class Session {
     /** Completes if the grant is lost before it is released. */
     final CompletableFuture<Loss> loss = new CompletableFuture<>();
 
+    /** Completes when the cell has queued the acquisition. */
+    final CompletableFuture<Void> queued = new CompletableFuture<>();
+
     private final Kind kind;
     private final byte[] fields;
 
@@ -70,7 +78,6 @@ final class Session {
 
     private long sequence;
     private long token;
-    private boolean isQueued;
     private boolean isCancelled;
 
     /** The lock is being broken, although its grant has not arrived yet. */
@@ -81,8 +88,13 @@ final class Session {
       this.fields = fields.finish();
     }
 
+    /** Creates an acquisition with these encoded fields. */
+    static Call acquisition(Encoder fields) {
+      return new Call(Kind.ACQUIRE, fields);
+    }
+
     boolean isQueued() {
-      return isQueued;
+      return queued.isDone();
     }
   }
 
@@ -95,7 +107,7 @@ final class Session {
   private final Supplier<Optional<String>> rejection;
   private final Renewal renewal;
   private final Backoff backoff;
-  private final Deque<Call> unsent = new ArrayDeque<>();
+  private final Set<Call> unsent = new LinkedHashSet<>();
 
   /** The requests that were sent and have no final outcome, by sequence number. */
   private final NavigableMap<Long, Call> pending = new TreeMap<>();
@@ -117,6 +129,7 @@ final class Session {
   private boolean isUsable;
   private Loss closing;
   private Loss end;
+  private boolean hasReportedEnd;
   private Refusal refusal;
 
   /**
@@ -157,35 +170,59 @@ final class Session {
 
   /** Submits an acquisition with these encoded fields. */
   Call acquire(long now, Encoder fields) {
-    return submit(now, new Call(Kind.ACQUIRE, fields));
+    return submit(now, Call.acquisition(fields));
+  }
+
+  Call submit(long now, Call call) {
+    if (isAlive(now)) {
+      unsent.add(call);
+      tick(now);
+    } else {
+      call.outcome.complete(Plain.SESSION_ENDED);
+    }
+    return call;
+  }
+
+  /** Gives up an acquisition whose caller has left, whether or not it was granted meanwhile. */
+  void withdraw(long now, Call acquire) {
+    if (held.containsKey(acquire.sequence)) {
+      release(now, acquire);
+    } else if (!acquire.isCancelled) {
+      cancel(now, acquire);
+    }
   }
 
   /** Gives up an acquisition. A grant that arrives later is released. */
   void cancel(long now, Call acquire) {
     if (isAlive(now) && !unsent.remove(acquire) && pending.containsKey(acquire.sequence)) {
+      unsent.add(cancelOf(acquire));
       acquire.isCancelled = true;
       // A retry of the acquisition could overtake the Cancel, and acquire the lock after all.
       if (retries.containsKey(acquire.sequence)) {
         forget(acquire);
       }
-      unsent.add(cancelOf(acquire));
     }
     tick(now);
   }
 
   Call release(long now, Call acquire) {
     Call release = releaseOf(acquire);
-    if (isAlive(now) && held.remove(acquire.sequence) == null) {
+    Long sequence = acquire.sequence;
+    if (!isAlive(now)) {
+      release.outcome.complete(Plain.SESSION_ENDED);
+    } else if (held.containsKey(sequence)) {
+      unsent.add(release);
+      held.remove(sequence);
+    } else {
       release.outcome.complete(Plain.NOT_HELD);
-      tick(now);
-      return release;
     }
-    return submit(now, release);
+    tick(now);
+    return release;
   }
 
   /** Gives up all grants at once, and asks the cell to end the session. */
   Call close(long now) {
-    closing = new Loss(Reason.CLIENT_CLOSED, "the client was closed");
+    closing = CLIENT_CLOSED;
     held.values().forEach(call -> call.loss.complete(closing));
     if (firstOpen == NEVER) {
       abort();
@@ -253,10 +290,12 @@ final class Session {
       }
     }
     while (isUsable && !unsent.isEmpty() && lastSequence < acknowledged() + WINDOW) {
-      Call call = unsent.remove();
+      Call call = unsent.iterator().next();
+      Long sequence = lastSequence + 1;
+      unanswered.add(sequence);
+      pending.put(sequence, call);
       call.sequence = ++lastSequence;
-      pending.put(call.sequence, call);
-      unanswered.add(call.sequence);
+      unsent.remove(call);
       transmit(call);
     }
   }
@@ -270,6 +309,9 @@ final class Session {
               .map(why -> "the session could not be renewed: " + why)
               .orElse("the session was not renewed in time");
       end(new Loss(Reason.LEASE_RAN_OUT, text));
+    }
+    if (end != null && !hasReportedEnd) {
+      reportEnd();
     }
     return end == null;
   }
@@ -315,16 +357,6 @@ final class Session {
     return firstOpen != NEVER && Arrays.equals(nonce, answered);
   }
 
-  private Call submit(long now, Call call) {
-    if (isAlive(now)) {
-      unsent.add(call);
-      tick(now);
-    } else {
-      call.outcome.complete(Plain.SESSION_ENDED);
-    }
-    return call;
-  }
-
   private void receiveWhileOpen(long now, Frame.OfSession frame) {
     if (frame instanceof Frame.KeptAlive kept) {
       renewal.answered(kept.number());
@@ -344,24 +376,24 @@ final class Session {
 
   private void replied(long now, Call call, Outcome outcome) {
     if (outcome == Plain.QUEUED) {
-      call.isQueued = true;
       unanswered.remove(call.sequence);
       retries.remove(call.sequence);
+      call.queued.complete(null);
     } else if (outcome instanceof Refusal refused && refused.tag() == Refusal.NO_SESSION) {
       endByCell(false);
     } else if (outcome instanceof Refusal refused && refused.retry() && !call.isCancelled) {
       retries.put(call.sequence, now + backoff.next());
     } else {
       backoff.reset();
-      forget(call);
+      if (!call.isCancelled && !call.outcome.isDone()) {
+        call.outcome.complete(call.kind == Kind.ACQUIRE ? acquired(call, outcome) : outcome);
+      }
       if (call.kind == Kind.CANCEL) {
         forget(call.subject);
       } else if (call.kind == Kind.CLOSE) {
         endByCell(true);
       }
-      if (!call.isCancelled) {
-        call.outcome.complete(call.kind == Kind.ACQUIRE ? acquired(call, outcome) : outcome);
-      }
+      forget(call);
     }
   }
 
@@ -385,9 +417,10 @@ final class Session {
   }
 
   private void forget(Call call) {
-    pending.remove(call.sequence);
-    unanswered.remove(call.sequence);
-    retries.remove(call.sequence);
+    Long sequence = call.sequence;
+    pending.remove(sequence);
+    unanswered.remove(sequence);
+    retries.remove(sequence);
   }
 
   private void endByCell(boolean wasClosed) {
@@ -400,13 +433,18 @@ final class Session {
   private void end(Loss loss) {
     end = loss;
     isUsable = false;
-    held.values().forEach(call -> call.loss.complete(loss));
-    held.clear();
-    unsent.addAll(pending.values());
-    pending.clear();
+    reportEnd();
+  }
+
+  private void reportEnd() {
+    held.values().forEach(call -> call.loss.complete(end));
+    pending.values().forEach(call -> call.outcome.complete(Plain.SESSION_ENDED));
     unsent.forEach(call -> call.outcome.complete(Plain.SESSION_ENDED));
+    held.clear();
+    pending.clear();
     unsent.clear();
     settled.complete(null);
+    hasReportedEnd = true;
   }
 
   private long acknowledged() {

@@ -5,6 +5,7 @@ import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.concurrent.ForkJoinWorkerThread;
 import java.util.concurrent.atomic.AtomicLong;
 
 /** The locks that one thread has from one client. */
@@ -17,24 +18,62 @@ final class ThreadLocks {
   /** The guards in whose {@link Guard#call} this thread runs. They stay here even if closed. */
   final List<Guard> borrowed = new ArrayList<>();
 
-  /** The acquisitions that this thread's open transactions keep held. */
-  final List<Hold> pinned = new CopyOnWriteArrayList<>();
+  /** The pins with which this thread's open transactions keep locks held. */
+  final List<Hold.Pin> pins = new CopyOnWriteArrayList<>();
+
+  /** The acquisitions whose guards were closed in this thread's current JPA transaction. */
+  final List<Hold> unflushed = new ArrayList<>();
+
+  /** The connections on which a JPA provider has an open transaction, the innermost last. */
+  final List<Transactions> jpaConnections = new CopyOnWriteArrayList<>();
 
   /** The locks that were taken through a {@link ReentrantView}. Only the thread itself uses it. */
   final Map<Wants, ReentrantView.Entry> entered = new HashMap<>();
 
-  private volatile long owner = OWNERS.incrementAndGet();
+  /** The locks of other tasks that run on this thread while it waits, by their depth. */
+  private final Map<Long, ThreadLocks> guests = new HashMap<>();
+
+  private final AtomicLong owner;
+
+  ThreadLocks() {
+    this(new AtomicLong(OWNERS.incrementAndGet()));
+  }
+
+  private ThreadLocks(AtomicLong owner) {
+    this.owner = owner;
+  }
+
+  /**
+   * Returns the locks of the task that is running. While a holder on a fork-join pool waits for a
+   * {@code CompletableFuture}, the JDK runs other tasks on its thread, and only the stack shows it.
+   * These tasks share the holder's owner, because a wait for the holder would be a deadlock.
+   */
+  ThreadLocks ofRunningTask() {
+    if (!(Thread.currentThread() instanceof ForkJoinWorkerThread)) {
+      return this;
+    }
+    long depth =
+        StackWalker.getInstance().walk(stack -> stack.filter(ThreadLocks::runsGuest).count());
+    return depth == 0 ? this : guests.computeIfAbsent(depth, key -> new ThreadLocks(owner));
+  }
 
   /** Returns the guards whose tickets this thread's transactions present. */
   List<Guard> active() {
-    List<Guard> active = new ArrayList<>(guards);
+    List<Guard> active = new ArrayList<>();
+    for (Guard guard : guards) {
+      if (guard.staysWithThread()) {
+        active.add(guard);
+      } else {
+        guard.detach();
+      }
+    }
     active.addAll(borrowed);
     return active;
   }
 
   /** Returns the name under which the cell checks this thread's waits for deadlocks. */
   String owner() {
-    return "thread-" + owner;
+    return "thread-" + owner.get();
   }
 
   /**
@@ -42,6 +81,11 @@ final class ThreadLocks {
    * then wait for that lock without a deadlock.
    */
   void changeOwner() {
-    owner = OWNERS.incrementAndGet();
+    owner.set(OWNERS.incrementAndGet());
+  }
+
+  private static boolean runsGuest(StackWalker.StackFrame frame) {
+    return frame.getClassName().startsWith("java.util.concurrent.ForkJoinPool")
+        && frame.getMethodName().equals("helpAsyncBlocker");
   }
 }

@@ -9,12 +9,14 @@ import java.security.GeneralSecurityException;
 import java.security.KeyFactory;
 import java.security.KeyStore;
 import java.security.PrivateKey;
+import java.security.Signature;
 import java.security.cert.Certificate;
 import java.security.cert.CertificateException;
 import java.security.cert.CertificateFactory;
 import java.security.spec.PKCS8EncodedKeySpec;
 import java.util.Base64;
 import java.util.List;
+import java.util.Map;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 import javax.net.ssl.KeyManagerFactory;
@@ -31,6 +33,10 @@ final class Tls {
   private static final Pattern KEY = Pattern.compile("-----BEGIN PRIVATE KEY-----([^-]+)");
   private static final Pattern REFUSAL =
       Pattern.compile("alert: .*(certificate|_ca|denied|decrypt)");
+
+  /** A signature algorithm for each kind of key. */
+  private static final Map<String, String> SIGNATURES =
+      Map.of("EC", "SHA256withECDSA", "RSA", "SHA256withRSA", "EdDSA", "EdDSA");
 
   final Config config;
   private final SSLContext context;
@@ -51,7 +57,9 @@ final class Tls {
       KeyStore own = KeyStore.getInstance("JKS");
       own.load(null, null);
       Certificate[] chain = certificates("certificate", config.certificate());
-      own.setKeyEntry("client", key(config.key(), chain[0]), new char[0], chain);
+      PrivateKey key = key(config.key(), chain[0]);
+      checkPair(key, chain[0]);
+      own.setKeyEntry("client", key, new char[0], chain);
       KeyManagerFactory keys = KeyManagerFactory.getInstance("SunX509");
       keys.init(own, new char[0]);
 
@@ -98,6 +106,26 @@ final class Tls {
       return all.toArray(new Certificate[0]);
     } catch (CertificateException e) {
       throw Config.invalid("`" + field + "` of the configuration has no certificate in PEM form");
+    }
+  }
+
+  /** Notices a renewal that has replaced only one of the two files so far. */
+  private static void checkPair(PrivateKey key, Certificate certificate)
+      throws GeneralSecurityException {
+    String algorithm = SIGNATURES.get(key.getAlgorithm());
+    if (algorithm == null) {
+      return;
+    }
+    Signature signature = Signature.getInstance(algorithm);
+    signature.initSign(key);
+    signature.update(certificate.getEncoded());
+    byte[] signed = signature.sign();
+    signature.initVerify(certificate.getPublicKey());
+    signature.update(certificate.getEncoded());
+    if (!signature.verify(signed)) {
+      throw Config.invalid(
+          "`key` of the configuration does not belong to `certificate`: use the two files that"
+              + " were issued together");
     }
   }
 

@@ -1,34 +1,25 @@
 package lockd;
 
+import java.sql.BatchUpdateException;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.SQLNonTransientException;
 import java.sql.Savepoint;
 import java.sql.Statement;
-import java.util.ArrayList;
-import java.util.IdentityHashMap;
+import java.util.Arrays;
 import java.util.List;
-import java.util.Map;
 import java.util.concurrent.locks.ReentrantLock;
-import java.util.regex.Pattern;
 
 /**
- * Fences the successive transactions of one borrowed connection. A transaction is <i>fenced</i>
- * from its first statement under a lock. Tickets are presented that late because frameworks first
- * set the isolation level, and may take the lock after they have borrowed the connection.
- *
- * <p>The patterns for SQL text only prevent confusing results. If a transaction ends unnoticed, its
- * tickets end too, and the gateway refuses the following writes.
+ * Fences the successive transactions of one borrowed connection. Tickets are presented at the first
+ * statement under a lock, because frameworks first set the isolation level, and may take the lock
+ * after they have borrowed the connection.
  */
 final class Transactions {
-  private static final Pattern BEGIN =
-      pattern("(begin(?!\\s+not\\s+atomic)|start\\s+transaction)\\b");
-  private static final Pattern END =
-      pattern("(commit|end|abort|rollback)\\b(?!(\\s+\\w+)?\\s+to\\b)");
-  private static final Pattern SETTINGS = pattern("set\\s+transaction\\b[^;]*;?\\s*\\z");
+  /** PostgreSQL's state for a statement that cannot run in a transaction, such as VACUUM. */
+  private static final String NEEDS_AUTO_COMMIT = "25001";
 
-  /** The standard's SQLSTATE for an invalid transaction state. */
-  private static final String INVALID_STATE = "25000";
+  private static final int VALIDATION_TIMEOUT_S = 5;
 
   /** A call of the driver. */
   interface Action {
@@ -37,55 +28,69 @@ final class Transactions {
 
   private final Lockd client;
   private final Connection connection;
+  private final boolean isBorrowedByJpa = Jpa.isBorrower();
 
   /** Keeps a thread that shares the connection out of another thread's auto-commit statement. */
   private final ReentrantLock mutex = new ReentrantLock();
 
-  /** The acquisitions that the open transaction has run under. */
-  private final List<Hold> pins = new ArrayList<>();
+  private Transaction open;
 
-  /** The tickets that were in force at each savepoint. */
-  private final Map<Savepoint, String> savepoints = new IdentityHashMap<>();
-
-  /** The thread of the fenced transaction, or null if there is no such transaction. */
-  private ThreadLocks thread;
-
-  /** Null until the open transaction has tried to present tickets. */
-  private Dialect dialect;
-
-  private String presented = "";
-
-  /** The gateway's refusal of a stale ticket, which prevents the commit even if it was caught. */
-  private SQLException stale;
+  /** The thread that lists this connection in {@link ThreadLocks#jpaConnections}, or null. */
+  private ThreadLocks jpaThread;
 
   private boolean isBegunBySql;
   private boolean isDiscarded;
 
-  Transactions(Lockd client, Connection connection) {
+  Transactions(Lockd client, Connection connection) throws SQLException {
     this.client = client;
     this.connection = connection;
+    this.open = new Transaction(connection);
+    noteJpaTransaction();
   }
 
   /** Runs a statement. {@code statement} is null for a write through a result set. */
-  Object execute(Statement statement, String sql, Action action) throws SQLException {
+  Object execute(Statement statement, SqlText sql, Action action) throws SQLException {
     return exclusively(
         () -> {
-          boolean begins = BEGIN.matcher(sql).lookingAt();
-          boolean ends = END.matcher(sql).lookingAt();
+          noteJpaTransaction();
           if (!isUnderLock()) {
-            Object result = explained(action);
-            isBegunBySql = begins ? connection.getAutoCommit() : isBegunBySql && !ends;
-            return result;
-          } else if (begins || ends || isBegunBySql) {
+            return executeWithoutLock(sql, action);
+          } else if (sql.beginsOrEnds() || isBegunBySql) {
             throw new SQLNonTransientException(
                 "lockd cannot fence a transaction that SQL text begins or ends: use"
                     + " setAutoCommit(false), commit() and rollback()",
-                INVALID_STATE);
-          } else if (SETTINGS.matcher(sql).lookingAt()) {
+                SqlErrors.INVALID_STATE);
+          } else if (sql.kind == SqlText.Kind.SETTINGS) {
             // SET TRANSACTION must precede every query, including the one that presents tickets.
             return action.run();
           }
-          return connection.getAutoCommit() ? executeAlone(statement, action) : fenced(action);
+          return connection.getAutoCommit()
+              ? executeInAutoCommit(statement, sql, action)
+              : executeInTransaction(sql, action);
+        });
+  }
+
+  /** Runs a prepared statement's batch, or a batch of these texts. */
+  Object executeBatch(
+      Statement statement, SqlText prepared, List<String> texts, boolean isLarge, Action action)
+      throws SQLException {
+    return exclusively(
+        () -> {
+          SqlText sql = prepared == null ? SqlText.WRITE : prepared;
+          if (!isUnderLock()) {
+            return execute(statement, sql, action);
+          }
+          List<SqlText> each = texts.stream().map(SqlText::new).toList();
+          sql = each.stream().filter(SqlText::beginsOrEnds).findFirst().orElse(sql);
+          if (sql.beginsOrEnds() || Dialect.of(connection) != Dialect.MYSQL) {
+            return execute(statement, sql, action);
+          } else if (each.stream().anyMatch(SqlText::mayEndTickets)) {
+            long[] counts = executeOneByOne(statement, texts);
+            return isLarge ? counts : Arrays.stream(counts).mapToInt(it -> (int) it).toArray();
+          }
+          boolean isAlone = connection.getAutoCommit();
+          return execute(
+              statement, sql, sql.mayEndTickets() ? action : () -> watchBatch(action, isAlone));
         });
   }
 
@@ -93,23 +98,35 @@ final class Transactions {
     return exclusively(
         () -> {
           try {
-            checkLocks();
-            if (dialect != null) {
-              dialect.end(connection, "COMMIT");
-            }
+            open.beginCommit(client.threadLocks().active());
+          } catch (SQLException e) {
+            throw rolledBack(e);
+          }
+          boolean isCommitted = false;
+          try {
+            isCommitted = open.endTickets("COMMIT");
             connection.commit();
           } catch (SQLException e) {
-            // If the connection fails during the commit, the transaction may have committed, so the
-            // error is not reported as a lost lock.
-            throw rolledBack(nonTransient(e));
+            if (!isCommitted) {
+              throw failedCommit(e);
+            }
+            discard(e);
           }
+          open.record(Outcome.COMMITTED);
           forget();
           return null;
         });
   }
 
   Object rollback(Action action) throws SQLException {
-    return exclusively(() -> thread != null ? rollbackFenced() : isDiscarded ? null : action.run());
+    return exclusively(
+        () -> {
+          if (open.isFenced()) {
+            return rollbackFenced();
+          }
+          forget();
+          return isDiscarded ? null : action.run();
+        });
   }
 
   Object setSavepoint(Action action) throws SQLException {
@@ -117,21 +134,17 @@ final class Transactions {
         () -> {
           // A rollback to a savepoint ends the tickets presented after it in PostgreSQL, so present
           // them before the savepoint.
-          Savepoint savepoint = (Savepoint) presentIfInTransaction(action);
-          if (thread != null) {
-            savepoints.put(savepoint, presented);
-          }
+          Object savepoint = presentIfInTransaction(SqlText.SAVEPOINT, action);
+          open.setSavepoint(savepoint);
           return savepoint;
         });
   }
 
-  Object rollback(Savepoint savepoint) throws SQLException {
+  Object rollback(Savepoint savepoint, Action action) throws SQLException {
     return exclusively(
         () -> {
-          connection.rollback(savepoint);
-          if (dialect == Dialect.POSTGRESQL) {
-            presented = savepoints.getOrDefault(savepoint, "");
-          }
+          watch(action);
+          open.rolledBackTo(savepoint);
           return null;
         });
   }
@@ -140,24 +153,78 @@ final class Transactions {
     return exclusively(
         () -> {
           // JDBC commits the open transaction when autocommit is switched on.
-          if (autoCommit && thread != null) {
+          if (autoCommit && open.isFenced()) {
             commit();
           }
           connection.setAutoCommit(autoCommit);
+          if (autoCommit) {
+            forget();
+          }
+          noteJpaTransaction();
           return null;
         });
   }
 
+  /** Presents tickets before a query of the driver's own, which may take the snapshot. */
+  Object lookUp(Action action) throws SQLException {
+    return exclusively(() -> presentIfInTransaction(SqlText.LOOKUP, action));
+  }
+
+  /** Only pgjdbc queries for the schema. Other drivers would begin the transaction too early. */
+  Object getSchema(Action action) throws SQLException {
+    return Dialect.of(connection) == Dialect.POSTGRESQL ? lookUp(action) : watch(action);
+  }
+
   /** Presents tickets before the caller gets an object of the driver, as it needs for COPY. */
   Object unwrap(Action action) throws SQLException {
-    return exclusively(() -> presentIfInTransaction(action));
+    return exclusively(
+        () -> {
+          Object own = presentIfInTransaction(SqlText.UNSEEN, action);
+          open.expose();
+          return own;
+        });
+  }
+
+  /** Runs any other call. Its error, such as one in a streamed result, may end the transaction. */
+  Object watch(Action action) throws SQLException {
+    try {
+      return action.run();
+    } catch (SQLException e) {
+      mutex.lock();
+      try {
+        open.failed(e);
+      } finally {
+        mutex.unlock();
+      }
+      throw e;
+    }
+  }
+
+  /** Keeps locks until the open transaction ends. */
+  void keep(Hold hold, ThreadLocks thread) {
+    mutex.lock();
+    try {
+      if (jpaThread == thread) {
+        open.keep(hold, thread);
+      }
+    } finally {
+      mutex.unlock();
+    }
   }
 
   Object close() throws SQLException {
     return exclusively(
         () -> {
           try (connection) {
-            return thread == null ? null : rollbackFenced();
+            return open.isFenced() ? rollbackFenced() : null;
+          } catch (SQLException e) {
+            // The server rolls back for a discarded connection, which is all that was asked for.
+            if (isDiscarded) {
+              return null;
+            }
+            throw e;
+          } finally {
+            forget();
           }
         });
   }
@@ -173,39 +240,172 @@ final class Transactions {
   }
 
   private boolean isUnderLock() {
-    return thread != null || !client.threadLocks().active().isEmpty();
+    if (open.isFenced()) {
+      return true;
+    }
+    ThreadLocks thread = client.threadLocks();
+    return !thread.active().isEmpty() || !thread.unflushed.isEmpty();
   }
 
-  private Object presentIfInTransaction(Action action) throws SQLException {
-    return isUnderLock() && !connection.getAutoCommit() ? fenced(action) : action.run();
+  private void noteJpaTransaction() throws SQLException {
+    if (isBorrowedByJpa && jpaThread == null && !connection.getAutoCommit()) {
+      jpaThread = client.threadLocks();
+      jpaThread.jpaConnections.add(this);
+    }
+  }
+
+  private Object presentIfInTransaction(SqlText sql, Action action) throws SQLException {
+    return isUnderLock() && !connection.getAutoCommit()
+        ? executeInTransaction(sql, action)
+        : action.run();
+  }
+
+  private Object executeWithoutLock(SqlText sql, Action action) throws SQLException {
+    Object result;
+    try {
+      result = action.run();
+    } catch (SQLException e) {
+      throw SqlErrors.nonTransient(e);
+    }
+    if (sql.kind == SqlText.Kind.END) {
+      isBegunBySql = false;
+      forget();
+    } else if (connection.getAutoCommit()) {
+      isBegunBySql |= sql.kind == SqlText.Kind.BEGIN;
+    } else if (sql.kind != SqlText.Kind.SETTINGS) {
+      open.ran(sql, true);
+    }
+    return result;
+  }
+
+  private Object executeInTransaction(SqlText sql, Action action) throws SQLException {
+    ThreadLocks caller = client.threadLocks();
+    caller.unflushed.forEach(hold -> open.keep(hold, caller));
+    return fenced(sql, action);
+  }
+
+  private Object executeInAutoCommit(Statement statement, SqlText sql, Action action)
+      throws SQLException {
+    int fetchSize = statement == null ? 0 : statement.getFetchSize();
+    Dialect dialect = Dialect.of(connection);
+    if (dialect == Dialect.MYSQL && sql.kind == SqlText.Kind.QUERY && fetchSize != 0) {
+      // No COMMIT can follow a result that is still streaming. Presenting the tickets before the
+      // query shuts out earlier holders, and only a function that writes needs more.
+      executeAlone(null, 0, SqlText.LOOKUP, () -> null);
+      try {
+        return action.run();
+      } catch (SQLException e) {
+        if (!SqlErrors.is(FenceRefusal.NO_TICKET, e)) {
+          throw SqlErrors.nonTransient(e);
+        }
+      }
+    }
+    try {
+      return executeAlone(statement, fetchSize, sql, action);
+    } catch (SQLException e) {
+      if (dialect != Dialect.POSTGRESQL
+          || e instanceof BatchUpdateException
+          || !SqlErrors.state(e).equals(NEEDS_AUTO_COMMIT)) {
+        throw e;
+      }
+      // Such statements write no rows, so they need no ticket.
+      return action.run();
+    }
   }
 
   /** Runs an auto-commit statement in a transaction of its own, which can carry tickets. */
-  private Object executeAlone(Statement statement, Action action) throws SQLException {
-    // In a transaction, a fetch size makes pgjdbc read through a cursor, which the commit closes.
-    int fetchSize = statement == null ? 0 : statement.getFetchSize();
+  private Object executeAlone(Statement statement, int fetchSize, SqlText sql, Action action)
+      throws SQLException {
     connection.setAutoCommit(false);
     try {
-      if (fetchSize > 0) {
+      // In a transaction, a fetch size makes pgjdbc read through a cursor, which the commit closes.
+      if (fetchSize != 0) {
         statement.setFetchSize(0);
       }
-      Object result = fenced(action);
+      Object result;
+      try {
+        result = fenced(sql, action);
+      } catch (SQLException e) {
+        throw e instanceof BatchUpdateException batch && keepsPartOf(batch)
+            ? commitPartOf(batch)
+            : rolledBack(SqlErrors.withoutRows(e));
+      }
       commit();
       return result;
-    } catch (SQLException e) {
-      throw rolledBack(e);
     } finally {
-      if (thread != null) {
+      if (open.isFenced()) {
         rolledBack(new SQLException("the driver threw an unchecked exception"));
       }
       restore(statement, fetchSize);
     }
   }
 
+  /** In auto-commit mode, MariaDB and MySQL store the statements of a batch that succeed. */
+  private boolean keepsPartOf(BatchUpdateException batch) throws SQLException {
+    return !open.wasRolledBack()
+        && SqlErrors.reportsRows(batch)
+        && Dialect.of(connection) == Dialect.MYSQL;
+  }
+
+  private SQLException commitPartOf(BatchUpdateException batch) throws SQLException {
+    commit();
+    return Outcome.COMMITTED.attachTo(batch);
+  }
+
+  /** A driver reports one error for a batch, which can hide a deadlock. A savepoint shows it. */
+  private Object watchBatch(Action batch, boolean isAlone) throws SQLException {
+    Dialect.send(connection, "SAVEPOINT lockd_batch");
+    try {
+      return batch.run();
+    } catch (BatchUpdateException e) {
+      try {
+        Dialect.send(connection, "RELEASE SAVEPOINT lockd_batch");
+      } catch (SQLException gone) {
+        open.rolledBackAt(e);
+        throw SqlErrors.withoutRows(e);
+      }
+      // A refusal rolls back the whole transaction of an auto-commit batch.
+      throw isAlone && FenceRefusal.of(e).isPresent() ? SqlErrors.withoutRows(e) : e;
+    }
+  }
+
+  /** Runs a batch in which a statement may commit, so that the next one gets tickets again. */
+  private long[] executeOneByOne(Statement statement, List<String> texts) throws SQLException {
+    statement.clearBatch();
+    long[] counts = new long[texts.size()];
+    Arrays.fill(counts, Statement.EXECUTE_FAILED);
+    SQLException failure = null;
+    int firstUncommitted = 0;
+    for (int i = 0; i < counts.length && !open.wasRolledBack(); i++) {
+      String text = texts.get(i);
+      SqlText sql = new SqlText(text);
+      try {
+        counts[i] = (Long) execute(statement, sql, () -> statement.executeLargeUpdate(text));
+        firstUncommitted = sql.kind == SqlText.Kind.DDL ? i + 1 : firstUncommitted;
+      } catch (SQLException e) {
+        failure = failure == null ? e : failure;
+      }
+    }
+    if (open.wasRolledBack()) {
+      Arrays.fill(counts, firstUncommitted, counts.length, Statement.EXECUTE_FAILED);
+      failure = failure == null ? open.rollbackError() : failure;
+    }
+    if (failure == null) {
+      return counts;
+    }
+    var batch =
+        new BatchUpdateException(
+            failure.getMessage(), failure.getSQLState(), failure.getErrorCode(), counts, failure);
+    boolean hasCommitted = firstUncommitted > 0 || connection.getAutoCommit();
+    throw hasCommitted && SqlErrors.reportsRows(batch)
+        ? Outcome.COMMITTED.and(Outcome.of(failure)).attachTo(batch)
+        : batch;
+  }
+
   private void restore(Statement statement, int fetchSize) {
     try {
       connection.setAutoCommit(true);
-      if (fetchSize > 0) {
+      if (fetchSize != 0) {
         statement.setFetchSize(fetchSize);
       }
     } catch (SQLException e) {
@@ -216,76 +416,38 @@ final class Transactions {
   }
 
   /** Checks the locks, presents the tickets that the transaction lacks, and runs the action. */
-  private Object fenced(Action action) throws SQLException {
+  private Object fenced(SqlText sql, Action action) throws SQLException {
     ThreadLocks caller = client.threadLocks();
-    if (thread != null && thread != caller) {
-      throw new SQLNonTransientException(
-          "this connection's transaction has the tickets of another thread: borrow a connection for"
-              + " each thread",
-          INVALID_STATE);
-    }
-    thread = caller;
-    checkLocks();
+    open.join(caller, caller.active());
+    boolean isSent = false;
     try {
-      for (Guard guard : caller.active()) {
-        if (!pins.contains(guard.hold)) {
-          guard.hold.pin(caller);
-          pins.add(guard.hold);
-        }
-      }
-    } catch (LockLostException e) {
-      throw lost(e);
-    }
-    explained(this::present);
-    return explained(action);
-  }
-
-  private Object present() throws SQLException {
-    String tickets = Grant.tickets(pins.stream().flatMap(hold -> hold.grants.stream()));
-    if (!tickets.equals(presented)) {
-      dialect = dialect == null ? Dialect.of(connection) : dialect;
-      if (!dialect.present(connection, tickets)) {
-        throw new SQLNonTransientException(
-            "no gateway accepted the tickets, so writes would not be fenced: connect the pool to"
-                + " lockd's gateway, not to the database",
-            "55000");
-      }
-      presented = tickets;
-    }
-    return null;
-  }
-
-  private void checkLocks() throws SQLException {
-    if (stale != null) {
-      throw new SQLNonTransientException(stale.getMessage(), stale.getSQLState(), stale);
-    }
-    try {
-      pins.forEach(Hold::check);
-      client.threadLocks().active().forEach(Guard::check);
-    } catch (LockLostException e) {
-      throw lost(e);
-    }
-  }
-
-  /** Runs an action, and reports its failure as a refusal if the fence may have caused it. */
-  private Object explained(Action action) throws SQLException {
-    try {
-      return action.run();
+      open.prepare(sql);
+      isSent = true;
+      Object result = action.run();
+      open.ran(sql, true);
+      return result;
     } catch (SQLException e) {
-      SQLException error = nonTransient(e);
-      if (FenceRefusal.STALE.sqlState().equals(error.getSQLState())) {
-        stale = thread == null ? null : error;
-      } else {
-        // The fence ends the session of a stale writer, which looks like any broken connection.
-        try {
-          pins.forEach(Hold::check);
-        } catch (LockLostException loss) {
-          error = lost(loss);
-          error.addSuppressed(e);
-        }
+      if (isSent) {
+        open.ran(sql, false);
       }
-      throw error;
+      open.failed(e);
+      throw open.explain(e);
     }
+  }
+
+  /** Ends a transaction whose COMMIT has failed, and returns the error with its outcome. */
+  private SQLException failedCommit(SQLException cause) throws SQLException {
+    // Even if the lock is lost by now, the transaction may have committed before.
+    SQLException error = SqlErrors.nonTransient(cause);
+    if (!SqlErrors.isBrokenConnection(cause) && connection.isValid(VALIDATION_TIMEOUT_S)) {
+      open.record(Outcome.ROLLED_BACK);
+      return rolledBack(open.explain(cause));
+    }
+    open.record(Outcome.UNKNOWN);
+    // A framework's rollback now does nothing. Its failure would replace this error.
+    discard(error);
+    forget();
+    return Outcome.UNKNOWN.attachTo(error);
   }
 
   /** Rolls back after a failure, and returns that failure. */
@@ -300,18 +462,16 @@ final class Transactions {
 
   private Object rollbackFenced() throws SQLException {
     try {
-      if (dialect != null) {
-        dialect.end(connection, "ROLLBACK");
-      }
+      open.endTickets("ROLLBACK");
       connection.rollback();
       return null;
     } catch (SQLException e) {
-      if (dialect != null) {
+      if (open.mayHaveTickets()) {
         discard(e);
       }
       // The fence ends a stale writer's session, and so its transaction. Reporting the ended
       // session here would make frameworks replace the fence's refusal by that error.
-      if (isDiscarded && (stale != null || pins.stream().anyMatch(hold -> hold.loss() != null))) {
+      if (isDiscarded && open.hasLostLock()) {
         return null;
       }
       throw e;
@@ -331,13 +491,12 @@ final class Transactions {
   }
 
   private void forget() {
-    pins.forEach(hold -> hold.unpin(thread));
-    pins.clear();
-    savepoints.clear();
-    thread = null;
-    dialect = null;
-    presented = "";
-    stale = null;
+    open.releaseLocks();
+    open = new Transaction(connection);
+    if (jpaThread != null) {
+      jpaThread.jpaConnections.remove(this);
+      jpaThread = null;
+    }
   }
 
   private Object exclusively(Action action) throws SQLException {
@@ -347,25 +506,5 @@ final class Transactions {
     } finally {
       mutex.unlock();
     }
-  }
-
-  /** MariaDB's driver reports refusals as transient errors, which frameworks would retry. */
-  private static SQLException nonTransient(SQLException error) {
-    return FenceRefusal.of(error)
-        .filter(refusal -> refusal != FenceRefusal.UNAVAILABLE)
-        .filter(refusal -> !(error instanceof SQLNonTransientException))
-        .<SQLException>map(
-            refusal ->
-                new SQLNonTransientException(
-                    error.getMessage(), refusal.sqlState(), error.getErrorCode(), error))
-        .orElse(error);
-  }
-
-  private static SQLException lost(LockLostException loss) {
-    return new SQLNonTransientException(loss.getMessage(), FenceRefusal.STALE.sqlState(), loss);
-  }
-
-  private static Pattern pattern(String start) {
-    return Pattern.compile("\\s*" + start, Pattern.CASE_INSENSITIVE);
   }
 }

@@ -38,15 +38,19 @@ record Wants(Kind kind, List<Want> each) {
 
   /** Checks a lock's name here, because a node closes the connection on an invalid one. */
   static String checkName(String name) {
-    byte[] bytes = name.getBytes(UTF_8);
-    if (name.isEmpty()
-        || bytes.length > NAME_BYTES_MAX
-        || name.chars().anyMatch(Character::isISOControl)
-        || !name.equals(new String(bytes, UTF_8))) {
+    if (!isName(name)) {
       throw new IllegalArgumentException(
           "a lock's name must have 1 to 256 bytes of UTF-8, without control characters");
     }
     return name;
+  }
+
+  static boolean isName(String name) {
+    byte[] bytes = name.getBytes(UTF_8);
+    return !name.isEmpty()
+        && bytes.length <= NAME_BYTES_MAX
+        && name.chars().noneMatch(Character::isISOControl)
+        && name.equals(new String(bytes, UTF_8));
   }
 
   /** Encodes these locks and the wait: 0 for a try, milliseconds, or {@link Session#NEVER}. */

@@ -20,7 +20,8 @@ import javax.sql.DataSource;
 
 /**
  * A database behind a gateway of the shared cell, started at its first use. The table {@code
- * writes} is a ledger, whose rows with id N need the lock {@code orders/N}.
+ * writes} is a ledger, whose rows with id N need the lock {@code orders/N}. The table {@code
+ * contract} needs any lock {@code contract/..}, and {@code unguarded} needs none.
  */
 enum Database {
   POSTGRESQL {
@@ -55,6 +56,7 @@ enum Database {
               direct,
               "-k",
               directory,
+              "--deadlock-timeout=10ms",
               "-F")
           .await("ready to accept");
       String sql =
@@ -64,7 +66,10 @@ enum Database {
           insert into orders values (42, false);
           create table writes (
             n bigint generated always as identity primary key, id int, token bigint);
-          grant select, insert, update on orders, writes to app;
+          create table contract (id bigint primary key);
+          create table unguarded (id bigint primary key, n int);
+          grant select, insert, update on orders, writes, contract, unguarded to app;
+          grant create on schema public to app;
           """;
       run(programs.resolve("psql"), "-h", "127.0.0.1", "-p", direct, "-U", "postgres", "-c", sql);
       return "postgres://postgres@127.0.0.1:" + direct + "/postgres";
@@ -108,8 +113,10 @@ enum Database {
           create database shop;
           create table shop.orders (id bigint primary key, shipped boolean);
           create table shop.writes (n bigint auto_increment primary key, id int, token bigint);
+          create table shop.contract (id bigint primary key);
+          create table shop.unguarded (id bigint primary key, n int);
           create user app@'%';
-          grant select, insert, update on shop.* to app@'%';
+          grant select, insert, update, delete, create, alter, index on shop.* to app@'%';
           """;
       run("mariadb", "--no-defaults", socket, "-u", "root", "-e", sql);
       return "mysql://root@127.0.0.1:" + direct;
@@ -159,6 +166,13 @@ enum Database {
     pool.setMaximumPoolSize(size);
     pool.setConnectionTimeout(Programs.PATIENCE.toMillis());
     return pool;
+  }
+
+  /** Connects to the server itself, as its administrator. */
+  Connection administrator() throws Exception {
+    url();
+    String user = this == POSTGRESQL ? "postgres" : "root";
+    return DriverManager.getConnection(url(direct).replace("user=app", "user=" + user));
   }
 
   /** Returns the committed tokens of an order, in the order in which they were written. */
@@ -211,6 +225,9 @@ enum Database {
         [[guard]]
         table = "%2$swrites"
         lock = "orders/{id}"
+        [[guard]]
+        table = "%2$scontract"
+        lock = "contract/%%"
         [cell]
         client_config = "%3$s/gateway/client.toml"
         """

@@ -52,10 +52,12 @@ class FailuresTest {
         node.signal("STOP");
       }
       assertEquals(Reason.LEASE_RAN_OUT, loss.get().reason());
+      Programs.until(() -> client.state() == ConnectionState.CONNECTING);
       for (Programs.Running node : cell.nodes) {
         node.signal("CONT");
       }
       assertTrue(client.exclusive("a").acquire().token() > guard.token());
+      Programs.until(() -> client.state() == ConnectionState.CONNECTED);
       assertThrows(LockLostException.class, guard::close);
     }
   }

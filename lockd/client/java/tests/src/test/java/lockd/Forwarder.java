@@ -6,6 +6,7 @@ import java.net.ServerSocket;
 import java.net.Socket;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.function.IntSupplier;
 
 /** Forwards one TCP port on loopback to another, as {@code kubectl port-forward} does. */
 final class Forwarder implements AutoCloseable {
@@ -14,10 +15,16 @@ final class Forwarder implements AutoCloseable {
   private final Set<Socket> sockets = ConcurrentHashMap.newKeySet();
 
   Forwarder(int target) throws IOException {
+    this(() -> target);
+  }
+
+  /** Acts as a load balancer, which asks for the target of each connection. */
+  Forwarder(IntSupplier targets) throws IOException {
     Programs.spawn(
         () -> {
           while (true) {
             Socket client = server.accept();
+            int target = targets.getAsInt();
             Programs.spawn(() -> forward(client, target));
           }
         });

@@ -111,6 +111,20 @@ class LockRegistryTest {
   }
 
   @Test
+  void closingTheClientLeavesRunningWorkItsLock() throws Exception {
+    try (Lockd other = Cell.shared().connect()) {
+      LockRequest rival = other.exclusive("orders/" + order);
+      registry.executeLocked(
+          order,
+          () -> {
+            client.close();
+            assertEquals(Optional.empty(), rival.tryAcquire());
+          });
+      assertTrue(rival.tryAcquire().isPresent());
+    }
+  }
+
+  @Test
   void keyWithoutAStableNameIsRefused() {
     assertThrows(IllegalArgumentException.class, () -> registry.obtain(new Object()));
   }

@@ -7,6 +7,7 @@ import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import java.sql.SQLException;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
@@ -242,10 +243,37 @@ class LocksTest {
     cell.awaitWaiter("close/wanted");
     client.close();
     wait.get();
+    assertEquals(ConnectionState.CLOSED, client.state());
     assertEquals(
         Reason.CLIENT_CLOSED, assertThrows(LockLostException.class, guard::close).reason());
     assertTrue(other.exclusive("close/held").tryAcquire().isPresent());
     assertFails(Code.CLOSED, "closed", client.exclusive("a")::tryAcquire);
+  }
+
+  @Test
+  void simulatedLossLooksLikeABreak() throws Exception {
+    CompletableFuture<LockLostException> loss = new CompletableFuture<>();
+    Guard guard = client.allOf("lose/1", "lose/2").acquire().onLost(loss::complete);
+    Guard spared = client.exclusive("lose/3").acquire();
+    assertFalse(other.simulateLoss("lose/2"));
+    assertTrue(client.simulateLoss("lose/2"));
+    assertFalse(client.simulateLoss("lose/2"));
+    assertEquals(Reason.BROKEN, loss.get().reason());
+    other.exclusive("lose/1").acquire().close();
+    assertEquals(
+        Outcome.ROLLED_BACK, assertThrows(LockLostException.class, guard::close).outcome());
+    spared.close();
+  }
+
+  @Test
+  void noTextContainsATicket() throws Exception {
+    Guard guard = client.exclusive("secret").acquire();
+    String ticket = guard.tickets();
+    var granted = new Frame.Reply(1, 1, new Frame.Granted(List.of(), List.of(ticket)));
+    var quoted = new SQLException("Query is: SET @a = '" + ticket + "'", "FN003");
+    for (Object each : List.of(guard, guard.grants(), granted, SqlErrors.withoutTickets(quoted))) {
+      assertFalse(each.toString().contains(ticket), each.getClass().toString());
+    }
   }
 
   @Test

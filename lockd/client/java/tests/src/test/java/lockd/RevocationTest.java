@@ -78,6 +78,7 @@ class RevocationTest {
 
       cell.revoke(name);
       Programs.until(() -> isRefused(client, name));
+      assertEquals(ConnectionState.REFUSED, client.state());
       boolean wasHeld = guard.isHeld();
       waiter.get();
       assertEquals(Code.LOCK_LOST, loss.get().code());

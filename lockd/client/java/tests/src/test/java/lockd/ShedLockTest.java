@@ -14,8 +14,11 @@ import java.io.IOException;
 import java.sql.SQLException;
 import java.time.Duration;
 import java.time.Instant;
+import java.util.ArrayList;
 import java.util.List;
+import java.util.Map;
 import java.util.Optional;
+import java.util.concurrent.Callable;
 import lockd.shedlock.LockdLockProvider;
 import net.javacrumbs.shedlock.core.DefaultLockingTaskExecutor;
 import net.javacrumbs.shedlock.core.LockConfiguration;
@@ -106,6 +109,160 @@ class ShedLockTest {
           append(fenced, order, 1);
         });
     assertFalse(isFree());
+  }
+
+  @Test
+  void lockAtLeastForOutlivesAClosedClient() throws Throwable {
+    run(configuration(LONG, LONG), () -> {});
+    client.close();
+    try (Lockd next = Cell.shared().connect()) {
+      assertFalse(isFree(next));
+    }
+  }
+
+  @Test
+  void lockAtLeastForOutlivesAKilledProcess() throws Exception {
+    Cell cell = Cell.shared();
+    try (Programs.Running job =
+        Programs.start(
+            cell.directory,
+            Map.of("LOCKD_CONFIG", cell.config.toString()),
+            Programs.java(System.getProperty("java.class.path")),
+            WeeklyJob.class.getName(),
+            "orders/" + order)) {
+      job.await("running");
+    }
+    client.exclusive("orders/" + order).acquire().close();
+    assertFalse(isFree());
+  }
+
+  @Test
+  void lockAtLeastForEndsAfterARestart() throws Throwable {
+    LockConfiguration configuration = configuration(LONG, Duration.ofSeconds(1));
+    run(configuration, () -> {});
+    client.close();
+    try (Lockd next = Cell.shared().connect()) {
+      until(() -> isFree(next));
+    }
+    assertFalse(Instant.now().plusMillis(5).isBefore(configuration.getLockAtLeastUntil()));
+  }
+
+  @Test
+  void lockAtLeastForNeedsNoRightToQuery() throws Throwable {
+    Cell cell = Cell.shared();
+    String name = "jobs-" + order;
+    Programs.run(
+        Programs.program("lockd"),
+        List.of("client", "add", cell.directory, name, "--lock=orders/%", "--read=other/%"));
+    Lockd.Builder narrow = cell.builder().config(cell.directory.resolve(name + "/client.toml"));
+    try (Lockd first = narrow.connect()) {
+      lock(first, LONG).orElseThrow().unlock();
+    }
+    try (Lockd next = narrow.connect()) {
+      assertFalse(isFree(next));
+    }
+  }
+
+  @Test
+  void extendCanShortenLockAtLeastFor() throws Throwable {
+    run(configuration(LONG, LONG), () -> LockExtender.extendActiveLock(LONG, Duration.ZERO));
+    assertTrue(isFree());
+  }
+
+  @Test
+  void closingTheClientLeavesARunningTaskItsLock() throws Throwable {
+    try (Lockd next = Cell.shared().connect()) {
+      Guard ordinary = client.exclusive("ordinary/" + order).acquire().detach();
+      run(
+          configuration(LONG, Duration.ZERO),
+          () -> {
+            client.close();
+            assertFalse(ordinary.isHeld());
+            assertTrue(next.exclusive(ordinary.name()).tryAcquire().isPresent());
+            assertFalse(isFree(next));
+            append(fenced, order, 1);
+          });
+      assertTrue(isFree(next));
+    }
+    assertEquals(List.of(1L), Database.POSTGRESQL.ledger(order));
+  }
+
+  @Test
+  void methodThatTakesALockItselfHasItsTicket() throws Exception {
+    SimpleLock lock = lock(client, Duration.ZERO).orElseThrow();
+    append(fenced, order, 1);
+    lock.unlock();
+    assertHasNoTicket();
+    assertEquals(List.of(1L), Database.POSTGRESQL.ledger(order));
+  }
+
+  @Test
+  void lockThatIsHandedToAWorkerLeavesItsThread() throws Exception {
+    List<SimpleLock> handed = new ArrayList<>();
+    // The second request finds the lock taken, in the same method as the first.
+    for (int request = 0; request < 2; request++) {
+      handleRequest(handed);
+    }
+    assertHasNoTicket();
+    Callable<Void> work =
+        () -> {
+          append(fenced, order, 2);
+          return null;
+        };
+    spawn(() -> LockdLockProvider.guard(handed.get(0)).call(work)).get();
+    handed.get(0).unlock();
+    handleRequest(handed);
+    assertHasNoTicket();
+    assertEquals(List.of(1L, 2L, 1L), Database.POSTGRESQL.ledger(order));
+  }
+
+  @Test
+  void lockThatIsLeftToExpireDoesNotFailLaterTasks() throws Throwable {
+    var reminder =
+        new LockConfiguration(Instant.now(), "r" + order, Duration.ofSeconds(1), Duration.ZERO);
+    Guard guard = LockdLockProvider.guard(provider.lock(reminder).orElseThrow());
+    until(() -> !guard.isHeld());
+    run(configuration(LONG, Duration.ZERO), () -> append(fenced, order, 1));
+    assertEquals(List.of(1L), Database.POSTGRESQL.ledger(order));
+  }
+
+  /** Takes a lock for a week, and runs until it is killed. */
+  static final class WeeklyJob {
+    public static void main(String[] arguments) throws Exception {
+      Duration week = Duration.ofDays(7);
+      Lockd own = Lockd.builder().ttl(Duration.ofSeconds(4)).timeout(LONG).connect();
+      new LockdLockProvider(own)
+          .lock(new LockConfiguration(Instant.now(), arguments[0], week, week));
+      System.out.println("running");
+      System.in.read();
+    }
+  }
+
+  private void handleRequest(List<SimpleLock> handed) throws SQLException {
+    Optional<SimpleLock> lock = provider.lock(configuration(LONG, Duration.ZERO));
+    if (lock.isPresent()) {
+      append(fenced, order, 1);
+      handed.add(lock.get());
+    } else {
+      assertHasNoTicket();
+    }
+  }
+
+  private void assertHasNoTicket() {
+    assertEquals(
+        Optional.of(NO_TICKET),
+        FenceRefusal.of(assertThrows(SQLException.class, () -> append(fenced, order, 0))));
+  }
+
+  private Optional<SimpleLock> lock(Lockd instance, Duration atLeast) {
+    Duration atMost = atLeast.plus(LONG);
+    return new LockdLockProvider(instance, "orders/").lock(configuration(atMost, atLeast));
+  }
+
+  private boolean isFree(Lockd instance) {
+    Optional<SimpleLock> lock = lock(instance, Duration.ZERO);
+    lock.ifPresent(SimpleLock::unlock);
+    return lock.isPresent();
   }
 
   private void run(LockConfiguration configuration, LockingTaskExecutor.Task task)

@@ -28,8 +28,10 @@ class SpringBootTest {
                 Shop.class.getName(),
                 "--spring.profiles.active=" + profile,
                 "--spring.datasource.url=" + database.url(),
+                "--spring.datasource.hikari.pool-name=configured",
                 "--order=" + order)) {
       assertTrue(shop.await("run 1 waits").contains("inside " + innermost));
+      assertTrue(shop.await("the pool is ").contains("the pool is configured"));
       proceed(shop);
       shop.await("run 2 waits");
       assertEquals(List.of(1L, 1L), database.ledger(order));

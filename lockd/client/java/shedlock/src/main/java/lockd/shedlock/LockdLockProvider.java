@@ -1,16 +1,12 @@
 package lockd.shedlock;
 
-import static java.util.concurrent.TimeUnit.MILLISECONDS;
-
 import java.time.Duration;
 import java.time.Instant;
 import java.util.Objects;
 import java.util.Optional;
-import java.util.concurrent.Future;
-import java.util.concurrent.ScheduledThreadPoolExecutor;
 import lockd.Guard;
-import lockd.LockLostException;
 import lockd.Lockd;
+import lockd.TimedLock;
 import net.javacrumbs.shedlock.core.ClockProvider;
 import net.javacrumbs.shedlock.core.ExtensibleLockProvider;
 import net.javacrumbs.shedlock.core.LockConfiguration;
@@ -23,20 +19,15 @@ import net.javacrumbs.shedlock.core.SimpleLock;
  * <ul>
  *   <li>{@code lockAtMostFor} takes the lock from a task that is still running, whose further
  *       statements then fail. The lock of a dead process is free after the client's TTL.
- *   <li>{@code lockAtLeastFor} keeps the lock after a short task, as long as the client lives.
+ *   <li>{@code lockAtLeastFor} keeps other runs out, also after this process has ended.
  *   <li>{@code extend} counts both times from now, under the same token. It fails after a loss.
+ *   <li>A method that calls {@link #lock} itself has the ticket until it returns. A worker gets the
+ *       ticket through {@link #guard}.
  * </ul>
  */
 public final class LockdLockProvider implements ExtensibleLockProvider {
-  private static final System.Logger LOG = System.getLogger("lockd");
-  private static final long IDLE_THREAD_MS = 1000;
-
   private final Lockd client;
   private final String prefix;
-
-  /** Takes locks from tasks. It never blocks, so that {@code lockAtMostFor} is not delayed. */
-  private final ScheduledThreadPoolExecutor timer =
-      new ScheduledThreadPoolExecutor(1, LockdLockProvider::daemon);
 
   /** Creates a provider that uses ShedLock's names as they are. */
   public LockdLockProvider(Lockd client) {
@@ -47,92 +38,47 @@ public final class LockdLockProvider implements ExtensibleLockProvider {
   public LockdLockProvider(Lockd client, String prefix) {
     this.client = Objects.requireNonNull(client);
     this.prefix = Objects.requireNonNull(prefix);
-    timer.setRemoveOnCancelPolicy(true);
-    timer.setKeepAliveTime(IDLE_THREAD_MS, MILLISECONDS);
-    timer.allowCoreThreadTimeOut(true);
+  }
+
+  /**
+   * Returns the guard of a lock from this class, for {@link Guard#detach} and {@link Guard#call}.
+   * Unlock the lock, and do not close the guard.
+   */
+  public static Guard guard(SimpleLock lock) {
+    if (lock instanceof TaskLock own) {
+      return own.lock().guard();
+    }
+    throw new IllegalArgumentException("pass a lock that LockdLockProvider.lock has returned");
   }
 
   @Override
   public Optional<SimpleLock> lock(LockConfiguration configuration) {
-    return client
-        .exclusive(prefix + configuration.getName())
-        .tryAcquire()
-        .map(guard -> new TaskLock(guard).schedule(configuration));
-  }
-
-  private Future<?> at(Instant time, Runnable action) {
-    return timer.schedule(
-        action, MILLISECONDS.convert(Duration.between(ClockProvider.now(), time)), MILLISECONDS);
-  }
-
-  private static Thread daemon(Runnable task) {
-    Thread thread = new Thread(task, "lockd-shedlock");
-    thread.setDaemon(true);
-    return thread;
+    Caller caller = Caller.find();
+    Instant now = ClockProvider.now();
+    Optional<TimedLock> lock =
+        TimedLock.tryAcquire(
+            client,
+            prefix + configuration.getName(),
+            Duration.between(now, configuration.getLockAtMostUntil()),
+            Duration.between(now, configuration.getLockAtLeastUntil()));
+    if (lock.isPresent() && !caller.isExecutor()) {
+      lock.get().bindWhile(caller::isRunning);
+    }
+    return lock.map(TaskLock::new);
   }
 
   /** The lock of one run of a task. */
-  private final class TaskLock implements SimpleLock {
-    private final Guard guard;
-    private LockConfiguration configuration;
-    private Future<?> expiry;
-    private boolean isUnlocked;
-
-    TaskLock(Guard guard) {
-      this.guard = guard;
-    }
-
+  private record TaskLock(TimedLock lock) implements SimpleLock {
     @Override
-    public synchronized Optional<SimpleLock> extend(Duration atMostFor, Duration atLeastFor) {
-      var extended =
-          new LockConfiguration(
-              ClockProvider.now(), configuration.getName(), atMostFor, atLeastFor);
-      if (isUnlocked || !guard.isHeld()) {
-        return Optional.empty();
-      }
-      expiry.cancel(false);
-      return Optional.of(schedule(extended));
+    public Optional<SimpleLock> extend(Duration atMostFor, Duration atLeastFor) {
+      // The constructor checks the two times.
+      new LockConfiguration(ClockProvider.now(), lock.guard().name(), atMostFor, atLeastFor);
+      return lock.extend(atMostFor, atLeastFor) ? Optional.of(this) : Optional.empty();
     }
 
     @Override
     public void unlock() {
-      Instant keepUntil;
-      synchronized (this) {
-        if (isUnlocked) {
-          return;
-        }
-        isUnlocked = true;
-        expiry.cancel(false);
-        keepUntil = configuration.getLockAtLeastUntil();
-      }
-      if (guard.isHeld() && ClockProvider.now().isBefore(keepUntil)) {
-        // The scheduler's thread continues with other tasks, which must not have this ticket.
-        guard.detach();
-        at(keepUntil, () -> daemon(this::release).start());
-      } else {
-        release();
-      }
-    }
-
-    private synchronized SimpleLock schedule(LockConfiguration next) {
-      configuration = next;
-      expiry = at(next.getLockAtMostUntil(), () -> expire(next));
-      return this;
-    }
-
-    private synchronized void expire(LockConfiguration expired) {
-      if (configuration == expired && !isUnlocked) {
-        guard.abandon("the task ran longer than lockAtMostFor, " + expired.getLockAtMostFor());
-      }
-    }
-
-    private void release() {
-      try {
-        guard.close();
-      } catch (LockLostException e) {
-        // ShedLock unlocks in a finally block, where an exception would hide the task's own.
-        LOG.log(System.Logger.Level.WARNING, e.getMessage());
-      }
+      lock.unlock();
     }
   }
 }

@@ -9,7 +9,8 @@ import org.springframework.integration.support.locks.ExpirableLockRegistry;
 /**
  * Gives Spring Integration its locks from lockd. They are {@linkplain ReentrantView reentrant by
  * thread}, need no renewal by the caller, and give their tickets to the thread's transactions on a
- * {@linkplain Lockd#fence fenced data source}.
+ * {@linkplain Lockd#fence fenced data source}. Closing the client does not take them from running
+ * work.
  */
 public final class LockdLockRegistry implements ExpirableLockRegistry<Lock> {
   private final Lockd client;
@@ -36,7 +37,7 @@ public final class LockdLockRegistry implements ExpirableLockRegistry<Lock> {
               + key.getClass()
               + " has no toString() that names it in every process: use a String");
     }
-    return client.exclusive(prefix + name).asLock();
+    return client.exclusive(prefix + name).keptAtClose().asLock();
   }
 
   /** Does nothing, because this registry keeps no state for a lock that is not held. */

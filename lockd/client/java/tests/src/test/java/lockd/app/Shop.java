@@ -1,5 +1,6 @@
 package lockd.app;
 
+import com.zaxxer.hikari.HikariDataSource;
 import java.io.IOException;
 import java.time.Duration;
 import java.util.Arrays;
@@ -13,10 +14,12 @@ import net.javacrumbs.shedlock.spring.annotation.SchedulerLock;
 import org.springframework.beans.factory.annotation.Value;
 import org.springframework.boot.SpringApplication;
 import org.springframework.boot.autoconfigure.SpringBootApplication;
+import org.springframework.boot.context.properties.ConfigurationProperties;
 import org.springframework.boot.jdbc.autoconfigure.DataSourceProperties;
 import org.springframework.boot.task.ThreadPoolTaskSchedulerCustomizer;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Configuration;
+import org.springframework.context.annotation.Primary;
 import org.springframework.context.annotation.Profile;
 import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.scheduling.annotation.EnableScheduling;
@@ -32,7 +35,8 @@ import org.springframework.transaction.annotation.Transactional;
 public class Shop {
   /** Starts the application. */
   public static void main(String[] arguments) {
-    SpringApplication.run(Shop.class, arguments);
+    var pool = SpringApplication.run(Shop.class, arguments).getBean(HikariDataSource.class);
+    System.out.println("the pool is " + pool.getPoolName());
   }
 
   @Bean
@@ -41,8 +45,15 @@ public class Shop {
   }
 
   @Bean
-  DataSource dataSource(Lockd lockd, DataSourceProperties properties) {
-    return lockd.fence(properties.initializeDataSourceBuilder().build());
+  @ConfigurationProperties("spring.datasource.hikari")
+  HikariDataSource pool(DataSourceProperties properties) {
+    return properties.initializeDataSourceBuilder().type(HikariDataSource.class).build();
+  }
+
+  @Bean
+  @Primary
+  DataSource dataSource(Lockd lockd, HikariDataSource pool) {
+    return lockd.fence(pool);
   }
 
   @Bean

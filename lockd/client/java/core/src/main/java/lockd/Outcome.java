@@ -1,0 +1,59 @@
+package lockd;
+
+/** The fate of the work on a {@linkplain Lockd#fence fenced data source} after an error. */
+public enum Outcome {
+  /** Nothing was committed, so the work can be repeated. */
+  ROLLED_BACK,
+  /** A transaction that wrote under the lock has committed. Do not repeat that work. */
+  COMMITTED,
+  /** A commit may have taken effect. Read the data before you repeat the work. */
+  UNKNOWN;
+
+  /**
+   * Finds the outcome in an exception or among its causes, where Spring and JPA put it. Any other
+   * error counts as {@link #ROLLED_BACK}, and concerns only the work since the last commit.
+   */
+  public static Outcome of(Throwable error) {
+    for (Throwable cause : SqlErrors.causes(error)) {
+      for (Throwable suppressed : cause.getSuppressed()) {
+        if (suppressed instanceof Note note) {
+          return note.outcome;
+        }
+      }
+      if (cause instanceof LockLostException lost) {
+        return lost.outcome();
+      }
+    }
+    return ROLLED_BACK;
+  }
+
+  /** Adds this outcome to a driver's error, which keeps the type that frameworks translate. */
+  <T extends Throwable> T attachTo(T error) {
+    error.addSuppressed(new Note(this));
+    return error;
+  }
+
+  /** Returns the outcome of two pieces of work together. */
+  Outcome and(Outcome other) {
+    return compareTo(other) > 0 ? this : other;
+  }
+
+  String describe() {
+    return switch (this) {
+      case ROLLED_BACK -> "no fenced write was committed";
+      case COMMITTED -> "fenced writes were committed before this error; do not repeat them";
+      case UNKNOWN -> "a commit may have taken effect; read the data before you repeat the work";
+    };
+  }
+
+  private static final class Note extends Exception {
+    private static final long serialVersionUID = 1;
+
+    private final Outcome outcome;
+
+    Note(Outcome outcome) {
+      super(outcome.describe(), null, false, false);
+      this.outcome = outcome;
+    }
+  }
+}

@@ -1,0 +1,107 @@
+package lockd;
+
+import java.sql.BatchUpdateException;
+import java.sql.SQLException;
+import java.sql.SQLNonTransientException;
+import java.sql.SQLTransactionRollbackException;
+import java.sql.Statement;
+import java.util.ArrayList;
+import java.util.Arrays;
+import java.util.List;
+import java.util.Objects;
+import java.util.regex.Pattern;
+
+/** Classifies the errors of drivers, and builds those of the fenced data source. */
+final class SqlErrors {
+  /** The standard's SQLSTATE for an invalid transaction state. */
+  static final String INVALID_STATE = "25000";
+
+  /** Limits a search, because causes can form a cycle. */
+  private static final int CAUSES_MAX = 16;
+
+  /** The states of a broken, killed or replaced connection, and of an unknown completion. */
+  private static final Pattern BROKEN = Pattern.compile("08...|57P0.|25S03|40003");
+
+  /** MariaDB's error for a killed connection. Its state is also that of a cancelled statement. */
+  private static final int CONNECTION_KILLED = 1927;
+
+  private static final Pattern TICKET = Pattern.compile("lk\\d+\\.[\\w.-]+");
+
+  private SqlErrors() {}
+
+  /** Returns an error and its causes. */
+  static List<Throwable> causes(Throwable error) {
+    List<Throwable> causes = new ArrayList<>();
+    for (; error != null && causes.size() < CAUSES_MAX; error = error.getCause()) {
+      causes.add(error);
+    }
+    return causes;
+  }
+
+  static String state(SQLException error) {
+    return Objects.requireNonNullElse(error.getSQLState(), "");
+  }
+
+  static boolean is(FenceRefusal refusal, SQLException error) {
+    return FenceRefusal.of(error).orElse(null) == refusal;
+  }
+
+  static boolean isBrokenConnection(SQLException error) {
+    return BROKEN.matcher(state(error)).matches() || error.getErrorCode() == CONNECTION_KILLED;
+  }
+
+  /** MariaDB's driver reports refusals as transient errors, which frameworks would retry. */
+  static SQLException nonTransient(SQLException error) {
+    return FenceRefusal.of(error)
+        .filter(refusal -> refusal != FenceRefusal.UNAVAILABLE)
+        .filter(refusal -> !(error instanceof SQLNonTransientException))
+        .<SQLException>map(
+            refusal ->
+                new SQLNonTransientException(
+                    error.getMessage(), refusal.sqlState(), error.getErrorCode(), error))
+        .orElse(error);
+  }
+
+  static SQLException lost(LockLostException loss) {
+    return new SQLNonTransientException(loss.getMessage(), FenceRefusal.STALE.sqlState(), loss);
+  }
+
+  /** Reports a transaction that cannot commit. It is transient if its cause was a conflict. */
+  static SQLException aborted(SQLException cause) {
+    String text =
+        "the database has rolled this transaction back after an earlier error, so it cannot commit:"
+            + " repeat the whole transaction. The error was: "
+            + cause.getMessage();
+    return state(cause).startsWith("40")
+        ? new SQLTransactionRollbackException(text, state(cause), cause.getErrorCode(), cause)
+        : new SQLException(text, INVALID_STATE, cause);
+  }
+
+  /** Corrects the update counts of a batch whose transaction was rolled back. */
+  static SQLException withoutRows(SQLException error) {
+    if (!(error instanceof BatchUpdateException batch) || !reportsRows(batch)) {
+      return error;
+    }
+    long[] counts = new long[batch.getLargeUpdateCounts().length];
+    Arrays.fill(counts, Statement.EXECUTE_FAILED);
+    var corrected =
+        new BatchUpdateException(
+            error.getMessage(), state(error), error.getErrorCode(), counts, error.getCause());
+    corrected.setNextException(error.getNextException());
+    return corrected;
+  }
+
+  static boolean reportsRows(BatchUpdateException error) {
+    long[] counts = error.getLargeUpdateCounts();
+    return counts != null && Arrays.stream(counts).anyMatch(it -> it != Statement.EXECUTE_FAILED);
+  }
+
+  /** Removes tickets from the error of a driver that quotes the failed statement. */
+  static SQLException withoutTickets(SQLException error) {
+    if (causes(error).stream().noneMatch(it -> TICKET.matcher("" + it.getMessage()).find())) {
+      return error;
+    }
+    String text = TICKET.matcher("" + error.getMessage()).replaceAll("<ticket>");
+    return new SQLException(text, error.getSQLState(), error.getErrorCode());
+  }
+}

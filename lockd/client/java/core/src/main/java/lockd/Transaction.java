@@ -1,0 +1,302 @@
+package lockd;
+
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.sql.SQLNonTransientException;
+import java.util.ArrayList;
+import java.util.HashMap;
+import java.util.LinkedHashMap;
+import java.util.List;
+import java.util.Map;
+
+/**
+ * One transaction of a connection: its locks, its tickets, and whether it can still commit. It is
+ * <i>fenced</i> from its first statement under a lock. Not thread-safe.
+ */
+final class Transaction {
+  /** The gateway's limit. */
+  private static final int TICKETS_MAX = 16;
+
+  private final Connection connection;
+
+  /** The acquisitions that stay held until this transaction ends. */
+  private final Map<Hold, Hold.Pin> pins = new LinkedHashMap<>();
+
+  /** The pinned acquisitions whose tickets this transaction presents. */
+  private final List<Hold> ticketed = new ArrayList<>();
+
+  /** The tickets that were in force at each savepoint, by its object or its name. */
+  private final Map<Object, String> savepoints = new HashMap<>();
+
+  /** The thread of the transaction, or null until it is fenced. */
+  private ThreadLocks thread;
+
+  private Dialect dialect;
+
+  /** The tickets that are known to be in force. */
+  private String presented = "";
+
+  private boolean hasPresented;
+  private boolean hasRun;
+  private boolean hasWritten;
+
+  /** Whether the isolation level allows tickets after a read. Null until that matters. */
+  private Boolean takesLateTickets;
+
+  /** The last error. In PostgreSQL it may have aborted the transaction. */
+  private SQLException failure;
+
+  /** The error at which MariaDB or MySQL rolled back, and silently began another transaction. */
+  private SQLException rollback;
+
+  /** The gateway's refusal of a stale ticket, which prevents the commit even if it was caught. */
+  private SQLException stale;
+
+  Transaction(Connection connection) {
+    this.connection = connection;
+  }
+
+  boolean isFenced() {
+    return thread != null;
+  }
+
+  boolean mayHaveTickets() {
+    return hasPresented;
+  }
+
+  boolean wasRolledBack() {
+    return rollback != null;
+  }
+
+  /** Returns the error for a transaction that {@link #wasRolledBack}. */
+  SQLException rollbackError() {
+    return SqlErrors.aborted(rollback);
+  }
+
+  boolean hasLostLock() {
+    return stale != null || pins.keySet().stream().anyMatch(hold -> hold.loss() != null);
+  }
+
+  /** Keeps an acquisition, whose tickets later statements present if they can. */
+  void keep(Hold hold, ThreadLocks caller) {
+    if (thread == null || thread == caller) {
+      thread = caller;
+      pins.computeIfAbsent(hold, key -> hold.pin(caller));
+    }
+  }
+
+  /** Takes over the locks of the caller's guards, and checks all locks. */
+  void join(ThreadLocks caller, List<Guard> guards) throws SQLException {
+    if (thread != null && thread != caller) {
+      throw new SQLNonTransientException(
+          "this connection's transaction has the tickets of another thread: borrow a connection for"
+              + " each thread",
+          SqlErrors.INVALID_STATE);
+    }
+    thread = caller;
+    dialect = dialect == null ? Dialect.of(connection) : dialect;
+    checkLocks(guards);
+    for (Guard guard : guards) {
+      if (!ticketed.contains(guard.hold)) {
+        keep(guard.hold, caller);
+        ticketed.add(guard.hold);
+        // Another thread may have closed the guard before the pin.
+        checkLocks(List.of());
+      }
+    }
+  }
+
+  void checkLocks(List<Guard> guards) throws SQLException {
+    if (stale != null) {
+      throw new SQLNonTransientException(stale.getMessage(), stale.getSQLState(), stale);
+    }
+    try {
+      pins.keySet().forEach(Hold::check);
+      guards.forEach(Guard::check);
+    } catch (LockLostException e) {
+      throw SqlErrors.lost(e);
+    }
+  }
+
+  /** Presents the tickets that the transaction lacks for this statement. */
+  void prepare(SqlText sql) throws SQLException {
+    if (rollback != null && (sql.kind == SqlText.Kind.DDL || sql.kind == SqlText.Kind.OTHER)) {
+      // The statement could commit the work that has followed the rollback.
+      throw SqlErrors.aborted(rollback);
+    } else if (sql.kind == SqlText.Kind.ROLLBACK_TO) {
+      // An aborted transaction accepts no other statement.
+      return;
+    }
+    addKeptTickets();
+    String tickets = Grant.tickets(ticketed.stream().flatMap(hold -> hold.grants.stream()));
+    if (tickets.equals(presented)) {
+      return;
+    }
+    hasPresented = true;
+    boolean isAccepted;
+    try {
+      isAccepted = dialect.present(connection, tickets);
+    } catch (SQLException e) {
+      throw SqlErrors.withoutTickets(e);
+    }
+    if (!isAccepted) {
+      throw new SQLNonTransientException(
+          "no gateway accepted the tickets, so writes would not be fenced: connect the pool to"
+              + " lockd's gateway, not to the database",
+          "55000");
+    }
+    presented = tickets;
+  }
+
+  /** Notes a statement that was sent, whether or not it has succeeded. */
+  void ran(SqlText sql, boolean hasSucceeded) {
+    hasRun |= hasSucceeded;
+    hasWritten = hasWritten || sql.mayWrite();
+    if (hasSucceeded && sql.kind == SqlText.Kind.SAVEPOINT) {
+      setSavepoint(sql.savepoint);
+    } else if (hasSucceeded && sql.kind == SqlText.Kind.ROLLBACK_TO) {
+      rolledBackTo(sql.savepoint);
+    } else if (dialect == Dialect.MYSQL && sql.mayEndTickets()) {
+      // If the tickets are still in force, presenting them again changes nothing.
+      presented = "";
+      if (sql.kind == SqlText.Kind.DDL) {
+        // DDL commits before it runs, unless the server cannot parse it.
+        record(hasSucceeded ? Outcome.COMMITTED : hasRun ? Outcome.UNKNOWN : Outcome.ROLLED_BACK);
+        hasRun &= !hasSucceeded;
+      }
+    }
+  }
+
+  void setSavepoint(Object savepoint) {
+    if (isFenced()) {
+      savepoints.put(savepoint, presented);
+    }
+  }
+
+  void rolledBackTo(Object savepoint) {
+    if (dialect == Dialect.POSTGRESQL) {
+      presented = savepoints.getOrDefault(savepoint, "");
+    }
+  }
+
+  /** Notes that errors can occur unseen, because the caller has an object of the driver. */
+  void expose() {
+    if (isFenced() && failure == null) {
+      failure = new SQLException("an error on the driver's own connection, which lockd cannot see");
+    }
+  }
+
+  /** Notes an error of the driver. */
+  void failed(SQLException error) {
+    if (dialect == null) {
+      return;
+    }
+    // PostgreSQL answers all statements after the first error with 25P02.
+    failure = failure != null && SqlErrors.state(error).equals("25P02") ? failure : error;
+    if (dialect.beginsAgainAfter(connection, error)) {
+      presented = "";
+      // The program loses nothing if the transaction consisted of the failed statement.
+      rollback = rollback == null && hasRun ? error : rollback;
+    }
+  }
+
+  /** Notes a rollback that the server has made in the middle of a batch. */
+  void rolledBackAt(SQLException error) {
+    presented = "";
+    rollback = rollback == null ? error : rollback;
+  }
+
+  /** Returns the error to report for a failed statement, which the fence may have caused. */
+  SQLException explain(SQLException cause) {
+    SQLException error = SqlErrors.nonTransient(cause);
+    if (!isFenced()) {
+      return error;
+    } else if (SqlErrors.is(FenceRefusal.STALE, error)) {
+      stale = outcomeOfStaleLock().attachTo(error);
+      return stale;
+    }
+    try {
+      // The fence ends the session of a stale writer, which looks like any broken connection.
+      pins.keySet().forEach(Hold::check);
+    } catch (LockLostException loss) {
+      SQLException lost = SqlErrors.lost(loss);
+      lost.addSuppressed(cause);
+      return lost;
+    }
+    if (SqlErrors.is(FenceRefusal.NO_TICKET, error) && ticketed.size() < pins.size()) {
+      Hold missing = pins.keySet().stream().filter(it -> !ticketed.contains(it)).findFirst().get();
+      String why =
+          Boolean.FALSE.equals(takesLateTickets)
+              ? "it was taken after the transaction's first read: take it first, or use READ"
+                  + " COMMITTED"
+              : "a transaction can have " + TICKETS_MAX + " tickets: commit more often";
+      String text = error.getMessage() + ". Lock " + missing.wants + " has no ticket here, as ";
+      return new SQLNonTransientException(text + why, error.getSQLState(), error);
+    }
+    return error;
+  }
+
+  /** Checks that the locks are held, and that this is still the transaction that was fenced. */
+  void beginCommit(List<Guard> guards) throws SQLException {
+    checkLocks(guards);
+    if (rollback != null) {
+      throw SqlErrors.aborted(rollback);
+    } else if (failure != null && !dialect.canCommit(connection)) {
+      throw SqlErrors.aborted(failure);
+    }
+    try {
+      if (hasWritten) {
+        pins.values().forEach(Hold.Pin::beginCommit);
+      }
+    } catch (LockLostException e) {
+      record(Outcome.ROLLED_BACK);
+      throw SqlErrors.lost(e);
+    }
+  }
+
+  /** Sends COMMIT or ROLLBACK if the driver might not. Returns whether it has done so. */
+  boolean endTickets(String command) throws SQLException {
+    return hasPresented && dialect.end(connection, command);
+  }
+
+  /** Tells the locks the outcome of a commit, for the errors that report their loss. */
+  void record(Outcome outcome) {
+    if (hasWritten) {
+      pins.values().forEach(pin -> pin.record(outcome));
+    }
+  }
+
+  void releaseLocks() {
+    pins.values().forEach(Hold.Pin::end);
+  }
+
+  /**
+   * Adds the tickets of kept locks, as far as the gateway would accept them. A refusal would also
+   * fail a transaction that has changed nothing under these locks.
+   */
+  private void addKeptTickets() throws SQLException {
+    if (ticketed.size() == pins.size()) {
+      return;
+    }
+    if (hasRun && takesLateTickets == null) {
+      takesLateTickets =
+          connection.getTransactionIsolation() <= Connection.TRANSACTION_READ_COMMITTED;
+    }
+    int count = ticketed.stream().mapToInt(Hold::countTickets).sum();
+    for (Hold hold : pins.keySet()) {
+      boolean fits = count + hold.countTickets() <= TICKETS_MAX;
+      if (fits && (!hasRun || takesLateTickets) && !ticketed.contains(hold)) {
+        ticketed.add(hold);
+        count += hold.countTickets();
+      }
+    }
+  }
+
+  /** The gateway does not say which lock is stale, so locks that disagree give no certainty. */
+  private Outcome outcomeOfStaleLock() {
+    List<Hold> lost = pins.keySet().stream().filter(hold -> hold.loss() != null).toList();
+    List<Outcome> outcomes =
+        (lost.isEmpty() ? ticketed : lost).stream().map(Hold::outcome).distinct().toList();
+    return outcomes.size() == 1 ? outcomes.get(0) : Outcome.UNKNOWN;
+  }
+}

@@ -1,0 +1,173 @@
+package lockd;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import jakarta.persistence.Entity;
+import jakarta.persistence.EntityManager;
+import jakarta.persistence.EntityManagerFactory;
+import jakarta.persistence.Id;
+import jakarta.persistence.Table;
+import java.io.IOException;
+import java.sql.Connection;
+import java.util.Optional;
+import java.util.concurrent.locks.Lock;
+import java.util.function.Consumer;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.params.ParameterizedClass;
+import org.junit.jupiter.params.provider.EnumSource;
+import org.springframework.jdbc.datasource.LazyConnectionDataSourceProxy;
+import org.springframework.orm.jpa.JpaTransactionManager;
+import org.springframework.orm.jpa.LocalContainerEntityManagerFactoryBean;
+import org.springframework.orm.jpa.SharedEntityManagerCreator;
+import org.springframework.orm.jpa.persistenceunit.PersistenceManagedTypes;
+import org.springframework.orm.jpa.vendor.HibernateJpaVendorAdapter;
+import org.springframework.transaction.TransactionDefinition;
+import org.springframework.transaction.support.TransactionTemplate;
+
+/** Tests locks that are closed before Hibernate has sent the changes made under them. */
+@ParameterizedClass
+@EnumSource(JpaTest.Style.class)
+class JpaTest {
+  /** The ways to run a JPA transaction. */
+  enum Style {
+    SPRING,
+    /** The transaction has no connection until its first statement. */
+    SPRING_WITH_LAZY_CONNECTIONS,
+    WITHOUT_SPRING
+  }
+
+  @Entity(name = "Purchase")
+  @Table(name = "orders")
+  static class Purchase {
+    @Id long id;
+    boolean shipped;
+  }
+
+  private final Lockd client = Cell.shared().connect();
+  private final Lockd other = Cell.shared().connect();
+  private final FencedDataSource fenced = client.fence(Database.POSTGRESQL.pool(2));
+  private final long order = Database.newOrder();
+  private final Lock lock = client.exclusive("orders/" + order).asLock();
+  private final Style kind;
+  private final EntityManagerFactory factory;
+
+  JpaTest(Style kind) throws Exception {
+    this.kind = kind;
+    boolean isLazy = kind == Style.SPRING_WITH_LAZY_CONNECTIONS;
+    var bean = new LocalContainerEntityManagerFactoryBean();
+    bean.setDataSource(isLazy ? new LazyConnectionDataSourceProxy(fenced) : fenced);
+    bean.setJpaVendorAdapter(new HibernateJpaVendorAdapter());
+    bean.setManagedTypes(PersistenceManagedTypes.of(Purchase.class.getName()));
+    bean.afterPropertiesSet();
+    factory = bean.getObject();
+  }
+
+  @AfterEach
+  void close() throws IOException {
+    factory.close();
+    fenced.close();
+    client.close();
+    other.close();
+  }
+
+  @Test
+  void lockStaysHeldUntilTheCommitHasFlushed() throws Exception {
+    inTransaction(
+        entities -> {
+          underLock(() -> entities.persist(purchase()));
+          assertFalse(isFree());
+          // A transaction in between, such as one for an audit log, does not release the lock.
+          inTransaction(inner -> assertEquals(null, inner.find(Purchase.class, order)));
+          assertFalse(isFree());
+        });
+    other.exclusive("orders/" + order).acquire().close();
+    inTransaction(entities -> assertEquals(order, entities.find(Purchase.class, order).id));
+  }
+
+  @Test
+  void changeUnderALostLockIsNotFlushedUnderTheNextToken() {
+    Consumer<EntityManager> work =
+        entities -> {
+          underLock(() -> entities.persist(purchase()));
+          client.simulateLoss("orders/" + order);
+          assertThrows(LockLostException.class, lock::lock);
+          Guard later = client.allOf("orders/" + order).tryAcquire().orElse(null);
+          try (later) {
+            entities.flush();
+          }
+        };
+    var error = assertThrows(RuntimeException.class, () -> inTransaction(work));
+    assertEquals(Optional.of(FenceRefusal.STALE), FenceRefusal.of(error));
+    assertEquals(Outcome.ROLLED_BACK, Outcome.of(error));
+  }
+
+  @Test
+  void innerTransactionDoesNotGetTheTicketOfTheOuterOne() {
+    inTransaction(
+        entities -> {
+          underLock(() -> {});
+          var error =
+              assertThrows(
+                  RuntimeException.class, () -> inTransaction(inner -> inner.persist(purchase())));
+          assertEquals(Optional.of(FenceRefusal.NO_TICKET), FenceRefusal.of(error));
+        });
+  }
+
+  @Test
+  void lockAfterTheSnapshotFailsOnlyAWriteAndNamesTheCause() {
+    Consumer<EntityManager> work =
+        entities -> {
+          entities.<Connection>runWithConnection(
+              db -> db.setTransactionIsolation(Connection.TRANSACTION_REPEATABLE_READ));
+          entities.find(Purchase.class, 0L);
+          underLock(() -> {});
+          entities.find(Purchase.class, 1L);
+          entities.persist(purchase());
+        };
+    var error = assertThrows(RuntimeException.class, () -> inTransaction(work));
+    assertEquals(Optional.of(FenceRefusal.NO_TICKET), FenceRefusal.of(error));
+    assertTrue(error.getMessage().contains("first read"), error.getMessage());
+  }
+
+  @Test
+  void lockOutsideATransactionIsReleasedAtOnce() {
+    underLock(() -> inTransaction(entities -> entities.persist(purchase())));
+    assertTrue(isFree());
+  }
+
+  private void inTransaction(Consumer<EntityManager> work) {
+    if (kind == Style.WITHOUT_SPRING) {
+      factory.runInTransaction(work);
+      return;
+    }
+    var template = new TransactionTemplate(new JpaTransactionManager(factory));
+    template.setPropagationBehavior(TransactionDefinition.PROPAGATION_REQUIRES_NEW);
+    template.executeWithoutResult(
+        status -> work.accept(SharedEntityManagerCreator.createSharedEntityManager(factory)));
+  }
+
+  private void underLock(Runnable work) {
+    lock.lock();
+    try {
+      work.run();
+    } finally {
+      lock.unlock();
+    }
+  }
+
+  private Purchase purchase() {
+    Purchase purchase = new Purchase();
+    purchase.id = order;
+    return purchase;
+  }
+
+  private boolean isFree() {
+    Optional<Guard> guard = other.exclusive("orders/" + order).tryAcquire();
+    guard.ifPresent(Guard::close);
+    return guard.isPresent();
+  }
+}

@@ -1,0 +1,167 @@
+package lockd;
+
+import static lockd.Database.append;
+import static lockd.Interpreter.numbers;
+import static lockd.Interpreter.send;
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertInstanceOf;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import com.zaxxer.hikari.HikariDataSource;
+import java.io.IOException;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.sql.SQLTransactionRollbackException;
+import java.util.List;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.params.ParameterizedClass;
+import org.junit.jupiter.params.provider.EnumSource;
+import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.jdbc.support.JdbcTransactionManager;
+import org.springframework.transaction.support.TransactionTemplate;
+
+/** Tests the parts of the contract that the shared table cannot express. */
+@SuppressWarnings("try")
+@ParameterizedClass
+@EnumSource(Database.class)
+class OutcomeTest {
+  private final Lockd client = Cell.shared().connect();
+  private final int order = Database.newOrder();
+  private final LockRequest lock = client.exclusive("orders/" + order);
+  private final Database database;
+  private final HikariDataSource pool;
+  private final FencedDataSource fenced;
+
+  OutcomeTest(Database database) throws Exception {
+    this.database = database;
+    this.pool = database.pool(1);
+    this.fenced = client.fence(pool);
+  }
+
+  @AfterEach
+  void close() throws IOException {
+    fenced.close();
+    client.close();
+  }
+
+  @Test
+  void lossAfterAnAutoCommitWriteIsCommitted() throws Exception {
+    Guard guard = lock.acquire();
+    append(fenced, order, 1);
+    client.simulateLoss(guard.name());
+    assertEquals(
+        Outcome.COMMITTED,
+        Outcome.of(assertThrows(SQLException.class, () -> append(fenced, order, 2))));
+    assertEquals(Outcome.COMMITTED, assertThrows(LockLostException.class, guard::close).outcome());
+  }
+
+  @Test
+  void lossAfterOnlyReadsIsRolledBack() throws Exception {
+    Guard guard = lock.acquire();
+    try (Connection db = fenced.getConnection()) {
+      numbers(db, "/* a comment */ select count(*) from writes where id in (1, 2)");
+    }
+    client.simulateLoss(guard.name());
+    assertEquals(Outcome.ROLLED_BACK, Outcome.of(assertThrows(Exception.class, guard::close)));
+  }
+
+  @Test
+  void connectionThatBreaksAtTheCommitIsUnknownThroughSpring() throws Exception {
+    int gateway = Integer.parseInt(database.url().split("[:/]")[5]);
+    try (Forwarder port = new Forwarder(gateway)) {
+      pool.setJdbcUrl(database.url(port.port()));
+      Guard guard = lock.acquire();
+      Runnable work =
+          () -> {
+            new JdbcTemplate(fenced).update("insert into writes (id) values (?)", order);
+            try {
+              port.dropConnections();
+            } catch (IOException e) {
+              throw new AssertionError(e);
+            }
+          };
+      var transactions = new TransactionTemplate(new JdbcTransactionManager(fenced));
+      var error =
+          assertThrows(Exception.class, () -> transactions.executeWithoutResult(it -> work.run()));
+      assertEquals(Outcome.UNKNOWN, Outcome.of(error), error.toString());
+      client.simulateLoss(guard.name());
+      assertEquals(Outcome.UNKNOWN, Outcome.of(assertThrows(Exception.class, guard::close)));
+    }
+  }
+
+  @Test
+  void commitAfterADeadlockIsTransientAndTheRetryWorks() throws Exception {
+    try (Interpreter rival = new Interpreter(database);
+        Guard guard = lock.acquire();
+        Connection db = fenced.getConnection()) {
+      db.setAutoCommit(false);
+      append(db, order, 1);
+      assertTrue(rival.deadlock(db).getSQLState().startsWith("40"));
+      var error = assertThrows(SQLException.class, () -> db.setAutoCommit(true));
+      assertInstanceOf(SQLTransactionRollbackException.class, error);
+      append(db, order, 2);
+      db.commit();
+    }
+    assertEquals(List.of(2L), database.ledger(order));
+  }
+
+  @Test
+  void innerLocksAreReleasedByEachCommit() throws Exception {
+    try (Guard job = lock.acquire();
+        Connection db = fenced.getConnection()) {
+      db.setAutoCommit(false);
+      for (int i = 0; i < 20; i++) {
+        int inner = Database.newOrder();
+        try (Guard guard = client.exclusive("orders/" + inner).acquire()) {
+          append(db, inner, 1);
+        }
+        db.commit();
+        assertEquals(List.of(1L), database.ledger(inner));
+      }
+    }
+  }
+
+  @Test
+  void innerTicketSurvivesARollbackToASavepointInSqlText() throws Exception {
+    try (Guard outer = client.exclusive("orders/outer-" + order).acquire();
+        Connection db = fenced.getConnection()) {
+      db.setTransactionIsolation(Connection.TRANSACTION_READ_COMMITTED);
+      db.setAutoCommit(false);
+      send(db, "savepoint Early");
+      try (Guard inner = lock.acquire()) {
+        append(db, order, 1);
+        assertThrows(SQLException.class, () -> send(db, "select * from nowhere"));
+        send(db, "rollback to savepoint early");
+        append(db, order, 2);
+      }
+      db.commit();
+    }
+    assertEquals(List.of(2L), database.ledger(order));
+  }
+
+  @Test
+  void metadataQueryMayComeFirstUnderRepeatableRead() throws Exception {
+    try (Guard guard = lock.acquire();
+        Connection db = fenced.getConnection()) {
+      db.setTransactionIsolation(Connection.TRANSACTION_REPEATABLE_READ);
+      db.setAutoCommit(false);
+      db.getSchema();
+      assertTrue(db.getMetaData().getColumns(null, null, "writes", "%").next());
+      append(db, order, 1);
+      db.commit();
+    }
+    assertEquals(List.of(1L), database.ledger(order));
+  }
+
+  @Test
+  void statementThatCannotBeInATransactionRunsInAutoCommitMode() throws Exception {
+    try (Guard guard = lock.acquire();
+        Connection db = fenced.getConnection()) {
+      send(db, database == Database.POSTGRESQL ? "vacuum unguarded" : "analyze table unguarded");
+      append(db, order, 1);
+    }
+    assertEquals(List.of(1L), database.ledger(order));
+  }
+}
