@@ -151,9 +151,10 @@ func describeContext(ctx context.Context) string {
 	return fmt.Sprintf("%T", ctx)
 }
 
-// goroutineID returns the first words of the caller's stack trace, such as "goroutine 7".
+// goroutineID returns the number in the first words of the caller's stack trace, "goroutine 7".
 func goroutineID() string {
 	var trace [32]byte
-	id, _, _ := bytes.Cut(trace[:runtime.Stack(trace[:], false)], []byte(" ["))
+	_, rest, _ := bytes.Cut(trace[:runtime.Stack(trace[:], false)], []byte(" "))
+	id, _, _ := bytes.Cut(rest, []byte(" "))
 	return string(id)
 }

@@ -74,7 +74,7 @@ func (l *Lock) Fence(ctx context.Context, tx SQLTx) error {
 		const text = "Fence needs a transaction, and %T has no *sql.Tx: begin one, or call Fenced"
 		return errorf(ErrInvalid, text, tx)
 	}
-	own := newSQLTransaction(context.WithoutCancel(ctx), new(scope), inner)
+	own := newSQLTransaction(ctx, new(scope), inner)
 	own.scope.tx, own.dialect = own, &callersDialect{tx: inner}
 	t, err := intercept(own)
 	if err != nil {
@@ -154,6 +154,10 @@ func (d *callersDialect) finish(
 	defer d.mu.Unlock()
 	if d.server == nil {
 		return finishPlainly(tx, commit)
+	}
+	// The context of Fence bounds the check before the commit, unless it was only for that call.
+	if ctx.Err() != nil {
+		ctx = context.WithoutCancel(ctx)
 	}
 	return d.server.finish(ctx, conn, tx, commit)
 }

@@ -238,7 +238,9 @@ func TestCallersTransactionKeepsItsLocksUntilItEnds(t *testing.T) {
 			var used lockd.SQLTx
 			equal(t, result, transaction(func(tx lockd.SQLTx, execute executor) error {
 				used = tx
-				check(errors.Join(a.Fence(ctx, tx), b.Fence(ctx, tx)))
+				brief, cancel := context.WithCancel(ctx)
+				check(errors.Join(a.Fence(brief, tx), b.Fence(brief, tx)))
+				cancel()
 				check(errors.Join(execute(entry(first, a.Token())), execute(entry(second, b.Token()))))
 				check(a.Unlock(ctx))
 				expect(t, failure(client.TryLock(ctx, a.Name())), lockd.ErrLocked)
