@@ -183,8 +183,8 @@ pub const MYSQL_BATCH_PAUSE: Duration = Duration::from_secs(5);
 /// Maximum number of old marks that a sweep removes in one MariaDB transaction.
 pub const MYSQL_REMOVALS_MAX: usize = 200;
 
-/// Most prepared statements of one MariaDB session whose effects are remembered. By default a server
-/// allows fewer for all its sessions together.
+/// Most prepared statements of one MariaDB session whose effects are remembered. By default a
+/// server allows fewer for all its sessions together.
 pub const MYSQL_PREPARED_MAX: usize = 16 * 1024;
 
 /// Most schemas that are remembered as a MariaDB session's possible default, after failed changes.
@@ -294,7 +294,7 @@ pub const REQUEST_WORDS_MAX: usize = 1024 * 1024;
 /// takes arguments of 16 KiB from such a client, and an access token can be nearly that long.
 pub const ANONYMOUS_REQUEST_BYTES_MAX: usize = 17 * 1024;
 
-/// The maximum number of words in a command that the data fence reads from a client without a login.
+/// Most words in a command that the data fence reads from a client without a login.
 pub const ANONYMOUS_REQUEST_WORDS_MAX: usize = 64;
 
 /// Most bytes that the gateway reads ahead from a Redis client that does not read its replies.

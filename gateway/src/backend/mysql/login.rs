@@ -37,6 +37,8 @@ pub(super) struct LoggedIn {
     pub(super) dialect: Dialect,
     /// Whether the client uses MariaDB's library.
     pub(super) by_mariadb: bool,
+    /// Whether the server is MariaDB rather than MySQL.
+    pub(super) is_mariadb: bool,
     /// The nonce that the client's authentication used.
     pub(super) scramble: Vec<u8>,
     /// The server's final OK packet of the login, and its sequence number.
@@ -198,6 +200,7 @@ pub(super) async fn log_in(
                     tickets: answer.tickets,
                     dialect: answer.dialect,
                     by_mariadb: answer.by_mariadb,
+                    is_mariadb: greeting.is_of_mariadb(),
                     scramble,
                     done: bytes,
                     sequence,

@@ -70,6 +70,7 @@ impl Relay {
         let ahead = [login.done, login.server_ahead].concat();
         let mut dialog = Dialog::new(login.dialect, &login.client_ahead, &ahead);
         dialog.own_account = Some(session.gateway.server.own_account.clone());
+        dialog.transaction.is_mariadb = login.is_mariadb;
         let mut findings = session.gateway.health.changes();
         dialog.tenants = Tenants::new(session.gateway.server.tenants.iter(), &login.schema);
         dialog.tenants.set_unguarded(&findings.open_tenants());

@@ -138,6 +138,7 @@ pub(super) struct Transaction {
     /// Whether the last error has ended the transaction, unless the server reports an open one.
     may_have_ended: bool,
     pub(super) tickets: Tickets,
+    pub(super) is_mariadb: bool,
 }
 
 impl Transaction {
@@ -281,9 +282,9 @@ impl Transaction {
         if expires {
             self.tickets = Tickets::Expired;
         }
-        // `LOCK TABLES` also locks the fence's tables that the triggers use, so a release would
-        // wait for this very session.
-        expires && !state.locks_tables
+        // In MySQL, `LOCK TABLES` keeps the fence's tables locked beyond the commit, so a release
+        // would wait for this very session.
+        expires && (self.is_mariadb || !state.locks_tables)
     }
 }
 

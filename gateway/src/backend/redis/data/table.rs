@@ -1,7 +1,7 @@
 //! Finds the keys that a command writes, and the commands that the data fence forbids. Pure.
 //!
-//! The commands of Redis 8 and Valkey 9 are listed here, because some providers block `COMMAND`. The server's
-//! own description adds newer commands and those of modules. Any other command is refused.
+//! The commands of Redis 8 and Valkey 9 are listed here, because some providers block `COMMAND`.
+//! The server's own description adds newer commands and those of modules. Any other is refused.
 
 use std::collections::HashMap;
 use std::ops::Range;

@@ -1,7 +1,7 @@
 //! Holds the input of a client that reads its replies only after it has sent its whole pipeline.
 //!
-//! The relay waits for the delivery of earlier replies before a ticket or a guarded write. Unless it
-//! keeps reading meanwhile, such a client and the gateway wait for each other for ever.
+//! The relay waits for the delivery of earlier replies before a ticket or a guarded write. Unless
+//! it keeps reading meanwhile, such a client and the gateway wait for each other for ever.
 
 use std::collections::VecDeque;
 use std::io;
