@@ -129,6 +129,19 @@ test('a second lock joins a serializable transaction that has not read yet', asy
   assert(await isStored(order));
 });
 
+test('a second lock keeps the writes of a method that was bound before the block', async (test) => {
+  const single = new pg.Client(url);
+  await single.connect();
+  test.after(() => single.end());
+  const [query, order] = [single.query.bind(single), ++lastOrder];
+  const work = async (db: pg.Client) => {
+    await query(insert(order));
+    await locked((lock) => lock.fenced(db, () => {}));
+  };
+  await locked((lock) => lock.fenced(single, work), order);
+  assert(await isStored(order));
+});
+
 test('a commit releases the inner locks, which then do not count towards the limit', async () => {
   const batch = async (db: pg.PoolClient) => {
     for (let count = 0; count < 20; count++) {

@@ -51,6 +51,8 @@ export class Gate {
   #state: 'starting' | 'open' | 'between' = 'starting';
   /** Whether the work has sent a statement in the open transaction. */
   #isUsed = false;
+  /** Whether the work may have sent statements that bypass the gate. */
+  #isBypassed: boolean;
   /** Whether the work has ended. */
   #isSealed = false;
   #isClosed = false;
@@ -73,6 +75,7 @@ export class Gate {
     this.#link = link;
     this.#block = block;
     this.#begin = begin;
+    this.#isBypassed = link.isOpaque ?? false;
   }
 
   /** Presents the first tickets, and performs the work with this object for its statements. */
@@ -110,8 +113,9 @@ export class Gate {
     return this.#enqueue(isBarrier, () => this.#execute(kind, sent));
   };
 
-  /** Records that the work uses the transaction by a way that bypasses the gate. */
+  /** Records that the work has got an object whose statements bypass the gate. */
   touch(): void {
+    this.#isBypassed = true;
     this.#isUsed = true;
   }
 
@@ -285,7 +289,7 @@ export class Gate {
 
   async #open(present: (tickets: string[]) => Promise<boolean>): Promise<void> {
     this.#state = 'open';
-    this.#isUsed = this.#link.isOpaque ?? false;
+    this.#isUsed = this.#isBypassed;
     try {
       // The wait for a connection may have been long.
       this.#block.checkLocks();

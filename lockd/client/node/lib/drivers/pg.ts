@@ -94,6 +94,8 @@ export function checkoutOfPg(
   return {
     link: {
       isMysql: false,
+      // The application may have bound `query` before the block replaced it.
+      isOpaque: sharedWith !== undefined,
       send: (text) => query(text),
       present: (tickets) => presentLocally({ query }, tickets),
       begin: (statement, tickets) => beginWith(direct, statement, tickets),
