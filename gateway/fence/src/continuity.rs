@@ -12,6 +12,11 @@
 //! - The wait is skipped if all other servers are down or in recovery: they begin a new era before
 //!   they accept writes.
 //!
+//! A slow server cannot be given a longer lifetime, because the gateways at its successor do not know
+//! its latency, and wait no longer. Instead probes overlap: with one every
+//! [`PROBE_INTERVAL`](crate::limits::PROBE_INTERVAL), a term lasts up to a latency of
+//! [`PROBE_LATENCY_MAX`](crate::limits::PROBE_LATENCY_MAX).
+//!
 //! Times are measured from an arbitrary origin, on a clock that continues while the process is
 //! paused or the machine is suspended.
 
@@ -44,7 +49,7 @@ impl Continuity {
     }
 
     /// Records a probe that found the server writable, with the times of its request and its
-    /// answer.
+    /// answer. Probes may overlap, and may be answered in any order.
     pub fn saw_writable(&mut self, asked: Duration, answered: Duration) {
         if answered >= self.until {
             self.term.0 += 1;
@@ -53,7 +58,7 @@ impl Continuity {
         if answered < self.sole_until || self.waits_until.is_some_and(|end| end <= asked) {
             self.waits_until = None;
         }
-        self.until = asked + PROBE_LIFETIME;
+        self.until = self.until.max(asked + PROBE_LIFETIME);
     }
 
     /// Records that probes sent at `asked` found all other servers down or in recovery.
@@ -70,6 +75,7 @@ impl Continuity {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::limits::{PROBE_INTERVAL, PROBE_LATENCY_MAX};
 
     fn ms(millis: u64) -> Duration {
         Duration::from_millis(millis)
@@ -93,6 +99,21 @@ mod tests {
         assert_eq!(probe(&mut continuity, 2900, 4000), Some(Term(2)));
         continuity.change_server();
         assert_eq!(probe(&mut continuity, 4100, 5200), Some(Term(3)));
+    }
+
+    #[test]
+    fn overlapping_probes_keep_a_term_up_to_the_latency_limit() {
+        for (latency, expected) in [
+            (PROBE_LATENCY_MAX - ms(1), Some(Term(1))),
+            (PROBE_LATENCY_MAX, None),
+        ] {
+            let mut continuity = Continuity::default();
+            for asked in (0..20).map(|number| number * PROBE_INTERVAL) {
+                continuity.saw_writable(asked, asked + latency);
+            }
+            let term = continuity.term(19 * PROBE_INTERVAL + latency);
+            assert_eq!(term, expected, "{latency:?}");
+        }
     }
 
     #[test]

@@ -16,6 +16,17 @@ pub const LANES_MAX: usize = 100_000;
 /// How long a probe vouches for a database server that accepts writes, counted from the request.
 pub const PROBE_LIFETIME: Duration = Duration::from_millis(900);
 
+/// Interval of the probes that show that a database server accepts writes without interruption.
+pub const PROBE_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The latency from which a probe's answer arrives after the previous probe has expired.
+pub const PROBE_LATENCY_MAX: Duration = PROBE_LIFETIME.saturating_sub(PROBE_INTERVAL);
+
+/// Most probes in flight, each on a connection of its own: enough for [`PROBE_LATENCY_MAX`].
+pub const PROBES_IN_FLIGHT_MAX: usize = PROBE_LATENCY_MAX
+    .as_millis()
+    .div_ceil(PROBE_INTERVAL.as_millis()) as usize;
+
 /// How long a gateway waits before it uses a server that may have just replaced another one.
 pub const HANDOVER_WAIT: Duration = Duration::from_millis(1100);
 

@@ -2,7 +2,8 @@
 //! lock and a gateway in front of each server.
 //!
 //! Neither gateway ever sees the other server accept writes, and either may be paused at any point.
-//! The production code decides when a gateway's term begins and ends.
+//! Probes overlap, and their answers arrive late and in any order. The production code decides
+//! when a gateway's term begins and ends.
 
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use stateright::{Checker, HasDiscoveries, Model, Property};
 const NO_STALE_WRITE: &str = "no write takes effect after a higher token was admitted";
 const HOLDER_IS_SERVED: &str = "the current holder is never refused";
 const HOLDER_CONTINUES: &str = "an open session writes again after a rollback";
+const TERM_LASTS: &str = "a late answer never ends a term";
 
 /// One tick of the model's clock. A probe is still valid at the next tick, and the handover wait
 /// takes two ticks.
@@ -20,6 +22,9 @@ const TICK: Duration = Duration::from_millis(600);
 /// The time at which the model starts, with the first gateway's term in effect.
 const START: u8 = 2;
 
+/// The most answers in flight, besides those of probes that are answered at once.
+const SLOW_PROBES_MAX: u32 = 2;
+
 /// A deliberate bug in the gateway, which the model checker must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Bug {
@@ -27,7 +32,10 @@ enum Bug {
     KeepsHorizonInNewTerm,
     SkipsOpenSessions,
     WritesWithoutTerm,
+    /// Lengthens a probe's lifetime by its latency. The other gateway does not wait any longer.
     CountsFromTheAnswer,
+    /// Takes an answer for that of the newest probe in flight.
+    CountsFromTheNewestRequest,
     SkipsHandoverWait,
     EndsAllSessionsInNewTerm,
 }
@@ -44,8 +52,11 @@ struct Session {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Gateway {
     continuity: Continuity,
-    /// The request time of a probe that found the server writable, and whose answer is in flight.
-    probe: Option<u8>,
+    /// The request times of the probes whose answers are in flight, as a set of bits. Each has found
+    /// the server writable.
+    probes: u16,
+    /// The request time of the newest probe, only with [`Bug::CountsFromTheNewestRequest`].
+    newest_request: u8,
     horizon: Option<(Term, u8)>,
     session: Option<Session>,
 }
@@ -64,6 +75,7 @@ struct World {
     stale_write: bool,
     holder_refused: bool,
     holder_continued: bool,
+    term_ended_early: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,7 +91,10 @@ enum Action {
     Probe(usize),
     /// The first gateway sends a probe whose answer arrives at any later time.
     ProbeSlowly,
-    ReceiveAnswer,
+    /// The first gateway sends a probe that is never answered, or finds the server read-only.
+    ProbeInVain,
+    /// The answer to the first gateway's probe of this tick arrives.
+    ReceiveAnswer(u8),
     Present(usize, u8),
     Admit(usize),
     Write(usize),
@@ -108,14 +123,16 @@ impl Failback {
     }
 
     fn saw_writable(self, world: &mut World, at: usize, asked: u8) {
+        let newest_request = world.gateways[at].newest_request;
         let (continuity, now) = (&mut world.gateways[at].continuity, time(world.now));
         if self.has(Bug::SkipsHandoverWait) {
             continuity.saw_no_rival(now);
         }
-        match self.has(Bug::CountsFromTheAnswer) {
-            true => continuity.saw_writable(now, now),
-            false => continuity.saw_writable(time(asked), now),
-        }
+        let asked = match self.bug {
+            Some(Bug::CountsFromTheAnswer) => now,
+            _ => time(asked.max(newest_request)),
+        };
+        continuity.saw_writable(asked, now);
     }
 
     /// Returns whether a token is above the term's horizon, or still granted.
@@ -173,7 +190,8 @@ impl Model for Failback {
     }
 
     fn actions(&self, world: &World, actions: &mut Vec<Action>) {
-        let is_probing = world.gateways[0].probe.is_some();
+        let probes = world.gateways[0].probes;
+        let may_probe = world.is_writable(0) && probes.count_ones() < SLOW_PROBES_MAX;
         let global = [
             (world.now < START + self.ticks, Action::Tick),
             (world.switchovers < self.switchovers, Action::Switch),
@@ -183,12 +201,17 @@ impl Model for Failback {
                 !world.has_restarted && world.switchovers == 2,
                 Action::Restart,
             ),
-            (!is_probing && world.switchovers == 0, Action::ProbeSlowly),
-            (is_probing, Action::ReceiveAnswer),
+            (may_probe, Action::ProbeSlowly),
+            (
+                self.has(Bug::CountsFromTheNewestRequest),
+                Action::ProbeInVain,
+            ),
         ];
         actions.extend(global.iter().filter(|it| it.0).map(|it| it.1));
+        let in_flight = (START..=world.now).filter(|tick| probes & 1 << tick != 0);
+        actions.extend(in_flight.map(Action::ReceiveAnswer));
         for at in 0..2 {
-            if world.is_writable(at) && world.gateways[at].probe.is_none() {
+            if world.is_writable(at) {
                 actions.push(Action::Probe(at));
             }
             actions.extend((1..=world.granted).map(|token| Action::Present(at, token)));
@@ -207,10 +230,13 @@ impl Model for Failback {
                 (world.gateways[0], world.has_restarted) = (Gateway::default(), true)
             }
             Action::Probe(at) => self.saw_writable(&mut world, at, now),
-            Action::ProbeSlowly => world.gateways[0].probe = Some(now),
-            Action::ReceiveAnswer => {
-                let asked = world.gateways[0].probe.take()?;
+            Action::ProbeSlowly => world.gateways[0].probes |= 1 << now,
+            Action::ProbeInVain => world.gateways[0].newest_request = now,
+            Action::ReceiveAnswer(asked) => {
+                world.gateways[0].probes &= !(1 << asked);
+                let term = |world: &World| world.gateways[0].continuity.term(time(now));
                 self.saw_writable(&mut world, 0, asked);
+                world.term_ended_early |= term(before).is_some() && term(&world) != term(before);
             }
             Action::Present(at, token) => {
                 let term = world.gateways[at].continuity.term(time(now))?;
@@ -241,6 +267,7 @@ impl Model for Failback {
         vec![
             Property::always(NO_STALE_WRITE, |_, world: &World| !world.stale_write),
             Property::always(HOLDER_IS_SERVED, |_, world: &World| !world.holder_refused),
+            Property::always(TERM_LASTS, |_, world: &World| !world.term_ended_early),
             Property::sometimes(HOLDER_CONTINUES, |_, world: &World| world.holder_continued),
         ]
     }
@@ -271,6 +298,7 @@ fn each_planted_bug_breaks_a_rollback() {
         (Bug::SkipsOpenSessions, NO_STALE_WRITE),
         (Bug::WritesWithoutTerm, NO_STALE_WRITE),
         (Bug::CountsFromTheAnswer, NO_STALE_WRITE),
+        (Bug::CountsFromTheNewestRequest, NO_STALE_WRITE),
         (Bug::SkipsHandoverWait, NO_STALE_WRITE),
         (Bug::EndsAllSessionsInNewTerm, HOLDER_IS_SERVED),
     ] {
