@@ -126,6 +126,17 @@ groups:
           runbook_url: docs/monitoring.md#alerts
           summary: The gateway at {{ $labels.instance }} cannot use its database
           description: It lets no writes through. Its /readyz has the reason.
+      - alert: LockdPrimaryUnconfirmed
+        expr: lockd_gateway_primary_unconfirmed == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          runbook_url: docs/monitoring.md#alerts
+          summary: The database behind {{ $labels.instance }} is too slow for holders, or read-only
+          description: >-
+            The gateway cannot rule out a failover, so holders wait or get FN004. Its /readyz has
+            the reason.
       - alert: LockdGatewayWithoutCell
         expr: lockd_gateway_cell_up == 0
         for: 2m

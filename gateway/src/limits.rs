@@ -100,8 +100,12 @@ pub const SURVEY_PAUSE: Duration = Duration::from_secs(1);
 /// Sentinel is replacing it.
 pub const SURVEY_PAUSE_MIN: Duration = Duration::from_millis(200);
 
-/// Interval of the probes that show that the primary has accepted writes without interruption.
-pub const CONTINUITY_INTERVAL: Duration = Duration::from_millis(200);
+/// How long holders may wait for the primary to confirm that it has not been replaced, before the
+/// gateway reports that it is not ready.
+pub const UNCONFIRMED_MAX: Duration = Duration::from_secs(5);
+
+/// How long a connection for overlapping probes stays open after the primary has become fast again.
+pub const SPARE_PROBER_LIFETIME: Duration = Duration::from_secs(60);
 
 /// How long a round of probes waits for a slow server before it decides without it.
 pub const SURVEY_PATIENCE: Duration = Duration::from_secs(1);

@@ -33,10 +33,6 @@ use crate::telemetry::endpoint::{Listing, Looking, Watched};
 use crate::telemetry::health::FenceHealth;
 use crate::telemetry::{LockFence, Outcome, Telemetry};
 
-/// The reason for refusing a ticket while no term is in effect.
-const NO_TERM: &str = "the server is read-only or answers the gateway's probes too slowly, so \
-    another server may have replaced it";
-
 /// A kind of server that has a fence, with the gateway's state for that kind.
 pub trait Fenced: Sized + Send + Sync + 'static {
     /// The type of the configuration section for this kind of server.
@@ -65,6 +61,12 @@ pub trait Fenced: Sized + Send + Sync + 'static {
 
     /// Checks that the server is reachable and its fence is usable.
     fn ping(admin: &Self::Admin) -> impl Future<Output = Result<(), CallError>> + Send;
+
+    /// Returns the reason why holders have been waiting for a check that is specific to this kind
+    /// of server, if they have.
+    fn hindrance(_admin: &Self::Admin) -> Option<String> {
+        None
+    }
 
     /// Returns the highest token admitted for each lock, sorted by lock.
     fn fences(
@@ -321,7 +323,7 @@ impl<S: Fenced> Gateway<S> {
             true => timeout(patience, vigil.wait_for_term()).await,
             false => Ok(Term::default()),
         };
-        let term = term.map_err(|_| late(NO_TERM))?;
+        let term = term.map_err(|_| late(&vigil.why_no_term()))?;
         let failback = {
             let mut current = self.failback.lock().unwrap_or_else(PoisonError::into_inner);
             if current.0 != term {
@@ -384,6 +386,11 @@ impl<S: Fenced> Watched for Gateway<S> {
                 .await
                 .map_err(|error| error.to_string())
         })
+    }
+
+    fn hindrance(&self) -> Option<String> {
+        let for_all = self.primary.vigil.hindrance();
+        for_all.or_else(|| S::hindrance(&self.admin))
     }
 
     fn health(&self) -> Option<&Arc<FenceHealth>> {

@@ -124,6 +124,10 @@ impl Fenced for Redis {
         admin.ping().await
     }
 
+    fn hindrance(admin: &Arc<Admin>) -> Option<String> {
+        admin.lateness.hindrance()
+    }
+
     async fn fences(admin: &Arc<Admin>) -> Result<Vec<LockFence>, CallError> {
         let marks = admin.marks(FENCES_LISTED_MAX).await?;
         let mut fences: Vec<_> = marks.into_iter().map(LockFence::from).collect();

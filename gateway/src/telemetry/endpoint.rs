@@ -9,6 +9,7 @@ use lockd_protocol::types::{LockName, Token};
 use lockd_runtime::monitoring::{self, Page};
 use serde_json::json;
 
+use crate::config::Policy;
 use crate::limits::{PROBE_PAUSE, PROBE_TIMEOUT};
 use crate::lock_service::Cell;
 use crate::net::draining::{Draining, Progress};
@@ -34,6 +35,11 @@ pub(crate) trait Watched: Send + Sync {
 
     /// Returns the highest token admitted for each lock, sorted by lock.
     fn fences(&self) -> Listing<'_>;
+
+    /// Returns the reason why holders cannot write although the server answers, if that has lasted.
+    fn hindrance(&self) -> Option<String> {
+        None
+    }
 
     /// Returns the fence's health, for backends whose fence can be changed from outside.
     fn health(&self) -> Option<&Arc<FenceHealth>> {
@@ -143,6 +149,12 @@ fn absence(watched: &dyn Watched) -> Option<String> {
     watched.primary()?.absence()
 }
 
+/// Returns the reason why holders wait although there is a primary. In observe mode they never do.
+fn hindrance(watched: &dyn Watched) -> Option<String> {
+    let applies = watched.telemetry().policy == Policy::Require && absence(watched).is_none();
+    watched.hindrance().filter(|_| applies)
+}
+
 /// Probes the lock service with a read-only query, on a name that the gateway needs access to
 /// anyway.
 async fn look_at(cell: &dyn Cell) -> Result<(), String> {
@@ -174,7 +186,16 @@ async fn fences(watched: &dyn Watched) -> Page {
 fn page(path: &str, watched: &dyn Watched, seen: &Seen) -> Page {
     let telemetry = watched.telemetry();
     match path {
-        "/metrics" => Page::metrics(telemetry.metrics.registry()),
+        "/metrics" => {
+            let metrics = &telemetry.metrics;
+            metrics
+                .primary_unconfirmed
+                .set(i64::from(hindrance(watched).is_some()));
+            if let Some(primary) = watched.primary() {
+                metrics.probe.set(primary.vigil.latency().as_secs_f64());
+            }
+            Page::metrics(metrics.registry())
+        }
         "/clients" => match serde_json::to_string(&telemetry.report()) {
             Ok(report) => Page::json(report),
             Err(error) => Page::state(false, error.to_string()),
@@ -182,7 +203,7 @@ fn page(path: &str, watched: &dyn Watched, seen: &Seen) -> Page {
         "/readyz" => {
             let objection = watched.health().and_then(|health| health.objection());
             let mut state = state(seen).clone();
-            if let Some(reason) = absence(watched) {
+            if let Some(reason) = absence(watched).or_else(|| hindrance(watched)) {
                 state.server = Some(reason);
             }
             ready(&state, objection)

@@ -4,6 +4,7 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use prometheus_client::encoding::EncodeLabelSet;
@@ -79,6 +80,10 @@ pub(crate) struct Metrics {
     pub(crate) cell_up: Gauge,
     /// How often the gateway has switched to another primary, or to a restarted one.
     pub(crate) primary_changes: Counter,
+    /// Whether holders wait because the primary does not confirm in time that it is still the one.
+    pub(super) primary_unconfirmed: Gauge,
+    /// The time that the last probe for a term took, in seconds.
+    pub(super) probe: Gauge<f64, AtomicU64>,
     /// The number of problems that `gateway check` would report.
     pub(crate) problems: Gauge,
     /// Whether writes would bypass the fence.
@@ -130,6 +135,8 @@ impl Metrics {
             server_up: Gauge::default(),
             cell_up: Gauge::default(),
             primary_changes: Counter::default(),
+            primary_unconfirmed: Gauge::default(),
+            probe: Gauge::default(),
             problems: Gauge::default(),
             fence_open: Gauge::default(),
             active: Gauge::default(),
@@ -181,6 +188,14 @@ impl Metrics {
         all.register("cell_up", help, self.cell_up.clone());
         let help = "Switches to another primary, or to a restarted one";
         all.register("primary_changes", help, self.primary_changes.clone());
+        let help = "Whether holders wait because the primary is too slow or takes no writes";
+        all.register(
+            "primary_unconfirmed",
+            help,
+            self.primary_unconfirmed.clone(),
+        );
+        let help = "Latency of the last probe that guards against a rolled-back switchover";
+        all.register_with_unit("probe", help, Unit::Seconds, self.probe.clone());
         let (name, help) = (
             "certificate_expiry_timestamp",
             "Unix time of a certificate's expiry",

@@ -19,4 +19,5 @@ mod processes;
 mod redis;
 mod refused_connections;
 mod reload;
+mod slow_server;
 mod store;

@@ -2,9 +2,9 @@
 //! the gateway follows the primary, and the problems that `check` and `install` report.
 
 use mysql_async::prelude::Queryable;
-use mysql_async::{Conn, Params, Row};
+use mysql_async::{Conn, Params};
 
-use super::connection::{self, ask, field, first, server_error};
+use super::connection::{self, ask, field, no_row, server_error};
 use crate::config::{Endpoint, MysqlConfig, Upstream};
 use crate::net::topology::{self, Call, Hosts, Probe, Prober, Role, Topology};
 use crate::net::upstream::CallError;
@@ -13,11 +13,13 @@ use crate::telemetry::findings::Finding;
 const SETTINGS: &str = "show global variables where variable_name in \
     ('read_only', 'wsrep_on', 'log_bin', 'binlog_format', 'require_secure_transport')";
 
-/// Queries the server's name and the second at which it started.
-const INCARNATION: &str = "select concat(@@hostname, ':', @@port, '/', @@global.server_id, '@', \
-    unix_timestamp() - cast(cast(g.variable_value as unsigned) as signed)) \
+/// Queries the server's name with the second at which it started, whether it is read-only, and
+/// whether it replicates. The two statements share a round trip, because a probe's latency is
+/// limited.
+const PROBE: &str = "select concat(@@hostname, ':', @@port, '/', @@global.server_id, '@', \
+    unix_timestamp() - cast(cast(g.variable_value as unsigned) as signed)), @@global.read_only \
     from /*M! information_schema.global_status */ /*!80000 performance_schema.global_status */ g \
-    where g.variable_name = 'Uptime'";
+    where g.variable_name = 'Uptime'; call fence.look_at_server()";
 
 #[derive(Debug, Default)]
 pub(super) struct Settings {
@@ -132,18 +134,23 @@ impl Prober for Probing {
                 true => CallError::Broken(error.to_string()),
                 false => server_error(&error),
             };
-            let rows = ask(&mut self.0, INCARNATION, Params::Empty).await;
-            let incarnation = first(&rows.map_err(broken)?)?;
-            let is_read_only = Settings::read(&mut self.0).await?.is_read_only;
-            // If the fence is not installed, a replica can be recognised only by being read-only.
-            let server = self
-                .0
-                .query_first::<Row, _>("call fence.look_at_server()")
-                .await;
-            let sources = server
-                .ok()
-                .flatten()
-                .and_then(|row| field::<i64>(&row, 4).ok());
+            let mut answer = self.0.query_iter(PROBE).await.map_err(broken)?;
+            let row = answer.next().await.map_err(broken)?.ok_or_else(no_row)?;
+            let incarnation = field(&row, 0)?;
+            // MariaDB 12 has made the setting an enumeration.
+            let is_read_only = !matches!(field::<String>(&row, 1)?.as_str(), "0" | "OFF");
+            let calling = async {
+                while answer.next().await?.is_some() {}
+                let row = answer.next().await?;
+                answer.drop_result().await.map(|()| row)
+            };
+            let sources = match calling.await {
+                Ok(row) => row.and_then(|row| field::<i64>(&row, 4).ok()),
+                Err(error) if connection::ends_connection(&error) => return Err(broken(error)),
+                // If the fence is not installed, a replica can be recognised only by being
+                // read-only.
+                Err(_) => None,
+            };
             let role = match (sources.is_some_and(|count| count > 0), is_read_only) {
                 (true, _) => Role::Standby,
                 (false, true) => Role::ReadOnly,

@@ -1,6 +1,7 @@
 //! The gateway's own connections to a Redis server, and the calls to the fence over them.
 
 use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Instant;
 
 use lockd_client::{Time, now};
 use lockd_protocol::types::{LockName, Token};
@@ -52,6 +53,7 @@ pub struct Admin {
     /// The last confirmation that no failover has happened: the server's run ID (or the era, if the
     /// fence lives in the data), and the time at which it expires.
     confirmed: Mutex<Option<(String, Time)>>,
+    pub(super) lateness: history::Lateness,
     target: Target,
     pub(super) config: RedisConfig,
     /// The server's properties that the fence depends on, such as its modules' commands, as the
@@ -128,6 +130,7 @@ impl Admin {
             looking: Mutex::default(),
             confirming: Mutex::default(),
             confirmed: Mutex::new(None),
+            lateness: history::Lateness::default(),
             target,
             config: config.clone(),
             profile: RwLock::new(None),
@@ -420,7 +423,10 @@ impl Admin {
             }
             Request::Era => Answer::State(c.look(&[]).await?),
             Request::Confirm(_) => {
-                if history::confirm(c).await? {
+                let asked = Instant::now();
+                let has_revoked = history::confirm(c).await?;
+                self.lateness.record(asked);
+                if has_revoked {
                     tracing::warn!(
                         "the server was promoted, or its data or users were restored: \
                          connections with tickets were closed"

@@ -12,7 +12,8 @@
 //! - A relay forwards a holder's bytes only shortly after a successful [`confirm`]. This covers a
 //!   gateway that was paused or cut off during both changes of role.
 
-use std::time::Duration;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use lockd_client::{Time, now};
 use tokio::task::JoinSet;
@@ -21,6 +22,7 @@ use super::hash::Connected;
 use super::link::Link;
 use super::seal_user::revocation;
 use crate::config::{Endpoint, RedisConfig};
+use crate::limits::UNCONFIRMED_MAX;
 use crate::net::upstream::CallError;
 
 /// Pause between two checks that the server's role and replication history are unchanged, while no
@@ -44,6 +46,36 @@ const DETACHED_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of a primary's replicas that the gateway connects to.
 const REPLICAS_MAX: usize = 64;
+
+/// The time since which every [`confirm`] has expired before its reply arrived, so that holders wait.
+#[derive(Default)]
+pub(super) struct Lateness(Mutex<Option<Instant>>);
+
+impl Lateness {
+    /// Records the reply to a check that was requested at `asked`.
+    pub(super) fn record(&self, asked: Instant) {
+        let mut since = self.since();
+        *since = (asked.elapsed() >= CONFIRMATION_AGE_MAX).then(|| since.unwrap_or(asked));
+    }
+
+    /// Returns the reason why holders wait, if that has lasted.
+    pub(super) fn hindrance(&self) -> Option<String> {
+        let has_lasted = self
+            .since()
+            .is_some_and(|it| it.elapsed() > UNCONFIRMED_MAX);
+        has_lasted.then(|| {
+            format!(
+                "the server takes more than {} s to answer, so holders wait: another server may \
+                 have replaced it meanwhile",
+                CONFIRMATION_AGE_MAX.as_secs()
+            )
+        })
+    }
+
+    fn since(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
 
 /// Returns the time until which a check of the server's replication history is valid, if it was
 /// requested at `asked` and its reply has just arrived.

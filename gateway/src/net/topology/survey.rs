@@ -85,7 +85,7 @@ impl Survey {
         self.inform(&primary.vigil);
         let (topology, chosen) = (Arc::clone(&self.topology), choices.subscribe());
         async move {
-            let vigil = primary.vigil.keep(topology.as_ref(), chosen);
+            let vigil = primary.vigil.keep(&topology, chosen);
             tokio::join!(self.repeat(choices, &primary), vigil);
         }
     }

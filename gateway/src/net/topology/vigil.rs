@@ -1,30 +1,52 @@
 //! Probes the primary several times a second, if another server could replace it. Sessions learn
 //! here which term is in effect; [`crate::fence::continuity`] explains terms.
 //!
-//! The probes have a connection and a loop of their own, so that a slow standby or name service
-//! does not end a term.
+//! The probes have connections and a loop of their own, so that a slow standby or name service does
+//! not end a term. A server that answers in time needs one connection. A slower one gets as many as
+//! it takes to send a probe at each interval, because a probe's lifetime counts from its request.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use lockd_client::boot_time;
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::choice::{Choice, Found};
 use super::{Prober, Role, Topology};
 use crate::fence::continuity::{Continuity, Term};
-use crate::limits::{CONTINUITY_INTERVAL, SURVEY_TIMEOUT};
+use crate::fence::limits::{PROBE_INTERVAL, PROBE_LATENCY_MAX, PROBES_IN_FLIGHT_MAX};
+use crate::limits::{RECONNECT_PAUSE, SPARE_PROBER_LIFETIME, SURVEY_TIMEOUT, UNCONFIRMED_MAX};
 use crate::net::upstream::CallError;
 
 /// Tracks whether the primary has accepted writes without interruption.
 #[derive(Debug, Default)]
 pub(crate) struct Vigil {
     is_required: AtomicBool,
-    /// The history of the probes of the primary, and the ID of the server process that the last
-    /// probe reached.
-    seen: watch::Sender<(Continuity, String)>,
+    seen: watch::Sender<Seen>,
+}
+
+/// The results of the probes of the primary.
+#[derive(Debug, Default)]
+struct Seen {
+    continuity: Continuity,
+    /// The ID of the server process that the last probe reached.
+    server: String,
+    /// The last time at which a term was in effect, or at which the probes of this server began.
+    confirmed: Duration,
+    /// The time from the request to the answer of the last successful probe.
+    latency: Duration,
+    /// The reason why the last probe failed, if it did.
+    failure: Option<String>,
+}
+
+/// A probe that has found the primary writable.
+struct Writable {
+    prober: Box<dyn Prober>,
+    asked: Duration,
 }
 
 impl Vigil {
@@ -35,7 +57,7 @@ impl Vigil {
 
     /// Returns the term that is in effect now.
     pub(crate) fn term(&self) -> Option<Term> {
-        self.seen.borrow().0.term(boot_time())
+        self.seen.borrow().continuity.term(boot_time())
     }
 
     /// Waits until a term is in effect.
@@ -50,8 +72,38 @@ impl Vigil {
         }
     }
 
+    /// Returns the time that the last successful probe took.
+    pub(crate) fn latency(&self) -> Duration {
+        self.seen.borrow().latency
+    }
+
+    /// Returns the reason why holders cannot write, if no term has been in effect for longer than
+    /// a switchover explains.
+    pub(crate) fn hindrance(&self) -> Option<String> {
+        let has_lapsed = boot_time() > self.seen.borrow().confirmed + UNCONFIRMED_MAX;
+        (self.is_required() && has_lapsed && self.term().is_none()).then(|| self.why_no_term())
+    }
+
+    /// Explains to a client or an operator why no term is in effect.
+    pub(crate) fn why_no_term(&self) -> String {
+        let seen = self.seen.borrow();
+        let cause = seen.failure.clone().unwrap_or_else(|| {
+            format!(
+                "its last answer took {:.2} s, and the limit is {:.2} s",
+                seen.latency.as_secs_f64(),
+                PROBE_LATENCY_MAX.as_secs_f64()
+            )
+        });
+        format!(
+            "the server is read-only or answers the gateway's probes too slowly, so another server \
+             may have replaced it ({cause})"
+        )
+    }
+
     pub(super) fn require(&self, is_required: bool) {
-        if self.is_required.swap(is_required, Ordering::SeqCst) != is_required {
+        if self.is_required() != is_required {
+            self.seen.send_modify(|seen| seen.confirmed = boot_time());
+            self.is_required.store(is_required, Ordering::SeqCst);
             let state = if is_required { "on" } else { "off" };
             tracing::info!("the protection against a rolled-back switchover is {state}");
         }
@@ -59,72 +111,110 @@ impl Vigil {
 
     /// Records that probes sent at `asked` found all other servers down or in recovery.
     pub(super) fn saw_no_rival(&self, asked: Duration) {
-        self.seen.send_modify(|seen| seen.0.saw_no_rival(asked));
+        self.seen
+            .send_modify(|seen| seen.continuity.saw_no_rival(asked));
     }
 
     /// Probes the server that was last chosen as the primary, until the future is dropped.
     pub(super) async fn keep(
         &self,
-        topology: &dyn Topology,
+        topology: &Arc<dyn Topology>,
         mut choices: watch::Receiver<Choice>,
     ) -> Infallible {
-        let mut watched = None;
+        let mut watched = next_primary(&mut choices, None).await;
         loop {
-            if let Choice::Primary(found) = &*choices.borrow_and_update() {
-                watched = Some(found.clone());
-            }
-            let probing = async {
-                match &watched {
-                    Some(found) => self.probe_repeatedly(topology, found).await,
-                    None => std::future::pending().await,
-                }
+            self.seen.send_modify(|seen| seen.confirmed = boot_time());
+            watched = tokio::select! {
+                never = self.probe_repeatedly(topology, &watched) => return never,
+                next = next_primary(&mut choices, Some(&watched)) => next,
             };
-            tokio::select! {
-                never = probing => return never,
-                Ok(()) = choices.changed() => {}
-            }
         }
     }
 
-    async fn probe_repeatedly(&self, topology: &dyn Topology, found: &Found) -> Infallible {
-        let mut kept = None;
+    async fn probe_repeatedly(&self, topology: &Arc<dyn Topology>, found: &Found) -> Infallible {
+        // The connections without a probe in flight, each with the time of its last answer.
+        let mut idle: Vec<(Box<dyn Prober>, Instant)> = Vec::new();
+        let mut probes = JoinSet::new();
+        let (mut next, mut grows_from) = (Instant::now(), Instant::now());
         loop {
-            let next = Instant::now() + CONTINUITY_INTERVAL;
-            if self.is_required() {
-                let probing = timeout(SURVEY_TIMEOUT, self.probe(topology, found, kept.take()));
-                match probing.await.unwrap_or(Err(CallError::Timeout)) {
-                    Ok(prober) => kept = prober,
-                    Err(error) => tracing::debug!(%error, "a probe of the primary failed"),
+            tokio::select! {
+                biased;
+                Some(Ok(probed)) = probes.join_next() => match probed {
+                    Ok(Writable { prober, asked }) => {
+                        self.saw_writable(found, asked);
+                        idle.push((prober, Instant::now()));
+                    }
+                    Err(failure) => {
+                        tracing::debug!(failure, "a probe of the primary failed");
+                        self.seen.send_modify(|seen| seen.failure = Some(failure));
+                        grows_from = Instant::now() + RECONNECT_PAUSE;
+                    }
+                },
+                () = sleep_until(next) => {
+                    next = Instant::now() + PROBE_INTERVAL;
+                    idle.retain(|(_, used)| used.elapsed() < SPARE_PROBER_LIFETIME);
+                    let may_grow = probes.len() < PROBES_IN_FLIGHT_MAX && grows_from <= Instant::now();
+                    if self.is_required() && (!idle.is_empty() || probes.is_empty() || may_grow) {
+                        let kept = idle.pop().map(|(prober, _)| prober);
+                        probes.spawn(probe(Arc::clone(topology), found.clone(), kept));
+                    }
                 }
             }
-            sleep_until(next).await;
         }
     }
 
-    /// Probes the primary once. Returns the connection for reuse if it found a writable primary: a
-    /// new connection may be routed elsewhere, or get other default settings.
-    async fn probe(
-        &self,
-        topology: &dyn Topology,
-        found: &Found,
-        kept: Option<Box<dyn Prober>>,
-    ) -> Result<Option<Box<dyn Prober>>, CallError> {
+    fn saw_writable(&self, found: &Found, asked: Duration) {
+        self.seen.send_modify(|seen| {
+            if seen.server != found.incarnation {
+                seen.server.clone_from(&found.incarnation);
+                seen.continuity.change_server();
+            }
+            let now = boot_time();
+            seen.continuity.saw_writable(asked, now);
+            (seen.latency, seen.failure) = (now.saturating_sub(asked), None);
+            if seen.continuity.term(now).is_some() {
+                seen.confirmed = now;
+            }
+        });
+    }
+}
+
+/// Waits until another server or address than `current` is chosen as the primary.
+async fn next_primary(choices: &mut watch::Receiver<Choice>, current: Option<&Found>) -> Found {
+    loop {
+        if let Choice::Primary(found) = &*choices.borrow_and_update()
+            && Some(found) != current
+        {
+            return found.clone();
+        }
+        if choices.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+/// Probes the primary once. Unless it is writable, returns the reason and drops the connection: a
+/// new connection may be routed elsewhere, or get other default settings.
+async fn probe(
+    topology: Arc<dyn Topology>,
+    found: Found,
+    kept: Option<Box<dyn Prober>>,
+) -> Result<Writable, String> {
+    let probing = async {
         let mut prober = match kept {
             Some(prober) => prober,
             None => topology.connect(&found.endpoint).await?,
         };
         let asked = boot_time();
-        let probe = prober.probe().await?;
-        if probe.role != Role::Primary || probe.incarnation != found.incarnation {
-            return Ok(None);
+        Ok((prober.probe().await?, Writable { prober, asked }))
+    };
+    let probed = timeout(SURVEY_TIMEOUT, probing).await;
+    match probed.unwrap_or(Err(CallError::Timeout)) {
+        Err(error) => Err(error.to_string()),
+        Ok((probe, _)) if probe.incarnation != found.incarnation => {
+            Err("another server has answered".into())
         }
-        self.seen.send_modify(|(continuity, server)| {
-            if *server != probe.incarnation {
-                *server = probe.incarnation;
-                continuity.change_server();
-            }
-            continuity.saw_writable(asked, boot_time());
-        });
-        Ok(Some(prober))
+        Ok((probe, _)) if probe.role != Role::Primary => Err("it takes no writes".into()),
+        Ok((_, writable)) => Ok(writable),
     }
 }

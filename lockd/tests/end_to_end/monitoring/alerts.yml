@@ -20,6 +20,7 @@ tests:
       - { series: 'lockd_node_damages_total{cell="a", node="1"}', values: "4+0x19 5+0x40" }
       - { series: 'lockd_node_elections_total{cell="a", node="1"}', values: "7+0x19 8+1x40" }
       - { series: 'lockd_gateway_server_up{instance="gateway:9187"}', values: "1+0x19 0+0x40" }
+      - { series: 'lockd_gateway_primary_unconfirmed{instance="slow:9187"}', values: "0+0x19 1+0x40" }
       - { series: 'lockd_gateway_cell_up{instance="gateway:9187"}', values: "1+0x19 0+0x40" }
       - { series: 'lockd_gateway_fence_open{instance="gateway:9187"}', values: "0+0x19 1+0x40" }
       - { series: 'lockd_gateway_problems{instance="gateway:9187"}', values: "0+0x19 1+0x40" }
@@ -44,6 +45,7 @@ tests:
           - { labels: '{alertname="LockdDiskDamaged"}', value: 1 }
           - { labels: '{alertname="LockdManyElections"}', value: 1 }
           - { labels: '{alertname="LockdGatewayNotReady"}', value: 1 }
+          - { labels: '{alertname="LockdPrimaryUnconfirmed"}', value: 1 }
           - { labels: '{alertname="LockdStaleWritesRefused"}', value: 1 }
           - { labels: '{alertname="LockdAgentNotReady"}', value: 1 }
           - { labels: '{alertname="LockdGatewayDown"}', value: 1 }
