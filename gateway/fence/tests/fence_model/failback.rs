@@ -104,6 +104,8 @@ enum Action {
 struct Failback {
     ticks: u8,
     switchovers: u8,
+    /// Whether the first gateway sends probes while an answer is in flight.
+    overlaps: bool,
     bug: Option<Bug>,
 }
 
@@ -191,7 +193,9 @@ impl Model for Failback {
 
     fn actions(&self, world: &World, actions: &mut Vec<Action>) {
         let probes = world.gateways[0].probes;
-        let may_probe = world.is_writable(0) && probes.count_ones() < SLOW_PROBES_MAX;
+        let is_free = |at: usize| self.overlaps || world.gateways[at].probes == 0;
+        let may_probe =
+            world.switchovers == 0 && is_free(0) && probes.count_ones() < SLOW_PROBES_MAX;
         let global = [
             (world.now < START + self.ticks, Action::Tick),
             (world.switchovers < self.switchovers, Action::Switch),
@@ -211,7 +215,7 @@ impl Model for Failback {
         let in_flight = (START..=world.now).filter(|tick| probes & 1 << tick != 0);
         actions.extend(in_flight.map(Action::ReceiveAnswer));
         for at in 0..2 {
-            if world.is_writable(at) {
+            if world.is_writable(at) && is_free(at) {
                 actions.push(Action::Probe(at));
             }
             actions.extend((1..=world.granted).map(|token| Action::Present(at, token)));
@@ -273,10 +277,11 @@ impl Model for Failback {
     }
 }
 
-fn explore(ticks: u8, switchovers: u8, bug: Option<Bug>) -> impl Checker<Failback> {
+fn explore(ticks: u8, switchovers: u8, overlaps: bool, bug: Option<Bug>) -> impl Checker<Failback> {
     let model = Failback {
         ticks,
         switchovers,
+        overlaps,
         bug,
     };
     let checker = model.checker().finish_when(HasDiscoveries::AnyFailures);
@@ -285,7 +290,14 @@ fn explore(ticks: u8, switchovers: u8, bug: Option<Bug>) -> impl Checker<Failbac
 
 #[test]
 fn no_order_of_events_lets_a_stale_write_follow_a_rollback() {
-    let checker = explore(5, 3, None);
+    let checker = explore(5, 3, false, None);
+    println!("{} distinct states", checker.unique_state_count());
+    checker.assert_properties();
+}
+
+#[test]
+fn overlapping_probes_let_no_stale_write_follow_a_rollback() {
+    let checker = explore(4, 2, true, None);
     println!("{} distinct states", checker.unique_state_count());
     checker.assert_properties();
 }
@@ -302,7 +314,7 @@ fn each_planted_bug_breaks_a_rollback() {
         (Bug::SkipsHandoverWait, NO_STALE_WRITE),
         (Bug::EndsAllSessionsInNewTerm, HOLDER_IS_SERVED),
     ] {
-        let path = explore(4, 2, Some(bug)).discovery(property);
+        let path = explore(4, 2, false, Some(bug)).discovery(property);
         let path = path.unwrap_or_else(|| panic!("{bug:?}: nothing breaks"));
         println!("{bug:?}: {:?}", path.into_actions());
     }
