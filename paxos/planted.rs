@@ -197,6 +197,16 @@ StopTwice in Acceptor::decide { next.epoch > self.promised.epoch } => { true }
 
 DeposedGoesOn in Acceptor::promise_origin { origin > self.promised } => { false }
 
+SplicedFetch in Acceptor::still_serves { self.is_as_promised } => { true }
+SplicedFetch in Acceptor::install_snapshot { self.log.drop_up_to(slot); } => {
+    let _ = self.log.decide(slot);
+}
+
+SplicedRepair in Acceptor::on_accept { self.damaged().is_some() } => { false }
+SplicedRepair in Acceptor::standing { self.damaged() } => { None::<Slot> }
+
+ContradictedTailKept in Acceptor::install_snapshot { !contradicts } => { true }
+
 ContradictedGoesOn in Replica::step_down_if_contradicted { self.step_down(); } => {}
 
 RemovalNotDurable in tell { core.acceptor.durable().promised().epoch >= core.epoch() } => { true }

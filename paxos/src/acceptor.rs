@@ -10,7 +10,7 @@ use crate::durable::{Durable, Finished, Held, Part};
 use crate::limits::{OPEN_SLOTS_MAX, TAIL_CACHE_BYTES_MAX, WINDOW_BYTES_MAX};
 use crate::log::Log;
 use crate::membership::Membership;
-use crate::message::{Accept, Accepted, Promise, Sync, SyncState};
+use crate::message::{Accept, Accepted, Fetch, Promise, Sync, SyncState};
 use crate::stage::Stage;
 use crate::stored::{Recovered, SnapshotMeta, WriteBatch};
 use crate::types::{Ballot, ConfirmNumber, Entry, EntryKind, PersistId, Slot, Time};
@@ -27,6 +27,9 @@ pub(crate) struct Acceptor {
     /// The last slot ever accepted under `accepted`. Lies beyond the end of the log if the disk
     /// damaged entries; this acceptor then cannot report its accepted log.
     claimed: Slot,
+    /// Whether the log has only grown since this process promised `promised`. The parts of a fetch
+    /// then all come from one log.
+    is_as_promised: bool,
     /// The newest durable snapshot.
     snapshot: Option<SnapshotMeta>,
     /// The first slot still in the log; earlier entries are only in the snapshot.
@@ -38,8 +41,7 @@ pub(crate) struct Acceptor {
     /// The slot of a decided stop entry, which ends the current membership, and the next membership
     /// that it names. Set until this replica switches to that membership.
     stopped: Option<(Slot, Membership)>,
-    /// Entries received from the promised ballot's log, buffered until they can replace the local
-    /// ones.
+    /// Entries from one peer's log, buffered until they can replace the local ones.
     stage: Stage,
     durable: Durable,
     /// The number of the newest leadership check seen from the leader of the promised ballot.
@@ -74,6 +76,7 @@ impl Acceptor {
             durable: Durable::new(promised, accepted, log.end(), recovered.claimed),
             log,
             claimed: recovered.claimed,
+            is_as_promised: false,
             snapshot: recovered.snapshot,
             keep_from: recovered.first,
             news: News::default(),
@@ -102,6 +105,12 @@ impl Acceptor {
 
     pub(crate) fn log(&self) -> &Log {
         &self.log
+    }
+
+    /// Returns the entries that wait to replace the undecided ones.
+    #[cfg(feature = "sim")]
+    pub(crate) fn staged(&self) -> impl Iterator<Item = &Entry> {
+        self.stage.entries()
     }
 
     pub(crate) fn durable(&self) -> &Durable {
@@ -144,6 +153,7 @@ impl Acceptor {
     pub(crate) fn promise(&mut self, ballot: Ballot) {
         assert!(ballot > self.promised, "a promise only rises");
         self.promised = ballot;
+        self.is_as_promised = true;
         self.confirm = ConfirmNumber(0);
         self.stage.clear();
         self.durable.numbers_changed();
@@ -157,6 +167,11 @@ impl Acceptor {
             end: self.log.end(),
             decided: self.log.decided(),
         }
+    }
+
+    /// Whether the log still has every entry that a promise to `fetch`'s candidate described.
+    pub(crate) fn still_serves(&self, fetch: &Fetch) -> bool {
+        self.is_as_promised && self.promised == fetch.ballot && self.accepted == fetch.accepted
     }
 
     /// Appends an entry that this replica proposes as the leader.
@@ -180,22 +195,10 @@ impl Acceptor {
         self.learn_staged(decided);
     }
 
-    /// Copies the local undecided entries into the staging buffer, so that only the rest of a
-    /// longer log of the same ballot has to be fetched.
-    pub(crate) fn stage_own(&mut self) {
-        let decided = self.log.decided();
-        for entry in self.log.suffix(decided.next()) {
-            self.stage.offer(entry, decided);
-        }
-    }
-
     /// Replaces all undecided entries with the staged ones and accepts the log under the promised
     /// ballot, in one write.
     pub(crate) fn adopt_stage(&mut self, ballot: Ballot) {
-        let end = self.staged_end();
-        while let Some(entry) = self.stage.pop_up_to(end) {
-            self.install(entry);
-        }
+        let end = self.install_staged();
         self.replace_from(end.next());
         self.adopt_own(ballot);
     }
@@ -238,8 +241,6 @@ impl Acceptor {
                 self.decide(slot);
             }
         }
-        let decided = self.log.decided();
-        while self.stage.pop_up_to(decided).is_some() {}
     }
 
     /// Promises the ballot of a decided entry, as if its `Prepare` had come. Otherwise a deposed
@@ -273,6 +274,7 @@ impl Acceptor {
                 self.stopped = Some((last.slot, next));
             }
             self.decided.extend(newly);
+            while self.stage.pop_up_to(self.log.decided()).is_some() {}
             self.log.evict(self.durable.clean_end());
         }
     }
@@ -318,6 +320,9 @@ impl Acceptor {
                 now: Some(self.standing(accept.ballot, gap)),
                 durable: None,
             };
+        }
+        if self.damaged().is_some() {
+            return self.refill(accept);
         }
         let gap = accept.first > self.log.end().next();
         let heartbeat = accept.entries.is_empty();
@@ -400,6 +405,31 @@ impl Acceptor {
         self.durable.hold(held)
     }
 
+    /// Handles an `Accept` for a damaged log. Undecided entries replace the damaged part only as a
+    /// whole: the stored entries after them might be learnt ones, which follow other entries.
+    fn refill(&mut self, accept: Accept) -> Answer {
+        self.decide(accept.decided);
+        self.stage(accept.entries, accept.decided);
+        if self.staged_end() < self.claimed {
+            // Report a gap, so that the leader continues without waiting for an acknowledgement.
+            return Answer {
+                now: Some(self.standing(accept.ballot, true)),
+                durable: None,
+            };
+        }
+        self.install_staged();
+        self.acknowledge(accept.ballot)
+    }
+
+    /// Moves all staged entries into the log. Returns the slot of the last one.
+    fn install_staged(&mut self) -> Slot {
+        let end = self.staged_end();
+        while let Some(entry) = self.stage.pop_up_to(end) {
+            self.install(entry);
+        }
+        end
+    }
+
     fn learn_staged(&mut self, decided: Slot) {
         while let Some(entry) = self.stage.pop_up_to(decided) {
             let slot = entry.slot;
@@ -411,10 +441,13 @@ impl Acceptor {
     /// Builds an `Accepted` reply that may be sent without waiting for the disk.
     fn standing(&self, ballot: Ballot, gap: bool) -> Accepted {
         let standing = if self.accepted == ballot {
-            let received = self.log.end();
+            let received = match self.damaged() {
+                Some(_) => self.staged_end(),
+                None => self.log.end(),
+            };
             match self.durable.end_under(ballot) {
                 Some(persisted) => SyncState::Synced {
-                    persisted,
+                    persisted: persisted.min(received),
                     received,
                 },
                 None => SyncState::Unsynced { received },
@@ -513,6 +546,7 @@ impl Acceptor {
     /// unreadable.
     fn replace_from(&mut self, from: Slot) {
         if from <= self.log.end() {
+            self.is_as_promised = false;
             self.log.truncate_from(from);
             self.durable.truncated_from(from);
         }

@@ -1,7 +1,7 @@
 //! Phase 1: from a ballot to a leadership.
 //!
 //! A candidate collects promises, chooses the log with the highest (accepted ballot, end) among
-//! those of a quorum, and fetches what it lacks of it. Promises carry no entries: an acceptor that
+//! those of a quorum, and fetches its undecided entries. Promises carry no entries: an acceptor that
 //! has promised keeps the log that it described, so it can be fetched piece by piece. It first
 //! learns the decided entries, as any replica does; if they have been cut off every log, another
 //! node should lead.
@@ -186,11 +186,6 @@ impl Candidate {
         if rank(best) <= rank(&own) {
             core.acceptor.adopt_own(self.ballot);
             return Some(Leader::begin(core, &self.promises));
-        }
-        if best.accepted == own.accepted {
-            // Of two logs with the same ballot, the shorter is a prefix of the longer, so keep the
-            // local entries and fetch only the rest.
-            core.acceptor.stage_own();
         }
         self.fetching = Some(Fetching {
             from: *from,

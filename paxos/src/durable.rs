@@ -151,11 +151,12 @@ impl Durable {
         }
     }
 
-    /// Records that the log was emptied, and begins again after a snapshot.
-    pub(crate) fn restarted(&mut self) {
+    /// Records that the log begins again after a snapshot, and that its entries from `first` to
+    /// `end` are still unwritten.
+    pub(crate) fn restarted_before(&mut self, first: Slot, end: Slot) {
         self.restart = true;
         self.truncate_from = None;
-        self.dirty_from = None;
+        self.dirty_from = (first <= end).then_some(first);
         self.repairs.clear();
         self.numbers_changed = true;
         self.clean_end = Slot::NONE;
@@ -164,17 +165,11 @@ impl Durable {
         }
     }
 
-    /// Records that the log begins again after a snapshot, and that its entries from `first` to
-    /// `end` are still unwritten.
-    pub(crate) fn restarted_before(&mut self, first: Slot, end: Slot) {
-        self.restarted();
-        self.dirty_from = (first <= end).then_some(first);
-    }
-
-    /// Records that a snapshot covers the log up to `slot` and later entries were dropped, so none
-    /// of them is written.
-    pub(crate) fn covered(&mut self, slot: Slot) {
-        self.dirty_from = self.dirty_from.filter(|dirty| *dirty > slot);
+    /// Records that a snapshot covers the log up to `slot`, so only the entries from there to `end`
+    /// may still have to be written.
+    pub(crate) fn covered(&mut self, slot: Slot, end: Slot) {
+        let dirty = self.dirty_from.map(|dirty| dirty.max(slot.next()));
+        self.dirty_from = dirty.filter(|dirty| *dirty <= end);
     }
 
     /// Whether `slot` lies in the part of the log not yet passed to a write.
@@ -467,9 +462,9 @@ mod tests {
     fn entries_covered_by_a_snapshot_are_not_written() {
         let mut durable = fresh();
         durable.appended(Slot(3));
-        durable.covered(Slot(2));
+        durable.covered(Slot(2), Slot(3));
         assert!(durable.is_unwritten(Slot(3)) && !durable.is_unwritten(Slot(2)));
-        durable.covered(Slot(3));
+        durable.covered(Slot(3), Slot(3));
         assert!(durable.begin(Time(0), BALLOT, BALLOT, Slot(3)).is_none());
     }
 

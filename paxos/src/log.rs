@@ -81,6 +81,13 @@ impl Log {
         };
     }
 
+    /// Removes the entries up to `slot`, which a snapshot covers, and keeps the later ones.
+    pub(crate) fn drop_up_to(&mut self, slot: Slot) {
+        let later = self.suffix(slot.next());
+        self.restart(slot);
+        later.into_iter().for_each(|entry| self.append(entry));
+    }
+
     /// The total size of the undecided log entries, in bytes.
     pub(crate) fn open_bytes(&self) -> usize {
         self.open_bytes
@@ -94,6 +101,13 @@ impl Log {
     pub(crate) fn get(&self, slot: Slot) -> Option<&Entry> {
         let index = slot.0.checked_sub(self.first.0)?;
         self.entries.get(usize::try_from(index).ok()?)
+    }
+
+    /// Returns the entries in memory from the slot `from` on.
+    #[cfg(feature = "sim")]
+    pub(crate) fn entries_from(&self, from: Slot) -> impl Iterator<Item = &Entry> {
+        let skipped = from.0.saturating_sub(self.first.0);
+        self.entries.iter().skip(skipped as usize)
     }
 
     /// The ballot under which the entry of a slot was proposed, if the entry is in memory.

@@ -104,6 +104,12 @@ planted! {
         "";
     ContradictedGoesOn = "A leader that learns entries which contradict its log keeps leading.",
         "";
+    SplicedFetch = "An acceptor serves the rest of a fetch from a log that has changed.",
+        "";
+    SplicedRepair = "A damaged entry is replaced by an undecided one, and later entries stay.",
+        "";
+    ContradictedTailKept = "A damaged node keeps the stored log that a snapshot contradicts.",
+        "";
     RemovalNotDurable = "A node is told of its removal before the new membership is durable.",
         "";
     LearnerUnheard = "A node that wants to join asks the same helper for ever.",
@@ -162,9 +168,19 @@ impl Planted {
     /// that plants it and shows the harm.
     pub const SHOWN_BY_TESTS: &[(Planted, &str, &str)] = &[
         (
-            Planted::ContradictedGoesOn,
-            "tests/replicas/deposed.rs",
-            "planted_leader_makes_its_follower_decide_a_wrong_entry",
+            Planted::RepairCuts,
+            "src/acceptor/tests.rs",
+            "planted_repair_cuts_entries_without_a_snapshot",
+        ),
+        (
+            Planted::ContradictedTailKept,
+            "src/acceptor/tests.rs",
+            "planted_damaged_log_forgets_an_unwritten_entry",
+        ),
+        (
+            Planted::SplicedRepair,
+            "src/acceptor/tests.rs",
+            "planted_refill_splices_two_logs",
         ),
         (
             Planted::LearnerUnheard,
@@ -186,16 +202,7 @@ impl Planted {
             "src/replica/tests/succession.rs",
             "planted_candidate_outbids_every_rival",
         ),
-        (
-            Planted::RepairCuts,
-            "src/acceptor/tests.rs",
-            "planted_repair_cuts_entries_without_a_snapshot",
-        ),
     ];
-
-    /// Planted bugs that need so many coincidences that only the model check of `lockd`'s leases
-    /// looks for them.
-    pub const MODELLED: &[Planted] = &[Planted::EchoBelowPromise];
 
     /// Returns the plantable bug with this name, if there is one.
     #[must_use]

@@ -83,9 +83,9 @@ impl Progress {
                 while inflight.front().is_some_and(|last| *last <= settled) {
                     inflight.pop_front();
                 }
-                if received >= self.next {
+                if received >= self.next || (gap && received.next() == self.next) {
                     // The follower has learnt entries from other peers that this leader has not
-                    // sent it yet; continue after them.
+                    // sent it yet, or needs more before it can repair its log; continue there.
                     self.replicate_from(received.next());
                 } else if gap && received.next() < self.next {
                     self.probe_from(received.next());
@@ -187,6 +187,15 @@ mod tests {
         }
         assert!(!progress.may_send());
         progress.heard(Slot(1), Slot(1), false);
+        assert!(progress.may_send());
+    }
+
+    #[test]
+    fn follower_that_refills_its_log_gets_more_than_one_window() {
+        let mut progress = replicating(1);
+        let last = Slot(INFLIGHT_MESSAGES_MAX as u64);
+        (1..=last.0).for_each(|slot| progress.sent(Slot(slot)));
+        progress.heard(last, Slot::NONE, true);
         assert!(progress.may_send());
     }
 

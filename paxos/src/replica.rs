@@ -475,7 +475,7 @@ impl Replica {
     }
 
     fn on_fetch(&mut self, from: NodeId, fetch: Fetch) {
-        if !self.still_serves(&fetch) {
+        if !self.core.acceptor.still_serves(&fetch) {
             return;
         }
         let log = self.core.acceptor.log();
@@ -489,13 +489,6 @@ impl Replica {
             self.core
                 .send(from, Body::Entries(Entries { ballot, entries }));
         }
-    }
-
-    /// Whether this acceptor's log is still the one that it described in its promise to the
-    /// candidate.
-    fn still_serves(&self, fetch: &Fetch) -> bool {
-        let acceptor = &self.core.acceptor;
-        acceptor.promised() == fetch.ballot && acceptor.accepted() == fetch.accepted
     }
 
     fn on_reject(&mut self, reject: Reject) {

@@ -19,6 +19,11 @@ impl Stage {
         *self = Stage::default();
     }
 
+    #[cfg(feature = "sim")]
+    pub(crate) fn entries(&self) -> impl Iterator<Item = &Entry> {
+        self.entries.iter()
+    }
+
     /// Returns the slot of the last buffered entry, or `decided` if the buffer is empty.
     pub(crate) fn end(&self, decided: Slot) -> Slot {
         self.entries.back().map_or(decided, |entry| entry.slot)

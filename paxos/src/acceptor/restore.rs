@@ -21,8 +21,9 @@ impl Acceptor {
         self.durable.numbers_changed();
     }
 
-    /// Replaces the log with a newer snapshot. Later entries stay only if the log contains the
-    /// snapshot's last entry; otherwise they belong to a superseded log.
+    /// Replaces the log up to a newer snapshot, which decides none of the local entries. Later
+    /// entries stay only if the log contains the snapshot's last entry; otherwise they belong to a
+    /// superseded log.
     pub(crate) fn install_snapshot(&mut self, meta: SnapshotMeta) {
         let slot = meta.slot;
         assert!(
@@ -31,22 +32,23 @@ impl Acceptor {
         );
         self.stage.clear();
         self.decided.clear();
-        if self.log.origin(slot) == Some(meta.origin) {
-            let _ = self.log.decide(slot);
-            if self.durable.is_unwritten(slot) && self.damaged().is_none() {
-                // The log on disk ends before the snapshot's slot, so it must be restarted after
-                // the snapshot.
-                self.durable.restarted_before(slot.next(), self.log.end());
-            }
-        } else if self.damaged().is_some_and(|damaged| damaged > slot) {
+        self.is_as_promised = false;
+        let matches = self.log.origin(slot) == Some(meta.origin);
+        let contradicts = !matches && slot <= self.log.end();
+        if matches {
+            self.log.drop_up_to(slot);
+            self.forget_old_stop();
+        } else {
+            self.log.restart(slot);
+        }
+        if !contradicts && self.damaged().is_some_and(|damaged| damaged > slot) {
             // Do not restart the log on disk: its unreadable entries after the snapshot were
             // acknowledged, so the store must keep them.
-            self.log.restart(slot);
-            self.durable.covered(slot);
-        } else {
+            self.durable.covered(slot, self.log.end());
+        } else if !matches || self.durable.is_unwritten(slot) {
+            // The log on disk does not have the snapshot's last entry, so it begins again.
             self.claimed = slot;
-            self.log.restart(slot);
-            self.durable.restarted();
+            self.durable.restarted_before(slot.next(), self.log.end());
         }
         self.snapshot_taken(meta, slot.next());
     }

@@ -292,6 +292,11 @@ fn matching_snapshot_keeps_later_entries() {
     acceptor.install_snapshot(snapshot(5, 1));
     assert_eq!(acceptor.log().decided(), Slot(5));
     assert_eq!(acceptor.log().end(), Slot(9));
+    assert_eq!(
+        acceptor.log().first(),
+        Slot(6),
+        "no earlier entry is served"
+    );
     assert!(!write(&mut acceptor).restart);
 }
 
@@ -328,6 +333,99 @@ fn damage_after_a_snapshot_survives_its_install() {
     acceptor.install_snapshot(snapshot(4, 1));
     assert_eq!(acceptor.damaged(), None);
     assert!(write(&mut acceptor).restart);
+}
+
+/// A snapshot contradicts the readable part of a damaged log, and the node then learns more.
+fn learn_after_a_contradicting_snapshot() -> Vec<Entry> {
+    let mut acceptor = Acceptor::new(Recovered {
+        promised: ballot(1),
+        accepted: ballot(1),
+        entries: commands(1..=3, 1),
+        claimed: Slot(5),
+        ..Recovered::fresh(membership(1))
+    });
+    acceptor.tighten(crate::limits::Bounds {
+        tail_cache_entries: 0,
+        ..Default::default()
+    });
+    acceptor.install_snapshot(snapshot(2, 2));
+    acceptor.learn(commands(3..=3, 2));
+    write(&mut acceptor).entries
+}
+
+#[test]
+fn contradicting_snapshot_replaces_a_damaged_log() {
+    assert_eq!(learn_after_a_contradicting_snapshot(), commands(3..=3, 2));
+}
+
+#[test]
+#[should_panic(expected = "what was not written yet is in memory")]
+fn planted_damaged_log_forgets_an_unwritten_entry() {
+    let _planted = plant(Some(Planted::ContradictedTailKept));
+    learn_after_a_contradicting_snapshot();
+}
+
+#[test]
+fn acceptor_serves_no_fetch_after_a_truncation_or_a_restart() {
+    let fetch = Fetch {
+        ballot: ballot(5),
+        accepted: ballot(2),
+        first: Slot(3),
+        last: Slot(3),
+    };
+    let mut acceptor = with_log(commands(1..=3, 2), 2);
+    acceptor.promise(ballot(5));
+    acceptor.learn(commands(1..=1, 2));
+    assert!(acceptor.still_serves(&fetch), "a decision changes no entry");
+    acceptor.learn(commands(2..=3, 3));
+    assert!(!acceptor.still_serves(&fetch));
+    let restarted = Acceptor::new(Recovered {
+        promised: ballot(5),
+        ..recovered(commands(1..=3, 2), 2)
+    });
+    assert!(!restarted.still_serves(&fetch));
+}
+
+/// A follower of ballot 2 has learnt entries of ballot 1 in slots 1 and 2, and lost the first. Its
+/// leader sends its own entry for that slot. Returns the log after the rest is read again.
+fn refill_before_a_learnt_entry() -> Vec<Entry> {
+    let mut acceptor = Acceptor::new(Recovered {
+        claimed: Slot(2),
+        ..recovered(Vec::new(), 2)
+    });
+    acceptor.on_accept(accept(2, 1, commands(1..=1, 2), 0));
+    if let Some(batch) = acceptor.begin_write(Time(0)) {
+        acceptor.end_write(batch.id);
+    }
+    acceptor.reread(ballot(2), &commands(2..=2, 1));
+    acceptor.log().suffix(Slot(1))
+}
+
+#[test]
+fn undecided_entry_is_not_put_before_stored_ones() {
+    assert_eq!(refill_before_a_learnt_entry(), []);
+}
+
+#[test]
+fn planted_refill_splices_two_logs() {
+    let _planted = plant(Some(Planted::SplicedRepair));
+    let spliced = [command(1, 2), command(2, 1)];
+    assert_eq!(refill_before_a_learnt_entry(), spliced);
+}
+
+#[test]
+fn leader_refills_the_damaged_entries_in_one_write() {
+    let mut acceptor = damaged();
+    let answer = acceptor.on_accept(accept(1, 1, commands(1..=3, 1), 0));
+    let standing = SyncState::Synced {
+        persisted: Slot(1),
+        received: Slot(3),
+    };
+    assert_eq!(answer.now.map(|now| now.standing), Some(standing));
+    assert!(answer.durable.is_none() && acceptor.begin_write(Time(0)).is_none());
+    let answer = acceptor.on_accept(accept(1, 4, commands(4..=5, 1), 0));
+    assert_eq!(synced(answer.durable), Slot(5));
+    assert_eq!(write(&mut acceptor).entries, commands(2..=5, 1));
 }
 
 #[test]

@@ -167,11 +167,11 @@ fn a_candidate_whose_log_is_the_best_leads_at_once() {
 }
 
 #[test]
-fn only_missing_entries_of_same_ballot_are_fetched() {
+fn all_undecided_entries_are_fetched_from_one_log() {
     let mut it = Campaign::begin(recovered(commands(1..=2, 1), 1));
     assert!(!it.promised(3, promise(1, 4, 0)));
-    assert_eq!(it.sent(), [(3, fetch(1, 3, 4))]);
-    assert!(it.fetched(3, entries(3..=4, 1)));
+    assert_eq!(it.sent(), [(3, fetch(1, 1, 4))]);
+    assert!(it.fetched(3, entries(1..=4, 1)));
     assert_eq!(it.core.acceptor.log().end(), Slot(5));
 }
 

@@ -9,4 +9,5 @@ mod interface;
 mod membership;
 mod planted;
 mod simulation;
+mod spliced;
 mod topologies;
