@@ -30,7 +30,7 @@ pub(super) struct Judge {
     pub(super) reads: reads::ReadsAreLinearizable,
     pub(super) fence: fence::NoStaleWrite,
     pub(super) valid_holder: valid_holder::NoValidHolderRefused,
-    same_state: same_state::SameState,
+    pub(crate) same_state: same_state::SameState,
     tokens: tokens::TokensRise,
     one_holder: one_holder::OneHolder,
     sessions: sessions::NoGrantAfterTheEnd,

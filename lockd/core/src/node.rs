@@ -228,6 +228,13 @@ impl Core {
         self.watching.leave(connection);
     }
 
+    /// The replica, for the invariants of simulators and models.
+    #[cfg(feature = "sim")]
+    #[must_use]
+    pub fn replica(&self) -> &Replica {
+        &self.replica
+    }
+
     /// The replicated state, as far as this node has applied it.
     #[must_use]
     pub fn state(&self) -> &State {

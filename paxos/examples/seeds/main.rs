@@ -1,18 +1,23 @@
-//! `cargo xtask seeds`: replays one seed of the consensus simulator, or runs many.
+//! `cargo xtask seeds`: replays one seed of the consensus simulator or one random walk, or runs
+//! many.
 //!
-//! `paxos::sim` does the simulating and checking; this program starts it and shows the results.
+//! `paxos::sim` and [`walk`] do the simulating and checking; this file starts them and shows the
+//! results.
 
 mod plants;
+mod search;
+mod walk;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use clap::Parser;
 use paxos::Planted;
-use paxos::sim::{Options, Report, Simulation as _, run_quietly, tell};
+use paxos::sim::{Options, Report, Simulation, Violation, run_quietly, tell};
+
+use search::Search;
+use walk::Walk;
 
 /// The maximum number of failing seeds that are listed.
 const FAILURES_LISTED_MAX: usize = 10;
@@ -33,6 +38,9 @@ struct Arguments {
     /// Replay this one seed of the simulator and print its events.
     #[arg(long, value_name = "N", conflicts_with_all = ["first", "count"])]
     seed: Option<u64>,
+    /// Run untimed random walks instead of the simulator. They find faults of agreement sooner.
+    #[arg(long, conflicts_with_all = ["plants", "outcomes_only"])]
+    walks: bool,
     /// The first seed of the range to simulate.
     #[arg(long, value_name = "N", default_value_t = 0)]
     first: u64,
@@ -78,12 +86,11 @@ fn workspace_root() -> PathBuf {
 
 fn run(arguments: &Arguments) -> Result<(), Failure> {
     match arguments.seed {
+        Some(seed) if arguments.walks => replay(arguments.walk(seed)),
         Some(seed) => replay(arguments.options(seed)),
-        None if arguments.plants => {
-            let options = arguments.options(arguments.first);
-            plants::run(options, arguments.count, jobs(arguments), arguments.write)
-        }
-        None => run_many(arguments),
+        None if arguments.plants => plants::run(arguments),
+        None if arguments.walks => run_walks(arguments),
+        None => run_seeds(arguments),
     }
 }
 
@@ -96,86 +103,78 @@ impl Arguments {
             outcomes_only: self.outcomes_only,
         }
     }
+
+    fn walk(&self, seed: u64) -> Walk {
+        Walk {
+            seed,
+            nodes: self.nodes,
+            planted: self.planted,
+        }
+    }
+
+    fn search(&self) -> Search {
+        let processors = || std::thread::available_parallelism().map_or(1, usize::from);
+        Search {
+            seeds: self.first..self.first.saturating_add(self.count),
+            jobs: self.jobs.unwrap_or_else(processors),
+            // One failing seed shows that a planted bug is caught.
+            stops_at_failure: self.plants || self.planted.is_some(),
+        }
+    }
 }
 
-fn replay(options: Options) -> Result<(), Failure> {
+fn replay<S: Simulation<Report: std::fmt::Display>>(options: S) -> Result<(), Failure> {
     let (result, story) = tell(options);
     for line in story {
         println!("{line}");
     }
-    match result {
-        Ok(report) => {
-            println!("{report}\nseed {}: all invariants held", options.seed);
-            Ok(())
-        }
-        Err(violation) => Err(Failure(format!("seed {}: {violation}", options.seed))),
-    }
+    let seed = options.seed();
+    let report = result.map_err(|violation| Failure(format!("seed {seed}: {violation}")))?;
+    println!("{report}\nseed {seed}: all invariants held");
+    Ok(())
 }
 
-fn jobs(arguments: &Arguments) -> usize {
-    let processors = || std::thread::available_parallelism().map_or(1, usize::from);
-    arguments.jobs.unwrap_or_else(processors).max(1)
+fn run_seeds(arguments: &Arguments) -> Result<(), Failure> {
+    let mut report = Report::default();
+    let run = |seed| run_checked(arguments.options(seed));
+    let failures = arguments.search().run(run, |one| report.add(&one));
+    summarise(arguments.count, &report, processor_time());
+    list(&failures, |seed| arguments.options(seed).command())?;
+    check_coverage(arguments, &report)
 }
 
-fn run_many(arguments: &Arguments) -> Result<(), Failure> {
-    let started = processor_time();
-    let next = AtomicU64::new(0);
-    let total = Mutex::new((Report::default(), Vec::new()));
-    let work = || {
-        loop {
-            let index = next.fetch_add(1, Ordering::Relaxed);
-            if index >= arguments.count {
-                break;
-            }
-            let seed = arguments.first + index;
-            let result = run_checked(arguments.options(seed));
-            let Ok(mut total) = total.lock() else { break };
-            match result {
-                Ok(report) => total.0.add(&report),
-                Err(broken) => {
-                    println!("seed {seed}: {broken}");
-                    total.1.push(seed);
-                    if arguments.planted.is_some() {
-                        // Skip the remaining seeds: one failing seed shows that the planted bug is
-                        // caught.
-                        next.store(arguments.count, Ordering::Relaxed);
-                    }
-                }
-            }
-        }
-    };
-    std::thread::scope(|scope| {
-        for _ in 0..jobs(arguments) {
-            scope.spawn(work);
-        }
+fn run_walks(arguments: &Arguments) -> Result<(), Failure> {
+    let (mut walks, mut slots) = (0_u64, 0);
+    let run = |seed| run_quietly(arguments.walk(seed));
+    let failures = arguments.search().run(run, |decided| {
+        walks += 1;
+        slots += decided;
     });
-    let Ok((report, mut failed)) = total.into_inner() else {
-        return Err(Failure("a simulation thread panicked".to_owned()));
-    };
-    summarise(
-        arguments.count,
-        &report,
-        processor_time().saturating_sub(started),
-    );
-    failed.sort_unstable();
-    if failed.is_empty() {
-        return check_coverage(arguments, &report);
+    let spent = processor_time().as_secs_f64();
+    println!("{walks} walks held, and decided {slots} slots; {spent:.1} s of processor time");
+    list(&failures, |seed| arguments.walk(seed).command())
+}
+
+/// Fails with the first failing seeds, and the commands that replay them.
+fn list(failures: &[(u64, Violation)], command: impl Fn(u64) -> String) -> Result<(), Failure> {
+    if failures.is_empty() {
+        return Ok(());
     }
-    let mut message = format!("{} of {} seeds failed:", failed.len(), arguments.count);
-    for seed in failed.iter().take(FAILURES_LISTED_MAX) {
-        message += &format!("\n  {}", arguments.options(*seed).command());
+    let mut message = format!("{} seeds failed:", failures.len());
+    for (seed, violation) in failures.iter().take(FAILURES_LISTED_MAX) {
+        message += &format!("\n  {violation}\n    {}", command(*seed));
     }
     Err(Failure(message))
 }
 
 /// Runs a seed, and some seeds a second time to check determinism.
-fn run_checked(options: Options) -> Result<Report, String> {
-    let report = run_quietly(options).map_err(|violation| violation.to_string())?;
-    if options.seed.is_multiple_of(TWICE_EVERY) {
-        let again = run_quietly(options).map_err(|violation| violation.to_string())?;
-        if again.trace_hash != report.trace_hash {
-            return Err("the same seed gave another run the second time".to_owned());
-        }
+fn run_checked(options: Options) -> Result<Report, Violation> {
+    let report = run_quietly(options)?;
+    if options.seed.is_multiple_of(TWICE_EVERY)
+        && run_quietly(options)?.trace_hash != report.trace_hash
+    {
+        let detail = "the second run differs".to_owned();
+        return Err(Violation::new("a seed determines its run", detail));
     }
     Ok(report)
 }

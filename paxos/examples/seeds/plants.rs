@@ -1,50 +1,57 @@
-//! `cargo xtask seeds --plants`: how soon the consensus simulator catches each planted bug, as the
+//! `cargo xtask seeds --plants`: how soon the simulator and the walks catch each planted bug, as the
 //! table of `paxos/tests/planted.md`, whose other columns come from the code and the model's page.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use paxos::Planted;
 use paxos::sim::{Options, run_quietly};
 
-use crate::{Failure, workspace_root};
+use crate::search::Search;
+use crate::walk::Walk;
+use crate::{Arguments, Failure, workspace_root};
 
 /// The marker lines that enclose the generated table in `planted.md`.
 const BEGIN: &str = "<!-- written by cargo xtask seeds --plants --write -->\n";
 const END: &str = "<!-- end -->\n";
 
 const HEAD: &str = "\
-| bug | what is wrong | on record | planted in | first seed | it breaks | model checker |
-|---|---|---|---|---|---|---|
+| bug | what is wrong | on record | planted in | first seed | it breaks | first walk | model checker |
+|---|---|---|---|---|---|---|---|
 ";
 
-/// Plants one bug after the other, and prints a table of how soon each is caught; with `write`,
+/// How many walks look for a bug for each seed of the simulator; that takes about as long.
+const WALKS_PER_SEED: u64 = 25;
+
+/// The number of seeds after which the simulator counts as slow to catch a bug.
+const LATE_SEED: u64 = 150;
+
+/// Plants one bug after the other, and prints a table of how soon each is caught; with `--write`,
 /// also into `planted.md`.
 ///
 /// # Errors
 ///
 /// If nothing catches a bug.
-pub(crate) fn run(options: Options, count: u64, jobs: usize, write: bool) -> Result<(), Failure> {
+pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
     let root = workspace_root();
     let models = read(&root.join("paxos/tests/model/README.md"))?;
     let mut table = HEAD.to_owned();
     let mut missed = Vec::new();
     for bug in Planted::ALL {
-        let sought = elsewhere(*bug).is_none();
-        let caught = sought.then(|| first_failure(options, count, jobs, *bug));
-        let caught = caught.flatten();
-        let row = row(&root, &models, *bug, caught)?;
+        let caught = match elsewhere(*bug) {
+            Some(_) => Caught::default(),
+            None => look_for(*bug, arguments),
+        };
+        let row = row(&root, &models, *bug, &caught)?;
         eprintln!("{row}");
         let _ = writeln!(table, "{row}");
-        let known = caught.is_some() || by_model(&models, *bug).is_some();
+        let known = caught.seed.or(caught.walk).is_some() || by_model(&models, *bug).is_some();
         if !known && elsewhere(*bug).is_none() {
             missed.push(format!("{bug:?}"));
         }
     }
     println!("{table}");
-    if write {
+    if arguments.write {
         put(&root.join("paxos/tests/planted.md"), &table)?;
     }
     match missed.is_empty() {
@@ -53,23 +60,44 @@ pub(crate) fn run(options: Options, count: u64, jobs: usize, write: bool) -> Res
     }
 }
 
-fn row(
-    root: &Path,
-    models: &str,
-    bug: Planted,
-    caught: Option<(u64, &'static str)>,
-) -> Result<String, Failure> {
-    let (seed, by) = match caught {
-        Some((seed, by)) => (seed.to_string(), by.to_owned()),
-        None => ("—".to_owned(), elsewhere(bug).unwrap_or_default()),
+/// The first seed and the first walk that catch a bug, each with the invariant that it breaks.
+#[derive(Default)]
+struct Caught {
+    seed: Option<(u64, &'static str)>,
+    walk: Option<(u64, &'static str)>,
+}
+
+fn look_for(bug: Planted, arguments: &Arguments) -> Caught {
+    let planted = Some(bug);
+    let seed = arguments.search().first_failure(|seed| {
+        let options = arguments.options(seed);
+        run_quietly(Options { planted, ..options })
+    });
+    // The walks have no store, so they look only for the bugs that the simulator finds late.
+    let is_late = seed.is_none_or(|(seed, _)| seed - arguments.first >= LATE_SEED);
+    let count = if is_late { arguments.count } else { 0 };
+    let walks = Search {
+        seeds: arguments.first..arguments.first + count * WALKS_PER_SEED,
+        ..arguments.search()
     };
+    let walk = walks.first_failure(|seed| {
+        let walk = arguments.walk(seed);
+        run_quietly(Walk { planted, ..walk })
+    });
+    Caught { seed, walk }
+}
+
+fn row(root: &Path, models: &str, bug: Planted, caught: &Caught) -> Result<String, Failure> {
+    let number = |first: Option<(u64, _)>| first.map_or("—".to_owned(), |(n, _)| n.to_string());
+    let broken = caught.seed.or(caught.walk).map(|(_, by)| by.to_owned());
     let cells = [
         format!("`{bug:?}`"),
         bug.words().to_owned(),
         bug.record().to_owned(),
         place(root, bug)?,
-        seed,
-        by,
+        number(caught.seed),
+        broken.or_else(|| elsewhere(bug)).unwrap_or_default(),
+        number(caught.walk),
         by_model(models, bug).unwrap_or_default(),
     ];
     Ok(format!("| {} |", cells.join(" | ")))
@@ -79,9 +107,6 @@ fn row(
 fn elsewhere(bug: Planted) -> Option<String> {
     if Planted::SECOND_LINES.contains(&bug) {
         return Some("nothing: another rule prevents the same".to_owned());
-    }
-    if Planted::MODELLED.contains(&bug) {
-        return Some("the model of the leases".to_owned());
     }
     let mut tests = Planted::SHOWN_BY_TESTS.iter();
     let (_, file, test) = tests.find(|(shown, ..)| *shown == bug)?;
@@ -143,43 +168,4 @@ fn put(path: &Path, table: &str) -> Result<(), Failure> {
         parts.ok_or_else(|| Failure(format!("{}: no place for a table", path.display())))?;
     std::fs::write(path, format!("{head}{BEGIN}{table}{END}{tail}"))
         .map_err(|error| Failure(format!("{}: {error}", path.display())))
-}
-
-/// The first seed that catches a bug, and the invariant that it breaks.
-fn first_failure(
-    options: Options,
-    count: u64,
-    jobs: usize,
-    bug: Planted,
-) -> Option<(u64, &'static str)> {
-    let next = AtomicU64::new(0);
-    let first: Mutex<Option<(u64, &'static str)>> = Mutex::new(None);
-    let work = || {
-        loop {
-            let index = next.fetch_add(1, Ordering::Relaxed);
-            if index >= count {
-                break;
-            }
-            let seed = options.seed + index;
-            let planted = Some(bug);
-            let Err(violation) = run_quietly(Options {
-                seed,
-                planted,
-                ..options
-            }) else {
-                continue;
-            };
-            next.store(count, Ordering::Relaxed);
-            let Ok(mut first) = first.lock() else { break };
-            if first.is_none_or(|(found, _)| seed < found) {
-                *first = Some((seed, violation.invariant));
-            }
-        }
-    };
-    std::thread::scope(|scope| {
-        for _ in 0..jobs {
-            scope.spawn(work);
-        }
-    });
-    first.into_inner().ok().flatten()
 }

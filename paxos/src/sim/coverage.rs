@@ -23,6 +23,8 @@ counted! {
     Confirm = "a confirm is current",
     Ballots = "a ballot is used by one leadership",
     NoGhost = "no entry comes behind the start of a later leadership",
+    Chain = "undecided entries are a piece of one log",
+    LeaderAppends = "a leader only appends",
     DecidedIsDurable = "nobody believes more decided than a quorum made durable",
     Bounds = "what a replica holds and sends is bounded",
     Snapshots = "a snapshot is the state at its slot, and newer than what it replaces",

@@ -65,6 +65,7 @@ impl Cluster {
         self.story
             .step(self.now, || format!("node {id} <- {}", told_input(&input)));
         replica.handle(local, input);
+        self.invariants.on_step(replica)?;
         if self.dice.chance(self.plan.lazy_drain) {
             self.report.coverage.fault(Fault::LazyDriver);
             let boot = self.nodes[node].boot;
@@ -179,6 +180,9 @@ impl Cluster {
                 self.deliver_late(node);
             }
             self.invariants.on_leading(id, leadership)?;
+            if !established {
+                self.cut_off_new_leader(node);
+            }
         }
         Ok(())
     }

@@ -71,6 +71,7 @@ counted! {
     TinyBounds = "a replica's bounds are tiny",
     ProposalBurst = "more is proposed than a window holds",
     OversizedProposal = "a proposal is too large",
+    BriefLeader = "a leader is cut off and paused at its election",
 }
 
 impl Fault {
@@ -89,6 +90,7 @@ impl Fault {
                 | Fault::LostPower
                 | Fault::LazyDriver
                 | Fault::TinyBounds
+                | Fault::BriefLeader
         )
     }
     pub(super) fn is_of_disks(self) -> bool {

@@ -1,6 +1,7 @@
 //! Schedules faults. The network, the nodes and the disks implement their effects.
 
 use crate::interface::Input;
+use crate::message::{Behind, Body, Message};
 use crate::sim::cluster::Cluster;
 use crate::sim::event::Event;
 use crate::sim::fault::Fault;
@@ -197,11 +198,41 @@ impl Cluster {
         if self.nodes[node].paused_until > self.now {
             return Ok(());
         }
+        if self.plan.brief_leaders {
+            self.hint(node)?;
+        }
         self.confirm_at(node)?;
         for event in self.nodes[node].wake() {
             self.happen_at(node, event)?;
         }
         Ok(())
+    }
+
+    /// Isolates and pauses some new leaders, so that they still lead when they wake.
+    pub(super) fn cut_off_new_leader(&mut self, node: usize) {
+        if self.plan.brief_leaders && !self.healed && self.dice.chance(0.5) {
+            self.report.coverage.fault(Fault::BriefLeader);
+            let timeouts = self.dice.between(2, 6);
+            let until = self.now + self.plan.timing.leader_timeout_micros * timeouts;
+            self.separate(until, |from, to| (from == node) != (to == node));
+            self.pause(node, until);
+        }
+    }
+
+    /// Tells a node how far a random peer has decided, which any peer may do at any time.
+    fn hint(&mut self, node: usize) -> Result<(), Violation> {
+        let peer = self.dice.index(self.nodes.len());
+        let Some(replica) = self.nodes[peer].replica.as_ref().filter(|_| peer != node) else {
+            return Ok(());
+        };
+        let (status, from) = (replica.status(), self.nodes[peer].id);
+        // Report only what a message could: the decisions that the peer's driver has seen.
+        let decided = status.decided.min(self.nodes[peer].machine.applied);
+        let message = Message {
+            epoch: status.membership.epoch,
+            body: Body::Behind(Behind { decided }),
+        };
+        self.input(node, Input::Message { from, message })
     }
 
     fn hand_over(&mut self, node: usize) -> Result<(), Violation> {

@@ -1,11 +1,12 @@
-//! The invariants of every run, one per file. They observe replicas' outputs and disks, and know
-//! nothing of how replicas work.
+//! The invariants of every run, one per file. They observe replicas' outputs and disks. Only
+//! [`chain`] looks into a replica, at its log.
 //!
 //! All of them are incremental: a step costs the same however long the run is.
 
 pub mod acknowledged;
 pub mod ballots;
 pub mod bounds;
+pub mod chain;
 pub mod confirm;
 pub mod decided;
 pub mod epochs;
@@ -21,6 +22,7 @@ pub mod stop;
 pub use crate::sim::violation::Violation;
 
 use crate::message::Body;
+use crate::replica::Replica;
 use crate::sim::coverage::{Check, Coverage};
 use crate::sim::invariants::confirm::Question;
 use crate::sim::invariants::same_state::StateHash;
@@ -61,6 +63,7 @@ pub(super) struct Invariants {
     acknowledged: acknowledged::AcknowledgedSurvives,
     ballots: ballots::BallotsAreUsedOnce,
     ghost: ghost::NoGhost,
+    chains: chain::Chains,
 }
 
 impl Invariants {
@@ -69,6 +72,17 @@ impl Invariants {
             outcomes_only,
             ..Invariants::default()
         }
+    }
+
+    /// Checks a replica's log after it has handled an input.
+    pub(super) fn on_step(&mut self, replica: &Replica) -> Result<(), Violation> {
+        if self.outcomes_only {
+            return Ok(());
+        }
+        self.coverage.check(Check::Chain);
+        self.coverage.check(Check::LeaderAppends);
+        let is_decided = |slot, origin| self.one_value.has_decided(slot, origin);
+        self.chains.check(replica, is_decided)
     }
 
     /// Checks the invariants when a node sends a message.
@@ -116,7 +130,7 @@ impl Invariants {
         }
         bounds::on_batch(node, batch, disk, &self.one_value)?;
         decided::check(node, batch.decided, &self.one_value)?;
-        self.ghost.on_batch(node, batch, disk)?;
+        self.ghost.on_batch(node, batch, disk, &self.one_value)?;
         self.coverage.check(Check::NoGhost);
         snapshots::on_batch(node, batch, disk, &self.one_value)?;
         self.coverage.check(Check::Snapshots);

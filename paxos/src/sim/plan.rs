@@ -54,6 +54,8 @@ pub(crate) struct Plan {
     /// Probability that a disk read on behalf of a peer fails, in a way that the node can recover
     /// from alone.
     pub(crate) failed_reads: f64,
+    /// Whether half of all new leaders are cut off and paused at the moment of their election.
+    pub(crate) brief_leaders: bool,
 }
 
 /// From this seed on, timeouts may adapt and cells may be small. The lower seeds stay as
@@ -120,6 +122,7 @@ impl Plan {
             marks: false,
             remembers: false,
             failed_reads: 0.0,
+            brief_leaders: false,
         }
     }
 
@@ -133,15 +136,18 @@ impl Plan {
     ];
 
     /// Enables extra faults for some seeds: old files restored over a store; disks rolled back as a
-    /// whole; and leaders that hand over, are taken for dead, or delay entries to followers that
-    /// the quorum does not need. Other seeds keep the plans that they had before these faults
-    /// existed.
+    /// whole; and leaders that are cut off at their election, hand over, are taken for dead, or
+    /// delay entries to followers that the quorum does not need.
     pub(super) fn draw_marks(&mut self, seed: u64) {
         if seed % 4 == 3 {
             self.timing.batch_micros = self.timing.heartbeat_micros / (2 + seed % 9);
         }
         if seed >= ADAPTS_FROM_SEED {
             self.timing.calm_micros = self.timing.leader_timeout_micros * (seed % 4) * 5;
+        }
+        self.brief_leaders = seed % 5 == 2;
+        if self.brief_leaders {
+            self.bounds.message_entries_bytes = 100;
         }
         self.marks = seed % 7 == 6;
         if self.marks {
@@ -222,6 +228,7 @@ impl Plan {
             marks: false,
             remembers: false,
             failed_reads: 0.0,
+            brief_leaders: false,
         }
     }
 }

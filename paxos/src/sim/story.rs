@@ -31,6 +31,11 @@ impl Story {
         Story(Some(Rc::default()))
     }
 
+    #[must_use]
+    pub fn is_told(&self) -> bool {
+        self.0.is_some()
+    }
+
     /// Logs an ordinary step of the simulation at the time `now`, in microseconds.
     pub fn step(&self, now: u64, line: impl FnOnce() -> String) {
         self.add(now, line, false);

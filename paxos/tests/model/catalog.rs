@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use lockd_models::checker::{Envelope, Position, Sent, Tables};
 use paxos::message::{Body, SyncState};
+use paxos::sim::invariants::chain::LogView;
 use paxos::{Ballot, Entry, EntryKind, Epoch, Slot};
 
 use crate::faults::Fault;
@@ -21,6 +22,9 @@ pub(crate) struct Known {
     pub(crate) applied: Slot,
     pub(crate) end: Slot,
     pub(crate) writing: bool,
+    pub(crate) view: LogView,
+    /// The number of slots before `log`, which only the node's snapshot has.
+    pub(crate) compacted: usize,
     /// The log on the node's disk, as the interned numbers of its entries.
     pub(crate) log: Vec<u32>,
 }
@@ -112,6 +116,8 @@ impl Catalog {
             applied: node.applied,
             end: status.end,
             writing: node.writing.is_some(),
+            view: LogView::of(&node.replica),
+            compacted: node.disk.first.0 as usize - 1,
             log: self.tables.intern_entries(&node.disk.log),
             node,
         })
@@ -145,8 +151,8 @@ fn goals(before: &Node, after: &Node, event: Event, message: Option<&Envelope>) 
         elected && matches!(body, Some(Body::Entries(_))),
     );
     let under = after.disk.accepted;
-    let older = after.disk.log[after.disk.decided.0 as usize..].iter();
-    let reaccepted = under > before.disk.accepted && older.clone().any(|e| e.origin < under);
+    let is_older = |entry: &Entry| entry.slot > after.disk.decided && entry.origin < under;
+    let reaccepted = under > before.disk.accepted && after.disk.log.iter().any(is_older);
     reach(Goal::Reaccepted, reaccepted);
     let lost = before.writing.is_some() && event == (Event::Crash { written: false });
     reach(Goal::WriteLost, lost);
@@ -156,23 +162,28 @@ fn goals(before: &Node, after: &Node, event: Event, message: Option<&Envelope>) 
         before.leads() && matches!(event, Event::Crash { .. }),
     );
     reach(Goal::Loaded, event == Event::Loaded);
-    let replaced = after
-        .disk
-        .log
-        .iter()
-        .zip(&before.disk.log)
-        .any(|(new, old)| new != old);
-    reach(
-        Goal::EntryReplaced,
-        replaced || after.disk.log.len() < before.disk.log.len(),
-    );
+    let is_replaced = |old: &&Entry| {
+        let new = after.disk.read(old.slot, old.slot);
+        old.slot >= after.disk.first && new.first() != Some(*old)
+    };
+    let replaced: Vec<&Entry> = before.disk.log.iter().filter(is_replaced).collect();
+    reach(Goal::EntryReplaced, !replaced.is_empty());
+    let learns = matches!(body, Some(Body::Learned(_)));
+    let is_older = after.disk.promised == before.disk.promised;
+    let contradicted = before.leads() && learns && is_older && !replaced.is_empty();
+    reach(Goal::LeaderContradicted, contradicted);
+    if let (Some(Body::Chunk(_)), Some(meta)) = (body, &after.disk.snapshot)
+        && meta.slot > before.applied
+        && let Some(own) = before.disk.read(meta.slot, meta.slot).first()
+    {
+        reach(Goal::SnapshotMatched, own.origin == meta.origin);
+        reach(Goal::SnapshotContradicted, own.origin != meta.origin);
+    }
     let ends = |entry: &Entry| entry.kind == EntryKind::Stop;
     let same_epoch = after.epoch() == before.epoch();
     let adopted = after.disk.log.last().is_some_and(ends);
     reach(Goal::StopAdopted, elected && adopted && same_epoch);
-    let pairs = after.disk.log.iter().zip(&before.disk.log);
-    let lost = pairs.clone().any(|(new, old)| ends(old) && new != old);
-    reach(Goal::StopReplaced, lost);
+    reach(Goal::StopReplaced, replaced.into_iter().any(ends));
     let removed = before.leads() && !same_epoch && !after.votes();
     reach(Goal::LeaderRemoved, removed);
     goals

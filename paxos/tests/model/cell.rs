@@ -26,6 +26,7 @@ pub(crate) struct State {
     confirms: u8,
     heartbeats: u8,
     asks: u8,
+    snapshots: u8,
     fault: Option<Fault>,
 }
 
@@ -39,9 +40,11 @@ impl State {
             confirms,
             heartbeats,
             asks,
+            snapshots,
             fault,
         } = self;
-        (nodes, past, crashes, confirms, heartbeats, asks, fault)
+        let counts = [crashes, confirms, heartbeats, asks, snapshots];
+        (nodes, past, counts, fault)
     }
 }
 
@@ -68,6 +71,11 @@ impl Cell {
         let mut bounds = Bounds::default();
         if instance.one_entry_per_message {
             bounds.message_entries_bytes = 1;
+        }
+        if instance.snapshots > 0 {
+            // Keep no entries that a snapshot covers, so that peers need the snapshot.
+            (bounds.tail_slots, bounds.log_slots) = (0, 0);
+            bounds.tail_cache_entries = 0;
         }
         let set_up = SetUp {
             nodes: instance.nodes(),
@@ -119,6 +127,9 @@ impl Cell {
             if state.confirms < self.instance.confirms {
                 offer(Event::Confirm);
             }
+        }
+        if state.snapshots < self.instance.snapshots {
+            offer(Event::Snapshot);
         }
         offer(Event::Loaded);
         if known.writing {
@@ -236,6 +247,7 @@ impl Model for Cell {
             confirms: 0,
             heartbeats: 0,
             asks: 0,
+            snapshots: 0,
             fault: None,
         }]
     }
@@ -265,6 +277,7 @@ impl Model for Cell {
             Event::Confirm => next.confirms += 1,
             Event::Heartbeat => next.heartbeats += 1,
             Event::Ask { .. } => next.asks += 1,
+            Event::Snapshot => next.snapshots += 1,
             _ => {}
         }
         let nodes = self.known(&next);
@@ -304,6 +317,8 @@ impl Model for Cell {
             TwoValues,
             NotDurable,
             Ghost,
+            Spliced,
+            LeaderTruncated,
             PromiseLowered,
             PromiseNotDurable,
             AcceptanceNotDurable,

@@ -15,6 +15,10 @@ pub(crate) enum Fault {
     NotDurable,
     /// An entry of an older ballot was applied after the first entry of a later ballot's leader.
     Ghost,
+    /// A log or a fetch has an entry after an undecided one that it was not proposed after.
+    Spliced,
+    /// A leader removed an entry from its log.
+    LeaderTruncated,
     /// A node's promise is lower than one that it has sent.
     PromiseLowered,
     /// A promise was sent before it was on disk.
@@ -37,6 +41,8 @@ impl Fault {
             Fault::TwoValues => "one value for each slot",
             Fault::NotDurable => "what is applied is durable at a quorum",
             Fault::Ghost => "nothing of an older ballot comes behind a later leader's entry",
+            Fault::Spliced => "undecided entries are a piece of one log",
+            Fault::LeaderTruncated => "a leader only appends",
             Fault::PromiseLowered => "a promise is never lowered",
             Fault::PromiseNotDurable => "a promise is durable before it is spoken of",
             Fault::AcceptanceNotDurable => "an acceptance is durable before it is spoken of",

@@ -28,6 +28,12 @@ pub(crate) enum Goal {
     /// A leader with the highest ballot confirms its leadership after it took over from another
     /// leader.
     ConfirmedBySuccessor,
+    /// A leader learns decided entries that contradict its log.
+    LeaderContradicted,
+    /// A node installs a snapshot whose last entry is in its log.
+    SnapshotMatched,
+    /// A node installs a snapshot whose last entry differs from its own in that slot.
+    SnapshotContradicted,
     /// An entry is decided in the second epoch, after the change of membership.
     SecondEpochDecided,
     /// The old and the new epoch each have a leader at the same time.
@@ -56,6 +62,9 @@ impl checker::Goal for Goal {
         Goal::CommandApplied,
         Goal::Confirmed,
         Goal::ConfirmedBySuccessor,
+        Goal::LeaderContradicted,
+        Goal::SnapshotMatched,
+        Goal::SnapshotContradicted,
         Goal::SecondEpochDecided,
         Goal::BothEpochsLed,
         Goal::StopAdopted,

@@ -17,6 +17,8 @@ pub(crate) struct Instance {
     pub(crate) next: Option<Membership>,
     /// The model's limit on unprompted or repeated requests for decided entries.
     pub(crate) asks: u8,
+    /// The model's limit on snapshots that nodes take of their own state.
+    pub(crate) snapshots: u8,
     /// The last slot for which a leader in the model may propose a command.
     pub(crate) slots: u64,
     /// The number of different commands that the model may propose for one slot.
@@ -52,6 +54,7 @@ impl Instance {
             first,
             next: None,
             asks: 0,
+            snapshots: 0,
             slots: 0,
             values: 1,
             crashes: 0,

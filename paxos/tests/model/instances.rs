@@ -6,10 +6,10 @@ use crate::faults::Fault;
 use crate::instance::Instance;
 
 /// Parses an instance from its parameters: ballots by owner, slots, crashes, confirms, heartbeats,
-/// letters, and for a change of the membership the second one and the unprompted requests. Ballots
-/// of the second epoch follow a `-`. The letters: `i` instant disks, `s` all but node 1's, `q`
-/// quiet, `g` greetings, `1` one entry for each message, `f` four nodes of which three prepare and
-/// two accept, `r` the reduced search.
+/// letters, and for a change of the membership the second one. Ballots of the second epoch follow a
+/// `-`. The letters: `i` instant disks, `s` all but node 1's, `q` quiet, `g` greetings, `1` one entry
+/// for each message, `f` four nodes of which three prepare and two accept, `r` the reduced search.
+/// Each `a` allows an unprompted request for decided entries, and each `n` a snapshot.
 pub(crate) fn parse(spec: &str) -> Option<Instance> {
     let name: &'static str = spec.to_owned().leak();
     let mut parts = name.split('/');
@@ -35,11 +35,12 @@ pub(crate) fn parse(spec: &str) -> Option<Instance> {
         epoch: first.epoch.next(),
         ..membership(&next.unwrap_or_default(), false)
     });
-    let asks = parts.next().map_or(Some(0), |asks| asks.parse().ok())?;
+    let count = |letter| u8::try_from(letters.matches(letter).count()).ok();
     Some(Instance {
         slots: slots.into(),
         next,
-        asks,
+        asks: count('a')?,
+        snapshots: count('n')?,
         crashes,
         confirms,
         heartbeats,
@@ -84,6 +85,8 @@ pub(crate) fn one_membership() -> Vec<Instance> {
         "122/3/0/0/0/iq",
         "123/1/0/0/0/giq",
         "123/2/0/0/0/q",
+        "121/1/0/0/0/iq1a",
+        "12/1/0/0/0/iqan",
     ])
 }
 
@@ -94,9 +97,9 @@ pub(crate) fn two_memberships() -> Vec<Instance> {
         "12-23/2/1/0/0/iq/23",
         "12-2/1/2/0/0/iq/23",
         "1-2/1/0/1/0/sq/23",
-        "1-14/1/1/0/0/iq/124/2",
+        "1-14/1/1/0/0/iqaa/124",
         "12-2/1/0/0/0/iqf/234",
-        "1-24/1/0/0/0/iqf/235/2",
+        "1-24/1/0/0/0/iqfaa/235",
     ])
 }
 
@@ -115,9 +118,11 @@ pub(crate) fn large() -> Vec<Instance> {
         "12/3/0/0/0/giq",
         "121/2/1/0/0/q",
         "123/4/0/0/0/iq",
-        "12-14/1/0/0/0/iq/124/2",
-        "12-24/1/0/0/0/iq/234/2",
-        "1-4/1/0/0/0/iq/145/4",
+        "121/2/0/0/0/iq1aa",
+        "121/2/0/0/0/iqan",
+        "12-14/1/0/0/0/iqaa/124",
+        "12-24/1/0/0/0/iqaa/234",
+        "1-4/1/0/0/0/iqaaaa/145",
     ])
     .into_iter()
     .map(Instance::reduced)
@@ -194,6 +199,11 @@ pub(crate) fn found() -> Vec<(Instance, Fault)> {
             Planted::MembershipForgotten,
             "1-2/1/1/0/0/iq/23",
             Fault::Panicked,
+        ),
+        find(
+            Planted::ContradictedGoesOn,
+            "121/1/0/0/0/iq1a",
+            Fault::LeaderTruncated,
         ),
         find(Planted::OldEchoes, "12/1/0/2/0/iq", Fault::StaleConfirm),
         find(

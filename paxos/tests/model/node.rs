@@ -9,14 +9,18 @@ use lockd_models::checker::{Disk, Envelope, NodeEvent};
 use paxos::limits::Bounds;
 use paxos::message::{Accept, Body};
 use paxos::planted::{Planted, plant};
+use paxos::sim::invariants::chain::LogView;
 use paxos::{
-    Ballot, Config, ConfigError, ConfirmNumber, Entry, Epoch, Input, LoadId, Membership, Message,
-    NodeId, Output, Replica, Role, Slot, Time, Timing, WriteBatch,
+    Ballot, Config, ConfigError, ConfirmNumber, Entry, EntryKind, Epoch, Input, LoadId, Membership,
+    Message, NodeId, Output, Replica, Role, Slot, SnapshotMeta, Time, Timing, WriteBatch,
 };
 
 use crate::faults::Fault;
 
 const NOW: Time = Time(1_000_000);
+
+/// The contents of every snapshot.
+const SNAPSHOT: &[u8] = b"state";
 
 /// The configuration that all nodes of a model instance share.
 #[derive(Clone, Debug)]
@@ -92,6 +96,8 @@ pub(crate) enum Event {
     Ask {
         node: NodeId,
     },
+    /// The node takes a snapshot of all that it has applied, and cuts its log.
+    Snapshot,
     Persisted,
     Loaded,
     /// The node crashes and loses everything but its disk. `written` says whether the write in
@@ -181,7 +187,12 @@ impl Node {
             happens
         }));
         match run {
-            Ok(true) => Some((node, effects)),
+            Ok(true) => {
+                let appended = LogView::of(&self.replica).check_only_appended(&node.replica);
+                let truncated = appended.is_err().then_some(Fault::LeaderTruncated);
+                effects.fault = effects.fault.or(truncated);
+                Some((node, effects))
+            }
             Ok(false) => None,
             Err(_) => {
                 let fault = Some(Fault::Panicked);
@@ -255,6 +266,7 @@ impl Node {
                 return stopped.is_ok();
             }
             Event::Ask { node } => return self.replica.ask_now(NOW, node),
+            Event::Snapshot => return self.take_snapshot(set_up),
             Event::Persisted => {
                 let Some(batch) = self.writing.take() else {
                     return false;
@@ -277,7 +289,7 @@ impl Node {
                     None if written => return false,
                     _ => {}
                 }
-                effects.replayed = Some(disk.read(Slot(1), disk.decided));
+                effects.replayed = Some(disk.read(disk.first, disk.decided));
                 match Node::start(self.id, disk.clone(), set_up) {
                     Ok(started) => *self = started,
                     Err(error) => panic!("a disk that a replica wrote: {error}"),
@@ -285,6 +297,37 @@ impl Node {
             }
         }
         true
+    }
+
+    fn take_snapshot(&mut self, set_up: &SetUp) -> bool {
+        let is_new = self.writing.is_none() && self.applied > self.disk.covered();
+        let last = self.disk.read(self.applied, self.applied).pop();
+        let Some(last) = last.filter(|_| is_new) else {
+            return false;
+        };
+        let epoch = match last.kind {
+            EntryKind::Stop => last.origin.epoch.next(),
+            EntryKind::NewLeader | EntryKind::Command => last.origin.epoch,
+        };
+        let meta = SnapshotMeta {
+            slot: last.slot,
+            origin: last.origin,
+            membership: set_up.membership(epoch).expect("a modelled epoch").clone(),
+            bytes: SNAPSHOT.len() as u64,
+            crc: 0,
+        };
+        self.replica.handle(NOW, Input::SnapshotTaken(meta));
+        true
+    }
+
+    /// Stores a chunk at once. A snapshot has only one.
+    fn store_chunk(&mut self, meta: SnapshotMeta, bytes: &[u8]) {
+        let (stored, whole) = (bytes.len() as u64, meta.clone());
+        self.replica
+            .handle(NOW, Input::ChunkStored { meta, stored });
+        if stored == whole.bytes {
+            self.replica.handle(NOW, Input::SnapshotReady(whole));
+        }
     }
 
     /// Carries out the replica's outputs, as a driver does.
@@ -313,10 +356,13 @@ impl Node {
                 | Output::Membership(_)
                 | Output::Removed(_)
                 | Output::Retired => {}
-                Output::Install(_)
-                | Output::StoreChunk { .. }
-                | Output::LoadChunk { .. }
-                | Output::Repaired(_) => unreachable!("no snapshots, no damage"),
+                Output::Install(meta) => self.applied = meta.slot,
+                Output::StoreChunk { meta, bytes, .. } => self.store_chunk(meta, &bytes),
+                Output::LoadChunk { id, .. } => {
+                    let bytes = Bytes::from_static(SNAPSHOT);
+                    self.replica.handle(NOW, Input::ChunkLoaded { id, bytes });
+                }
+                Output::Repaired(_) => unreachable!("no disk is damaged"),
             }
         }
     }

@@ -54,10 +54,10 @@ impl Past {
         let known = &nodes[node];
         self.spoken[node] = self.spoken[node].max(step.spoken);
         let lowered = known.promised < self.spoken[node];
-        let replayed = step.replayed.as_ref();
-        let rewritten = replayed.is_some_and(|replayed| !self.applied.starts_with(replayed));
-        let before = known.applied.0 as usize - step.applied.len();
-        let contradicts = self.apply(before, &step.applied);
+        let replayed = step.replayed.as_deref().unwrap_or_default();
+        let decided = self.applied.len();
+        let rewritten = self.apply(catalog, replayed) || self.applied.len() > decided;
+        let contradicts = self.apply(catalog, &step.applied);
         let stale = self.confirm(known, step);
         self.look_at_leaders(nodes);
         if let Some((ballot, number)) = step.asked {
@@ -68,6 +68,7 @@ impl Past {
             (stale, Fault::StaleConfirm),
             (self.has_ghost(catalog), Fault::Ghost),
             (!self.is_durable(catalog, nodes), Fault::NotDurable),
+            (self.is_spliced(catalog, known, nodes), Fault::Spliced),
             (lowered, Fault::PromiseLowered),
         ];
         faults
@@ -76,17 +77,30 @@ impl Past {
             .map(|(_, fault)| fault)
     }
 
-    /// Records entries applied after the first `before`. Returns whether they contradict earlier
-    /// entries in the same slots.
-    fn apply(&mut self, before: usize, entries: &[u32]) -> bool {
+    /// Records applied entries. Returns whether they contradict earlier entries in the same slots.
+    fn apply(&mut self, catalog: &Catalog, entries: &[u32]) -> bool {
         let mut contradicts = false;
-        for (index, entry) in (before..).zip(entries) {
+        for entry in entries {
+            let index = catalog.entry(*entry).slot.0 as usize - 1;
             match self.applied.get(index) {
                 Some(applied) => contradicts |= applied != entry,
                 None => self.applied.push(*entry),
             }
         }
         contradicts
+    }
+
+    /// Whether a node's log is spliced, judged by the logs of the present leaders.
+    fn is_spliced(&self, catalog: &Catalog, known: &Known, nodes: &[Arc<Known>]) -> bool {
+        let adopted_by = |ballot| {
+            let mut starts = nodes.iter().filter_map(|known| known.view.start());
+            starts.find_map(|(leader, adopted)| (leader == ballot).then_some(adopted))
+        };
+        let is_decided = |slot: Slot, origin| {
+            let entry = self.applied.get(slot.0 as usize - 1);
+            entry.is_some_and(|entry| catalog.entry(*entry).origin == origin)
+        };
+        known.view.check_chain(adopted_by, is_decided).is_err()
     }
 
     /// Whether this step confirms a leadership that is stale.
@@ -158,9 +172,12 @@ impl Past {
             return false;
         };
         let members = membership.members.iter();
-        let disks: Vec<_> = members.map(|id| &nodes[id.0 as usize - 1].log).collect();
-        (0..).zip(&self.applied).all(|(index, entry)| {
-            let holders = disks.iter().filter(|log| log.get(index) == Some(entry));
+        let disks: Vec<_> = members.map(|id| &nodes[id.0 as usize - 1]).collect();
+        self.applied.iter().enumerate().all(|(index, entry)| {
+            let holders = disks.iter().filter(|known| {
+                let in_log = index.checked_sub(known.compacted);
+                in_log.is_none_or(|index| known.log.get(index) == Some(entry))
+            });
             holders.count() >= usize::from(membership.quorums.accept)
         })
     }

@@ -15,12 +15,13 @@ const SEEDS_MAX: u64 = 2_000;
 
 /// The hint that tells how to regenerate `planted.md`, which is needed after the simulator has
 /// changed.
-const REMEDY: &str = "run: cargo run --release -p xtask -- seeds --plants --count 2000 --write";
+const REMEDY: &str = "run: cargo run --release -p xtask -- seeds --plants --count 1000 --write";
 
 /// A row of the table of planted bugs in `planted.md`.
 struct Row {
     seed: Option<u64>,
     breaks: &'static str,
+    walk: Option<u64>,
     model: &'static str,
 }
 
@@ -30,13 +31,14 @@ fn row(bug: Planted) -> Row {
     let row = rows.next();
     let row = row.unwrap_or_else(|| panic!("planted.md has no {bug:?}; {REMEDY}"));
     let cells: Vec<&str> = row.split('|').map(str::trim).collect();
-    let [_, _, words, record, _, seed, breaks, model, _] = cells[..] else {
+    let [_, _, words, record, _, seed, breaks, walk, model, _] = cells[..] else {
         panic!("planted.md: {row}");
     };
     assert_eq!((words, record), (bug.words(), bug.record()), "{REMEDY}");
     Row {
         seed: seed.parse().ok(),
         breaks,
+        walk: walk.parse().ok(),
         model,
     }
 }
@@ -74,12 +76,17 @@ fn documented_seeds_catch_their_bugs() {
 #[test]
 fn every_bug_is_caught_by_something() {
     for bug in Planted::ALL {
-        let Row { seed, model, .. } = row(*bug);
+        let Row {
+            seed, walk, model, ..
+        } = row(*bug);
         let mut by_tests = Planted::SHOWN_BY_TESTS.iter();
         let shown = by_tests.any(|(shown, ..)| shown == bug);
-        let second = Planted::SECOND_LINES.contains(bug) || Planted::MODELLED.contains(bug);
+        let second = Planted::SECOND_LINES.contains(bug);
         let soon = seed.is_some_and(|seed| seed < SEEDS_MAX);
-        assert!(soon || !model.is_empty() || shown || second, "{bug:?}");
+        assert!(
+            soon || walk.is_some() || !model.is_empty() || shown || second,
+            "{bug:?}"
+        );
     }
 }
 

@@ -66,6 +66,8 @@ fn seeds_with_rare_situations_keep_all_invariants() {
         // A misdirected write destroys the marker file, which detects rollbacks, before the disk is
         // backed up.
         29_128_028,
+        // A deposed leader replaces a follower's copy of an entry that a later ballot has decided.
+        7_000_522,
     ];
     for seed in seeds {
         if let Err(failure) = run(Options::seed(seed)) {

@@ -125,12 +125,12 @@ impl Label {
             Body::Accepted(accepted) => (accepted.ballot, Kind::ToLeader),
             Body::Reject(reject) => (reject.ballot, Kind::Reject),
             Body::Behind(_) | Body::Learned(_) => (Ballot::NONE, Kind::Fact),
-            Body::Learn(_) | Body::Removed => (Ballot::NONE, Kind::Other),
-            Body::Ping(_)
-            | Body::Pong(_)
+            Body::Learn(_)
+            | Body::Removed
             | Body::Offer(_)
             | Body::FetchChunk(_)
-            | Body::Chunk(_) => unreachable!("no snapshots, and drivers here do not ping"),
+            | Body::Chunk(_) => (Ballot::NONE, Kind::Other),
+            Body::Ping(_) | Body::Pong(_) => unreachable!("drivers here do not ping"),
         };
         let decided = match &envelope.message.body {
             Body::Behind(behind) => behind.decided,

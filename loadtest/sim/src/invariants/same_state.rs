@@ -3,7 +3,8 @@
 
 use lockd_core::state::State;
 use paxos::sim::TraceHash;
-use paxos::{Ballot, Entry};
+use paxos::sim::invariants::chain::Chains;
+use paxos::{Ballot, Entry, Replica, Slot};
 
 use super::{Verdict, must};
 
@@ -14,6 +15,7 @@ pub(crate) const NAME: &str = "4 same state on replicas";
 pub(crate) struct SameState {
     digests: Vec<u64>,
     origins: Vec<Ballot>,
+    chains: Chains,
     pub(crate) checked: u64,
 }
 
@@ -39,6 +41,13 @@ impl SameState {
     /// Whether this entry is the one that was applied in its slot.
     pub(crate) fn is_decided(&self, entry: &Entry) -> bool {
         self.origins.get(entry.slot.0 as usize - 1) == Some(&entry.origin)
+    }
+
+    /// Checks that a replica's log is not spliced, and that a leader has only appended to it.
+    pub(crate) fn on_step(&mut self, replica: &Replica) -> Verdict {
+        let origins = &self.origins;
+        let is_decided = |slot: Slot, origin| origins.get(slot.0 as usize - 1) == Some(&origin);
+        self.chains.check(replica, is_decided)
     }
 
     /// Checks that a replica applies the same entry in a log slot as the first replica did.

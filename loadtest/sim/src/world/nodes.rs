@@ -242,6 +242,7 @@ impl World {
                 return Err(Violation::new(same_state::NAME, detail));
             }
         };
+        self.judge.same_state.on_step(core.replica())?;
         let doubt = core.next_doubt().filter(|_| self.plan.notices_ends);
         let due = doubt.map_or(core.next_turn(), |doubt| doubt.min(core.next_turn()));
         let timer = it.clock.true_time(due.0).max(self.now + 1);

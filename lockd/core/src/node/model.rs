@@ -5,7 +5,7 @@ use std::hash::{Hash, Hasher};
 
 use lockd_protocol::client::ClientFrame;
 use lockd_protocol::{Nonce, SessionId};
-use paxos::{Replica, Time};
+use paxos::Time;
 
 use super::Core;
 use super::clients::ConnectionId;
@@ -18,11 +18,6 @@ impl Core {
         let context = self.membership.context.clone();
         let begun = self.replica.reconfigure(now, voters, None, context);
         begun.is_ok()
-    }
-
-    #[must_use]
-    pub fn replica(&self) -> &Replica {
-        &self.replica
     }
 
     pub fn campaign_now(&mut self, now: Time, round: u64) -> bool {

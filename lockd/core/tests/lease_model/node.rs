@@ -21,6 +21,7 @@ use lockd_protocol::planted::{self, Planted};
 use lockd_protocol::ticket::Signer;
 use lockd_protocol::{CellId, Nonce};
 use paxos::message::{Accept, Body};
+use paxos::sim::invariants::chain::Chains;
 use paxos::{
     Ballot, Config, Membership, Message, NodeId, Replica, Role, Slot, Time, Timing, WriteBatch,
 };
@@ -216,6 +217,7 @@ impl Node {
                 let heartbeat = set_up.loud && event == Event::Heartbeat;
                 node.turn(heartbeat, set_up, &mut effects);
             }
+            node.check_log(self);
             happens
         }));
         match run {
@@ -319,6 +321,15 @@ impl Node {
             }
         }
         true
+    }
+
+    /// Asserts that the log is not spliced, and that a leader has only appended since `before`.
+    fn check_log(&self, before: &Node) {
+        let mut chains = Chains::default();
+        for node in [before, self] {
+            // No disk is damaged here, so no decided entry counts as undecided again.
+            assert_eq!(chains.check(node.core.replica(), |_, _| false), Ok(()));
+        }
     }
 
     fn persist(&mut self) -> bool {

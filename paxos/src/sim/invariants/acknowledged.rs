@@ -56,7 +56,8 @@ impl AcknowledgedSurvives {
 
     /// Checks that a write removes no decided entry, unless it puts the same one back. A node may
     /// drop a learnt entry that its disk damaged if no peer counts on that copy: the node has not
-    /// acknowledged it and does not lead.
+    /// acknowledged it and does not lead. A deposed leader may replace an entry that only a later
+    /// ballot has decided.
     pub(crate) fn on_write(
         &mut self,
         node: NodeId,
@@ -72,6 +73,7 @@ impl AcknowledgedSurvives {
         let ballot = disk.accepted();
         let spoken = *self.spoken.of(node);
         let counts = |slot| ballot.node == node || spoken.0 == ballot && slot <= spoken.1;
+        let decided_by_now = decided.decided_up_to(batch.accepted.unwrap_or(ballot));
         let covered = batch.snapshot.as_ref().map_or(Slot::NONE, |meta| meta.slot);
         let from = removed.max(covered.next());
         for slot in from.0..=disk.end().0.min(decided.count()) {
@@ -80,7 +82,7 @@ impl AcknowledgedSurvives {
             let first = batch.entries.first().map_or(slot, |entry| entry.slot);
             let put = slot.0.checked_sub(first.0);
             let put = put.and_then(|index| batch.entries.get(index as usize));
-            let kept = slot <= disk.decided() || counts(slot);
+            let kept = slot <= disk.decided() || (counts(slot) && slot <= decided_by_now);
             if kept && held == decided.get(slot) && put != held {
                 let detail = format!("node {node} removes {held:?}, which is decided");
                 return Err(Violation::of(Check::Acknowledged, detail));

@@ -7,6 +7,7 @@
 
 use crate::sim::coverage::Check;
 use crate::sim::invariants::Violation;
+use crate::sim::invariants::one_value::OneValue;
 use crate::sim::shadow::Shadow;
 use crate::stored::WriteBatch;
 use crate::types::{Ballot, EntryKind, NodeId, Slot};
@@ -23,6 +24,7 @@ impl NoGhost {
         node: NodeId,
         batch: &WriteBatch,
         disk: &Shadow,
+        decided: &OneValue,
     ) -> Result<(), Violation> {
         let Some(first) = batch.entries.first() else {
             return Ok(());
@@ -40,9 +42,18 @@ impl NoGhost {
         } else {
             known.unwrap_or(Ballot::NONE)
         };
+        let accepted = batch.accepted.unwrap_or(disk.accepted());
         for entry in batch.entries.iter().skip(usize::from(unknown)) {
             let starts = entry.kind == EntryKind::NewLeader;
-            if entry.origin < before || starts != (entry.origin > before) {
+            let follows = entry.origin >= before && starts == (entry.origin > before);
+            // A deposed leader may continue decided entries of ballots below its own, which it has
+            // never seen. Its entries can no longer be decided.
+            let is_deposed = || {
+                accepted > before
+                    && decided.highest_ballot() > accepted
+                    && decided.has_decided(entry.slot.previous(), before)
+            };
+            if !follows && !is_deposed() {
                 let detail = format!("node {node} writes {entry:?} behind an entry from {before}");
                 return Err(Violation::of(Check::NoGhost, detail));
             }

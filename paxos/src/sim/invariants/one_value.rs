@@ -69,6 +69,17 @@ impl OneValue {
             .get(usize::try_from(slot.0.checked_sub(1)?).ok()?)
     }
 
+    /// Whether the entry that was proposed for `slot` under `origin` is decided.
+    pub(crate) fn has_decided(&self, slot: Slot, origin: Ballot) -> bool {
+        self.get(slot).is_some_and(|entry| entry.origin == origin)
+    }
+
+    /// Returns the last slot that was decided under `ballot` or a lower one.
+    pub(crate) fn decided_up_to(&self, ballot: Ballot) -> Slot {
+        let logs = self.logs.iter().filter(|log| log.ballot <= ballot);
+        logs.map(|log| log.counted).max().unwrap_or(Slot::NONE)
+    }
+
     /// The highest ballot under which anything was decided.
     pub(crate) fn highest_ballot(&self) -> Ballot {
         self.highest
