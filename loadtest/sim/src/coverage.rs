@@ -52,7 +52,6 @@ const EVENTS: &[&str] = &[
     "write to disk lost in a crash",
     "write to disk torn by a crash",
     "snapshot taken",
-    "snapshot copied",
     "snapshot of a peer installed",
     "node brought",
     "membership changed",

@@ -1,8 +1,6 @@
 //! The plan of a run, drawn from its seed. Each run has its own rates of faults, so that together
 //! they cover combinations that no fixed mixture would ("swarm testing": Groce et al., ISSTA 2012).
 
-use std::time::Duration;
-
 use lockd_core::node::compaction::CompactionBounds;
 use lockd_core::node::history::HistoryBounds;
 use lockd_protocol::elapsed::Side;
@@ -176,7 +174,6 @@ impl Plan {
             compaction: CompactionBounds {
                 entries: dice.pick(&[10, 50, 100_000]),
                 bytes: 1 << 20,
-                check_every: Duration::ZERO,
             },
             flush: dice.pick(&[1, 50, 600]) * MS,
             watches: 0,
@@ -245,13 +242,6 @@ impl Plan {
     pub(super) fn draw_batches(&mut self, seed: u64) {
         if seed % 4 == 3 {
             self.timing.batch_micros = (1 + seed % 19) * MS;
-        }
-    }
-
-    /// Lets the nodes of some runs copy most snapshots from memory, instead of replaying the log.
-    pub(super) fn draw_copied_snapshots(&mut self, seed: u64) {
-        if seed % 7 < 2 {
-            self.compaction.check_every = Duration::from_secs(1 + seed % 11);
         }
     }
 

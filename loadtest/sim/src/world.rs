@@ -79,7 +79,6 @@ impl World {
         plan.draw_watches(&mut Dice::new(!options.seed));
         plan.draw_slews(&mut Dice::new(options.seed.rotate_left(32)));
         plan.draw_batches(options.seed);
-        plan.draw_copied_snapshots(options.seed);
         plan.draw_rollbacks(options.seed);
         plan.draw_changes_of_leaders(options.seed);
         plan.draw_small_cell(options.seed);

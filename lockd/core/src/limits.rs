@@ -154,12 +154,8 @@ pub const COMPACT_BYTES_MIN: u64 = 16 << 20;
 /// Pause before a snapshot that could not be made is tried again.
 pub const COMPACT_RETRY: Duration = Duration::from_secs(10);
 
-/// The longest time for which a node builds its snapshots by copying its in-memory state. It then
-/// builds one by replaying the log from disk, and compares that with memory.
-pub const COMPACT_CHECK_EVERY: Duration = Duration::from_secs(60);
-
-/// The maximum number of sessions, locks and waiters for which a node copies its in-memory state,
-/// or compares it with a new snapshot from its disk. Either pauses the node for a few milliseconds.
+/// The maximum number of sessions, locks and waiters for which a node compares its in-memory state
+/// with a new snapshot from its disk. That pauses the node for a few milliseconds.
 pub const COMPARED_ITEMS_MAX: usize = 4096;
 
 /// Pause between two passes of a scrub over a node's store, unless it is configured otherwise.

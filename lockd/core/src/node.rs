@@ -327,7 +327,7 @@ impl Core {
     /// Reports that the snapshot which the core asked its driver to make is durable and verified.
     pub fn snapshot_taken(&mut self, now: Time, meta: SnapshotMeta) {
         tracing::info!(slot = meta.slot.0, bytes = meta.bytes, "took a snapshot");
-        let mended = self.compaction.made(now, meta.clone());
+        let mended = self.compaction.made(meta.clone());
         self.snapshot_replaced(mended);
         self.replica.handle(now, Input::SnapshotTaken(meta));
     }

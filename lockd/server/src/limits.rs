@@ -19,10 +19,6 @@ pub const PEER_OUTBOX_BYTES_MAX: usize = 16 << 20;
 /// The bytes read or written in one step of making a snapshot.
 pub const COMPACT_STEP_BYTES: usize = 128 * 1024;
 
-/// The time over which a compaction spreads the replay of the log under heavy load, if the lock
-/// state is small. The log grows meanwhile.
-pub const COMPACT_CHECK_TIME: Duration = Duration::from_secs(15);
-
 /// Shortest pause after a step of a compaction, to leave time for other work on the machine.
 pub const COMPACT_PAUSE_MIN: Duration = Duration::from_millis(1);
 

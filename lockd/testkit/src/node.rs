@@ -44,7 +44,6 @@ impl Node {
             compaction: CompactionBounds {
                 entries: u64::MAX,
                 bytes: u64::MAX,
-                ..CompactionBounds::default()
             },
             quotas: Quotas::default(),
             history: HistoryBounds::default(),

@@ -91,10 +91,7 @@ impl World {
         let base = match order.base {
             Base::Nothing => Ok(Replay::default()),
             Base::Snapshot(meta) => read_snapshot(&it.storage, &meta),
-            Base::State(replay) => {
-                self.coverage.hit("snapshot copied");
-                Ok(*replay)
-            }
+            Base::State(replay) => Ok(*replay),
         };
         let mut replay = match base {
             Ok(replay) => replay,

@@ -5,18 +5,13 @@
 //! making snapshots is then in proportion to the work of writing the log, and the disk holds a
 //! small multiple of the state.
 //!
-//! Replaying the log costs as much as applying it did. So a small state whose snapshots follow each
-//! other quickly is copied from memory instead, except for a periodic replay that checks memory
-//! against the disk.
-
-use std::time::Duration;
+//! A snapshot is copied from memory only to replace a damaged one. A copy would be cheaper than the
+//! replay, but would turn a corruption of memory into the base of all later checks.
 
 use paxos::{Ballot, Entry, EntryKind, Epoch, Membership, Slot, SnapshotMeta, Time};
 
 use super::replay::{Replay, entry_bytes};
-use crate::limits::{
-    COMPACT_BYTES_MIN, COMPACT_CHECK_EVERY, COMPACT_ENTRIES_MIN, COMPACT_RETRY, COMPARED_ITEMS_MAX,
-};
+use crate::limits::{COMPACT_BYTES_MIN, COMPACT_ENTRIES_MIN, COMPACT_RETRY, COMPARED_ITEMS_MAX};
 use crate::state::State;
 
 /// Thresholds for a new snapshot. One is due when the log reaches either threshold and is also
@@ -27,9 +22,6 @@ pub struct CompactionBounds {
     pub entries: u64,
     /// The bytes of log entries since the last snapshot at which a new one is due.
     pub bytes: u64,
-    /// After a snapshot was built by replaying the log, how long further snapshots of a small lock
-    /// state are copied from memory instead.
-    pub check_every: Duration,
 }
 
 impl Default for CompactionBounds {
@@ -37,7 +29,6 @@ impl Default for CompactionBounds {
         CompactionBounds {
             entries: COMPACT_ENTRIES_MIN,
             bytes: COMPACT_BYTES_MIN,
-            check_every: COMPACT_CHECK_EVERY,
         }
     }
 }
@@ -66,8 +57,8 @@ pub enum Base {
     Nothing,
     /// Build the snapshot from the previous snapshot and the log after it.
     Snapshot(SnapshotMeta),
-    /// Build the snapshot from a copy of the node's in-memory state, because that is cheap or the
-    /// previous snapshot is damaged.
+    /// Build the snapshot from a copy of the node's in-memory state, because the previous
+    /// snapshot is damaged.
     State(Box<Replay>),
 }
 
@@ -104,11 +95,6 @@ pub(super) struct Compaction {
     /// A replacement for a damaged snapshot is in progress.
     mending: bool,
     not_before: Time,
-    /// Until this time, snapshots of a small lock state are copied from memory instead of built by
-    /// replaying the log.
-    copies_until: Time,
-    /// The snapshot in progress is replayed from the disk and compared with memory.
-    checking: bool,
 }
 
 impl Compaction {
@@ -128,8 +114,6 @@ impl Compaction {
             damaged: false,
             mending: false,
             not_before: Time(0),
-            copies_until: Time(0),
-            checking: false,
         }
     }
 
@@ -168,14 +152,11 @@ impl Compaction {
         let log_bytes = std::mem::take(&mut self.bytes);
         let items = state.session_count() + state.lock_count() + state.waiter_count();
         let is_small = items <= COMPARED_ITEMS_MAX;
-        let is_ahead = self.newest.as_ref().is_some_and(|meta| meta.slot < slot);
         // A damaged snapshot is replaced from a copy whatever the state's size. Copying a large
         // state pauses the node, but avoids a restart.
         self.mending = std::mem::take(&mut self.damaged);
-        let copies = self.mending || (is_small && is_ahead && now < self.copies_until);
-        self.checking = is_small && !copies;
         let base = match self.newest.clone() {
-            _ if copies => {
+            _ if self.mending => {
                 let (state, membership) = (state.clone(), Some(membership.clone()));
                 Base::State(Box::new(Replay::at(slot, origin, membership, state)))
             }
@@ -190,7 +171,7 @@ impl Compaction {
             to: slot,
             log_bytes,
             membership,
-            digest: self.checking.then(|| state.digest()),
+            digest: (is_small && !self.mending).then(|| state.digest()),
         })
     }
 
@@ -208,11 +189,8 @@ impl Compaction {
     }
 
     /// Records a completed snapshot. Returns whether it replaces a damaged one.
-    pub(super) fn made(&mut self, now: Time, meta: SnapshotMeta) -> bool {
+    pub(super) fn made(&mut self, meta: SnapshotMeta) -> bool {
         self.running = false;
-        if self.checking {
-            self.copies_until = now.plus_micros(self.bounds.check_every.as_micros() as u64);
-        }
         self.replace(meta)
     }
 
@@ -288,7 +266,6 @@ mod tests {
         let bounds = CompactionBounds {
             entries: 3,
             bytes: 1000,
-            check_every: Duration::ZERO,
         };
         Compaction::new(bounds, newest, &Replay::default())
     }
@@ -327,24 +304,27 @@ mod tests {
     }
 
     #[test]
-    fn a_small_state_is_copied_between_checks() {
+    fn corrupted_memory_reaches_no_snapshot_and_fails_the_next_check() {
         let mut compaction = compaction(None);
-        compaction.bounds.check_every = Duration::from_micros(100);
-        let mut is_checked = |now| {
+        // No entry changes the state, but the token counter in memory changes after one snapshot.
+        let corrupted = State::above(lockd_protocol::Token(0), 0, None).expect("an era");
+        let memories = [State::default(), corrupted.clone(), corrupted];
+        let mut differs = Vec::new();
+        for (slot, memory) in (1..).zip(memories) {
             compaction.applied(&entry(2000));
-            let due = order(&mut compaction, now).expect("due");
-            assert!(!compaction.made(Time(now), meta(1, 100)));
-            assert_eq!(due.digest.is_none(), matches!(due.base, Base::State(_)));
-            due.digest.is_some()
-        };
-        let checked = [0, 1, 99, 100, 150, 200].map(&mut is_checked);
-        assert_eq!(checked, [true, false, false, true, false, true]);
+            let at = (Slot(slot), Ballot::NONE);
+            let due = compaction.order(Time(slot), &memory, at, &membership());
+            let due = due.expect("due");
+            assert!(!matches!(due.base, Base::State(_)));
+            differs.push(due.digest.expect("a small state") != State::default().digest());
+            compaction.made(meta(slot, 100));
+        }
+        assert_eq!(differs, [false, true, true]);
     }
 
     #[test]
     fn a_failed_check_is_repeated() {
         let mut compaction = compaction(Some(meta(1, 100)));
-        compaction.bounds.check_every = 2 * COMPACT_RETRY;
         compaction.applied(&entry(2000));
         order(&mut compaction, 0).expect("due");
         compaction.failed(Time(0), &CompactFailure::Overtaken);
@@ -365,10 +345,7 @@ mod tests {
         compaction.failed(Time(later), &CompactFailure::DamagedSnapshot);
         let again = order(&mut compaction, 2 * later).expect("due again");
         assert!(matches!(again.base, Base::State(_)));
-        assert!(
-            compaction.made(Time(0), meta(9, 50)),
-            "it replaces the damaged one"
-        );
+        assert!(compaction.made(meta(9, 50)), "it replaces the damaged one");
         assert!(order(&mut compaction, 3 * later).is_none());
     }
 
@@ -390,7 +367,7 @@ mod tests {
         compaction.applied(&entry(2000));
         order(&mut compaction, 0).expect("due");
         compaction.replace(meta(8, 100));
-        compaction.made(Time(0), meta(5, 100));
+        compaction.made(meta(5, 100));
         compaction.applied(&entry(2000));
         let next = order(&mut compaction, 0).expect("due");
         assert!(matches!(next.base, Base::Snapshot(meta) if meta.slot == Slot(8)));
@@ -403,14 +380,14 @@ mod tests {
         compaction.snapshot_damaged();
         let again = order(&mut compaction, 0).expect("due");
         assert!(matches!(again.base, Base::State(_)));
-        assert!(compaction.made(Time(0), meta(9, 100)));
+        assert!(compaction.made(meta(9, 100)));
         assert!(order(&mut compaction, 0).is_none());
         // A snapshot that is already in progress also replaces a damaged snapshot, and so does a
         // snapshot from a peer.
         compaction.applied(&entry(2000));
         order(&mut compaction, 0).expect("due");
         compaction.snapshot_damaged();
-        assert!(compaction.made(Time(0), meta(10, 100)));
+        assert!(compaction.made(meta(10, 100)));
         assert!(order(&mut compaction, 0).is_none());
         compaction.snapshot_damaged();
         assert!(compaction.replace(meta(11, 100)));

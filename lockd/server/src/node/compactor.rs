@@ -97,11 +97,27 @@ fn work(store: &FileStore, inbox: &Receiver<Compact>, wanted: &Weak<()>, reports
             Err(Stop::Disk(error)) => Done::Failed(error),
         };
         reports.put(done);
+        return_freed_memory();
     }
 }
 
-/// Runs a compaction on a short-lived thread. The allocator releases the memory of the compaction's
-/// copy of the state when the allocating thread exits, but would keep it for an idle thread.
+/// Returns the pages of a compaction's state to the kernel. The allocator would do that only during
+/// later allocations, which an idle node does not make.
+fn return_freed_memory() {
+    #[cfg(target_os = "linux")]
+    {
+        use mimalloc as _;
+        // The function has no preconditions, and the crate `mimalloc` has no wrapper for it.
+        #[expect(unsafe_code)]
+        unsafe extern "C" {
+            safe fn mi_collect(force: bool);
+        }
+        mi_collect(true);
+    }
+}
+
+/// Runs a compaction on a short-lived thread. The allocator keeps freed pages for the thread that
+/// allocated them, until that thread exits.
 fn on_its_own_thread<T: Send>(pass: impl FnOnce() -> Result<T, Stop> + Send) -> Result<T, Stop> {
     thread::scope(|scope| {
         let thread = thread::Builder::new().name("lockd-snapshot".to_owned());

@@ -105,7 +105,6 @@ impl SnapshotConfig {
         CompactionBounds {
             entries: self.entries,
             bytes: self.bytes,
-            ..CompactionBounds::default()
         }
     }
 }

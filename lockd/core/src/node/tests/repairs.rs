@@ -48,7 +48,6 @@ fn node(own: Option<SnapshotMeta>) -> Core {
         compaction: CompactionBounds {
             entries: 10,
             bytes: 1000,
-            ..CompactionBounds::default()
         },
         ..settings(NodeId(1))
     };

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use lockd_core::node::compaction::{Base, Compact};
 
-use crate::limits::{COMPACT_CHECK_TIME, COMPACT_PAUSE_MAX, COMPACT_PAUSE_MIN, COMPACT_STEP_BYTES};
+use crate::limits::{COMPACT_PAUSE_MAX, COMPACT_PAUSE_MIN, COMPACT_STEP_BYTES};
 
 /// The share of the interval between two compactions that one may take. Below 1, so that
 /// compactions catch up when the load rises.
@@ -26,19 +26,13 @@ pub(super) struct Schedule {
 impl Schedule {
     /// Plans a compaction that starts `interval` after the start of the previous one.
     pub(super) fn new(order: &Compact, interval: Duration) -> Schedule {
-        // Replaying the log for a small lock state may outlast the interval between compactions,
-        // because the next snapshot is then a quick copy of the in-memory state.
-        let interval = match order.digest {
-            Some(_) => interval.max(COMPACT_CHECK_TIME),
-            None => interval,
-        };
         match &order.base {
             Base::Nothing => Schedule::spread(order.log_bytes, interval),
             // Count the snapshot's size twice: the old snapshot is read, and a new one of similar
             // size is written.
             Base::Snapshot(old) => Schedule::spread(order.log_bytes + 2 * old.bytes, interval),
-            // Do not pace a snapshot that is made from a copy of the in-memory state: it is small,
-            // or urgent because it replaces a damaged snapshot.
+            // Do not pace a snapshot that is made from a copy of the in-memory state: it is
+            // urgent, because it replaces a damaged snapshot.
             Base::State(_) => Schedule::spread(0, Duration::ZERO),
         }
     }
