@@ -10,14 +10,19 @@
 //! - `worker`: a client process; `history`: its record of calls and answers.
 //! - `judge`: checks the histories for violations; `starvation`: measures the machine's overload.
 //! - `report`: the results of many runs; `jobs`: executes runs in parallel.
+//! - `forwarder`: a TCP balancer or a slow link; `balanced`: the holders behind a balancer.
 //! - `failover`: runs of another kind, in which a database fails over.
+//! - `availability`: runs of a third kind, which compare the gateway's clients with direct ones.
 
+pub mod availability;
 mod backup;
+pub mod balanced;
 mod breaking;
 mod clients;
 mod director;
 mod disk;
 pub mod failover;
+mod forwarder;
 mod freezer;
 pub mod history;
 mod jobs;
@@ -35,6 +40,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum as _;
+use clap::builder::ArgPredicate;
 use lockd_demo::names::Named as _;
 use lockd_demo::story::upstream::UpstreamChoice;
 use lockd_demo::terminal::print_line;
@@ -81,14 +87,19 @@ pub struct ChaosArgs {
     /// How many runs at once, each in a process of its own
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
     pub jobs: u8,
-    /// This process executes one run for a parent with several jobs.
+    /// This process executes runs for a parent process.
     #[arg(long, hide = true)]
     pub job: bool,
     /// Also run this shell command as a client; repeatable. loadtest/README.md has its contract
     #[arg(long = "worker", value_name = "COMMAND")]
     pub workers: Vec<String>,
-    /// How long faults are injected in each run
-    #[arg(long, default_value = "12s", value_parser = humantime::parse_duration)]
+    /// How long faults are injected in each run; 6s with --availability
+    #[arg(
+        long,
+        default_value = "12s",
+        default_value_if("availability", ArgPredicate::IsPresent, "6s"),
+        value_parser = humantime::parse_duration
+    )]
     pub duration: Duration,
     /// Kinds of faults, with commas between them [default: all]
     #[arg(long, value_enum, value_delimiter = ',', hide_possible_values = false)]
@@ -109,6 +120,8 @@ pub struct ChaosArgs {
     pub break_locks: bool,
     #[command(flatten)]
     pub failover: failover::FailoverArgs,
+    #[command(flatten)]
+    pub availability: availability::AvailabilityArgs,
     /// Write the result as JSON to this file (`-`: standard output)
     #[arg(long, value_name = "FILE")]
     pub json: Option<PathBuf>,
@@ -121,23 +134,27 @@ impl ChaosArgs {
     /// If a `--worker` is unusable.
     pub fn plans(&self) -> Result<Vec<Plan>, String> {
         let clients = Worker::all(&self.workers)?.len() as u8;
+        let kinds = match self.faults.as_slice() {
+            [] => Kind::value_variants(),
+            some => some,
+        };
+        let plan = |seed| {
+            let mut plan = Plan::draw(seed, self.duration, kinds, clients);
+            plan.breaks_locks = self.break_locks;
+            plan
+        };
+        Ok(self.seeds().into_iter().map(plan).collect())
+    }
+
+    /// Returns the seeds of all runs. Without `--seed`, each call draws new ones.
+    fn seeds(&self) -> Vec<u64> {
         let first = self.seed.unwrap_or_else(|| rand::random_range(0..SEEDS));
         let runs = match (self.smoke, self.full) {
             (true, _) => SMOKE_RUNS,
             (_, true) => FULL_RUNS,
             _ => self.runs,
         };
-        let kinds = match self.faults.as_slice() {
-            [] => Kind::value_variants(),
-            some => some,
-        };
-        let plan = |run| {
-            let seed = first.wrapping_add(run);
-            let mut plan = Plan::draw(seed, self.duration, kinds, clients);
-            plan.breaks_locks = self.break_locks;
-            plan
-        };
-        Ok((0..runs).map(plan).collect())
+        (0..runs).map(|run| first.wrapping_add(run)).collect()
     }
 
     /// Returns the arguments of `loadtest` for the single run of `seed`.
@@ -166,17 +183,6 @@ impl ChaosArgs {
             arguments.push("--break-locks".to_owned());
         }
         arguments
-    }
-
-    /// Returns the shell command that repeats a run.
-    fn repeat(&self, seed: u64, way: Way) -> String {
-        let is_plain = |c: char| c.is_ascii_alphanumeric() || "-,./".contains(c);
-        let quoted = |word: String| match word.chars().all(is_plain) {
-            true => word,
-            false => format!("'{}'", word.replace('\'', r"'\''")),
-        };
-        let words = self.single_run(seed, way).into_iter().map(quoted);
-        format!("loadtest {}", words.collect::<Vec<_>>().join(" "))
     }
 
     fn says_so(&self, line: &str) {
@@ -336,9 +342,20 @@ async fn run_one(
         judgement,
         workers: collected.work,
         kept,
-        repeat: arguments.repeat(plan.seed, way),
+        repeat: shell_command(arguments.single_run(plan.seed, way)),
         failed: None,
     })
+}
+
+/// Returns the shell command that runs `loadtest` with these arguments.
+fn shell_command(arguments: Vec<String>) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-,./".contains(c);
+    let quoted = |word: String| match word.chars().all(is_plain) {
+        true => word,
+        false => format!("'{}'", word.replace('\'', r"'\''")),
+    };
+    let words = arguments.into_iter().map(quoted);
+    format!("loadtest {}", words.collect::<Vec<_>>().join(" "))
 }
 
 fn reason(error: impl std::fmt::Display) -> String {

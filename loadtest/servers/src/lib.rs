@@ -5,6 +5,7 @@
 //! - [`postgres`], [`mariadb`], [`redis`], [`nginx`], [`pgbouncer`], [`etcd`], [`zookeeper`]: each
 //!   has a `start`, whose error names the package to install if the server is missing.
 //! - [`Pair`]: a primary and a replica that fail over, for each of the three databases.
+//! - [`Frozen`]: stops all processes of a server.
 //! - [`cell`]: a lockd cell whose nodes can be paused, killed and restarted.
 //! - [`process`]: any other program that is to be paused, killed or talked to.
 //!
@@ -12,6 +13,7 @@
 
 pub mod cell;
 pub mod etcd;
+mod frozen;
 pub mod mariadb;
 pub mod nginx;
 mod pair;
@@ -22,5 +24,6 @@ pub mod redis;
 mod server;
 pub mod zookeeper;
 
+pub use frozen::Frozen;
 pub use pair::Pair;
 pub use server::{Server, ServerError, free_ports};

@@ -18,9 +18,9 @@ pub trait Pair {
     /// Returns the primary and the replica, as of the last [`Pair::rejoin`].
     fn servers(&self) -> [&Server; 2];
 
-    /// Returns the ports of the Sentinels, if the pair has any.
-    fn sentinels(&self) -> Vec<u16> {
-        Vec::new()
+    /// Returns the Sentinels, if the pair has any.
+    fn sentinels(&self) -> &[Server] {
+        &[]
     }
 
     /// Lets the replica catch up, then cuts it off. [`Pair::kill_primary`] must follow, and loses

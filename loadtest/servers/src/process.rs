@@ -216,6 +216,14 @@ impl Process {
         self.signal(Signal::CONT)
     }
 
+    /// Sends SIGHUP, which makes a server reload its configuration.
+    ///
+    /// # Errors
+    /// [`ProcessError::Signal`].
+    pub fn hang_up(&mut self) -> Result<(), ProcessError> {
+        self.signal(Signal::HUP)
+    }
+
     /// Kills the process as a power cut would, and returns when it is gone.
     pub fn kill(&mut self) {
         self.end(Signal::KILL);

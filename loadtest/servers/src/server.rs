@@ -176,6 +176,10 @@ impl Server {
         self.process.as_mut()
     }
 
+    pub(crate) fn pid(&self) -> Option<u32> {
+        self.process.as_ref().map(Process::pid)
+    }
+
     /// Ends the server at once, without a clean shutdown.
     pub fn crash(&mut self) {
         self.end(self.crash_signal);

@@ -4,8 +4,10 @@
 //! - `replacing`: the queue of nodes that the operator replaces.
 //! - `supervisor`: restarts nodes after every exit code.
 //! - `stalls`: stalls the leader repeatedly.
+//! - `balancer`: freezes a node behind a TCP balancer.
 //! - `restore`: loses the cell and restores it from a backup.
 
+mod balancer;
 mod begin;
 mod end;
 mod replacing;
@@ -210,12 +212,13 @@ impl<'a> Director<'a> {
 
 /// Orders the ends of faults that are due at the same time. Leader stalls, disk rollbacks and
 /// automatic restarts end last, because they wait for the cell. Automatic restarts must continue
-/// until a disk rollback has ended.
+/// until a disk rollback has ended. A freeze behind a balancer needs a cell without other faults.
 fn end_rank(kind: Kind) -> u8 {
     match kind {
         Kind::LeaderStalls => 2,
         Kind::DiskSetBack => 3,
         Kind::AutoRestart => 4,
+        Kind::BalancerFreeze => 5,
         _ => 1,
     }
 }

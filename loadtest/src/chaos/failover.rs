@@ -9,7 +9,7 @@
 //! - `judge`: compares the log with the clients' records. Pure.
 //! - `report`: the results.
 
-mod connection;
+pub(super) mod connection;
 pub mod database;
 mod director;
 pub mod holder;

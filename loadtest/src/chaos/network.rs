@@ -221,6 +221,15 @@ impl Network {
         }
     }
 
+    /// Returns the address at which all hosts reach this process.
+    #[must_use]
+    pub fn stage_address(&self) -> Ipv4Addr {
+        match &self.places {
+            Places::Namespaces(_) => tunnels::address(Host::Stage),
+            Places::Loopback { .. } => Ipv4Addr::LOCALHOST,
+        }
+    }
+
     /// Where the gateway listens.
     #[must_use]
     pub fn gateway(&self) -> SocketAddr {

@@ -110,6 +110,8 @@ pub enum Kind {
     CellLoss,
     /// A client loses all UDP packets for the rest of the run, and has to fall back to TCP
     ClientNoUdp,
+    /// After all other faults, a node is frozen while holders reach the cell through a TCP balancer
+    BalancerFreeze,
 }
 
 /// The target of a fault.
@@ -178,6 +180,7 @@ impl Kind {
             Kind::LeaderStalls,
             Kind::CellLoss,
             Kind::ClientNoUdp,
+            Kind::BalancerFreeze,
         ];
         unique.contains(&self) || self.is_lasting()
     }
@@ -210,6 +213,7 @@ impl Kind {
             | Kind::DiskSlow
             | Kind::DiskError
             | Kind::DiskSetBack
+            | Kind::BalancerFreeze
             | Kind::CertificateExpiry => match leads {
                 true => Victim::Leader,
                 false => node,
@@ -295,6 +299,7 @@ impl Plan {
             // overlap with them or hit the restored cell.
             Kind::LeaderStalls | Kind::ClientNoUdp => (at / 2, self.duration - at / 2),
             Kind::CellLoss => (at / 2, lasts.min(left)),
+            Kind::BalancerFreeze => (self.duration, Duration::ZERO),
             _ => (at, lasts.min(left)),
         };
         let milliseconds = |time: Duration| Duration::from_millis(time.as_millis() as u64);

@@ -12,6 +12,7 @@ use serde::Serialize;
 use tokio::task::LocalSet;
 
 use super::{ChaosArgs, CompareArgs, Measurement, OverheadArgs, ReportArgs, RunArgs, ScaleArgs};
+use crate::chaos::availability;
 use crate::chaos::failover::database::Database;
 use crate::chaos::worker::{self, WorkerArgs};
 use crate::compare::accident::holder::{self, HolderArgs};
@@ -42,6 +43,9 @@ pub(super) enum Role {
     /// A holder of locks that is paused while its database fails over.
     #[command(name = "__paused", hide = true)]
     Paused,
+    /// Runs holders that reach the cell through a TCP balancer.
+    #[command(name = "__balanced", hide = true)]
+    Balanced,
     /// Runs and supervises a database's primary and its replica.
     #[command(name = "__pair", hide = true)]
     Pair { database: Database },
@@ -59,6 +63,7 @@ pub(super) fn play(role: Role) -> Result<ExitCode, String> {
         Role::External { command, flags } => Err(worker::become_external(&command, &flags)),
         Role::Holder(arguments) => in_runtime(holder::run(&arguments)),
         Role::Paused => in_runtime(chaos::failover::holder::run()),
+        Role::Balanced => in_runtime(chaos::balanced::run()),
         Role::Pair { database } => chaos::failover::keeper::keep(database),
     }
     .map(|()| ExitCode::SUCCESS)
@@ -71,6 +76,9 @@ pub(super) fn run(measurement: Measurement) -> Result<ExitCode, String> {
         Measurement::Overhead(arguments) => in_runtime(measure_overhead(&arguments)),
         Measurement::Chaos(arguments) if !arguments.failover.databases.is_empty() => {
             in_runtime(fail_over(&arguments))
+        }
+        Measurement::Chaos(arguments) if !arguments.availability.databases.is_empty() => {
+            check_availability(&arguments)
         }
         Measurement::Chaos(arguments) => have_chaos(&arguments),
         Measurement::Report(arguments) => Ok(report_on(&arguments)),
@@ -171,13 +179,44 @@ fn have_chaos(arguments: &ChaosArgs) -> Result<ExitCode, String> {
         let all = LocalSet::new();
         let work = Box::pin(all.run_until(chaos::run(arguments, way, &program)));
         conclude(work, arguments.json.as_deref(), |report| {
-            match report.failed() {
-                some if some > 0 && report.passed() => Err(format!("{some} runs could not be run")),
-                _ => Ok(exit_code(report.passed())),
-            }
+            chaos_verdict(report.passed(), report.failed())
         })
         .await
     })
+}
+
+fn check_availability(arguments: &ChaosArgs) -> Result<ExitCode, String> {
+    if arguments.plan {
+        print_line(&availability::describe(arguments).join("\n"));
+        return Ok(ExitCode::SUCCESS);
+    }
+    let (program, all) = (this_program()?, LocalSet::new());
+    if arguments.job {
+        // Entering namespaces requires a single thread, so do it before the runtime starts.
+        availability::isolation::enter()?;
+        return in_runtime(async move {
+            let work = Box::pin(all.run_until(availability::run_job(arguments, &program)));
+            tokio::select! {
+                result = work => result.map(|()| ExitCode::SUCCESS),
+                () = interrupted()? => Ok(ExitCode::from(INTERRUPTED)),
+            }
+        });
+    }
+    in_runtime(async move {
+        let work = Box::pin(all.run_until(availability::run(arguments, &program)));
+        conclude(work, arguments.json.as_deref(), |report| {
+            chaos_verdict(report.passed(), report.failed())
+        })
+        .await
+    })
+}
+
+/// Derives the exit code of chaos runs, of which `failed` could not be completed.
+fn chaos_verdict(passed: bool, failed: usize) -> Result<ExitCode, String> {
+    match passed && failed > 0 {
+        true => Err(format!("{failed} runs could not be run")),
+        false => Ok(exit_code(passed)),
+    }
 }
 
 async fn fail_over(arguments: &ChaosArgs) -> Result<ExitCode, String> {

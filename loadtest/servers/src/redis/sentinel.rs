@@ -99,8 +99,8 @@ impl Pair for SentinelPair {
         self.servers.each_ref()
     }
 
-    fn sentinels(&self) -> Vec<u16> {
-        self.sentinels.iter().map(Server::port).collect()
+    fn sentinels(&self) -> &[Server] {
+        &self.sentinels
     }
 
     fn cut_replication(&mut self) -> Result<(), ServerError> {

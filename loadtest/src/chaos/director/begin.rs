@@ -31,6 +31,9 @@ impl Director<'_> {
                 self.stalls = Some(Stalls::start(self.stage, fault.strength));
                 (victim.to_string(), Ok(Ongoing::Other))
             }
+            victim if fault.kind == Kind::BalancerFreeze => {
+                (victim.to_string(), Ok(Ongoing::Other))
+            }
             Victim::Leader | Victim::Node(_) => match self.stage.node(fault.victim).await {
                 Some(node) => {
                     let leads = if fault.victim == Victim::Leader {

@@ -161,6 +161,7 @@ impl Director<'_> {
         let stood_still = || Ok("stood still".to_owned());
         match (fault.kind, fault.victim) {
             (Kind::LeaderStalls, _) => self.end_stalls().await,
+            (Kind::BalancerFreeze, victim) => self.freeze_behind_balancer(victim).await,
             (Kind::CellLoss, _) => self.lose_and_restore().await,
             (Kind::AutoRestart, _) => self.end_supervision().await,
             (Kind::PowerCut, _) => {

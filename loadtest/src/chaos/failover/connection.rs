@@ -14,7 +14,7 @@ use super::text;
 /// does not hide a slow gateway by reconnecting.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-pub(super) enum Connection {
+pub(in crate::chaos) enum Connection {
     Postgres(tokio_postgres::Client),
     Mariadb(mysql_async::Conn),
     Redis(MultiplexedConnection),
@@ -22,7 +22,7 @@ pub(super) enum Connection {
 
 impl Connection {
     /// Logs in. The URL's scheme selects the protocol.
-    pub(super) async fn open(url: &str) -> Result<Connection, String> {
+    pub(in crate::chaos) async fn open(url: &str) -> Result<Connection, String> {
         let opening = Box::pin(async {
             if url.starts_with("postgres:") {
                 let connected = tokio_postgres::connect(url, NoTls).await;
@@ -47,9 +47,17 @@ impl Connection {
         timeout(PATIENCE, opening).await.map_err(text)?
     }
 
+    /// Logs out. MariaDB would otherwise log every dropped connection as aborted.
+    pub(in crate::chaos) async fn close(self) {
+        if let Connection::Mariadb(connection) = self {
+            // A broken connection needs no logout.
+            let _ = timeout(PATIENCE, connection.disconnect()).await;
+        }
+    }
+
     /// Runs one statement, or one Redis command whose words have no spaces. Returns the first
     /// column of each row, or the elements of the reply. An error's text contains its code.
-    pub(super) async fn run(&mut self, command: &str) -> Result<Vec<String>, String> {
+    pub(in crate::chaos) async fn run(&mut self, command: &str) -> Result<Vec<String>, String> {
         let running = Box::pin(async {
             match self {
                 Connection::Postgres(client) => {

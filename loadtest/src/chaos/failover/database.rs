@@ -4,8 +4,7 @@
 //! takes its position from the lane's row in `heads`. That row stays locked until the commit, so
 //! positions are in commit order. In Redis a lane is a list.
 
-use gateway::backend::{mysql, postgres, redis};
-use gateway::config::Upstream;
+use lockd_demo::story::upstream::Starter;
 use lockd_servers::redis::sentinel::MASTER;
 use serde::{Deserialize, Serialize};
 
@@ -24,7 +23,8 @@ pub(super) const LOAD_LANES: usize = 2;
 const DATA_FENCE_USERS: [&str; 2] = [
     "fence_gateway on >secret ~lockd:fence ~{lockd:fence}:* \
      +@read +@write +@transaction +@connection +info",
-    "app on >app ~log:* %R~{lockd:fence}:* +rpush +@transaction +mget +ping +echo",
+    "app on >app ~log:* ~free:* %R~{lockd:fence}:* +rpush +llen \
+     +@transaction +mget +ping +echo",
 ];
 
 /// An entry of the guarded log that lock holders append to in the failover test.
@@ -38,10 +38,10 @@ pub(super) struct Entry {
 
 /// The servers' ports on loopback, by their roles at the start or after the last rejoin.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Ports {
-    pub(super) primary: u16,
-    pub(super) replica: u16,
-    pub(super) sentinels: Vec<u16>,
+pub(in crate::chaos) struct Ports {
+    pub(in crate::chaos) primary: u16,
+    pub(in crate::chaos) replica: u16,
+    pub(in crate::chaos) sentinels: Vec<u16>,
 }
 
 /// A database and its way of failing over.
@@ -65,27 +65,27 @@ pub enum Database {
 /// Whether a presented ticket applies to the whole session or to one transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Scope {
+pub(in crate::chaos) enum Scope {
     Session,
     Transaction,
 }
 
 /// Returns the name of the lock that covers one lane of the guarded log.
-pub(super) fn lock(lane: usize) -> String {
+pub(in crate::chaos) fn lock(lane: usize) -> String {
     format!("lanes/{lane}")
 }
 
 impl Database {
-    pub(super) fn is_redis(self) -> bool {
+    pub(in crate::chaos) fn is_redis(self) -> bool {
         matches!(self, Database::Redis | Database::RedisData)
     }
 
     /// Returns the URL with which applications log in.
-    pub(super) fn application(self, port: u16) -> String {
+    pub(in crate::chaos) fn application(self, port: u16) -> String {
         self.url("app:app", port)
     }
 
-    pub(super) fn administrator(self, port: u16) -> String {
+    pub(in crate::chaos) fn administrator(self, port: u16) -> String {
         let login = match self {
             Database::Postgres | Database::Patroni => "postgres",
             Database::Mariadb => "root",
@@ -107,75 +107,88 @@ impl Database {
     /// nobody writes.
     pub(super) fn gateway_settings(self, ports: &Ports, is_guarded: bool) -> String {
         let address = |port: &u16| format!("127.0.0.1:{port}");
-        let hosts = [ports.primary, ports.replica].map(|port| address(&port));
-        let hosts = hosts.join(",");
-        let login = "user = \"fence_gateway\"\npassword = \"secret\"";
+        let servers = match self.is_redis() {
+            true => {
+                let sentinels: Vec<_> = ports.sentinels.iter().map(address).collect();
+                format!("sentinels = {sentinels:?}\nmaster = {MASTER:?}")
+            }
+            false => {
+                let hosts = [ports.primary, ports.replica].map(|port| address(&port));
+                format!("host = {:?}", hosts.join(","))
+            }
+        };
         let guarded = if is_guarded { "log" } else { "unused" };
+        self.gateway_section(&format!("{servers}\npassword = \"secret\""), guarded)
+    }
+
+    /// Builds the server's section and the rule for the table or keys `guarded`. `access` has the
+    /// lines that name the servers and the gateway's password.
+    pub(in crate::chaos) fn gateway_section(self, access: &str, guarded: &str) -> String {
+        let access = format!("{access}\nuser = \"fence_gateway\"");
         let table = format!("[[guard]]\ntable = \"{guarded}\"\nlock = \"lanes/{{lane}}\"\n");
         match self {
             Database::Postgres | Database::Patroni => {
-                format!("[postgres]\nhost = {hosts:?}\ndatabase = \"postgres\"\n{login}\n{table}")
+                format!("[postgres]\n{access}\ndatabase = \"postgres\"\n{table}")
             }
-            Database::Mariadb => {
-                format!("[mysql]\nhost = {hosts:?}\ndatabase = \"shop\"\n{login}\n{table}")
-            }
+            Database::Mariadb => format!("[mysql]\n{access}\ndatabase = \"shop\"\n{table}"),
             Database::Redis | Database::RedisData => {
-                let sentinels: Vec<_> = ports.sentinels.iter().map(address).collect();
                 let fence = match self {
                     Database::RedisData => "fence = \"data\"",
                     _ => "[[redis.app]]\nname = \"app\"\npassword = \"app\"",
                 };
                 format!(
-                    "[redis]\nsentinels = {sentinels:?}\nmaster = {MASTER:?}\n{login}\n\
-                     free = [\"*\"]\n{fence}\n\
+                    "[redis]\n{access}\nfree = [\"*\"]\n{fence}\n\
                      [[guard]]\nkeys = \"{guarded}:{{id}}\"\nlock = \"lanes/{{id}}\"\n"
                 )
             }
         }
     }
 
-    /// Creates the guarded log that holders append to and the application's user, and installs the
-    /// fence.
-    pub(super) async fn install(self, upstream: &Upstream, ports: &Ports) -> Result<(), String> {
+    /// Creates the guarded log that holders append to, and the users that `gateway install` does
+    /// not create.
+    pub(in crate::chaos) async fn prepare(self, ports: &Ports) -> Result<(), String> {
         let url = self.administrator(ports.primary);
-        match upstream {
-            Upstream::Postgres(config) => {
+        match self {
+            Database::Postgres | Database::Patroni => {
                 let mut admin = Connection::open(&url).await?;
                 admin.run("create role app login").await?;
-                create_log(&mut admin).await?;
-                let installing = Box::pin(postgres::install::install(config, Some(&url)));
-                installing.await.map_err(text)?;
+                create_log(&mut admin).await
             }
-            Upstream::Mysql(config) => {
+            Database::Mariadb => {
                 let mut admin = Connection::open(url.trim_end_matches("shop")).await?;
                 let user = "create user app identified by 'app'";
                 for statement in ["create database shop", "use shop", user] {
                     admin.run(statement).await?;
                 }
-                create_log(&mut admin).await?;
-                let installing = Box::pin(mysql::install::install(config, Some(&url)));
-                installing.await.map_err(text)?;
+                create_log(&mut admin).await
             }
-            Upstream::Redis(config) if self == Database::RedisData => {
+            Database::RedisData => {
                 for user in DATA_FENCE_USERS {
                     self.on_both(ports, &format!("acl setuser {user}")).await?;
                 }
-                self.on_both(ports, "acl save").await?;
-                let installing = Box::pin(redis::install::install(config, None));
-                installing.await.map_err(text)?;
+                Ok(())
             }
-            Upstream::Redis(config) => {
-                let installing = Box::pin(redis::install::install(config, Some(&url)));
-                installing.await.map_err(text)?;
-                self.on_both(ports, "acl save").await?;
-            }
-            _ => return Err("the gateways' configuration names no database".to_owned()),
+            Database::Redis => Ok(()),
         }
-        Ok(())
+    }
+
+    /// Prepares the servers, and installs the fence that `starter` has configured.
+    pub(super) async fn install(self, starter: &Starter, ports: &Ports) -> Result<(), String> {
+        self.prepare(ports).await?;
+        let url = self.administrator(ports.primary);
+        Box::pin(starter.install(&url)).await.map_err(text)?;
+        match self.is_redis() {
+            true => self.on_both(ports, "acl save").await,
+            false => Ok(()),
+        }
     }
 
     /// Runs a command as the administrator on both database servers of the failover pair.
-    async fn on_both(self, ports: &Ports, command: &str) -> Result<(), String> {
+    pub(in crate::chaos) async fn on_both(
+        self,
+        ports: &Ports,
+        command: &str,
+    ) -> Result<(), String> {
         for port in [ports.primary, ports.replica] {
             let mut admin = Connection::open(&self.administrator(port)).await?;
             admin.run(command).await?;
@@ -201,7 +214,7 @@ impl Database {
     }
 
     /// Builds the command that presents a ticket.
-    pub(super) fn present(self, scope: Scope, ticket: &str) -> String {
+    pub(in crate::chaos) fn present(self, scope: Scope, ticket: &str) -> String {
         let variable = match (self, scope) {
             (Database::Redis | Database::RedisData, _) => return format!("fence ticket {ticket}"),
             (Database::Mariadb, Scope::Session) => "@fence_ticket",
@@ -263,7 +276,7 @@ async fn create_log(admin: &mut Connection) -> Result<(), String> {
         "create table unused (lane int primary key)",
         "create table heads (lane int primary key, place int not null)",
         &format!("insert into heads values {}", heads.join(", ")),
-        "grant insert on log to app",
+        "grant select, insert on log to app",
         "grant select, update on heads to app",
     ] {
         admin.run(statement).await?;

@@ -63,9 +63,9 @@ impl Director {
                 locks: cell.gateway_config().into(),
             };
             std::fs::create_dir(&starter.directory).map_err(text)?;
-            let config = starter.configure(&settings).map_err(text)?;
+            starter.configure(&settings).map_err(text)?;
             if gateways.is_empty() {
-                database.install(&config.upstream, &keeper.ports).await?;
+                database.install(&starter, &keeper.ports).await?;
             }
             let (gateway, address) = starter.start().await.map_err(text)?;
             gateways.push(gateway);

@@ -11,7 +11,7 @@ use lockd_servers::postgres::patroni::PatroniPair;
 use lockd_servers::postgres::replication::StreamingPair;
 use lockd_servers::process::Process;
 use lockd_servers::redis::sentinel::SentinelPair;
-use lockd_servers::{Pair, ServerError};
+use lockd_servers::{Frozen, Pair, Server, ServerError};
 use serde::{Deserialize, Serialize};
 
 use super::database::{Database, Ports};
@@ -24,25 +24,30 @@ const COMMAND: &str = "__pair";
 /// own timeouts, whose errors are more specific.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// A command to the process that runs the servers. Each variant calls the [`Pair`] method of the
+/// A command to the process that runs the servers. The first four call the [`Pair`] method of the
 /// same name.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) enum Order {
+pub(in crate::chaos) enum Order {
     CutReplication,
     SwitchOver,
     KillPrimary,
     Rejoin,
+    FreezeReplica,
+    /// Freezes the Sentinel with this index.
+    FreezeSentinel(usize),
+    /// Resumes all frozen servers.
+    Thaw,
 }
 
 /// The parent's handle to the process that runs a database's primary and replica.
-pub(super) struct Keeper {
+pub(in crate::chaos) struct Keeper {
     process: Process,
-    pub(super) ports: Ports,
+    pub(in crate::chaos) ports: Ports,
 }
 
 impl Keeper {
     /// Starts the servers, and returns once the replica follows the primary.
-    pub(super) async fn start(
+    pub(in crate::chaos) async fn start(
         database: Database,
         program: &Path,
         directory: &Path,
@@ -59,7 +64,7 @@ impl Keeper {
 
     /// Sends a command to the process that runs the servers, and returns once it has been carried
     /// out.
-    pub(super) async fn order(&mut self, order: Order) -> Result<(), String> {
+    pub(in crate::chaos) async fn order(&mut self, order: Order) -> Result<(), String> {
         let line = serde_json::to_string(&order).map_err(text)?;
         self.process.tell(&line).map_err(text)?;
         self.hear().await
@@ -89,12 +94,22 @@ pub fn keep(database: Database) -> Result<(), String> {
     rustix::process::setpgid(None, None).map_err(text)?;
     let mut pair = start(database).map_err(text)?;
     answer(pair.as_ref(), Ok(()))?;
+    let mut frozen = Vec::new();
     for line in std::io::stdin().lines().map_while(Result::ok) {
         let done = match serde_json::from_str(&line).map_err(text)? {
             Order::CutReplication => pair.cut_replication(),
             Order::SwitchOver => pair.switch_over(),
             Order::KillPrimary => pair.kill_primary(),
             Order::Rejoin => pair.rejoin(),
+            Order::FreezeReplica => Frozen::new(pair.servers()[1]).map(|it| frozen.push(it)),
+            Order::FreezeSentinel(index) => {
+                let sentinel = pair.sentinels().get(index).ok_or("no such Sentinel")?;
+                Frozen::new(sentinel).map(|it| frozen.push(it))
+            }
+            Order::Thaw => {
+                frozen.clear();
+                Ok(())
+            }
         };
         answer(pair.as_ref(), done)?;
     }
@@ -120,7 +135,7 @@ fn answer(pair: &dyn Pair, done: Result<(), ServerError>) -> Result<(), String> 
     let ports = done.map_err(text).map(|()| Ports {
         primary: primary.port(),
         replica: replica.port(),
-        sentinels: pair.sentinels(),
+        sentinels: pair.sentinels().iter().map(Server::port).collect(),
     });
     print_line(&serde_json::to_string(&ports).map_err(text)?);
     Ok(())

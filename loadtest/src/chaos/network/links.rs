@@ -16,6 +16,8 @@ pub enum Host {
     Node(u8),
     /// The machine of a client, numbered from 1.
     Client(u8),
+    /// The machine of the holders that reach the cell through a balancer.
+    Balanced,
 }
 
 /// The transport protocol of a packet.
@@ -43,6 +45,7 @@ impl Host {
             .into_iter()
             .chain(nodes)
             .chain(clients)
+            .chain([Host::Balanced])
     }
 
     /// Returns the host's index among all hosts, from 0.
@@ -53,6 +56,7 @@ impl Host {
             Host::Gateway => 1,
             Host::Node(number) => 1 + number,
             Host::Client(number) => 1 + NODES_MAX + number,
+            Host::Balanced => 2 + NODES_MAX + CLIENTS_MAX,
         }
     }
 }

@@ -1,0 +1,148 @@
+//! The results of `loadtest chaos --availability`, as text and JSON.
+
+use std::fmt;
+
+use clap::ValueEnum as _;
+use lockd_demo::names::Named as _;
+use serde::{Deserialize, Serialize};
+
+use super::judge::{Judgement, Period};
+use super::plan::{Plan, Topology};
+use crate::chaos::failover::database::Database;
+
+/// The version of the JSON report's schema. It changes when a field is removed or changes its
+/// meaning.
+const SCHEMA: u32 = 1;
+
+#[derive(Clone, Debug, Serialize)]
+pub struct Report {
+    schema: u32,
+    violations: u64,
+    runs: Vec<Run>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Run {
+    database: Database,
+    seed: u64,
+    topology: Topology,
+    /// The run's time, without starting the servers.
+    pub(super) took_s: f64,
+    pub(super) faults: Vec<Period>,
+    #[serde(flatten)]
+    pub(super) judgement: Judgement,
+    /// The reason why the run ended early.
+    pub(super) failed: Option<String>,
+    /// The directory with the history and all logs, which is kept unless the run passed.
+    pub(super) kept: Option<String>,
+    /// The shell command that repeats the run.
+    repeat: String,
+}
+
+impl Report {
+    pub(super) fn new(mut runs: Vec<Run>) -> Report {
+        runs.sort_by_key(|run| (run.database as u8, run.seed));
+        Report {
+            schema: SCHEMA,
+            violations: runs.iter().map(|run| run.judgement.violations).sum(),
+            runs,
+        }
+    }
+
+    /// Returns whether no run had a violation.
+    #[must_use]
+    pub fn passed(&self) -> bool {
+        self.violations == 0
+    }
+
+    /// Returns the number of runs that ended early.
+    #[must_use]
+    pub fn failed(&self) -> usize {
+        self.runs.iter().filter(|run| run.failed.is_some()).count()
+    }
+}
+
+impl Run {
+    pub(super) fn new(plan: &Plan, repeat: String) -> Run {
+        Run {
+            database: plan.database,
+            seed: plan.seed,
+            topology: plan.topology,
+            took_s: 0.0,
+            faults: Vec::new(),
+            judgement: Judgement::default(),
+            failed: None,
+            kept: None,
+            repeat,
+        }
+    }
+
+    pub(super) fn passed(&self) -> bool {
+        self.judgement.violations == 0
+    }
+
+    fn served(&self) -> u64 {
+        self.judgement.served.values().sum()
+    }
+}
+
+impl fmt::Display for Run {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let faults = Vec::from_iter(self.faults.iter().map(|fault| fault.kind.name()));
+        write!(
+            f,
+            "{} seed {}, {}, {:.1} s: {}; {} writes, {} violations",
+            self.database.name(),
+            self.seed,
+            self.topology.name(),
+            self.took_s,
+            faults.join(", "),
+            self.served(),
+            self.judgement.violations,
+        )?;
+        for (exception, count) in &self.judgement.excepted {
+            write!(f, "\n  {count} refusals under the exception {exception}")?;
+        }
+        for (fault, reason) in &self.judgement.unready {
+            write!(f, "\n  not ready: {fault}: {reason}")?;
+        }
+        for story in &self.judgement.stories {
+            write!(f, "\n  BROKEN: {story}")?;
+        }
+        if let Some(reason) = &self.failed {
+            write!(f, "\n  ended early: {reason}")?;
+        }
+        if let Some(kept) = &self.kept {
+            write!(f, "\n  history and logs: {kept}\n  again: {}", self.repeat)?;
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "\ndatabase     runs  faults  writes  failed directly too  exceptions  violations"
+        )?;
+        for database in Database::value_variants() {
+            let runs = Vec::from_iter(self.runs.iter().filter(|run| run.database == *database));
+            if runs.is_empty() {
+                continue;
+            }
+            let sum = |count: fn(&Run) -> u64| runs.iter().copied().map(count).sum::<u64>();
+            write!(
+                f,
+                "\n{:<11}{:>6}{:>8}{:>8}{:>21}{:>12}{:>12}",
+                database.name(),
+                runs.len(),
+                sum(|run| run.faults.len() as u64),
+                sum(Run::served),
+                sum(|run| run.judgement.shared_failures),
+                sum(|run| run.judgement.excepted.values().sum()),
+                sum(|run| run.judgement.violations),
+            )?;
+        }
+        Ok(())
+    }
+}

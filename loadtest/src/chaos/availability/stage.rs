@@ -1,0 +1,192 @@
+//! The servers, the cell and the network that consecutive runs share, and the gateway of each run.
+//!
+//! Direct clients and the gateway reach the servers under one name. The name has two addresses, and
+//! at each of them a forwarder listens on every server's port.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::time::Duration;
+
+use lockd_demo::story::upstream::Starter;
+use lockd_servers::cell::OwnCell;
+use lockd_servers::free_ports;
+use lockd_servers::process::Process;
+use lockd_servers::redis::sentinel::MASTER;
+use tempfile::TempDir;
+
+use super::dumps;
+use super::plan::Topology;
+use super::resolver::{Answer, NAME, Resolver};
+use crate::chaos::failover::connection::Connection;
+use crate::chaos::failover::database::Database;
+use crate::chaos::failover::keeper::Keeper;
+use crate::chaos::forwarder::{Delay, Forwarder};
+use crate::chaos::reason;
+
+/// The addresses that the servers' name can have.
+const ADDRESSES: [Ipv4Addr; 2] = [Ipv4Addr::new(127, 0, 0, 2), Ipv4Addr::new(127, 0, 0, 3)];
+
+/// The gateway's `password_file`, in the stage's directory.
+const PASSWORD_FILE: &str = "password";
+
+pub(super) struct Stage {
+    // Field order matters here, because fields are dropped in declaration order.
+    pub(super) database: Database,
+    /// The administrator's connection to the primary, which passes no forwarder.
+    pub(super) admin: Connection,
+    pub(super) resolver: Resolver,
+    pub(super) delay: Delay,
+    /// The address that the servers' name has, then the other one.
+    pub(super) addresses: [Ipv4Addr; 2],
+    forwarders: Vec<Forwarder>,
+    starter: Starter,
+    pub(super) cell: OwnCell,
+    pub(super) keeper: Keeper,
+    directory: TempDir,
+}
+
+/// The gateway of one run.
+pub(super) struct Gateway {
+    pub(super) process: Process,
+    pub(super) port: u16,
+    pub(super) metrics_port: u16,
+}
+
+impl Stage {
+    /// Starts the servers and the cell, and installs the fence with the program `gateway` if given.
+    pub(super) async fn start(
+        database: Database,
+        program: &Path,
+        gateway: Option<&Path>,
+    ) -> Result<Stage, String> {
+        let directory = tempfile::Builder::new().prefix("lockd-chaos-").tempdir();
+        let directory = directory.map_err(|error| format!("no temporary directory: {error}"))?;
+        let home = directory.path();
+        let resolver = Resolver::start(ADDRESSES[0]).await.map_err(reason)?;
+        let keeper = Keeper::start(database, program, home).await?;
+        let cell = OwnCell::start(program, home).await.map_err(reason)?;
+        database.prepare(&keeper.ports).await?;
+        let admin_url = database.administrator(keeper.ports.primary);
+        let mut stage = Stage {
+            database,
+            admin: Connection::open(&admin_url).await?,
+            resolver,
+            delay: Delay::default(),
+            addresses: ADDRESSES,
+            forwarders: Vec::new(),
+            starter: Starter::new(program, gateway, home, cell.gateway_config().into()),
+            cell,
+            keeper,
+            directory,
+        };
+        for address in ADDRESSES {
+            stage.open(address).await?;
+        }
+        stage.prepare_servers().await?;
+        stage.write_password("secret")?;
+        let settings = stage.settings(Topology::BothHosts);
+        stage.starter.configure(&settings).map_err(reason)?;
+        let admin_url = admin_url.replace("127.0.0.1", NAME);
+        let installing = Box::pin(stage.starter.install(&admin_url));
+        installing.await.map_err(reason)?;
+        Ok(stage)
+    }
+
+    async fn prepare_servers(&mut self) -> Result<(), String> {
+        // Keep a busy machine from causing a failover.
+        let patience = format!("sentinel set {MASTER} down-after-milliseconds 600000");
+        for port in &self.keeper.ports.sentinels {
+            let mut sentinel = Connection::open(&format!("redis://127.0.0.1:{port}")).await?;
+            sentinel.run(&patience).await?;
+        }
+        if self.database == Database::Postgres {
+            // The test server trusts every user, and so would not notice a wrong password.
+            let file = self.admin.run("show hba_file").await?.concat();
+            let rules = std::fs::read_to_string(&file).map_err(reason)?;
+            let rule = "host all fence_gateway 127.0.0.0/8 scram-sha-256";
+            std::fs::write(&file, format!("{rule}\n{rules}")).map_err(reason)?;
+            self.admin.run("select pg_reload_conf()").await?;
+        }
+        dumps::create_tenants(self).await
+    }
+
+    pub(super) async fn start_gateway(&self, topology: Topology) -> Result<Gateway, String> {
+        let metrics_port = free_ports(1).map_err(reason)?[0];
+        let settings = format!("metrics = \"{metrics_port}\"\n{}", self.settings(topology));
+        self.starter.configure(&settings).map_err(reason)?;
+        let (process, address) = self.starter.start().await.map_err(reason)?;
+        Ok(Gateway {
+            process,
+            port: address.port(),
+            metrics_port,
+        })
+    }
+
+    fn settings(&self, topology: Topology) -> String {
+        let ports = &self.keeper.ports;
+        let named = |port: &u16| format!("{NAME}:{port}");
+        let servers = match topology {
+            Topology::OneHost | Topology::Balancer => format!("host = {:?}", named(&ports.primary)),
+            Topology::BothHosts => {
+                let hosts = [&ports.primary, &ports.replica].map(named);
+                format!("host = {:?}", hosts.join(","))
+            }
+            Topology::Sentinel => {
+                let sentinels = Vec::from_iter(ports.sentinels.iter().map(named));
+                format!("sentinels = {sentinels:?}\nmaster = {MASTER:?}")
+            }
+        };
+        let failover = match topology {
+            Topology::Balancer => "failover = true\n",
+            _ => "",
+        };
+        let access = format!("{servers}\npassword_file = {PASSWORD_FILE:?}");
+        let section = self.database.gateway_section(&access, "log");
+        let tenants = match self.database.is_redis() {
+            true => "",
+            false => dumps::TENANTS_RULE,
+        };
+        format!("{failover}{section}{tenants}")
+    }
+
+    /// Replaces the gateway's password file at once, as Kubernetes does with a secret.
+    pub(super) fn write_password(&self, password: &str) -> Result<(), String> {
+        let new = self.directory().join("password.new");
+        std::fs::write(&new, password).map_err(reason)?;
+        std::fs::rename(new, self.directory().join(PASSWORD_FILE)).map_err(reason)
+    }
+
+    /// Lets all servers accept connections at `address`.
+    pub(super) async fn open(&mut self, address: Ipv4Addr) -> Result<(), String> {
+        let ports = &self.keeper.ports;
+        let servers = [ports.primary, ports.replica];
+        for port in servers.into_iter().chain(ports.sentinels.clone()) {
+            let server = vec![SocketAddr::from((Ipv4Addr::LOCALHOST, port))];
+            let starting = Forwarder::start((address, port).into(), server, Rc::clone(&self.delay));
+            self.forwarders.push(starting.await.map_err(reason)?);
+        }
+        Ok(())
+    }
+
+    /// Lets all servers refuse new connections at `address`.
+    pub(super) fn close(&mut self, address: Ipv4Addr) {
+        self.forwarders.retain(|it| it.address.ip() != address);
+    }
+
+    /// Lets the name service answer with the current address after `delay`.
+    pub(super) fn resolve_after(&self, delay: Duration) {
+        let answer = Answer::Address(self.addresses[0]);
+        self.resolver.answer(answer, delay);
+    }
+
+    pub(super) fn directory(&self) -> &Path {
+        self.directory.path()
+    }
+
+    /// Stops all processes, and returns the directory with their logs.
+    pub(super) fn keep_logs(mut self) -> PathBuf {
+        self.directory.disable_cleanup(true);
+        self.directory().to_owned()
+    }
+}
