@@ -184,3 +184,15 @@ fn printed_plan_is_deterministic() {
     assert!(first.contains("\nseed 8: "), "{first}");
     assert_eq!(plan(), first);
 }
+
+#[test]
+fn holders_behind_a_balancer_keep_their_locks_while_a_node_is_frozen() {
+    let faults = ["--faults", "balancer-freeze"];
+    // Seed 1 freezes the leader.
+    let (output, json) = chaos(&[&["--seed", "1", "--duration", "1s"], &faults[..]].concat());
+    assert_all_is_well(&output, &json);
+    assert!(
+        effect(&json, "balancer-freeze").contains("9 of 9"),
+        "{json}"
+    );
+}

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod accident;
+mod availability;
 mod chaos;
 mod clusters;
 mod common;
