@@ -195,6 +195,25 @@ impl Config {
         changed.map(|(setting, _)| setting).collect()
     }
 
+    /// Whether `other` is the same but for the content of the server's `password_file`. Every
+    /// connection reads that file again, so its change needs no reload, which may end sessions.
+    pub(crate) fn is_equivalent(&self, other: &Config) -> bool {
+        let mut other = other.clone();
+        match (&self.upstream, &mut other.upstream) {
+            (Upstream::Postgres(old), Upstream::Postgres(new)) if new.password_file.is_some() => {
+                new.password.clone_from(&old.password);
+            }
+            (Upstream::Mysql(old), Upstream::Mysql(new)) if new.password_file.is_some() => {
+                new.password.clone_from(&old.password);
+            }
+            (Upstream::Redis(old), Upstream::Redis(new)) if new.password_file.is_some() => {
+                new.password.clone_from(&old.password);
+            }
+            _ => {}
+        }
+        *self == other
+    }
+
     /// Returns a setting that differs in `other`, needs a restart, and that other settings depend
     /// on. If there is one, a running gateway applies none of `other`.
     pub(crate) fn blocking_change(&self, other: &Config) -> Option<&'static str> {

@@ -376,7 +376,7 @@ impl Server {
             return false;
         };
         let config = match Config::load(file) {
-            Ok(config) if config == self.config => return false,
+            Ok(config) if self.config.is_equivalent(&config) => return false,
             Ok(config) => config,
             Err(error) => {
                 tracing::error!(%error, "the configuration stays as it was");

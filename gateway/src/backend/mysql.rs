@@ -16,6 +16,7 @@
 
 use std::sync::Arc;
 
+use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
 
 use self::admin::{Admin, Applicant};
@@ -170,23 +171,32 @@ impl Mysql {
 impl Gateway {
     /// Handles a connection from its first byte until the session is ready to be relayed.
     async fn begin(self: Arc<Gateway>, mut client: Wire, peer: Peer) -> Result<Relay, NoSession> {
-        match self.at_primary(&mut client).await {
-            Ok(gateway) => gateway.log_in(client, peer).await,
-            Err(reason) => Err(no_server(client, format!("FN004: {reason}"))),
+        let begun = Instant::now();
+        loop {
+            let gateway = match self.at_primary(&mut client).await {
+                Ok(gateway) => gateway,
+                Err(reason) => return Err(no_server(client, format!("FN004: {reason}"))),
+            };
+            if let Some(objection) = gateway.health.objection() {
+                return Err(no_server(client, format!("FN004: {objection}")));
+            }
+            let error = match login::dial(&gateway.server.target).await {
+                Ok((server, port)) => return gateway.log_in(client, peer, server, port).await,
+                Err(error) => error.to_string(),
+            };
+            if !self.primary.is_worth_redial(begun).await {
+                return Err(no_server(client, error));
+            }
         }
     }
 
-    async fn log_in(self: Arc<Gateway>, client: Wire, peer: Peer) -> Result<Relay, NoSession> {
-        if let Some(objection) = self.health.objection() {
-            return Err(no_server(client, format!("FN004: {objection}")));
-        }
-        let (mut server, port) = match login::dial(&self.server.target).await {
-            Ok(dialled) => dialled,
-            Err(error) => {
-                self.primary.suspect();
-                return Err(no_server(client, error.to_string()));
-            }
-        };
+    async fn log_in(
+        self: Arc<Gateway>,
+        client: Wire,
+        peer: Peer,
+        mut server: Wire,
+        port: Option<u16>,
+    ) -> Result<Relay, NoSession> {
         let greeting = match login::greeting(&mut server).await {
             Ok(Greeted::Hello(greeting)) => greeting,
             Ok(Greeted::No(message)) => {

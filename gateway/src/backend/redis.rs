@@ -22,6 +22,8 @@
 
 use std::sync::Arc;
 
+use tokio::time::Instant;
+
 use self::admin::Admin;
 use self::intercept::Filter;
 use self::monitor::{Monitor, Unserved};
@@ -163,16 +165,16 @@ impl Fenced for Redis {
         };
         let sentinel = gateway.emulation(&stream);
         let begun = tokio::time::timeout(gateway.handshake_timeout, gateway.open(stream)).await;
-        let client = match begun {
+        let mut client = match begun {
             Ok(Ok(client)) => client,
             Ok(Err(error)) => return tracing::debug!(%peer, %error, "no TLS session"),
             Err(_) => return tracing::debug!(%peer, "the TLS handshake took too long"),
         };
         let connected = match no_primary {
-            None => gateway.server.monitor.connect(&gateway).await,
+            None => Box::pin(Arc::clone(&gateway).reach(&mut client)).await,
             Some(error) => Err(error),
         };
-        let (server, run_id) = match connected {
+        let (gateway, server, run_id) = match connected {
             Ok(connected) => connected,
             Err(error) => {
                 tracing::warn!(%peer, %error, "a client could not be served");
@@ -198,6 +200,27 @@ impl Fenced for Redis {
 }
 
 impl Gateway {
+    /// Connects to the primary for a client. Returns the gateway instance that serves that server,
+    /// the connection, and the server's run ID.
+    async fn reach(
+        mut self: Arc<Gateway>,
+        client: &mut Stream,
+    ) -> Result<(Arc<Gateway>, Stream, String), Unserved> {
+        let begun = Instant::now();
+        loop {
+            let error = match self.server.monitor.connect(&self).await {
+                Ok((server, run_id)) => return Ok((self, server, run_id)),
+                Err(error) => error,
+            };
+            let is_unreachable = matches!(error, Unserved::Link(CallError::Dial(_)));
+            if !(is_unreachable && self.primary.is_worth_redial(begun).await) {
+                return Err(error);
+            }
+            let newest = self.at_primary(client.wire_mut()).await;
+            self = newest.map_err(Unserved::NoPrimary)?;
+        }
+    }
+
     /// Runs the periodic check of the fence now.
     ///
     /// # Errors

@@ -69,12 +69,14 @@ struct State {
     cell: Option<String>,
 }
 
-impl Default for State {
-    fn default() -> State {
-        let unknown = Some("not known yet".to_owned());
+impl State {
+    /// Starts from the probes of the gateway's predecessor, so that a reload or a new address of
+    /// the server does not take a working gateway out of its load balancer.
+    fn inherited(telemetry: &Telemetry) -> State {
+        let unless_up = |is_up: i64| (is_up == 0).then(|| "not known yet".to_owned());
         State {
-            server: unknown.clone(),
-            cell: unknown,
+            server: unless_up(telemetry.metrics.server_up.get()),
+            cell: unless_up(telemetry.metrics.cell_up.get()),
         }
     }
 }
@@ -93,7 +95,7 @@ pub(crate) async fn serve(
     cell: Arc<dyn Cell>,
     draining: Arc<Draining>,
 ) {
-    let seen = Arc::new(Seen::default());
+    let seen = Arc::new(Seen::new(State::inherited(watched.telemetry())));
     let (shown, known) = (Arc::clone(&watched), Arc::clone(&seen));
     let page = move |path: &'static str| {
         let (shown, known) = (Arc::clone(&shown), Arc::clone(&known));

@@ -7,10 +7,10 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::vigil::Vigil;
-use crate::limits::{FORMER_PRIMARIES_MAX, LOGIN_HOLD_OUTAGE_MAX};
+use crate::limits::{FORMER_PRIMARIES_MAX, LOGIN_HOLD, LOGIN_HOLD_OUTAGE_MAX, SURVEY_PAUSE_MIN};
 
 /// Whether the gateway has a primary now; initially it has one. A gateway shares this state with
 /// its successors after a reload or failover.
@@ -106,6 +106,17 @@ impl Primary {
     /// Asks for a round of probes on fresh connections, because a call to the primary has failed.
     pub(crate) fn suspect(&self) {
         self.suspicion.notify_one();
+    }
+
+    /// Reports a client's failed connection to the primary, and returns whether to try again. The
+    /// next probes may find another primary, or another address of the same one.
+    pub(crate) async fn is_worth_redial(&self, first_dial: Instant) -> bool {
+        self.suspect();
+        let is_early = first_dial.elapsed() < LOGIN_HOLD;
+        if is_early {
+            sleep(SURVEY_PAUSE_MIN).await;
+        }
+        is_early
     }
 
     pub(super) async fn suspected(&self) {
