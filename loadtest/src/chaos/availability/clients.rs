@@ -150,9 +150,9 @@ impl Worker {
     async fn work(mut self) {
         while !self.shared.is_stopping.get() {
             let guard = self.acquire().await;
-            for _ in 0..ATTEMPTS_PER_GRANT {
+            for number in 1..=ATTEMPTS_PER_GRANT {
                 if !self.shared.is_stopping.get() {
-                    self.attempt(&guard).await;
+                    self.attempt(&guard, number == ATTEMPTS_PER_GRANT).await;
                 }
             }
             if let Ok(Some(guard)) = guard {
@@ -173,10 +173,10 @@ impl Worker {
         guard.map(Some).map_err(|error| format!("no lock: {error}"))
     }
 
-    async fn attempt(&mut self, guard: &Result<Option<LockGuard>, String>) {
+    async fn attempt(&mut self, guard: &Result<Option<LockGuard>, String>, is_last: bool) {
         let (begun, needs_login) = (self.shared.now(), self.connection.is_none());
         let result = match guard {
-            Ok(guard) => Box::pin(self.write(guard.as_ref())).await,
+            Ok(guard) => Box::pin(self.write(guard.as_ref(), is_last)).await,
             Err(error) => Err(error.clone()),
         };
         let attempt = Attempt {
@@ -197,8 +197,12 @@ impl Worker {
         sleep(if reconnects { LOGIN_PAUSE } else { PAUSE }).await;
     }
 
-    async fn write(&mut self, guard: Option<&LockGuard>) -> Result<(), String> {
-        let commands = self.commands(guard);
+    /// Writes once. After the last write under a grant, clears the connection's ticket.
+    async fn write(&mut self, guard: Option<&LockGuard>, is_last: bool) -> Result<(), String> {
+        let (database, mut commands) = (self.shared.database, self.commands(guard));
+        if is_last && self.role.scope().map(|it| database.scope(it)) == Some(Scope::Session) {
+            commands.push(database.present(Scope::Session, "").trim_end().to_owned());
+        }
         let connection = match &mut self.connection {
             Some(connection) => connection,
             none => none.insert(connect(&self.url).await?),

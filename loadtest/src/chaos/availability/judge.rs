@@ -107,6 +107,11 @@ impl Role {
 }
 
 impl Attempt {
+    fn meets(&self, faults: &[Period], kind: Kind) -> bool {
+        let mut faults = faults.iter().filter(|fault| fault.kind == kind);
+        faults.any(|fault| self.overlaps(fault.begun, fault.ended))
+    }
+
     fn overlaps(&self, begun: f64, ended: f64) -> bool {
         self.begun <= ended + SLACK_S && begun <= self.ended + SLACK_S
     }
@@ -140,7 +145,9 @@ pub(super) fn judge(plan: &Plan, faults: &[Period], history: &History) -> Judgem
         if attempt.role.is_direct() {
             continue;
         }
-        if is_shared(attempt, history) {
+        // A full server refuses every login, also between two of the direct client's.
+        let meets_full_server = attempt.failed_at_login && attempt.meets(faults, Kind::ServerFull);
+        if meets_full_server || is_shared(attempt, history) {
             judgement.shared_failures += 1;
         } else if let Some(exception) = exception(plan, faults, history, attempt) {
             *judgement.excepted.entry(exception.name()).or_default() += 1;
@@ -176,10 +183,7 @@ fn exception(
     history: &History,
     attempt: &Attempt,
 ) -> Option<Exception> {
-    let during = |kind| {
-        let mut faults = faults.iter().filter(|fault| fault.kind == kind);
-        faults.any(|fault| attempt.overlaps(fault.begun, fault.ended))
-    };
+    let during = |kind| attempt.meets(faults, kind);
     let mut unready = history.unready.iter();
     let is_visible = unready.any(|(time, _)| attempt.overlaps(*time, *time));
     let confirms_primary = match plan.database {
@@ -233,7 +237,7 @@ mod tests {
     fn a_failed_direct_login_excuses_only_simultaneous_logins() {
         let count = |attempt| {
             let attempts = [failure(Role::NewDirect, 2.0, true), attempt];
-            violations(Topology::OneHost, Kind::ServerFull, &attempts, true)
+            violations(Topology::OneHost, Kind::DnsFails, &attempts, true)
         };
         assert_eq!(count(failure(Role::NewHolder, 2.2, true)), 0);
         assert_eq!(count(failure(Role::NewHolder, 3.5, true)), 1);

@@ -206,7 +206,7 @@ impl Database {
 
     /// Returns the ticket scope (session or transaction) that the database supports in place of
     /// `wanted`.
-    pub(super) fn scope(self, wanted: Scope) -> Scope {
+    pub(in crate::chaos) fn scope(self, wanted: Scope) -> Scope {
         match self.is_redis() {
             true => Scope::Session,
             false => wanted,
