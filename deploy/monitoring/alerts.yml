@@ -183,7 +183,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          runbook_url: docs/monitoring.md#alerts
+          runbook_url: docs/gateway/availability.md#the-exceptions
           summary: The gateway at {{ $labels.instance }} keeps refusing valid tickets with FN004
           description: Its log has the reason for each refusal.
       - alert: LockdStaleWritesRefused

@@ -37,8 +37,8 @@ fn postgresql_is_served_despite_moving_names_and_a_restore() {
 }
 
 #[test]
-fn mariadb_is_served_despite_a_full_server_and_a_frozen_standby() {
-    assert_available("mariadb", "1", "server-full,standby-frozen,backup");
+fn mariadb_is_served_despite_a_full_server_and_a_moving_name() {
+    assert_available("mariadb", "1", "server-full,standby-frozen,dns-moves");
 }
 
 #[test]
@@ -48,7 +48,7 @@ fn redis_is_served_despite_a_frozen_sentinel_and_throttling() {
 
 #[test]
 fn data_fence_serves_despite_a_rotated_password_and_delays() {
-    assert_available("redis-data", "0", "password-rotation,server-slow,dns-slow");
+    assert_available("redis-data", "0", "password-rotation,server-slow,dns-moves");
 }
 
 #[test]

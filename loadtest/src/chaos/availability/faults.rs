@@ -188,7 +188,9 @@ impl Injector<'_> {
             }
         }
         self.endure(fault).await?;
-        self.stage.write_password(&password)
+        self.stage.write_password(&password)?;
+        // Operators reload after such a change, although the gateway does not need it.
+        self.gateway.process.hang_up().map_err(reason)
     }
 
     async fn freeze(&mut self, fault: &Fault, order: Order) -> Result<(), String> {

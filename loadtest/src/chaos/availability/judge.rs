@@ -15,6 +15,9 @@ use crate::chaos::failover::database::{Database, Scope};
 /// between their attempts.
 const SLACK_S: f64 = 0.5;
 
+/// The words with which `/readyz` reports a primary that is too slow for holders.
+const TOO_SLOW: &str = "may have replaced it";
+
 /// Maximum number of violations that a run describes.
 const STORIES_MAX: usize = 8;
 
@@ -185,7 +188,8 @@ fn exception(
 ) -> Option<Exception> {
     let during = |kind| attempt.meets(faults, kind);
     let mut unready = history.unready.iter();
-    let is_visible = unready.any(|(time, _)| attempt.overlaps(*time, *time));
+    let is_visible =
+        unready.any(|(time, reason)| attempt.overlaps(*time, *time) && reason.contains(TOO_SLOW));
     let confirms_primary = match plan.database {
         Database::Redis => true,
         Database::RedisData => false,
@@ -228,7 +232,7 @@ mod tests {
         };
         let history = History {
             attempts: attempts.to_vec(),
-            unready: Vec::from_iter((!is_ready).then(|| (2.0, "slow".to_owned()))),
+            unready: Vec::from_iter((!is_ready).then(|| (2.0, TOO_SLOW.to_owned()))),
         };
         judge(&plan, &[fault], &history).violations
     }
@@ -255,6 +259,18 @@ mod tests {
         assert_eq!(count(several, slow, Role::Unguarded, false), 1);
         assert_eq!(count(several, Kind::DnsSlow, holder, false), 1);
         assert_eq!(count(Topology::OneHost, slow, holder, false), 1);
+    }
+
+    #[test]
+    fn each_exception_of_the_manual_has_an_alert_that_exists() {
+        let manual = include_str!("../../../../docs/gateway/availability.md");
+        let alerts = include_str!("../../../../deploy/monitoring/alerts.yml");
+        for row in manual.lines().filter(|line| line.starts_with("| **")) {
+            let named = row.split(" | ").nth(2).unwrap().split(", ");
+            for alert in named.map(|alert| alert.trim_matches('`')) {
+                assert!(alerts.contains(&format!("- alert: {alert}\n")), "{row}");
+            }
+        }
     }
 
     #[test]
