@@ -60,7 +60,7 @@ use crate::net::tls::TlsError;
 use crate::net::upstream::{CallError, Target};
 use crate::net::wire::Wire;
 use crate::rules::Guard;
-use crate::telemetry::{Client, LockFence, Telemetry, Who};
+use crate::telemetry::{Client, LockFence, Refused, Telemetry, Who};
 
 pub mod admin;
 mod admitting;
@@ -303,17 +303,24 @@ impl Gateway {
             }
             Err(error) => return Err(NoSession::Quiet(error.to_string())),
         };
+        let who = Who::new(peer, startup.user(), startup.application());
         let identity = match self.identify(&logged_in, reached).await {
             Ok(backend) if self.server.mode == FenceMode::Row => WriterIdentity::Backend(backend),
             Ok(_) => WriterIdentity::Injected,
             Err(("FN004", _)) if self.server.observes => WriterIdentity::Backend(None),
             Err((code, text)) => {
+                let login = Refused {
+                    code,
+                    resource: "",
+                    lock: "",
+                    text: &text,
+                };
+                self.telemetry.refused(&who, login);
                 let hint = "Ask the operator of the gateway.";
                 return Err(refused(client, code, &text, hint));
             }
         };
         let writer = Writer::new(identity, reached.map(|reached| reached.server));
-        let who = Who::new(peer, startup.user(), startup.application());
         let seen = Client::new(Arc::clone(&self.telemetry), who);
         let mut session = Session::new(Arc::clone(self), writer, seen);
         if let Some(tickets) = &startup.tickets
