@@ -21,6 +21,7 @@ mod stage;
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::rc::Rc;
 use std::time::Instant;
 
 use clap::ValueEnum as _;
@@ -37,6 +38,7 @@ use clients::Clients;
 use faults::Injector;
 use plan::{Kind, Plan};
 use report::{Report, Run};
+use resolver::Resolver;
 use stage::Stage;
 
 /// Options of `loadtest chaos --availability`.
@@ -142,12 +144,16 @@ async fn hear_job(mut command: Command, results: mpsc::Sender<Run>) -> Result<()
 pub async fn run_job(arguments: &ChaosArgs, program: &Path) -> Result<(), String> {
     jobs::end_with_parent();
     let gateway = arguments.availability.gateway.as_deref();
+    let resolver = Rc::new(Resolver::start().await.map_err(reason)?);
     for &database in &arguments.availability.databases {
         let mut reusable = None;
         for seed in arguments.seeds() {
             let mut stage = match reusable.take() {
                 Some(stage) => stage,
-                None => Box::pin(Stage::start(database, program, gateway)).await?,
+                None => {
+                    let resolver = Rc::clone(&resolver);
+                    Box::pin(Stage::start(database, program, gateway, resolver)).await?
+                }
             };
             let plan = plan(arguments, database, seed);
             let mut run = Run::new(

@@ -42,9 +42,9 @@ pub(super) struct Resolver {
 }
 
 impl Resolver {
-    pub(super) async fn start(address: Ipv4Addr) -> io::Result<Resolver> {
+    pub(super) async fn start() -> io::Result<Resolver> {
         let socket = Rc::new(UdpSocket::bind(ADDRESS).await?);
-        let setting = Rc::new(Cell::new((Answer::Address(address), Duration::ZERO)));
+        let setting = Rc::new(Cell::new((Answer::NoSuchName, Duration::ZERO)));
         let mut task = JoinSet::new();
         task.spawn_local(serve(socket, Rc::clone(&setting)));
         Ok(Resolver {

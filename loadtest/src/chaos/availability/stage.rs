@@ -35,7 +35,7 @@ pub(super) struct Stage {
     pub(super) database: Database,
     /// The administrator's connection to the primary, which passes no forwarder.
     pub(super) admin: Connection,
-    pub(super) resolver: Resolver,
+    pub(super) resolver: Rc<Resolver>,
     pub(super) delay: Delay,
     /// The address that the servers' name has, then the other one.
     pub(super) addresses: [Ipv4Addr; 2],
@@ -59,11 +59,12 @@ impl Stage {
         database: Database,
         program: &Path,
         gateway: Option<&Path>,
+        resolver: Rc<Resolver>,
     ) -> Result<Stage, String> {
         let directory = tempfile::Builder::new().prefix("lockd-chaos-").tempdir();
         let directory = directory.map_err(|error| format!("no temporary directory: {error}"))?;
         let home = directory.path();
-        let resolver = Resolver::start(ADDRESSES[0]).await.map_err(reason)?;
+        resolver.answer(Answer::Address(ADDRESSES[0]), Duration::ZERO);
         let keeper = Keeper::start(database, program, home).await?;
         let cell = OwnCell::start(program, home).await.map_err(reason)?;
         database.prepare(&keeper.ports).await?;
