@@ -10,8 +10,8 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::mpsc;
-use tokio::task::{JoinSet, spawn_local};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep_until};
 
 /// Maximum amount of data that is read at once, bytes.
@@ -26,7 +26,7 @@ pub(super) type Delay = Rc<Cell<Duration>>;
 /// A listening forwarder. Dropping it closes the port; open connections continue.
 pub(super) struct Forwarder {
     pub(super) address: SocketAddr,
-    _task: JoinSet<()>,
+    _stop: oneshot::Sender<()>,
 }
 
 impl Forwarder {
@@ -37,20 +37,41 @@ impl Forwarder {
         delay: Delay,
     ) -> io::Result<Forwarder> {
         let listener = TcpListener::bind(address).await?;
-        let (address, mut task) = (listener.local_addr()?, JoinSet::new());
-        task.spawn_local(async move {
-            for server in servers.into_iter().cycle() {
-                if let Ok((client, _)) = listener.accept().await {
-                    // An error closes both connections, which is how the two ends learn of it.
-                    spawn_local(forward(client, server, Rc::clone(&delay)));
-                }
-            }
-        });
+        let (address, (stop, stopped)) = (listener.local_addr()?, oneshot::channel());
+        spawn_local(accept(listener, servers, delay, stopped));
         Ok(Forwarder {
             address,
-            _task: task,
+            _stop: stop,
         })
     }
+}
+
+async fn accept(
+    listener: TcpListener,
+    servers: Vec<SocketAddr>,
+    delay: Delay,
+    mut stopped: oneshot::Receiver<()>,
+) -> io::Result<()> {
+    let mut servers = servers.into_iter().cycle();
+    let mut pass_on = |client| {
+        if let Some(server) = servers.next() {
+            // An error closes both connections, which is how the two ends learn of it.
+            spawn_local(forward(client, server, Rc::clone(&delay)));
+        }
+    };
+    loop {
+        tokio::select! {
+            accepted = listener.accept() => pass_on(accepted?.0),
+            _ = &mut stopped => break,
+        }
+    }
+    // Closing the port would reset the connections in its queue, which are already open.
+    let listener = listener.into_std()?;
+    while let Ok((client, _)) = listener.accept() {
+        client.set_nonblocking(true)?;
+        pass_on(TcpStream::from_std(client)?);
+    }
+    Ok(())
 }
 
 async fn forward(mut client: TcpStream, server: SocketAddr, delay: Delay) -> io::Result<()> {
