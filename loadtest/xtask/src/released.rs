@@ -7,7 +7,7 @@ use std::process::Command;
 use crate::{Failure, step};
 
 /// The commits of the releases, oldest first.
-pub(crate) const COMMITS: [&str; 2] = ["8254c1e", "a261fdc"];
+pub(crate) const COMMITS: [&str; 3] = ["8254c1e", "a261fdc", "95df9fbf"];
 
 /// Builds the programs of one release below the target directory, and returns their directory.
 pub(crate) fn provide(root: &Path, commit: &str) -> Result<PathBuf, Failure> {
