@@ -108,7 +108,8 @@ impl Fenced for Mysql {
             own_account: mysql.user.clone(),
             target: login::target(mysql, mysql.tls)?,
             encrypted: match mysql.tls == UpstreamTls::Disable && !mysql.forbids_tls {
-                true => Some(login::target(mysql, UpstreamTls::Require)?),
+                // A Unix socket has no host name for TLS, and counts as secure without it.
+                true => login::target(mysql, UpstreamTls::Require).ok(),
                 false => None,
             },
             own_certificate: match config.tls {
