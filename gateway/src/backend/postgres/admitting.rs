@@ -60,7 +60,13 @@ impl Gateway {
     /// Shuts out the lower tokens of these locks, on behalf of no session.
     pub(super) async fn shut_out_older(&self, set: &TicketSet) -> Result<(), Refusal> {
         let admitting = Admitting::new(&self.admin, set);
-        self.admit(&admitting, (), set, 0).await.map(drop)
+        self.admit(&admitting, (), set, 0).await?;
+        // An admission overlooks a very young transaction that has only locked rows, because the
+        // new holder's statements will find it. Here no statement follows.
+        let evicted = admitting.evict((), set).await;
+        evicted
+            .map(drop)
+            .map_err(|error| Refusal::Unavailable(error.to_string()))
     }
 }
 
