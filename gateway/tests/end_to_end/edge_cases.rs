@@ -341,7 +341,7 @@ async fn a_stuck_mariadb_transaction_blocks_admission() {
     until(async || {
         let (code, message) = mysql::refused(run(&mut new.0, &bed.show(&[("orders/1", 6)])).await);
         assert_eq!(code, "FN004", "{message}");
-        message.contains("older writer")
+        message.contains("an older holder's transaction") || message.contains("older sessions")
     })
     .await;
     let mut late = Server::app(&bed, &gateway).await;

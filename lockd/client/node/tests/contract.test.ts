@@ -41,6 +41,17 @@ describe('the contract of fenced', { concurrency: true }, () => {
       return { server, library, rival, ...(isFenced && { client: own }) };
     };
 
+    // Postgres.js reports the error that ended a connection again on the slot's next connection,
+    // also without lockd. So the program after a `disconnect` gets a new pool.
+    const after = async (test: TestContext, setting: Setting, program: string) => {
+      if (name.startsWith('Postgres.js') && program.includes('disconnect')) {
+        await setting.library.close();
+        const library = connect(ports[server]);
+        test.after(() => library.close());
+        setting.library = library;
+      }
+    };
+
     test(`${name} gives the results of the table`, async (test) => {
       const setting = await open(test, true);
       const rows = scenarios.filter(([, servers]) => servers === 'both' || servers === server);
@@ -48,6 +59,7 @@ describe('the contract of fenced', { concurrency: true }, () => {
       for (const [title, , program = '', ...expected] of rows) {
         const run = new Run(setting);
         const { ending, records, rows } = await run.perform(program);
+        await after(test, setting, program);
         const found = [ending, records.join() || '-', rows.join() || '-'];
         if (!expected.every((it, at) => it === '*' || it.split('/').includes(found[at] ?? ''))) {
           wrong.push(`${title}: ${found.join(' | ')}: ${run.error}`);
@@ -63,6 +75,7 @@ describe('the contract of fenced', { concurrency: true }, () => {
       const wrong = [];
       for (const [seed, program = ''] of share) {
         const difference = await compare(program, settings.direct, settings.fenced);
+        await after(test, settings.fenced, program);
         if (difference !== undefined) {
           wrong.push(`seed ${seed}: ${program}: ${difference}`);
         }
