@@ -1,8 +1,8 @@
 //! Phase 1: from a ballot to a leadership.
 //!
 //! A candidate collects promises, chooses the log with the highest (accepted ballot, end) among
-//! those of a quorum, and fetches its undecided entries. Promises carry no entries: an acceptor that
-//! has promised keeps the log that it described, so it can be fetched piece by piece. It first
+//! those of a quorum, and fetches its undecided entries. Promises carry no entries: an acceptor
+//! that has promised keeps the log that it described, so it can be fetched piece by piece. It first
 //! learns the decided entries, as any replica does; if they have been cut off every log, another
 //! node should lead.
 

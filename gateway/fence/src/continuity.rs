@@ -12,8 +12,8 @@
 //! - The wait is skipped if all other servers are down or in recovery: they begin a new era before
 //!   they accept writes.
 //!
-//! A slow server cannot be given a longer lifetime, because the gateways at its successor do not know
-//! its latency, and wait no longer. Instead probes overlap: with one every
+//! A slow server cannot be given a longer lifetime, because the gateways at its successor do not
+//! know its latency, and wait no longer. Instead probes overlap: with one every
 //! [`PROBE_INTERVAL`](crate::limits::PROBE_INTERVAL), a term lasts up to a latency of
 //! [`PROBE_LATENCY_MAX`](crate::limits::PROBE_LATENCY_MAX).
 //!

@@ -1,8 +1,8 @@
 //! Finds the primary among the servers of a configuration, and follows it through failovers.
 //!
 //! Each kind of server supplies its hosts and a probe ([`Topology`]). `listing` keeps the hosts,
-//! `survey` probes every address (`candidate`) of every host, `choice` decides from the answers, and
-//! the process builds a gateway for that one address.
+//! `survey` probes every address (`candidate`) of every host, `choice` decides from the answers,
+//! and the process builds a gateway for that one address.
 //!
 //! [`Primary`] tells sessions and monitoring whether there is a primary now, and
 //! [`Vigil`] whether it has accepted writes without interruption.

@@ -1,5 +1,6 @@
-//! `cargo xtask seeds --plants`: how soon the simulator and the walks catch each planted bug, as the
-//! table of `paxos/tests/planted.md`, whose other columns come from the code and the model's page.
+//! `cargo xtask seeds --plants`: how soon the simulator and the walks catch each planted bug, as
+//! the table of `paxos/tests/planted.md`. Its other columns come from the code and the model's
+//! page.
 
 use std::fmt::Write;
 use std::path::{Path, PathBuf};

@@ -7,9 +7,9 @@ use crate::instance::Instance;
 
 /// Parses an instance from its parameters: ballots by owner, slots, crashes, confirms, heartbeats,
 /// letters, and for a change of the membership the second one. Ballots of the second epoch follow a
-/// `-`. The letters: `i` instant disks, `s` all but node 1's, `q` quiet, `g` greetings, `1` one entry
-/// for each message, `f` four nodes of which three prepare and two accept, `r` the reduced search.
-/// Each `a` allows an unprompted request for decided entries, and each `n` a snapshot.
+/// `-`. The letters: `i` instant disks, `s` all but node 1's, `q` quiet, `g` greetings, `1` one
+/// entry for each message, `f` four nodes of which three prepare and two accept, `r` the reduced
+/// search. Each `a` allows an unprompted request for decided entries, and each `n` a snapshot.
 pub(crate) fn parse(spec: &str) -> Option<Instance> {
     let name: &'static str = spec.to_owned().leak();
     let mut parts = name.split('/');

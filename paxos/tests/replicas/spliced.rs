@@ -1,5 +1,5 @@
-//! Schedules in a cell of five in which a later leader decides the entries of an older ballot. Every
-//! message is one that a replica has sent.
+//! Schedules in a cell of five in which a later leader decides the entries of an older ballot.
+//! Every message is one that a replica has sent.
 
 use bytes::Bytes;
 use paxos::limits::Bounds;

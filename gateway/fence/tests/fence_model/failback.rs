@@ -52,8 +52,8 @@ struct Session {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Gateway {
     continuity: Continuity,
-    /// The request times of the probes whose answers are in flight, as a set of bits. Each has found
-    /// the server writable.
+    /// The request times of the probes whose answers are in flight, as a set of bits. Each has
+    /// found the server writable.
     probes: u16,
     /// The request time of the newest probe, only with [`Bug::CountsFromTheNewestRequest`].
     newest_request: u8,

@@ -47,7 +47,8 @@ const DETACHED_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of a primary's replicas that the gateway connects to.
 const REPLICAS_MAX: usize = 64;
 
-/// The time since which every [`confirm`] has expired before its reply arrived, so that holders wait.
+/// The time since which every [`confirm`] has expired before its reply arrived, so that holders
+/// wait.
 #[derive(Default)]
 pub(super) struct Lateness(Mutex<Option<Instant>>);
 

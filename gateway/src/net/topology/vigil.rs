@@ -153,7 +153,8 @@ impl Vigil {
                 () = sleep_until(next) => {
                     next = Instant::now() + PROBE_INTERVAL;
                     idle.retain(|(_, used)| used.elapsed() < SPARE_PROBER_LIFETIME);
-                    let may_grow = probes.len() < PROBES_IN_FLIGHT_MAX && grows_from <= Instant::now();
+                    let may_grow =
+                        probes.len() < PROBES_IN_FLIGHT_MAX && grows_from <= Instant::now();
                     if self.is_required() && (!idle.is_empty() || probes.is_empty() || may_grow) {
                         let kept = idle.pop().map(|(prober, _)| prober);
                         probes.spawn(probe(Arc::clone(topology), found.clone(), kept));

@@ -232,7 +232,7 @@ impl Phase<'_> {
     }
 
     /// Delivers up to `count` messages within the group, mostly in order, and lets its disks work.
-    /// The first `delayed` messages in flight are from earlier phases, and arrive at random moments.
+    /// The first `delayed` messages in flight are from earlier phases, and arrive at random.
     /// Returns the sender and the receiver of the last message.
     fn exchange(
         &mut self,
