@@ -43,7 +43,7 @@ describe('the contract of fenced', { concurrency: true }, () => {
 
     // Postgres.js reports the error that ended a connection again on the slot's next connection,
     // also without lockd. So the program after a `disconnect` gets a new pool.
-    const after = async (test: TestContext, setting: Setting, program: string) => {
+    const renewPool = async (test: TestContext, setting: Setting, program: string) => {
       if (name.startsWith('Postgres.js') && program.includes('disconnect')) {
         await setting.library.close();
         const library = connect(ports[server]);
@@ -59,7 +59,7 @@ describe('the contract of fenced', { concurrency: true }, () => {
       for (const [title, , program = '', ...expected] of rows) {
         const run = new Run(setting);
         const { ending, records, rows } = await run.perform(program);
-        await after(test, setting, program);
+        await renewPool(test, setting, program);
         const found = [ending, records.join() || '-', rows.join() || '-'];
         if (!expected.every((it, at) => it === '*' || it.split('/').includes(found[at] ?? ''))) {
           wrong.push(`${title}: ${found.join(' | ')}: ${run.error}`);
@@ -75,7 +75,7 @@ describe('the contract of fenced', { concurrency: true }, () => {
       const wrong = [];
       for (const [seed, program = ''] of share) {
         const difference = await compare(program, settings.direct, settings.fenced);
-        await after(test, settings.fenced, program);
+        await renewPool(test, settings.fenced, program);
         if (difference !== undefined) {
           wrong.push(`seed ${seed}: ${program}: ${difference}`);
         }
