@@ -71,8 +71,8 @@ pub struct Admin {
     sessions: Vec<Mutex<Link>>,
     batches: Arc<Batches>,
     drains: Vec<Mutex<Link>>,
-    evictor: Mutex<Evictor>,
-    evictions: Links,
+    evictor: Arc<Mutex<Evictor>>,
+    evictions: Arc<Links>,
     sweeper: Mutex<Link>,
     sweeps: Links,
     telemetry: Arc<Telemetry>,
@@ -97,8 +97,8 @@ impl Admin {
             links: Links::new(config),
             sessions: places().collect(),
             drains: places().collect(),
-            evictor: Mutex::default(),
-            evictions: Links::new(config),
+            evictor: Arc::default(),
+            evictions: Arc::new(Links::new(config)),
             sweeper: Mutex::default(),
             sweeps: Links::new(config),
             telemetry,
@@ -325,9 +325,9 @@ impl Admin {
     }
 
     /// Calls a procedure that kills blocking connections, and returns their number.
-    async fn end(&self, sql: &str, parameters: Params) -> Result<i32, CallError> {
+    async fn end(&self, sql: &'static str, parameters: Params) -> Result<i32, CallError> {
         let asked = Instant::now();
-        let mut evictor = self.evictor.lock().await;
+        let mut evictor = Arc::clone(&self.evictor).lock_owned().await;
         // InnoDB refreshes its list of transactions only after a pause between reads. A list
         // refreshed since this request began is recent enough; if every caller paused, the last of
         // many would wait too long.
@@ -337,12 +337,16 @@ impl Admin {
             }
             evictor.renewed = Some(Instant::now());
         }
-        let ended = self
-            .evictions
-            .call(&mut evictor.link, sql, parameters)
-            .await;
-        evictor.looked = Some(Instant::now());
-        first(&ended?)
+        // The caller stops waiting as soon as nothing blocks it, which is often before this call
+        // returns. Cancelling would close a connection that the server may refuse to replace.
+        let links = Arc::clone(&self.evictions);
+        let call = tokio::spawn(async move {
+            let ended = links.call(&mut evictor.link, sql, parameters).await;
+            evictor.looked = Some(Instant::now());
+            ended
+        });
+        let ended = call.await;
+        first(&ended.map_err(|error| CallError::Broken(error.to_string()))??)
     }
 }
 
