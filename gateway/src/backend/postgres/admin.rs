@@ -69,6 +69,7 @@ pub(super) enum Call {
     IsBehind,
     IsCurrent,
     Unblock,
+    EvictAnnounced,
     Refusals,
     AdmitMany,
     MarksAfter,
@@ -77,7 +78,7 @@ pub(super) enum Call {
 }
 
 /// The SQL of each [`Call`], in the order of the variants.
-const CALLS: [&str; 19] = [
+const CALLS: [&str; 20] = [
     "select started, superuser, port, here from fence.identify($1)",
     "select status, at_lock, at_shown, at_needed, era, told
        from fence.admit($1, $2, $3, $4, $5, $6, $7)",
@@ -94,6 +95,11 @@ const CALLS: [&str; 19] = [
     "select fence.is_current($1, $2)",
     "select case when exists (select from pg_locks where not granted)
             then fence.evict($1, $2, $3, 0) end",
+    "select case when exists (
+              select from pg_locks l, pg_stat_get_activity(l.pid) a, pg_database d
+               where l.locktype = 'advisory' and a.backend_xid is not null
+                 and d.oid = l.database and d.datname = current_database())
+            then fence.evict($1, $2, null, 0) end",
     "select code, resource, lock, role, application, client, writes,
             extract(epoch from last)::bigint from fence.refusals($1)",
     "select admitted, passes, advanced from fence.admit_many($1, $2, $3, $4, $5, $6)",
@@ -230,6 +236,16 @@ impl Admin {
         let (locks, tokens) = columns(tickets);
         let pid = own.map(|backend| backend.pid);
         self.row_on(server, 0, Call::Unblock, &[&locks, &tokens, &pid])
+            .await
+            .map(drop)
+    }
+
+    /// Terminates the holders of lower tokens that have rows locked, if any transaction with row
+    /// locks has announced a ticket. The condition spares a stale session whose write is just being
+    /// refused.
+    pub(super) async fn evict_announced(&self, tickets: &[Shown]) -> Result<(), CallError> {
+        let (locks, tokens) = columns(tickets);
+        self.row(0, Call::EvictAnnounced, &[&locks, &tokens])
             .await
             .map(drop)
     }
@@ -377,7 +393,7 @@ impl Admin {
             // Evictions of stale writers use separate connections because they are slow. They may
             // safely be repeated or arrive late, so they need not be ordered with a session's other
             // calls.
-            Call::Evict | Call::Unblock => each + own,
+            Call::Evict | Call::Unblock | Call::EvictAnnounced => each + own,
             Call::AdmitMany => 2 * each,
             Call::MarksAfter | Call::RaiseHorizon | Call::RemoveMarks => 2 * each + 1,
             _ => own,

@@ -63,10 +63,8 @@ impl Gateway {
         self.admit(&admitting, (), set, 0).await?;
         // An admission overlooks a very young transaction that has only locked rows, because the
         // new holder's statements will find it. Here no statement follows.
-        let evicted = admitting.evict((), set).await;
-        evicted
-            .map(drop)
-            .map_err(|error| Refusal::Unavailable(error.to_string()))
+        let evicted = self.admin.evict_announced(set.tickets()).await;
+        evicted.map_err(|error| Refusal::Unavailable(error.to_string()))
     }
 }
 
