@@ -36,54 +36,61 @@ class Server(NamedTuple):
 @contextmanager
 def postgres(cell: Path) -> Iterator[Server]:
     """Run a gateway in front of PostgreSQL."""
+    with empty_postgres() as (binaries, port), _directory() as directory:
+        sql = """
+            create role app login;
+            create table orders (id bigint primary key, shipped boolean);
+            insert into orders values (42, false);
+            grant select, update on orders to app;
+            create table writes (n bigint generated always as identity, id int, token bigint);
+            grant select, insert on writes to app;
+            create table entries (id bigint primary key);
+            create table unguarded_entries (id bigint primary key);
+            create table counters (id int primary key, n int);
+            insert into counters select generate_series(1, 300), 0;
+            grant select, insert, update on entries, unguarded_entries, counters to app;
+            alter role app set deadlock_timeout = '10ms';
+        """
+        psql = [f"{binaries}/psql", "-h", "127.0.0.1", "-p", str(port), "-U", "postgres"]
+        subprocess.run([*psql, "-c", sql], check=True, capture_output=True)
+        upstream = f"""
+            [postgres]
+            url = "postgres://gateway:secret@127.0.0.1:{port}/postgres"
+            [[guard]]
+            table = "public.orders"
+            lock = "orders/%"
+            [[guard]]
+            table = "public.writes"
+            lock = "orders/%"
+            [[guard]]
+            table = "public.entries"
+            lock = "orders/%"
+        """
+        admin = f"postgres://postgres@127.0.0.1:{port}/postgres"
+        with _gateway(cell, directory, upstream, admin) as address:
+            yield Server("postgres", address, port)
+
+
+@contextmanager
+def empty_postgres() -> Iterator[tuple[Path, int]]:
+    """Run PostgreSQL, and yield the directory of its programs and its port."""
     with _directory() as directory:
         # Debian keeps the PostgreSQL server's programs out of the PATH.
         server = shutil.which("postgres") or max(Path("/usr/lib/postgresql").glob("*/bin/postgres"))
         binaries = Path(server).resolve().parent
-        data, port = f"{directory}/data", str(_free_port())
+        data, port = f"{directory}/data", str(free_port())
         make = [f"{binaries}/initdb", "-D", data, "-A", "trust", "-U", "postgres", "--no-sync"]
         subprocess.run(make, user=USER, check=True, capture_output=True)
         serve = [f"{binaries}/postgres", "-D", data, "-p", port, "-k", str(directory), "-F"]
         with _running(serve, "ready to accept", directory, user=USER, end=signal.SIGINT):
-            sql = """
-                create role app login;
-                create table orders (id bigint primary key, shipped boolean);
-                insert into orders values (42, false);
-                grant select, update on orders to app;
-                create table writes (n bigint generated always as identity, id int, token bigint);
-                grant select, insert on writes to app;
-                create table entries (id bigint primary key);
-                create table unguarded_entries (id bigint primary key);
-                create table counters (id int primary key, n int);
-                insert into counters select generate_series(1, 300), 0;
-                grant select, insert, update on entries, unguarded_entries, counters to app;
-                alter role app set deadlock_timeout = '10ms';
-            """
-            psql = [f"{binaries}/psql", "-h", "127.0.0.1", "-p", port, "-U", "postgres"]
-            subprocess.run([*psql, "-c", sql], check=True, capture_output=True)
-            upstream = f"""
-                [postgres]
-                url = "postgres://gateway:secret@127.0.0.1:{port}/postgres"
-                [[guard]]
-                table = "public.orders"
-                lock = "orders/%"
-                [[guard]]
-                table = "public.writes"
-                lock = "orders/%"
-                [[guard]]
-                table = "public.entries"
-                lock = "orders/%"
-            """
-            admin = f"postgres://postgres@127.0.0.1:{port}/postgres"
-            with _gateway(cell, directory, upstream, admin) as address:
-                yield Server("postgres", address, int(port))
+            yield binaries, int(port)
 
 
 @contextmanager
 def mariadb(cell: Path) -> Iterator[Server]:
     """Run a gateway in front of MariaDB."""
     with _directory() as directory:
-        port, socket_file = _free_port(), directory / "socket"
+        port, socket_file = free_port(), directory / "socket"
         files = ["--no-defaults", f"--datadir={directory}/data", f"--tmpdir={directory}"]
         accounts = ["--auth-root-authentication-method=normal", "--skip-test-db"]
         make = ["mariadb-install-db", *files, *accounts]
@@ -132,7 +139,7 @@ def mariadb(cell: Path) -> Iterator[Server]:
 def redis(cell: Path) -> Iterator[Server]:
     """Run a gateway in front of Redis."""
     with _directory() as directory:
-        port = _free_port()
+        port = free_port()
         settings = f'bind 127.0.0.1\nport {port}\nsave ""\nuser admin on >secret ~* &* +@all\n'
         (directory / "redis.conf").write_text(settings)
         serve = ["redis-server", f"{directory}/redis.conf"]
@@ -159,7 +166,7 @@ def redis(cell: Path) -> Iterator[Server]:
 def hosted_redis(cell: Path) -> Iterator[Server]:
     """Run a gateway with the data fence in front of a Redis without `ACL` and `CONFIG`."""
     with _directory() as directory:
-        port = _free_port()
+        port = free_port()
         blocked = "".join(f'rename-command {name} ""\n' for name in ("ACL", "COMMAND", "CONFIG"))
         (directory / "redis.conf").write_text(f'bind 127.0.0.1\nport {port}\nsave ""\n{blocked}')
         serve = ["redis-server", f"{directory}/redis.conf"]
@@ -222,7 +229,7 @@ def _directory() -> Iterator[Path]:
         yield Path(directory)
 
 
-def _free_port() -> int:
+def free_port() -> int:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port: int = server.getsockname()[1]
         return port
