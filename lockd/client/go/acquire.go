@@ -6,8 +6,8 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 	"unicode"
@@ -158,7 +158,7 @@ func (c *Client) attempt(
 	select {
 	case <-lock.decided:
 	case <-ctx.Done():
-		err = c.interrupted(ctx, fmt.Sprintf("waiting for %q", request.Wants[0].Lock))
+		err = c.interrupted(ctx, "waiting for "+quotedNames(request))
 	case <-timeout:
 		c.step(func(session.Time) { err = c.unavailable() })
 	}
@@ -200,13 +200,19 @@ func denial(request *wire.Acquire, frame wire.Frame) error {
 	case refused && (frame.Code == wire.RefusedDeadlock || frame.Code == wire.RefusedHeld):
 		return errorf(ErrDeadlock, "%s", frame.Text)
 	case refused:
-		return errorf(ErrRefused, "%s", frame.Text)
-	case frame.Outcome == wire.NotAvailable && request.Kind == wire.One:
-		return errorf(ErrLocked, "%q", request.Wants[0].Lock)
+		return errorf(ErrRefused, "cannot acquire %s: %s", quotedNames(request), frame.Text)
 	case frame.Outcome == wire.NotAvailable:
-		return ErrLocked
+		return errorf(ErrLocked, "%s", quotedNames(request))
 	}
 	return ErrLost
+}
+
+func quotedNames(request *wire.Acquire) string {
+	var names []string
+	for _, want := range request.Wants {
+		names = append(names, strconv.Quote(want.Lock))
+	}
+	return strings.Join(names, ", ")
 }
 
 func checkName(what, name string) error {

@@ -24,7 +24,7 @@ var (
 	// ErrNoLeader reports that an election has no leader at present.
 	ErrNoLeader = errors.New("lockd: the election has no leader")
 	// ErrClosed reports that [Client.Close] was called.
-	ErrClosed = errors.New("lockd: the client is closed")
+	ErrClosed = errors.New("lockd: the client is closed: connect a new one")
 	// ErrUnlocked reports that [Lock.Unlock] was called.
 	ErrUnlocked = errors.New("lockd: the lock was unlocked")
 	// ErrLost reports that a lock ended before it was unlocked. The error is also an
@@ -43,13 +43,14 @@ var (
 	// ErrInvalidTicket is the gateway's FN003: the ticket is of a shared lock or of another cell.
 	ErrInvalidTicket = errors.New("lockd: the ticket is not valid for this gateway")
 	// ErrFenceUnavailable is the gateway's FN004, the only refusal that is worth a retry.
-	ErrFenceUnavailable = errors.New("lockd: the fence cannot decide now")
+	ErrFenceUnavailable = errors.New("lockd: the fence cannot decide now, so try again")
 	// ErrMisplacedTicket is the gateway's FN005: the transaction already has a snapshot.
 	ErrMisplacedTicket = errors.New("lockd: a ticket cannot be presented here")
 	// ErrNoGateway reports a connection that leads to the database itself. The work has not run.
 	ErrNoGateway = errors.New("lockd: no gateway accepted the ticket: connect through a gateway")
 	// ErrCommitUnknown reports a commit that was not confirmed, and may have taken effect.
-	ErrCommitUnknown = errors.New("lockd: the commit may or may not have happened")
+	ErrCommitUnknown = errors.New(
+		"lockd: the commit may or may not have happened, so read the data before you repeat the work")
 	// ErrRolledBack reports work that returned nil although its transaction had been rolled back,
 	// by the server or by the work itself.
 	ErrRolledBack = errors.New("lockd: the transaction was rolled back")

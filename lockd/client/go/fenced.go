@@ -62,9 +62,11 @@ func endingOfCheck(err error) ending {
 	const inFailedTransaction = "25P02"
 	switch code := errorCode(err); {
 	case code == inFailedTransaction || rolledBack.MatchString(err.Error()):
-		return ending{err: errorf(ErrRolledBack, "the work ignored a statement's error: %w", err)}
+		const text = "the work ignored a statement's error; return it, or use a savepoint: %w"
+		return ending{err: errorf(ErrRolledBack, text, err)}
 	case code == "":
-		return ending{err: errorf(ErrRolledBack, "%w", err), disconnected: true}
+		const text = "its connection failed before the commit, so the work can be repeated: %w"
+		return ending{err: errorf(ErrRolledBack, text, err), disconnected: true}
 	}
 	return ending{err: err}
 }

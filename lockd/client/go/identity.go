@@ -48,7 +48,8 @@ func (id *identity) reload() (*identity, error) {
 	case err != nil:
 		return id, err
 	case fresh.cell != id.cell:
-		return id, errorf(ErrInvalid, "the configuration now names cell %x", fresh.cell)
+		const text = "the configuration now names another cell, %x: connect a new client to use it"
+		return id, errorf(ErrInvalid, text, fresh.cell)
 	case fresh.digest == id.digest:
 		return id, nil
 	}

@@ -98,7 +98,8 @@ func (c *Client) exchangeGreetings(l *link, cell wire.Cell) error {
 		case err != nil:
 			return err
 		case frame.Tag == wire.Welcome && frame.Cell != cell:
-			return errorf(ErrRefused, "the node belongs to cell %x, not %x", frame.Cell, cell)
+			return errorf(ErrRefused, "the node belongs to cell %x, not %x: check `cell` and `nodes`",
+				frame.Cell, cell)
 		case frame.Tag == wire.Welcome && frame.Number != wire.Version:
 			return errorf(ErrRefused, "the node speaks version %d: upgrade it", frame.Number)
 		case frame.Tag == wire.Welcome:
@@ -136,7 +137,8 @@ func (c *Client) read(l *link) (frame wire.Frame, err error) {
 		err = redirect(frame.Text)
 	case frame.Tag == wire.Dismissed && frame.Code == wire.KindExpired:
 		// The node's text contains only the date.
-		err = errorf(ErrRefused, "the certificate has expired (%s)", frame.Text)
+		const text = "the certificate has expired (%s): renew it with `lockd cert renew`"
+		err = errorf(ErrRefused, text, frame.Text)
 	case frame.Tag == wire.Dismissed && frame.Code <= wire.LastFinalKind:
 		err = errorf(ErrRefused, "%s", frame.Text)
 	case frame.Tag == wire.Dismissed || frame.Tag == wire.Bye:

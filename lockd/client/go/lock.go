@@ -150,7 +150,7 @@ func (l *Lock) unlock(ctx context.Context) error {
 func (l *Lock) pin() (err error) {
 	l.client.step(func(session.Time) {
 		if err = l.ended; err == nil && l.unlocked {
-			err = ErrUnlocked
+			err = errorf(ErrUnlocked, "acquire %q again for further work", l.Name())
 		} else if err == nil {
 			l.pins++
 		}
@@ -212,7 +212,7 @@ func (l *Lock) handle(now session.Time, event session.Event) {
 	case session.Released:
 		l.settle(nil)
 	case session.NotHeld:
-		l.settle(ErrNotHeld)
+		l.settle(l.named(ErrNotHeld))
 	}
 }
 
@@ -253,12 +253,20 @@ func (l *Lock) end(cause error, deadline session.Time) {
 	if !isClosed(l.decided) {
 		l.deny(cause)
 	} else if l.ended == nil {
-		l.ended, l.deadline = fmt.Errorf("%w (lock %q)", cause, l.Name()), deadline
+		l.ended, l.deadline = l.named(cause), deadline
 		l.client.ended = append(l.client.ended, cancellation{l.cancel, l.annotate(l.ended)})
 		if errors.Is(cause, ErrLost) {
 			l.client.log(slog.LevelWarn, "lockd: lost a lock", "lock", l, "error", cause)
 		}
 	}
+}
+
+// named adds the lock's name to an error, and advice to a loss.
+func (l *Lock) named(err error) error {
+	if errors.Is(err, ErrLost) {
+		return fmt.Errorf("%w (lock %q); stop the work, and acquire the lock again", err, l.Name())
+	}
+	return fmt.Errorf("%w (lock %q)", err, l.Name())
 }
 
 // annotate adds the outcome of the lock's fenced work to a loss.
@@ -285,14 +293,15 @@ func (l *Lock) sessionEnded(cause error) {
 	if cause == ErrClosed {
 		l.settle(nil) // closing a session releases its locks
 	} else {
-		const text = "the session ended before the release was confirmed%s"
-		l.settle(errorf(ErrUnavailable, text, l.client.describeFailures()))
+		const text = "the session ended before the release of %q was confirmed, and the lock " +
+			"ends with it%s"
+		l.settle(errorf(ErrUnavailable, text, l.request.Wants[0].Lock, l.client.describeFailures()))
 	}
 }
 
 // settle sets the result of Unlock. An earlier loss takes precedence over a failed confirmation.
 func (l *Lock) settle(result error) {
-	if errors.Is(l.ended, ErrLost) && result != ErrNotHeld {
+	if errors.Is(l.ended, ErrLost) && !errors.Is(result, ErrNotHeld) {
 		result = l.ended
 	}
 	delete(l.client.locks, l.id)

@@ -82,14 +82,16 @@ func (s *scope) enter() bool {
 func (s *scope) join(
 	ctx context.Context, lock *Lock, hasOptions bool, run func(context.Context, *scope) error,
 ) (err error) {
-	err = errorf(ErrInvalid, "a nested Fenced has panicked") // remains unless a return replaces it
+	// This error remains unless a return replaces it.
+	err = errorf(ErrInvalid, "a nested Fenced has panicked, so its transaction cannot commit")
 	defer func() {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		s.nested, s.doom = s.nested-1, cmp.Or(s.doom, err)
 	}()
 	if hasOptions {
-		return errorf(ErrInvalid, "a nested Fenced joins a transaction, and takes no options")
+		return errorf(ErrInvalid, "a nested Fenced joins a transaction, and takes no options: "+
+			"pass them to the outermost call")
 	}
 	if err := s.add(ctx, lock); err != nil {
 		return err

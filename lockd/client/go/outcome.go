@@ -89,6 +89,12 @@ func errorCode(err error) string {
 	return ""
 }
 
+var advice = map[Outcome]string{
+	RolledBack: "this call was rolled back, and can be repeated",
+	Committed:  "fenced work has committed, so do not repeat it",
+	Unknown:    "the outcome of fenced work is unknown, so read the data before you repeat it",
+}
+
 type outcomeError struct {
 	error
 	outcome Outcome
@@ -101,7 +107,7 @@ func withOutcome(err error, outcome Outcome) error {
 	if err == nil || OutcomeOf(err) == outcome {
 		return err
 	}
-	return &outcomeError{fmt.Errorf("%w; outcome of the fenced work: %v", err, outcome), outcome}
+	return &outcomeError{fmt.Errorf("%w; %s", err, advice[outcome]), outcome}
 }
 
 // afterWork is withOutcome for the error of a lock, whose outcome can only advance.

@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -23,6 +24,9 @@ const (
 // The fence ends the session of a stale writer that blocks a newer one. That shows as one of these
 // SQLSTATEs or as a broken connection, which can also have other causes.
 var maybeFenced = []string{"57P01", "40001", "25P02", "70100"}
+
+// activeTransaction is PostgreSQL's SQLSTATE for a setting that comes after the first query.
+const activeTransaction = "25001"
 
 var errTransactionOver = errorf(ErrInvalid,
 	"the transaction has ended, so no lock can join it: begin another with Fenced")
@@ -172,6 +176,11 @@ func (s *scope) explain(ctx context.Context, err error, disconnected bool) error
 		}
 		const hint = "%w; this transaction has the locks %q, and a write through the pool has none"
 		err = fmt.Errorf(hint, err, names)
+	}
+	if code == activeTransaction && strings.Contains(err.Error(), "SET TRANSACTION") {
+		const hint = "%w; lockd has presented the tickets by a query, so set this in the " +
+			"options of FencedTx or FencedPgxTx, or before Fence"
+		err = fmt.Errorf(hint, err)
 	}
 	for _, cause := range []error{refusal, s.lost()} {
 		known := errors.Is(err, cause) || (errors.Is(err, ErrLost) && cause != ErrStale)

@@ -52,7 +52,8 @@ func (c *Client) run(ctx context.Context, id *identity) {
 		}
 		// The certificate may have been renewed, and the old one may have expired.
 		if id, err = id.reload(); err != nil {
-			c.log(slog.LevelWarn, "lockd: keeping the previous identity", "error", err)
+			const text = "lockd: cannot reload the identity, so the previous one stays"
+			c.log(slog.LevelWarn, text, "error", err)
 		}
 	}
 }
@@ -131,7 +132,9 @@ func (c *Client) unavailable() error {
 	if refusal, conclusive := c.refusal(); conclusive {
 		return refusal
 	}
-	return errorf(ErrUnavailable, "no answer within %v%s", c.config.Timeout, c.describeFailures())
+	const text = "no answer within %v; check that a majority of the nodes runs, and that `nodes` " +
+		"leads to their TCP ports%s"
+	return errorf(ErrUnavailable, text, c.config.Timeout, c.describeFailures())
 }
 
 // leaseRanOut builds the error for the locks of a session that was not renewed. The caller holds
@@ -140,7 +143,8 @@ func (c *Client) leaseRanOut() error {
 	if refusal, _ := c.refusal(); refusal != nil {
 		return errorf(ErrLost, "its session could not be renewed: %w", refusal)
 	}
-	return errorf(ErrLost, "its session was not renewed in time")
+	return errorf(ErrLost, "its session was not renewed in time, because the process was paused "+
+		"or the cell was unreachable")
 }
 
 func (c *Client) learnMembers(frame wire.Frame) error {
@@ -149,7 +153,8 @@ func (c *Client) learnMembers(frame wire.Frame) error {
 	if frame.Number >= c.epoch {
 		c.epoch, c.members = frame.Number, frame.Addresses[:min(len(frame.Addresses), maxMembers)]
 	} else if c.epoch-frame.Number > maxEpochsBehind {
-		return errors.New("the node belongs to a cell that was lost and restored elsewhere")
+		return errors.New("the node belongs to a cell that was lost and restored elsewhere: " +
+			"stop it, and remove it from `nodes`")
 	}
 	return nil
 }

@@ -25,6 +25,9 @@ type driverConn interface {
 	driver.QueryerContext
 }
 
+var errNotIntercepted = errorf(ErrInvalid,
+	"%s, so Fence cannot keep the lock until then: begin the transaction with Fenced", notIntercepted)
+
 type readLocker interface {
 	RLock()
 	RUnlock()
@@ -41,7 +44,7 @@ func intercept(t *sqlTransaction) (*sqlTransaction, error) {
 	slot, hasSlot := field(tx, "txi").(*driver.Tx)
 	dc := field(tx, "dc")
 	if !hasLock || !hasDone || !hasSlot || dc == nil || poolOf(t.tx) == nil {
-		return nil, errorf(ErrInvalid, notIntercepted)
+		return nil, errNotIntercepted
 	}
 	// Commit and Rollback set done, and wait for this lock before they use the other fields.
 	if done.Load() {
@@ -61,7 +64,7 @@ func intercept(t *sqlTransaction) (*sqlTransaction, error) {
 		t.conn, _ = (*conn).(driverConn)
 	}
 	if t.conn == nil {
-		return nil, errorf(ErrInvalid, notIntercepted)
+		return nil, errNotIntercepted
 	}
 	t.inner, *slot = *slot, t
 	return t, nil

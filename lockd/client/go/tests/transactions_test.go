@@ -79,6 +79,8 @@ func TestErrorsAfterACommitHaveTheirOwnOutcomes(t *testing.T) {
 		for _, err := range []error{lock.Err(), context.Cause(lock.Context()), lock.Unlock(t.Context())} {
 			expect(t, err, lockd.ErrLost)
 			equal(t, lockd.OutcomeOf(err), lockd.Committed)
+			contains(t, err, lock.Name())
+			contains(t, err, "do not repeat")
 		}
 		unused := must(client.Lock(t.Context(), lock.Name()))
 		unused.SimulateLoss()
@@ -152,6 +154,16 @@ func TestImplicitCommitIsNotTakenForARollback(t *testing.T) {
 	equal(t, lockd.RefusalOf(err), lockd.ErrNoTicket)
 	equal(t, lockd.OutcomeOf(err) != lockd.RolledBack, true)
 	expectLedger(t, d, order, lock, lock, lock)
+}
+
+func TestIsolationLevelInSQLTextIsRefusedWithTheRemedy(t *testing.T) {
+	_, lock := lockOrder(t, connect(t))
+	db := postgres().openGateway(t)
+	err := lock.Fenced(t.Context(), db, func(_ context.Context, tx *sql.Tx) error {
+		return failure(tx.Exec("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE"))
+	})
+	contains(t, err, "options of FencedTx")
+	equal(t, lockd.OutcomeOf(err), lockd.RolledBack)
 }
 
 func TestOwnCommitInPgxWithASnapshotHasAnUnknownOutcome(t *testing.T) {
