@@ -113,7 +113,7 @@ final class Cooldown {
       if (left <= 0) {
         return null;
       } else if (!Wants.isName(name)) {
-        return unrecorded("the name is too long");
+        return unrecorded("the name is too long; shorten the name of the task");
       }
       long ttl = Math.min(TTL_MAX_MS, left + left / DRIFT_PART + TTL_MARGIN_MS);
       Session session = engine.createUnrenewed(ttl);
@@ -132,9 +132,9 @@ final class Cooldown {
       if (answer instanceof Frame.Granted) {
         return session;
       } else if (answer instanceof Frame.Refusal refusal) {
-        return unrecorded(refusal.text());
+        return unrecorded(refusal.text() + "; a restricted certificate must cover this name too");
       } else if (answer == Frame.Plain.NOT_AVAILABLE) {
-        return unrecorded("another program holds that lock");
+        return unrecorded("another program holds that lock; rename one of the two");
       }
       engine.checkOpened(session);
       engine.patience(engine.now(), giveUpAt, action());

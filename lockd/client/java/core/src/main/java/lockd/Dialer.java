@@ -14,6 +14,7 @@ import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.Executor;
+import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.Supplier;
 
 /**
@@ -42,6 +43,9 @@ final class Dialer {
   /** The last failure at each address. */
   private final Map<String, IOException> failures = new ConcurrentHashMap<>();
 
+  /** The last error of {@link #reload}, which is logged once although each attempt repeats it. */
+  private final AtomicReference<String> reloadProblem = new AtomicReference<>();
+
   private volatile Tls tls;
   private Link previous;
   private List<String> learned = List.of();
@@ -69,7 +73,9 @@ final class Dialer {
       epoch = members.epoch();
       learned = members.addresses().stream().limit(LEARNED_MAX).toList();
     } else if (epoch - members.epoch() > EPOCHS_BEHIND_MAX) {
-      throw new IOException("the node is of the cell as it was before it was restored");
+      throw new IOException(
+          "the node belongs to a cell that was lost and restored elsewhere: stop it, and remove it"
+              + " from `nodes`");
     }
   }
 
@@ -125,8 +131,12 @@ final class Dialer {
       if (!config.equals(tls.config) && config.cell().equals(tls.config.cell())) {
         tls = new Tls(config);
       }
+      reloadProblem.set(null);
     } catch (LockdException e) {
-      Engine.LOG.log(System.Logger.Level.DEBUG, "keeping the previous configuration", e);
+      if (!e.getMessage().equals(reloadProblem.getAndSet(e.getMessage()))) {
+        String text = "cannot reload the identity, so the previous one stays: {0}";
+        Engine.LOG.log(System.Logger.Level.WARNING, text, e.getMessage());
+      }
     }
   }
 

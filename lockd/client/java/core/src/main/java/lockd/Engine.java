@@ -224,7 +224,8 @@ final class Engine {
       throw new LockdException(Code.REFUSED, "cannot " + action + dialer.describeFailures());
     } else if (left <= 0) {
       String text = "cannot " + action + ": no leader answered over TCP within " + timeout + " ms";
-      throw new LockdException(Code.UNAVAILABLE, text + dialer.describeFailures());
+      String remedy = "; check that a majority of the nodes runs, and that `nodes` leads to them";
+      throw new LockdException(Code.UNAVAILABLE, text + remedy + dialer.describeFailures());
     }
     return left;
   }
@@ -408,7 +409,11 @@ final class Engine {
   private static void pauseAfter(Throwable error) {
     try {
       LockSupport.parkNanos(PAUSE_AFTER_ERROR_NS);
-      LOG.log(WARNING, "a thread of lockd continues after {0}", error);
+      LOG.log(
+          WARNING,
+          "a thread of lockd continues after {0}; locks are lost if such errors outlast their"
+              + " lease",
+          error);
     } catch (RuntimeException | Error e) {
       // Logging needs memory too.
     }

@@ -73,7 +73,11 @@ final class Jpa {
     try {
       return MANAGER.getMethod(method).invoke(null);
     } catch (ReflectiveOperationException e) {
-      throw new IllegalStateException("lockd does not support this version of Spring", e);
+      throw new IllegalStateException(
+          "lockd cannot ask this version of Spring for its transaction ("
+              + method
+              + "): use a version that the manual names",
+          e);
     }
   }
 

@@ -31,7 +31,9 @@ public final class LockLostException extends LockdException {
             + locks
             + " is no longer held: "
             + loss.text()
-            + (outcome == Outcome.ROLLED_BACK ? "" : " (" + outcome.describe() + ")"));
+            + (outcome == Outcome.ROLLED_BACK
+                ? "; stop the work, and acquire the lock again"
+                : " (" + outcome.describe() + ")"));
     this.reason = loss.reason();
     this.outcome = outcome;
   }

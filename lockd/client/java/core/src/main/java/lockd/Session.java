@@ -307,7 +307,9 @@ final class Session {
           rejection
               .get()
               .map(why -> "the session could not be renewed: " + why)
-              .orElse("the session was not renewed in time");
+              .orElse(
+                  "the session was not renewed in time, because the process was paused or the cell"
+                      + " was unreachable");
       end(new Loss(Reason.LEASE_RAN_OUT, text));
     }
     if (end != null && !hasReportedEnd) {

@@ -77,6 +77,15 @@ final class SqlErrors {
         : new SQLException(text, INVALID_STATE, cause);
   }
 
+  /** Explains an error that the same statement would not get in auto-commit mode without a lock. */
+  static SQLException endsTransaction(SQLException cause) {
+    String text =
+        "under a lock, lockd runs each statement in a transaction, which a procedure or DO block"
+            + " cannot end: remove its COMMIT and ROLLBACK, or call it through the unwrapped pool"
+            + " if it writes no guarded table. The error was: ";
+    return new SQLNonTransientException(text + cause.getMessage(), state(cause), cause);
+  }
+
   /** Corrects the update counts of a batch whose transaction was rolled back. */
   static SQLException withoutRows(SQLException error) {
     if (!(error instanceof BatchUpdateException batch) || !reportsRows(batch)) {

@@ -109,7 +109,7 @@ public final class TimedLock {
         guard.close();
       }
     } catch (LockLostException e) {
-      Engine.LOG.log(WARNING, e.getMessage());
+      Engine.LOG.log(WARNING, "a task has lost its lock before its end: {0}", e.getMessage());
     } finally {
       calls.unlock();
     }
@@ -158,7 +158,7 @@ public final class TimedLock {
       if (mayBeForgotten) {
         guard.detach();
       }
-      guard.abandon("the task ran longer than lockAtMostFor");
+      guard.abandon("the task ran longer than lockAtMostFor, which must exceed its longest run");
     }
   }
 
@@ -174,7 +174,9 @@ public final class TimedLock {
           try {
             ask(cooldown::isActive);
           } catch (LockdException e) {
-            Engine.LOG.log(WARNING, e.getMessage());
+            String text =
+                "cannot renew the record of lockAtLeastFor, and will retry in an hour: {0}";
+            Engine.LOG.log(WARNING, text, e.getMessage());
           } finally {
             linger(pin);
           }

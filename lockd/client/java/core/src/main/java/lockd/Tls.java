@@ -91,7 +91,9 @@ final class Tls {
     if (error.getCause() instanceof CertificateException) {
       return "the node's certificate is not from the authority in `ca`: is this another cell?";
     } else if (error instanceof SSLException && REFUSAL.matcher("" + error.getMessage()).find()) {
-      return "the node refuses this client's certificate (" + error.getMessage() + ")";
+      return "the node refuses this client's certificate ("
+          + error.getMessage()
+          + "): check that `certificate` is from this cell, and neither expired nor revoked";
     }
     return null;
   }

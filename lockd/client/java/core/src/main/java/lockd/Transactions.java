@@ -19,6 +19,9 @@ final class Transactions {
   /** PostgreSQL's state for a statement that cannot run in a transaction, such as VACUUM. */
   private static final String NEEDS_AUTO_COMMIT = "25001";
 
+  /** PostgreSQL's state for a COMMIT or ROLLBACK in a procedure that runs in a transaction. */
+  private static final String ENDS_TRANSACTION = "2D000";
+
   private static final int VALIDATION_TIMEOUT_S = 5;
 
   /** A call of the driver. */
@@ -303,7 +306,9 @@ final class Transactions {
     try {
       return executeAlone(statement, fetchSize, sql, action);
     } catch (SQLException e) {
-      if (dialect != Dialect.POSTGRESQL
+      if (dialect == Dialect.POSTGRESQL && SqlErrors.state(e).equals(ENDS_TRANSACTION)) {
+        throw SqlErrors.endsTransaction(e);
+      } else if (dialect != Dialect.POSTGRESQL
           || e instanceof BatchUpdateException
           || !SqlErrors.state(e).equals(NEEDS_AUTO_COMMIT)) {
         throw e;

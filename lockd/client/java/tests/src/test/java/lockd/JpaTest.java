@@ -12,6 +12,7 @@ import jakarta.persistence.Id;
 import jakarta.persistence.Table;
 import java.io.IOException;
 import java.sql.Connection;
+import java.util.List;
 import java.util.Optional;
 import java.util.concurrent.locks.Lock;
 import java.util.function.Consumer;
@@ -20,12 +21,14 @@ import org.junit.jupiter.api.Test;
 import org.junit.jupiter.params.ParameterizedClass;
 import org.junit.jupiter.params.provider.EnumSource;
 import org.springframework.jdbc.datasource.LazyConnectionDataSourceProxy;
+import org.springframework.orm.jpa.EntityManagerHolder;
 import org.springframework.orm.jpa.JpaTransactionManager;
 import org.springframework.orm.jpa.LocalContainerEntityManagerFactoryBean;
 import org.springframework.orm.jpa.SharedEntityManagerCreator;
 import org.springframework.orm.jpa.persistenceunit.PersistenceManagedTypes;
 import org.springframework.orm.jpa.vendor.HibernateJpaVendorAdapter;
 import org.springframework.transaction.TransactionDefinition;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.transaction.support.TransactionTemplate;
 
 /** Tests locks that are closed before Hibernate has sent the changes made under them. */
@@ -137,6 +140,54 @@ class JpaTest {
   void lockOutsideATransactionIsReleasedAtOnce() {
     underLock(() -> inTransaction(entities -> entities.persist(purchase())));
     assertTrue(isFree());
+  }
+
+  /** Open-session-in-view keeps one entity manager and its connection for a whole request. */
+  @Test
+  void sharedPersistenceContextKeepsEntitiesButNoTickets() throws Exception {
+    underLock(() -> inTransaction(entities -> entities.persist(purchase())));
+    try (EntityManager view = factory.createEntityManager();
+        Connection direct = Database.POSTGRESQL.administrator()) {
+      Purchase loaded = view.find(Purchase.class, order);
+      try (Guard guard = other.exclusive("orders/" + order).acquire();
+          FencedDataSource theirs = other.fence(Database.POSTGRESQL.pool(1));
+          Connection db = theirs.getConnection()) {
+        Interpreter.send(db, "update orders set shipped = true where id = " + order);
+        guard.check();
+      }
+      Consumer<EntityManager> cancel =
+          entities -> {
+            assertFalse(entities.find(Purchase.class, order).shipped);
+            entities.refresh(loaded);
+            assertTrue(loaded.shipped);
+            loaded.shipped = false;
+          };
+      inTransaction(view, entities -> underLock(() -> cancel.accept(entities)));
+      assertTrue(isFree());
+      var error =
+          assertThrows(
+              RuntimeException.class, () -> inTransaction(view, entities -> loaded.shipped = true));
+      assertEquals(Optional.of(FenceRefusal.NO_TICKET), FenceRefusal.of(error));
+      String shipped = "select id from orders where shipped and id = " + order;
+      assertEquals(List.of(), Interpreter.numbers(direct, shipped));
+    }
+  }
+
+  /** Runs a transaction on an entity manager that outlives it. */
+  private void inTransaction(EntityManager view, Consumer<EntityManager> work) {
+    if (kind == Style.WITHOUT_SPRING) {
+      view.getTransaction().begin();
+      work.accept(view);
+      view.getTransaction().commit();
+      return;
+    }
+    // Spring's OpenEntityManagerInViewInterceptor binds the entity manager in this way.
+    TransactionSynchronizationManager.bindResource(factory, new EntityManagerHolder(view));
+    try {
+      inTransaction(work);
+    } finally {
+      TransactionSynchronizationManager.unbindResource(factory);
+    }
   }
 
   private void inTransaction(Consumer<EntityManager> work) {

@@ -56,6 +56,14 @@ class ManualTest {
     }
   }
 
+  @Test
+  void dataSourceBeansAreThoseOfTheTestedApplication() throws Exception {
+    String shop = Files.readString(Path.of("src/test/java/lockd/app/Shop.java"));
+    int start = manual.indexOf("@Bean\n@ConfigurationProperties");
+    String beans = manual.substring(start, manual.indexOf("@Bean // from", start));
+    assertTrue(shop.replaceAll("\\s+", " ").contains(beans.replaceAll("\\s+", " ")), beans);
+  }
+
   private void assertShips(String classPath, Object main) throws Exception {
     Cell cell = Cell.shared();
     String url = Database.POSTGRESQL.url();

@@ -156,6 +156,23 @@ class OutcomeTest {
   }
 
   @Test
+  void blockThatCommitsInAutoCommitModeWorksOrIsRefusedWithTheCause() throws Exception {
+    String insert = "insert into writes (id, token) values (" + order + ", 1); commit;";
+    try (Guard guard = lock.acquire();
+        Connection db = fenced.getConnection()) {
+      if (database == Database.MARIADB) {
+        send(db, "begin not atomic " + insert + " end");
+      } else {
+        var error =
+            assertThrows(SQLException.class, () -> send(db, "do $$ begin " + insert + " end $$"));
+        assertTrue(error.getMessage().contains("under a lock"), error.getMessage());
+        assertEquals(Outcome.ROLLED_BACK, Outcome.of(error));
+      }
+    }
+    assertEquals(database == Database.MARIADB ? List.of(1L) : List.of(), database.ledger(order));
+  }
+
+  @Test
   void statementThatCannotBeInATransactionRunsInAutoCommitMode() throws Exception {
     try (Guard guard = lock.acquire();
         Connection db = fenced.getConnection()) {
