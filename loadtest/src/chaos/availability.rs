@@ -33,6 +33,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::failover::database::Database;
+use super::starvation::Starvation;
 use super::{ChaosArgs, jobs, reason};
 use clients::Clients;
 use faults::Injector;
@@ -177,6 +178,8 @@ pub async fn run_job(arguments: &ChaosArgs, program: &Path) -> Result<(), String
 async fn execute(stage: &mut Stage, plan: &Plan, run: &mut Run) -> Result<(), String> {
     let mut gateway = stage.start_gateway(plan.topology).await?;
     let clients = Clients::start(stage, &gateway).await?;
+    let mut starvation = Starvation::default();
+    starvation.sample(gateway.process.pid());
     let mut injector = Injector {
         stage,
         gateway: &mut gateway,
@@ -192,6 +195,8 @@ async fn execute(stage: &mut Stage, plan: &Plan, run: &mut Run) -> Result<(), St
             }
         }
     }
+    starvation.sample(gateway.process.pid());
+    run.starved = starvation.share();
     let history = clients.stop().await;
     run.judgement = judge::judge(plan, &run.faults, &history);
     if let Err(wrong) = Box::pin(clients::check_direct_access(stage)).await

@@ -18,7 +18,7 @@ const SCHEMA: u32 = 1;
 
 /// A chaos run's summary line mentions overload if the nodes spent at least this fraction of their
 /// time waiting for a CPU.
-const STARVED_FROM: f64 = 0.1;
+pub(super) const STARVED_FROM: f64 = 0.1;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Run {

@@ -69,6 +69,7 @@ impl Clients {
     pub(super) async fn start(stage: &Stage, gateway: &Gateway) -> Result<Clients, String> {
         let builder = Client::builder().config_file(stage.cell.client_config());
         let builder = builder.map_err(reason)?.ttl(TTL);
+        let builder = builder.connect_timeout(SERVED_WITHIN);
         let session = builder.background(Background::CallersRuntime).connect();
         let shared = Rc::new(Shared {
             database: stage.database,

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::judge::{Judgement, Period};
 use super::plan::{Plan, Topology};
 use crate::chaos::failover::database::Database;
+use crate::chaos::report::STARVED_FROM;
 
 /// The version of the JSON report's schema. It changes when a field is removed or changes its
 /// meaning.
@@ -28,6 +29,8 @@ pub(super) struct Run {
     topology: Topology,
     /// The run's time, without starting the servers.
     pub(super) took_s: f64,
+    /// The share of the time in which the gateway waited for a processor. It excuses no failure.
+    pub(super) starved: Option<f64>,
     pub(super) faults: Vec<Period>,
     #[serde(flatten)]
     pub(super) judgement: Judgement,
@@ -69,6 +72,7 @@ impl Run {
             seed: plan.seed,
             topology: plan.topology,
             took_s: 0.0,
+            starved: None,
             faults: Vec::new(),
             judgement: Judgement::default(),
             failed: None,
@@ -100,6 +104,13 @@ impl fmt::Display for Run {
             self.served(),
             self.judgement.violations,
         )?;
+        if let Some(share) = self.starved.filter(|share| *share >= STARVED_FROM) {
+            let percent = share * 100.0;
+            write!(
+                f,
+                " (the gateway waited for a processor {percent:.0} % of the time)"
+            )?;
+        }
         for (exception, count) in &self.judgement.excepted {
             write!(f, "\n  {count} refusals under the exception {exception}")?;
         }

@@ -46,6 +46,9 @@ impl Target {
     pub(super) async fn session(&self, ttl: Duration) -> Result<Client, String> {
         let builder = Client::builder().config_file(&self.cell).map_err(text)?;
         let builder = builder.ttl(ttl).background(Background::CallersRuntime);
+        // On a busy machine, the default timeouts would end a long run early.
+        let builder = builder.connect_timeout(SERVED_WITHIN);
+        let builder = builder.request_timeout(SERVED_WITHIN);
         builder.connect().await.map_err(text)
     }
 }
