@@ -125,6 +125,9 @@ pub const PROXY_HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Bytes buffered per direction of a relayed connection.
 pub const RELAY_BUFFER_BYTES: usize = 32 * 1024;
 
+/// Bytes buffered per direction of a Redis connection until it has needed more at once.
+pub const FIRST_BUFFER_BYTES: usize = 1024;
+
 /// How much of a statement's text is inspected, bytes. A longer statement cannot present a ticket.
 pub const STATEMENT_LOOK_BYTES: usize = 16 * 1024;
 

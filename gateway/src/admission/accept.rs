@@ -77,7 +77,8 @@ pub(crate) async fn serve<F, Served>(
         };
         let counted = telemetry.connected();
         let stream = stream.of_client(&telemetry.metrics.traffic, phases.clone());
-        let served = converse(stream, peer);
+        // Without the box, the task would reserve space for this future twice.
+        let served = Box::pin(converse(stream, peer));
         let session = tokio::spawn(async move {
             let _place = (place, counted);
             served.await;

@@ -1,10 +1,14 @@
-//! A fixed buffer between a socket that is read and one that is written. Never grows. The protocol
+//! A buffer of fixed capacity between a socket that is read and one that is written. The protocol
 //! decides which bytes may be written, and when.
+
+use crate::limits::FIRST_BUFFER_BYTES;
 
 /// Bytes that have been read and not yet written.
 #[derive(Debug)]
 pub(crate) struct Buffer {
+    /// Shorter than `capacity` only as long as the buffered bytes have never reached its end.
     bytes: Box<[u8]>,
+    capacity: usize,
     start: usize,
     end: usize,
     /// How many of the buffered bytes may be written.
@@ -20,11 +24,21 @@ impl Buffer {
     pub(crate) fn new(capacity: usize) -> Buffer {
         Buffer {
             bytes: vec![0; capacity].into_boxed_slice(),
+            capacity,
             start: 0,
             end: 0,
             cleared: 0,
             passing: 0,
             ahead: Vec::new(),
+        }
+    }
+
+    /// Builds an empty buffer that allocates its capacity only when [`FIRST_BUFFER_BYTES`] do not
+    /// suffice. This keeps connections cheap whose clients have not logged in.
+    pub(crate) fn lazy(capacity: usize) -> Buffer {
+        Buffer {
+            capacity,
+            ..Buffer::new(capacity.min(FIRST_BUFFER_BYTES))
         }
     }
 
@@ -115,6 +129,7 @@ impl Buffer {
     /// Records that `count` bytes have been read into [`Buffer::room`].
     pub(crate) fn advance(&mut self, count: usize) {
         self.end = (self.end + count).min(self.bytes.len());
+        self.allocate_beyond(self.end);
         if self.passing > 0 {
             let passing = std::mem::take(&mut self.passing);
             self.pass(passing);
@@ -133,6 +148,7 @@ impl Buffer {
             return false;
         };
         let end = bytes.len() + left;
+        self.allocate_beyond(end);
         if end > self.bytes.len() {
             return false;
         }
@@ -147,6 +163,7 @@ impl Buffer {
 
     /// Appends bytes, and returns how many fit.
     pub(crate) fn push(&mut self, bytes: &[u8]) -> usize {
+        self.allocate_beyond(self.end + bytes.len());
         let room = self.room();
         let count = bytes.len().min(room.len());
         if let (Some(to), Some(from)) = (room.get_mut(..count), bytes.get(..count)) {
@@ -154,6 +171,15 @@ impl Buffer {
         }
         self.advance(count);
         count
+    }
+
+    /// Allocates the whole capacity, unless there is already space after `end`.
+    fn allocate_beyond(&mut self, end: usize) {
+        if end >= self.bytes.len() && self.bytes.len() < self.capacity {
+            let mut bytes = std::mem::take(&mut self.bytes).into_vec();
+            bytes.resize(self.capacity, 0);
+            self.bytes = bytes.into_boxed_slice();
+        }
     }
 }
 
@@ -206,6 +232,26 @@ mod tests {
         buffer.sent(1);
         buffer.sent(4);
         assert!(buffer.cleared() == b"e" && buffer.rest() == b"fg");
+    }
+
+    #[test]
+    fn a_lazy_buffer_is_small_until_a_read_fills_it() {
+        let capacity = 4 * FIRST_BUFFER_BYTES;
+        let mut buffer = Buffer::lazy(capacity);
+        for _ in 0..FIRST_BUFFER_BYTES {
+            buffer.room()[..4].copy_from_slice(b"PING");
+            buffer.advance(4);
+            buffer.consume(4);
+        }
+        assert_eq!(buffer.room().len(), FIRST_BUFFER_BYTES);
+        buffer.room().fill(7);
+        buffer.advance(FIRST_BUFFER_BYTES);
+        assert!(buffer.has_room() && buffer.filled() == [7; FIRST_BUFFER_BYTES]);
+        assert_eq!(buffer.room().len(), capacity - FIRST_BUFFER_BYTES);
+
+        let long = vec![7; capacity + 1];
+        assert_eq!(Buffer::lazy(capacity).push(&long), capacity);
+        assert!(Buffer::lazy(capacity).exchange(0, &long[1..]));
     }
 
     #[test]

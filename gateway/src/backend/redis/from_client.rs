@@ -137,7 +137,7 @@ enum Look {
 impl FromClient {
     pub(super) fn new(filter: Filter) -> FromClient {
         FromClient {
-            buffer: Buffer::new(RELAY_BUFFER_BYTES),
+            buffer: Buffer::lazy(RELAY_BUFFER_BYTES),
             arguments: 0,
             line: false,
             blind: false,

@@ -102,7 +102,7 @@ enum Look {
 impl FromServer {
     pub(super) fn new() -> FromServer {
         FromServer {
-            buffer: Buffer::new(RELAY_BUFFER_BYTES),
+            buffer: Buffer::lazy(RELAY_BUFFER_BYTES),
             line: false,
             elements: 0,
             push: false,

@@ -3,6 +3,8 @@
 //! commands, and has the ticket admitted before it continues.
 //!
 //! Under the data fence, `routing` and `guarded` take the place of the main loop.
+//!
+//! The futures of admissions are boxed, so that a client without a login does not pay for them.
 
 use std::future::poll_fn;
 use std::io;
@@ -116,7 +118,7 @@ impl Relay {
             }
             None if self.from_client.stopped().is_some() => Ok(()),
             None if self.needs_confirmation() => {
-                let confirmed = self.session.confirm().await;
+                let confirmed = Box::pin(self.session.confirm()).await;
                 confirmed.map_err(|error| End::Told(error.to_string()))
             }
             None => poll_fn(|cx| self.poll_relay(cx)).await,
@@ -256,7 +258,7 @@ impl Relay {
         let settled = match (admitted, self.session.login()) {
             (Ok(()), Some(auth)) => {
                 let taken = self.ask(&auth).await? == Value::Text(b"OK".to_vec());
-                self.session.admitted(taken).await
+                Box::pin(self.session.admitted(taken)).await
             }
             (admitted, _) => admitted,
         };
@@ -279,7 +281,7 @@ impl Relay {
     /// Admits the tickets, and lists them for operators under the client's current names.
     async fn admit(&mut self, tickets: &str) -> Result<(), Refusal> {
         self.client();
-        self.session.show(tickets).await
+        Box::pin(self.session.show(tickets)).await
     }
 
     /// Asks Redis for the connection's client ID and user. Returns `false` if Redis refuses.
@@ -373,7 +375,7 @@ impl Relay {
     /// Rewrites a refusal of the server as a fence error, or appends a hint.
     async fn reword(&mut self) -> Result<(), End> {
         let refusal = match self.from_server.stopped() {
-            Some(Stop::Denied) => self.session.why_denied().await,
+            Some(Stop::Denied) => Box::pin(self.session.why_denied()).await,
             Some(Stop::Forbidden(line)) => {
                 let line = line.clone();
                 self.forbidden(&line);
@@ -420,7 +422,7 @@ impl Relay {
     async fn give_back(&mut self) -> Result<(), End> {
         // The caller answers the client, so the result is not needed here. If releasing the tickets
         // failed, the session must end.
-        let _ = self.session.give_back().await;
+        let _ = Box::pin(self.session.give_back()).await;
         self.end_if_unsettled()
     }
 

@@ -375,7 +375,7 @@ impl Relay {
     /// newest admitted ones. Admits them again if their watch keys or their era are gone.
     pub(super) async fn arm(&mut self) -> Result<Result<(), Refusal>, End> {
         for _ in 0..ATTEMPTS_MAX {
-            match self.session.renew_admission().await {
+            match Box::pin(self.session.renew_admission()).await {
                 Ok(true) => self.connection.watch = self.connection.watch.unsure(),
                 Ok(false) => {}
                 Err(refusal) => return Ok(Err(refusal)),
@@ -392,7 +392,7 @@ impl Relay {
                 }
             }
             match self.connection.watch {
-                Watch::Armed => match self.session.confirm_era().await {
+                Watch::Armed => match Box::pin(self.session.confirm_era()).await {
                     Ok(true) => return Ok(Ok(())),
                     Ok(false) => {}
                     Err(error) => return Ok(Err(error.into())),
