@@ -1,23 +1,13 @@
 /** Decides whether a call of `fenced` joins an open transaction or begins its own. */
 
-import type { Driver, TransactionOptions } from './drivers/driver.js';
+import type { TransactionOptions } from './drivers/driver.js';
 import { driverOf } from './drivers/index.js';
 import { connectionBelow } from './drivers/orm.js';
 import { InvalidArgument } from './errors.js';
 import type { Grant } from './grant.js';
 import { awaiting, type Frame, framesInContext } from './nesting.js';
 import { checkOptions } from './options.js';
-import { Scope, scopeOf, type Work } from './scope.js';
-
-/** Where a block runs. */
-export interface Place {
-  target: object;
-  driver: Driver;
-  /** The transaction to join, and the object that the inner work gets. */
-  outer?: { scope: Scope; connection: object };
-  /** Whether the block is one of `await using`. */
-  isSuspended?: boolean;
-}
+import { type Place, Scope, scopeOf, type Work } from './scope.js';
 
 /** Connections outside of a pool that are in a transaction of `fenced`. */
 const busy = new WeakSet<object>();
@@ -45,7 +35,7 @@ export function placeOf(grant: Grant, target: object): Place | Promise<Place> {
   if (place.outer !== undefined || frames[0] === undefined || nesting === 'explicit') {
     return place;
   }
-  return nesting === 'context' ? joining(place, frames[0]) : ifAwaited(place, frames);
+  return nesting === 'context' ? joining(grant, place, frames[0]) : ifAwaited(grant, place, frames);
 }
 
 export async function fenced<T>(
@@ -55,50 +45,55 @@ export async function fenced<T>(
   options: TransactionOptions,
 ): Promise<T> {
   grant.check('rolled-back');
-  const { target, driver, outer, isSuspended = false } = place;
+  const { driver, outer } = place;
   if (outer !== undefined) {
     checkOptions('a nested `fenced`', options, []);
     return await outer.scope.join(grant, () => work(outer.connection));
   }
   if (busy.has(driver.source)) {
     throw new InvalidArgument(
-      'this connection is in the transaction of another `fenced`: pass a pool, so that each ' +
-        'gets a connection of its own',
+      `lock ${grant.name}: the connection is in the transaction of another \`fenced\` block: ` +
+        "pass a pool, or pass that block's object to join its transaction",
     );
   }
   if (driver.isSingle) {
     busy.add(driver.source);
   }
   try {
-    return await new Scope(target, driver, work, isSuspended).run(grant, options);
+    return await new Scope(grant.name, place, work).run(grant, options);
   } finally {
     busy.delete(driver.source);
   }
 }
 
-async function ifAwaited(place: Place, frames: Frame[]): Promise<Place> {
-  const frame = await awaiting(frames);
+async function ifAwaited(grant: Grant, place: Place, frames: Frame[]): Promise<Place> {
+  const frame = await awaiting(frames, (it) => scopeOf(it)?.isBusy() ?? false);
   if (frame !== undefined) {
-    return joining(place, frame);
+    return joining(grant, place, frame);
   }
-  if (!hasWarned && place.driver.transactional && frames.some((it) => it.isRunning)) {
+  const unjoined = frames.filter((it) => it.isRunning);
+  if (unjoined[0] === undefined) {
+    return place;
+  }
+  if (!hasWarned && place.driver.transactional) {
     hasWarned = true;
     const text =
-      '`fenced` was started from inside another block that does not await it directly, so it has ' +
-      "a transaction of its own. To join the outer transaction, pass the outer block's object: " +
-      "`inner.fenced(db, ..)`. To say that blocks on a pool never join: `connect({ nesting: 'explicit' })`";
+      `lock ${grant.name}: its \`fenced\` block has a transaction of its own, because the block ` +
+      `of lock ${unjoined[0].lock}, inside which it was started, does not await it directly. To ` +
+      "join the outer transaction, pass the outer block's object: `inner.fenced(db, ..)`. If " +
+      "blocks on a pool should never join, use `connect({ nesting: 'explicit' })`";
     process.emitWarning(text, { code: 'LOCKD_OWN_TRANSACTION' });
   }
-  return place;
+  return { ...place, unjoined };
 }
 
-function joining(place: Place, frame: Frame): Place {
+function joining(grant: Grant, place: Place, frame: Frame): Place {
   const scope = scopeOf(frame) as Scope;
   const connection = scope.connectionFor(place.target, place.driver);
   if (connection === undefined) {
     throw new InvalidArgument(
-      'the outer `fenced` block uses the same pool through another object, so this one cannot ' +
-        "join its transaction: pass the outer block's object to `fenced`",
+      `lock ${grant.name}: \`fenced\` cannot join the transaction of lock ${frame.lock}, which ` +
+        "uses the same pool through another object: pass the outer block's object to `fenced`",
     );
   }
   return { ...place, outer: { scope, connection } };

@@ -57,7 +57,7 @@ export class Grant {
   }
 
   lost(reason: string, options: ErrorOptions & { outcome?: Outcome } = {}): LockLost {
-    this.told = new LockLost(`lock ${this.name}: ${reason}`, options);
+    this.told = new LockLost(this.#lossText(reason), options);
     this.told.outcome = options.outcome ?? this.outcome;
     return this.told;
   }
@@ -88,8 +88,12 @@ export class Grant {
       this.origin.kept.add(this);
       return;
     }
+    const result = await this.held.release();
+    if (result instanceof Failure && result.code === 'LOCK_LOST') {
+      throw Object.assign(new LockLost(this.#lossText(result.message)), { outcome: this.outcome });
+    }
     try {
-      checked(await this.held.release());
+      checked(result);
     } catch (error) {
       if (error instanceof LockdError) {
         error.outcome = this.outcome;
@@ -106,6 +110,10 @@ export class Grant {
       // ends with its lease.
       await this.held.release();
     }
+  }
+
+  #lossText(reason: string): string {
+    return `lock ${this.name}: ${reason}; check \`error.outcome\` before you repeat the work`;
   }
 }
 

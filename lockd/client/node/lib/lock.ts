@@ -69,6 +69,12 @@ export class Lock {
     return this.#grant.held.ticket;
   }
 
+  /** Keeps the ticket out of `util.inspect`, also with the options `showHidden` and `getters`. */
+  [Symbol.for('nodejs.util.inspect.custom')](): object {
+    const { name, token, tokens, slot } = this;
+    return Object.assign(new (class Lock {})(), { name, token, tokens, slot });
+  }
+
   /** Aborts if the lock is lost before it is released. Its reason is the `LockLost`. */
   get lost(): AbortSignal {
     if (this.#lost === undefined) {

@@ -22,7 +22,9 @@ const current = new AsyncLocalStorage<Lock>();
 export function currentLock(): Lock {
   const lock = current.getStore();
   if (lock === undefined) {
-    throw new DefiniteError('`currentLock` was called outside of a function under `locked`');
+    throw new DefiniteError(
+      '`currentLock()` was called outside of a locked function: wrap it with `client.locked`',
+    );
   }
   return lock;
 }

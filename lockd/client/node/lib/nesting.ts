@@ -20,6 +20,9 @@ const FRAMES_MAX = 500;
 const PAUSES_MAX = 25;
 const PAUSE_MS = 10;
 
+/** The limit for a block that meanwhile waits for a statement or for another inner block. */
+const BUSY_PAUSES_MAX = 200;
+
 /** The blocks in whose async context the running code is, innermost first. */
 const context = new AsyncLocalStorage<Frame[]>();
 
@@ -28,23 +31,31 @@ let lastFrame = 0;
 /** The place of one block's work on the async stack. */
 export class Frame {
   readonly name = `fenced block ${++lastFrame}`;
+  /** The name of the block's lock. */
+  readonly lock: string;
   /** Whether the block is one of `await using`, whose work runs outside of this frame. */
   readonly isSuspended: boolean;
   isRunning = false;
 
-  constructor(isSuspended: boolean) {
+  constructor(lock: string, isSuspended: boolean) {
+    this.lock = lock;
     this.isSuspended = isSuspended;
   }
 
   async run<T>(work: () => T | Promise<T>): Promise<T> {
-    const named = { [this.name]: async () => await work() }[this.name] as () => Promise<T>;
     const frames = [this, ...framesInContext()];
     this.isRunning = true;
     try {
-      return await context.run(frames, named);
+      return await context.run(frames, () => this.enclose(work));
     } finally {
       this.isRunning = false;
     }
+  }
+
+  /** Awaits `work` in a function that has this frame's name. */
+  enclose<T>(work: () => T | PromiseLike<T>): Promise<T> {
+    const named = { [this.name]: async () => await work() }[this.name] as () => Promise<T>;
+    return named();
   }
 }
 
@@ -61,12 +72,17 @@ export function framesInContext(): Frame[] {
 }
 
 /** Returns the first of these blocks that awaits the caller, now or shortly. */
-export async function awaiting(frames: Frame[]): Promise<Frame | undefined> {
+export async function awaiting(
+  frames: Frame[],
+  isBusy: (frame: Frame) => boolean,
+): Promise<Frame | undefined> {
   // The callers attach to their promises only after this function has returned its own.
   await nextTurn();
-  for (let pauses = 0; ; pauses++) {
+  for (let pauses = 0, idle = 0; ; pauses++) {
     const found = awaitingNow(frames);
-    if (found !== undefined || pauses === PAUSES_MAX || !frames.some((it) => it.isRunning)) {
+    idle = frames.some(isBusy) ? 0 : idle + 1;
+    const isOver = idle > PAUSES_MAX || pauses === BUSY_PAUSES_MAX;
+    if (found !== undefined || isOver || !frames.some((it) => it.isRunning)) {
       return found;
     }
     await sleep(PAUSE_MS);

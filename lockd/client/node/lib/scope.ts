@@ -12,8 +12,21 @@ import { InvalidArgument, LockdError, LockLost, type Outcome, UnknownError } fro
 import { combined, type Grant, ticketsOf } from './grant.js';
 import { Frame, framesInContext } from './nesting.js';
 import { isRefusal, mayBeFencing } from './refusals.js';
+import { StallLimit } from './stalls.js';
 
 export type Work<T> = (connection: object) => T | Promise<T>;
+
+/** Where a block runs. */
+export interface Place {
+  target: object;
+  driver: Driver;
+  /** The transaction to join, and the object that the inner work gets. */
+  outer?: { scope: Scope; connection: object };
+  /** The running blocks that may await this one, although it has not joined them. */
+  unjoined?: Frame[];
+  /** Whether the block is one of `await using`. */
+  isSuspended?: boolean;
+}
 
 /** Each scope by its frame, and by the objects that its work was given. */
 const scopes = new WeakMap<object, Scope>();
@@ -26,10 +39,12 @@ export function scopeOf(object: object): Scope | undefined {
 }
 
 export class Scope<T = unknown> implements Block {
+  readonly lock: string;
   readonly driver: Driver;
   readonly #target: object;
   readonly #work: Work<T>;
   readonly #frame: Frame;
+  readonly #limit: StallLimit | undefined;
   /** The locks of the transaction, each with the number of its blocks that are running. */
   readonly #grants = new Map<Grant, number>();
   /** Set while the work runs. */
@@ -41,18 +56,21 @@ export class Scope<T = unknown> implements Block {
   #outcome: Outcome = 'rolled-back';
   #result: T | undefined;
 
-  constructor(target: object, driver: Driver, work: Work<T>, isSuspended: boolean) {
+  constructor(lock: string, { target, driver, unjoined, isSuspended }: Place, work: Work<T>) {
+    this.lock = lock;
     this.driver = driver;
     this.#target = target;
     this.#work = work;
-    this.#frame = new Frame(isSuspended);
+    this.#frame = new Frame(lock, isSuspended ?? false);
+    this.#limit = unjoined && new StallLimit(lock, unjoined);
     scopes.set(this.#frame, this);
   }
 
   async run(grant: Grant, options: TransactionOptions): Promise<T> {
     this.#count(grant, 1);
     try {
-      await this.driver.run(options, this);
+      const running = this.driver.run(options, this);
+      await (this.#limit?.watch(running) ?? running);
       return this.#result as T;
     } catch (cause) {
       throw await this.#explain(cause);
@@ -68,7 +86,7 @@ export class Scope<T = unknown> implements Block {
   async join<R>(grant: Grant, work: () => R | Promise<R>): Promise<R> {
     const unit = this.#open?.unit;
     if (unit === undefined) {
-      throw blockEnded();
+      throw blockEnded(this.lock);
     }
     this.#nested += 1;
     this.#count(grant, 1);
@@ -101,11 +119,25 @@ export class Scope<T = unknown> implements Block {
     return driver.wrappable && open?.unit.plain ? this.#wrap(open.unit.plain) : undefined;
   }
 
+  /** Returns whether the work has a statement or an inner block in flight. */
+  isBusy(): boolean {
+    return this.#nested > 0 || (this.#open?.unit.isBusy?.() ?? false);
+  }
+
+  lockWaitMsMax(): number | undefined {
+    return this.#limit?.lockWaitMsMax();
+  }
+
+  enclose<R>(part: PromiseLike<R>): Promise<R> {
+    return this.#frame.enclose(() => part);
+  }
+
   tickets(): string[] {
     return ticketsOf(this.#grants.keys());
   }
 
   async perform(unit: Unit): Promise<void> {
+    this.#limit?.begin();
     const connection = this.driver.wrappable ? this.#wrap(unit.connection) : unit.connection;
     this.alias(connection);
     this.#open = { unit, connection };
@@ -120,7 +152,9 @@ export class Scope<T = unknown> implements Block {
       throw this.#doom.error;
     }
     if (this.#nested > 0) {
-      throw new InvalidArgument('a nested `fenced` outlives the one around it: await it');
+      throw new InvalidArgument(
+        `lock ${this.lock}: a nested \`fenced\` block outlives the one around it: await it`,
+      );
     }
   }
 
@@ -189,7 +223,7 @@ export class Scope<T = unknown> implements Block {
     }
     const isStale = isRefusal(cause, 'FN001');
     if (cause instanceof UnknownError || !(isStale || mayBeFencing(cause))) {
-      return cause;
+      return this.#limit?.explain(cause) ?? cause;
     }
     const grants = [...this.#grants.keys()];
     const options = { cause, outcome: this.#outcome };
@@ -222,10 +256,12 @@ export class Scope<T = unknown> implements Block {
         }
         return (...values: unknown[]) => {
           if (this.#open === undefined) {
-            throw blockEnded();
+            throw blockEnded(this.lock);
           }
           if (RESERVED.includes(name)) {
-            throw new InvalidArgument('`fenced` releases its connection itself');
+            throw new InvalidArgument(
+              `lock ${this.lock}: \`fenced\` releases its connection itself: remove this call`,
+            );
           }
           const result: unknown = Reflect.apply(value, connection, values);
           return isPromise(result)

@@ -62,7 +62,7 @@ export class TestCell {
 
   #running(): Cell {
     if (this.#cell === undefined) {
-      throw new DefiniteError('the test cell is closed');
+      throw new DefiniteError('the test cell is closed: start another with `startCell()`');
     }
     return this.#cell;
   }

@@ -2,8 +2,9 @@
 
 import type { TransactionOptions } from './drivers/driver.js';
 import { DefiniteError, InvalidArgument } from './errors.js';
-import { fenced, type Place } from './fenced.js';
+import { fenced } from './fenced.js';
 import type { Grant } from './grant.js';
+import type { Place } from './scope.js';
 
 /** Ends the suspended callback. An enclosing transaction throws it instead of committing. */
 class RolledBack extends DefiniteError {}
@@ -18,13 +19,19 @@ export class Transaction<C> {
   /** The connection, or the ORM's transaction object. */
   readonly connection: C;
 
+  readonly #lock: string;
   readonly #end: (commit: boolean) => Promise<void>;
   readonly #transactional: boolean;
   #isEnded = false;
 
   /** @internal */
-  constructor(connection: C, transactional: boolean, end: (commit: boolean) => Promise<void>) {
+  constructor(
+    connection: C,
+    { lock, transactional }: Entry,
+    end: (commit: boolean) => Promise<void>,
+  ) {
     this.connection = connection;
+    this.#lock = lock;
     this.#transactional = transactional;
     this.#end = end;
   }
@@ -32,7 +39,9 @@ export class Transaction<C> {
   /** Commits, and throws `LockLost` if the lock is lost. With Redis it only checks the lock. */
   async commit(): Promise<void> {
     if (this.#isEnded) {
-      throw new DefiniteError('the transaction has already ended');
+      throw new DefiniteError(
+        `lock ${this.#lock}: the transaction has already ended: begin another with \`fenced\``,
+      );
     }
     this.#isEnded = true;
     await this.#end(true);
@@ -49,7 +58,9 @@ export class Transaction<C> {
   async [Symbol.asyncDispose](): Promise<void> {
     if (!this.#isEnded && this.#transactional && !hasWarned) {
       hasWarned = true;
-      const text = 'a fenced transaction was rolled back: its block threw, or lacks `commit()`';
+      const text =
+        `lock ${this.#lock}: a fenced transaction was rolled back, because its block threw or ` +
+        'did not commit: end the block with `await transaction.commit()`';
       process.emitWarning(text, { code: 'LOCKD_NOT_COMMITTED' });
     }
     await this.rollback();
@@ -71,7 +82,7 @@ export class OpenTransactions {
   }
 
   begin<C>(place: Place, options: TransactionOptions): Promise<Transaction<C>> {
-    const entry: Entry = { transactional: place.driver.transactional };
+    const entry: Entry = { lock: this.#grant.name, transactional: place.driver.transactional };
     this.#open.add(entry);
     return new Promise((begun, failed) => {
       const suspend = (connection: object) =>
@@ -85,12 +96,17 @@ export class OpenTransactions {
               commit();
               return await running;
             }
-            rollBack(new RolledBack('a nested `fenced` block was rolled back'));
+            rollBack(
+              new RolledBack(
+                `lock ${entry.lock}: its nested \`fenced\` block was rolled back, and with it ` +
+                  'the whole transaction: call `commit()` in the nested block too',
+              ),
+            );
             // Ignore a failed rollback: it closes the connection, which also discards the
             // transaction.
             await running.catch(() => {});
           };
-          const transaction = new Transaction(connection as C, entry.transactional, end);
+          const transaction = new Transaction(connection as C, entry, end);
           entry.transaction = transaction;
           begun(transaction);
         });
@@ -129,6 +145,7 @@ export class OpenTransactions {
 }
 
 interface Entry {
+  lock: string;
   transactional: boolean;
   /** Missing until the transaction has begun. */
   transaction?: Transaction<unknown>;

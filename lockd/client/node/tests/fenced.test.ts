@@ -257,7 +257,8 @@ test('a single connection serves one transaction at a time', async (test) => {
   await postgres.connect();
   const mariadb = mysql.createConnection(mysqlOptions(ports.mariadb));
   test.after(() => Promise.all([postgres.end(), mariadb.promise().end()]));
-  for (const connection of [postgres, mariadb.promise()] as pg.Client[]) {
+  type Queries = { query(text: string): Promise<unknown> };
+  for (const connection of [postgres, mariadb.promise()] as Queries[]) {
     const { order, lock } = await lockOrder();
     const first = lock.fenced(connection, (it) => it.query(insert(order)));
     await assert.rejects(

@@ -3,11 +3,21 @@
 import assert from 'node:assert/strict';
 import { EventEmitter, once } from 'node:events';
 import { test } from 'node:test';
+import { setTimeout as sleep } from 'node:timers/promises';
 import { drizzle } from 'drizzle-orm/node-postgres';
 import knex from 'knex';
-import { type Client, Deadlock, InvalidArgument, type Lock } from 'lockd';
+import { Kysely, PostgresDialect } from 'kysely';
+import {
+  type Client,
+  type Database,
+  Deadlock,
+  type Fenced,
+  InvalidArgument,
+  type Lock,
+} from 'lockd';
 import PQueue from 'p-queue';
 import pg from 'pg';
+import postgresJs from 'postgres';
 import { client } from './cell.js';
 import { postgres } from './databases.js';
 import { postgresUrl } from './libraries.js';
@@ -52,6 +62,27 @@ const AWAITED: Record<string, (job: () => Promise<unknown>) => unknown> = {
   'through Promise.allSettled': (job) => Promise.allSettled([job()]),
   'through Promise.race': (job) => Promise.race([job(), new Promise(() => {})]),
   'through Promise.any': (job) => Promise.any([job()]),
+  'after a sleep': (job) => sleep(1).then(job),
+  'through a timer that resolves a promise': (job) =>
+    new Promise((resolve) => setTimeout(() => resolve(job()))),
+  'through a promise of its own': (job) =>
+    new Promise((resolve, reject) => job().then(resolve, reject)),
+  'through catch': (job) => job().catch(assert.fail),
+  'through another lock': (job) => locked(job),
+  'through a locked function': (job) => own.locked(`orders/${++lastOrder}`)(job)(),
+  'through for await': async (job) => {
+    async function* jobs() {
+      yield await job();
+    }
+    for await (const _ of jobs());
+  },
+  'in the body of for await': async (job) => {
+    for await (const _ of [sleep(1)]) {
+      await job();
+    }
+  },
+  'through a transaction of Kysely': (job) =>
+    new Kysely({ dialect: new PostgresDialect({ pool }) }).transaction().execute(job),
   'through a block on another pool': async (job) => {
     const other = new pg.Pool({ connectionString: url });
     await locked((lock) => lock.fenced(other, job));
@@ -65,6 +96,38 @@ for (const [how, nest] of Object.entries(AWAITED)) {
   });
 }
 
+test('a block that is awaited only after a slow statement joins the transaction', async () => {
+  const work = async (db: pg.PoolClient) => {
+    const inner = locked((lock) => lock.fenced(pool, (it) => it === db));
+    // Longer than an inner block waits for an idle outer one.
+    await db.query('SELECT pg_sleep(0.4)');
+    return await inner;
+  };
+  assert.equal(await locked((lock) => lock.fenced(pool, work)), true);
+});
+
+/** Returns whether an inner block in a savepoint of the outer one gets the outer transaction. */
+async function joinsInSavepoint<D extends Database>(
+  database: D,
+  savepoint: (outer: Fenced<D>, work: () => Promise<boolean>) => PromiseLike<unknown>,
+): Promise<unknown> {
+  const work = async (outer: Fenced<D>) =>
+    await savepoint(outer, () => locked((lock) => lock.fenced(database, (it) => it === outer)));
+  return await locked((lock) => lock.fenced(database, work));
+}
+
+test('a block that is awaited in a savepoint joins the transaction', async (test) => {
+  const [orm, sql] = [knex({ client: 'pg', connection: url }), postgresJs(url)];
+  test.after(() => Promise.all([orm.destroy(), sql.end()]));
+  const joined = [
+    await joinsInSavepoint(orm, (trx, work) => trx.transaction(work)),
+    await joinsInSavepoint(orm, (trx, work) => trx.transaction((it) => it.savepoint(work))),
+    await joinsInSavepoint(drizzle(pool), (tx, work) => tx.transaction(work)),
+    await joinsInSavepoint(sql, (tx, work) => tx.savepoint(work)),
+  ];
+  assert.deepEqual(joined, [true, true, true, true]);
+});
+
 /** Runs `job` as the job of another request, after one of the caller's own. */
 async function throughQueue(job: () => Promise<unknown>): Promise<void> {
   const queue = new PQueue({ concurrency: 1 });
@@ -75,6 +138,32 @@ test('a job that a queue runs in the context of a block commits by itself', asyn
   const warned = once(process, 'warning');
   assert.equal(await survives(throughQueue), true);
   assert.equal((await warned)[0].code, 'LOCKD_OWN_TRANSACTION');
+});
+
+test('a block that has not joined does not wait for the outer one for ever', async (test) => {
+  const small = new pg.Pool({ connectionString: url, max: 1 });
+  test.after(() => small.end());
+  const order = ++lastOrder;
+  const nest = (on: pg.Pool, first: string, second: string, inner?: number) =>
+    locked((outer) =>
+      outer.fenced(on, async (db) => {
+        await db.query(first);
+        await throughQueue(() =>
+          locked((lock) => lock.fenced(on, (it) => it.query(second)), inner),
+        );
+      }),
+    );
+  const exclusive = 'SELECT pg_advisory_xact_lock(1)';
+  await Promise.all([
+    assert.rejects(nest(small, 'SELECT 1', insert(order), order), {
+      code: 'DEADLOCK',
+      message: /for a connection/,
+    }),
+    assert.rejects(nest(pool, exclusive, exclusive), { code: 'DEADLOCK', message: /locked row/ }),
+  ]);
+  // The abandoned block is ahead of this statement in the pool's queue.
+  await small.query('SELECT 1');
+  assert.equal(await isStored(order), false);
 });
 
 test('an event listener commits by itself', async () => {

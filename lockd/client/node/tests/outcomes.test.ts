@@ -231,6 +231,7 @@ for (const [name, [server, connect]] of Object.entries(LIBRARIES)) {
     await locked(async (lock) => {
       await using transaction = await lock.fenced(library.target);
       assertHidden(lock, [lock, { ...lock }, transaction]);
+      assertHidden(lock, [inspect(lock, { showHidden: true, getters: true }), `${lock}`]);
       await transaction.commit();
     });
     // The gateway refuses the ticket of a shared lock.

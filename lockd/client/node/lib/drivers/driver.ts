@@ -23,6 +23,8 @@ export interface Driver {
 
 /** The outermost `fenced` block of a connection, as its driver sees it. */
 export interface Block {
+  /** The name of the block's lock, for messages. */
+  readonly lock: string;
   tickets(): string[];
   /** Throws if a lock is lost. */
   checkLocks(): void;
@@ -34,6 +36,10 @@ export interface Block {
   ended(outcome: Outcome): Promise<void>;
   /** Whether the running code was started by the work. */
   isInside(): boolean;
+  /** Marks a promise as part of the work, so that an inner `fenced` that it awaits can join. */
+  enclose<T>(part: PromiseLike<T>): Promise<T>;
+  /** Returns how long the transaction may wait for a row lock, if that needs a limit. */
+  lockWaitMsMax(): number | undefined;
   /** Lets an inner `fenced` join by this object, which belongs to the same transaction. */
   alias(connection: object): void;
 }
@@ -48,6 +54,8 @@ export interface Unit {
   present(): Promise<void>;
   /** False between a commit or rollback by the work and its next statement. */
   hasTransaction(): boolean;
+  /** Whether a statement is in flight. */
+  isBusy?(): boolean;
 }
 
 export interface Emitter {
@@ -65,8 +73,10 @@ export function requireGateway(accepted: boolean): void {
   }
 }
 
-export function blockEnded(): DefiniteError {
-  return new DefiniteError('the `fenced` block of this connection has ended: await all its work');
+export function blockEnded(lock: string): DefiniteError {
+  return new DefiniteError(
+    `lock ${lock}: the \`fenced\` block of this connection has ended: await all its work inside it`,
+  );
 }
 
 /**

@@ -10,6 +10,7 @@
 import { DefiniteError, InvalidArgument, type Outcome, UnknownError } from '../errors.js';
 import { isDisconnection, isRefusal, isUnanswered, withoutTickets } from '../refusals.js';
 import { type Block, blockEnded, requireGateway } from './driver.js';
+import { limitLockWaits } from './sql.js';
 import { type Kind, kindOf } from './statements.js';
 
 /** A connection's own calls, which bypass the gate. */
@@ -88,6 +89,7 @@ export class Gate {
         plain: options.plain,
         present: () => this.#enqueue(true, () => this.#extend()),
         hasTransaction: () => this.#state === 'open' || this.#pending > 0,
+        isBusy: () => this.#pending > 0,
       });
       hasFailed = false;
     } finally {
@@ -101,7 +103,7 @@ export class Gate {
   readonly run: Run = (text, send, stop) => {
     const kind = kindOf(text, this.#link.isMysql);
     if (this.#isClosed || (this.#isSealed && kind !== 'commit' && kind !== 'rollback')) {
-      return Promise.reject(blockEnded());
+      return Promise.reject(blockEnded(this.#block.lock));
     }
     if (this.#state === 'starting') {
       return send();
@@ -213,7 +215,10 @@ export class Gate {
       isSent = true;
       result = await send();
       if (this.#link.inspect(result).commands?.includes('ROLLBACK')) {
-        throw new DefiniteError('the transaction was rolled back: a statement in it failed');
+        throw new DefiniteError(
+          `lock ${this.#block.lock}: the transaction was rolled back, because a statement in it ` +
+            'failed: let that error leave the block, or put the statement in a savepoint',
+        );
       }
     } catch (cause) {
       this.#failure = { cause };
@@ -221,8 +226,8 @@ export class Gate {
       if (isSent && isUnanswered(cause)) {
         await this.#block.ended('unknown');
         this.commitError = new UnknownError(
-          'the connection broke during the commit, which may or may not have happened: read the ' +
-            'data before you repeat the work',
+          `lock ${this.#block.lock}: the connection broke during the commit, which may or may ` +
+            'not have happened: read the data before you repeat the work',
           { cause },
         );
       }
@@ -234,7 +239,7 @@ export class Gate {
 
   async #stream<T>(send: () => Promise<T>, stop: Stop): Promise<T> {
     if (this.#isSealed) {
-      throw blockEnded();
+      throw blockEnded(this.#block.lock);
     }
     this.#stop = stop;
     try {
@@ -252,8 +257,8 @@ export class Gate {
         throw this.commitError;
       }
       throw new DefiniteError(
-        `the transaction was rolled back after an earlier error (${(cause as Error)?.message}): ` +
-          'repeat the whole `fenced` block, not one statement',
+        `lock ${this.#block.lock}: the transaction was rolled back after an earlier error ` +
+          `(${(cause as Error)?.message}): repeat the whole \`fenced\` block, not one statement`,
         { cause },
       );
     }
@@ -295,6 +300,10 @@ export class Gate {
       this.#block.checkLocks();
       this.#firm = this.#block.tickets();
       requireGateway(await present(this.#firm));
+      const limit = this.#block.lockWaitMsMax();
+      if (limit !== undefined && !this.#link.isMysql) {
+        await this.#link.send(limitLockWaits(limit));
+      }
     } catch (cause) {
       this.#failure = { cause };
       throw withoutTickets(cause);

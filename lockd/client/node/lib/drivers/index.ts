@@ -10,6 +10,7 @@ import { ioredis, nodeRedis, nodeRedisPool } from './redis.js';
 
 /** The objects that `fenced` takes, by the members that identify each library. */
 export type Database =
+  | Narrowed
   | Has<'$queryRawUnsafe'>
   | Has<'raw' | 'transaction' | 'client'>
   | Has<'execute' | 'transaction'>
@@ -21,6 +22,24 @@ export type Database =
   | (Has<'call' | 'duplicate' | 'options'> & Lacks<'nodes'>)
   | Has<'totalClients' | 'execute'>
   | (Has<'isReady' | 'duplicate' | 'sendCommand'> & Lacks<'masters' | 'getMasterNode'>);
+
+/**
+ * A type that hides its library: `object`, or the application's own interface with some methods of
+ * a client. TypeScript accepts a type for optional members only if it has one of them, or is empty.
+ */
+type Narrowed = Partial<Has<Usual>> & Lacks<Foreign>;
+
+type Usual =
+  | ('query' | 'execute' | 'connect' | 'getConnection' | 'transaction' | '$transaction' | 'raw')
+  | ('select' | 'insert' | 'update' | 'begin' | '$queryRaw' | '$executeRaw')
+  | ('get' | 'set' | 'del' | 'multi' | 'eval' | 'call' | 'sendCommand');
+
+/** Members that only unsupported objects have. */
+type Foreign =
+  | ('then' | 'forEach') // promises and collections
+  | ('selectFrom' | 'getRepository' | 'getQueryInterface' | 'txIf') // other query builders
+  | ('activeConnections' | 'batch' | 'pragma' | 'startSession') // other drivers
+  | ('nodes' | 'masters' | 'getMasterNode'); // Redis clusters and sentinels
 
 type Has<Names extends string> = { [Name in Names]: unknown };
 type Lacks<Names extends string> = { [Name in Names]?: never };

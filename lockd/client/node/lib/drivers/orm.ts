@@ -1,7 +1,8 @@
 /** knex, Drizzle and Prisma: the work runs in a transaction that the library has begun. */
 
+import { isPromise } from 'node:util/types';
 import { InvalidArgument } from '../errors.js';
-import type { Driver, TransactionOptions } from './driver.js';
+import type { Block, Driver, TransactionOptions } from './driver.js';
 import { Gate, type Link } from './gate.js';
 import { checkoutOfMysql, mysql, takeFromMysql } from './mysql.js';
 import { checkoutOfPg, pg, takeFromPg } from './pg.js';
@@ -30,6 +31,8 @@ export interface Knex {
     destroyRawConnection(connection: KnexConnection): Promise<unknown>;
   };
   transaction: Begin<Knex>;
+  /** Has the methods to which those of the instance delegate. */
+  context?: { transaction(body: unknown, ...rest: unknown[]): unknown };
 }
 
 interface KnexConnection {
@@ -66,7 +69,9 @@ export function knex(database: Knex): Driver {
     throw alreadyInTransaction();
   }
   if (client.dialect !== 'postgresql' && client.dialect !== 'mysql') {
-    throw new InvalidArgument(`the gateway serves PostgreSQL and MySQL, not ${client.dialect}`);
+    throw new InvalidArgument(
+      `\`fenced\` takes knex on PostgreSQL, MariaDB or MySQL, not on ${client.dialect}`,
+    );
   }
   const isMysql = client.dialect === 'mysql';
   const take = async (): Promise<Checkout> => {
@@ -84,9 +89,30 @@ export function knex(database: Knex): Driver {
     transact(
       take,
       { options, block, isMysql },
-      (connection) => (body) => database.transaction(body, { ...options, connection }),
+      (connection) => (body) =>
+        database.transaction((it) => body(withSavepointsIn(block, it)), { ...options, connection }),
     ),
   );
+}
+
+/**
+ * Makes the functions of a knex transaction's savepoints part of the block. knex settles the
+ * caller's promise by an event, which hides from the async stack that the block awaits them.
+ */
+function withSavepointsIn(block: Block, transaction: Knex): Knex {
+  const { context } = transaction;
+  if (context !== undefined) {
+    const begin = context.transaction;
+    context.transaction = function (body, ...rest) {
+      const enclosed = (savepoint: Knex) => {
+        const result = (body as (it: Knex) => unknown)(withSavepointsIn(block, savepoint));
+        // knex leaves the commit to a function that returns no promise.
+        return isPromise(result) ? block.enclose(result) : result;
+      };
+      return begin.call(this, typeof body === 'function' ? enclosed : body, ...rest);
+    };
+  }
+  return transaction;
 }
 
 export function drizzle(database: Drizzle): Driver {

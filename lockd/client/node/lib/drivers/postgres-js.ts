@@ -155,7 +155,9 @@ class Connection {
 
   #abandonIf(hasEnded: boolean): void {
     if (hasEnded) {
-      const text = 'Postgres.js 3 has taken the connection back: begin another `fenced` block';
+      const text =
+        'Postgres.js 3 has returned the connection to its pool, because the block has ended its ' +
+        'transaction: continue in another `fenced` block';
       this.isAbandoned = true;
       this.#closed ??= { error: new InvalidArgument(text) };
     }

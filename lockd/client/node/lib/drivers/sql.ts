@@ -48,6 +48,12 @@ export function postgresAccepted(rows: unknown): boolean {
   return String(Object.values(row ?? {})[0]).startsWith('{');
 }
 
+/** Limits the waits of a PostgreSQL transaction for locks, unless the application has done so. */
+export function limitLockWaits(milliseconds: number): string {
+  const limit = `SELECT set_config('lock_timeout', '${milliseconds}', true)`;
+  return `${limit} WHERE current_setting('lock_timeout') = '0'`;
+}
+
 export function presentInMysql(tickets: string[]): string {
   return `SET @fence_transaction_ticket = ${literal(tickets)}`;
 }

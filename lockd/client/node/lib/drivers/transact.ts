@@ -143,8 +143,9 @@ export function reserve(
 ): () => void {
   const refusal = () =>
     new InvalidArgument(
-      'this connection is in the transaction of a `fenced` block: use the object that the block ' +
-        'gets, or pass a pool to `fenced`, so that other code gets a connection of its own',
+      `this connection is in the transaction of a \`fenced\` block of lock ${block.lock}: ` +
+        'use the object that the block gets, or pass a pool to `fenced`, so that other code ' +
+        'gets a connection of its own',
     );
   const methods = methodsOf((...values) =>
     block.isInside() ? run(...values) : Promise.reject(refusal()),
