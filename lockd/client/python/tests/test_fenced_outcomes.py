@@ -15,7 +15,7 @@ import pymysql
 import pytest
 import redis
 import sqlalchemy
-from contract_libraries import ALL, DjangoMariaDb, PyMySql, SqlAlchemyMariaDb
+from contract_libraries import ALL, Asyncpg, DjangoMariaDb, Psycopg2, PyMySql, SqlAlchemyMariaDb
 from libraries import ORDERS, PATIENCE, connect_mariadb, conninfo, written
 from test_fenced_ended import Proxy, breaking, proxy  # noqa: F401
 from test_fenced_postgres import insert, order  # noqa: F401
@@ -53,6 +53,61 @@ def test_a_commit_without_an_answer_is_unknown(
     library.run(scenario())
 
 
+@pytest.mark.parametrize("commits", [False, True])
+@pytest.mark.parametrize("then", ["read", "error", "disconnection", "refused commit"])
+@pytest.mark.parametrize("kind", [Psycopg2, Asyncpg])
+def test_an_unseen_commit_is_not_reported_as_rolled_back(  # noqa: PLR0913, PLR0917
+    cell: Cell, client: lockd.Client, proxy: Proxy, kind: Any, then: str, commits: bool
+) -> None:
+    library, order = kind(proxy.port), next(ORDERS)
+    statements = {
+        "read": "select 1",
+        "error": "select 1 / 0",
+        "disconnection": "select 'farewell'",
+        "refused commit": "create temp table twice (n int unique initially deferred); "
+        "insert into twice values (1), (1)",
+    }
+
+    async def scenario() -> None:
+        with pytest.raises(lockd.LockLost) as caught:
+            async with library.lock(client, order) as lock:
+                with suppress(Exception):
+                    async with library.fenced(lock) as handle:
+                        await library.execute(handle, insert(order))
+                        if commits:
+                            await library.commit(handle)
+                        if then == "disconnection":
+                            proxy.end_at("FAREWELL")
+                        await library.execute(handle, statements[then])
+                        if then == "read":
+                            raise KeyError
+                breaking(cell, lock)()
+                lock.check()
+        assert (caught.value.outcome is not Outcome.ROLLED_BACK) == commits
+
+    library.run(scenario())
+    assert written(proxy.upstream, order) == ([1] if commits else [])
+
+
+@pytest.mark.parametrize("kind", [it for it in ALL if it.kind == "postgres"])
+def test_a_commit_statement_is_not_reported_as_rolled_back(
+    cell: Cell, client: lockd.Client, servers: Servers, kind: Any
+) -> None:
+    server, order = servers("postgres"), next(ORDERS)
+    library = kind(server.port)
+
+    async def scenario() -> None:
+        with pytest.raises(lockd.LockLost) as caught:
+            async with library.lock(client, order) as lock, library.fenced(lock) as handle:
+                for statement in (insert(order), "commit", "select 1"):
+                    await library.execute(handle, statement)
+                breaking(cell, lock)()
+        assert caught.value.outcome is not Outcome.ROLLED_BACK
+
+    library.run(scenario())
+    assert written(server, order) == [1]
+
+
 def test_a_refused_commit_passes_unchanged(client: lockd.Client, servers: Servers) -> None:
     with psycopg.connect(conninfo(servers("postgres").port)) as connection:
         with pytest.raises(psycopg.IntegrityError) as caught:
@@ -83,6 +138,7 @@ def test_work_outside_of_fenced_is_unknown(lockd_cell: Any) -> None:
     with pytest.raises(lockd.LockLost) as caught, lockd_cell.client().lock("job") as lock:
         assert lock.ticket
         lockd_cell.lose("job")
+    assert str(caught.value).startswith("lock job: ")
     assert caught.value.outcome is Outcome.UNKNOWN
 
 

@@ -78,8 +78,8 @@ class Acquisition(Fencing):
             if hold is not None and its_actor is actor and not hold.is_released:
                 return hold
         raise RuntimeError(
-            "this thread or task does not hold the lock: call `acquire()` first, or call `fenced` "
-            "on the lock that `acquire()` returned"
+            f"this thread or task does not hold the lock {self._names}: call `acquire()` first, or "
+            "call `fenced` on the lock that `acquire()` returned"
         )
 
     def __call__(self, function: Callable[..., T]) -> Callable[..., T]:
@@ -139,6 +139,10 @@ class Acquisition(Fencing):
             with suppress(Error):
                 await hold.arelease()
 
+    @property
+    def _names(self) -> str:
+        return ", ".join([*self._wanted.names, *self._wanted.shared])
+
     def _acquire(self) -> Hold:
         session = self._sessions.get()
         return Hold(wait(self._request(session)), session, self._sessions)
@@ -175,7 +179,7 @@ class Acquisition(Fencing):
             # As with `threading.Lock`, one thread may release for another.
             holds = [hold for hold, _ in kept]
         if not holds:
-            raise RuntimeError("the lock is not held: call `acquire()` first")
+            raise RuntimeError(f"lock {self._names} is not held: call `acquire()` first")
         self._kept.pop(holds[0], None)
         return holds[0]
 
@@ -183,7 +187,10 @@ class Acquisition(Fencing):
     def _entering(self) -> Iterator[None]:
         """Refuse other blocks, whose lock would take the place of this one's."""
         if not self._block.acquire(blocking=False):
-            raise RuntimeError("it is in use: call `client.lock(..)` again for each `with` block")
+            raise RuntimeError(
+                f"this acquisition of lock {self._names} is in use by another `with` block: call "
+                "`client.lock(..)` again for each block"
+            )
         self._entered_by = current_actor()
         try:
             yield
@@ -194,6 +201,6 @@ class Acquisition(Fencing):
     def _take(self) -> Hold:
         hold, self._hold = self._hold, None
         if hold is None:
-            raise RuntimeError("it was not entered")
+            raise RuntimeError(f"the block of lock {self._names} was not entered: use `with`")
         self._block.release()
         return hold

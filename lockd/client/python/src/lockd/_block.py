@@ -30,7 +30,9 @@ class Transaction:
     If a block commits or rolls back by itself, this object continues with the next transaction.
     """
 
-    def __init__(self, target: Target) -> None:
+    def __init__(self, target: Target, lock: str) -> None:
+        # The name of the outermost block's lock, for messages.
+        self.lock = lock
         # The argument of `fenced` is kept so that its `id` stays unique.
         self.source = target.source
         self.pool = None if target.pool is None else _key(target.pool)
@@ -132,7 +134,7 @@ class Block:
         hold.check(Outcome.ROLLED_BACK)
         self.hold = hold
         self.source = target.source
-        new = Transaction(target)
+        new = Transaction(target, hold.name)
         self.transaction = _find(target, new)
         self.is_nested = self.transaction is not new
         self._is_outermost = not self.transaction.running
@@ -224,7 +226,7 @@ def _check_turn(transaction: Transaction, target: Target) -> None:
     may_be_shared = transaction.source is target.source and not target.is_private
     if may_be_shared and not transaction.is_current():
         raise RuntimeError(
-            f"another thread or task is using this {name} in `fenced`: "
+            f"another thread or task is using this {name} under lock {transaction.lock}: "
             "pass a pool, or give each its own connection"
         )
     innermost = running[-1].scope

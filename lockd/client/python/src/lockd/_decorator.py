@@ -33,7 +33,10 @@ def decorate(
 ) -> Callable[..., Any]:
     """Wrap `function`. `acquisition` fills the arguments of a call into the lock names."""
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-        raise TypeError("a generator would run after the release: use a `with` block inside it")
+        raise TypeError(
+            "a lock cannot decorate a generator, which would run after the release: use a `with` "
+            "block inside it"
+        )
     inner = inspect.signature(function)
     outer = inner.replace(parameters=[it for it in inner.parameters.values() if it.name != LOCK])
     for name in names:

@@ -65,7 +65,7 @@ class LockLost(DefiniteError):
 
 
 _CONSEQUENCES = {
-    Outcome.ROLLED_BACK: "",
+    Outcome.ROLLED_BACK: "; acquire the lock again before you continue",
     Outcome.COMMITTED: "; the work up to the last commit stays committed, so do not repeat it",
     Outcome.UNKNOWN: "; the work may have taken effect, so read the data before you repeat it",
 }

@@ -63,7 +63,10 @@ class Fenced(Generic[T_co]):
 
     def _enter(self) -> None:
         if self._is_entered:
-            raise RuntimeError("call `lock.fenced(..)` again for each `with` block")
+            raise RuntimeError(
+                "this fenced transaction was already used: call `lock.fenced(..)` again for each "
+                "`with` block"
+            )
         self._is_entered = True
 
 

@@ -69,10 +69,11 @@ class Hold:
 
     @contextlib.contextmanager
     def reporting_outcome(self) -> Iterator[None]:
-        """Add this lock's outcome to the errors of the Rust client."""
+        """Add this lock's name and outcome to the errors of the Rust client."""
         try:
             yield
         except Error as error:
+            error.args = (f"lock {self.name}: {error.args[0]}", *error.args[1:])
             error.outcome = self.outcome
             raise
 

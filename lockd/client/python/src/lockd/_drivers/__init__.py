@@ -47,7 +47,7 @@ def find(target: object) -> tuple[Any, bool]:
     if name is None:
         raise TypeError(
             f"{type(target)} comes from none of {', '.join(_ADAPTERS)}: "
-            "present `lock.ticket` yourself"
+            "pass a pool or connection of one of these, or present `lock.ticket` yourself"
         )
     adapter = _ADAPTERS[name.partition(".")[0]]
     # SQLAlchemy's plain `sessionmaker` can make sessions for asyncio.

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import re
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
@@ -13,11 +15,14 @@ from lockd._shown import claim
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Sequence
+    from contextlib import ExitStack
 
     from lockd._block import Block
     from lockd._hold import Hold
 
 _PRESENT = sql.postgres_for_transaction("$1")
+# Also matches in a quoted text, which only makes an outcome unknown.
+_COMMIT = re.compile(r"(?:^|;)(?:\s|--[^\n]*\n|/\*[^*]*\*/)*(?:commit\b|end[\s;]*$)", re.IGNORECASE)
 
 
 class _Link(Link):
@@ -25,11 +30,27 @@ class _Link(Link):
     sees_commits = False
     is_async = True
 
-    def __init__(self, connection: Any) -> None:
+    def __init__(self, connection: Any, hooks: ExitStack) -> None:
         # A pool's proxy stops working when its connection breaks.
         super().__init__(getattr(connection, "_con", None) or connection)
         # The program can nest `connection.transaction()` only in a transaction of this kind.
         self._transaction: Any = None
+        self._has_seen_commit = False
+        # asyncpg has query loggers since 0.29.
+        if hasattr(self.connection, "add_query_logger"):
+            self.connection.add_query_logger(self._observe)
+            hooks.callback(self.connection.remove_query_logger, self._observe)
+
+    def watch(self) -> None:
+        self._has_seen_commit = False
+
+    async def may_have_committed(self) -> bool:
+        # asyncpg calls its loggers in the next iteration of the event loop.
+        await asyncio.sleep(0)
+        return self._has_seen_commit
+
+    def _observe(self, record: Any) -> None:
+        self._has_seen_commit |= _COMMIT.search(record.query) is not None
 
     def status(self) -> Status:
         if self.connection.is_closed():
@@ -81,14 +102,15 @@ async def transaction_async(target: Any, block: Block) -> AsyncIterator[Any]:
     if not block.is_nested:
         if target.is_in_transaction():
             raise sql.in_transaction_block()
-        block.transaction.adapter = PostgresChannel(_Link(target), block.transaction)
+        followed = block.transaction
+        followed.adapter = PostgresChannel(_Link(target, followed.hooks), followed)
     async with fencing_async(block.transaction.adapter, block):
         yield target
 
 
 async def show_async(connection: Any, hold: Hold) -> None:
     if _is_pool(connection):
-        raise TypeError(f"{type(connection)} is no connection: use `lock.fenced(pool)`")
+        raise TypeError(f"{type(connection)} is a pool: use `lock.fenced(pool)`")
     # A pool makes a proxy for each checkout, and its RESET ALL drops the tickets afterwards.
     inner = getattr(connection, "_con", None)
     tickets = claim(connection, hold) if inner is None else claim(inner, hold, loan=connection)

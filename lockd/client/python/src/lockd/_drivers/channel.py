@@ -50,7 +50,7 @@ class Channel:
     async def check_not_failed(self) -> None:
         """Raise an error if the transaction can only roll back."""
         if self.is_doomed or (self.is_fenced and self.link.status() is Status.CLOSED):
-            raise sql.aborted()
+            raise sql.aborted(self.transaction)
 
     async def withdraw(self, block: Block) -> None:
         """Free the lock of an inner block that has ended its transaction, and not written since."""
@@ -86,7 +86,7 @@ class Channel:
         """Roll back at the program's request."""
         try:
             with suppress(Exception):
-                await self.notice_end()
+                await self._notice_commit()
             await self.link.rollback()
         finally:
             await self.finish(Outcome.ROLLED_BACK)
@@ -106,6 +106,10 @@ class Channel:
     async def _present(self, tickets: str) -> None:
         pass
 
+    async def _notice_commit(self) -> None:
+        """Look for a commit of the block, which the coming rollback will not undo."""
+        await self.notice_end()
+
     async def _verify(self) -> None:
         """Raise an error if a COMMIT would not commit all work since the block's last own one."""
         await self.notice_end()
@@ -116,7 +120,7 @@ class Channel:
         try:
             if not self.transaction.is_committing:
                 with suppress(Exception):
-                    await self.notice_end()
+                    await self._notice_commit()
             with suppress(Exception):
                 await self.link.rollback()
                 is_rolled_back = True
@@ -178,7 +182,7 @@ class _Savepoint:
         except BaseException as error:
             await self.fail()
             if sql.is_missing_savepoint(error):
-                raise sql.aborted() from error
+                raise sql.aborted(channel.transaction) from error
             raise
 
     async def fail(self) -> None:

@@ -137,12 +137,12 @@ class MysqlChannel(Channel):
             return
         if self._has_failed:
             self.is_doomed = True
-            raise sql.aborted()
+            raise sql.aborted(self.transaction)
         await self.finish(Outcome.UNKNOWN)
         raise UnknownError(
-            "the fenced transaction ended before its block did, and `fenced` cannot tell whether "
-            "it was committed: read the data before you repeat the work, and end transactions "
-            "only with `commit()` or `rollback()`"
+            f"lock {self.transaction.lock}: the fenced transaction ended before its block did, and "
+            "`fenced` cannot tell whether it was committed: read the data before you repeat the "
+            "work, and end transactions only with `commit()` or `rollback()`"
         )
 
     async def _mark(self) -> None:

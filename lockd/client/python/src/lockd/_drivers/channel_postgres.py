@@ -33,8 +33,11 @@ class PostgresChannel(Channel):
         self._passes: list[str] = []
         # The value of `_RECEIPT` in the current transaction, if the link does not see commits.
         self._receipt: str | None = None
+        # Whether the block may have committed, although the server has not confirmed an end.
+        self._is_in_doubt = False
 
     async def notice_end(self) -> None:
+        await self._ask_link()
         await self.link.synchronize()
         status = self.link.status()
         if not self._has_begun or status in (Status.FAILED, Status.CLOSED):
@@ -54,7 +57,7 @@ class PostgresChannel(Channel):
         await super().check_not_failed()
         status = self.link.status()
         if status is Status.FAILED or (status is Status.UNREPORTED and await self._has_failed()):
-            raise sql.aborted()
+            raise sql.aborted(self.transaction)
 
     async def withdraw(self, block: Block) -> None:
         is_replaceable = self.is_fenced and not self._keeps_snapshot
@@ -65,7 +68,10 @@ class PostgresChannel(Channel):
             await super().withdraw(block)
 
     async def finish(self, outcome: Outcome) -> None:
+        if self._is_in_doubt and outcome is Outcome.ROLLED_BACK:
+            outcome = Outcome.UNKNOWN
         self._has_begun, self._passes, self._receipt = False, [], None
+        self._is_in_doubt = False
         await super().finish(outcome)
 
     async def _present(self, tickets: str) -> None:
@@ -73,7 +79,7 @@ class PostgresChannel(Channel):
         if not tickets:
             # Any statement makes the driver begin the transaction.
             await link.begin_with([[_SHOW_LEVEL]])
-            self._has_begun = True
+            self._note_begin()
             return
         self._keeps_snapshot = await self._find_keeps_snapshot()
         if self._keeps_snapshot:
@@ -89,7 +95,23 @@ class PostgresChannel(Channel):
         passes = Secret((await link.begin_with(statements))[-1])
         sql.require(sql.postgres_accepted(passes))
         self._passes.append(passes)
+        self._note_begin()
+
+    def _note_begin(self) -> None:
+        if not self._has_begun:
+            self.link.watch()
         self._has_begun = True
+
+    async def _ask_link(self) -> None:
+        """Use the driver's knowledge, because a failed or closed connection answers no query."""
+        self._is_in_doubt |= self._has_begun and await self.link.may_have_committed()
+
+    async def _notice_commit(self) -> None:
+        await self.notice_end()
+        # An adapter that intercepts the library's calls still misses a COMMIT statement.
+        is_usable = self.link.status() in (Status.OPEN, Status.UNREPORTED)
+        if self._has_begun and self.link.sees_commits and is_usable:
+            self._is_in_doubt |= not await self._is_same()
 
     async def _find_keeps_snapshot(self) -> bool:
         """Ask the server once for each connection. A wrong answer can only cause a refusal."""
@@ -127,6 +149,7 @@ class PostgresChannel(Channel):
 
     async def _verify(self) -> None:
         # An earlier end of the transaction matters only if this commit fails.
+        await self._ask_link()
         await self.check_not_failed()
 
 

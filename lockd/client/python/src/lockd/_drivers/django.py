@@ -43,10 +43,16 @@ class _Link(Link):
 def resolve(target: Any) -> Target:
     """Return this thread's connection, for which `django.db.connection` is a proxy."""
     if not hasattr(target, "alias"):
-        raise TypeError("pass `django.db.connection`, or one of `django.db.connections`")
+        raise TypeError(
+            f"`fenced` cannot use {type(target)}: pass `django.db.connection`, or one of "
+            "`django.db.connections`"
+        )
     connection = _db.connections[target.alias]
     if hasattr(type(target), "ensure_connection") and connection is not target:
-        raise TypeError("this connection is not the current thread's in `django.db.connections`")
+        raise TypeError(
+            f"this connection to the database {target.alias!r} is not the current thread's: pass "
+            f"`django.db.connections[{target.alias!r}]`"
+        )
     return Target(connection)
 
 
@@ -67,7 +73,7 @@ def transaction(connection: Any, block: Block) -> Iterator[Any]:
         yield connection
         # In these states the atomic block would end in a rollback without an error.
         if connection.needs_rollback or connection.closed_in_transaction:
-            raise sql.aborted()
+            raise sql.aborted(followed)
         run(followed.adapter.check_not_failed())
 
 

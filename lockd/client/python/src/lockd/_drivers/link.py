@@ -85,6 +85,13 @@ class Link:
     async def synchronize(self) -> None:
         """Wait for the statements in flight, so that `status` is current."""
 
+    def watch(self) -> None:
+        """Note the beginning of a fenced transaction, for `may_have_committed`."""
+
+    async def may_have_committed(self) -> bool:
+        """Return whether the program may have committed since `watch`, without a statement."""
+        return False
+
     async def commit(self) -> None:
         self._commit()
 

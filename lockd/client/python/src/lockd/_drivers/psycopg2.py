@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from lockd._block import Block
     from lockd._hold import Hold
 
+_psycopg2 = import_module("psycopg2")
 _extensions = import_module("psycopg2.extensions")
 
 # The value of `connection.closed` after `close()`. A broken connection has the value 2.
@@ -28,6 +29,19 @@ _CLOSED_BY_PROGRAM = 1
 class _Link(Link):
     # The methods of psycopg2's connections cannot be overridden.
     sees_commits = False
+    # A named cursor that is never declared. psycopg2 invalidates it at each `commit()` and
+    # `rollback()`, and checks that before it looks at the statement or the connection.
+    _witness: Any = None
+
+    def watch(self) -> None:
+        self._witness = self.connection.cursor("lockd", cursor_factory=_extensions.cursor)
+
+    async def may_have_committed(self) -> bool:
+        try:
+            self._witness.execute("")
+        except _psycopg2.Error as error:
+            return "isn't valid anymore" in str(error)
+        return False
 
     async def execute(self, statement: str, *parameters: str) -> Any:
         return first_value(_cursor(self.connection), statement, parameters)

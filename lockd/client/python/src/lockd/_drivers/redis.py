@@ -36,9 +36,12 @@ _COMMAND = ("FENCE",) if redis.VERSION[:2] < (5, 3) else ()
 
 def resolve(target: Any) -> Target:
     if not isinstance(target, (redis.Redis, redis.asyncio.Redis)) and not _is_pool(target):
-        raise TypeError(f"{type(target)} is neither a `Redis` client nor a connection pool")
+        raise TypeError(f"`fenced` cannot use {type(target)}: pass a `Redis` client or its pool")
     if hasattr(target, "command_stack"):
-        raise TypeError("pass the client, and make the pipeline from the client of the block")
+        raise TypeError(
+            "`fenced` cannot use a pipeline: pass the client, and make the pipeline from the "
+            "client that the block gets"
+        )
     is_bound = isinstance(getattr(target, "connection_pool", None), _Loan)
     return Target(target, None if is_bound else target, has_savepoints=False)
 
@@ -164,7 +167,10 @@ class _Loan:
 
     def _check_open(self) -> None:
         if self._is_closed:
-            raise RuntimeError("this client belongs to a `lock.fenced(..)` block that has ended")
+            raise RuntimeError(
+                "this Redis client belongs to a `lock.fenced(..)` block that has ended: use it "
+                "only inside that block"
+            )
 
 
 class _SyncLoan(_Loan):

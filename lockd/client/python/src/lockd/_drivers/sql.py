@@ -11,6 +11,7 @@ from lockd._shown import warn_no_gateway
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+    from lockd._block import Transaction
     from lockd._hold import Hold
 
 POSTGRES_RESET = "RESET fence.ticket"
@@ -61,7 +62,7 @@ def expect(is_accepted: bool, hold: Hold) -> None:
 def no_gateway(database: str = "this database") -> NoGateway:
     return NoGateway(
         f"no gateway has accepted the lock's ticket, so nothing would fence the writes to "
-        f"{database}: connect to a lockd gateway of this release instead of the database"
+        f"{database}: connect to a current lockd gateway instead of the database"
     )
 
 
@@ -72,11 +73,11 @@ def in_transaction_block() -> InvalidArgument:
     )
 
 
-def aborted() -> DefiniteError:
+def aborted(transaction: Transaction) -> DefiniteError:
     return DefiniteError(
-        "the fenced block's uncommitted work was rolled back, because a statement failed and the "
-        "block ignored the error: let it propagate, or put the statement in a savepoint. After a "
-        "deadlock or a broken connection, repeat the whole transaction"
+        f"lock {transaction.lock}: the fenced block's uncommitted work was rolled back, because a "
+        "statement failed and the block ignored the error: let it propagate, or put the statement "
+        "in a savepoint. After a deadlock or a broken connection, repeat the whole transaction"
     )
 
 

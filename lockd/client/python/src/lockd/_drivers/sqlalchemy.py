@@ -106,7 +106,7 @@ def _committing(target: Any, block: Block) -> Iterator[None]:
     try:
         yield
         if block.commits and target.in_transaction():
-            _check_active(target)
+            _check_active(target, block)
             target.commit()
     except BaseException:
         if block.commits:
@@ -132,7 +132,7 @@ def _savepoint(target: Any, block: Block) -> Iterator[None]:
 
     try:
         yield
-        _check_active(target)
+        _check_active(target, block)
         run(followed.adapter.channel.check_not_failed())
         if exists():
             savepoint.commit()
@@ -166,11 +166,11 @@ def _forget_reads(target: Any) -> None:
         target.expire_all()
 
 
-def _check_active(target: Any) -> None:
+def _check_active(target: Any, block: Block) -> None:
     # A failed flush deactivates a session, and a failed commit a connection's transaction.
     state = target if isinstance(target, orm.Session) else target.get_transaction()
     if state is not None and not state.is_active:
-        raise sql.aborted()
+        raise sql.aborted(block.transaction)
 
 
 def _joins(target: Any, block: Block) -> bool:
