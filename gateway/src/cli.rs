@@ -9,6 +9,7 @@ mod manual;
 mod refusals;
 mod report;
 mod uninstall;
+mod version;
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
@@ -45,6 +46,7 @@ Exit codes:
 /// Stands in front of a database and lets it refuse the writes of stale lock holders.
 #[derive(Parser)]
 #[command(name = "gateway", version, after_help = EXIT_CODES)]
+#[command(long_version = version::LONG.as_str())]
 struct Cli {
     #[command(subcommand)]
     command: Command,

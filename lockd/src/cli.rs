@@ -5,6 +5,7 @@
 //! * `output`: tables and JSON. `reading`: where a listing comes from. `labels`: of sessions.
 //! * `survey`: asks every node, for `status`, `key` and `break`.
 //! * `audit`: records the commands that use a cell's keys.
+//! * `help`: the grouped list of subcommands in `--help`, and the text of `--version`.
 //! * `usage_error`: explains a mistake in the flags, with its fix.
 //! * `lock`: runs a command under a lock.
 //! * `agent`: locks over HTTP, for programs in languages other than Rust.
@@ -29,6 +30,7 @@ mod console;
 mod dev;
 mod end_pause;
 mod exit;
+mod help;
 mod init;
 mod key;
 mod labels;
@@ -53,7 +55,7 @@ mod who;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use exit::Failure;
 #[cfg(not(target_os = "linux"))]
@@ -103,7 +105,8 @@ enum Command {
 /// Runs the command line of this process.
 #[must_use]
 pub fn main() -> ExitCode {
-    match Cli::try_parse() {
+    let matches = help::complete(Cli::command()).try_get_matches();
+    match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => run(cli.command),
         Err(error) if usage_error::is_mistake(&error) => {
             let words: Vec<OsString> = std::env::args_os().skip(1).collect();
@@ -164,8 +167,6 @@ fn run_async<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Fai
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory as _;
-
     use super::*;
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::{CHECK_FAILED, CONFIG, Failure, UNREACHABLE, nothing_to_install, runtime};
+use super::{CHECK_FAILED, CONFIG, Failure, UNREACHABLE, nothing_to_install, runtime, version};
 use crate::backend::http;
 use crate::backend::http::control::{Question, Reply};
 use crate::backend::postgres;
@@ -26,6 +26,7 @@ pub(super) fn check(file: &Path) -> Result<(), Failure> {
         Upstream::Http(config) => config.rules.count(),
         Upstream::Store(_) => return Err(nothing_to_install(file)),
     };
+    println!("{}", version::for_server(&upstream));
     let mut findings = runtime()?.block_on(findings(&upstream))?;
     findings.extend(expiring);
     print_findings(&findings);

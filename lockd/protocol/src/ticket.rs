@@ -34,7 +34,8 @@ pub const PREFIX: &str = "lk1.";
 /// can pass for a ticket's.
 pub const SIGNING_CONTEXT: &[u8] = b"lockd ticket v1\0";
 
-const VERSION: u8 = 1;
+/// The version of the ticket format.
+pub const VERSION: u8 = 1;
 const EXCLUSIVE: u8 = 0;
 const SHARED: u8 = 1;
 const PERMIT: u8 = 2;

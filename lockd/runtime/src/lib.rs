@@ -24,3 +24,5 @@ pub mod reload;
 pub mod supervisor;
 #[cfg(feature = "service")]
 pub mod validity;
+#[cfg(feature = "service")]
+pub mod version;

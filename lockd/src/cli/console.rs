@@ -44,7 +44,7 @@ const PAGE: &str = include_str!("console/page.html");
 const POLICY: &str = "default-src 'none'; connect-src 'self'; frame-ancestors 'none'; \
                       script-src 'unsafe-inline'; style-src 'unsafe-inline'";
 
-/// Shows the cell in a browser: nodes, locks and who waits for them, sessions, refused writes
+/// Shows nodes, locks, waiters, sessions and refused writes in a browser
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// Where the console listens: a local address of this machine

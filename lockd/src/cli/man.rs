@@ -9,8 +9,7 @@ use lockd_runtime::manual;
 use super::exit::Failure;
 use super::{Cli, output};
 
-/// Prints the man page of lockd, or writes the pages of lockd and of every subcommand to a
-/// directory
+/// Prints the man page, or writes the pages of all subcommands to a directory
 ///
 /// For instance: `lockd man /usr/local/share/man/man1`.
 #[derive(Debug, clap::Args)]

@@ -19,7 +19,7 @@ use super::exit::{self, Failure};
 use super::output::{self, Table};
 use super::reading::span_to_text;
 use super::run_async;
-use super::survey::{Node, ask_all, differences, fingerprint, newest, survey};
+use super::survey::{Node, ask_all, differences, different_builds, fingerprint, newest, survey};
 
 /// Shows the status of every node of the cell
 #[derive(Debug, clap::Args)]
@@ -108,7 +108,7 @@ fn all_to_json(nodes: &[Node], silences: &Silences) -> Vec<Value> {
         .collect()
 }
 
-/// Returns lines about expiring certificates, and about credentials that differ between nodes.
+/// Returns lines about expiring certificates, and about credentials and builds that differ.
 fn all_warnings(nodes: &[Node], config: &ClientConfig) -> Vec<String> {
     let of = |pem: &[u8], whose: &str| {
         let chain = files::certificates(pem).unwrap_or_default();
@@ -124,6 +124,7 @@ fn all_warnings(nodes: &[Node], config: &ClientConfig) -> Vec<String> {
     let others = authority
         .into_iter()
         .chain(differences(nodes))
+        .chain(different_builds(nodes))
         .chain(pause_warning(nodes));
     let others = others.map(|warning| format!("{warning}\n"));
     renewable.chain(others).collect()
@@ -270,6 +271,7 @@ fn to_wide_table(nodes: &[Node], silences: &Silences) -> Table {
         "LOCKS",
         "UPTIME",
         "VERSION",
+        "COMMIT",
         "TICKET-KEY",
         "REVOKED",
     ]);
@@ -291,6 +293,7 @@ fn to_wide_table(nodes: &[Node], silences: &Silences) -> Table {
                 status.locks.to_string(),
                 span_to_text(status.uptime),
                 status.program.clone(),
+                node.commit().unwrap_or("?").to_owned(),
                 node.ticket_key()
                     .map_or_else(|| "?".to_owned(), fingerprint),
                 node.revocations().unwrap_or_else(|| "?".to_owned()),
@@ -341,6 +344,7 @@ fn to_json(node: &Node, silences: &Silences, of_cell: &[String]) -> Value {
             "last_token": status.last_token.to_string(),
             "uptime_ms": status.uptime.0,
             "version": status.program,
+            "commit": node.commit(),
             "certificate_expires": node.certificate.map(Validity::to_rfc3339),
             "ticket_key": node.ticket_key(),
             "revoked": node.fact("revoked").and_then(|count| count.parse::<u64>().ok()),

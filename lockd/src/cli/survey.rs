@@ -6,6 +6,7 @@ use std::time::Duration;
 use lockd_client::protocol::client::{Refusal, Report, Status};
 use lockd_client::{ConnectError, NodeAccess, NodeReader, QueryError};
 use lockd_runtime::validity::Validity;
+use lockd_runtime::version;
 use tokio::task::JoinSet;
 
 use super::exit::Failure;
@@ -53,6 +54,11 @@ impl Node {
     /// Returns the public key that verifies this node's tickets, in the format of `ticket_keys`.
     pub(super) fn ticket_key(&self) -> Option<&str> {
         self.fact("ticket_key")
+    }
+
+    /// Returns the commit of the node's program. Nodes before 0.3.0 report none.
+    pub(super) fn commit(&self) -> Option<&str> {
+        self.fact(version::REPORT_COMMIT)
     }
 
     /// Returns whether the node's configuration names no revocation list.
@@ -143,6 +149,16 @@ pub(super) fn differences(nodes: &[Node]) -> Vec<String> {
         format!("the nodes have different revocation lists ({groups}): copy `crl.pem` to all")
     });
     leftovers.chain(keys).chain(ignoring).chain(lists).collect()
+}
+
+/// Returns a line that names each node's version and commit, if the nodes differ in them.
+pub(super) fn different_builds(nodes: &[Node]) -> Option<String> {
+    let build = |node: &Node| match (&node.status, &node.facts) {
+        (Err(_), _) | (_, Facts::Unanswered) => None,
+        (Ok(status), _) => Some(version::describe(&status.program, node.commit())),
+    };
+    let groups = groups(&Vec::from_iter(nodes), build)?;
+    Some(format!("the nodes run different builds: {groups}"))
 }
 
 /// Names the nodes that have each value, if there are several values.

@@ -256,3 +256,30 @@ fn a_watch_prints_the_state_and_each_change_with_metadata() {
     cell.run(&["watch", "a", "--prefix", "b"]).one_line(2);
     cell.run(&["watch"]).one_line(2);
 }
+
+#[test]
+fn version_and_status_name_the_commit_of_the_build() {
+    let said = Said::of(Process::start(lockd(&["--version"])).wait()).out;
+    let lines: Vec<&str> = said.lines().collect();
+    assert_eq!(lines[0], concat!("lockd ", env!("CARGO_PKG_VERSION")));
+    assert!(lines[2].starts_with("protocols: client "), "{said}");
+    assert!(lines[3].starts_with("formats: ticket "), "{said}");
+    let commit = lines[1].strip_prefix("commit: ").expect("a commit");
+    let git = |arguments: &[&str]| {
+        let output = std::process::Command::new("git").args(arguments).output();
+        output.is_ok_and(|output| output.status.success())
+    };
+    let is_checkout = git(&["ls-files", "--error-unmatch", "Cargo.toml"]);
+    let is_known = git(&["cat-file", "commit", commit.trim_end_matches("-modified")]);
+    assert_eq!(is_known, is_checkout, "{said}");
+
+    let cell = Cell::start();
+    wait_until("every node reports the program's commit", || {
+        let status = json(&once_reachable(|| cell.run(&["status", "--json"])));
+        let mut nodes = status.as_array().expect("nodes").iter();
+        nodes.all(|node| node["commit"].as_str() == is_checkout.then_some(commit))
+    });
+    let table = once_reachable(|| cell.run(&["status", "--wide"])).out;
+    assert_eq!(table.contains(commit), is_checkout, "{table}");
+    assert!(!table.contains("different builds"), "{table}");
+}

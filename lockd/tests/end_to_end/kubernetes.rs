@@ -412,6 +412,7 @@ fn the_entry_point_runs_lockd_unless_told_otherwise() {
         let words: Vec<&str> = words.chain(arguments.iter().copied()).collect();
         let container = serde_json::json!({ "command": words });
         let container = YamlLoader::load_from_str(&container.to_string()).expect("YAML");
-        assert_eq!(run_script(&container[0], "", &[]).out, version);
+        let out = run_script(&container[0], "", &[]).out;
+        assert!(out.starts_with(version), "{out}");
     }
 }

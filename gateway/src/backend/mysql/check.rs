@@ -97,6 +97,11 @@ pub async fn check(config: &MysqlConfig) -> Result<Vec<Finding>, CallError> {
     Ok(findings)
 }
 
+/// Describes the version of the fence that this gateway installs.
+pub(crate) fn fence_version() -> String {
+    format!("version {VERSION}")
+}
+
 struct Checked {
     conn: Conn,
     /// The version of the installed fence.

@@ -71,6 +71,9 @@ pub async fn check(config: &PostgresConfig) -> Result<Vec<Finding>, CallError> {
     let mut checked = Checked::connect(config).await?;
     checked.all(config).await?;
     checked.probe_logins(config).await?;
+    if let Some(differs) = checked.later_revision.take() {
+        checked.note(differs, Some("upgrade this gateway".to_owned()));
+    }
     Ok(checked.sorted())
 }
 
@@ -117,6 +120,11 @@ pub(super) async fn after_install(
     Ok(checked.findings)
 }
 
+/// Describes the version of the fence that this gateway installs.
+pub(crate) fn fence_version() -> String {
+    format!("version {VERSION}, revision {REVISION}")
+}
+
 pub(super) struct Checked {
     client: Client,
     findings: Vec<Finding>,
@@ -128,6 +136,8 @@ pub(super) struct Checked {
     has_new_tables: bool,
     /// The fence can read `pg_hba.conf`.
     sees_access: bool,
+    /// A description of the installed fence, if its revision is later than this gateway's.
+    later_revision: Option<String>,
 }
 
 pub(super) type Outcome<T> = Result<T, CallError>;
@@ -141,6 +151,7 @@ impl Checked {
             has_functions: false,
             has_new_tables: false,
             sees_access: false,
+            later_revision: None,
         }
     }
 
@@ -237,6 +248,8 @@ impl Checked {
             self.harmless(differs, upgrade);
         } else if version > VERSION {
             self.harmless(differs, "upgrade this gateway");
+        } else if revision > REVISION {
+            self.later_revision = Some(differs);
         }
         Ok(version >= VERSION_MIN)
     }

@@ -218,6 +218,32 @@ async fn check_notes_a_missing_client_configuration() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn version_and_check_name_the_build_and_the_fence() {
+    let bed = Bed::new().await;
+    fs::write(bed.dir.path().join("gateway.toml"), bed.config_text()).unwrap();
+    let program = concat!("gateway ", env!("CARGO_PKG_VERSION"));
+    let (_, version) = gateway(&bed, &["--version"]);
+    let first_lines = format!("{program}\ncommit: ");
+    assert!(version.starts_with(&first_lines), "{version}");
+    let mut lines = version.lines();
+    let fence = lines.find_map(|line| line.strip_prefix("fence in PostgreSQL: "));
+    let fence = format!(", for fence {}\n", fence.unwrap());
+    let (_, text) = gateway(&bed, &["check"]);
+    assert!(text.contains(program) && text.contains(&fence), "{text}");
+    assert!(!text.contains("this database has"), "{text}");
+
+    let later = "create function fence.is_guarded() returns boolean language sql
+                 as 'select true -- revision 999';
+                 alter function fence.is_guarded() owner to fence_owner;
+                 revoke all on function fence.is_guarded() from public;
+                 grant execute on function fence.is_guarded() to fence_gateway";
+    let root = connect(&bed.server.url("postgres", &bed.database)).await;
+    root.batch_execute(later).await.unwrap();
+    let (code, text) = gateway(&bed, &["check"]);
+    assert!(code == Some(0) && text.contains("revision 999"), "{text}");
+}
+
 /// Returns the test configuration with another database role for the gateway.
 fn with_role(bed: &Bed, role: &str) -> PostgresConfig {
     let text = bed

@@ -26,6 +26,7 @@ const ALLOWED: &[Allowed] = &[
         // The model check of the replica shares its harness with that of leases.
         tests_on: &["lockd-models"],
     },
+    allowed("lockd-commit", &[]),
     allowed("lockd-protocol", &["planted"]),
     allowed("lockd-session", &["planted", "lockd-protocol"]),
     Allowed {
@@ -46,6 +47,7 @@ const ALLOWED: &[Allowed] = &[
             "paxos",
             "lockd-protocol",
             "lockd-client",
+            "lockd-commit",
             "lockd-core",
             "lockd-runtime",
             "lockd-server",
@@ -81,6 +83,7 @@ const ALLOWED: &[Allowed] = &[
         on: &[
             "lockd-protocol",
             "lockd-client",
+            "lockd-commit",
             "lockd-runtime",
             "lockd-server",
             "lockd-fence",

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use lockd_runtime::reload::Reloads;
+use lockd_runtime::version;
 use quinn::Endpoint;
 use rustls::ServerConfig;
 use tokio::sync::watch::Sender;
@@ -42,6 +43,10 @@ pub(super) async fn keep_current(
     if config.crl.is_none() {
         tracing::warn!("node.toml has no line `crl`, so this node accepts revoked certificates");
         shell.core().report_fact("crl", "off".to_owned());
+    }
+    if let Some(commit) = version::commit() {
+        let commit = commit.to_owned();
+        shell.core().report_fact(version::REPORT_COMMIT, commit);
     }
     report_revocations(&shell);
     loop {

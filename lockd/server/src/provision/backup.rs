@@ -37,7 +37,7 @@ use crate::provision::ticket_keys::RETIRED_KEYS_FILE;
 use crate::provision::trust::Trust;
 
 /// The version of the backup directory's format, which `backup.toml` records.
-const VERSION: u32 = 1;
+pub const VERSION: u32 = 1;
 
 const MANIFEST_FILE: &str = "backup.toml";
 const STATE_FILE: &str = "state";

@@ -1,0 +1,36 @@
+//! The versions of the program and of the fences that it installs, for `--version` and `check`.
+
+use std::sync::LazyLock;
+
+use lockd_protocol::limits::{CLIENT_PROTOCOL_VERSION, CLIENT_PROTOCOL_VERSION_MAX};
+use lockd_protocol::ticket;
+use lockd_runtime::version;
+
+use crate::backend::{mysql, postgres};
+use crate::config::Upstream;
+
+/// The text of `gateway --version`.
+pub(super) static LONG: LazyLock<String> = LazyLock::new(|| {
+    version::long(&format!(
+        "protocols: client {CLIENT_PROTOCOL_VERSION} to {CLIENT_PROTOCOL_VERSION_MAX}\n\
+         formats: ticket {}\n\
+         fence in PostgreSQL: {}\n\
+         fence in MariaDB and MySQL: {}",
+        ticket::VERSION,
+        postgres::check::fence_version(),
+        mysql::check::fence_version()
+    ))
+});
+
+/// Names this program's build, and its fence for `upstream` if that has a version.
+pub(super) fn for_server(upstream: &Upstream) -> String {
+    let build = version::describe(env!("CARGO_PKG_VERSION"), version::commit());
+    let fence = match upstream {
+        Upstream::Postgres(_) => postgres::check::fence_version(),
+        Upstream::Mysql(_) => mysql::check::fence_version(),
+        Upstream::Redis(_) | Upstream::Http(_) | Upstream::Store(_) => {
+            return format!("gateway {build}");
+        }
+    };
+    format!("gateway {build}, for fence {fence}")
+}
