@@ -249,6 +249,8 @@ async fn hold(
         Waited::Granted(guard) => guard,
         Waited::Interrupted(sent) => return Ok(End::by(sent)),
         Waited::Refused(error) => {
+            let holder = waiting::describe_holder(&error, client).await;
+            let holder = holder.unwrap_or_default();
             let failure = Failure::from(error).having_seen(client.trouble());
             let code = match failure.code {
                 exit::NOT_ACQUIRED => args.conflict_exit_code,
@@ -256,7 +258,7 @@ async fn hold(
             };
             let what = in_words(names, if args.any { " or " } else { " and " });
             let message = failure.message;
-            return Err(Failure::new(code, format!("{what}: {message}")));
+            return Err(Failure::new(code, format!("{what}: {message}{holder}")));
         }
     };
     let in_environment = ticket_fd.is_none();

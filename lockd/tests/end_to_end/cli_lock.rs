@@ -409,6 +409,19 @@ fn cell_said(command: std::process::Command) -> Said {
 }
 
 #[test]
+fn try_names_the_holder() {
+    let cell = Cell::start();
+    let holder = cell.lock(&["a"], "sleep 60");
+    // Repeat the attempt, because the description is left out if the cell answers slowly.
+    crate::cli_support::wait_until("--try names the holder's identity and command", || {
+        let tried = cell.run(&["lock", "a", "--try", "--", "true"]);
+        tried.code == 120 && tried.err.contains(" of client (lockd lock: sh[")
+    });
+    holder.signal(Signal::TERM);
+    assert_eq!(Said::of(holder.wait()).code, 128 + 15);
+}
+
+#[test]
 fn long_wait_names_the_holder() {
     let cell = Cell::start();
     let holder = cell.lock(&["a"], "sleep 60");

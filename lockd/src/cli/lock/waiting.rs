@@ -15,6 +15,9 @@ use crate::cli::reading::age_to_text;
 /// After waiting this long for a lock, `lockd lock` tells the user who holds it.
 const TELL_AFTER: Duration = Duration::from_secs(1);
 
+/// The timeout for the query with which `--try` finds out who holds the lock.
+const HOLDER_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// The outcome of waiting for a lock.
 pub(super) enum Waited {
     Granted(LockGuard),
@@ -44,6 +47,29 @@ pub(super) async fn acquire(
         sent = signals.next_to_end() => Waited::Interrupted(sent),
         never = tell => match never {},
     }
+}
+
+/// Describes the session that `error` names as the lock's holder, to be appended to its message.
+/// Returns `None` if the lock has moved since, or the cell does not answer or refuses the query.
+pub(super) async fn describe_holder(error: &AcquireError, client: &Client) -> Option<String> {
+    let AcquireError::NotAvailable {
+        lock,
+        holder: Some(session),
+        ..
+    } = error
+    else {
+        return None;
+    };
+    let query = Box::pin(client.who_page(lock, 0, 0, 1));
+    let answer = tokio::time::timeout(HOLDER_QUERY_TIMEOUT, query).await;
+    let detail = answer.ok()?.ok()??;
+    let holder = detail.holders.iter().find(|it| it.session == *session)?;
+    Some(format!(
+        " of {} ({}), for {}",
+        holder.identity,
+        holder.about.description,
+        age_to_text(holder.age)
+    ))
 }
 
 /// Prints one holder or waiter that blocks the acquisition. Prints nothing if the cell does not
