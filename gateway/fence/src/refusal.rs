@@ -4,6 +4,11 @@
 use lockd_protocol::ticket::TicketError;
 use lockd_protocol::types::{LockName, Token};
 
+use crate::set::Shown;
+
+/// The number of presented locks that an `FN002` message names.
+const LOCKS_NAMED_MAX: usize = 4;
+
 /// The reason why the fence refuses a ticket or a write.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
@@ -18,12 +23,14 @@ pub enum Refusal {
         needed: Option<Token>,
     },
     /// `FN002`: a write that no ticket covers.
-    #[error("a write to {resource} needs a ticket of {wanted}, and has none")]
+    #[error("a write to {resource} needs a ticket of {wanted}, and has {}", others(.presented))]
     NoTicket {
         /// The target of the write.
         resource: String,
         /// A description of the lock that must be held.
         wanted: String,
+        /// The writer's tickets, none of which covers the write.
+        presented: Vec<Shown>,
     },
     /// `FN003`: the presented text is not a ticket of this cell, or the ticket does not allow
     /// writes.
@@ -33,6 +40,7 @@ pub enum Refusal {
     #[error("the fence is not available: {0}")]
     Unavailable(String),
     /// `FN005`: a ticket was presented at a point where it cannot be accepted.
+    // Released Python clients recognise this refusal by the words before the colon.
     #[error("a ticket cannot be shown here: {0}")]
     Misplaced(&'static str),
 }
@@ -171,6 +179,19 @@ fn needs(needed: Option<Token>) -> String {
         Some(token) => format!("the fence needs {token} or higher"),
         None => "which the lock service does not grant any more".to_owned(),
     }
+}
+
+/// Describes the tickets that a refused writer has, in the words of PostgreSQL's fence.
+fn others(presented: &[Shown]) -> String {
+    if presented.is_empty() {
+        return "none".to_owned();
+    }
+    let named = presented.iter().take(LOCKS_NAMED_MAX);
+    let mut locks: Vec<String> = named.map(|it| format!("{:?}", it.lock)).collect();
+    if presented.len() > LOCKS_NAMED_MAX {
+        locks.push("...".to_owned());
+    }
+    format!("only tickets of other locks: {}", locks.join(", "))
 }
 
 #[cfg(test)]

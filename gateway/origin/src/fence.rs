@@ -167,7 +167,7 @@ impl Fence {
         let mut tickets = self.0.iter();
         let found = tickets.find(|shown| shown.lock.as_str() == lock);
         found.ok_or_else(|| FenceError::NoTicket {
-            wanted: format!("the lock {lock:?}"),
+            wanted: format!("the lock {lock:?} (its tickets are for other locks)"),
         })
     }
 }

@@ -163,9 +163,12 @@ async fn writes_need_a_genuine_ticket_that_covers_the_key() {
     let server = start(KeyRules::Prefixes(vec![("orders/".into(), orders)])).await;
     let (status, answer) = call(&server, "PUT", "/kv/orders/1", None, "x").await;
     assert!(status == 428 && answer.contains("FN002"), "{answer}");
+    assert!(answer.contains("and has none"), "{answer}");
     let other = ticket("stock/1", 9);
     let (status, answer) = call(&server, "PUT", "/kv/orders/1", Some(&other), "x").await;
     assert!(status == 428 && answer.contains("orders/%"), "{answer}");
+    let others = r#"has only tickets of other locks: \"stock/1\""#;
+    assert!(answer.contains(others), "{answer}");
     let (status, answer) = call(&server, "PUT", "/kv/orders/1", Some("lk1.xyz"), "x").await;
     assert!(status == 403 && answer.contains("FN003"), "{answer}");
     let good = ticket("orders/7", 9);

@@ -187,6 +187,7 @@ impl Proxy {
                         return Err(NotDone::from(Refusal::NoTicket {
                             resource: resource(),
                             wanted,
+                            presented: set.tickets().to_vec(),
                         }));
                     }
                 }
@@ -199,6 +200,7 @@ impl Proxy {
                             format!("{} {}", parts.method, resource()),
                             if_it_reads(parts.method.as_str())
                         ),
+                        presented: set.tickets().to_vec(),
                     }));
                 }
             }

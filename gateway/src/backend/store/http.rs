@@ -188,6 +188,7 @@ impl Service {
         Err(Refusal::NoTicket {
             resource: format!("key {key:?}"),
             wanted: self.rules.wanted(key),
+            presented: shown.tickets().to_vec(),
         })
     }
 

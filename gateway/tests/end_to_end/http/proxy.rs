@@ -68,6 +68,7 @@ async fn a_stale_holder_is_refused_and_told_why() {
     let other = ticket("orders/2", 100);
     let reply = call(at, "DELETE", "/orders/1/lines", Some(&other), "").await;
     is_problem(&reply, 428, "the lock \\\"orders/1\\\"");
+    is_problem(&reply, 428, "tickets of other locks: \\\"orders/2\\\"");
     is_problem(
         &call(at, "PUT", "/orders/1", Some("lk1.x"), "x").await,
         403,

@@ -64,6 +64,21 @@ async fn without_a_ticket_only_free_keys_are_writable() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn fn002_tells_no_ticket_from_tickets_of_other_locks() {
+    let bed = RedisBed::new().await;
+    let gateway = bed.gateway().await;
+    let write = ["SET", "orders:1", "x"];
+    let said = bed.app(gateway.address).await.ask(&write).await;
+    assert!(said.ends_with("and has none"), "{said}");
+    let tickets = ["a", "b", "c", "d", "e"].map(|lock| (lock, 5));
+    let mut holder = bed.holder(gateway.address, &tickets).await;
+    let said = holder.ask(&write).await;
+    assert_code(&said, "FN002");
+    let others = r#"has only tickets of other locks: "a", "b", "c", "d", ..."#;
+    assert!(said.ends_with(others), "{said}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_ticket_covers_only_the_keys_of_its_lock() {
     let bed = RedisBed::new().await;
     let gateway = bed.gateway().await;
