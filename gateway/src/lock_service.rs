@@ -19,6 +19,7 @@ use std::future::Future;
 use std::pin::Pin;
 
 use lockd_protocol::types::{LockName, Token};
+use lockd_runtime::dates::in_tls_error;
 
 pub use self::etcd::EtcdCell;
 pub use self::lockd::LockdCell;
@@ -33,7 +34,7 @@ pub type Answer<'a, T, E = CellError> = Pin<Box<dyn Future<Output = Result<T, E>
 
 /// The lock service does not answer.
 #[derive(Debug, Clone, thiserror::Error)]
-#[error("the lock service cannot be asked: {0}")]
+#[error("the lock service cannot be asked: {}", in_tls_error(.0))]
 pub struct CellError(pub String);
 
 /// The operations that a gateway needs from a lock service. `grants` and `draw` must be

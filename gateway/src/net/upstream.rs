@@ -5,6 +5,7 @@ use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 
+use lockd_runtime::dates::in_tls_error;
 use rustls::pki_types::ServerName;
 use tokio_rustls::TlsConnector;
 
@@ -27,7 +28,7 @@ pub(crate) struct Target {
 /// A server that cannot be reached, or not in the way that was configured.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
-    #[error("cannot connect to the {server} server at {address}: {source}")]
+    #[error("cannot connect to the {server} server at {address}: {}", in_tls_error(.source))]
     Connect {
         server: &'static str,
         address: String,
@@ -68,14 +69,14 @@ pub enum CallError {
     #[error("the server says: {0}")]
     Server(String),
     /// The connection broke. The call may succeed on a new one.
-    #[error("the connection to the server broke: {0}")]
+    #[error("the connection to the server broke: {}", in_tls_error(.0))]
     Broken(String),
     /// The response violated the protocol or a size limit. The call is not retried, because it
     /// would get the same response.
     #[error("the connection to the server was dropped: {0}")]
     Malformed(String),
     /// A driver that opens its own connections could not connect, or lost the connection.
-    #[error("cannot talk to the server at {address}: {reason}")]
+    #[error("cannot talk to the server at {address}: {}", in_tls_error(.reason))]
     Unreachable {
         address: String,
         reason: String,

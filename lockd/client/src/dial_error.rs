@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use lockd_protocol::client::Dismissal;
 use lockd_protocol::{CellId, roles};
+use lockd_runtime::dates;
 use lockd_runtime::reach::NO_ANSWER;
 use quinn::{ConnectionError, ReadError, TransportErrorCode, WriteError};
 use rustls::CertificateError;
@@ -216,7 +217,7 @@ pub(crate) fn classify_dismissal(kind: Dismissal, reason: String) -> DialError {
 
 /// Classifies a TLS alert from the node, if it is about the certificate or the protocol.
 fn classify_alert(alert: u64, detail: &str) -> Option<DialError> {
-    let detail = detail.to_owned();
+    let detail = dates::in_tls_error(detail);
     Some(match alert {
         ALERT_NO_APPLICATION_PROTOCOL => DialError::Version(detail),
         ALERT_CERTIFICATE_REQUIRED => DialError::CertificateRefused(detail),
@@ -232,6 +233,7 @@ fn classify_alert(alert: u64, detail: &str) -> Option<DialError> {
 /// Builds the error for a node whose certificate has expired. It is retryable: other nodes may have
 /// a renewed certificate, and this node will get one.
 fn node_expired(reason: &str) -> DialError {
+    let reason = dates::in_tls_error(reason);
     DialError::Unreachable(format!("the node's certificate is no good: {reason}"))
 }
 

@@ -3,6 +3,7 @@
 //! Clients need only configuration files and a few system calls. The feature `service` adds the
 //! parts of a long-running program: listening, logging, monitoring, reloading and manual pages.
 
+pub mod dates;
 pub mod files;
 #[cfg(feature = "service")]
 pub mod limits;

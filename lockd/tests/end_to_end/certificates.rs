@@ -128,6 +128,7 @@ fn expired_client_certificate_is_reported_at_once() {
         line.contains("certificate has expired") && line.contains("lockd cert renew"),
         "{line}"
     );
+    assert!(!line.contains("(UNIX)"), "times are dates: {line}");
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use lockd_protocol::NodeId;
 use lockd_protocol::limits::{CLIENT_ALPN, PEER_ALPN, PEER_ALPN_WITH_ADDRESSES, SESSION_TICKETS};
 use lockd_protocol::roles::Role;
-use lockd_runtime::files;
+use lockd_runtime::{dates, files};
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use rustls::client::danger::ServerCertVerifier as _;
 use rustls::client::{Resumption, VerifierBuilderError, WebPkiServerVerifier};
@@ -192,6 +192,7 @@ pub fn verify_own(config: &NodeConfig) -> Result<(), TlsError> {
             CertificateError::Expired | CertificateError::ExpiredContext { .. },
         )) => Ok(()),
         Err(error) => {
+            let error = dates::in_tls_error(error);
             let reason = format!(
                 "peers and clients would refuse it ({error}): it needs the DNS names {} and the \
                  usages serverAuth and clientAuth, and the file must list its intermediates up to \

@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 
 use lockd_client::ClientConfig;
-use lockd_runtime::files;
+use lockd_runtime::{dates, files};
 use lockd_server::node::tls;
 use lockd_server::provision::cell_directory::cell_id;
 use lockd_server::provision::init::TICKET_KEY_FILE;
@@ -38,6 +38,7 @@ pub(super) fn check(
                     CertificateError::UnknownIssuer | CertificateError::BadSignature,
                 )) => authorities_beside(path, config).unwrap_or_default(),
                 Err(error) => {
+                    let error = dates::in_tls_error(error);
                     let message =
                         format!("{subject} would be refused by nodes ({error}): {REMEDY}");
                     return Err(Failure::usage(message));
@@ -56,6 +57,7 @@ pub(super) fn check(
         authorities.extend(tls::certificates(file).map_err(Failure::usage)?);
     }
     tls::verify_client(chain, authorities, UnixTime::now()).map_err(|error| {
+        let error = dates::in_tls_error(error);
         Failure::usage(format!(
             "{subject} would be refused by nodes with {} ({error}): {REMEDY}",
             first.display()
