@@ -39,9 +39,9 @@ const LOGGED: &str = "info,tokio_postgres=warn";
 const EXIT_CODES: &str = "\
 Exit codes:
   0  success
-  1  something is missing: the fence does not hold in that database; or `drain` left clients
+  1  the fence has problems, which `check` lists; or `drain` ended with clients still connected
   2  wrong flags, or a configuration that cannot be used
-  3  the server behind the gateway cannot be reached, or refused";
+  3  the server behind the gateway cannot be reached, or refused a request";
 
 /// Stands in front of a database and lets it refuse the writes of stale lock holders.
 #[derive(Parser)]
@@ -224,7 +224,8 @@ fn nothing_to_install(file: &Path) -> Failure {
     Failure {
         code: CONFIG,
         message: format!(
-            "{}: nothing has to be installed: it names the store or an HTTP server",
+            "{}: nothing has to be installed or checked: the embedded store has its fence built \
+             in, and an HTTP server gets none",
             file.display()
         ),
     }

@@ -362,7 +362,10 @@ impl Raw {
         let guards = &self.guard;
         let is_misplaced = |rule: &RawGuard| rule.migration_lock.is_some() && rule.table.is_none();
         if guards.iter().any(is_misplaced) {
-            return wrong("guard.migration_lock", "is for rules with `table` only");
+            return wrong(
+                "guard.migration_lock",
+                "applies only to rules with `table`; remove it",
+            );
         }
         let upstreams = [
             self.postgres

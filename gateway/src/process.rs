@@ -78,9 +78,9 @@ async fn run(config: &Config) -> Result<(), ServeError> {
     }
     tokio::select! {
         () = server.drain() => {}
-        () = ends.next() => tracing::warn!("told to stop again: open sessions are broken off"),
+        () = ends.next() => tracing::warn!("received a second signal: closing the open sessions"),
     }
-    tracing::info!("ended by a signal");
+    tracing::info!("the gateway has stopped after a signal");
     Ok(())
 }
 
@@ -379,7 +379,7 @@ impl Server {
             Ok(config) if self.config.is_equivalent(&config) => return false,
             Ok(config) => config,
             Err(error) => {
-                tracing::error!(%error, "the configuration stays as it was");
+                tracing::error!(%error, "cannot reload: the configuration stays as it was");
                 return false;
             }
         };
@@ -396,18 +396,21 @@ impl Server {
         let found = match found.map(|found| found.and_then(insist)) {
             Ok(Ok(found)) => found,
             Ok(Err(error)) => {
-                tracing::error!(%error, "the configuration stays as it was");
+                tracing::error!(%error, "cannot reload: the configuration stays as it was");
                 return false;
             }
             Err(_) => {
-                tracing::error!("the server does not answer: the configuration stays as it was");
+                tracing::error!(
+                    "cannot reload, because the server does not answer: the configuration stays as \
+                     it was"
+                );
                 return false;
             }
         };
         let next = match self.gateway.successor(&at_primary) {
             Some(Ok(next)) => next,
             Some(Err(error)) => {
-                tracing::error!(%error, "the configuration stays as it was");
+                tracing::error!(%error, "cannot reload: the configuration stays as it was");
                 return false;
             }
             None => {
@@ -477,7 +480,10 @@ impl Server {
         let limit = config.drain_timeout + GRACE;
         if tokio::time::timeout(limit, all).await.is_err() {
             let sessions = gateway.telemetry().metrics.connections.get();
-            tracing::warn!(sessions, "open sessions are broken off");
+            tracing::warn!(
+                sessions,
+                "`drain_timeout` has passed: closing the open sessions"
+            );
         }
     }
 }

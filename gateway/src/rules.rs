@@ -43,7 +43,7 @@ impl RowLock {
         for piece in lock.pieces() {
             match piece {
                 Piece::Text(text) if text.contains(['{', '}']) => {
-                    return wrong("each { needs its }, as in \"orders/{id}\"");
+                    return wrong("a brace is unmatched: write a column as in \"orders/{id}\"");
                 }
                 Piece::Text(text) => plain.push_str(text),
                 Piece::Column(name) if name.is_empty() || name.contains(['{', '\0']) => {
@@ -53,7 +53,7 @@ impl RowLock {
             }
         }
         if plain.contains('%') {
-            return wrong("'%' is any lock, and a row with a column in its lock has only one");
+            return wrong("a lock's name cannot have both '%' and a {column}: use one of them");
         }
         match LockName::new(&plain) {
             Ok(_) => Ok(lock),
@@ -141,8 +141,8 @@ impl TableLock {
     pub fn with_migration_lock(self, name: &str) -> Result<TableLock, String> {
         let TableLock::OfRow(mut lock) = self else {
             return Err(format!(
-                "is for rules with a lock for each row; a lock that matches {:?} covers the whole \
-                 table already",
+                "applies only to rules with a lock for each row; a lock that matches {:?} covers \
+                 the whole table already",
                 self.to_string()
             ));
         };
@@ -359,7 +359,9 @@ impl KeyRules {
         match (self, self.pattern(key)) {
             (_, Some(pattern)) => format!("a lock that matches {:?}", pattern.to_string()),
             (KeyRules::Path, None) => format!("the lock {key:?} or one above it"),
-            (KeyRules::Prefixes(_), None) => "no lock: no guard rule names this key".to_owned(),
+            (KeyRules::Prefixes(_), None) => {
+                "a lock that covers it (no guard rule names this key, so no lock does)".to_owned()
+            }
         }
     }
 

@@ -212,7 +212,7 @@ impl Telemetry {
                     code,
                     locks,
                     count,
-                    "{what} as well, and not logged one by one"
+                    "{what}: more requests of this kind, counted but not logged one by one"
                 );
             }
         }

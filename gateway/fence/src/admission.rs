@@ -158,7 +158,8 @@ impl Admission {
     fn turn_to_cell(&mut self, step: Step) -> Step {
         self.cell_rounds += 1;
         if self.cell_rounds > CELL_ROUNDS_MAX {
-            let reason = "the server keeps losing the fence's memory (does it restart?)";
+            let reason = "the fence lost its marks repeatedly during this admission; check whether \
+                          the database server keeps restarting";
             return Step::Refused(Refusal::Unavailable(reason.into()));
         }
         step

@@ -72,13 +72,16 @@ pub enum BadTicket {
     )]
     NotOfEtcd,
     /// The ticket's key exists in etcd, but does not hold the lock: older keys are ahead of it.
-    #[error("lock {0:?} is not held yet: an older key in etcd is before this one")]
+    #[error(
+        "lock {0:?} is not held yet: an older key in etcd is ahead of this ticket's key; wait \
+         until the lock is acquired"
+    )]
     NotYetHeld(LockName),
     /// The ticket's key exists in etcd, but was created at an earlier revision than the ticket
     /// names.
     #[error(
-        "the key was created at revision {created} of etcd, not {shown} (ETCD_LOCK_REV is another \
-         number)"
+        "the lock's key was created at revision {created} of etcd, but the ticket names {shown}: \
+         use the key's create revision, not ETCD_LOCK_REV, which is another number"
     )]
     OtherRevision {
         /// The etcd revision that the ticket names as its token.
@@ -93,18 +96,24 @@ pub enum BadTicket {
     NotOfZookeeper,
     /// The ticket's node exists in ZooKeeper, but does not hold the lock: nodes with lower numbers
     /// are ahead of it.
-    #[error("lock {0:?} is not held yet: a node with a lower number is before this one")]
+    #[error(
+        "lock {0:?} is not held yet: a ZooKeeper node with a lower number is ahead of this \
+         ticket's node; wait until the lock is acquired"
+    )]
     NodeWaits(LockName),
     /// The ticket's node exists in ZooKeeper, but was created by another transaction than the
     /// ticket names.
-    #[error("the czxid of the node is {created}, not {shown}")]
+    #[error(
+        "the czxid of the node is {created}, but the ticket names {shown}: use the czxid of the \
+         lock's node"
+    )]
     OtherCzxid {
         /// The ZooKeeper transaction ID (czxid) that the ticket names as its token.
         shown: Token,
         created: Token,
     },
     /// The client presented more tickets than a session may have.
-    #[error("{shown} tickets are shown, at most {most} are allowed")]
+    #[error("{shown} tickets were presented, and at most {most} are allowed")]
     TooMany {
         /// Number of tickets presented.
         shown: usize,

@@ -53,10 +53,12 @@ impl fmt::Display for FenceError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             FenceError::NoTicket { wanted } => {
-                write!(f, "this needs a ticket of {wanted}, and has none")
+                write!(f, "this request needs a ticket of {wanted}, and has none")
             }
             FenceError::BadTicket(reason) => write!(f, "bad ticket: {reason}"),
-            FenceError::Misplaced => f.write_str("there are two headers Fencing-Token"),
+            FenceError::Misplaced => {
+                f.write_str("the request has more than one Fencing-Token header")
+            }
             FenceError::Stale {
                 lock,
                 shown,
@@ -119,9 +121,13 @@ impl Fence {
             return Err(FenceError::Misplaced);
         }
         let bad = |reason: &dyn fmt::Display| FenceError::BadTicket(reason.to_string());
-        let text = value.to_str().map_err(|_| bad(&"it is not ASCII"))?;
+        let text = value
+            .to_str()
+            .map_err(|_| bad(&"the Fencing-Token header is not ASCII"))?;
         if text.split_ascii_whitespace().nth(TICKETS_MAX).is_some() {
-            return Err(bad(&format_args!("at most {TICKETS_MAX} are allowed")));
+            return Err(bad(&format_args!(
+                "the request has too many tickets: at most {TICKETS_MAX} are allowed"
+            )));
         }
         let mut shown = Vec::new();
         for text in text.split_ascii_whitespace() {
@@ -130,7 +136,8 @@ impl Fence {
             if !matches!(ticket.mode, Mode::Exclusive | Mode::Permit { .. }) {
                 let lock = ticket.lock;
                 return Err(bad(&format_args!(
-                    "lock {lock:?} is not held exclusively, and only that admits writes"
+                    "lock {lock:?} is not held exclusively, and only an exclusive grant admits \
+                     writes"
                 )));
             }
             shown.push(Shown {

@@ -43,7 +43,7 @@ impl FenceLayer {
     fn read<B>(&self, request: &Request<B>) -> Result<Option<Fence>, FenceError> {
         match Fence::read(&self.verifier, request.headers())? {
             None if self.is_required => Err(FenceError::NoTicket {
-                wanted: "the lock of what it touches".into(),
+                wanted: "the lock that covers its resource".into(),
             }),
             fence => Ok(fence),
         }

@@ -114,7 +114,12 @@ async fn behind_proxy(mut stream: Wire, proxy: Peer) -> Option<(Wire, Peer)> {
             ) =>
         {
             let remedy = "enable the PROXY protocol there, or correct `proxy_protocol_from`";
-            tracing::warn!(%proxy, %error, remedy, "a connection was refused");
+            tracing::warn!(
+                %proxy,
+                %error,
+                remedy,
+                "a connection was refused: the proxy sent no valid PROXY header"
+            );
         }
         // A load balancer's health check closes the connection without sending a byte.
         Err(error) => tracing::debug!(%proxy, %error, "no PROXY header"),

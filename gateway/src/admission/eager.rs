@@ -95,7 +95,8 @@ impl<E: Epochs> Follower<E> {
             let Err(error) = self.follow(&cell, &scope).await;
             tracing::warn!(
                 %error,
-                "cannot follow the lock service; epochs are closed when newer tickets are shown"
+                "cannot watch the lock service, so eager fencing is paused; until it resumes, an \
+                 old holder is shut out only when a newer ticket is presented"
             );
             tokio::time::sleep(EAGER_RETRY).await;
         }
@@ -128,7 +129,9 @@ impl<E: Epochs> Follower<E> {
         }
         match watches.join_next().await {
             Some(Ok(ended)) => ended,
-            _ => Err(CellError("its watch has ended".to_owned())),
+            _ => Err(CellError(
+                "the watch on the cell's locks has ended".to_owned(),
+            )),
         }
     }
 
@@ -191,7 +194,8 @@ impl<E: Epochs> Follower<E> {
                 Err(error) => tracing::warn!(
                     %error,
                     ?shown,
-                    "an epoch was not closed ahead of its new holder, whose ticket will close it"
+                    "eager fencing could not shut out a lock's old holder; that will happen when \
+                     the new holder presents its ticket"
                 ),
             }
         });

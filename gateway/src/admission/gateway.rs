@@ -260,7 +260,11 @@ impl<S: Fenced> Gateway<S> {
     ) -> Option<T> {
         match timeout(self.handshake_timeout, beginning).await {
             Ok(Ok(session)) => return Some(session),
-            Ok(Err(NoSession::Quiet(reason))) => tracing::debug!(%peer, reason, "no session"),
+            Ok(Err(NoSession::Quiet(reason))) => tracing::debug!(
+                %peer,
+                reason,
+                "a client's connection ended before its session began"
+            ),
             Ok(Err(NoSession::Tell(client, message, reason))) => {
                 tracing::info!(%peer, reason, "a client was refused");
                 self.dismiss(client, &message).await;

@@ -143,7 +143,7 @@ impl<W: Writer> Session<W> {
     pub(crate) async fn recheck(&mut self) -> Result<(), Refusal> {
         if self.local.len() > TRANSACTION_TICKETS_MAX {
             let reason = "the server may have been replaced, and this session has presented too \
-                          many tickets without a pause to check them again";
+                          many tickets for the gateway to confirm them again; connect again";
             return Err(Refusal::Unavailable(reason.into()));
         }
         let tickets = [self.set.tickets(), &self.local].concat();
@@ -166,7 +166,11 @@ impl<W: Writer> Session<W> {
             if let Err(error) = self.writer.forget(&self.gateway).await {
                 // This failure is harmless: the admission of the lock's next token also removes the
                 // session's tickets from the fence.
-                tracing::debug!(%error, "the registrations of an ended session stay for now");
+                tracing::debug!(
+                    %error,
+                    "cannot remove the registrations of an ended session; the next admission of \
+                     its locks removes them"
+                );
             }
         });
     }

@@ -123,7 +123,8 @@ pub(crate) async fn run<A: Answer, F: Fence<A> + Sync>(
             tracing::warn!(
                 reason,
                 ?set,
-                "older writers are shut out, and newer ones have to wait"
+                "a ticket was not admitted within the admission timeout; its holder gets FN004 and \
+                 can retry"
             );
             Err(Refusal::Unavailable(reason))
         }
@@ -170,7 +171,10 @@ async fn perform<A: Answer, F: Fence<A> + Sync>(
             still_there.store(left, Ordering::Relaxed);
             if F::ENDS_WRITERS {
                 fence.telemetry().metrics.evictions.inc();
-                tracing::info!(left, "ended writers that were in the way of a newer ticket");
+                tracing::info!(
+                    left,
+                    "terminated the sessions of old holders that blocked a newer ticket"
+                );
             }
             Event::Evicted
         }
@@ -190,7 +194,9 @@ async fn perform<A: Answer, F: Fence<A> + Sync>(
             seeded.map_err(by_server)?;
             Event::Noted
         }
-        Step::Admitted | Step::Refused(_) => Event::Failed("nothing is left to do".into()),
+        Step::Admitted | Step::Refused(_) => {
+            Event::Failed("internal error: a finished admission was continued".into())
+        }
     };
     Ok((event, A::Passes::default()))
 }

@@ -84,7 +84,10 @@ pub(crate) async fn run(
         telemetry.metrics.sweep(swept.is_ok(), begun.elapsed());
         match swept {
             Ok(highest) => limit = highest,
-            Err(error) => tracing::warn!(%error, "old marks stay until the next sweep"),
+            Err(error) => tracing::warn!(
+                %error,
+                "the sweep of old marks failed; the next sweep will try again"
+            ),
         }
         tokio::time::sleep(interval).await;
     }

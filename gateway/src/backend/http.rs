@@ -162,7 +162,11 @@ impl Gateway {
                             let answer = |request| Arc::clone(&proxy).answer(request, peer);
                             h1::serve(stream, phases, answer).await;
                         }
-                        Ok(Err(error)) => tracing::debug!(%peer, %error, "no TLS session"),
+                        Ok(Err(error)) => tracing::debug!(
+                            %peer,
+                            %error,
+                            "the TLS handshake with a client failed"
+                        ),
                         Err(_) => tracing::debug!(%peer, "the TLS handshake took too long"),
                     }
                 }
@@ -176,8 +180,9 @@ impl Gateway {
             return;
         };
         tracing::warn!(
-            "the server behind this gateway compares no tokens: the order of writes is kept here, \
-             by one gateway at a time, and rests on the settle time (docs/gateway/http.md)"
+            "the HTTP server compares no tokens, so one active gateway orders the writes; this is \
+             safe only if no abandoned write takes effect later than `settle` in [http] \
+             (docs/gateway/http.md)"
         );
         let lanes = self.proxy.lanes();
         let control = async {
@@ -212,7 +217,7 @@ impl Watched for Gateway {
 
     fn fences(&self) -> Listing<'_> {
         let lanes = self.proxy.lanes().list(FENCES_LISTED_MAX);
-        let standby = || "another gateway is the active one".to_owned();
+        let standby = || "this gateway is on standby; ask the active gateway".to_owned();
         let fences = lanes.map(|lanes| lanes.into_iter().map(LockFence::from).collect());
         Box::pin(std::future::ready(fences.ok_or_else(standby)))
     }

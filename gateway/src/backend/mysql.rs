@@ -201,7 +201,7 @@ impl Gateway {
         let greeting = match login::greeting(&mut server).await {
             Ok(Greeted::Hello(greeting)) => greeting,
             Ok(Greeted::No(message)) => {
-                let reason = "the server takes no logins".to_owned();
+                let reason = "the database server refuses new logins".to_owned();
                 return Err(NoSession::Tell(Stream::Plain(client), message, reason));
             }
             Err(reason) => return Err(no_server(client, reason)),
@@ -259,7 +259,11 @@ impl Gateway {
             Ok(Some(digest)) => login.prove(&digest),
             Ok(None) => {}
             Err(error) => {
-                tracing::warn!(%error, "a client may not trust the gateway's certificate")
+                tracing::warn!(
+                    %error,
+                    "cannot compute the proof of the gateway's certificate for a MariaDB login; a \
+                     client that verifies it may refuse to connect"
+                )
             }
         }
     }

@@ -200,7 +200,11 @@ impl Gateway {
         loop {
             tokio::time::sleep(OBSERVED_FOLD_PAUSE).await;
             if let Err(error) = self.admin.refusals(0).await {
-                tracing::warn!(%error, "cannot aggregate the observed refusals");
+                tracing::warn!(
+                    %error,
+                    "cannot aggregate the writes that policy = \"observe\" has recorded; retrying \
+                     later"
+                );
             }
         }
     }
@@ -299,7 +303,13 @@ impl Gateway {
                 return Err(cannot_connect_now(client, &text));
             }
             Err(login::LoginError::Violation(text)) => {
-                return Err(refused(client, "08P01", &text, "Is this PostgreSQL?"));
+                return Err(refused(
+                    client,
+                    "08P01",
+                    &text,
+                    "Check that [postgres] in the gateway's configuration names a PostgreSQL \
+                     server.",
+                ));
             }
             Err(error) => return Err(NoSession::Quiet(error.to_string())),
         };
@@ -402,7 +412,8 @@ impl Gateway {
             Ok(_) => {
                 tracing::warn!(
                     pid,
-                    "a session has no backend of its own: is there a pooler?"
+                    "a client's session has no PostgreSQL backend of its own; behind a pooler, set \
+                     postgres.mode = \"transaction\""
                 );
                 return Ok(None);
             }

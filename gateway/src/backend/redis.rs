@@ -167,7 +167,13 @@ impl Fenced for Redis {
         let begun = tokio::time::timeout(gateway.handshake_timeout, gateway.open(stream)).await;
         let mut client = match begun {
             Ok(Ok(client)) => client,
-            Ok(Err(error)) => return tracing::debug!(%peer, %error, "no TLS session"),
+            Ok(Err(error)) => {
+                return tracing::debug!(
+                    %peer,
+                    %error,
+                    "the TLS handshake with a client failed"
+                );
+            }
             Err(_) => return tracing::debug!(%peer, "the TLS handshake took too long"),
         };
         let connected = match no_primary {

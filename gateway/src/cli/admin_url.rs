@@ -48,8 +48,8 @@ pub(crate) fn require_one_of(url: &str, servers: &[(String, u16)]) -> Result<(),
     }
     let servers = servers.iter().map(|(host, port)| format!("{host}:{port}"));
     Err(InstallError::Url(format!(
-        "it names another host or port than the configuration, which has {}. Nothing was changed. \
-         Use the configuration of the server that you mean, or write its address in both",
+        "the URL names another host or port than the configuration, which has {}. Nothing was \
+         changed. Use the configuration of the server that you mean, or write its address in both",
         servers.collect::<Vec<_>>().join(", ")
     )))
 }

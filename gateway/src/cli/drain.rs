@@ -21,7 +21,8 @@ pub(super) fn run(file: &Path, timeout: Option<Duration>) -> Result<(), Failure>
         return Err(Failure {
             code: CONFIG,
             message: format!(
-                "{}: without `metrics` the running gateway cannot be asked; a SIGTERM ends it",
+                "{}: `gateway drain` reaches the running gateway at its `metrics` address, and \
+                 none is set; set one, or stop the gateway with SIGTERM",
                 file.display()
             ),
         });
@@ -39,7 +40,8 @@ pub(super) fn run(file: &Path, timeout: Option<Duration>) -> Result<(), Failure>
         if !draining {
             return Err(Failure {
                 code: CHECK_FAILED,
-                message: "the gateway was started again meanwhile, and serves".to_owned(),
+                message: "the gateway was started again during the drain, and is accepting clients"
+                    .to_owned(),
             });
         }
         if closed && connections == 0 {

@@ -61,8 +61,8 @@ pub(super) fn highest(file: &Path) -> Result<(), Failure> {
             return Err(Failure {
                 code: CONFIG,
                 message: format!(
-                    "{}: only databases keep tokens; a gateway with [http] forgets them when it \
-                     ends, so restart it for a new cell",
+                    "{}: a gateway with [http] keeps tokens only in memory, so there is no highest \
+                     token to print; restart it for a new cell",
                     file.display()
                 ),
             });
@@ -148,7 +148,10 @@ pub(super) fn clients(config: &Config) -> Result<Option<Report>, Failure> {
     match runtime()?.block_on(lockd_runtime::monitoring::get(address, "/clients")) {
         Ok(report) => Ok(Some(report)),
         Err(reason) => {
-            eprintln!("gateway: who carries tickets is not known: {reason} (does it run?)");
+            eprintln!(
+                "gateway: which clients carry tickets is not known: {reason}; check that the \
+                 gateway is running"
+            );
             Ok(None)
         }
     }

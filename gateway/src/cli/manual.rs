@@ -16,7 +16,7 @@ pub(super) fn man(dir: Option<&Path>) -> Result<(), Failure> {
             .map_err(|error| failed(&format!("cannot write to {}", dir.display()), &error)),
         None => match manual::page(Cli::command()) {
             Ok(page) => print(&page),
-            Err(error) => Err(failed("cannot make the page", &error)),
+            Err(error) => Err(failed("cannot generate the manual page", &error)),
         },
     }
 }

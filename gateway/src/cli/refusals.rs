@@ -51,8 +51,14 @@ pub(super) fn run(file: &Path, as_json: bool) -> Result<(), Failure> {
 /// imply that there were no refusals.
 fn not_known(file: &Path, config: &Config) -> Failure {
     let remedy = match config.metrics {
-        Some(_) => "the gateway that runs has the list, and does not answer",
-        None => "the gateway that runs has the list: give it an address for `metrics`",
+        Some(_) => {
+            "only the running gateway has the list of refusals, and it does not answer; check that \
+             it is running"
+        }
+        None => {
+            "only the running gateway has the list of refusals: set `metrics`, the address at \
+             which this command asks it"
+        }
     };
     Failure {
         code: UNREACHABLE,

@@ -49,7 +49,7 @@ pub(super) fn check(file: &Path) -> Result<(), Failure> {
             message: if findings.iter().any(|finding| finding.opens) {
                 format!("the fence does not hold: {count} problems")
             } else {
-                format!("{count} problems, with which gateways keep serving")
+                format!("{count} problems; gateways keep serving despite them")
             },
         }),
     }
@@ -84,12 +84,15 @@ pub(super) fn settle(file: &Path, lock: Option<String>) -> Result<(), Failure> {
     let Upstream::Http(server) = Config::load(file)?.upstream else {
         return Err(Failure {
             code: CONFIG,
-            message: format!("{}: only a gateway with [http] has doubts", file.display()),
+            message: format!(
+                "{}: `gateway settle` applies only to a gateway with [http]",
+                file.display()
+            ),
         });
     };
     match ask_http(file, &server, &Question::Settle(lock))? {
         Reply::Settled(ended) => {
-            println!("{ended} doubts ended");
+            println!("settled {ended} writes with an unknown outcome");
             Ok(())
         }
         other => Err(unexpected(other)),
@@ -105,7 +108,8 @@ pub(super) fn ask_http(
         return Err(Failure {
             code: CONFIG,
             message: format!(
-                "{}: set http.control to a path for a socket: only the gateway that runs knows",
+                "{}: this command asks the running gateway through its control socket: set \
+                 http.control to a path, and restart the gateway",
                 file.display()
             ),
         });
@@ -116,9 +120,16 @@ pub(super) fn ask_http(
 
 pub(super) fn unexpected(reply: Reply) -> Failure {
     unreachable(match reply {
-        Reply::Standby => "that gateway is not the active one: ask the one that is".to_owned(),
+        Reply::Standby => {
+            "that gateway is not the active one: run the command with the active gateway's \
+             configuration"
+                .to_owned()
+        }
         Reply::Wrong(what) => what,
-        Reply::Fences(_) | Reply::Settled(_) => "the gateway is of another version".to_owned(),
+        Reply::Fences(_) | Reply::Settled(_) => {
+            "the running gateway sent an unexpected reply; use the `gateway` program of its version"
+                .to_owned()
+        }
     })
 }
 

@@ -120,7 +120,10 @@ impl Raw {
             .iter()
             .find(|s| !(200..600).contains(*s))
         {
-            return SECTION.wrong("final_statuses", format!("{bad} is no final status"));
+            return SECTION.wrong(
+                "final_statuses",
+                format!("{bad} is not an HTTP status from 200 to 599"),
+            );
         }
         Ok(HttpConfig {
             ca: match server.encrypted {
@@ -159,7 +162,7 @@ fn authorities(dir: &Path, given: Option<PathBuf>) -> Result<PathBuf, Wrong> {
 fn duration(field: &str, text: &str) -> Result<Duration, Wrong> {
     match humantime::parse_duration(text) {
         Ok(time) if !time.is_zero() => Ok(time),
-        Ok(_) => SECTION.wrong(field, "has to be longer than nothing"),
+        Ok(_) => SECTION.wrong(field, "must be longer than zero"),
         Err(error) => SECTION.wrong(field, format!("{error}; write for example \"30s\"")),
     }
 }

@@ -108,7 +108,9 @@ impl Raw {
         let servers = self.servers(dir)?;
         match (service, root) {
             (Service::Etcd, None) => Ok(LockService::Etcd(servers)),
-            (Service::Etcd, Some(_)) => SECTION.wrong("root", "only ZooKeeper has one"),
+            (Service::Etcd, Some(_)) => {
+                SECTION.wrong("root", "applies only to ZooKeeper; remove it")
+            }
             (Service::Zookeeper, root) => {
                 let root = root.unwrap_or_default();
                 let is_path = root.starts_with('/') && !root.ends_with('/');
@@ -147,7 +149,10 @@ impl Raw {
         };
         let certificate = match (self.certificate, self.key) {
             (Some(_), Some(_)) if self.service == Service::Zookeeper && ca.is_none() => {
-                return SECTION.wrong("certificate", "ZooKeeper is asked over TLS only with `ca`");
+                return SECTION.wrong(
+                    "certificate",
+                    "a client certificate needs TLS: set `ca`, which turns TLS on for ZooKeeper",
+                );
             }
             (Some(certificate), Some(key)) => Some(TlsFiles {
                 certificate: dir.join(certificate),

@@ -300,7 +300,10 @@ impl Raw {
             ..wrong
         })?;
         if self.sentinel_user.is_some() && password.is_none() {
-            return SECTION.wrong("sentinel_password", "`sentinel_user` needs one");
+            return SECTION.wrong(
+                "sentinel_password",
+                "is missing, but `sentinel_user` is set",
+            );
         }
         Ok(Some(SentinelConfig {
             endpoints,
@@ -354,7 +357,10 @@ fn own_login(
             "user",
             "name the gateway's own user, or set fence = \"data\" for hosted Redis",
         ),
-        _ if password.is_empty() => SECTION.wrong("password", "the gateway's own user needs one"),
+        _ if password.is_empty() => SECTION.wrong(
+            "password",
+            "is missing: the gateway's own user needs a password",
+        ),
         (_, Some(user)) => Ok((user_name("user", user)?, password)),
     }
 }
@@ -363,7 +369,14 @@ fn check_applications(fence: RedisFence, users: &[RedisUser], own: &str) -> Resu
     for (at, user) in users.iter().enumerate() {
         let again = users.iter().skip(at + 1).any(|u| u.name == user.name);
         if again || user.name == own {
-            return SECTION.wrong("app.name", format!("{:?} stands twice", user.name));
+            return SECTION.wrong(
+                "app.name",
+                format!(
+                    "the user {:?} is named twice; each application and the gateway need a user of \
+                     their own",
+                    user.name
+                ),
+            );
         }
     }
     match (fence, users) {

@@ -37,7 +37,7 @@ const SYSTEM_AUTHORITIES: [&str; 3] = [
 /// Returns the path of the system's trusted certificate authorities.
 pub(super) fn system_authorities() -> Result<PathBuf, String> {
     let mut known = SYSTEM_AUTHORITIES.iter().map(PathBuf::from);
-    let reason = "this system's authorities are not where they usually are: name a PEM file";
+    let reason = "cannot find this system's certificate authorities: name a PEM file with them";
     known.find(|file| file.is_file()).ok_or(reason.to_owned())
 }
 
@@ -50,8 +50,8 @@ pub(crate) fn refuse_unencoded(url: &str, signs: &[char]) -> Result<(), String> 
         return Ok(());
     }
     Err(
-        "encode what ends the user or the password: write %40 for @, %2F for /, %23 for #, \
-         %3F for ? and %25 for %"
+        "percent-encode the user and the password: write %40 for @, %2F for /, %23 for #, %3F for \
+         ? and %25 for %"
             .into(),
     )
 }

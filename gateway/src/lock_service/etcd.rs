@@ -112,8 +112,8 @@ impl EtcdCell {
         let now = found.header.revision;
         if now < before {
             return Err(CellError(format!(
-                "etcd was at revision {before} and is at {now} now: restore it with \
-                 --bump-revision, or else see docs/gateway/etcd.md"
+                "etcd's revision went back from {before} to {now}, so tokens could repeat: restore \
+                 it with --bump-revision, or else see docs/gateway/etcd.md"
             )));
         }
         self.0.newest.fetch_max(now, Ordering::SeqCst);

@@ -68,9 +68,12 @@ async fn reload(config: PathBuf, mut reloads: Reloads, client: Client) {
         reloads.next().await;
         let read = Cells::load(&config).and_then(|cells| client.reload_cells(cells));
         match read {
-            Ok(()) => tracing::info!("read the cell's client configuration again"),
+            Ok(()) => tracing::info!("reloaded the cell's client configuration"),
             Err(error) => {
-                tracing::error!(%error, "the cell's client configuration stays as it was");
+                tracing::error!(
+                    %error,
+                    "cannot reload the cell's client configuration; the previous one stays in use"
+                );
             }
         }
     }
@@ -186,7 +189,11 @@ async fn newest(client: &Client) -> Result<Token, CellError> {
             // If one cell is unreachable, keep serving the others. The highest possible horizon
             // makes the gateway confirm each lock when its first ticket is presented.
             Err(error) if !is_only => {
-                tracing::warn!(%error, "a cell cannot be asked for its newest token");
+                tracing::warn!(
+                    %error,
+                    "cannot ask one of the cells for its newest token; its tickets will be \
+                     confirmed one by one"
+                );
                 TOKEN_MAX
             }
             drawn => drawn?,
@@ -204,7 +211,11 @@ async fn draw(cell: Client) -> Result<Token, CellError> {
     let guard = lock.acquire().await.map_err(failed)?;
     let token = guard.token();
     if let Err(error) = guard.release().await {
-        tracing::debug!(%error, "the lock of a drawn token ends with its session");
+        tracing::debug!(
+            %error,
+            "cannot release the temporary lock that was acquired to learn the newest token; it \
+             ends with its session"
+        );
     }
     Ok(token)
 }

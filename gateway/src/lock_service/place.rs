@@ -123,7 +123,7 @@ impl Hold for Held {
                 // the machine is suspended.
                 let changed = tokio::time::timeout(left.min(HOLD_WAIT_PAUSE), state.changed());
                 if let Ok(Err(_)) = changed.await {
-                    return "the gateway does not renew it any more".into();
+                    return "the gateway has stopped renewing its own lock".into();
                 }
             }
         })

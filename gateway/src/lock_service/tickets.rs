@@ -110,7 +110,7 @@ async fn confirm(witness: &dyn Witness, tickets: &[&str]) -> Result<Vec<Shown>, 
     let confirmed = tokio::time::timeout(TICKETS_CONFIRMED_TIMEOUT, confirmed).await;
     confirmed.unwrap_or_else(|_| {
         let (name, seconds) = (witness.name(), TICKETS_CONFIRMED_TIMEOUT.as_secs());
-        let reason = format!("{name} has not answered for all tickets within {seconds} s");
+        let reason = format!("{name} did not confirm all tickets within {seconds} s");
         Err(Refusal::Unavailable(reason))
     })
 }
@@ -125,14 +125,17 @@ async fn reload(client_config: PathBuf, mut reloads: Reloads, keys: watch::Sende
             // Refuse a reload that assigns locks to other cells, because this process's lock
             // clients would keep querying the old ones.
             Ok(read) if read.map() != keys.borrow().verifiers.map() => tracing::error!(
-                "the locks belong to other cells than before, which takes effect when the gateway \
-                 is started again; the ticket keys stay as they were"
+                "the `[[prefix]]` tables now assign locks to other cells, which takes effect only \
+                 when the gateway is started again; the previous ticket keys stay in use"
             ),
             Ok(read) => {
                 keys.send_replace(Keys::new(read));
-                tracing::info!("read the ticket keys again");
+                tracing::info!("reloaded the ticket keys");
             }
-            Err(error) => tracing::error!(%error, "the ticket keys stay as they were"),
+            Err(error) => tracing::error!(
+                %error,
+                "cannot reload the ticket keys; the previous ones stay in use"
+            ),
         }
     }
 }
@@ -173,7 +176,8 @@ pub fn verifiers(client_config: &Path) -> Result<Verifiers, ConfigError> {
         let file = directory.join(table.client_config);
         let (other, further) = verifier(&file)?;
         if !further.is_empty() {
-            let reason = "this file is one cell's in another file's table: move its own there";
+            let reason = "a file that a `[[prefix]]` table names must not have such tables itself: \
+                          move them to the main client.toml";
             return Err(invalid(&file, reason.to_owned()));
         }
         let inserted = verifiers.insert(&table.names, other);

@@ -23,9 +23,9 @@ pub(crate) enum End {
     ClientBroke(io::Error),
     #[error("the server's connection broke: {0}")]
     ServerBroke(io::Error),
-    #[error("the client was told to go: {0}")]
+    #[error("the gateway closed the client's connection: {0}")]
     Told(String),
-    #[error("the gateway stops")]
+    #[error("the gateway is stopping")]
     Stopping,
 }
 

@@ -57,7 +57,10 @@ impl<T> Pool<T> {
             match open().await {
                 Ok(connection) => return Ok((connection, self.loan())),
                 Err(error) if self.is_empty() => return Err(error),
-                Err(error) => tracing::debug!(%error, "a call waits for a connection in use"),
+                Err(error) => tracing::debug!(
+                    %error,
+                    "cannot open another connection to the server; waiting for one that is in use"
+                ),
             }
             is_refused = true;
         }

@@ -106,7 +106,7 @@ impl Resolver {
         let spawned = thread.spawn(move || {
             let found = lookup(&host);
             if let Err(error) = &found {
-                tracing::debug!(host, %error, "a name cannot be resolved");
+                tracing::debug!(host, %error, "cannot resolve a host name");
             }
             shared.send_modify(|name| name.end(found));
         });
@@ -129,7 +129,9 @@ impl Name {
     fn end(&mut self, found: io::Result<Vec<SocketAddr>>) {
         (self.asked, self.ended) = (None, Some(Instant::now()));
         match found {
-            Ok(addresses) if addresses.is_empty() => self.error = "the name has no address".into(),
+            Ok(addresses) if addresses.is_empty() => {
+                self.error = "the host name resolves to no address".into()
+            }
             Ok(mut addresses) => {
                 addresses.truncate(ADDRESSES_PER_HOST_MAX);
                 self.addresses = addresses;

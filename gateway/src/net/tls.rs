@@ -153,9 +153,12 @@ async fn reload(files: TlsFiles, mut reloads: Reloads, key: Arc<RwLock<Arc<Certi
         match certified_key(&files) {
             Ok(read) => {
                 *key.write().unwrap_or_else(PoisonError::into_inner) = read;
-                tracing::info!("read the certificate again");
+                tracing::info!("reloaded the gateway's certificate");
             }
-            Err(error) => tracing::error!(%error, "the certificate stays as it was"),
+            Err(error) => tracing::error!(
+                %error,
+                "cannot reload the gateway's certificate; the previous one stays in use"
+            ),
         }
     }
 }
@@ -210,7 +213,12 @@ pub(crate) fn connector_as(
     ca: Option<&Path>,
     own: Option<&TlsFiles>,
 ) -> Result<TlsConnector, TlsError> {
-    let ca = ca.ok_or_else(|| unusable(Path::new("TLS"), "no authorities are named"))?;
+    let ca = ca.ok_or_else(|| {
+        unusable(
+            Path::new("TLS"),
+            "no certificate authorities are configured: set `ca`",
+        )
+    })?;
     let connector = TlsConnector::from(connector(Some(ca))?);
     match own {
         Some(files) => with_identity(&connector, files),
@@ -240,7 +248,7 @@ pub(crate) fn outgoing(
 /// Returns the name that a server's certificate must match.
 pub(crate) fn server_name(host: &str) -> Result<ServerName<'static>, TlsError> {
     ServerName::try_from(host.to_owned()).map_err(|_| {
-        let reason = "not a host name that TLS can be spoken with";
+        let reason = "not a valid host name for TLS";
         unusable(Path::new(host), reason)
     })
 }

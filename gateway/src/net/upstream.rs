@@ -66,7 +66,7 @@ pub enum CallError {
     #[error("{0}")]
     Unsupported(String),
     /// The server refused the login or the call.
-    #[error("the server says: {0}")]
+    #[error("a call to the server failed: {0}")]
     Server(String),
     /// The connection broke. The call may succeed on a new one.
     #[error("the connection to the server broke: {}", in_tls_error(.0))]

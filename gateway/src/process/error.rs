@@ -35,7 +35,7 @@ pub enum ServeError {
     #[error(transparent)]
     Control(#[from] http::control::ControlError),
     /// The server's fence does not hold.
-    #[error("{0}; `gateway check` tells everything that is missing")]
+    #[error("{0}; run `gateway check` for all problems and their remedies")]
     Unguarded(String),
 }
 

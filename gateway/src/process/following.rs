@@ -135,7 +135,10 @@ impl Server {
         let choice = following.choices.borrow_and_update().clone();
         let lose = |reason: &str| {
             if primary.lose(reason) {
-                tracing::error!("{reason}; new clients are held, then refused");
+                tracing::error!(
+                    "{reason}; new clients wait for a primary, and are refused if none appears in \
+                     time"
+                );
             }
         };
         match choice {
@@ -229,7 +232,10 @@ impl Server {
     fn end_sessions(&mut self) {
         match self.gateway.successor(&self.config) {
             Some(Ok(next)) => self.replace(next, Phase::Stopping(Instant::now())),
-            Some(Err(error)) => tracing::error!(%error, "open sessions cannot be ended"),
+            Some(Err(error)) => tracing::error!(
+                %error,
+                "cannot close the open sessions on the former primary"
+            ),
             None => {}
         }
     }

@@ -8,7 +8,12 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 pub(crate) fn hangups() -> Option<Signal> {
     let hangups = signal(SignalKind::hangup());
     hangups
-        .inspect_err(|error| tracing::error!(%error, "SIGHUP cannot be received"))
+        .inspect_err(|error| {
+            tracing::error!(
+                %error,
+                "cannot handle SIGHUP, so that signal will not reload the configuration"
+            )
+        })
         .ok()
 }
 

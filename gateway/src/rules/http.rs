@@ -82,7 +82,7 @@ impl PathGuard {
     pub fn parse(path: &str, lock: &str) -> Result<PathGuard, String> {
         let wrong = |what: &str| Err(format!("{path:?}: {what}"));
         if path.contains('%') {
-            return wrong("write it as it is, without percent-encoding");
+            return wrong("write the path without percent-encoding");
         }
         let plain = path.replace(ID, "x");
         if plain.contains(['{', '}', '*']) {
@@ -114,7 +114,7 @@ impl PathGuard {
             None => Lock::Any(LockPattern::parse(lock).map_err(|error| error.to_string())?),
             Some((_, after)) if after.contains(ID) || lock.contains('%') => {
                 return Err(format!(
-                    "{lock:?}: {{id}} may stand only once, and without '%'"
+                    "{lock:?}: {{id}} may appear only once, and not together with '%'"
                 ));
             }
             Some((before, after)) => Lock::Of {
@@ -123,7 +123,7 @@ impl PathGuard {
             },
         };
         if ids > 1 || (ids == 1) != matches!(lock, Lock::Of { .. }) {
-            return wrong("{id} has to stand once in the path and in the lock, or in neither");
+            return wrong("{id} must appear once in both the path and the lock, or in neither");
         }
         Ok(PathGuard {
             text: path.to_owned(),
@@ -203,7 +203,7 @@ impl fmt::Display for PathGuard {
 fn segment(text: &str) -> Result<Segment, String> {
     match text.split_once(ID) {
         None => Ok(Segment::Is(text.to_owned())),
-        Some((_, after)) if after.contains(ID) => Err(format!("{text:?}: {{id}} stands twice")),
+        Some((_, after)) if after.contains(ID) => Err(format!("{text:?}: {{id}} appears twice")),
         Some((before, after)) => Ok(Segment::Id {
             before: before.to_owned(),
             after: after.to_owned(),
@@ -288,7 +288,8 @@ impl PathRules {
         for (at, one) in guards.iter().enumerate() {
             if let Some(other) = guards.iter().skip(at + 1).find(|other| one.meets(other)) {
                 return Err(format!(
-                    "{:?} and {:?} may name one path, which would have no single holder",
+                    "the guard rules {:?} and {:?} may name one path, which would then have two \
+                     locks; make them disjoint",
                     one.text, other.text
                 ));
             }
@@ -296,7 +297,11 @@ impl PathRules {
         let rules = PathRules { guards, free };
         for free in &rules.free {
             if let PathMatch::Guarded(guard, _) = rules.classify("", &free.segments) {
-                return Err(format!("{:?} covers a path that is to be free", guard.text));
+                return Err(format!(
+                    "the guard rule {:?} covers a path that is listed under `free`; remove one of \
+                     the two",
+                    guard.text
+                ));
             }
         }
         Ok(rules)

@@ -23,7 +23,7 @@ pub(crate) enum Ambiguous {
     Encoded,
     #[error("it has a '\\', which some servers take for '/'")]
     Backslash,
-    #[error("it has a ';', behind which some servers cut the segment off")]
+    #[error("it has a ';', after which some servers ignore the rest of the segment")]
     Parameters,
     #[error("it has a control character, or one that has to be percent-encoded")]
     Character,

@@ -60,17 +60,17 @@ impl KeyPattern {
             None => (text, false),
         };
         if body.contains('*') {
-            return wrong("'*' may only stand at the end, as in \"orders:*\"");
+            return wrong("'*' may appear only at the end, as in \"orders:*\"");
         }
         let (prefix, after_id) = match body.split_once(ID) {
             Some((prefix, rest)) => (prefix, Some(rest)),
             None => (body, None),
         };
         if after_id.is_some_and(|rest| rest.contains(ID)) {
-            return wrong("{id} may stand only once");
+            return wrong("{id} may appear only once");
         }
         if after_id == Some("") && open {
-            return wrong("something has to stand between {id} and '*', as in \"order:{id}:*\"");
+            return wrong("put a separator between {id} and '*', as in \"order:{id}:*\"");
         }
         if text.is_empty() || !body.chars().all(is_usable) {
             return wrong("spaces, control characters, quotes and backslashes cannot be used");
@@ -122,7 +122,8 @@ impl KeyPattern {
             for (at, next) in own.skip_while(|(at, _)| *at < self.prefix.len()) {
                 if !next.is_ascii() {
                     return Err(format!(
-                        "{part} has {next:?} in it, which {self} cannot leave out"
+                        "{part} contains the non-ASCII character {next:?}, so it cannot be \
+                         excluded from {self}"
                     ));
                 }
                 let beginning = part.prefix.get(..at).unwrap_or_default();
@@ -234,7 +235,9 @@ impl KeyGuard {
             .collect::<Result<Vec<_>, _>>()?;
         let each = lock.split_once(ID);
         if keys.is_empty() || keys.iter().any(|key| key.has_id() != each.is_some()) {
-            return Err("{id} has to stand in the lock and in each of the keys, or in none".into());
+            return Err(
+                "{id} must appear in the lock and in each of the keys, or in none of them".into(),
+            );
         }
         let Some((prefix, suffix)) = each else {
             let locks = LockPattern::parse(lock).map_err(|error| error.to_string())?;
@@ -245,7 +248,7 @@ impl KeyGuard {
         };
         if suffix.contains(ID) || lock.contains('%') {
             return Err(format!(
-                "{lock:?}: {{id}} may stand only once, and without '%'"
+                "{lock:?}: {{id}} may appear only once, and not together with '%'"
             ));
         }
         // If one pattern's prefix extends another's, a key could match both with different values
@@ -253,7 +256,10 @@ impl KeyGuard {
         for (at, one) in keys.iter().enumerate() {
             for other in keys.iter().skip(at + 1) {
                 if one.prefix != other.prefix && one.meets(other) {
-                    return Err(format!("{one} and {other} may name one key by two ids"));
+                    return Err(format!(
+                        "{one} and {other} may name one key with different values of {{id}}, and \
+                         so with two locks; make them disjoint"
+                    ));
                 }
             }
         }

@@ -132,12 +132,12 @@ fn log(finding: &Finding) {
     match finding.severity {
         Severity::Problem if finding.tenant.is_some() => tracing::error!(
             remedy,
-            "{}: statements for this tenant are refused until it is mended",
+            "{}: statements for this tenant are refused until that is corrected",
             finding.what
         ),
         Severity::Problem if finding.opens => tracing::error!(
             remedy,
-            "{}: clients are refused until it is mended",
+            "{}: clients are refused until that is corrected",
             finding.what
         ),
         Severity::Problem => tracing::error!(remedy, "{}", finding.what),

@@ -165,22 +165,26 @@ impl Metrics {
             self.accepted.clone(),
         );
         for (name, help, counter) in [
-            ("received", "From clients", &self.traffic.received),
-            ("sent", "To clients", &self.traffic.sent),
+            (
+                "received",
+                "Bytes received from clients",
+                &self.traffic.received,
+            ),
+            ("sent", "Bytes sent to clients", &self.traffic.sent),
         ] {
             all.register_with_unit(name, help, Unit::Bytes, counter.clone());
         }
         let help = "Client connections that carry tickets now";
         all.register("sessions", help, self.sessions.clone());
-        let help = "From a ticket being shown to its answer; outcome \"advanced\": an older epoch \
-                    was closed for it, the wait for its writers included";
+        let help = "Time to admit a ticket; outcome \"advanced\": it raised the mark, including \
+                    the wait for older writers";
         all.register_with_unit("admission", help, Unit::Seconds, self.admissions.clone());
-        let help = "Rounds of ending writers that kept a newer holder waiting";
+        let help =
+            "Times that old holders' sessions were terminated because they blocked a newer holder";
         all.register("evictions", help, self.evictions.clone());
         let help = "Tickets and writes refused, by code and by the guard rule's locks";
         all.register("refusals", help, self.refusals.clone());
-        let help = "From a lock being granted again to its older epoch being closed ahead of the \
-                    new holder";
+        let help = "Time from a new grant until eager fencing has shut out the lock's old holder";
         all.register_with_unit("eager_close", help, Unit::Seconds, self.eager.clone());
         let help = "Whether the server could be reached when it was last tried";
         all.register("server_up", help, self.server_up.clone());
@@ -201,7 +205,7 @@ impl Metrics {
             "Unix time of a certificate's expiry",
         );
         all.register_with_unit(name, help, Unit::Seconds, self.expiries.clone());
-        let help = "Problems that `gateway check` would name now";
+        let help = "Problems that `gateway check` would report now";
         all.register("problems", help, self.problems.clone());
         let help = "Whether writes would pass without the fence, so that clients are refused";
         all.register("fence_open", help, self.fence_open.clone());
@@ -234,7 +238,7 @@ impl Metrics {
         );
         let help = "Writes whose outcome is unknown";
         all.register("doubts", help, self.doubts.clone());
-        let help = "Locks whose newer tokens wait for a write in doubt";
+        let help = "Locks whose newer tokens wait for a write with an unknown outcome";
         all.register("quarantined", help, self.quarantined.clone());
     }
 

@@ -166,7 +166,7 @@ async fn bad_mariadb_admin_replies_do_no_harm() {
         })
     });
     for (answer, said) in [
-        (rows, "without end"),
+        (rows, "is too long"),
         (without_end(*b"\xff\xff\xff\x01", [1; 60_000]), ""),
         (once(packet(1, b"\xff\x01\x02#HY000No")), "No"),
         // The forged reply is an error packet that lacks its SQLSTATE.

@@ -26,16 +26,29 @@ pub(super) async fn stay(lanes: &Lanes, cell: &dyn Cell, lock: &LockName) {
         match cell.hold(lock).await {
             Ok(hold) => {
                 let hold: Arc<dyn Hold> = Arc::from(hold);
-                tracing::info!(%lock, token = %hold.token(), "this gateway is the active one");
+                tracing::info!(
+                    %lock,
+                    token = %hold.token(),
+                    "this gateway is the active one, and forwards writes"
+                );
                 lanes.begin(Arc::clone(&hold));
                 let active = Active(lanes);
                 let why = hold.lost().await;
                 // Stop forwarding writes before the gateway's own lock is released.
                 drop(active);
-                tracing::warn!(%lock, why, "this gateway is not the active one any more");
+                tracing::warn!(
+                    %lock,
+                    why,
+                    "this gateway has lost its own lock, so it is not the active one any more and \
+                     refuses writes"
+                );
             }
             Err(error) => {
-                tracing::warn!(%lock, %error, "this gateway cannot become the active one");
+                tracing::warn!(
+                    %lock,
+                    %error,
+                    "this gateway cannot acquire its own lock to become the active one; retrying"
+                );
                 tokio::time::sleep(ACTIVE_PAUSE).await;
             }
         }

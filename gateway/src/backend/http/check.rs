@@ -27,20 +27,22 @@ pub async fn check(config: &HttpConfig) -> Result<Vec<Finding>, CallError> {
         ));
     }
     findings.push(Finding::note(
-        "the server compares no tokens: a client that reaches it directly gets around the \
-         order of writes",
-        Some("let only the gateways' addresses through to it".into()),
+        "the HTTP server compares no tokens: a client that bypasses the gateway can write without \
+         a lock",
+        Some("configure the server or its firewall to accept only the gateways' addresses".into()),
     ));
     findings.push(match config.settle {
         Some(settle) => Finding::note(
             format!(
-                "you vouch that no write takes effect {} or more after its sender gave up on it",
+                "with `settle` in [http], you vouch that no write takes effect {} or more after \
+                 its sender abandoned it",
                 humantime::format_duration(settle)
             ),
             Some("see docs/gateway/http.md for what this depends on".into()),
         ),
         None => Finding::note(
-            "after each start and each lost answer newer tokens wait until an operator vouches",
+            "with settle = \"never\", newer tokens wait for an operator after each gateway start \
+             and each write with an unknown outcome",
             Some("gateway settle --config FILE".into()),
         ),
     });

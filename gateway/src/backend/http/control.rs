@@ -118,7 +118,7 @@ impl Control {
                 }
             };
             if let Err(error) = served {
-                tracing::debug!(%error, "a conversation on the control socket failed");
+                tracing::debug!(%error, "a request on the control socket failed");
             }
         }
     }
@@ -158,7 +158,8 @@ fn reply(question: Question, lanes: &Lanes) -> Reply {
                 target: lockd_runtime::logging::AUDIT,
                 ended,
                 of,
-                "an operator vouches that no write with an unknown outcome is in flight"
+                "`gateway settle`: an operator vouches that no write with an unknown outcome is in \
+                 flight"
             );
             Reply::Settled(ended)
         }

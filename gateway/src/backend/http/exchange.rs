@@ -73,7 +73,7 @@ impl Exchange {
         match answered.await {
             Ok(answer) => answer,
             Err(_) => Err(NotDone::unknown(
-                "the write was given up before its answer came: it took longer than \
+                "the gateway abandoned the write before the server answered: it took longer than \
                  `answer_timeout`, its body included, or the gateway lost its lock",
             )),
         }
@@ -85,10 +85,16 @@ impl Exchange {
         let timeout = self.answer_timeout;
         tokio::select! {
             biased;
-            () = ended => tracing::warn!("the gateway lost its lock, and abandons a write"),
+            () = ended => tracing::warn!(
+                "the gateway lost the lock that makes it active, and abandons a write in flight"
+            ),
             done = tokio::time::timeout(timeout, self.converse(head)) => {
                 if done.is_err() {
-                    tracing::warn!(?timeout, "a write was not answered in time");
+                    tracing::warn!(
+                        ?timeout,
+                        "the HTTP server did not answer a write within `answer_timeout`; its \
+                         outcome is unknown"
+                    );
                 }
             }
         }
@@ -98,7 +104,7 @@ impl Exchange {
         match self.send().await {
             Ok((response, _connection)) => {
                 if let Err(error) = self.relay(response, head).await {
-                    tracing::warn!(%error, "the server's answer broke off");
+                    tracing::warn!(%error, "the HTTP server's response was interrupted");
                 }
             }
             // If the client has disconnected, the error is discarded.
@@ -123,7 +129,10 @@ impl Exchange {
         }
         match sender.try_send_request(request).await {
             Ok(response) if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
-                Err(NotDone::unknown("the server changed the protocol, unasked"))
+                Err(NotDone::unknown(
+                    "the HTTP server answered a write with 101 Switching Protocols, which was not \
+                     requested",
+                ))
             }
             Ok(response) => Ok((response, connection)),
             Err(mut error) => {
@@ -159,7 +168,11 @@ impl Exchange {
             if is_final(status, &self.final_statuses) {
                 lease.finish();
             } else {
-                tracing::warn!(%status, "the server's answer does not say that it is done");
+                tracing::warn!(
+                    %status,
+                    "the HTTP server answered a write with a status that is not final, so its \
+                     outcome is unknown; see `final_statuses` in [http]"
+                );
             }
         }
         Ok(())
@@ -281,7 +294,9 @@ impl Body for Upload {
         let sleep = || Box::pin(tokio::time::sleep(HTTP_BODY_TIMEOUT));
         let patience = this.patience.get_or_insert_with(sleep);
         match patience.as_mut().poll(cx) {
-            Poll::Ready(()) => Poll::Ready(Some(Err("the client's body does not come".into()))),
+            Poll::Ready(()) => Poll::Ready(Some(Err(
+                "the client did not send the request's body in time".into(),
+            ))),
             Poll::Pending => Poll::Pending,
         }
     }

@@ -33,7 +33,7 @@ impl NotDone {
 
     /// Builds the error for a request that was sent and whose outcome is unknown.
     pub(super) fn unknown(detail: &str) -> NotDone {
-        let detail = format!("{detail}; whether the request has been done is not known");
+        let detail = format!("{detail}; whether the request took effect is not known");
         NotDone::Other(StatusCode::GATEWAY_TIMEOUT, detail)
     }
 

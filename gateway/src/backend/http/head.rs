@@ -87,26 +87,30 @@ const NO_UNDERSCORE: [&str; 6] = [
 /// Refuses a request, read or write, that a server could interpret differently from the gateway.
 pub(super) fn check(head: &Parts, writes: bool) -> Result<(), NotDone> {
     if head.method == Method::CONNECT {
-        return Err(NotDone::bad_request("CONNECT is not for this gateway"));
+        return Err(NotDone::bad_request(
+            "the gateway does not support the method CONNECT",
+        ));
     }
     if head.uri.authority().is_some() || !head.uri.path().starts_with('/') {
         return Err(NotDone::bad_request(
-            "write the target as a path, as in /orders/42",
+            "the request's target must be a path, as in /orders/42",
         ));
     }
     let hosts = head.headers.get_all(header::HOST).iter().count();
     if hosts > 1 || (hosts == 0 && head.version == Version::HTTP_11) {
-        return Err(NotDone::bad_request("there has to be one header Host"));
+        return Err(NotDone::bad_request(
+            "the request must have exactly one Host header",
+        ));
     }
     if writes && head.headers.contains_key(header::UPGRADE) {
         return Err(NotDone::bad_request(
-            "a write cannot ask for another protocol",
+            "a write must not have an Upgrade header",
         ));
     }
     let codings = head.headers.get_all(header::TRANSFER_ENCODING).iter();
     if !codings.eq(["chunked"]) && head.headers.contains_key(header::TRANSFER_ENCODING) {
         return Err(NotDone::bad_request(
-            "the only Transfer-Encoding that is taken is chunked",
+            "the gateway supports only Transfer-Encoding: chunked",
         ));
     }
     for name in head.headers.keys() {
@@ -114,19 +118,22 @@ pub(super) fn check(head: &Parts, writes: bool) -> Result<(), NotDone> {
         let read_as = name.replace('_', "-");
         if REROUTING.contains(&read_as.as_str()) {
             return Err(NotDone::bad_request(format!(
-                "the header {name} is not taken: it makes another request of this one"
+                "the header {name} is refused, because it can override the request's method or \
+                 target; remove it"
             )));
         }
         if name.contains('_') && NO_UNDERSCORE.contains(&read_as.as_str()) {
             return Err(NotDone::bad_request(format!(
-                "the header {name} is not taken: some servers read '_' as '-'"
+                "the header {name} is refused, because some servers read '_' as '-'; write it with \
+                 '-'"
             )));
         }
     }
     for option in connection_options(&head.headers) {
         if !CONNECTION_OPTIONS.contains(&option.to_ascii_lowercase().as_str()) {
             return Err(NotDone::bad_request(format!(
-                "the header Connection names {option:?}, which is not for one hop only"
+                "the Connection header names {option:?}, which is not a hop-by-hop option; remove \
+                 it there"
             )));
         }
     }
@@ -150,7 +157,9 @@ fn connection_options(headers: &HeaderMap) -> impl Iterator<Item = String> {
 pub(super) fn tickets(headers: &HeaderMap) -> Result<Option<&HeaderValue>, Refusal> {
     let mut shown = headers.get_all(TICKET_HEADER).iter();
     match (shown.next(), shown.next()) {
-        (_, Some(_)) => Err(Refusal::Misplaced("there are two headers Fencing-Token")),
+        (_, Some(_)) => Err(Refusal::Misplaced(
+            "the request has more than one Fencing-Token header",
+        )),
         (value, None) => Ok(value.filter(|value| !value.is_empty())),
     }
 }
@@ -160,9 +169,7 @@ pub(super) fn tickets(headers: &HeaderMap) -> Result<Option<&HeaderValue>, Refus
 pub(super) fn written(head: &Parts) -> Result<Vec<Reading>, NotDone> {
     let read = |what: &str, path: &str| {
         path::read(path).map_err(|error| {
-            NotDone::bad_request(format!(
-                "the {what} {path:?} could mean two things: {error}"
-            ))
+            NotDone::bad_request(format!("the {what} {path:?} is ambiguous: {error}"))
         })
     };
     let own = read("path", head.uri.path())?;
@@ -236,12 +243,14 @@ fn destination(head: &Parts) -> Result<Option<Destination>, NotDone> {
     let mut values = head.headers.get_all(&DESTINATION).iter();
     let (Some(value), None) = (values.next(), values.next()) else {
         return match head.headers.contains_key(&DESTINATION) {
-            true => Err(NotDone::bad_request("there are two headers Destination")),
+            true => Err(NotDone::bad_request(
+                "the request has more than one Destination header",
+            )),
             false => Ok(None),
         };
     };
     let wrong = || {
-        let what = "Destination has to be a path of this server, without '?'";
+        let what = "the Destination header must be a path on this server, without '?'";
         NotDone::bad_request(what)
     };
     let text = value.to_str().map_err(|_| wrong())?;
@@ -287,7 +296,8 @@ impl Forwarding<'_> {
         // Keep the client's form: WebDAV requires an absolute URL, an object store a path.
         if let Some(to) = destination(head)?.filter(|to| to.is_whole) {
             let value = HeaderValue::from_bytes(&[origin.as_slice(), to.path.as_bytes()].concat());
-            let value = value.map_err(|_| NotDone::bad_request("the Destination is no path"))?;
+            let value = value
+                .map_err(|_| NotDone::bad_request("the Destination header is not a valid path"))?;
             head.headers.insert(DESTINATION, value);
         }
         if let Some(client) = client {

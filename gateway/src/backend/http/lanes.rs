@@ -61,22 +61,26 @@ impl fmt::Display for Unready {
             Unready::Lost(why) => {
                 return write!(f, "this gateway is not the active one any more: {why}");
             }
-            Unready::Full => return f.write_str("too many locks have writes in flight"),
+            Unready::Full => {
+                return f.write_str("too many locks have writes in flight; try again later");
+            }
             Unready::Doubtful(quarantine, now) => (quarantine, now),
         };
         match &quarantine.write {
-            None => f.write_str("what an earlier gateway may have sent has to settle first")?,
+            None => {
+                f.write_str("writes that an earlier gateway forwarded may still take effect")?
+            }
             Some((lock, token)) => write!(
                 f,
-                "what became of a write of lock {lock:?} under token {token} is not known"
+                "the outcome of a write to lock {lock:?} under token {token} is not known"
             )?,
         }
         match quarantine.until {
             Some(until) => {
                 let left = until.saturating_sub(*now).as_secs() + 1;
-                write!(f, "; newer tokens are taken in {left} s")
+                write!(f, "; newer tokens are admitted in {left} s")
             }
-            None => f.write_str("; newer tokens are taken after `gateway settle`"),
+            None => f.write_str("; newer tokens are admitted after `gateway settle`"),
         }
     }
 }

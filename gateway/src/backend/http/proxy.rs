@@ -168,9 +168,9 @@ impl Proxy {
                     None => continue,
                     Some(guard) => {
                         return Err(NotDone::bad_request(format!(
-                            "a path has an encoded '/' or '%', which some servers decode and \
-                             others do not, and one reading may be under guard ({guard}): names \
-                             there cannot have these characters"
+                            "the path has an encoded '/' or '%', which only some servers decode, \
+                             so it may name a guarded resource ({guard}); use names without these \
+                             characters"
                         )));
                     }
                 },
@@ -195,8 +195,8 @@ impl Proxy {
                     return Err(NotDone::from(Refusal::NoTicket {
                         resource: resource(),
                         wanted: format!(
-                            "no one lock, since what is below it is under guard ({guard}); list \
-                             {:?} under `free` if it does not touch that{}",
+                            "one lock for all guarded paths below it ({guard}; there is no such \
+                             lock, so list {:?} under `free` if it does not change them){}",
                             format!("{} {}", parts.method, resource()),
                             if_it_reads(parts.method.as_str())
                         ),
@@ -238,5 +238,5 @@ fn origin_form(uri: &Uri) -> Result<Uri, NotDone> {
     let target = uri.path_and_query().map_or("/", |target| target.as_str());
     target
         .parse()
-        .map_err(|_| NotDone::bad_request("the target of the request is no path"))
+        .map_err(|_| NotDone::bad_request("the request's target is not a valid path"))
 }

@@ -230,7 +230,10 @@ impl Admin {
         self.marks(0).await?;
         // Ending an older writer takes two connections at once, so the second is opened early.
         if let Err(error) = self.evictions.reserve().await {
-            tracing::debug!(%error, "no connection is in reserve for ending older writers");
+            tracing::debug!(
+                %error,
+                "cannot open a spare connection for terminating old holders' sessions"
+            );
         }
         Ok(())
     }
@@ -421,13 +424,16 @@ impl Fence for Admin {
                     needed: token(field(row, 3)?),
                 })
             }
-            other => Err(CallError::Server(format!("fence.admit answers {other:?}"))),
+            other => Err(CallError::Server(format!(
+                "the procedure fence.admit returned the unknown status {other:?}; run `gateway \
+                 check`"
+            ))),
         }
     }
 
     async fn evict(&self, applicant: Applicant, set: &TicketSet) -> Result<i32, CallError> {
         let ended = self.drain(applicant, set).await?;
-        tracing::debug!(ended, "nobody is in the way any more");
+        tracing::debug!(ended, "no old holder blocks the admission any more");
         Ok(0)
     }
 
@@ -435,7 +441,8 @@ impl Fence for Admin {
         // Begin no era while XA transactions are prepared: such a transaction survives a restart,
         // but its row lock on its registration in the fence does not.
         if self.has_prepared(thread.connection).await? {
-            let reason = "prepared XA transactions are pending; finish them: see XA RECOVER";
+            let reason = "prepared XA transactions block the admission; list them with XA RECOVER, \
+                          and commit or roll them back";
             return Err(CallError::Server(reason.into()));
         }
         // Pass an empty ticket set, so that every session that blocks the new era may be killed: no
@@ -477,9 +484,12 @@ impl Fence for Admin {
 fn place(places: &[Mutex<Link>], connection: u64) -> Result<&Mutex<Link>, CallError> {
     let count = u64::try_from(places.len()).unwrap_or(1).max(1);
     let at = usize::try_from(connection % count).unwrap_or(0);
-    places
-        .get(at)
-        .ok_or_else(|| CallError::Server("no connection of the gateway is configured".into()))
+    places.get(at).ok_or_else(|| {
+        CallError::Server(
+            "the gateway has no connection of its own to the server; check `admin_connections`"
+                .into(),
+        )
+    })
 }
 
 /// Encodes a set as newline-separated locks, comma-separated tokens, and their count.

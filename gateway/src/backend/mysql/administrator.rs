@@ -194,8 +194,8 @@ impl Administrator {
             return Ok(());
         }
         Err(InstallError::Url(
-            "its socket does not belong to the server of the configuration. Nothing was changed. \
-             Use the configuration of the server that you mean"
+            "the URL's socket does not belong to the server of the configuration. Nothing was \
+             changed. Use the configuration of the server that you mean"
                 .into(),
         ))
     }
@@ -251,8 +251,8 @@ fn require_configured_database(url: &MysqlUrl, config: &MysqlConfig) -> Result<(
         return Ok(());
     }
     Err(InstallError::Url(
-        "it names another database than the configuration. Nothing was changed. One fence serves \
-         the whole server: leave the database out, or use the configuration that you mean"
+        "the URL names another database than the configuration. Nothing was changed. One fence \
+         serves the whole server: leave the database out, or use the configuration that you mean"
             .into(),
     ))
 }

@@ -163,7 +163,9 @@ impl Checked {
             .and_then(|it| it.strip_prefix(VERSION_PREFIX));
         self.version = version.and_then(|number| number.parse().ok()).unwrap_or(0);
         let found = comment.as_deref().unwrap_or_default();
-        let other = format!("the schema fence is not this version's ({VERSION}): {found:?}");
+        let other = format!(
+            "this gateway is for version {VERSION} of the fence, and the schema fence has {found:?}"
+        );
         match self.version {
             VERSION => {}
             ..VERSION_MIN => {
@@ -346,7 +348,10 @@ impl Checked {
         if engine.as_deref() != Some("InnoDB") {
             let engine = engine.as_deref().unwrap_or("no engine");
             self.problem(
-                format!("{rule} is a table of {engine}, which knows no transactions"),
+                format!(
+                    "{rule} uses the storage engine {engine}, but the fence needs InnoDB's \
+                     transactions"
+                ),
                 format!("alter table {} engine = InnoDB;", guard::quoted(rule)),
             );
         }
@@ -369,7 +374,10 @@ impl Checked {
                 .await
             {
                 Err(CallError::Server(reason)) if reason.ends_with(SIGNALLED) => {
-                    self.problem(reason, "name it by other columns in the guard rule");
+                    self.problem(
+                        reason,
+                        "use other columns for the lock's name in the guard rule",
+                    );
                 }
                 checked => drop(checked?),
             }
@@ -458,7 +466,7 @@ impl Checked {
             if !remedy.is_empty() {
                 let what = format!(
                     "{schema}.{table} is under guard by no rule of this configuration; if no other \
-                     gateway has one:"
+                     gateway has a rule for it, remove the guard:"
                 );
                 let remedy = Some(remedy.join("\n"));
                 self.findings.push(Finding::note(what, remedy));

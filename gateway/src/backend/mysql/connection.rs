@@ -105,7 +105,7 @@ pub(super) async fn cut(conn: Conn) {
 /// Closes a connection gracefully.
 pub(super) async fn disconnect(conn: Conn) {
     if let Err(error) = conn.disconnect().await {
-        tracing::debug!(%error, "a connection was not closed in order");
+        tracing::debug!(%error, "one of the gateway's own connections did not close cleanly");
     }
 }
 
@@ -179,7 +179,7 @@ pub(super) async fn ask(conn: &mut Conn, sql: &str, parameters: Params) -> Resul
         }
         if bytes > ADMIN_REPLY_BYTES_MAX {
             return Err(Error::Other(
-                "the server sends an answer without end".into(),
+                "the server's reply to the gateway is too long".into(),
             ));
         }
         rows.push(row);
@@ -194,7 +194,10 @@ pub(super) fn field<T: FromValue>(row: &Row, at: usize) -> Result<T, CallError> 
         Some(Ok(value)) => Ok(value),
         _ => {
             let value: Option<&Value> = row.as_ref(at);
-            let reason = format!("column {at} of the fence's answer is {value:?}");
+            let reason = format!(
+                "a procedure of the fence returned the unexpected value {value:?} in column {at}; \
+                 run `gateway check`"
+            );
             Err(CallError::Server(reason))
         }
     }
@@ -207,7 +210,7 @@ pub(super) fn first<T: FromValue>(rows: &[Row]) -> Result<T, CallError> {
 
 /// Builds the error for a procedure that returned no row.
 pub(super) fn no_row() -> CallError {
-    CallError::Server("a procedure of the fence gave no row".into())
+    CallError::Server("a procedure of the fence returned no row; run `gateway check`".into())
 }
 
 #[cfg(test)]

@@ -413,7 +413,7 @@ impl Dialog {
             self.answers += u64::from(over);
             if over && self.special.is_some() {
                 if header.payload > MYSQL_SHORT_ANSWER_BYTES_MAX {
-                    return Err(Violation("a very long answer to a short command"));
+                    return Err(Violation("the reply to a short command is too long"));
                 }
                 if rest.len() < header.total() {
                     return Ok(());

@@ -39,7 +39,10 @@ pub(super) enum Malformed {
     Answer,
     #[error("the client speaks a protocol older than that of MySQL 4.1")]
     Old,
-    #[error("the client wants to compress, which was not offered")]
+    #[error(
+        "the client requests compression, which the gateway does not support; turn it off in the \
+         driver"
+    )]
     Compressed,
 }
 

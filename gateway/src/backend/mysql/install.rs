@@ -134,7 +134,11 @@ async fn guard_all(
         if let Err(error) = guard_one(admin, rule, &mut notes, &mut new).await {
             for (table, undo) in new {
                 if let Err(error) = admin.change(&table, &undo).await {
-                    tracing::warn!(%error, "{table} keeps its new guard; to free it: {undo}");
+                    tracing::warn!(
+                        %error,
+                        "cannot undo the new guard of {table} after the failed install; to remove \
+                         it, run: {undo}"
+                    );
                 }
             }
             return Err(error);

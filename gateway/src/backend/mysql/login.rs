@@ -121,9 +121,9 @@ const SWITCH: u8 = 0xfe;
 const WHOLE_PASSWORD: [u8; 2] = [1, 4];
 const CLIENT_UNSAFE: &str = "the server takes this account's password over a protected connection \
     only (caching_sha2_password): connect to the gateway with TLS";
-const SERVER_UNSAFE: &str = "this account's password (caching_sha2_password) cannot go on from an \
-    encrypted connection to a plain one: set mysql.tls = \"require\" in the gateway's \
-    configuration";
+const SERVER_UNSAFE: &str = "the gateway will not forward this account's password \
+                             (caching_sha2_password) from an encrypted connection to a plain one: \
+                             set mysql.tls = \"require\" in the gateway's configuration";
 
 /// Relays the login packets until the server has accepted or refused the client.
 pub(super) async fn log_in(

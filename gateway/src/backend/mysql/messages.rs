@@ -48,7 +48,8 @@ pub(super) enum Unwelcome {
 }
 
 /// The refusal for a ticket in an unsupported form.
-pub(super) const MISPLACED: Refusal = Refusal::Misplaced("not in this form");
+pub(super) const MISPLACED: Refusal =
+    Refusal::Misplaced("the gateway does not accept this form of the statement");
 
 const PAST_TRANSACTION: Refusal = Refusal::Misplaced(
     "this message continues after the end of the transaction that has the tickets; send its \
@@ -123,7 +124,7 @@ pub(super) fn refused(sequence: u8, why: Refused) -> Vec<u8> {
             sequence,
             UNKNOWN_STATEMENT,
             "HY000",
-            "the statement was refused when it was to be prepared",
+            "the prepared statement does not exist, because the gateway refused to prepare it",
         ),
     }
 }

@@ -43,7 +43,7 @@ pub(super) async fn status(server: &mut Stream, dialect: Dialect) -> io::Result<
     let answer = ask(server, &[PING], dialect).await?;
     answer
         .status
-        .ok_or_else(|| io::Error::other("a ping failed"))
+        .ok_or_else(|| io::Error::other("the server answered the gateway's ping with an error"))
 }
 
 /// Returns whether each statement sees the latest commits at the session's isolation level.
@@ -99,7 +99,12 @@ async fn ask(server: &mut Stream, command: &[u8], dialect: Dialect) -> io::Resul
                 Taken::More => {}
                 Taken::Done(status) => return Ok(Answer { status, row }),
                 Taken::Failed => return Ok(Answer::default()),
-                Taken::File | Taken::Ask => return Err(io::Error::other("an unexpected request")),
+                Taken::File | Taken::Ask => {
+                    return Err(io::Error::other(
+                        "the server answered the gateway's query with a request for a file or a \
+                         password",
+                    ));
+                }
             }
         }
     };

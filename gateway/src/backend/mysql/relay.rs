@@ -90,7 +90,7 @@ impl Relay {
         if matches!(end, End::Server | End::ServerBroke(_))
             && let Err(error) = self.last_words().await
         {
-            tracing::debug!(%error, "the client did not take the last words");
+            tracing::debug!(%error, "cannot forward the server's last packets to the client");
         }
         self.legs.close().await;
         self.session.end();
@@ -218,9 +218,9 @@ impl Relay {
             return Ok(());
         };
         let outcome = match special {
-            Special::Show(_) if status & IN_TRANSACTION != 0 => {
-                Err(Refusal::Misplaced("a transaction is open"))
-            }
+            Special::Show(_) if status & IN_TRANSACTION != 0 => Err(Refusal::Misplaced(
+                "a transaction is open; use SET @fence_transaction_ticket within one",
+            )),
             Special::Show(tickets) => {
                 self.forget_transaction_tickets();
                 self.session.show(&tickets).await

@@ -101,7 +101,7 @@ impl Response {
                     Ok(Taken::More)
                 }
                 Some(ERR) => Ok(Taken::Failed),
-                _ => Err(Violation("no end of the columns")),
+                _ => Err(Violation("the column definitions have no end marker")),
             },
             Response::Rows => self.row(header, payload, dialect),
             Response::Prepared => self.prepared(payload, dialect),
@@ -127,7 +127,7 @@ impl Response {
     ) -> Result<Taken, Violation> {
         match payload.first() {
             Some(&OK) => {
-                let status = ok_status(payload).ok_or(Violation("a short OK"))?;
+                let status = ok_status(payload).ok_or(Violation("an OK packet is truncated"))?;
                 Ok(self.over(status))
             }
             Some(&ERR) if is_progress(payload) => Ok(Taken::More),
@@ -143,7 +143,9 @@ impl Response {
             }
             _ => {
                 let mut fields = Fields(payload);
-                let columns = fields.number().ok_or(Violation("no number of columns"))?;
+                let columns = fields
+                    .number()
+                    .ok_or(Violation("a result has no column count"))?;
                 let described = !dialect.may_omit_columns || fields.u8() != Some(0);
                 *self = match (described && columns > 0, dialect.no_eof) {
                     (true, _) => Response::Columns(columns),
@@ -172,7 +174,8 @@ impl Response {
             Some(&ERR) => Ok(Taken::Failed),
             Some(&EOF) if header.payload < longest_end => {
                 let status = if dialect.no_eof && header.payload != 5 {
-                    ok_status(payload).ok_or(Violation("a short end of rows"))?
+                    ok_status(payload)
+                        .ok_or(Violation("the packet that ends the rows is truncated"))?
                 } else {
                     eof_or_short_ok_status(payload, dialect)?
                 };
@@ -188,7 +191,7 @@ impl Response {
         }
         let mut fields = Fields(payload.get(5..).unwrap_or_default());
         let (Some(columns), Some(parameters)) = (fields.u16(), fields.u16()) else {
-            return Err(Violation("a short answer to a prepare"));
+            return Err(Violation("the reply to a prepare is truncated"));
         };
         let packets = |descriptions: u16| match descriptions {
             0 => 0,
@@ -243,7 +246,7 @@ fn ok_status(payload: &[u8]) -> Option<u16> {
 
 fn eof_status(payload: &[u8]) -> Result<u16, Violation> {
     let mut fields = Fields(payload.get(3..).unwrap_or_default());
-    fields.u16().ok_or(Violation("a short EOF"))
+    fields.u16().ok_or(Violation("an EOF packet is truncated"))
 }
 
 /// Reads the status flags of a packet that ends rows. After the columns of a cursor, servers send a

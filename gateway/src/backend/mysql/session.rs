@@ -60,7 +60,10 @@ impl Writer {
                 Ok(Some(is_there)) => return is_there,
                 Ok(None) => {}
                 Err(error) => {
-                    tracing::debug!(%error, "a session did not say which server it is on");
+                    tracing::debug!(
+                        %error,
+                        "cannot find out which server a client's session has reached"
+                    );
                     return false;
                 }
             }
@@ -80,7 +83,7 @@ impl Writer {
     ) -> Result<(), Refusal> {
         let Some(thread) = self.thread else {
             return Err(Refusal::Unavailable(
-                "this session has not been identified".into(),
+                "the gateway could not identify this session on the server; connect again".into(),
             ));
         };
         self.registration += 1;
@@ -167,11 +170,15 @@ impl Session {
                 Ok(0) => {}
                 Ok(ended) => {
                     gateway.telemetry.metrics.evictions.inc();
-                    tracing::info!(ended, "ended older holders who held up a newer one");
+                    tracing::info!(
+                        ended,
+                        "terminated the sessions of old holders that blocked a newer holder's \
+                         statement"
+                    );
                 }
                 Err(error) => tracing::warn!(
                     %error,
-                    "a holder's statement waits, and the server could not say for which session"
+                    "cannot check whether an old holder blocks a lock holder's waiting statement"
                 ),
             }
         }));

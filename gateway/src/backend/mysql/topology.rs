@@ -73,7 +73,8 @@ pub(super) fn problems(settings: &Settings) -> Vec<Finding> {
         "name the primary in mysql.host, or set global read_only = off",
     );
     let statements = Finding::problem(
-        "the binary log takes statements, with which READ COMMITTED does not work",
+        "the binary log takes statements (binlog_format = STATEMENT), which does not work with the \
+         READ COMMITTED transactions that the fence needs",
         "set global binlog_format = MIXED; -- and in the server's configuration",
     );
     let all = [

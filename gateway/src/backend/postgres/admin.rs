@@ -399,7 +399,12 @@ impl Admin {
             _ => own,
         };
         let link = self.links.get(place);
-        link.ok_or_else(|| CallError::Broken("no connection is configured".into()))
+        link.ok_or_else(|| {
+            CallError::Broken(
+                "the gateway has no connection of its own to the server; check `admin_connections`"
+                    .into(),
+            )
+        })
     }
 }
 
@@ -444,6 +449,7 @@ pub(super) async fn log_in(
 }
 
 fn last_row(mut rows: Vec<Row>) -> Result<Row, CallError> {
-    rows.pop()
-        .ok_or_else(|| CallError::Server("a function of the fence gave no row".into()))
+    rows.pop().ok_or_else(|| {
+        CallError::Server("a function of the fence returned no row; run `gateway check`".into())
+    })
 }

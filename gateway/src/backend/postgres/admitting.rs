@@ -160,7 +160,10 @@ impl<'a> Admitting<'a> {
                     needed: token(get(row, 3)?),
                 })
             }
-            other => Err(CallError::Server(format!("fence.admit answers {other:?}"))),
+            other => Err(CallError::Server(format!(
+                "the function fence.admit returned the unknown status {other:?}; run `gateway \
+                 check`"
+            ))),
         }
     }
 }

@@ -60,7 +60,7 @@ impl Bounds {
             bytes = later;
             self.answer += now.len();
             if self.answer > ADMIN_REPLY_BYTES_MAX {
-                return Err(hostile("an answer without end"));
+                return Err(hostile("a reply that is too long"));
             }
             if self.skip > 0 {
                 self.skip -= now.len();
@@ -82,7 +82,7 @@ impl Bounds {
             _ => HEADER_BYTES,
         };
         if whole > LOGIN_MESSAGE_BYTES_MAX {
-            return Err(hostile("a message of the login without end"));
+            return Err(hostile("a login message that is too long"));
         }
         Ok(whole - self.head.len())
     }
@@ -96,8 +96,8 @@ impl Bounds {
         let asked = self.head.get(HEADER_BYTES..).and_then(iterations);
         if asked.is_some_and(|asked| asked > SCRAM_ITERATIONS_MAX) {
             return Err(hostile(&format!(
-                "more than {SCRAM_ITERATIONS_MAX} rounds of SCRAM (set scram_iterations, and the \
-                 password again)"
+                "a request for more than {SCRAM_ITERATIONS_MAX} rounds of SCRAM; lower \
+                 scram_iterations, and set the password again"
             )));
         }
         self.skip = header.total - self.head.len();

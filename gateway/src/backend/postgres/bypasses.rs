@@ -121,8 +121,8 @@ impl Checked {
         }
         for row in &self.rows(PUBLICATIONS, &[]).await? {
             if let Some(publications) = get::<Option<&str>>(row, 0)? {
-                let what = "publications are for all tables, those of the fence as well: their \
-                            subscriptions stop where these are missing";
+                let what = "these publications are for all tables, including the fence's, so a \
+                            subscription stops if its database lacks the fence's tables";
                 self.note(
                     format!("{what}: {publications}"),
                     Some(TABLES_FOR_SUBSCRIBERS.to_owned()),
@@ -161,7 +161,7 @@ impl Checked {
             if let Some(row) = row.first() {
                 let (own, database): (Option<&str>, &str) = (get(row, 0)?, get(row, 1)?);
                 self.note(
-                    "who reaches the server past the gateway is not read-only without a ticket",
+                    "a client that bypasses the gateway is not read-only without a ticket",
                     Some(format!(
                         "host {database} all {} scram-sha-256 # in pg_hba.conf, as the only line \
                          for this database",

@@ -99,7 +99,7 @@ pub async fn recheck(config: &PostgresConfig) -> Result<Vec<Finding>, CallError>
         if std::mem::take(&mut checked.has_new_tables)
             && let Err(error) = checked.rows("select fence.guard_new_tables()", &[]).await
         {
-            tracing::warn!(%error, "new tables cannot be put under guard");
+            tracing::warn!(%error, "cannot guard newly created tables; run `gateway check`");
         }
         checked.findings.clear();
         checked.all(config).await?;
@@ -211,7 +211,9 @@ impl Checked {
     async fn server(&mut self) -> Outcome<bool> {
         let rows = self.rows(SERVER, &[]).await?;
         let Some(row) = rows.first() else {
-            return Err(CallError::Server("it does not tell its version".into()));
+            return Err(CallError::Server(
+                "the query for the server's version returned no row".into(),
+            ));
         };
         self.release = get(row, 0)?;
         if self.release < 140_000 {
@@ -299,13 +301,13 @@ impl Checked {
         };
         match (wanted, observes) {
             (Policy::Require, true) => self.problem(
-                "the fence in this database only observes, and the configuration says that it \
-                 refuses",
+                "the fence in this database only observes, but the configuration has policy = \
+                 \"require\"",
                 "run `gateway install`, or set policy = \"observe\"",
             ),
             (Policy::Observe, false) => self.problem(
-                "the fence in this database refuses, and the configuration says that it only \
-                 observes",
+                "the fence in this database refuses writes, but the configuration has policy = \
+                 \"observe\"",
                 "run `gateway install`, or set policy = \"require\"",
             ),
             _ => {}
@@ -334,11 +336,18 @@ impl Checked {
             // Without the right to terminate backends, a newer holder waits for older writers to
             // finish by themselves.
             let remedy = "grant pg_signal_backend to fence_owner;";
-            self.harmless("the role fence_owner cannot end backends", remedy);
+            self.harmless(
+                "the role fence_owner cannot end backends, so a new holder must wait for an old \
+                 holder's transaction",
+                remedy,
+            );
         }
         if !get::<bool>(row, 3)? {
             let remedy = "grant pg_read_all_stats to fence_owner;";
-            self.problem("the role fence_owner cannot see backends", remedy);
+            self.problem(
+                "the role fence_owner cannot see backends of other roles in pg_stat_activity",
+                remedy,
+            );
         }
         Ok(())
     }
@@ -353,8 +362,12 @@ impl Checked {
             );
         }
         self.note(
-            "through a pooler it is not seen whether a role may become a superuser",
-            Some("let the pooler admit no role that is a member of one".to_owned()),
+            "through a pooler, the gateway cannot check whether a client's role may become a \
+             superuser",
+            Some(
+                "configure the pooler to refuse roles that are members of a superuser role"
+                    .to_owned(),
+            ),
         );
     }
 }

@@ -19,8 +19,9 @@ pub(super) const EXPRESSION: &str =
 
 /// The reason for refusing a session whose server cannot be identified, because [`EXPRESSION`]
 /// fails on its connection.
-pub(super) const UNKNOWN: &str = "the server does not say which one it is: this role must be \
-    allowed to call pg_postmaster_start_time() and inet_client_port()";
+pub(super) const UNKNOWN: &str = "the gateway cannot identify the server of this session: this \
+                                  role must be allowed to call pg_postmaster_start_time() and \
+                                  inet_client_port()";
 
 /// Identifies one run of one server by the microsecond at which it started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

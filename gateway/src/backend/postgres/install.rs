@@ -64,8 +64,9 @@ pub(super) async fn administrator(
     let named = named.as_ref().and_then(|url| url.login.get_dbname());
     if named.is_some_and(|database| database != config.database) {
         return Err(InstallError::Url(format!(
-            "it names another database than the configuration, which has {:?}. Nothing was \
-             changed. Use the configuration of the database that you mean, or leave it out",
+            "the URL names another database than the configuration, which has {:?}. Nothing was \
+             changed. Use the configuration of the database that you mean, or leave the database \
+             out of the URL",
             config.database
         )));
     }

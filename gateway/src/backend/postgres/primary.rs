@@ -94,7 +94,11 @@ impl Prober for Link {
                     is_in_recovery: column(1)? == "t",
                 })
             });
-            probe.ok_or_else(|| CallError::Broken("the probe's answer has no row".into()))
+            probe.ok_or_else(|| {
+                CallError::Broken(
+                    "the query that checks whether the server is a primary returned no row".into(),
+                )
+            })
         })
     }
 }

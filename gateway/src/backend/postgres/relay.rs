@@ -89,7 +89,7 @@ impl Relay {
             _ => Ok(()),
         };
         if let Err(error) = told {
-            tracing::debug!(%error, "the client did not take the last word");
+            tracing::debug!(%error, "cannot forward the last messages to the client");
         }
         self.legs.close().await;
         self.session.end();

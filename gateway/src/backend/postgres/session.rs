@@ -88,7 +88,7 @@ impl session::Writer for Writer {
             }
             WriterIdentity::Backend(None) => {
                 return Err(Refusal::Unavailable(
-                    "the server has not told the number of this session's backend; behind a \
+                    "the server did not report the process ID of this session's backend; behind a \
                      pooler the gateway needs postgres.mode = \"transaction\""
                         .into(),
                 ));

@@ -59,14 +59,17 @@ pub(super) async fn open(stream: Wire, tls: Option<&TlsAcceptor>) -> Result<Open
     if tcp.peek(&mut first).await? == 1 && first == [TLS_HANDSHAKE] {
         let Some(tls) = tls else {
             return Err(OpeningError::Refused(
-                "TLS, but no certificate is configured".into(),
+                "the client began a TLS handshake, but the gateway has no certificate in [tls]"
+                    .into(),
             ));
         };
         let stream = tls.accept(stream).await?;
         // Require PostgreSQL's ALPN identifier, because a TLS client of any other protocol could be
         // tricked into connecting here.
         if stream.get_ref().1.alpn_protocol() != Some(ALPN) {
-            return Err(OpeningError::Refused("TLS for another protocol".into()));
+            return Err(OpeningError::Refused(
+                "the client began a TLS handshake without the ALPN protocol \"postgresql\"".into(),
+            ));
         }
         return negotiate(Stream::Client(Box::new(stream)), None).await;
     }
@@ -191,7 +194,8 @@ impl Startup {
         if name == b"replication" && !off.contains(&value.to_ascii_lowercase().as_slice()) {
             return Err((
                 "0A000",
-                "replication is refused: it would go past the fence",
+                "replication connections would bypass the fence, and are refused; connect to the \
+                 server itself",
             ));
         }
         self.parameters.push((name.to_vec(), value));

@@ -56,7 +56,9 @@ pub async fn uninstall(
                 None,
             ),
             None => Finding::note(
-                format!("the role {role} stays: `gateway install` has not made it"),
+                format!(
+                    "the role {role} was not dropped, because `gateway install` did not create it"
+                ),
                 Some(format!("drop role {};", identifier(role))),
             ),
         });

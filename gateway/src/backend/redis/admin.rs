@@ -558,5 +558,7 @@ impl Marks for Admin {
 
 /// Builds the error for an answer of the wrong kind. Each request has exactly one kind.
 fn mismatched() -> CallError {
-    CallError::Server("an answer to something else".into())
+    CallError::Server(
+        "internal error: the fence returned a result of another kind than was requested".into(),
+    )
 }

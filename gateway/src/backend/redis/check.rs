@@ -256,7 +256,7 @@ impl Checked<'_> {
             if !around.is_empty() {
                 let first: Vec<_> = around.iter().take(5).cloned().collect();
                 let what = format!(
-                    "the user {name:?} gets around the fence, {} ways: {}",
+                    "the user {name:?} gets around the fence in {} ways: {}",
                     around.len(),
                     first.join(", ")
                 );
@@ -337,8 +337,8 @@ impl Checked<'_> {
         let count = lines.filter(|line| line.contains(&of_user)).count();
         if count > 0 {
             let what = format!(
-                "{count} connections of the user {name:?} are from before it was switched off, and \
-                 get around the fence"
+                "{count} connections of the user {name:?} were opened before the user was \
+                 disabled, and can still write without a ticket"
             );
             let remedy = format!("ACL SETUSER {name} -@all");
             match name {

@@ -216,7 +216,7 @@ impl Connected {
         let (seal, rules) = (user.and_then(sealed), user.and_then(installed_rules));
         let Some(Value::Array(values)) = replies.into_iter().next_back() else {
             return Err(CallError::Server(
-                "HMGET does not answer with a list".into(),
+                "the server's reply to HMGET is not a list".into(),
             ));
         };
         if is_in_data {
@@ -292,7 +292,9 @@ impl Connected {
                 for reply in &replies {
                     refused(reply)?;
                 }
-                Err(CallError::Server("EXEC does not answer with a list".into()))
+                Err(CallError::Server(
+                    "the server's reply to EXEC is not a list".into(),
+                ))
             }
         }
     }
@@ -441,7 +443,7 @@ impl Connected {
     pub(super) async fn registrations(&mut self) -> Result<Vec<String>, CallError> {
         let Value::Array(users) = self.link.ask(&["ACL", "USERS"]).await? else {
             return Err(CallError::Server(
-                "ACL USERS does not answer with a list".into(),
+                "the server's reply to ACL USERS is not a list".into(),
             ));
         };
         let names = users.iter().filter_map(Value::text);
@@ -541,7 +543,7 @@ pub(super) fn unlist(batch: &mut Batch, registration: &Registration, marks: Vec<
 /// The error when a gateway's guard rules differ from the installed ones. Such a gateway admits no
 /// holder, who could otherwise write keys that only the installed rules guard.
 pub(super) const OTHER_RULES: &str =
-    "other rules (`free`, `[[guard]]`) are installed in the server than this gateway has";
+    "the server has other rules (`free`, `[[guard]]`) installed than this gateway's configuration";
 
 /// The advice for an operator whose gateway has other guard rules than the server: see
 /// [`OTHER_RULES`].

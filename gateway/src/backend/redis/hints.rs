@@ -11,8 +11,8 @@ pub(super) fn on(refusal: &[u8], user: Option<&RedisUser>) -> Vec<u8> {
     let text = String::from_utf8_lossy(refusal);
     let advice = match command(&text) {
         Some("flushall" | "flushdb" | "swapdb") => {
-            "this would take keys under guard as well; delete by pattern (SCAN, then UNLINK), or \
-             ask an administrator"
+            "this command would also affect guarded keys; delete by pattern (SCAN, then UNLINK), \
+             or ask an administrator"
                 .to_owned()
         }
         Some(command) if acl::is_closed(command) => {

@@ -218,7 +218,9 @@ impl Link {
             return Err(Malformed.into());
         }
         match self.stream.read_buf(&mut self.received).await? {
-            0 => Err(CallError::Broken("the server closed it".into())),
+            0 => Err(CallError::Broken(
+                "Redis closed the gateway's own connection".into(),
+            )),
             _ => Ok(()),
         }
     }

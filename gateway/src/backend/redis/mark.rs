@@ -72,12 +72,18 @@ impl fmt::Display for Eras {
 
 /// The error for a field of the fence's hash that cannot be parsed as a mark.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("a mark of the fence is damaged: {0:?}; delete the key, and the lock service is asked")]
+#[error(
+    "a mark of the fence is damaged: {0:?}; delete the key lockd:fence, and the gateway will \
+     confirm each ticket with the lock service"
+)]
 pub(super) struct Damaged(String);
 
 /// The error when too many connections are admitted for one lock at once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("{REGISTRATIONS_PER_LOCK_MAX} connections carry tickets of this lock, and no more may")]
+#[error(
+    "{REGISTRATIONS_PER_LOCK_MAX} connections already carry tickets of this lock, which is the \
+     limit; close some of them"
+)]
 pub(super) struct Full;
 
 impl Mark {

@@ -128,7 +128,7 @@ impl Monitor {
             loop {
                 tokio::time::sleep(FENCE_LOOK_PAUSE).await;
                 if let Err(error) = self.check_again(gateway).await {
-                    tracing::warn!(%error, "the periodic check has failed");
+                    tracing::warn!(%error, "the periodic check of the fence in Redis has failed");
                 }
             }
         };
@@ -136,7 +136,10 @@ impl Monitor {
             loop {
                 tokio::time::sleep(history::WATCH_PAUSE).await;
                 if let Err(error) = gateway.admin.watch_history().await {
-                    tracing::debug!(%error, "cannot confirm the server's history");
+                    tracing::debug!(
+                        %error,
+                        "cannot check whether Redis has failed over or restarted"
+                    );
                 }
             }
         };

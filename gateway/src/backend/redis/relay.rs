@@ -194,7 +194,11 @@ impl Relay {
             Ok(())
         };
         let answered = tokio::time::timeout(EARLIER_REPLIES_WAIT, earlier_replies).await;
-        answered.unwrap_or_else(|_| Err(End::Told("SENTINEL follows a blocked command".into())))?;
+        answered.unwrap_or_else(|_| {
+            Err(End::Told(
+                "a SENTINEL command was sent while an earlier command was still blocked".into(),
+            ))
+        })?;
         self.from_client.take_out();
         let is_resp3 = self.from_server.is_resp3();
         let reply = self.sentinel.as_mut().map(|it| it.answer(words, is_resp3));
@@ -220,7 +224,7 @@ impl Relay {
         if self.legs.tell_server(b"*invalid\r\n").await.is_ok() {
             let _ = tokio::time::timeout(LAST_WORDS_WAIT, self.last_words()).await;
         }
-        End::Told("its login is too long or malformed".into())
+        End::Told("the client's login is too long or malformed".into())
     }
 
     /// Handles `FENCE TICKET`. All earlier commands have been sent to the server.
@@ -252,7 +256,8 @@ impl Relay {
             self.admit(tickets).await
         } else {
             self.give_back().await?;
-            let reason = "this user may not ask the server who it is";
+            let reason = "the gateway cannot identify this connection, because its user may not \
+                          run CLIENT ID and ACL WHOAMI";
             Err(Refusal::Misplaced(reason))
         };
         let settled = match (admitted, self.session.login()) {
@@ -341,7 +346,7 @@ impl Relay {
         match self.awaited().await? {
             Stop::Reply(value) => Ok(value),
             _ => Err(End::ServerBroke(io::Error::other(
-                "replies cannot be told apart",
+                "the gateway cannot match the server's replies to this connection's commands",
             ))),
         }
     }
@@ -428,7 +433,9 @@ impl Relay {
 
     fn end_if_unsettled(&self) -> Result<(), End> {
         if self.session.is_unsettled() {
-            return Err(End::Told("its tickets could not be taken away".into()));
+            return Err(End::Told(
+                "the gateway could not revoke this connection's tickets".into(),
+            ));
         }
         Ok(())
     }

@@ -182,7 +182,10 @@ fn forget(gateway: &Arc<Gateway>, registration: Registration) {
     tokio::spawn(async move {
         if let Err(error) = gateway.admin.forget(&registration).await {
             // A failed deletion is harmless: a later cleanup removes holders' leftover users.
-            tracing::debug!(%error, "an ended registration stays for now");
+            tracing::debug!(
+                %error,
+                "cannot remove an ended registration; a later cleanup removes it"
+            );
         }
     });
 }

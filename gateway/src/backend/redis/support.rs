@@ -88,7 +88,11 @@ pub(super) async fn access_list(link: &mut Link) -> Result<Option<Finding>, Call
     let mut probe = Batch::default();
     probe.add(&["ACL", "SETUSER", "lockd:probe", "invalid"]);
     let Some(Value::Error(error)) = link.send(&probe).await?.pop() else {
-        return Err(CallError::Server("ACL SETUSER accepts any rule".into()));
+        return Err(CallError::Server(
+            "the server accepted an invalid rule in ACL SETUSER, so its access list cannot serve \
+             as a fence"
+                .into(),
+        ));
     };
     if error.contains("modifier") {
         return Ok(None);

@@ -52,7 +52,10 @@ async fn raise_horizon(
     to: Token,
 ) -> Result<(), CallError> {
     if !config.is_in_data() && has_earlier_release(c).await? {
-        tracing::info!("old marks stay while a gateway of an earlier release is connected");
+        tracing::info!(
+            "old marks are not swept while a gateway of an earlier release is connected; upgrade \
+             all gateways"
+        );
         return Ok(());
     }
     for _ in 0..ATTEMPTS_MAX {

@@ -55,7 +55,10 @@ async fn remove(
                 batch.add(&words);
             }
             None => left.push(Finding::note(
-                format!("the user {name:?} keeps its rights: what it had before is not known"),
+                format!(
+                    "the user {name:?} keeps the rights that the fence gave it, because its \
+                     earlier rights are not known"
+                ),
                 Some(give_everything(name)),
             )),
         }

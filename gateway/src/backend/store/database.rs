@@ -49,7 +49,8 @@ impl Reopenable {
         begin: impl FnOnce(&Database) -> Result<T, redb::Error>,
     ) -> Result<T, redb::Error> {
         let database = self.database.read().unwrap_or_else(PoisonError::into_inner);
-        let closed = || io::Error::other("the database is being opened again; try again soon");
+        let closed =
+            || io::Error::other("the store is being reopened after a disk error; try again soon");
         begin(database.as_ref().ok_or_else(closed)?)
     }
 

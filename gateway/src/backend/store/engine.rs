@@ -286,7 +286,7 @@ fn write_batch(database: &Reopenable, batch: Vec<Request>) -> bool {
             true
         }
         Err(error) => {
-            tracing::error!(%error, "a batch of writes failed");
+            tracing::error!(%error, "the embedded store could not commit a batch of writes");
             for done in waiting {
                 let _ = done.send(Err(error.clone()));
             }

@@ -123,7 +123,7 @@ impl Service {
                 self.fences()
             }
             None => {
-                let what = "there is /kv/<key> and /fences";
+                let what = "unknown path: the store serves /kv/<key> and /fences";
                 Err(NotDone::Request(StatusCode::NOT_FOUND, what.into()))
             }
         };
@@ -156,7 +156,7 @@ impl Service {
                 self.write(shown, Action::Delete(key)).await
             }
             _ => {
-                let what = "a key takes GET, PUT and DELETE";
+                let what = "method not allowed: use GET, PUT or DELETE on a key";
                 let not_done = NotDone::Request(StatusCode::METHOD_NOT_ALLOWED, what.into());
                 let mut answer = not_done.response();
                 let allowed = header::HeaderValue::from_static("GET, PUT, DELETE");
@@ -242,7 +242,7 @@ impl Service {
 
 async fn body(body: Incoming) -> Result<Bytes, NotDone> {
     let too_large = || {
-        let what = format!("a value has at most {VALUE_BYTES_MAX} bytes");
+        let what = format!("the value is too long: at most {VALUE_BYTES_MAX} bytes are allowed");
         NotDone::Request(StatusCode::PAYLOAD_TOO_LARGE, what)
     };
     if body.size_hint().lower() > VALUE_BYTES_MAX as u64 {

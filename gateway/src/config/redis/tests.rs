@@ -99,7 +99,7 @@ fn errors_name_the_invalid_field() {
             "[redis]\nmaster = \"m\"\nsentinels = [\"a\"]",
             "redis.host",
         ),
-        ("name = \"app\"", "name = \"gw\"", "stands twice"),
+        ("name = \"app\"", "name = \"gw\"", "is named twice"),
         (
             "name = \"app\"",
             "name = \"app\"\ncommands = \"~x\"",

@@ -62,8 +62,8 @@ pub(super) async fn hold(etcd: EtcdCell, lock: &LockName) -> Result<Box<dyn Hold
 }
 
 impl QueuePlace for OwnKey {
-    const LATE: &'static str = "its lease in etcd was not renewed in time";
-    const GONE: &'static str = "its key in etcd is not there any more";
+    const LATE: &'static str = "the gateway's lease in etcd was not renewed in time";
+    const GONE: &'static str = "the gateway's key in etcd is not there any more";
 
     /// If the gateway's key is first in the lock's queue, returns etcd's next revision, which is
     /// above every token granted so far.
@@ -93,7 +93,10 @@ impl Drop for OwnKey {
                 let revoked: Result<serde::de::IgnoredAny, _> =
                     etcd.ask("lease/revoke", &question).await;
                 if let Err(error) = revoked {
-                    tracing::debug!(%error, "a lease in etcd ends by itself");
+                    tracing::debug!(
+                        %error,
+                        "cannot revoke the gateway's lease in etcd; it will expire"
+                    );
                 }
             });
         }

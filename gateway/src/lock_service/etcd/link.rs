@@ -136,7 +136,10 @@ impl Link {
             }
             answer => {
                 let answer: Authenticated = serde_json::from_slice(&answer?).map_err(|_| {
-                    NoAnswer::Refused(StatusCode::OK, "it gives no token for a password".into())
+                    NoAnswer::Refused(
+                        StatusCode::OK,
+                        "etcd's reply to the login contains no authentication token".into(),
+                    )
                 })?;
                 Credential::Token(answer.token)
             }
@@ -157,7 +160,7 @@ impl Link {
         for (index, member) in members.take(self.members.len()) {
             let asked = member.ask(path, question.clone(), credential);
             let answer = tokio::time::timeout(LOCK_MEMBER_TIMEOUT, asked).await;
-            let late = || format!("nothing for {} s", LOCK_MEMBER_TIMEOUT.as_secs());
+            let late = || format!("no answer within {} s", LOCK_MEMBER_TIMEOUT.as_secs());
             match answer.unwrap_or_else(|_| Err(NoAnswer::Here(late()))) {
                 Err(NoAnswer::Here(reason)) => {
                     reasons.push(format!("{member}: {reason}"));

@@ -50,11 +50,11 @@ pub(super) enum Fault {
     Garbled(#[from] message::Garbled),
     #[error("the connection was lost")]
     Lost,
-    #[error("its answer has {0} bytes")]
+    #[error("its answer of {0} bytes is too long")]
     TooLong(usize),
     #[error("it answers out of order")]
     OutOfOrder,
-    #[error("nothing was heard of it for {} s", .0.as_secs())]
+    #[error("it has sent nothing for {} s", .0.as_secs())]
     Silent(Duration),
 }
 

@@ -47,7 +47,11 @@ pub(super) async fn hold(
         let parents = parents.map(|path| Request::create(path, Kind::Persistent, has_login));
         place.session.ask(&parents.collect::<Vec<_>>()).await?;
         if is_missing_parent(&place.session.ask(&node).await?) {
-            return Err(CellError("the lock's node in ZooKeeper was deleted".into()));
+            return Err(CellError(
+                "the lock's parent node in ZooKeeper was deleted while the gateway acquired the \
+                 lock"
+                    .into(),
+            ));
         }
     }
     let until = place.renew().await?;
@@ -60,8 +64,8 @@ fn is_missing_parent(replies: &[Reply]) -> bool {
 }
 
 impl QueuePlace for Node {
-    const LATE: &'static str = "its session in ZooKeeper was not renewed in time";
-    const GONE: &'static str = "its node in ZooKeeper is not there any more";
+    const LATE: &'static str = "the gateway's session in ZooKeeper was not renewed in time";
+    const GONE: &'static str = "the gateway's node in ZooKeeper is not there any more";
 
     /// If the gateway's znode is first in the lock's queue, returns the next `zxid`, which is above
     /// every token granted so far.
@@ -88,7 +92,10 @@ impl Drop for Node {
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move {
                 if let Err(error) = session.ask(&[Request::close()]).await {
-                    tracing::debug!(%error, "a session in ZooKeeper ends by itself");
+                    tracing::debug!(
+                        %error,
+                        "cannot close the gateway's session in ZooKeeper; it will expire"
+                    );
                 }
             });
         }

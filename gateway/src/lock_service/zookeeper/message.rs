@@ -67,7 +67,7 @@ pub(super) enum Refused {
     NodeExists,
     #[error("the node's ACL does not permit it: check user and password")]
     NoPermission,
-    #[error("it does not accept the login")]
+    #[error("the login failed: check `user` and `password` in [locks]")]
     LoginFailed,
     /// The ZooKeeper session has expired, or has moved to another connection.
     #[error("the session has ended")]

@@ -90,8 +90,8 @@ impl Ensemble {
         }
         let epoch = before >> EPOCH_SHIFT;
         Err(CellError(format!(
-            "ZooKeeper was at zxid {before:#x} and is at {now:#x} now: raise its epoch above \
-             {epoch}, see docs/gateway/zookeeper.md",
+            "ZooKeeper's zxid went back from {before:#x} to {now:#x}, so tokens could repeat: \
+             raise its epoch above {epoch}, see docs/gateway/zookeeper.md",
             now = now.0
         )))
     }
@@ -140,7 +140,7 @@ impl Session {
             let mut state = self.state.lock().await;
             state.connection.take_if(|other| other.is_same(&connection));
             if is_second {
-                return Err(CellError(format!("no answer of ZooKeeper: {fault}")));
+                return Err(CellError(format!("no answer from ZooKeeper: {fault}")));
             }
             is_second = true;
         }

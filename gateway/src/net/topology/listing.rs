@@ -65,7 +65,7 @@ impl Listing {
                 if answer.is_ok() && !std::mem::replace(&mut self.is_behind, true) {
                     tracing::warn!(
                         "the Sentinels that answer have an older configuration than the gateway \
-                         has seen, so it stays with the newer one"
+                         has seen, so the gateway keeps the primary of the newer one"
                     );
                 }
                 Hosts {

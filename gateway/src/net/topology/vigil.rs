@@ -213,9 +213,9 @@ async fn probe(
     match probed.unwrap_or(Err(CallError::Timeout)) {
         Err(error) => Err(error.to_string()),
         Ok((probe, _)) if probe.incarnation != found.incarnation => {
-            Err("another server has answered".into())
+            Err("another server has answered at the primary's address".into())
         }
-        Ok((probe, _)) if probe.role != Role::Primary => Err("it takes no writes".into()),
+        Ok((probe, _)) if probe.role != Role::Primary => Err("the server is read-only".into()),
         Ok((_, writable)) => Ok(writable),
     }
 }

@@ -108,7 +108,10 @@ async fn a_standby_takes_over_and_refuses_stale_tokens() {
         "{text}"
     );
     let (code, text) = run_gateway(&["settle", "--lock", "orders/1"], &file);
-    assert!(code == Some(0) && text.contains("0 doubts ended"), "{text}");
+    assert!(
+        code == Some(0) && text.contains("settled 0 writes"),
+        "{text}"
+    );
 
     // The first gateway admits a newer holder, whom the second gateway has never seen.
     second.release().await.unwrap();

@@ -169,7 +169,13 @@ impl Links {
         let row = row.map_err(|error| server_error(&error))?;
         let boot = match &row {
             Some(row) => field(row, 2)?,
-            None => return Err(self.broken("it does not know its own connection".into())),
+            None => {
+                return Err(self.broken(
+                    "fence.identify returned no row for the gateway's own connection; run `gateway \
+                     check`"
+                        .into(),
+                ));
+            }
         };
         let connection = u64::from(conn.id());
         Ok((conn, Thread { connection, boot }))
@@ -178,6 +184,7 @@ impl Links {
 
 fn does_not_end(connection: u64) -> CallError {
     CallError::Server(format!(
-        "the gateway's earlier connection {connection} does not end"
+        "the gateway's earlier connection {connection} is still running on the server, and could \
+         not be terminated"
     ))
 }

@@ -172,7 +172,8 @@ async fn retire(
     match get(&connected.ask(Call::Retire, &[pid, started]).await?, 0)? {
         true => Ok(()),
         false => Err(CallError::Server(format!(
-            "the gateway's earlier connection (backend {pid}) does not end"
+            "the gateway's earlier connection (backend {pid}) is still running on the server, and \
+             could not be terminated"
         ))),
     }
 }

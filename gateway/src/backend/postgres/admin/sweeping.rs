@@ -59,7 +59,11 @@ impl Marks for Admin {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => {
                     let error = server_error(&error);
-                    tracing::info!(%error, table, "a table keeps its size until the next sweep");
+                    tracing::info!(
+                        %error,
+                        table,
+                        "cannot compact a table of the fence; the next sweep will try again"
+                    );
                 }
                 Err(_) => {
                     forsake(link, &connected).await;

@@ -198,8 +198,8 @@ impl Checked {
             || named.iter().any(|named| named.is_parent);
         if grows && !self.is_true(HAS_EVENT_TRIGGER).await? {
             self.note(
-                "no event trigger guards new partitions and tenants: install as a superuser, or \
-                 run this in the transaction that creates them",
+                "no event trigger guards new partitions and tenants: run `gateway install` as a \
+                 superuser, or run this in each transaction that creates them",
                 Some("select fence.guard_new_tables();".to_owned()),
             );
         }
@@ -248,7 +248,10 @@ impl Checked {
                 ),
                 (false, _) if exists => {}
                 (false, true) => {
-                    self.harmless(what, "it was dropped or renamed: remove or change its rule");
+                    self.harmless(
+                        what,
+                        "the table was dropped or renamed: remove or change its guard rule",
+                    );
                 }
                 // The guard rule may be misspelt, which would leave the intended table unguarded.
                 (false, false) => self.problem(what, "correct the guard rule, or create it"),
@@ -296,7 +299,7 @@ impl Checked {
         if let Some(unusable) = get::<Option<&str>>(row, 5)? {
             let lock = rule.lock.to_string();
             let what = format!("the rows of {name} cannot have the locks {lock:?}: {unusable}");
-            let remedy = "name them by other columns in the guard rule";
+            let remedy = "use other columns for the lock's name in the guard rule";
             if unusable.starts_with("it has no column") {
                 // A missing key column lets no stale write through, because the trigger then fails
                 // on every write.
@@ -324,7 +327,10 @@ impl Checked {
             // `session_replication_role = replica`.
             "origin" if may_be_replica => {
                 self.problem(
-                    format!("{}, which not only superusers get", origin()),
+                    format!(
+                        "{}, and not only superusers can have that setting",
+                        origin()
+                    ),
                     INSTALL,
                 );
             }
@@ -359,8 +365,8 @@ impl Checked {
             } else {
                 get(row, 2)?
             };
-            let what =
-                "is under guard by no rule of this configuration; if no other gateway has one";
+            let what = "is under guard by no rule of this configuration; if no other gateway has a \
+                        rule for it, remove the guard";
             self.note(format!("{name} {what}:"), Some(remedy));
         }
         Ok(())

@@ -190,7 +190,9 @@ impl Relay {
             let Some(message) = whole else {
                 let room = buffer.room();
                 if room.is_empty() {
-                    return Err(broken("a message is too long for an answer to the gateway"));
+                    return Err(broken(
+                        "the server's reply to the gateway's own query is too long",
+                    ));
                 }
                 match self.legs.server.read(room).await {
                     Ok(0) => return Err(End::Server),
@@ -204,7 +206,9 @@ impl Relay {
             if kind == b'Z' {
                 let state = body.first().copied();
                 buffer.consume(total);
-                return state.ok_or_else(|| broken("ReadyForQuery has no state"));
+                return state.ok_or_else(|| {
+                    broken("the server's ReadyForQuery message has no transaction status")
+                });
             }
             let is_fatal = kind == b'E' && messages::is_fatal(body);
             if !is_own(kind, body) {
@@ -243,10 +247,12 @@ fn refusal_text(why: Why) -> String {
         ),
         Why::ReadOnly => messages::raising(
             "FN002",
-            "without a ticket this session may only read, and this could make it write",
+            "this session has no ticket and may only read, and the statement could make it \
+             writable",
             None,
             "Acquire a lock and present its ticket first: SET fence.ticket = '...'. To read, send \
-             statements without DO, CALL and READ WRITE, and nothing behind a COMMIT.",
+             statements without DO, CALL and READ WRITE, and none after a COMMIT in the same \
+             message.",
         ),
     }
 }

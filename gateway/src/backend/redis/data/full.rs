@@ -72,8 +72,8 @@ pub(in crate::backend::redis) async fn change_fence(
     script.add(&words);
     match link.send(&script).await?.pop() {
         Some(Value::Error(text)) => Err(CallError::Server(format!(
-            "it is out of memory, and refuses the script that admits tickets then ({text}); free \
-             memory, or allow the gateway's user EVAL"
+            "Redis is out of memory, and refuses the script that the gateway then needs to admit \
+             tickets ({text}); free memory, or allow the gateway's user EVAL"
         ))),
         reply => Ok(reply == Some(Value::Number(1))),
     }

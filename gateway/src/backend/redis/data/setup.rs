@@ -55,7 +55,7 @@ pub(in crate::backend::redis) async fn uninstall(
         link.send(&batch).await?.iter().try_for_each(refused)?;
         next.text().unwrap_or("0").clone_into(&mut cursor);
         if cursor == "0" {
-            let what = "gateways that still run keep demanding tickets";
+            let what = "gateways that are still running continue to require tickets";
             let remedy = "connect applications to the server, and stop the gateways";
             return Ok(vec![Finding::note(what, Some(remedy.into()))]);
         }
@@ -151,8 +151,8 @@ async fn other_fence(link: &mut Link) -> Result<Option<Finding>, CallError> {
 async fn notes(link: &mut Link) -> Result<Vec<Finding>, CallError> {
     let note = |what: &str, remedy: &str| Finding::note(what, Some(remedy.to_owned()));
     let mut notes = vec![note(
-        "the data fence does not bind clients that connect past the gateway, or scripts that \
-         write undeclared keys on a connection without tickets",
+        "the data fence does not stop clients that bypass the gateway, or scripts that write \
+         undeclared keys on a connection without tickets",
         "let only gateways reach the server",
     )];
     let memory = link.ask(&["INFO", "memory"]).await?;

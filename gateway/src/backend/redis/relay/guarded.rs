@@ -459,7 +459,8 @@ impl Relay {
             replies.push(self.own_reply().await?);
         }
         if let [Value::Text(_), _, _, Value::Error(error)] = replies.as_slice() {
-            let reason = format!("it cannot return to its database: {error}");
+            let reason =
+                format!("the gateway cannot select this connection's database again: {error}");
             return Err(End::Told(reason));
         }
         for reply in &replies {
@@ -479,5 +480,7 @@ const MULTI: &[u8] = b"*1\r\n$5\r\nMULTI\r\n";
 
 /// Builds the reason for ending a connection whose replies no longer match its commands.
 pub(super) fn out_of_step() -> End {
-    End::ServerBroke(io::Error::other("replies cannot be told apart"))
+    End::ServerBroke(io::Error::other(
+        "the gateway cannot match the server's replies to this connection's commands",
+    ))
 }

@@ -264,7 +264,8 @@ impl Relay {
     /// Handles `FENCE TICKET`.
     async fn present(&mut self, tickets: &str) -> Result<(), End> {
         // Assume a refusal until the tickets are admitted, so that no early return overlooks it.
-        let unfit = Refusal::Misplaced("the connection had no login, or was subscribed");
+        let unfit =
+            Refusal::Misplaced("the connection was not logged in, or was in subscribe mode");
         self.connection.refusal = (!tickets.is_empty()).then_some(unfit);
         self.connection.is_behind_refusal = false;
         if self.connection.transaction.is_some() {
