@@ -102,7 +102,11 @@ impl TaskRunner {
                 Handle::try_current().ok()
             }
         };
-        let gone = || ConnectError::Thread(io::Error::other("it ended at once"));
+        let gone = || {
+            ConnectError::Thread(io::Error::other(
+                "the thread ended before the client had started",
+            ))
+        };
         begun.await.unwrap_or_else(|_| Err(gone()))?;
         Ok(handle)
     }
@@ -141,8 +145,8 @@ fn on_a_thread(work: impl Future<Output = ()> + Send + 'static) -> Result<Handle
 fn no_runtime() -> ConnectError {
     ConnectError::Invalid {
         field: "background",
-        problem: "is the caller's runtime, and `connect` was called in none: call it in a tokio \
-                  runtime, or give the client a thread of its own"
+        problem: "is the caller's runtime, but `connect` was called outside a tokio runtime: call \
+                  it inside one, or give the client a thread of its own"
             .to_owned(),
     }
 }

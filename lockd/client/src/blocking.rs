@@ -51,7 +51,9 @@ impl ClientBuilder {
     /// [`ConnectError`], like [`connect`](ClientBuilder::connect).
     pub fn connect_blocking(self) -> Result<Client, ConnectError> {
         if self.background_chosen() == Some(Background::CallersRuntime) {
-            let problem = "do not go together: there is no caller's runtime".to_owned();
+            let problem =
+                "do not go together: a blocking client cannot run on the caller's runtime"
+                    .to_owned();
             let field = "background and connect_blocking";
             return Err(ConnectError::Invalid { field, problem });
         }
@@ -263,7 +265,7 @@ impl LockBuilder {
 
 /// A held lock. Dereferences to [`crate::LockGuard`], and adds blocking forms of its async methods.
 #[derive(Debug)]
-#[must_use = "a guard that is dropped gives its locks back"]
+#[must_use = "dropping a guard releases its locks"]
 pub struct LockGuard(crate::LockGuard);
 
 impl From<crate::LockGuard> for LockGuard {

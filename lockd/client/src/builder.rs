@@ -252,7 +252,7 @@ impl ClientBuilder {
         ];
         for (field, timeout) in timeouts {
             if timeout.is_zero() {
-                let problem = "is zero: everything would be given up before it began";
+                let problem = "is zero, so every call would time out at once: set a longer time";
                 return Err(invalid(field, problem.to_owned()));
             }
         }

@@ -97,8 +97,8 @@ impl Cells {
         let known = self.configs.iter().find(|known| known.cell == cell);
         if known.is_some_and(|known| !is_same(known, &config)) {
             return Err(format!(
-                "gives {prefix:?} to cell {cell}, which is there already with other addresses or \
-                 another certificate: use the same configuration in both places"
+                "assigns {prefix:?} to cell {cell}, which is already configured with other \
+                 addresses or another certificate: use the same configuration in both places"
             ));
         }
         let is_new = known.is_none();

@@ -19,7 +19,7 @@ pub(crate) fn check(acquire: &Acquire) -> Result<(), AcquireError> {
     check_wants(&acquire.wants)?;
     let delay = acquire.delay.0;
     if delay > LOCK_DELAY_MAX_MS {
-        let problem = format!("is {delay} ms, and at most {LOCK_DELAY_MAX_MS} ms");
+        let problem = format!("is {delay} ms, but may be at most {LOCK_DELAY_MAX_MS} ms");
         return Err(invalid("delay_after_expiry", problem));
     }
     let Some(owner) = &acquire.owner else {
@@ -72,8 +72,8 @@ fn check_wants(wants: &Wants) -> Result<(), AcquireError> {
         in_range("permits", of, 1..=PERMITS_MAX)?;
         if lock.as_str().len() > SEMAPHORE_NAME_BYTES_MAX {
             let problem = format!(
-                "has a name of {} bytes: at most {SEMAPHORE_NAME_BYTES_MAX}, since the number of a \
-                 permit goes behind it",
+                "has a name of {} bytes: at most {SEMAPHORE_NAME_BYTES_MAX} are allowed, because \
+                 the permit's number is appended",
                 lock.as_str().len()
             );
             return Err(invalid("semaphore", problem));

@@ -139,7 +139,10 @@ impl Client {
         let mut cells = sessions.map(|session| &session.shared);
         let Some(shared) = cells.find(|shared| shared.cell == config.cell) else {
             let own = self.session.shared.cell;
-            let problem = format!("is {}, and this client is of {own}", config.cell);
+            let problem = format!(
+                "is {}, but this client is connected to cell {own}",
+                config.cell
+            );
             return Err(field("cell", problem));
         };
         // Ignore a failed send: if the background task is gone, no further connection needs the
@@ -159,7 +162,7 @@ impl Client {
             None => cells.configs().len() == 1,
         };
         if !is_same {
-            let problem = "gives names to other cells than before: this takes effect when the \
+            let problem = "now assigns locks to other cells: this takes effect only when the \
                            program is started again";
             return Err(field("prefix", problem));
         }

@@ -97,8 +97,8 @@ impl ClientConfig {
             Some(first) => {
                 let place = place(path, &text, first.names.span().start);
                 let problem = format!(
-                    "{place} gives names to another cell, and one cell is wanted here: name a file \
-                     without `[[prefix]]` tables"
+                    "{place} assigns locks to another cell, but only one cell can be used here: \
+                     name a file without `[[prefix]]` tables"
                 );
                 Err(field("prefix", problem))
             }

@@ -52,13 +52,14 @@ impl DialError {
             DialError::Unreachable(detail) => detail.clone(),
             DialError::Busy => "busy with other clients".to_owned(),
             DialError::Closed => {
-                "closed the TCP connection: the node is busy, or the port leads to none".to_owned()
+                "closed the TCP connection: the node is busy, or no node is behind that port"
+                    .to_owned()
             }
             DialError::CertificateRefused(detail) => format!("refused our certificate ({detail})"),
             DialError::Expired(_) => "says that our certificate has expired".to_owned(),
             DialError::NodeNotTrusted(_) => "is not trusted".to_owned(),
             DialError::OtherCell(_) => "belongs to another cell".to_owned(),
-            DialError::Version(_) => "speaks another version".to_owned(),
+            DialError::Version(_) => "speaks another version of the protocol".to_owned(),
             DialError::Rejected(reason) => reason.clone(),
         }
     }
@@ -234,7 +235,7 @@ fn classify_alert(alert: u64, detail: &str) -> Option<DialError> {
 /// a renewed certificate, and this node will get one.
 fn node_expired(reason: &str) -> DialError {
     let reason = dates::in_tls_error(reason);
-    DialError::Unreachable(format!("the node's certificate is no good: {reason}"))
+    DialError::Unreachable(format!("the node's certificate is not valid: {reason}"))
 }
 
 /// Formats failed addresses, grouped by reason.

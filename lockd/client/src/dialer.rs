@@ -258,7 +258,8 @@ impl Dialer {
             Network::Real(network) => network.dial(address, route).await,
             #[cfg(feature = "test-kit")]
             Network::Memory(dial) => {
-                let gone = || DialError::Unreachable("nothing comes back".to_owned());
+                let gone =
+                    || DialError::Unreachable("the test cell's node does not answer".to_owned());
                 let mut link = Link::in_memory(address, dial(address).ok_or_else(gone)?);
                 greeting::greet(&mut link, self.cell).await?;
                 Ok(link)

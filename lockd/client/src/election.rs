@@ -104,7 +104,7 @@ impl Election {
 /// A leader that is paused past its deadline does not know that its term has ended. So the systems
 /// that it leads should check its [ticket](Leadership::ticket) or its [token](Leadership::token).
 #[derive(Debug)]
-#[must_use = "a leadership that is dropped ends"]
+#[must_use = "dropping a leadership ends it"]
 pub struct Leadership {
     guard: LockGuard,
 }

@@ -80,7 +80,7 @@ pub enum CannotBlock {
     InsideRuntime,
     /// The client has no runtime to block on: it was created outside any runtime, and not by
     /// `connect_blocking`.
-    #[error("this client has no runtime to wait by: connect it with `connect_blocking`")]
+    #[error("this client has no runtime for blocking calls: connect it with `connect_blocking`")]
     WithoutRuntime,
 }
 
@@ -125,7 +125,10 @@ pub enum AcquireError {
     TimedOut,
     /// The acquisition ended while the cell was unreachable: its wait expired, or it was granted
     /// and then broken. Also returned if its owner holds the lock and that lock is being broken.
-    #[error("the acquisition is over: the lock is taken away, or the wait had ended")]
+    #[error(
+        "the lock was not acquired: an operator has broken it, or the wait ended while the cell \
+         was unreachable"
+    )]
     Over,
     /// The session was lost before the cell answered the acquisition.
     #[error("the session was lost while waiting: {0}")]
@@ -184,7 +187,9 @@ impl AcquireError {
 fn taken_text(holder: Option<SessionId>) -> String {
     match holder {
         Some(holder) => format!("held by session {holder}"),
-        None => "not free, although nobody holds it at the moment".to_owned(),
+        None => "not free, although nobody holds it: an earlier waiter is ahead, or its delay \
+                 after an expired session has not passed"
+            .to_owned(),
     }
 }
 
@@ -198,7 +203,7 @@ fn cycle_text(cycle: &[InCircle]) -> String {
 #[non_exhaustive]
 pub enum DowngradeProblem {
     /// The lock is no longer held.
-    #[error("it had been lost: {0}")]
+    #[error("the lock had been lost: {0}")]
     Lost(LostReason),
     /// The cell refused the request.
     #[error("the cell refused: {0}")]
@@ -231,7 +236,9 @@ pub enum MetadataError {
     #[error(transparent)]
     TooLong(#[from] MetadataTooLong),
     /// The current version of the lock's metadata differs from the expected one.
-    #[error("the lock has metadata of version {version}, which is not the one that was expected")]
+    #[error(
+        "the lock's metadata has changed to version {version}: read it again before you update it"
+    )]
     OtherVersion {
         /// The current version of the lock's metadata; 0 if metadata was never set.
         version: EventNumber,
@@ -269,8 +276,8 @@ pub enum WatchError {
     Name(#[from] InvalidName),
     /// The watched locks belong to several cells, but a watch covers only one cell.
     #[error(
-        "names that begin with {prefix:?} belong to {cells}: a watch is of one cell, so watch each \
-         by itself"
+        "locks that begin with {prefix:?} belong to {cells}, but a watch covers only one cell: \
+         watch each cell's prefix separately"
     )]
     SeveralCells {
         /// The prefix of lock names that was to be watched.
@@ -314,7 +321,7 @@ pub enum ReleaseError {
     #[error("the client is closed: the lock becomes free when its lease ends")]
     Closed,
     /// The release was handed to the background task, but the blocking call could not wait for it.
-    #[error("{0}; the lock is given back all the same")]
+    #[error("{0}; the lock is released in the background")]
     CannotBlock(#[from] CannotBlock),
 }
 
@@ -350,7 +357,10 @@ pub enum QueryError {
         within: Duration,
     },
     /// The node's answer is of the wrong type for the query.
-    #[error("the node gave an answer that does not belong to the question")]
+    #[error(
+        "the node's answer has the wrong type for this query; check the versions of the client and \
+         the nodes"
+    )]
     Unexpected,
     /// The client was closed, or the runtime it ran on is gone.
     #[error("the client is closed")]

@@ -134,7 +134,7 @@ impl Drop for Session {
 /// A guard alone protects nothing: its holder can be paused past its deadline between a check and a
 /// write. Present the [ticket](LockGuard::ticket) to the gateway in front of the data, or compare
 /// the [token](LockGuard::token) where the data is stored.
-#[must_use = "a guard that is dropped gives its locks back"]
+#[must_use = "dropping a guard releases its locks"]
 pub struct LockGuard {
     pub(crate) grant: Arc<Grant>,
     pub(crate) session: Arc<Session>,

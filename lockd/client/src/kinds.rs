@@ -146,7 +146,7 @@ impl Segments {
         let allowed = 1..=WANTS_MAX as u32;
         if !allowed.contains(&self.count) {
             let problem = format!(
-                "are {}: one acquisition names {} to {} locks",
+                "are {}, but one acquisition can name only {} to {} locks",
                 self.count,
                 allowed.start(),
                 allowed.end()

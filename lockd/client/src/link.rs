@@ -86,7 +86,7 @@ pub(crate) enum Received {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Gone {
     /// The node ended the stream.
-    #[error("the node hung up")]
+    #[error("the node closed the connection")]
     HungUp,
     /// Reading from a QUIC stream failed.
     #[error(transparent)]

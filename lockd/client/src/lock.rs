@@ -147,7 +147,8 @@ impl LockBuilder {
         match permit {
             Some(of) => {
                 let problem = format!(
-                    "do not go together: one of {of} permits is held beside others as it is"
+                    "do not go together: a semaphore with {of} permits already has several \
+                     holders, so remove `shared`"
                 );
                 self.invalid(check::invalid("shared and permits", problem))
             }

@@ -59,7 +59,7 @@ impl NodeReader {
         match asked.map_err(|_| self.dialer.no_answer())?? {
             (Answer::Status(status), _) => Ok(status),
             _ => Err(DialError::Rejected(
-                "it does not report its status".to_owned(),
+                "the node does not report its status".to_owned(),
             )),
         }
     }

@@ -45,9 +45,9 @@ impl Owners {
         if place.cell != cell {
             let (here, there) = (map.describe(cell), map.describe(place.cell));
             let problem = format!(
-                "{owner:?} has a lock or a wait in {there}, and asks for a lock in {here}: neither \
-                 cell would see a deadlock between them, so let go of the first before, or acquire \
-                 without an owner"
+                "{owner:?} holds or waits for a lock in {there}, and asks for a lock in {here}: \
+                 neither cell would see a deadlock between them, so release the first lock before, \
+                 or acquire without an owner"
             );
             return Err(invalid("owner", problem));
         }

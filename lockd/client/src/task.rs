@@ -382,7 +382,7 @@ impl Task {
                         }
                     }
                     if silence.is_too_long(now, packets) {
-                        return LinkEnd::Lost("the node has fallen silent".to_owned());
+                        return LinkEnd::Lost("the node has stopped answering".to_owned());
                     }
                 }
                 () = async { closed.as_mut().expect("asked").await }, if closed.is_some() => {
@@ -484,7 +484,10 @@ impl Task {
             Ok(()) => self.endpoints.configure(config.nodes),
             // `Client::reload` has already validated the configuration, so this error should not
             // happen.
-            Err(error) => tracing::error!(%error, "the client's identity stays as it was"),
+            Err(error) => tracing::error!(
+                %error,
+                "cannot use the reloaded identity; the client keeps its previous one"
+            ),
         }
     }
 

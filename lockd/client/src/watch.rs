@@ -22,7 +22,7 @@ use crate::name::NameArg;
 /// A watch needs no session and keeps none open. It lasts until it is dropped, even after its
 /// client.
 #[derive(Debug)]
-#[must_use = "a watch that is dropped ends"]
+#[must_use = "dropping a watch ends it"]
 pub struct Watch {
     shared: Arc<Shared>,
     id: WatchId,

@@ -112,12 +112,15 @@ pub enum Fatal {
     },
     /// The node's lock state in memory differs from the state that its disk yields.
     #[error(
-        "the state in memory is not what the log makes at slot {slot}: memory or disk of this \
-         machine is faulty, so this node must not continue; replace it"
+        "the state in memory differs from the log on disk at slot {slot}: this machine's memory or \
+         disk is faulty, so this node must not continue; replace it"
     )]
     Diverged { slot: u64 },
     /// The replica wants to install a snapshot that the driver did not supply. This is a bug.
-    #[error("the snapshot of slot {slot} is to be installed, and is not at hand")]
+    #[error(
+        "internal error: the snapshot of slot {slot} must be installed, but was not loaded; start \
+         the node again"
+    )]
     NotAtHand { slot: u64 },
     /// A decided log entry cannot be decoded by this version of the program.
     #[error(
@@ -334,7 +337,7 @@ impl Core {
 
     /// Reports that the driver failed to make the snapshot that the core asked for.
     pub fn compact_failed(&mut self, now: Time, failure: &CompactFailure) {
-        tracing::warn!(?failure, "could not take a snapshot; later again");
+        tracing::warn!(?failure, "could not take a snapshot; retrying later");
         if self.compaction.failed(now, failure) {
             self.damage_found(1);
         }
@@ -481,8 +484,8 @@ impl Core {
                     self.removed = Some(epoch);
                     tracing::warn!(
                         epoch = epoch.0,
-                        "this node has been removed from the cell; it stays until enough of the \
-                         others know"
+                        "this node has been removed from the cell; it exits when enough other \
+                         nodes know that"
                     );
                 }
                 Output::Retired => {

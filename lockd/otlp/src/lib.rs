@@ -137,7 +137,7 @@ impl Traces {
     /// Flushes the queued spans. Call this when the program ends.
     pub fn finish(&self) {
         if let Err(error) = self.provider.shutdown_with_timeout(FLUSH_MAX) {
-            tracing::warn!(%error, "the last traces were not sent");
+            tracing::warn!(%error, "cannot send the remaining traces before exiting");
         }
     }
 
@@ -195,7 +195,7 @@ fn sampler() -> Result<Sampler, Error> {
             _ => Err(Error::Variable {
                 name: SAMPLER_ARGUMENT,
                 value: argument,
-                expected: "give the part of all traces, from 0 to 1",
+                expected: "give the fraction of traces to sample, from 0 to 1",
             }),
         },
         _ => Err(Error::Variable {

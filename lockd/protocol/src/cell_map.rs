@@ -20,13 +20,15 @@ pub struct CellMap {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidPrefix {
     /// The lock name prefix is empty.
-    #[error("is empty: all names that have no prefix belong to the file's own cell already")]
+    #[error("is empty: locks that match no prefix already belong to the file's own cell")]
     Empty,
     /// No valid lock name starts with the prefix.
     #[error("cannot begin a lock's name: {0}")]
     Name(InvalidName),
     /// The prefix contains `#`, so it could split a semaphore's permits between cells.
-    #[error("{0:?} has a `#`, which stands between a semaphore and its permits: leave it out")]
+    #[error(
+        "{0:?} has a `#`, which separates a semaphore's name from its permit numbers: leave it out"
+    )]
     Permit(String),
     /// The prefix is already assigned to a cell.
     #[error("{0:?} is there twice: give each prefix to one cell")]

@@ -19,7 +19,7 @@ pub enum FrameError {
     #[error("a frame cannot be read: {0}")]
     Malformed(String),
     /// The frame's payload has extra bytes after its message.
-    #[error("a frame has {0} bytes behind its message")]
+    #[error("a frame has {0} extra bytes after its message")]
     Trailing(usize),
 }
 

@@ -21,7 +21,7 @@ pub enum LockPattern {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidPattern {
     /// The lock pattern has a `%` wildcard that is not its last character.
-    #[error("{0:?}: '%' may only stand at the end, as in \"orders/%\"")]
+    #[error("{0:?}: '%' may appear only at the end, as in \"orders/%\"")]
     Percent(String),
     /// The pattern, without any final `%`, is not a valid beginning of a lock name.
     #[error("{pattern:?}: {reason}")]

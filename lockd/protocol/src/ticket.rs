@@ -109,7 +109,7 @@ pub enum TicketError {
     #[error("the ticket has version {0}, this program knows version {VERSION}")]
     Version(u8),
     /// The ticket's length does not match its fields.
-    #[error("the ticket is truncated or has bytes too many")]
+    #[error("the ticket is truncated or has extra bytes: present it unaltered")]
     Length,
     /// The ticket was signed by a key that this verifier does not trust.
     #[error("the ticket was signed by key {0:08x}, which is not one of this cell's keys")]

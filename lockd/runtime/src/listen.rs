@@ -255,7 +255,8 @@ fn make_way(path: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),
         Ok(found) if !found.file_type().is_socket() => {
-            let what = "there is a file that is no socket; choose another path, or remove it";
+            let what = "a file that is not a socket exists there; choose another path, or remove \
+                        the file";
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, what));
         }
         Ok(_) => {}

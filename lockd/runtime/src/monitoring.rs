@@ -37,7 +37,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum number of headers in a request.
 const HEADERS_MAX: usize = 64;
 
-const ONLY_LOCAL: &str = "only from this machine\n";
+const ONLY_LOCAL: &str = "this request is accepted only from this machine\n";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page {
@@ -168,7 +168,7 @@ where
                 });
             }
             Err(error) => {
-                tracing::warn!(%error, "cannot take a connection for monitoring");
+                tracing::warn!(%error, "cannot accept a connection at the `metrics` address");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }
         }
@@ -280,10 +280,13 @@ fn find<B>(
         Some(path) if path.starts_with('/') => return Ok(path),
         Some(path) if is_local && !request.headers().contains_key(ORIGIN) => return Ok(path),
         Some(_) => (StatusCode::FORBIDDEN, ONLY_LOCAL.to_owned()),
-        None if paths.contains(&asked) => (StatusCode::METHOD_NOT_ALLOWED, "only GET\n".to_owned()),
+        None if paths.contains(&asked) => (
+            StatusCode::METHOD_NOT_ALLOWED,
+            "method not allowed: only GET is served here\n".to_owned(),
+        ),
         None => (
             StatusCode::NOT_FOUND,
-            format!("there is {}\n", paths.join(", ")),
+            format!("unknown path; this address serves {}\n", paths.join(", ")),
         ),
     };
     Err(Page::plain(status, text))

@@ -46,7 +46,7 @@ pub enum DevError {
     #[error("cannot start a cell: {0}")]
     System(#[from] std::io::Error),
     /// The directory holds something that is not a cell.
-    #[error("{0}: there is no cell in this directory; give a new or an empty one")]
+    #[error("{0} is not empty, and has no cell in it: give a new or empty directory")]
     NoCell(PathBuf),
 }
 

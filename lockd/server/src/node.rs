@@ -111,8 +111,8 @@ pub enum ServeError {
     /// A peer has recorded another disk for this node, or has seen a later start of it, so this
     /// node's disk may have been replaced or rolled back.
     #[error(
-        "node {peer} refuses this one: {reason}. A node that does not remember what it promised \
-         must not vote: delete this directory and take a new node from `lockd member prepare`"
+        "node {peer} refuses this node: {reason}. A node whose data was lost or rolled back must \
+         not vote: delete this directory, and create a new node with `lockd member prepare`"
     )]
     OtherDisk { peer: NodeId, reason: String },
     /// All nodes that this node dials belong to another cell, so this node is misconfigured.
@@ -129,7 +129,7 @@ pub enum ServeError {
     Revoked { peer: NodeId },
     /// The node's UDP socket can no longer receive or send.
     #[error(
-        "the node's network socket has failed, as the line before says; nothing was lost: start \
+        "the node's network socket has failed (see the previous log line); nothing was lost: start \
          the node again"
     )]
     Socket,
@@ -456,7 +456,7 @@ fn watch(
 fn introduce(config: &NodeConfig, store: &FileStore) -> Result<PeerHello, ServeError> {
     let mut boot = [0; 8];
     let drawn = SystemRandom::new().fill(&mut boot);
-    drawn.map_err(|_| std::io::Error::other("this machine gives no randomness"))?;
+    drawn.map_err(|_| std::io::Error::other("the operating system provides no random numbers"))?;
     Ok(PeerHello {
         version: PEER_PROTOCOL_VERSION,
         cell: config.cell(),

@@ -67,15 +67,15 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Shortest time between two warnings about failed accepts.
 const ACCEPT_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Gives locks to programs in any language, over HTTP on this machine
+/// Serves locks over HTTP to programs on this machine, in any language
 ///
 /// POST /locks with a JSON object, such as {"lock": "orders/42", "wait": "5s"}, is answered when
-/// the lock is granted. The answer lasts: a JSON object on each line tells that the lock is held,
-/// and for how long at least, until the connection is closed, which gives it back.
+/// the lock is granted. The response stays open: each line is a JSON object that says for how long
+/// the lock is at least held. Closing the connection releases the lock.
 ///
-/// With "hold", such as {"lock": "orders/42", "hold": "30s"}, the answer is one object and ends,
-/// and the lock is kept for that time. POST to the "path" that it names gives it its whole time
-/// again, DELETE gives it back.
+/// With "hold", such as {"lock": "orders/42", "hold": "30s"}, the response is one object, and the
+/// agent keeps the lock for that time. A POST to the "path" in that object renews the lock, and a
+/// DELETE releases it.
 ///
 /// Terraform's HTTP backend locks its state here: lock_address and unlock_address are
 /// http://127.0.0.1:7480/terraform/NAME.

@@ -28,7 +28,7 @@ pub(super) fn note(dir: &Path) {
     let file = OpenOptions::new().create(true).append(true).open(&path);
     if let Err(error) = file.and_then(|mut file| file.write_all(format!("{line}\n").as_bytes())) {
         say(format_args!(
-            "done, but not noted in {}: {error}",
+            "the command succeeded, but cannot be recorded in {}: {error}",
             path.display()
         ));
     }

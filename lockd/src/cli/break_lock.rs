@@ -23,9 +23,9 @@ pub(super) struct Args {
     /// from all its holders at that moment, who may be later ones
     #[arg(long, value_name = "N")]
     token: Option<u64>,
-    /// Let the lock move at once. Otherwise the holder is told, and the lock moves when it has
-    /// let go or its lease must have ended. With --now it may go on believing that it holds the
-    /// lock for the rest of its lease: only the fence at the data protects you then
+    /// Let the lock move at once. Otherwise the holder is notified, and the lock moves when the
+    /// holder has released it or its lease has ended. With --now the old holder may keep working
+    /// for the rest of its lease, and only a fence protects the data
     #[arg(long)]
     now: bool,
     #[command(flatten)]
@@ -65,8 +65,11 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         }))?;
     } else {
         let moves = match args.now {
-            true => "the lock has moved",
-            false => "the lock moves when it has let go or its lease must have ended",
+            true => "the lock is free for its next holder",
+            false => {
+                "the lock moves to its next holder when this one has released it, or its lease has \
+                 ended"
+            }
         };
         let name = &args.name;
         let mut text = String::new();

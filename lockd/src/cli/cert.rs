@@ -27,7 +27,7 @@ enum Command {
     Renew(RenewArgs),
 }
 
-/// Puts new certificates in the place of old ones, for the same keys, names and rights
+/// Replaces certificates with new ones for the same keys, names and rights
 ///
 /// Nodes, gateways and agents notice the new file within seconds, without a restart.
 #[derive(Debug, clap::Args)]
@@ -72,7 +72,8 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         ));
     }
     text.push_str(
-        "now:           put each in the place of the old one; servers reload it by themselves\n",
+        "now:           copy each certificate over the old one on its machine; servers reload it \
+         by themselves\n",
     );
     output::print(&text)?;
     Ok(ExitCode::SUCCESS)

@@ -191,8 +191,8 @@ fn ls(args: &LsArgs) -> Result<ExitCode, Failure> {
         );
     } else if !register.complete {
         text.push_str(
-            "the register is younger than the cell, so certificates may be missing; `lockd client \
-             revoke` works for them too\n",
+            "the register of certificates was created after the cell, so older ones may be missing \
+             here; `lockd client revoke` works for them too\n",
         );
     }
     output::print(&text)?;

@@ -69,7 +69,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         let mut interrupt = signal(SignalKind::interrupt()).map_err(Failure::other)?;
         let mut random = [0; 16];
         let drawn = SystemRandom::new().fill(&mut random);
-        drawn.map_err(|_| Failure::other("this machine gives no randomness"))?;
+        drawn.map_err(|_| Failure::other("the operating system provides no random numbers"))?;
         args.config.observer().await?.close().await;
         let key = HEXLOWER.encode(&random);
         let console = Console::site(args.config.clone(), &args.gateways, &key);
@@ -196,7 +196,8 @@ impl Console {
             return refuse(StatusCode::FORBIDDEN, error);
         }
         let Ok(_place) = self.questions.try_acquire() else {
-            let error = "too many questions wait for the cell: close other windows of the console";
+            let error = "too many of the console's queries are waiting for the cell: close other \
+                         windows of the console";
             return refuse(StatusCode::SERVICE_UNAVAILABLE, error);
         };
         let parse = |body: Bytes| serde_json::from_slice(&body).map_err(|error| error.to_string());
@@ -247,7 +248,7 @@ impl Console {
                 now,
             } => {
                 let token = token.map(|token| token.parse().map(Token)).transpose();
-                let token = token.map_err(|_| Failure::usage("a token is a number"))?;
+                let token = token.map_err(|_| Failure::usage("the token must be a number"))?;
                 let client = self.config.client()?.description("lockd console");
                 let client = client.without_session().connect().await?;
                 let request = Break {

@@ -70,11 +70,11 @@ Exit codes:
     0  success; `lock` exits with the status of its command
     2  wrong flags, or a configuration that cannot be used
   116  `serve`: the node's disk is full; make room, then start it again
-  117  `serve`: the node is not who the others know (its data was copied, rolled back or emptied,
-       or is another cell's); replace it
+  117  `serve`: the node's data was copied, rolled back or emptied, or belongs to another cell, or
+       the node is revoked; replace the node
   118  `serve`: the node has been removed from its cell, for good
   119  `serve`: the node's disk failed; replace the node, do not start it again
-  120  `lock`: not acquired (--try found it taken, or --wait was over); --conflict-exit-code sets
+  120  `lock`: not acquired (--try found it taken, or --wait expired); --conflict-exit-code sets
        another code
   121  `lock`: the lock was lost while the command ran
   122  the cell cannot be reached, or has no leader

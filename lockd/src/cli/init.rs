@@ -38,8 +38,8 @@ pub(super) struct Args {
     /// the number of nodes
     #[arg(long, value_name = "N", requires = "prepare_quorum")]
     accept_quorum: Option<u8>,
-    /// A token of the cell that had these locks before. Tokens begin above the next multiple of
-    /// 2^48, and so above all that the other cell can grant
+    /// A token of the cell that this one replaces. New tokens begin above the next multiple of
+    /// 2^48, so they are higher than all of the old cell's
     #[arg(long, value_name = "N")]
     tokens_above: Option<u64>,
     /// The cell replaces one that is lost without a backup. Needs --tokens-above, as `gateway

@@ -70,8 +70,8 @@ pub(super) struct Args {
     /// Acquire one permit of a semaphore that has N permits
     #[arg(long, value_name = "N", conflicts_with = "shared")]
     permits: Option<u32>,
-    /// The lock's owner, as `lockd who` shows it. This detects no deadlocks: each command has a
-    /// session of its own, and they are found only within a session
+    /// The lock's owner, as `lockd who` shows it. Deadlocks are not detected: that works only
+    /// within one session, and each command has its own
     #[arg(long, value_name = "TEXT")]
     owner: Option<String>,
     /// Metadata that other clients see on the lock while it is held: at most 4 KiB
@@ -319,7 +319,7 @@ async fn give_back(guard: LockGuard, client: &Client) {
             None => "the cell cannot be reached",
         };
         logging::say(format_args!(
-            "{name}: {why}, the lock is free when its TTL ends"
+            "cannot release {name}: {why}; the lock is free when its TTL ends"
         ));
     }
 }

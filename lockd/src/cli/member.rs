@@ -22,7 +22,7 @@ use super::status::ask_leader;
 /// The timeout for a node's answer.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Shows and changes who the members of the cell are
+/// Lists, adds, removes and replaces the nodes of the cell
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     #[command(subcommand)]

@@ -151,8 +151,8 @@ async fn collect<T, K, F: Future<Output = Result<Page<T>, QueryError>>>(
 pub(super) fn note(as_of: Option<Stale>) -> String {
     as_of.map_or_else(String::new, |Stale { node, applied }| {
         format!(
-            "stale: what node {node} knew when it had applied slot {applied}; the cell may have \
-             gone on\n"
+            "stale: this is the state of node {node} at log slot {applied}; the cell may have \
+             newer changes\n"
         )
     })
 }
@@ -160,7 +160,7 @@ pub(super) fn note(as_of: Option<Stale>) -> String {
 /// Returns the footer for a truncated table.
 pub(super) fn rest(more: bool, last: Option<impl std::fmt::Display>) -> String {
     match last.filter(|_| more) {
-        Some(last) => format!("there are more: continue with --after {last}\n"),
+        Some(last) => format!("the list is incomplete: continue with --after {last}\n"),
         None => String::new(),
     }
 }

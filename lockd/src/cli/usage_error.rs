@@ -27,7 +27,7 @@ fn remedy(error: &clap::Error, words: &[OsString]) -> Option<String> {
     let is = |word: &OsString, text: &str| word == text;
     let of_lock = words.first().is_some_and(|word| is(word, "lock"));
     if of_lock && !words.iter().any(|word| is(word, "--")) {
-        let remedy = "the command stands behind `--`, as in `lockd lock NAME -- COMMAND`";
+        let remedy = "put the command after `--`, as in `lockd lock NAME -- COMMAND`";
         return Some(remedy.to_owned());
     }
     let meant = [
@@ -42,7 +42,7 @@ fn remedy(error: &clap::Error, words: &[OsString]) -> Option<String> {
     let is_name = error.kind() == ErrorKind::UnknownArgument && unknown.starts_with('-');
     is_name.then(|| match of_lock {
         true => format!("if this is the name of a lock, write --name={unknown}"),
-        false => format!("if this is a name, write it behind `--`, as in `-- {unknown}`"),
+        false => format!("if this is a name, write it after `--`, as in `-- {unknown}`"),
     })
 }
 
@@ -76,7 +76,7 @@ mod tests {
             "lock backup",
         ] {
             let text = explained(line);
-            assert!(text.contains("stands behind `--`"), "{line}: {text}");
+            assert!(text.contains("command after `--`"), "{line}: {text}");
         }
     }
 

@@ -89,7 +89,7 @@ fn to_text(update: &Update) -> String {
     match update {
         Update::Snapshot(snapshot) => state_to_text("these hold it now", snapshot),
         Update::Resync(snapshot) => {
-            state_to_text("something was missed; these hold it now", snapshot)
+            state_to_text("some events were missed; these hold it now", snapshot)
         }
         Update::Event(event) => {
             let holder = holder_to_text(&event.holder);

@@ -117,7 +117,7 @@ pub enum KitError {
     #[error("no node leads: at most one of the three may be paused")]
     NoLeader,
     /// The awaited work did not finish in time.
-    #[error("it was not done within {within:?} of the cell's clock")]
+    #[error("the operation did not finish within {within:?} of the test cell's clock")]
     NotDone {
         /// How far the test cell's clock advanced before the wait was given up.
         within: Duration,

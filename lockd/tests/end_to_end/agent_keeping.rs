@@ -161,7 +161,7 @@ fn loss_is_logged_and_reported_until_its_key_is_reused() {
         ask(&agent, "LOCK", path, &run).0 == 200
     });
     let error = error_after_unlock();
-    assert!(error.contains("given back"), "{error}");
+    assert!(error.contains("it was released"), "{error}");
 }
 
 #[test]

@@ -456,7 +456,7 @@ fn common_mistakes_get_a_hint() {
     );
     let without = cell.run(&["lock", "a", "./backup.sh"]);
     assert!(
-        without.one_line(2).contains("stands behind `--`"),
+        without.one_line(2).contains("command after `--`"),
         "{}",
         without.err
     );

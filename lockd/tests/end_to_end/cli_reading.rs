@@ -183,7 +183,7 @@ fn lone_node_answers_stale_reads() {
     );
     let text = run(&["ls", "--stale", "--node", &address]).out;
     assert!(
-        text.contains(&format!("stale: what node {left} knew")),
+        text.contains(&format!("stale: this is the state of node {left} ")),
         "{text}"
     );
     let sessions = parse(&run(&["sessions", "--stale", "--json"]));

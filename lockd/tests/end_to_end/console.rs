@@ -120,7 +120,7 @@ fn node_serves_the_console_at_its_metrics_address() {
         assert!(nodes.log(1).contains(why), "{}", nodes.log(1));
     };
     add(r#"console = { client_config = "../operator/client.toml", key = "console.key" }"#);
-    is_refused("`console`: it needs an address");
+    is_refused("`console`: the console is served at");
     add(r#"metrics = "127.0.0.1:0""#);
     fs::write(home.join("console.key"), "short\n").unwrap();
     is_refused("console.key: a key is 16 or more");

@@ -103,7 +103,7 @@ fn a_node_whose_disk_is_stuck_ends_when_it_is_told_to() {
     wait_until("it ends without that thread", || {
         nodes
             .log(1)
-            .contains("a thread is stuck in the disk, and is left behind")
+            .contains("a thread is stuck in a disk operation")
     });
     // The process cannot be reaped while a tracer is attached to one of its threads.
     drop(fault);

@@ -148,7 +148,7 @@ fn a_node_may_be_added_again_if_the_answer_was_lost() {
     let elsewhere = ["member", "add", &new, "--address", "127.0.0.1:1"];
     let refused = nodes.operate(&elsewhere);
     let line = refused.one_line(REFUSED);
-    assert!(line.contains("numbers up to 4 have been given"), "{line}");
+    assert!(line.contains("numbers up to 4 have been used"), "{line}");
     assert_eq!(nodes.voters(), [1, 2, 3, 4]);
 }
 
@@ -178,7 +178,7 @@ fn invalid_changes_are_refused_with_the_reason() {
     };
     refused(&nodes, &["member", "remove", "9"], "node 9 is no member");
     let used = ["member", "add", "2", "--address", "127.0.0.1:1"];
-    refused(&nodes, &used, "numbers up to 3 have been given");
+    refused(&nodes, &used, "numbers up to 3 have been used");
     let client = nodes.layout.clients[0].to_str().expect("text").to_owned();
     let unauthorised = ["member", "remove", "3", "--config", &client];
     refused(&nodes, &unauthorised, "only an operator");

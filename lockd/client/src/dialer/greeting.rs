@@ -26,7 +26,8 @@ pub(super) async fn greet(link: &mut Link, cell: CellId) -> Result<(), DialError
         let frame = link.next_frame();
         match frame.map_err(|error| DialError::Version(error.to_string()))? {
             Some(NodeFrame::Welcome { version: its, .. }) if its != version => {
-                let detail = format!("it speaks {its}, we speak {version}");
+                let detail =
+                    format!("the node speaks version {its}, and this client version {version}");
                 return Err(DialError::Version(detail));
             }
             Some(NodeFrame::Welcome { cell: its, .. }) if its != cell => {
@@ -43,7 +44,11 @@ pub(super) async fn greet(link: &mut Link, cell: CellId) -> Result<(), DialError
             // Nodes of the earliest lockd releases send a redirect before Welcome if their role
             // changes before they read Hello.
             Some(NodeFrame::Redirect { .. }) => continue,
-            Some(_) => return Err(DialError::Version("it did not greet".to_owned())),
+            Some(_) => {
+                return Err(DialError::Version(
+                    "the node's first message was not a Welcome".to_owned(),
+                ));
+            }
             None => {}
         }
         let (_, receiver) = link.split();

@@ -118,7 +118,7 @@ pub enum ConnectError {
     },
     /// A node rejected the client for a reason other than its certificate, cell or protocol
     /// version.
-    #[error("{address} turned this client away: {reason}")]
+    #[error("{address} refused this client: {reason}")]
     Rejected {
         /// Address of the node that refused this client.
         address: String,
@@ -133,8 +133,8 @@ pub enum ConnectError {
     },
     /// Nodes answer and name the leader, which cannot be reached from here.
     #[error(
-        "the cell's nodes say that it is led from {leader}, which this client could not reach \
-         within {within:?} ({reason}): give the nodes addresses that clients reach as well"
+        "the cell's leader is at {leader}, which this client could not reach within {within:?} \
+         ({reason}): give the nodes addresses that clients reach as well"
     )]
     LeaderUnreachable {
         /// How long the client tried to reach the cell.

@@ -391,7 +391,11 @@ impl Clients {
         let explained = explains.then(|| message.explained()).flatten();
         let message = explained.as_ref().unwrap_or(message);
         if let Err(error) = frame::encode(message, &mut connection.outbox) {
-            tracing::error!(client = connection.identity, %error, "an answer does not fit a frame");
+            tracing::error!(
+                client = connection.identity,
+                %error,
+                "cannot encode an answer as a frame; closing the client's connection"
+            );
             connection.closing = true;
         }
         if connection.outbox.len() > CLIENT_OUTBOX_BYTES_MAX {

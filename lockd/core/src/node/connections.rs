@@ -58,7 +58,7 @@ impl Core {
     /// ignored.
     pub fn dismiss(&mut self, connection: ConnectionId, kind: Dismissal, reason: String) {
         let client = self.clients.identity(connection);
-        tracing::warn!(client, reason, "closing a client");
+        tracing::warn!(client, reason, "closing a client's connection");
         self.clients.dismiss(connection, kind, reason);
     }
 

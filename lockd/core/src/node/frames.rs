@@ -162,7 +162,9 @@ impl Core {
             // Any other frame violates the protocol: Hello was handled earlier, and a frame of a
             // later version would not have been decoded.
             _ => {
-                let reason = "this frame has no place here".to_owned();
+                let reason =
+                    "the client sent a frame that the protocol does not allow at this point"
+                        .to_owned();
                 self.client_misbehaved(connection, reason);
             }
         }

@@ -92,7 +92,8 @@ impl Core {
         if let Some(stall) = stall {
             tracing::warn!(
                 late_ms = stall.as_millis(),
-                "the node stood still: sessions are extended by that time"
+                "the node stood still (its process or machine was paused): all sessions are \
+                 extended by that time"
             );
             leading.leases.extend_all(now, stall);
         }

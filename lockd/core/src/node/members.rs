@@ -186,7 +186,9 @@ impl Core {
             MemberChange::Remove { node } => (Some(*node), None),
             MemberChange::Replace { old, new, address } => (Some(*old), Some((*new, address))),
             _ => {
-                let message = "this node does not know that change: update it".to_owned();
+                let message =
+                    "this node does not know that kind of membership change: upgrade the nodes"
+                        .to_owned();
                 return Err(ReconfigureRefusal::Invalid(message));
             }
         };
@@ -256,7 +258,9 @@ fn check_address(text: &str) -> Result<String, ReconfigureRefusal> {
     let address: HostPort = text.parse().map_err(|error| invalid(format!("{error}")))?;
     match address.is_reachable() {
         true => Ok(address.to_string()),
-        false => Err(invalid(format!("nobody can reach a node at {address}"))),
+        false => Err(invalid(format!(
+            "nobody can reach a node at {address}: give a specific host and port"
+        ))),
     }
 }
 

@@ -141,7 +141,9 @@ fn skip(counter: u64, now: u64) -> Result<u64, &'static str> {
     if clock > counted {
         return Ok(counter - counted + clock);
     }
-    let era = Token(counter).next_era().ok_or("a counter is used up")?;
+    let era = Token(counter)
+        .next_era()
+        .ok_or("the cell's token or session numbers are used up")?;
     Ok(era.0 + clock)
 }
 

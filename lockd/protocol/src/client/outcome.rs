@@ -203,8 +203,8 @@ pub enum Refusal {
     },
     /// The owner has reached its reentry limit for the lock.
     #[error(
-        "lock {lock:?} is held {limit} times by this owner, as often as it may: release it, or \
-         raise the owner's limit"
+        "lock {lock:?} is already held {limit} times by this owner, which is its limit: release \
+         it, or raise the owner's limit"
     )]
     HeldAlready {
         /// The lock that the owner already holds.
@@ -223,13 +223,16 @@ pub enum Refusal {
         lock: LockName,
     },
     /// Only an exclusive hold that has not been reentered can be downgraded.
-    #[error("only a lock that is held as exclusive, and once, can be downgraded")]
+    #[error("a lock can be downgraded only if it is held exclusively and has not been reentered")]
     NotDowngradable,
     /// The wait would deadlock: each waiter in the cycle waits for the next one.
     #[error("the wait would be a deadlock: {}", cycle_text(.0))]
     Deadlock(Vec<InCircle>),
     /// The request's sequence number is too far ahead of the client's oldest unanswered request.
-    #[error("request {sequence} is more than {window} ahead of the oldest unanswered one")]
+    #[error(
+        "request {sequence} is more than {window} ahead of the session's oldest unanswered \
+         request: wait for answers before sending more"
+    )]
     WindowExceeded {
         /// The sequence number of the refused request.
         sequence: u64,
@@ -240,7 +243,10 @@ pub enum Refusal {
     #[error("the session has {0} acquisitions, the most it may have")]
     TooManyAcquisitions(u64),
     /// The cell has used up its tokens: it has made 2^48 grants since it was created or restored.
-    #[error("the cell has used up its tokens: restore it from a backup to start a new epoch")]
+    #[error(
+        "the cell has used up its tokens: restore it from a backup, which starts a new range of \
+         tokens"
+    )]
     TokensUsedUp,
     /// Too many watches on one connection.
     #[error(

@@ -132,7 +132,10 @@ pub enum ReconfigureRefusal {
     #[error("only an operator may change the members: use the `operator` identity")]
     NotOperator,
     /// The membership is not in the epoch that the request named.
-    #[error("the cell is in epoch {epoch} by now: look at `lockd member ls` and ask again")]
+    #[error(
+        "the membership has changed meanwhile, and is in epoch {epoch}: check `lockd member ls`, \
+         and repeat the command"
+    )]
     OtherEpoch {
         /// The current epoch of the membership.
         epoch: u32,
@@ -167,8 +170,8 @@ pub enum ReconfigureRefusal {
     },
     /// The joining node's number was used before.
     #[error(
-        "node {node}: numbers up to {newest} have been given, each for good; prepare a new node \
-         with `lockd member prepare`"
+        "node {node}: numbers up to {newest} have been used, and are never reused; prepare a new \
+         node with `lockd member prepare`"
     )]
     NumberUsed {
         /// The number of the node that was to join the cell.
@@ -178,8 +181,8 @@ pub enum ReconfigureRefusal {
     },
     /// Too few members of the new membership are reachable for the cell to make progress.
     #[error(
-        "only {reachable} of the next members can be reached, and {needed} are needed: the cell \
-         would stand still; bring nodes back first, or insist with --force"
+        "only {reachable} members of the new membership can be reached, and a quorum needs \
+         {needed}: the cell would stand still; bring nodes back first, or insist with --force"
     )]
     WouldStandStill {
         /// Number of members that the leader can reach, itself included.

@@ -45,7 +45,7 @@ pub fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
 /// the private key.
 fn damaged(error: &Error) -> String {
     let problem = match error {
-        Error::MissingSectionEnd { .. } => "an END line is missing, or the line breaks are",
+        Error::MissingSectionEnd { .. } => "an END line is missing, or the line breaks were lost",
         Error::IllegalSectionStart { .. } => "a BEGIN line is malformed",
         Error::Base64Decode(_) => "the text between BEGIN and END is not base64",
         _ => "it is not PEM",

@@ -190,7 +190,11 @@ async fn hear_stream(
                 Ok(Some(message)) => shell.core().peer_message(now, peer, message),
                 Ok(None) => break,
                 Err(reason) => {
-                    tracing::warn!(%peer, reason, "a peer's bytes make no sense");
+                    tracing::warn!(
+                        %peer,
+                        reason,
+                        "cannot decode a message from a peer; closing the connection"
+                    );
                     connection.close(transport::CLOSE_BAD_BYTES, reason.as_bytes());
                     return;
                 }

@@ -42,7 +42,11 @@ impl AddressBook {
             for text in inbox {
                 let text = format!("{}\n{text}", checksum(&text));
                 if let Err(error) = replace(&path, &text) {
-                    tracing::warn!(%error, "a backup may have outdated addresses");
+                    tracing::warn!(
+                        %error,
+                        "cannot save the peers' addresses, so a backup of this node may have \
+                         outdated ones"
+                    );
                 }
             }
         })?;

@@ -204,7 +204,7 @@ fn read_snapshot<F: Files>(
 ) -> Result<State, Stop> {
     let reader = store.snapshots().open(meta.slot).map_err(unreadable)?;
     if reader.meta() != meta {
-        let reason = "it is not the snapshot on which the log is based".to_owned();
+        let reason = "the snapshot file is not the one on which the log is based".to_owned();
         return Err(Stop::DamagedSnapshot(reason));
     }
     let (mut decoder, mut offset) = (Decoder::default(), 0);

@@ -286,8 +286,8 @@ impl NodeConfig {
             ));
         }
         if self.console.is_some() && self.metrics.is_none() {
-            let message =
-                "it needs an address: write metrics = \"127.0.0.1:9188\" above the tables";
+            let message = "the console is served at the `metrics` address: write metrics = \
+                           \"127.0.0.1:9188\" above the tables";
             return Err(("console", message.to_owned()));
         }
         self.scrub.check().map_err(|message| ("scrub", message))?;

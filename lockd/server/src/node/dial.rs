@@ -70,7 +70,9 @@ impl Dialler {
             }
             let reason = b"another node was expected here";
             connection.close(transport::CLOSE_WRONG_ROLE, reason);
-            Err(Ended::of(format!("another one is there: {found:?}")))
+            Err(Ended::of(format!(
+                "the certificate at that address is not the expected node's, but {found:?}"
+            )))
         };
         reach::at(&address.to_string(), HANDSHAKE_TIMEOUT, Ended::of, attempt).await
     }
@@ -102,7 +104,7 @@ impl Ended {
             .collect();
         reasons.sort();
         let reason = match reasons.is_empty() {
-            true => "no address of it is known".to_owned(),
+            true => "no address of that node is known".to_owned(),
             false => reasons.join("; "),
         };
         Ended {

@@ -150,7 +150,11 @@ impl FileWork {
                 Done::Unreadable(error.to_string())
             }
             Err(error) => {
-                tracing::warn!(slot = meta.slot.0, %error, "a peer's snapshot is not right");
+                tracing::warn!(
+                    slot = meta.slot.0,
+                    %error,
+                    "a snapshot received from a peer is invalid, and is discarded"
+                );
                 Done::ChunkStored(meta, 0)
             }
         };

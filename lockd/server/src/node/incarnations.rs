@@ -68,7 +68,7 @@ impl PeerIncarnations {
         }
         if hello.cell != own.cell {
             let reason = format!(
-                "node {} is of cell {}, this is {}",
+                "node {} belongs to cell {}, but this node to cell {}",
                 certified, hello.cell, own.cell
             );
             return Err(refusal(transport::CLOSE_OTHER_CELL, reason));

@@ -54,7 +54,8 @@ fn work(
                 warned = true;
                 tracing::warn!(
                     %error,
-                    "cannot replace the marker: this node may not notice a restored backup"
+                    "cannot update the marker file in the data directory: this node may not notice \
+                     if its disk is restored from a backup"
                 );
             }
             Err(_) => {}

@@ -36,8 +36,8 @@ fn work(store: &FileStore, reports: &Reports, inbox: &Receiver<PeerMemory>) {
                 warned = true;
                 tracing::warn!(
                     %error,
-                    "cannot write down how far the other nodes are: after a restart, this node \
-                     may not notice that a disk was set back"
+                    "cannot save the other nodes' progress in the data directory: after a restart, \
+                     this node may not notice that a peer's disk was rolled back"
                 );
             }
             Err(_) => {}

@@ -142,7 +142,7 @@ impl Monitoring {
             let seconds = LOOP_ANSWER_TIME_MAX.as_secs();
             return Page::state(
                 false,
-                format!("the node's loop stands still for {seconds} s\n"),
+                format!("the node's event loop has not responded for {seconds} s\n"),
             );
         };
         match path {
@@ -195,7 +195,7 @@ impl Endpoint {
             thread: Some(thread),
         };
         let begun = begun.recv();
-        begun.unwrap_or_else(|_| Err(io::Error::other("its thread has ended")))?;
+        begun.unwrap_or_else(|_| Err(io::Error::other("the monitoring thread has ended")))?;
         Ok(endpoint)
     }
 }

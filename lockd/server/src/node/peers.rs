@@ -59,7 +59,7 @@ impl PeerLink {
             Ok(())
         });
         if let Err(error) = framed {
-            tracing::error!(%error, "a message does not fit a frame");
+            tracing::error!(%error, "cannot encode a message to a peer as a frame; it is not sent");
         }
         outbox.wake.notify_one();
     }

@@ -63,18 +63,24 @@ pub(super) async fn keep_current(
         let (tls, signer) = match loaded.await {
             Ok(loaded) => loaded,
             Err(error) => {
-                tracing::error!(%error, "the certificates were not read");
+                tracing::error!(
+                    %error,
+                    "cannot reload the certificates; the previous ones stay in use"
+                );
                 continue;
             }
         };
         match signer {
             Ok(signer) => shell.core().sign_with(signer),
-            Err(error) => tracing::error!(%error, "the ticket key stays as it was"),
+            Err(error) => tracing::error!(
+                %error,
+                "cannot reload the ticket key; the previous one stays in use"
+            ),
         }
         let tls = match tls {
             Ok(tls) => tls,
             Err(error) => {
-                tracing::error!(%error, "the certificates stay as they were");
+                tracing::error!(%error, "cannot reload: the certificates stay as they were");
                 continue;
             }
         };

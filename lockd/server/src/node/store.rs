@@ -93,11 +93,20 @@ pub(super) fn open(data: &Path, cell: CellId, node: NodeId) -> Result<Arc<FileSt
     for damage in &report.damaged {
         let (file, offset, slot) = (damage.file.display(), damage.offset, damage.slot);
         let slot = slot.map(|slot| slot.0);
-        tracing::warn!(%file, offset, slot, "damaged; the other nodes have a copy");
+        tracing::warn!(
+            %file,
+            offset,
+            slot,
+            "a record on this node's disk is damaged; the other nodes have a copy"
+        );
     }
     if report.harmless + report.untold > 0 {
         let (harmless, untold) = (report.harmless, report.untold);
-        tracing::warn!(harmless, untold, "further damaged places");
+        tracing::warn!(
+            harmless,
+            untold,
+            "the node's disk has further damaged places, which are only counted here"
+        );
     }
     Ok(Arc::new(store))
 }

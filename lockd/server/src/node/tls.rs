@@ -115,8 +115,8 @@ impl Trust {
             )) = verifier.verify_client_cert(own, chain, UnixTime::now())
         {
             let reason = format!(
-                "by this list the node's own certificate is not good: {error}; the file needs a \
-                 list from each authority of the chain"
+                "the node's own certificate fails the check against this revocation list: {error}; \
+                 the file needs a list from each authority of the chain"
             );
             return Err(crl_error(config, reason));
         }

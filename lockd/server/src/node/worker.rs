@@ -49,7 +49,10 @@ impl<T> Drop for Worker<T> {
         while !thread.is_finished() {
             if Instant::now() >= until {
                 let name = thread.thread().name();
-                return tracing::warn!(name, "a thread is stuck in the disk, and is left behind");
+                return tracing::warn!(
+                    name,
+                    "a thread is stuck in a disk operation; the node stops without waiting for it"
+                );
             }
             thread::sleep(LOOK_INTERVAL);
         }

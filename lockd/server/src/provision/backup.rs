@@ -239,7 +239,11 @@ impl Backup {
         let path = dir.join(STATE_FILE);
         let state = read_state(&path)?;
         if digest(&state) != manifest.digest {
-            return Err(unusable(&path, "it is not what was written: use another backup").into());
+            return Err(unusable(
+                &path,
+                "the file does not match the backup's checksum: use another backup",
+            )
+            .into());
         }
         Ok(Backup {
             cell,

@@ -23,7 +23,7 @@ pub enum InitError {
     )]
     ClientName(String),
     /// An identity with this name already exists in the cell's directory.
-    #[error("{0} exists: give another name, it never overwrites an identity")]
+    #[error("{0} exists: give another name, because an identity is never overwritten")]
     Taken(PathBuf),
     /// No certificate of this name is known.
     #[error(
@@ -70,7 +70,7 @@ pub enum InitError {
         source: std::io::Error,
     },
     /// This machine could not provide a free port, or random numbers.
-    #[error("this machine gives no {what}: {reason}")]
+    #[error("this machine cannot provide the required {what}: {reason}")]
     Machine {
         /// Names the resource that the machine could not provide, such as a free port.
         what: &'static str,

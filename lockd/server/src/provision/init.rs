@@ -269,7 +269,7 @@ pub fn newest_prepared(dir: &Path) -> Result<NodeId, InitError> {
         return Ok(NodeId(0));
     }
     let number = read(&path)?.trim().parse::<u32>();
-    let reason = "write the highest number into it that a node of this cell was given";
+    let reason = "it must contain the highest number that any node of this cell was given";
     let number = number.map_err(|_| unusable(&path, reason))?;
     Ok(NodeId(number.into()))
 }

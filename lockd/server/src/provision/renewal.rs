@@ -73,7 +73,10 @@ pub fn renew(
 fn find(dir: &Path) -> Result<Vec<PathBuf>, InitError> {
     let found = in_directories(dir, "cert.pem")?;
     match found.is_empty() {
-        true => Err(unusable(dir, "there are no certificates in it: name them")),
+        true => Err(unusable(
+            dir,
+            "it contains no certificates: name the files to renew",
+        )),
         false => Ok(found),
     }
 }
@@ -117,7 +120,7 @@ fn renew_one(
     let role = role.ok_or_else(|| no_good("it is neither a node's nor a client's"))?;
     let key = parsed.public_key();
     let key = PublicKey::of(key.raw, &key.subject_public_key.data);
-    let key = key.ok_or_else(|| no_good("it has a key of a kind that is not known here"))?;
+    let key = key.ok_or_else(|| no_good("its key is of a type that lockd does not support"))?;
     let pem = authority.certify_generation(&role, &rights, generation_of(own), &key, until)?;
     Ok((Renewed { path, role }, pem))
 }

@@ -238,7 +238,9 @@ impl Restore {
             ticket_seed: credentials.ticket_seed,
             revoked: credentials.revoked,
             newest_node: NodeId((newest.0 / NODES_SKIPPED + 1) * NODES_SKIPPED),
-            epoch: Epoch(epoch.ok_or_else(|| impossible("no epochs are left"))?),
+            epoch: Epoch(epoch.ok_or_else(|| {
+                impossible("the backup's membership epoch is too high to be increased")
+            })?),
             state: Some(backup.state.restored(now, pause).map_err(impossible)?),
         };
         let init = InitOptions {

@@ -68,11 +68,12 @@ pub fn rotate(dir: &Path, cell: CellId, step: Step) -> Result<Vec<PathBuf>, Init
         }
         Step::Sign => {
             let key = read(&next).map_err(|_| {
-                let reason = "there is no new key: make one, without --sign";
+                let reason =
+                    "no new ticket key exists yet: first run `lockd key rotate` without --sign";
                 unusable(&next, reason)
             })?;
             public_half(&next, cell).map_err(|_| {
-                let reason = "it is no ticket key: make another one, without --sign";
+                let reason = "it is not a ticket key: make another one, without --sign";
                 unusable(&next, reason)
             })?;
             retire(dir, cell)?;
@@ -162,7 +163,10 @@ fn in_each_client(
         // that `with_keys` does not handle.
         let changed = changed.filter(|text| files::parse::<toml::Table>(text).is_ok());
         let changed = changed.ok_or_else(|| {
-            let reason = format!("write `{}` into it yourself", line_of(&keys));
+            let reason = format!(
+                "cannot edit this file automatically: write `{}` into it yourself",
+                line_of(&keys)
+            );
             unusable(path, reason)
         })?;
         replace(path, &changed)?;

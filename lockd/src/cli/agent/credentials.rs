@@ -30,7 +30,7 @@ impl Credentials<'_> {
                 match self.reload(client) {
                     Ok(()) => tracing::info!("read the configuration again"),
                     Err(Failure { message: error, .. }) => {
-                        tracing::error!(error, "the configuration stays as it was");
+                        tracing::error!(error, "cannot reload: the configuration stays as it was");
                     }
                 }
             }

@@ -51,7 +51,11 @@ async fn hold(
         };
         if let Some(why) = &lost {
             metrics.lost();
-            tracing::warn!(lock = %guard.name(), %why, "a lock is lost that a program held");
+            tracing::warn!(
+                lock = %guard.name(),
+                %why,
+                "a lock was lost while a program held it through this agent"
+            );
         }
         // Reserve room in the response's channel before building the lock's status line, so that
         // the line is current when it is sent.

@@ -126,10 +126,10 @@ impl Keeping {
             let lost = self.losses.error(key);
             let why = lost
                 .as_deref()
-                .unwrap_or("its time was over, or it was given back");
+                .unwrap_or("its `hold` time was over, or it was released");
             Refusal::new(
                 StatusCode::NOT_FOUND,
-                format!("no lock is kept here: {why}"),
+                format!("the agent keeps no lock at this path: {why}"),
             )
         };
         let requests = self.all().get(key).cloned();
@@ -161,7 +161,10 @@ fn check_room(kept: usize) -> Result<(), Refusal> {
     if kept < AGENT_KEPT_MAX {
         return Ok(());
     }
-    let error = format!("{AGENT_KEPT_MAX} locks are kept already: give some back");
+    let error = format!(
+        "the agent already keeps {AGENT_KEPT_MAX} locks with `hold`, which is the limit: release \
+         some"
+    );
     Err(Refusal::new(StatusCode::SERVICE_UNAVAILABLE, error))
 }
 

@@ -116,11 +116,15 @@ impl Metrics {
         all.register_with_unit("acquire", help, Unit::Seconds, self.acquisitions.clone());
         let help = "Whether the cell answered when it was last asked";
         all.register("cell_up", help, self.cell_up.clone());
-        let help = "When the certificates that the agent uses expire, since 1970";
+        let help = "Unix time at which each certificate of the agent expires";
         let ends = self.certificates.clone();
         all.register_with_unit("certificate_expiry_timestamp", help, Unit::Seconds, ends);
         let version = vec![("version", env!("CARGO_PKG_VERSION"))];
-        all.register("build", "The program", Info::new(version));
+        all.register(
+            "build",
+            "Version of the agent's program",
+            Info::new(version),
+        );
         all
     }
 
@@ -171,8 +175,8 @@ async fn look_again_and_again(client: &Client, cell_up: &Gauge, seen: &Seen) -> 
         let found = match tokio::time::timeout(AGENT_PROBE_TIME_MAX, leader_answers(client)).await {
             Ok(answer) => answer.map_err(|error| error.to_string()),
             Err(_) => Err(match client.trouble() {
-                Some(trouble) => format!("no node that leads has answered ({trouble})"),
-                None => "no node that leads has answered".to_owned(),
+                Some(trouble) => format!("the cell's leader has not answered ({trouble})"),
+                None => "the cell's leader has not answered".to_owned(),
             }),
         };
         cell_up.set(found.is_ok().into());

@@ -77,7 +77,9 @@ impl<'de> Deserialize<'de> for Span {
             fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<Span, E> {
                 let span = humantime::parse_duration(text);
                 span.map(Span).map_err(|error| {
-                    E::custom(format!("{text:?} is no time such as \"5s\": {error}"))
+                    E::custom(format!(
+                        "{text:?} is not a duration such as \"5s\": {error}"
+                    ))
                 })
             }
         }
@@ -140,7 +142,7 @@ impl From<ConnectError> for Refusal {
 pub(super) async fn read(request: Request<Incoming>) -> Result<Asked, Refusal> {
     // Any web page can make a browser POST here, but browsers always add `Origin` to a POST.
     if request.headers().contains_key(ORIGIN) {
-        let error = "pages in a browser are given no locks";
+        let error = "the agent refuses requests from web pages, which have an Origin header";
         return Err(Refusal::new(StatusCode::FORBIDDEN, error));
     }
     let (head, body) = request.into_parts();
@@ -163,7 +165,10 @@ fn purpose(method: &Method, path: &str, body: Bytes) -> Result<Asked, Refusal> {
         return match method.as_str() {
             "LOCK" => Ok(Asked::TerraformLock(lock, body)),
             "UNLOCK" => Ok(Asked::TerraformUnlock(lock, body)),
-            _ => no_such_method("Terraform takes this lock by LOCK, and gives it back by UNLOCK"),
+            _ => no_such_method(
+                "method not allowed: Terraform acquires this lock with LOCK, and releases it with \
+                 UNLOCK",
+            ),
         };
     }
     let below = path.strip_prefix(PATH);
@@ -173,12 +178,14 @@ fn purpose(method: &Method, path: &str, body: Bytes) -> Result<Asked, Refusal> {
         method,
     ) {
         (Some(""), _, &Method::POST) => Wanted::parse(&body).map(Asked::Locks),
-        (Some(""), _, _) => no_such_method("a lock is asked for by POST /locks"),
+        (Some(""), _, _) => no_such_method("method not allowed: acquire a lock with POST /locks"),
         (_, Some(key), &Method::POST) => Ok(Asked::Renew(key.to_owned())),
         (_, Some(key), &Method::DELETE) => Ok(Asked::GiveBack(key.to_owned())),
-        (_, Some(_), _) => no_such_method("POST renews this lock, and DELETE gives it back"),
+        (_, Some(_), _) => {
+            no_such_method("method not allowed: POST renews this lock, and DELETE releases it")
+        }
         _ => {
-            let error = format!("there is nothing here: POST {PATH}, as in `lockd agent --help`");
+            let error = format!("unknown path: use POST {PATH}, as in `lockd agent --help`");
             Err(Refusal::new(StatusCode::NOT_FOUND, error))
         }
     }
@@ -316,7 +323,7 @@ mod tests {
             (r#"{"lock": "a", "wiat": "1s"}"#, "wiat"),
             (
                 r#"{"lock": "a", "wait": "5q"}"#,
-                "`wait`: \"5q\" is no time",
+                "`wait`: \"5q\" is not a duration",
             ),
             (
                 r#"{"lock": "a", "wait": 5}"#,

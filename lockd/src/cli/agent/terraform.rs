@@ -25,7 +25,7 @@ struct Run {
 impl Run {
     fn of(info: &[u8]) -> Result<Run, Refusal> {
         let refusal = |why: &dyn fmt::Display| {
-            let error = format!("this is not what Terraform says of a lock: {why}");
+            let error = format!("the request's body is not Terraform's lock information: {why}");
             Refusal::new(StatusCode::BAD_REQUEST, error)
         };
         let run: Run = serde_json::from_slice(info).map_err(|error| refusal(&error))?;
@@ -73,8 +73,9 @@ pub(super) async fn unlock(
         false => Some(format!("{lock}/{}", Run::of(info)?.id)),
     };
     let none = || {
-        let error =
-            format!("this agent keeps no lock {lock}: `lockd break --now` ends that of another");
+        let error = format!(
+            "this agent keeps no lock {lock}; if another agent holds it, use `lockd break --now`"
+        );
         Refusal::new(StatusCode::NOT_FOUND, error)
     };
     agent.keeping.give_back(&key.ok_or_else(none)?).await

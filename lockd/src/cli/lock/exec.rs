@@ -28,7 +28,9 @@ pub(in crate::cli) struct Args {
 /// Replaces this process with the command. Returns only on failure.
 pub(in crate::cli) fn run(args: &Args) -> Failure {
     if let Err(error) = set_parent_process_death_signal(Some(Signal::KILL)) {
-        return Failure::other(format!("the command could not be tied to lockd: {error}"));
+        return Failure::other(format!(
+            "cannot arrange for the command to be killed if lockd dies: {error}"
+        ));
     }
     // Check the parent's process id, because the parent may have died before the parent-death
     // signal was set.
@@ -36,7 +38,7 @@ pub(in crate::cli) fn run(args: &Args) -> Failure {
         return Failure::other("lockd died before it could start the command");
     }
     if let Err(error) = signals::unblock() {
-        return Failure::other(format!("the command could not be given signals: {error}"));
+        return Failure::other(format!("cannot unblock signals for the command: {error}"));
     }
     let Some((program, arguments)) = args.command.split_first() else {
         return Failure::usage("no command is given");

@@ -116,7 +116,8 @@ impl HowEnded {
 
 pub(in crate::cli) fn run(args: &Args) -> Result<ExitCode, Failure> {
     run_async(async {
-        let failed = |error| Failure::other(format!("cannot watch over the command: {error}"));
+        let failed =
+            |error| Failure::other(format!("cannot start supervising the command: {error}"));
         Keeper::new(args).map_err(failed)?.keep().await;
         Ok(ExitCode::SUCCESS)
     })

@@ -125,8 +125,8 @@ pub(super) fn kill(processes: &[Process]) -> Vec<&Process> {
 /// Warns that an unkillable process may keep running after another client has acquired the lock.
 pub(super) fn warn_out_of_reach(pid: i32, name: &str) {
     say(format_args!(
-        "no right to end process {pid} ({name}), which the command has started: it may run on \
-         while another holder has the lock"
+        "no right to end process {pid} ({name}), which the command has started: it may keep \
+         running while another holder has the lock"
     ));
 }
 

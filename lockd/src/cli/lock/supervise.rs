@@ -92,8 +92,8 @@ impl Lease {
             let [wanted, ttl, most, needed] =
                 [wanted, ttl, whole_millis(most), ttl_for(wanted)].map(humantime::format_duration);
             return Err(Failure::usage(format!(
-                "--grace {wanted} and --ttl {ttl} do not go together: the command would not be \
-                 dead before another could have the lock; give --grace {most} at most, or --ttl \
+                "--grace {wanted} and --ttl {ttl} do not go together: the command could still be \
+                 running when another holder gets the lock; give --grace {most} at most, or --ttl \
                  {needed} at least"
             )));
         }
@@ -213,7 +213,8 @@ pub(super) async fn supervise(
                 Some(Report::Alone) => break,
                 Some(Report::Overdue) => {
                     watch.note(guard);
-                    watch.report(guard, "lockd was stopped, or had no time to renew it".to_owned());
+                    let why = "lockd was suspended, or got no CPU time to renew the lock";
+                    watch.report(guard, why.to_owned());
                 }
                 Some(Report::OutOfReach { pid, name }) => {
                     processes::warn_out_of_reach(pid, &name);

@@ -26,7 +26,9 @@ impl TicketFd {
     pub(super) fn claim(number: i32) -> Result<TicketFd, Failure> {
         let wrong = |why: &str| Failure::usage(format!("--ticket-fd {number}: {why}"));
         if number < FIRST {
-            return Err(wrong("0, 1 and 2 are the command's own: take 3 or higher"));
+            return Err(wrong(
+                "0, 1 and 2 are the command's standard streams: use 3 or higher",
+            ));
         }
         let Some(flags) = flags(number) else {
             return Err(wrong(

@@ -113,7 +113,7 @@ fn in_the_way(detail: &LockDetail, own: Option<SessionId>) -> Option<String> {
     let first = detail.waiters.first()?;
     (Some(first.session) != own).then(|| {
         format!(
-            "{} waits before ({}, session {})",
+            "{} is ahead in the queue ({}, session {})",
             first.identity, first.about.description, first.session
         )
     })

@@ -123,7 +123,8 @@ fn run(args: &CommonArgs, change: &MemberChange) -> Result<ExitCode, Failure> {
             Ok(result) => result,
             Err(_) => Err(Failure::new(
                 exit::UNREACHABLE,
-                "the change has not come about in time; look at `lockd member ls`",
+                "the membership change did not finish within --timeout, and may still happen; \
+                 check `lockd member ls`",
             )),
         }
     })

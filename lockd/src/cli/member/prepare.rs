@@ -38,8 +38,8 @@ pub(super) struct Args {
 
 /// Makes a node's data valid where it is now, after its directory was moved as a whole
 ///
-/// Only if the original is gone for good: two nodes with the same data would break the cell's
-/// promises, and so would data from a backup.
+/// Use it only if the original directory is gone for good: with two nodes on the same data, or with
+/// data from a backup, the cell could grant a lock twice.
 #[derive(Debug, clap::Args)]
 pub(super) struct AdoptArgs {
     /// The node's configuration file

@@ -206,7 +206,7 @@ impl Decoder {
                     self.state.choose(wants, *place, false).is_ok()
                 };
                 if self.state.waiters.iter().any(free) {
-                    return Err("somebody waits for what is free");
+                    return Err("a waiter waits for a lock that is free");
                 }
             }
         }
@@ -236,7 +236,7 @@ impl Decoder {
         }
         check_text("", identity).map_err(|_| "a session's identity is not allowed")?;
         let checked = about.check();
-        checked.map_err(|_| "what a session says of itself is not allowed")?;
+        checked.map_err(|_| "a session's description or labels are invalid")?;
         let identity = self.state.count_identity(identity);
         let mut session = Session::new(nonce, ttl, identity, about);
         session.acknowledge(floor);
@@ -345,7 +345,7 @@ impl Decoder {
         if place <= last || place > self.state.last_place {
             return Err("a waiter's place is out of order, or was never given out");
         }
-        check(&waiter.acquire).map_err(|_| "what a waiter wants is not allowed")?;
+        check(&waiter.acquire).map_err(|_| "a waiter's request is invalid")?;
         let (id, sequence) = (waiter.session, waiter.sequence);
         self.note(id, sequence, Acquisition::Queued(place), true)?;
         self.session_of(id)?.note_owner(waiter.owner(), |owned| {

@@ -34,7 +34,7 @@ pub(super) fn registry(metrics: &Metrics, shared: &Shared) -> Registry {
     let help = "Time for which a restored cell still grants nothing; else 0";
     let pause = ConstGauge::new(metrics.pause.map_or(0, |left| left.0 / 1000 + 1));
     all.register_with_unit("pause_remaining", help, Unit::Seconds, pause);
-    let help = "Grants that ended without their holder giving them back";
+    let help = "Grants that ended without a release by their holder";
     all.register("losses", help, losses(metrics));
     let help = "Requests refused by this node";
     all.register("refusals", help, refusals(metrics));
@@ -46,15 +46,15 @@ pub(super) fn registry(metrics: &Metrics, shared: &Shared) -> Registry {
     let help = "Time to make a batch of the log durable";
     let writes = shared.log_writes.clone();
     all.register_with_unit("log_write", help, Unit::Seconds, writes);
-    let help = "When the certificates that the node uses expire, since 1970";
+    let help = "Unix time at which each certificate of the node expires";
     let ends = shared.certificates.clone();
     all.register_with_unit("certificate_expiry_timestamp", help, Unit::Seconds, ends);
     let started = shared.started.duration_since(SystemTime::UNIX_EPOCH);
     let started = ConstGauge::new(started.map_or(0, |time| time.as_secs()));
-    let help = "When the node was started, since 1970";
+    let help = "Unix time at which the node started";
     all.register_with_unit("start_timestamp", help, Unit::Seconds, started);
     let version = vec![("version", status.program.clone())];
-    all.register("build", "The program", Info::new(version));
+    all.register("build", "Version of the node's program", Info::new(version));
     all
 }
 
@@ -81,7 +81,11 @@ fn states(metrics: &Metrics) -> Vec<Row> {
             "Whether the node is a member",
             status.votes.into(),
         ),
-        ("epoch", "Number of the membership", status.epoch.into()),
+        (
+            "epoch",
+            "Epoch of the cell's membership",
+            status.epoch.into(),
+        ),
         ("connections", "Client connections now", metrics.connections),
         ("sessions", "Sessions of the cell", status.sessions),
         ("locks", "Locks that are held or waited for", status.locks),
@@ -94,7 +98,7 @@ fn states(metrics: &Metrics) -> Vec<Row> {
         ),
         (
             "pending_queries",
-            "Questions that wait for a quorum",
+            "Queries that wait for a quorum",
             metrics.pending_queries,
         ),
         (
@@ -113,10 +117,14 @@ fn sizes(metrics: &Metrics) -> [Row; 3] {
             "Commands that wait for the log",
             metrics.pending_bytes,
         ),
-        ("snapshot", "The newest snapshot", metrics.snapshot_bytes),
+        (
+            "snapshot",
+            "Size of the newest snapshot",
+            metrics.snapshot_bytes,
+        ),
         (
             "log",
-            "The log since the newest snapshot was begun",
+            "Size of the log since the newest snapshot was begun",
             metrics.log_bytes,
         ),
     ]
@@ -135,7 +143,7 @@ fn counts(metrics: &Metrics) -> Vec<Row> {
         ),
         (
             "late_renewals",
-            "Renewals after the session was called silent",
+            "Renewals of sessions that the log had recorded as silent",
             counts.late_renewals,
         ),
         (
@@ -160,10 +168,10 @@ fn counts(metrics: &Metrics) -> Vec<Row> {
         ),
         (
             "damages",
-            "Damaged places found on the disk",
+            "Damaged records found on the disk",
             status.damaged,
         ),
-        ("repairs", "Damaged places put right", status.repaired),
+        ("repairs", "Damaged records repaired", status.repaired),
     ]
 }
 

@@ -87,13 +87,14 @@ async fn keep_dialling(
             Refused::OtherCell if news => tracing::warn!(
                 %peer,
                 reason,
-                "a peer is of another cell; this node ends if all the others are, too"
+                "a peer is of another cell; check the addresses in node.toml. This node exits if \
+                 that is true of all its peers"
             ),
             Refused::No if connected => {
                 tracing::info!(%peer, reason, "lost the connection to a peer");
             }
             Refused::No if news => {
-                tracing::info!(%peer, reason, "cannot reach a peer, trying on");
+                tracing::info!(%peer, reason, "cannot reach a peer; retrying");
             }
             Refused::OtherCell | Refused::OtherDisk | Refused::No => {}
         }
