@@ -8,8 +8,8 @@ pub mod servers;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use lockd_demo::keeper::{KeepOptions, Kept};
-use lockd_demo::story::upstream::{Starter, Upstream};
+use lockd_harness::keeper::{KeepOptions, Kept};
+use lockd_harness::upstream::{Starter, Upstream};
 
 use crate::driver::{Start, etcd, mariadb, postgres, zookeeper};
 use crate::machine::environment;

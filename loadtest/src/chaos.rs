@@ -41,9 +41,9 @@ use std::time::{Duration, Instant};
 
 use clap::ValueEnum as _;
 use clap::builder::ArgPredicate;
-use lockd_demo::names::Named as _;
-use lockd_demo::story::upstream::UpstreamChoice;
-use lockd_demo::terminal::print_line;
+use lockd_harness::names::Named as _;
+use lockd_harness::terminal::print_line;
+use lockd_harness::upstream::UpstreamChoice;
 use tokio::task::JoinSet;
 
 use crate::oracle::Violation;

@@ -76,7 +76,7 @@ pub fn main() -> ExitCode {
         Command::Measured(role) => measuring::play(role),
         Command::Measure(measurement) => measuring::run(*measurement),
     };
-    result.unwrap_or_else(|error| command::fail("loadtest", &error))
+    result.unwrap_or_else(|error| lockd_harness::program::fail("loadtest", &error))
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
-use lockd_demo::keeper::Timeouts;
+use lockd_harness::keeper::Timeouts;
 
 use crate::bench::peer::{Chosen, Peer, Service};
 use crate::bench::{Bench, Running};
@@ -330,8 +330,8 @@ pub async fn compare(arguments: &CompareArgs, program: &Path) -> Result<Comparis
 mod tests {
     use super::*;
     use clap::Parser;
-    use lockd_demo::keeper::Kept;
-    use lockd_demo::names::Named as _;
+    use lockd_harness::keeper::Kept;
+    use lockd_harness::names::Named as _;
 
     const GUIDE: &str = include_str!("../README.md");
 

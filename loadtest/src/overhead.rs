@@ -14,9 +14,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::ValueEnum;
-use lockd_demo::keeper::{KeepOptions, Keeper, Kept};
-use lockd_demo::names::Named as _;
-use lockd_demo::story::upstream::Starter;
+use lockd_harness::keeper::{KeepOptions, Keeper, Kept};
+use lockd_harness::names::Named as _;
+use lockd_harness::upstream::Starter;
 use lockd_servers::cell::OwnCell;
 
 use crate::bench::servers::reason;

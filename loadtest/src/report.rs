@@ -12,7 +12,7 @@ pub mod threshold;
 
 use std::path::PathBuf;
 
-use lockd_demo::terminal::print_line;
+use lockd_harness::terminal::print_line;
 
 use crate::run::report::Report;
 use difference::{CannotCompare, Difference, Overview, Passed};

@@ -23,7 +23,7 @@ pub mod workload;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use lockd_demo::keeper::KeepOptions;
+use lockd_harness::keeper::KeepOptions;
 
 use crate::bench::peer::{Peer, Service};
 use crate::bench::servers::Servers;

@@ -26,5 +26,5 @@ fn main() -> ExitCode {
         Some(role) => role.play(),
         None => command::show_demo(&demo),
     };
-    result.unwrap_or_else(|error| command::fail("demo", &error))
+    result.unwrap_or_else(|error| lockd_harness::program::fail("demo", &error))
 }

@@ -3,25 +3,20 @@
 //! lease between checking its lock and writing.
 
 pub mod application;
-pub mod database;
-pub mod mariadb;
-pub mod redis;
-pub mod target;
 pub mod timeline;
-pub mod upstream;
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use lockd_harness::actor::{Actor, Answer, Order};
+use lockd_harness::target::{LOCK, Target, TargetError, Writer};
+use lockd_harness::upstream::{Upstream, UpstreamChoice, UpstreamError};
 use lockd_servers::cell::{CellError, OwnCell};
 use lockd_servers::process::ProcessError;
 use serde::Serialize;
 
-use crate::actor::{Actor, Answer, Order};
 use application::ACTOR_COMMAND;
-use target::{Target, TargetError, Writer};
 use timeline::{Event, Style, Timeline, Tone, Who};
-use upstream::{Upstream, UpstreamChoice, UpstreamError};
 
 /// The version of the JSON report's schema. Under the same version, fields may be added but never
 /// changed.
@@ -33,9 +28,6 @@ const TTL_OF_A: Duration = Duration::from_secs(1);
 /// The TTL of the next holder's session. It is long, so that a stall of the machine does not end
 /// the session while it waits for the lock.
 const TTL_OF_B: Duration = Duration::from_secs(60);
-
-/// The lock that both clients use.
-pub const LOCK: &str = "orders/42";
 
 /// The values that the demo's two clients write to the record.
 const FIRST_WRITE: &str = "packed by A";

@@ -5,8 +5,8 @@ use std::sync::LazyLock;
 
 use clap::ValueEnum;
 use clap::builder::PossibleValue;
-use lockd_demo::keeper::Kept;
-use lockd_demo::names::Named as _;
+use lockd_harness::keeper::Kept;
+use lockd_harness::names::Named as _;
 use serde::Serialize;
 
 /// A lock implementation to compare. The variants are in the order in which they are compared.

@@ -25,8 +25,8 @@ use std::rc::Rc;
 use std::time::Instant;
 
 use clap::ValueEnum as _;
-use lockd_demo::names::Named as _;
-use lockd_demo::terminal::print_line;
+use lockd_harness::names::Named as _;
+use lockd_harness::terminal::print_line;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 use tokio::sync::mpsc;

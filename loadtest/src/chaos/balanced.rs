@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use lockd_client::{Background, Client, ClientConfig, LockGuard, Transport, Wait};
-use lockd_demo::actor;
-use lockd_demo::terminal::print_line;
+use lockd_harness::actor;
+use lockd_harness::terminal::print_line;
 use lockd_servers::process::Process;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep};

@@ -18,7 +18,7 @@ mod supervisor;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use lockd_demo::names::Named as _;
+use lockd_harness::names::Named as _;
 use lockd_protocol::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::task::{JoinHandle, spawn_local};

@@ -23,7 +23,7 @@ use std::fmt::Display;
 use std::path::Path;
 use std::time::Instant;
 
-use lockd_demo::names::Named as _;
+use lockd_harness::names::Named as _;
 
 use super::ChaosArgs;
 use database::Database;

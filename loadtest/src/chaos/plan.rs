@@ -7,7 +7,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use lockd_demo::names::Named as _;
+use lockd_harness::names::Named as _;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde::{Deserialize, Serialize};

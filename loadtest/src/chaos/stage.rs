@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use lockd_client::{ClientConfig, probe};
-use lockd_demo::story::upstream::{Upstream, UpstreamChoice};
+use lockd_harness::upstream::{Upstream, UpstreamChoice};
 use lockd_protocol::NodeId;
 use lockd_servers::cell::{CellOptions, OwnCell};
 use lockd_servers::process::ProcessError;

@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use clap::Args;
 use lockd_client::LockGuard;
-use lockd_demo::actor;
-use lockd_demo::story::LOCK;
-use lockd_demo::story::target::{Target, TargetError, Writer};
-use lockd_demo::terminal::print_line;
+use lockd_harness::actor;
+use lockd_harness::target::LOCK;
+use lockd_harness::target::{Target, TargetError, Writer};
+use lockd_harness::terminal::print_line;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{sleep, timeout};

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Subcommand;
-use lockd_demo::command::{INTERRUPTED, exit_code, in_runtime, interrupted, this_program};
-use lockd_demo::terminal::print_line;
+use lockd_harness::program::{INTERRUPTED, exit_code, in_runtime, interrupted, this_program};
+use lockd_harness::terminal::print_line;
 use lockd_servers::process;
 use serde::Serialize;
 use tokio::task::LocalSet;

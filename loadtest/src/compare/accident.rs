@@ -14,8 +14,8 @@ pub mod system;
 use std::path::Path;
 
 use clap::ValueEnum as _;
-use lockd_demo::keeper::{KeepOptions, Keeper, Kept};
-use lockd_demo::names::Named as _;
+use lockd_harness::keeper::{KeepOptions, Keeper, Kept};
+use lockd_harness::names::Named as _;
 
 use super::{CompareArgs, CompareError};
 use crate::bench::servers::reason;

@@ -7,8 +7,8 @@ use std::cell::RefCell;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use lockd_demo::keeper::{Fate, KeepOptions};
-use lockd_demo::names::Named as _;
+use lockd_harness::keeper::{Fate, KeepOptions};
+use lockd_harness::names::Named as _;
 
 use super::{CompareArgs, CompareError};
 use crate::bench::clients::Clients;

@@ -4,7 +4,7 @@ mod writes;
 
 use std::fmt;
 
-use lockd_demo::names::Named as _;
+use lockd_harness::names::Named as _;
 use serde::Serialize;
 
 use crate::bench::peer::Peer;

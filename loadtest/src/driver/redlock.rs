@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use lockd_demo::keeper::REDLOCK_INSTANCES;
+use lockd_harness::keeper::REDLOCK_INSTANCES;
 use redis::aio::MultiplexedConnection;
 use redis::{RedisResult, Script};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use gateway::backend::mysql::install::install;
 use gateway::config::Upstream;
-use lockd_demo::keeper::Kept;
+use lockd_harness::keeper::Kept;
 use mysql_async::prelude::Queryable as _;
 use tokio::process::Command;
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use gateway::backend::postgres::install::install;
 use gateway::config::Upstream;
 use hdrhistogram::Histogram;
-use lockd_demo::keeper::Kept;
+use lockd_harness::keeper::Kept;
 use lockd_servers::pgbouncer;
 use tokio::process::Command;
 use tokio_postgres::NoTls;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use gateway::backend::redis::install::install;
 use gateway::config::Upstream;
-use lockd_demo::keeper::Kept;
+use lockd_harness::keeper::Kept;
 use tokio::process::Command;
 
 use super::ticket::LOCK_PATTERN;

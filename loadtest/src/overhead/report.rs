@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use lockd_demo::names::Named as _;
+use lockd_harness::names::Named as _;
 use serde::Serialize;
 
 use super::Database;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
-use lockd_demo::keeper::Keeper;
+use lockd_harness::keeper::Keeper;
 use lockd_servers::Server;
 use lockd_servers::process::Process;
 use serde::Serialize;

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
-use lockd_demo::terminal::print_line;
+use lockd_harness::terminal::print_line;
 use serde::Serialize;
 
 use super::results::Results;

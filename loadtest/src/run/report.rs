@@ -4,7 +4,7 @@ mod text;
 
 use std::collections::BTreeMap;
 
-use lockd_demo::names::Named as _;
+use lockd_harness::names::Named as _;
 use serde::{Deserialize, Serialize};
 
 use super::choice::Shape;

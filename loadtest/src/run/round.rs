@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::{Duration, Instant, SystemTime};
 
-use lockd_demo::names::Named as _;
+use lockd_harness::names::Named as _;
 use lockd_protocol::NodeId;
 use lockd_servers::cell::{CellError, OwnCell};
 use lockd_servers::process::Process;

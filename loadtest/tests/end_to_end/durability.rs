@@ -10,7 +10,7 @@ use loadtest::run::clients::run_clients;
 use loadtest::run::scene::Scene;
 use loadtest::run::workload::{Plan, Shape, Shared, Workload};
 use lockd_client::{AcquireError, Client, GuardState, LockGuard, ReleaseOutcome, Wait};
-use lockd_demo::names::Named as _;
+use lockd_harness::names::Named as _;
 use lockd_protocol::NodeId;
 use lockd_servers::cell::OwnCell;
 

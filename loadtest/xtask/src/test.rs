@@ -85,6 +85,7 @@ const SHIPPED: &[&str] = &[
     "--package=lockd-origin",
     "--package=gateway",
     "--package=demo",
+    "--package=lockd-harness",
     "--package=loadtest",
     "--package=lockd-servers",
     "--package=instructions",

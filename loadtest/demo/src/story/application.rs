@@ -4,9 +4,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use lockd_client::{Client, LockGuard, Wait};
-
-use super::target::{Target, TargetError, Writer};
-use crate::actor::{self, Application};
+use lockd_harness::actor::{self, Application};
+use lockd_harness::target::{Target, TargetError, Writer};
 
 /// The hidden subcommand that runs the demo's application.
 pub const ACTOR_COMMAND: &str = "__actor";

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
-use crate::terminal::print_line;
+use lockd_harness::terminal::print_line;
 
 #[derive(Clone, Debug, Serialize)]
 pub struct Event {

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use lockd_demo::names::Named as _;
+use lockd_harness::names::Named as _;
 use serde::{Deserialize, Serialize};
 
 use super::plan::{Kind, Plan, Topology};

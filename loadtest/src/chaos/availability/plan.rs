@@ -4,7 +4,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use lockd_demo::names::Named as _;
+use lockd_harness::names::Named as _;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 use rand::{RngExt as _, SeedableRng as _};

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use clap::ValueEnum as _;
-use lockd_demo::names::Named as _;
+use lockd_harness::names::Named as _;
 use serde::{Deserialize, Serialize};
 
 use super::judge::{Judgement, Period};

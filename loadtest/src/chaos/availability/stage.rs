@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-use lockd_demo::story::upstream::Starter;
+use lockd_harness::upstream::Starter;
 use lockd_servers::cell::OwnCell;
 use lockd_servers::free_ports;
 use lockd_servers::process::Process;

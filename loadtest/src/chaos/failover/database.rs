@@ -4,7 +4,7 @@
 //! takes its position from the lane's row in `heads`. That row stays locked until the commit, so
 //! positions are in commit order. In Redis a lane is a list.
 
-use lockd_demo::story::upstream::Starter;
+use lockd_harness::upstream::Starter;
 use lockd_servers::redis::sentinel::MASTER;
 use serde::{Deserialize, Serialize};
 

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use lockd_client::Client;
-use lockd_demo::story::upstream::{GATEWAY_COMMAND, Starter};
+use lockd_harness::upstream::{GATEWAY_COMMAND, Starter};
 use lockd_servers::cell::OwnCell;
 use lockd_servers::process::Process;
 use tokio::time::{Instant, sleep, timeout};

@@ -7,8 +7,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use lockd_client::Client;
-use lockd_demo::actor;
-use lockd_demo::terminal::print_line;
+use lockd_harness::actor;
+use lockd_harness::terminal::print_line;
 use lockd_servers::process::Process;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};

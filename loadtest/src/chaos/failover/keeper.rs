@@ -4,8 +4,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use lockd_demo::names::Named as _;
-use lockd_demo::terminal::print_line;
+use lockd_harness::names::Named as _;
+use lockd_harness::terminal::print_line;
 use lockd_servers::mariadb::replication::GtidPair;
 use lockd_servers::postgres::patroni::PatroniPair;
 use lockd_servers::postgres::replication::StreamingPair;

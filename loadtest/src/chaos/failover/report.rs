@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use clap::ValueEnum as _;
-use lockd_demo::names::Named as _;
+use lockd_harness::names::Named as _;
 use serde::Serialize;
 
 use super::database::Database;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use lockd_demo::actor::{self, Application};
-use lockd_demo::story::target::{Target, TargetError, Writer};
+use lockd_harness::actor::{self, Application};
+use lockd_harness::target::{Target, TargetError, Writer};
 
 use super::system::Way;
 use crate::bench::clients::Clients;

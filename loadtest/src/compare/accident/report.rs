@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use lockd_demo::names::Named as _;
+use lockd_harness::names::Named as _;
 use serde::Serialize;
 
 use super::scene::Trial;

@@ -4,11 +4,11 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use lockd_demo::actor::{Actor, Answer, Order};
-use lockd_demo::names::Named as _;
-use lockd_demo::story::database;
-use lockd_demo::story::target::{Target, Writer};
-use lockd_demo::story::upstream::{Upstream, UpstreamChoice};
+use lockd_harness::actor::{Actor, Answer, Order};
+use lockd_harness::names::Named as _;
+use lockd_harness::target::{Target, Writer};
+use lockd_harness::upstream::database;
+use lockd_harness::upstream::{Upstream, UpstreamChoice};
 use lockd_servers::process::ProcessError;
 use serde::Serialize;
 

@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
-use lockd_demo::keeper::{Fate, KeepOptions, Kept, NODES, REDLOCK_INSTANCES};
+use lockd_harness::keeper::{Fate, KeepOptions, Kept, NODES, REDLOCK_INSTANCES};
 use lockd_servers::cell::{CellOptions, OwnCell};
 use lockd_servers::process::Process;
 

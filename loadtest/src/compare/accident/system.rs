@@ -1,6 +1,6 @@
 //! The systems under test: each way of taking a lock, used to guard a row as its users would.
 
-use lockd_demo::names::Named as _;
+use lockd_harness::names::Named as _;
 
 use crate::bench::peer::Peer;
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use lockd_demo::keeper::{Fate, Timeouts};
-use lockd_demo::names::Named as _;
+use lockd_harness::keeper::{Fate, Timeouts};
+use lockd_harness::names::Named as _;
 use serde::Serialize;
 
 use crate::bench::peer::Peer;

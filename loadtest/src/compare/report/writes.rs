@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use lockd_demo::names::Named as _;
+use lockd_harness::names::Named as _;
 
 use super::{Row, write_trouble};
 use crate::run::scene::special::Special;

@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use lockd_demo::actor;
-use lockd_demo::names::Named as _;
-use lockd_demo::terminal::print_line;
+use lockd_harness::actor;
+use lockd_harness::names::Named as _;
+use lockd_harness::terminal::print_line;
 use lockd_servers::process::{Process, ProcessError};
 use tokio::task::{JoinSet, LocalSet};
 

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use lockd_demo::names::Named as _;
-use lockd_demo::story::target::{Manner, TicketScope};
-use lockd_demo::story::upstream::UpstreamChoice;
+use lockd_harness::names::Named as _;
+use lockd_harness::target::{Manner, TicketScope};
+use lockd_harness::upstream::UpstreamChoice;
 use serde::{Deserialize, Serialize};
 
 use crate::run::workload::Workload;

@@ -5,8 +5,8 @@ use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
-use lockd_demo::story::target::{Manner, ROWS, Target, Writer};
-use lockd_demo::story::upstream::Upstream;
+use lockd_harness::target::{Manner, ROWS, Target, Writer};
+use lockd_harness::upstream::Upstream;
 use serde::{Deserialize, Serialize};
 use tokio::task::{JoinSet, LocalSet};
 

@@ -105,9 +105,16 @@ const ALLOWED: &[Allowed] = &[
             "lockd-models",
         ],
     ),
+    allowed("lockd-harness", &["gateway", "lockd-servers"]),
     allowed(
         "demo",
-        &["lockd-client", "lockd", "gateway", "lockd-servers"],
+        &[
+            "lockd-client",
+            "lockd",
+            "gateway",
+            "lockd-harness",
+            "lockd-servers",
+        ],
     ),
     allowed(
         "loadtest",
@@ -118,6 +125,7 @@ const ALLOWED: &[Allowed] = &[
             "lockd-client",
             "lockd",
             "gateway",
+            "lockd-harness",
             "lockd-models",
             "lockd-servers",
             "lockd-sim",

@@ -6,12 +6,12 @@ use mysql_async::prelude::Queryable as _;
 use mysql_async::{Conn, Opts};
 
 use super::database::password;
-use super::target::{ROW, ROWS, Target};
+use crate::target::{ROW, ROWS, Target};
 
 const DATABASE: &str = "lockd_demo";
 
 /// The name of the demo's guarded table in MariaDB or MySQL.
-pub const TABLE: &str = "orders";
+pub(super) const TABLE: &str = "orders";
 
 /// An unguarded table with the same columns and rows as [`TABLE`].
 const PLAIN_TABLE: &str = "plain_orders";
@@ -23,7 +23,7 @@ const APPLICATION: &str = "lockd_demo_application";
 const GATEWAY: &str = "lockd_demo_gateway";
 
 /// The MariaDB or MySQL database that the demo creates for itself.
-pub struct Database {
+pub(super) struct Database {
     admin_url: String,
     /// `host:port` of the server.
     address: String,
@@ -36,7 +36,7 @@ impl Database {
     ///
     /// # Errors
     /// If the URL is invalid or the server refuses a statement.
-    pub async fn create(admin_url: &str) -> Result<Database, String> {
+    pub(super) async fn create(admin_url: &str) -> Result<Database, String> {
         let options = Opts::from_url(admin_url).map_err(|error| error.to_string())?;
         let address = format!("{}:{}", options.ip_or_hostname(), options.tcp_port());
         let database = Database {
@@ -73,7 +73,7 @@ impl Database {
 
     /// Returns the settings of a gateway in front of this database.
     #[must_use]
-    pub fn gateway_settings(&self, lock: &str) -> String {
+    pub(super) fn gateway_settings(&self, lock: &str) -> String {
         format!(
             "[mysql]\nurl = \"mysql://{GATEWAY}:{}@{}/{DATABASE}\"\n\n\
              [[guard]]\ntable = \"{TABLE}\"\nlock = \"{lock}\"\n",
@@ -83,19 +83,19 @@ impl Database {
 
     /// Returns the administrator's URL, without a database.
     #[must_use]
-    pub fn admin_url(&self) -> String {
+    pub(super) fn admin_url(&self) -> String {
         self.admin_url.clone()
     }
 
     /// Returns a row of the guarded table, reached through the gateway.
     #[must_use]
-    pub fn target(&self, gateway: SocketAddr) -> Target {
+    pub(super) fn target(&self, gateway: SocketAddr) -> Target {
         self.row(&gateway.to_string(), TABLE)
     }
 
     /// Returns a row of the unguarded table, reached directly.
     #[must_use]
-    pub fn plain_target(&self) -> Target {
+    pub(super) fn plain_target(&self) -> Target {
         self.row(&self.address, PLAIN_TABLE)
     }
 

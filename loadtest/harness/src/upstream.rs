@@ -1,5 +1,9 @@
 //! The demo's gateway process and the data store behind it.
 
+pub mod database;
+mod mariadb;
+mod redis;
+
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -10,10 +14,9 @@ use gateway::backend;
 use gateway::config::{self, Config};
 use lockd_servers::process::{Process, ProcessError};
 
-use super::database::Database;
-use super::target::{PLAIN_TABLE, ROW, ROWS, TABLE, Target};
-use super::{mariadb, redis};
+use self::database::Database;
 use crate::keeper::{KeepOptions, Keeper, Kept};
+use crate::target::{PLAIN_TABLE, ROW, ROWS, TABLE, Target};
 
 /// The hidden subcommand that runs a gateway.
 pub const GATEWAY_COMMAND: &str = "__gateway";
@@ -337,7 +340,7 @@ impl Starter {
     async fn embedded(self) -> Result<Upstream, UpstreamError> {
         self.configure("[store]\ndata = \"store\"\n")?;
         let (gateway, address) = self.start().await?;
-        let key = super::LOCK.to_owned();
+        let key = crate::target::LOCK.to_owned();
         Ok(Upstream {
             starter: self,
             gateway,

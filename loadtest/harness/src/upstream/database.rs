@@ -5,7 +5,7 @@ use rand::random;
 use tokio_postgres::config::Host;
 use tokio_postgres::{Client, NoTls};
 
-use super::target::{PLAIN_TABLE, ROWS, TABLE};
+use crate::target::{PLAIN_TABLE, ROWS, TABLE};
 
 /// Name of the demo's database, which must not exist yet.
 const DATABASE: &str = "lockd_demo";

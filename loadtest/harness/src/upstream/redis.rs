@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use super::database::password;
-use super::target::{ROW, Target};
+use crate::target::{ROW, Target};
 
 /// The prefix of the demo's guarded Redis keys.
 const GUARDED: &str = "orders";
@@ -21,7 +21,7 @@ const APPLICATION: &str = "lockd-demo-application";
 const GATEWAY: &str = "lockd-demo-gateway";
 
 /// A Redis server that is prepared for the demo.
-pub struct Database {
+pub(super) struct Database {
     address: SocketAddr,
     admin_password: String,
     application_password: String,
@@ -33,7 +33,7 @@ impl Database {
     ///
     /// # Errors
     /// If the URL has another form or the server refuses.
-    pub async fn create(url: &str) -> Result<Database, String> {
+    pub(super) async fn create(url: &str) -> Result<Database, String> {
         let address = url.strip_prefix("redis://").and_then(|it| it.parse().ok());
         let database = Database {
             address: address.ok_or("write the server's URL as redis://IP:PORT")?,
@@ -41,7 +41,7 @@ impl Database {
             application_password: password(),
             gateway_password: password(),
         };
-        let connected = super::target::redis::connect(url).await;
+        let connected = crate::target::redis::connect(url).await;
         let mut server = connected.map_err(|error| error.to_string())?;
         let password = format!(">{}", database.admin_password);
         let user = [
@@ -61,7 +61,7 @@ impl Database {
 
     /// Returns the settings of a gateway in front of this server.
     #[must_use]
-    pub fn gateway_settings(&self, lock: &str) -> String {
+    pub(super) fn gateway_settings(&self, lock: &str) -> String {
         format!(
             "[redis]\nhost = \"{}\"\nport = {}\nuser = \"{GATEWAY}\"\npassword = \"{}\"\n\
              free = [\"{PLAIN}:*\"]\n\n\
@@ -75,20 +75,20 @@ impl Database {
     }
 
     #[must_use]
-    pub fn admin_url(&self) -> String {
+    pub(super) fn admin_url(&self) -> String {
         let (password, address) = (&self.admin_password, self.address);
         format!("redis://{ADMINISTRATOR}:{password}@{address}")
     }
 
     /// Returns a guarded key, reached through the gateway.
     #[must_use]
-    pub fn target(&self, gateway: SocketAddr) -> Target {
+    pub(super) fn target(&self, gateway: SocketAddr) -> Target {
         self.key(gateway, GUARDED)
     }
 
     /// Returns a key that needs no ticket, reached directly.
     #[must_use]
-    pub fn plain_target(&self) -> Target {
+    pub(super) fn plain_target(&self) -> Target {
         self.key(self.address, PLAIN)
     }
 

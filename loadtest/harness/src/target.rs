@@ -25,6 +25,9 @@ pub const PLAIN_TABLE: &str = "public.plain_orders";
 /// Key of the demo's row.
 pub const ROW: i64 = 42;
 
+/// The lock that guards [`ROW`].
+pub const LOCK: &str = "orders/42";
+
 /// The number of rows in the demo's table. Their keys start at 1.
 pub const ROWS: i64 = 1000;
 

@@ -13,7 +13,7 @@ pub struct Key {
 }
 
 /// Connects without the driver's timeouts, which are shorter than an admission may take.
-pub(in crate::story) async fn connect(url: &str) -> Result<MultiplexedConnection, RedisError> {
+pub(crate) async fn connect(url: &str) -> Result<MultiplexedConnection, RedisError> {
     let config = AsyncConnectionConfig::new()
         .set_connection_timeout(None)
         .set_response_timeout(None);
