@@ -10,9 +10,12 @@ use lockd_runtime::files;
 use rcgen::{BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer};
 use rcgen::{CertificateRevocationListParams, KeyIdMethod, KeyPair, KeyUsagePurpose};
 use rcgen::{PublicKeyData, RevokedCertParams, SanType, SerialNumber, date_time_ymd};
+use x509_parser::prelude::{FromDer as _, X509Certificate, X509Name};
 
 use crate::provision::error::InitError;
-use crate::provision::storage::{AUTHORITY_FILE, AUTHORITY_KEY_FILE, read, write, write_secret};
+use crate::provision::storage::{
+    AUTHORITY_FILE, AUTHORITY_KEY_FILE, read, unusable, write, write_secret,
+};
 use crate::revoked_names::generation_uri;
 
 pub(crate) struct Authority {
@@ -149,4 +152,28 @@ fn params(cell: CellId) -> Result<CertificateParams, rcgen::Error> {
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     Ok(params)
+}
+
+pub(crate) struct Certificate {
+    /// Whether the certificate's issuer is the authority that `lockd init` created for the cell.
+    pub(crate) is_of_cell: bool,
+    pub(crate) public_key: Vec<u8>,
+}
+
+pub(crate) fn certificates(path: &Path, cell: CellId) -> Result<Vec<Certificate>, InitError> {
+    let chain = files::certificates(read(path)?.as_bytes());
+    let chain = chain.map_err(|problem| unusable(path, format!("it {problem}")))?;
+    let parsed = chain.iter().map(|der| {
+        let (_, parsed) = X509Certificate::from_der(der).map_err(|error| unusable(path, error))?;
+        Ok(Certificate {
+            is_of_cell: names_cell(parsed.issuer(), cell),
+            public_key: parsed.public_key().raw.to_vec(),
+        })
+    });
+    parsed.collect()
+}
+
+pub(crate) fn names_cell(issuer: &X509Name<'_>, cell: CellId) -> bool {
+    let mut names = issuer.iter_common_name();
+    names.any(|name| name.as_str().is_ok_and(|name| name == authority_name(cell)))
 }

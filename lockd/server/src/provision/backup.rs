@@ -30,10 +30,10 @@ use crate::provision::error::InitError;
 use crate::provision::init::{NEWEST_NODE_FILE, TICKET_KEY_FILE, seconds_now};
 use crate::provision::register;
 use crate::provision::storage::{
-    AUTHORITY_FILE, AUTHORITY_KEY_FILE, REVOKED_FILE, read, to_toml, unusable, write, write_secret,
+    AUTHORITY_FILE, AUTHORITY_KEY_FILE, RETIRED_KEYS_FILE, REVOKED_FILE, read, to_toml, unusable,
+    write, write_secret,
 };
 use crate::provision::succession;
-use crate::provision::ticket_keys::RETIRED_KEYS_FILE;
 use crate::provision::trust::Trust;
 
 /// The version of the backup directory's format, which `backup.toml` records.

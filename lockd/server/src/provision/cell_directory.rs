@@ -12,9 +12,8 @@ use lockd_protocol::roles::Role;
 use lockd_runtime::files;
 use lockd_runtime::validity::Validity;
 use rcgen::{KeyPair, PublicKeyData as _};
-use x509_parser::prelude::{FromDer as _, X509Certificate, X509Name};
 
-use crate::provision::authority::{Authority, authority_name};
+use crate::provision::authority::{Authority, certificates};
 use crate::provision::error::InitError;
 use crate::provision::register::Entry;
 use crate::provision::revocations::{Revocations, serial_of};
@@ -157,28 +156,4 @@ pub(crate) fn check_cell_directory(dir: &Path, cell: CellId) -> Result<(), InitE
         )),
         _ => Ok(()),
     }
-}
-
-pub(crate) struct Certificate {
-    /// Whether the certificate's issuer is the authority that `lockd init` created for the cell.
-    pub(crate) is_of_cell: bool,
-    pub(crate) public_key: Vec<u8>,
-}
-
-pub(crate) fn certificates(path: &Path, cell: CellId) -> Result<Vec<Certificate>, InitError> {
-    let chain = files::certificates(read(path)?.as_bytes());
-    let chain = chain.map_err(|problem| unusable(path, format!("it {problem}")))?;
-    let parsed = chain.iter().map(|der| {
-        let (_, parsed) = X509Certificate::from_der(der).map_err(|error| unusable(path, error))?;
-        Ok(Certificate {
-            is_of_cell: names_cell(parsed.issuer(), cell),
-            public_key: parsed.public_key().raw.to_vec(),
-        })
-    });
-    parsed.collect()
-}
-
-pub(crate) fn names_cell(issuer: &X509Name<'_>, cell: CellId) -> bool {
-    let mut names = issuer.iter_common_name();
-    names.any(|name| name.as_str().is_ok_and(|name| name == authority_name(cell)))
 }

@@ -16,7 +16,7 @@ use rcgen::SerialNumber;
 use serde::{Deserialize, Serialize};
 
 use crate::node::subject::Subject;
-use crate::provision::cell_directory::names_cell;
+use crate::provision::authority::names_cell;
 use crate::provision::error::InitError;
 use crate::provision::storage::{in_directories, read, replace, to_toml, unusable};
 use crate::revoked_names::generation_of;

@@ -16,7 +16,7 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 use crate::node::subject::Subject;
 use crate::node::tls;
 use crate::provision::authority::Authority;
-use crate::provision::cell_directory::names_cell;
+use crate::provision::authority::names_cell;
 use crate::provision::error::InitError;
 use crate::provision::register::{self, other_issuer};
 use crate::provision::revocations::{Revocations, serial_of};

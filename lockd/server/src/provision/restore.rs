@@ -32,10 +32,10 @@ use crate::provision::init::{
 use crate::provision::register;
 use crate::provision::requests::request_certificate;
 use crate::provision::storage::{
-    AUTHORITY_FILE, AUTHORITY_KEY_FILE, CLIENT_FILE, REVOKED_FILE, read, replace, to_toml, unusable,
+    AUTHORITY_FILE, AUTHORITY_KEY_FILE, CLIENT_FILE, RETIRED_KEYS_FILE, REVOKED_FILE, read,
+    replace, to_toml, unusable,
 };
 use crate::provision::succession::Succession;
-use crate::provision::ticket_keys::RETIRED_KEYS_FILE;
 
 /// The number of membership epochs that a restore skips if the lost cell's epoch is ahead of the
 /// wall clock's seconds.

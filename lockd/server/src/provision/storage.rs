@@ -18,6 +18,10 @@ pub(crate) const AUTHORITY_FILE: &str = "ca.pem";
 /// The list of revoked certificates, beside the authority's key and in each node's directory.
 pub(crate) const REVOKED_FILE: &str = "crl.pem";
 
+/// The file with the public keys of replaced ticket keys, one on each line. A restore never returns
+/// to those keys.
+pub(crate) const RETIRED_KEYS_FILE: &str = "retired-keys";
+
 pub const CLIENT_FILE: &str = "client.toml";
 
 /// The lock file that a command holds while it changes the files in the cell's directory.

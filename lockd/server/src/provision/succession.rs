@@ -16,8 +16,9 @@ use ring::digest::{Context, SHA256, digest};
 use crate::provision::cell_directory::cell_id;
 use crate::provision::error::InitError;
 use crate::provision::register::REGISTER_FILE;
-use crate::provision::storage::{AUTHORITY_FILE, REVOKED_FILE, read, replace, take_turn, unusable};
-use crate::provision::ticket_keys::RETIRED_KEYS_FILE;
+use crate::provision::storage::{
+    AUTHORITY_FILE, RETIRED_KEYS_FILE, REVOKED_FILE, read, replace, take_turn, unusable,
+};
 
 /// The file that names the directory that a restore created, the successor. The first line is the
 /// successor's path. The second line is the successor's [`fingerprint`] at the time of the restore,

@@ -15,16 +15,12 @@ use crate::provision::cell_directory::{self, TEMPLATE_FILE};
 use crate::provision::error::InitError;
 use crate::provision::init::{TICKET_KEY_FILE, draw};
 use crate::provision::storage::{
-    CLIENT_FILE, in_directories, read, replace, replace_secret, unusable,
+    CLIENT_FILE, RETIRED_KEYS_FILE, in_directories, read, replace, replace_secret, unusable,
 };
 use crate::provision::succession::begin_change;
 
 /// The file with the new ticket key that the nodes will sign with after the rotation.
 pub(crate) const NEXT_KEY_FILE: &str = "ticket-next.key";
-
-/// The file with the public keys of replaced ticket keys, one on each line. A restore never returns
-/// to those keys.
-pub(crate) const RETIRED_KEYS_FILE: &str = "retired-keys";
 
 /// The field of `client.toml` that lists the public keys which verify tickets.
 const FIELD: &str = "ticket_keys";

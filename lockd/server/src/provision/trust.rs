@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use lockd_protocol::CellId;
 use lockd_runtime::files;
 
-use crate::provision::cell_directory::certificates;
+use crate::provision::authority::certificates;
 use crate::provision::error::InitError;
 use crate::provision::register::Entry;
 use crate::provision::revocations::Revocations;

@@ -17,13 +17,15 @@ use rustls::pki_types::pem::PemObject as _;
 use x509_parser::prelude::{CertificateRevocationList, FromDer as _};
 
 use crate::provision::authority::Authority;
+use crate::provision::authority::{certificates, names_cell};
 use crate::provision::backup::{BackupError, NODE_CERTIFICATE_FILE, cell_copy_in, keys_in};
-use crate::provision::cell_directory::{certificates, names_cell};
 use crate::provision::error::InitError;
 use crate::provision::init::TICKET_KEY_FILE;
 use crate::provision::revocations::{LIST_END, Revocations};
-use crate::provision::storage::{AUTHORITY_FILE, AUTHORITY_KEY_FILE, REVOKED_FILE, read, unusable};
-use crate::provision::ticket_keys::{NEXT_KEY_FILE, RETIRED_KEYS_FILE, keys_of_gateways};
+use crate::provision::storage::{
+    AUTHORITY_FILE, AUTHORITY_KEY_FILE, RETIRED_KEYS_FILE, REVOKED_FILE, read, unusable,
+};
+use crate::provision::ticket_keys::{NEXT_KEY_FILE, keys_of_gateways};
 
 /// The credentials of a restored cell.
 pub(super) struct Credentials {
