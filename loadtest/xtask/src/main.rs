@@ -4,6 +4,7 @@
 //! Nothing of the product lives here, and nothing of the product depends on this crate.
 
 mod bench;
+mod boot;
 mod dist;
 mod go;
 mod ignored;
@@ -18,6 +19,7 @@ mod step;
 mod surroundings;
 mod test;
 mod tidy;
+mod watchdog;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};

@@ -1,12 +1,12 @@
 //! Installs the programs of other projects that the tests start: database servers and tools.
 //!
 //! All missing packages are installed by one `apt-get` command, through `sudo` if necessary. Where
-//! that is impossible, the error has the complete command. No configuration of the machine changes.
+//! that is impossible, the error has the complete command. No service is left enabled.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::Failure;
+use crate::{Failure, boot};
 
 /// Packages of Debian and Ubuntu, and the programs that tests start from them or from their
 /// dependencies.
@@ -135,7 +135,16 @@ fn install(packages: &[&str]) -> Result<(), Failure> {
     let install = [&["install", "-y", "--no-install-recommends"], packages].concat();
     // Update the package index only if the installation fails.
     let attempt = || apt_get(&install) || (apt_get(&["update"]) && apt_get(&install));
-    if has("apt-get") && can_be_root() && attempt() {
+    let before = boot::enabled(Path::new("/etc"));
+    let is_installed = has("apt-get") && can_be_root() && attempt();
+    for link in boot::enabled(Path::new("/etc")).difference(&before) {
+        let command = boot::disabling(link);
+        println!("xtask: {}", command.join(" "));
+        if !succeeds(as_root("env").args(&command)) {
+            println!("xtask: that command failed, so the service will start at the next boot");
+        }
+    }
+    if is_installed {
         return Ok(());
     }
     Err(Failure(format!(

@@ -10,6 +10,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::Failure;
+use crate::watchdog::{self, IGNORED_TEST_TIMEOUT, SlowTests, TEST_TIMEOUT};
 
 /// Prefixes of the variables that cargo sets for xtask itself. Some build scripts read them, so
 /// passing them on would rebuild those packages after each manual `cargo build` and each xtask
@@ -19,6 +20,9 @@ const OF_THIS_PROGRAM: [&str; 2] = ["CARGO_MANIFEST_", "CARGO_PKG_"];
 /// How long to wait for more output after a program has exited. A server that the program left
 /// behind would keep the pipe open for ever.
 const LAST_OUTPUT: Duration = Duration::from_secs(2);
+
+/// How often a silent program is checked for its exit and for overdue tests.
+const POLL_PAUSE: Duration = Duration::from_millis(100);
 
 /// The maximum number of lines of a test's panic that an error repeats, and the maximum length of
 /// each line.
@@ -37,8 +41,12 @@ pub(crate) fn run_cargo(
     variables: &[(&str, OsString)],
 ) -> Result<(), Failure> {
     let mut command = cargo_with(root, step, variables);
+    let timeout = match step.contains(&"--ignored") {
+        true => IGNORED_TEST_TIMEOUT,
+        false => TEST_TIMEOUT,
+    };
     match step.first() == Some(&"test") {
-        true => run_piped(&mut command),
+        true => run_piped(&mut command, timeout),
         false => run(&mut command),
     }
 }
@@ -80,7 +88,7 @@ pub(crate) fn go_aside() {
 /// Runs a program to its end.
 pub(crate) fn run(command: &mut Command) -> Result<(), Failure> {
     if IS_ASIDE.get() {
-        return run_piped(command);
+        return run_piped(command, TEST_TIMEOUT);
     }
     let shown = prepare(command);
     println!("xtask: {shown}");
@@ -88,14 +96,15 @@ pub(crate) fn run(command: &mut Command) -> Result<(), Failure> {
 }
 
 /// Runs a program and reads its output. The error repeats why tests failed, so that the end of a
-/// long log has the reason.
-fn run_piped(command: &mut Command) -> Result<(), Failure> {
+/// long log has the reason. `timeout` applies to each Rust test.
+fn run_piped(command: &mut Command, timeout: Duration) -> Result<(), Failure> {
     let shown = prepare(command);
     let aside = IS_ASIDE.get();
     let when = if aside { "beside the next step: " } else { "" };
     println!("xtask: {when}{shown}");
-    let (keep, kept) = mpsc::channel();
-    let result = finish(&shown, move || {
+    let (keep, kept) = mpsc::channel::<String>();
+    let (mut said, mut overdue) = (Vec::new(), Vec::new());
+    let result = finish(&shown, || {
         let (reader, writer) = io::pipe()?;
         command.stdout(writer.try_clone()?).stderr(writer);
         let mut child = command.spawn()?;
@@ -110,13 +119,33 @@ fn run_piped(command: &mut Command) -> Result<(), Failure> {
                 let _ = keep.send(line);
             }
         });
-        child.wait()
+        let mut slow = SlowTests::default();
+        loop {
+            for line in kept.try_iter() {
+                slow.read(&line, Instant::now());
+                said.push(line);
+            }
+            if let Some(status) = child.try_wait()? {
+                return Ok(status);
+            }
+            let names = slow.take_overdue(Instant::now(), timeout);
+            if !names.is_empty() {
+                watchdog::kill_test_program(&mut child);
+                overdue.extend(names);
+            }
+            thread::sleep(POLL_PAUSE);
+        }
     });
-    let said: Vec<String> = std::iter::from_fn(|| kept.recv_timeout(LAST_OUTPUT).ok()).collect();
+    said.extend(std::iter::from_fn(|| kept.recv_timeout(LAST_OUTPUT).ok()));
     if aside {
         println!("xtask: {shown} said:\n{}", said.join("\n"));
     }
-    result.map_err(|Failure(what)| Failure(what + &panics(&said)))
+    result.map_err(|Failure(mut what)| {
+        if !overdue.is_empty() {
+            what = format!("{what}\nthese tests timed out: {}", overdue.join(", "));
+        }
+        Failure(what + &panics(&said))
+    })
 }
 
 /// Extracts the first lines of each panic from the output of tests.
@@ -176,8 +205,17 @@ mod tests {
                       stack backtrace:\n   0: main\n";
         let mut command = Command::new("sh");
         command.args(["-c", r#"printf %s "$OUTPUT"; exit 1"#]);
-        let Failure(error) = run_piped(command.env("OUTPUT", output)).unwrap_err();
+        let Failure(error) = run_piped(command.env("OUTPUT", output), TEST_TIMEOUT).unwrap_err();
         let end = "failed (exit status: 1)\nthread 'a' (7) panicked at a.rs:1:1:\nit broke";
         assert!(error.ends_with(end), "{error}");
+    }
+
+    #[test]
+    fn a_test_that_hangs_is_killed_and_named() {
+        let slow = "echo test a::b has been running for over 60 seconds";
+        let mut command = Command::new("sh");
+        command.args(["-c", &format!("sh -c '{slow}; exec sleep 600'; exit 101")]);
+        let Failure(error) = run_piped(&mut command, Duration::ZERO).unwrap_err();
+        assert!(error.ends_with("these tests timed out: a::b"), "{error}");
     }
 }

@@ -1,0 +1,92 @@
+//! Gives every Rust test a timeout, which the standard test harness lacks.
+//!
+//! The harness reports a test that has run for a minute, and later its result. If the result does
+//! not come in time, the test program is killed, and cargo goes on with the next one.
+
+use std::collections::BTreeMap;
+use std::process::Child;
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process};
+
+/// The time that an ordinary test may take after the harness has reported it as slow.
+pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+
+/// The same for ignored tests, which include large models and the suites of other projects.
+pub(crate) const IGNORED_TEST_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
+
+/// The unfinished tests that the harness has reported as slow, and the time of each report.
+#[derive(Default)]
+pub(crate) struct SlowTests(BTreeMap<String, Instant>);
+
+impl SlowTests {
+    /// Reads one line of cargo's output.
+    pub(crate) fn read(&mut self, line: &str, now: Instant) {
+        let line = line.trim_start();
+        // A program that crashes reports no results, so forget its tests when the next one starts.
+        if line.starts_with("Running ") || line.starts_with("Doc-tests ") {
+            self.0.clear();
+        }
+        let Some(rest) = line.strip_prefix("test ") else {
+            return;
+        };
+        if let Some((name, _)) = rest.split_once(" has been running for over ") {
+            self.0.insert(name.to_owned(), now);
+        } else if rest.starts_with("result: ") {
+            self.0.clear();
+        } else {
+            self.0
+                .retain(|name, _| !rest.starts_with(&format!("{name} ")));
+        }
+    }
+
+    /// Returns the tests that have exceeded the timeout. If there are any, forgets all tests,
+    /// because the caller kills their program.
+    pub(crate) fn take_overdue(&mut self, now: Instant, timeout: Duration) -> Vec<String> {
+        let overdue = self.0.iter().filter(|(_, since)| now >= **since + timeout);
+        let overdue: Vec<_> = overdue.map(|(name, _)| name.clone()).collect();
+        if !overdue.is_empty() {
+            self.0.clear();
+        }
+        overdue
+    }
+}
+
+/// Kills the test program that cargo is running, or cargo itself if the program cannot be found.
+pub(crate) fn kill_test_program(cargo: &mut Child) {
+    let id = cargo.id();
+    let children = std::fs::read_to_string(format!("/proc/{id}/task/{id}/children"));
+    let children = children.unwrap_or_default();
+    let pids = children.split_whitespace();
+    let pids = pids.filter_map(|pid| Pid::from_raw(pid.parse().ok()?));
+    let killed = pids.filter(|pid| kill_process(*pid, Signal::KILL).is_ok());
+    if killed.count() == 0 {
+        let _ = cargo.kill();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_slow_test_without_a_result_is_overdue() {
+        let (mut slow, now) = (SlowTests::default(), Instant::now());
+        for name in ["a", "a::b", "c"] {
+            slow.read(
+                &format!("test {name} has been running for over 60 seconds"),
+                now,
+            );
+        }
+        slow.read("test a ... ok", now);
+        slow.read("test c - should panic ... FAILED", now);
+        assert!(
+            slow.take_overdue(now + TEST_TIMEOUT / 2, TEST_TIMEOUT)
+                .is_empty()
+        );
+        assert_eq!(
+            slow.take_overdue(now + TEST_TIMEOUT, TEST_TIMEOUT),
+            ["a::b"]
+        );
+    }
+}
