@@ -442,6 +442,7 @@ pub(super) async fn log_in(
     let (client, connection) = connecting.await.map_err(|error| server_error(&error))?;
     tokio::spawn(async move {
         if let Err(error) = connection.await {
+            let error = server_error(&error);
             tracing::warn!(%error, "a connection of the gateway to its server ended");
         }
     });
