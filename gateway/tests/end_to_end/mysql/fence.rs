@@ -215,3 +215,22 @@ async fn an_unregistered_blocker_of_admissions_is_ended() {
         run(&mut app, "update stock set v = 'x'").await.unwrap();
     }
 }
+
+/// The statistics of the fence's tables say that they are tiny, so a scan looks cheapest.
+#[tokio::test]
+async fn an_admission_does_not_wait_for_writers_under_other_locks() {
+    let bed = MysqlBed::alone().await;
+    let gateway = bed.gateway().await;
+    let (mut old, mut other) = (bed.app(&gateway).await, bed.app(&gateway).await);
+    run_all(&mut old, &[&bed.show(&[("orders/1", 1)])]).await;
+    let analyze = "analyze table fence.session, fence.held";
+    bed.admin().await.query_drop(analyze).await.unwrap();
+    let write = "update stock set v = 'other'";
+    run_all(&mut other, &[&bed.show(&[("stock/1", 2)]), "begin", write]).await;
+
+    let mut new = bed.app(&gateway).await;
+    let write = "update orders set v = 'new'";
+    run_all(&mut new, &[&bed.show(&[("orders/1", 3)]), write]).await;
+    assert_eq!(refused(run(&mut old, write).await).0, "FN001");
+    run_all(&mut other, &["commit"]).await;
+}

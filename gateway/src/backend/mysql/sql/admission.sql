@@ -95,21 +95,23 @@ proc: begin
       -- MySQL waits at least one second for a row lock, so use NOWAIT if the caller does not want
       -- to wait.
       /*!80000 if wait_s = 0 then
-        select count(*) into writers from fence.held h straight_join fence.session s
+        select count(*) into writers
+          from fence.held h straight_join fence.session s force index (primary)
             on h.connection = s.connection and h.lck = v_lock and h.token < v_token
          where not s.stale and s.connection <> p for update of s nowait;
       end if; */
       -- Mark the sessions with a lower token as stale, which waits for their writes in flight. All
       -- tickets of a session go stale together. The session being admitted is idle. The join order
-      -- is fixed, or writers under other locks would be waited for as well.
-      update fence.held h straight_join fence.session s
+      -- and the index are fixed, or writers under other locks would be waited for as well: the
+      -- optimiser prefers to scan a table of a few rows.
+      update fence.held h straight_join fence.session s force index (primary)
           on h.connection = s.connection and h.lck = v_lock and h.token < v_token
          set s.stale = true, s.at_lock = v_lock, s.at_shown = h.token, s.at_needed = v_token
        where not s.stale and s.connection <> p;
       if row_count() > 0 then
         delete s, h from fence.held below
-          straight_join fence.session s on s.connection = below.connection
-          straight_join fence.held h on h.connection = s.connection
+          straight_join fence.session s force index (primary) on s.connection = below.connection
+          straight_join fence.held h force index (primary) on h.connection = s.connection
          where below.lck = v_lock and s.stale
            and s.connection not in (select pr.id from information_schema.processlist pr);
       end if;

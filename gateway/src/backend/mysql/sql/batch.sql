@@ -111,11 +111,12 @@ begin
         select min(h.token) into v_lowest from fence.held h
          where h.lck = v_lock and h.token >= m_drained;
         if v_lowest < v_token then
-          /*!80000 select count(*) into found from fence.held h straight_join fence.session s
+          /*!80000 select count(*) into found
+            from fence.held h straight_join fence.session s force index (primary)
               on h.connection = s.connection and h.lck = v_lock
              and h.token >= m_drained and h.token < v_token
            where not s.stale for update nowait; */
-          update fence.held h straight_join fence.session s
+          update fence.held h straight_join fence.session s force index (primary)
               on h.connection = s.connection and h.lck = v_lock
              and h.token >= m_drained and h.token < v_token
              set s.stale = true, s.at_lock = v_lock, s.at_shown = h.token, s.at_needed = v_token
