@@ -4,7 +4,7 @@ import { setMaxListeners } from 'node:events';
 import { isPromise } from 'node:util/types';
 import type { TransactionOptions } from './drivers/driver.js';
 import type { Database, Fenced } from './drivers/index.js';
-import { checked, InvalidArgument, LockLost } from './errors.js';
+import { checked, InvalidArgument, LockdError, LockLost } from './errors.js';
 import { fenced, placeOf } from './fenced.js';
 import { combined, type Grant } from './grant.js';
 import type { Work } from './scope.js';
@@ -176,13 +176,13 @@ export class Lock {
   }
 
   /**
-   * Adds the lock's earlier transactions to the outcome of a `LockLost` that leaves the lock's
+   * Adds the lock's earlier transactions to the outcome of a `LockdError` that leaves the lock's
    * block, because a handler outside of it would repeat them too.
    *
    * @internal
    */
   withOutcome(error: unknown): unknown {
-    if (error instanceof LockLost) {
+    if (error instanceof LockdError) {
       error.outcome = combined(error.outcome, this.#grant.outcome);
     }
     return error;

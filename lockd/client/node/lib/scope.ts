@@ -217,8 +217,10 @@ export class Scope<T = unknown> implements Block {
   /** Returns `LockLost` for an error that the fence caused, and any other error unchanged. */
   async #explain(thrown: unknown): Promise<unknown> {
     const cause = unwrapped(thrown);
-    if (cause instanceof LockLost) {
+    if (cause instanceof LockdError) {
       cause.outcome = combined(cause.outcome, this.#outcome);
+    }
+    if (cause instanceof LockLost) {
       return cause;
     }
     const isStale = isRefusal(cause, 'FN001');

@@ -46,6 +46,15 @@ function redis(test: TestContext): Redis {
   return shared;
 }
 
+test('a failed acquisition after a commit is not reported as rolled back', async () => {
+  const other = await client();
+  const job = locked(async (lock, item) => {
+    await lock.fenced(pool, (db) => db.query(insert(item)));
+    await other.withLock(lock.name, { wait: 0 }, async () => {});
+  });
+  await assert.rejects(job, { code: 'NOT_AVAILABLE', outcome: 'committed' });
+});
+
 test('the outcome of a loss covers the work in the blocks that the error has left', async () => {
   const job = locked(async (lock, item) => {
     await lock.fenced(pool, (db) => db.query(insert(item)));

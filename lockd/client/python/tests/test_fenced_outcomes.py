@@ -117,6 +117,17 @@ def test_a_refused_commit_passes_unchanged(client: lockd.Client, servers: Server
     assert not isinstance(caught.value, lockd.Error)
 
 
+def test_a_failed_acquisition_after_a_commit_is_not_rolled_back(lockd_cell: Any) -> None:
+    client, engine = lockd_cell.client(), sqlalchemy.create_engine("sqlite://")
+    with lockd_cell.client().lock("busy"), pytest.raises(lockd.NotAvailable) as caught:
+        with client.lock("job") as lock:
+            with lock.fenced(engine):
+                pass
+            with client.lock("busy", wait=0):
+                pass
+    assert caught.value.outcome is Outcome.COMMITTED
+
+
 def test_an_outcome_covers_the_blocks_that_the_error_has_left(lockd_cell: Any) -> None:
     client, engine, seen = lockd_cell.client(), sqlalchemy.create_engine("sqlite://"), []
     with pytest.raises(lockd.LockLost, match="stays committed") as caught:

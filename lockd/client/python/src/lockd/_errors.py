@@ -78,6 +78,6 @@ def lock_lost(message: str, outcome: Outcome) -> LockLost:
 
 
 def widen_outcome(error: BaseException, outcome: Outcome) -> None:
-    """Make a `LockLost` cover the earlier commits of a `with` block that it leaves."""
-    if isinstance(error, LockLost) and error.outcome is Outcome.ROLLED_BACK:
+    """Make an error of this package cover the commits of a `with` block that it leaves."""
+    if isinstance(error, Error) and error.outcome is Outcome.ROLLED_BACK:
         error.outcome = outcome

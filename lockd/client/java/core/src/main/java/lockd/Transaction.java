@@ -231,9 +231,14 @@ final class Transaction {
                   + " COMMITTED"
               : "a transaction can have " + TICKETS_MAX + " tickets: commit more often";
       String text = error.getMessage() + ". Lock " + missing.wants + " has no ticket here, as ";
-      return new SQLNonTransientException(text + why, error.getSQLState(), error);
+      error = new SQLNonTransientException(text + why, error.getSQLState(), error);
     }
-    return error;
+    return FenceRefusal.of(error).isPresent() ? outcomeOfLocks().attachTo(error) : error;
+  }
+
+  /** Whether the last error was a refusal, after which the gateway may close the connection. */
+  boolean wasRefused() {
+    return failure != null && FenceRefusal.of(failure).isPresent();
   }
 
   /** Checks that the locks are held, and that this is still the transaction that was fenced. */
@@ -290,6 +295,11 @@ final class Transaction {
         count += hold.countTickets();
       }
     }
+  }
+
+  /** Returns the outcome of the earlier transactions under this transaction's locks. */
+  private Outcome outcomeOfLocks() {
+    return pins.keySet().stream().map(Hold::outcome).reduce(Outcome.ROLLED_BACK, Outcome::and);
   }
 
   /** The gateway does not say which lock is stale, so locks that disagree give no certainty. */

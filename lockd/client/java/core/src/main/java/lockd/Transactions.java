@@ -471,12 +471,12 @@ final class Transactions {
       connection.rollback();
       return null;
     } catch (SQLException e) {
-      if (open.mayHaveTickets()) {
+      if (open.mayHaveTickets() || open.wasRefused()) {
         discard(e);
       }
       // The fence ends a stale writer's session, and so its transaction. Reporting the ended
       // session here would make frameworks replace the fence's refusal by that error.
-      if (isDiscarded && open.hasLostLock()) {
+      if (isDiscarded && (open.hasLostLock() || open.wasRefused())) {
         return null;
       }
       throw e;

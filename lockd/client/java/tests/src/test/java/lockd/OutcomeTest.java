@@ -58,6 +58,16 @@ class OutcomeTest {
   }
 
   @Test
+  void refusalAfterACommitIsCommitted() throws Exception {
+    try (Guard guard = lock.acquire()) {
+      append(fenced, order, 1);
+      var error = assertThrows(SQLException.class, () -> append(fenced, Database.newOrder(), 2));
+      assertEquals(FenceRefusal.NO_TICKET, FenceRefusal.of(error).orElseThrow());
+      assertEquals(Outcome.COMMITTED, Outcome.of(error));
+    }
+  }
+
+  @Test
   void lossAfterOnlyReadsIsRolledBack() throws Exception {
     Guard guard = lock.acquire();
     try (Connection db = fenced.getConnection()) {
