@@ -27,7 +27,7 @@ pub use self::zookeeper::ZookeeperCell;
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) use self::zookeeper::fuzz as zookeeper_fuzz;
 use crate::fence::refusal::Refusal;
-use crate::fence::set::Shown;
+use crate::fence::set::VerifiedTicket;
 
 /// A pending response of the lock service.
 pub type Answer<'a, T, E = CellError> = Pin<Box<dyn Future<Output = Result<T, E>> + Send + 'a>>;
@@ -46,7 +46,7 @@ pub trait Cell: Send + Sync {
     /// Given sorted marks, returns their locks that had no holder at some moment during this call.
     /// The result may be incomplete: it only saves calls of [`Cell::grants`] for services that can
     /// list locks.
-    fn free_among<'a>(&'a self, _marks: &'a [Shown]) -> Answer<'a, HashSet<LockName>> {
+    fn free_among<'a>(&'a self, _marks: &'a [VerifiedTicket]) -> Answer<'a, HashSet<LockName>> {
         Box::pin(async { Ok(HashSet::new()) })
     }
 
@@ -64,7 +64,7 @@ pub trait Witness: Send + Sync {
 
     /// Returns the ticket's lock and token, if the ticket belongs to the lock's holder at some
     /// moment during this call.
-    fn confirm<'a>(&'a self, ticket: &'a str) -> Answer<'a, Shown, Refusal>;
+    fn confirm<'a>(&'a self, ticket: &'a str) -> Answer<'a, VerifiedTicket, Refusal>;
 }
 
 /// A lock that the gateway itself holds. Released on drop.

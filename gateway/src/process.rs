@@ -236,10 +236,13 @@ impl Server {
         if let Some(cell) = self.locks.followed.clone().filter(|_| follows) {
             self.beside.spawn(Arc::clone(&self.gateway).follow(cell));
         }
-        let shown = Arc::clone(self.gateway.telemetry());
+        let presented = Arc::clone(self.gateway.telemetry());
+        self.beside.spawn(certificates::watch(
+            self.config.clone(),
+            Arc::clone(&presented),
+        ));
         self.beside
-            .spawn(certificates::watch(self.config.clone(), Arc::clone(&shown)));
-        self.beside.spawn(async move { shown.keep_logging().await });
+            .spawn(async move { presented.keep_logging().await });
         if let Some(metrics) = self.metrics.clone() {
             let (gateway, cell) = (Arc::clone(&self.gateway), Arc::clone(&self.locks.cell));
             let draining = Arc::clone(&self.draining);
@@ -323,8 +326,8 @@ impl Server {
     /// predecessors.
     fn tell(&self, phase: Phase) {
         let ends = matches!(phase, Phase::Stopping(_));
-        let told = if ends { self.phases.len() } else { 1 };
-        for gateway in self.phases.iter().rev().take(told) {
+        let affected = if ends { self.phases.len() } else { 1 };
+        for gateway in self.phases.iter().rev().take(affected) {
             gateway.send_replace(phase);
         }
     }

@@ -16,7 +16,7 @@
 use lockd_protocol::types::{LockName, Token};
 
 use super::refusal::Refusal;
-use super::set::Shown;
+use super::set::VerifiedTicket;
 use crate::limits::CELL_ROUNDS_MAX;
 
 /// Identifies a period in which the database has lost no marks.
@@ -39,9 +39,9 @@ pub enum Step {
     /// era.
     SetHorizon(Era, Token),
     /// Ask the cell whether it grants this token now.
-    AskCell(Shown),
+    AskCell(VerifiedTicket),
     /// Tell the database that the cell grants this token now, in this era.
-    Seed(Era, Shown),
+    Seed(Era, VerifiedTicket),
     /// The admission has succeeded, and the session may write under its tickets.
     Admitted,
     Refused(Refusal),
@@ -70,7 +70,7 @@ pub enum Admitted {
     /// The ticket is stale: the fence knows a higher token for its lock.
     Stale {
         lock: LockName,
-        shown: Token,
+        presented: Token,
         /// The lowest token that would be accepted.
         needed: Token,
     },
@@ -79,7 +79,7 @@ pub enum Admitted {
     /// The database may have forgotten marks and no gateway has begun an era since.
     Unseeded,
     /// Marks of this ticket's lock may have been forgotten: the cell has to be asked.
-    Unknown(Era, Shown),
+    Unknown(Era, VerifiedTicket),
     /// The session to be admitted is not on this server (any more).
     Gone,
 }
@@ -88,7 +88,7 @@ pub enum Admitted {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Admission {
     era: Option<Era>,
-    asked: Option<Shown>,
+    asked: Option<VerifiedTicket>,
     cell_rounds: u32,
 }
 
@@ -115,11 +115,13 @@ impl Admission {
             },
             Event::Granted(granted) => match (self.asked.take(), self.era) {
                 (Some(asked), Some(era)) if granted => Step::Seed(era, asked),
-                (Some(Shown { lock, token }), _) if !granted => Step::Refused(Refusal::Stale {
-                    lock,
-                    shown: token,
-                    needed: None,
-                }),
+                (Some(VerifiedTicket { lock, token }), _) if !granted => {
+                    Step::Refused(Refusal::Stale {
+                        lock,
+                        presented: token,
+                        needed: None,
+                    })
+                }
                 _ => Step::Admit,
             },
             Event::Failed(reason) => Step::Refused(Refusal::Unavailable(reason)),
@@ -131,11 +133,11 @@ impl Admission {
             Admitted::Done | Admitted::Advanced => Step::Admitted,
             Admitted::Stale {
                 lock,
-                shown,
+                presented,
                 needed,
             } => Step::Refused(Refusal::Stale {
                 lock,
-                shown,
+                presented,
                 needed: Some(needed),
             }),
             Admitted::Busy => Step::Evict,
@@ -170,8 +172,8 @@ impl Admission {
 mod tests {
     use super::*;
 
-    fn shown(lock: &str, token: u64) -> Shown {
-        Shown {
+    fn presented(lock: &str, token: u64) -> VerifiedTicket {
+        VerifiedTicket {
             lock: LockName::new(lock).unwrap(),
             token: Token(token),
         }
@@ -202,11 +204,11 @@ mod tests {
         let horizon = Step::SetHorizon(Era(3), Token(90));
         assert_eq!(admission.next(Event::Drawn(Token(90))), horizon);
         assert_eq!(admission.next(Event::Noted), Step::Admit);
-        let unknown = Event::Admit(Admitted::Unknown(Era(3), shown("a", 7)));
-        assert_eq!(admission.next(unknown), Step::AskCell(shown("a", 7)));
+        let unknown = Event::Admit(Admitted::Unknown(Era(3), presented("a", 7)));
+        assert_eq!(admission.next(unknown), Step::AskCell(presented("a", 7)));
         assert_eq!(
             admission.next(Event::Granted(true)),
-            Step::Seed(Era(3), shown("a", 7))
+            Step::Seed(Era(3), presented("a", 7))
         );
         assert_eq!(admission.next(Event::Noted), Step::Admit);
     }
@@ -214,12 +216,12 @@ mod tests {
     #[test]
     fn token_no_longer_granted_is_stale() {
         let (mut admission, _) = Admission::start();
-        admission.next(Event::Admit(Admitted::Unknown(Era(3), shown("a", 7))));
+        admission.next(Event::Admit(Admitted::Unknown(Era(3), presented("a", 7))));
         let step = admission.next(Event::Granted(false));
         assert!(matches!(
             step,
             Step::Refused(Refusal::Stale {
-                shown: Token(7),
+                presented: Token(7),
                 needed: None,
                 ..
             })

@@ -31,10 +31,10 @@ pub enum TokenOrder {
 
 /// Compares a presented token with the highest one admitted so far, if any.
 #[must_use]
-pub fn standing(mark: Option<Token>, shown: Token) -> TokenOrder {
+pub fn standing(mark: Option<Token>, presented: Token) -> TokenOrder {
     match mark {
-        Some(needed) if shown < needed => TokenOrder::Stale { needed },
-        Some(mark) if shown == mark => TokenOrder::Current,
+        Some(needed) if presented < needed => TokenOrder::Stale { needed },
+        Some(mark) if presented == mark => TokenOrder::Current,
         _ => TokenOrder::Newer,
     }
 }

@@ -33,7 +33,7 @@ use std::time::Duration;
 use lockd_protocol::types::{LockName, Token};
 
 use super::admission::Era;
-use super::set::{Shown, TicketSet};
+use super::set::{TicketSet, VerifiedTicket};
 use super::{TokenOrder, standing};
 use crate::limits::LANES_MAX;
 
@@ -67,12 +67,12 @@ pub enum Verdict {
     /// The request is refused, because a higher token of its lock has been admitted.
     Stale {
         lock: LockName,
-        shown: Token,
+        presented: Token,
         /// The lowest token that would be accepted.
         needed: Token,
     },
     /// The cell must confirm that it still grants this ticket; see [`Order::seed`].
-    Ask(Era, Shown),
+    Ask(Era, VerifiedTicket),
     /// Writes under lower tokens are unanswered: retry when one of them has ended.
     Busy,
     /// The request must wait, because a write under a lower token has an unknown outcome.
@@ -244,9 +244,9 @@ impl Order {
             return Verdict::Busy;
         }
         if writes && self.requests.insert(request, set.clone()).is_none() {
-            for shown in set.tickets() {
-                if let Some(lane) = self.lanes.get_mut(&shown.lock) {
-                    *lane.unanswered.entry(shown.token).or_default() += 1;
+            for presented in set.tickets() {
+                if let Some(lane) = self.lanes.get_mut(&presented.lock) {
+                    *lane.unanswered.entry(presented.token).or_default() += 1;
                 }
             }
         }
@@ -257,37 +257,37 @@ impl Order {
     /// cell.
     fn overtaken(&self, set: &TicketSet) -> Option<Verdict> {
         let mut unknown = None;
-        for shown in set.tickets() {
-            match self.lanes.get(&shown.lock).map(|lane| lane.mark) {
+        for presented in set.tickets() {
+            match self.lanes.get(&presented.lock).map(|lane| lane.mark) {
                 Some(mark) => {
-                    if let TokenOrder::Stale { needed } = standing(Some(mark), shown.token) {
+                    if let TokenOrder::Stale { needed } = standing(Some(mark), presented.token) {
                         return Some(Verdict::Stale {
-                            lock: shown.lock.clone(),
-                            shown: shown.token,
+                            lock: presented.lock.clone(),
+                            presented: presented.token,
                             needed,
                         });
                     }
                 }
-                None if shown.token <= self.horizon && self.follows(Rule::Ask) => {
-                    unknown.get_or_insert(shown);
+                None if presented.token <= self.horizon && self.follows(Rule::Ask) => {
+                    unknown.get_or_insert(presented);
                 }
                 None => {}
             }
         }
-        unknown.map(|shown| Verdict::Ask(self.era, shown.clone()))
+        unknown.map(|presented| Verdict::Ask(self.era, presented.clone()))
     }
 
     /// Raises the marks to the tokens of these tickets. Returns `false` if there is no room to
     /// track their locks.
     fn raise(&mut self, set: &TicketSet, now: Duration) -> bool {
-        let is_new = |shown: &&Shown| !self.lanes.contains_key(&shown.lock);
+        let is_new = |presented: &&VerifiedTicket| !self.lanes.contains_key(&presented.lock);
         let new = set.tickets().iter().filter(is_new).count();
         if !self.make_room(new, set, now) {
             return false;
         }
-        for shown in set.tickets() {
-            let lane = self.lanes.entry(shown.lock.clone()).or_default();
-            lane.mark = lane.mark.max(shown.token);
+        for presented in set.tickets() {
+            let lane = self.lanes.entry(presented.lock.clone()).or_default();
+            lane.mark = lane.mark.max(presented.token);
             lane.doubts.retain(|_, end| !end.is_over(now));
         }
         true
@@ -299,7 +299,11 @@ impl Order {
         if self.lanes.len() + new <= self.lanes_max {
             return true;
         }
-        let kept = |lock: &LockName| keep.tickets().iter().any(|shown| shown.lock == *lock);
+        let kept = |lock: &LockName| {
+            keep.tickets()
+                .iter()
+                .any(|presented| presented.lock == *lock)
+        };
         let idle = self.lanes.iter().filter(|(_, lane)| lane.is_idle(now));
         let mut idle: Vec<_> = idle
             .filter(|(lock, _)| !kept(lock))
@@ -319,9 +323,9 @@ impl Order {
 
     /// Whether a lower token of this lock has been admitted here.
     #[must_use]
-    pub fn is_behind(&self, shown: &Shown) -> bool {
-        let lane = self.lanes.get(&shown.lock);
-        lane.is_some_and(|lane| lane.mark < shown.token)
+    pub fn is_behind(&self, presented: &VerifiedTicket) -> bool {
+        let lane = self.lanes.get(&presented.lock);
+        lane.is_some_and(|lane| lane.mark < presented.token)
     }
 
     /// Returns the write with an unknown outcome, if any, that still blocks these tickets although
@@ -337,35 +341,38 @@ impl Order {
         if !self.follows(Rule::Doubt) {
             return None;
         }
-        set.tickets().iter().find_map(|shown| {
-            let (token, end) = self.lanes.get(&shown.lock)?.doubt_below(shown.token, now)?;
+        set.tickets().iter().find_map(|presented| {
+            let (token, end) = self
+                .lanes
+                .get(&presented.lock)?
+                .doubt_below(presented.token, now)?;
             Some(Quarantine {
-                write: Some((shown.lock.clone(), token)),
+                write: Some((presented.lock.clone(), token)),
                 until: end.time(),
             })
         })
     }
 
     fn is_busy(&self, set: &TicketSet) -> bool {
-        let busy = |shown: &Shown| {
-            let lane = self.lanes.get(&shown.lock);
-            lane.is_some_and(|lane| lane.has_unanswered_below(shown.token))
+        let busy = |presented: &VerifiedTicket| {
+            let lane = self.lanes.get(&presented.lock);
+            lane.is_some_and(|lane| lane.has_unanswered_below(presented.token))
         };
         self.follows(Rule::Drain) && set.tickets().iter().any(busy)
     }
 
     /// Records the cell's confirmation of a ticket, requested in `era`. An answer from another era
     /// is ignored, because a newer token may have been admitted and evicted since.
-    pub fn seed(&mut self, era: Era, shown: &Shown, now: Duration) {
-        if era != self.era || self.lanes.contains_key(&shown.lock) {
+    pub fn seed(&mut self, era: Era, presented: &VerifiedTicket, now: Duration) {
+        if era != self.era || self.lanes.contains_key(&presented.lock) {
             return;
         }
         if self.make_room(1, &TicketSet::default(), now) {
             let lane = Lane {
-                mark: shown.token,
+                mark: presented.token,
                 ..Lane::default()
             };
-            self.lanes.insert(shown.lock.clone(), lane);
+            self.lanes.insert(presented.lock.clone(), lane);
         }
     }
 
@@ -374,9 +381,9 @@ impl Order {
         let Some(set) = self.requests.remove(&request) else {
             return;
         };
-        for shown in set.tickets() {
-            if let Some(lane) = self.lanes.get_mut(&shown.lock) {
-                lane.answered(shown.token);
+        for presented in set.tickets() {
+            if let Some(lane) = self.lanes.get_mut(&presented.lock) {
+                lane.answered(presented.token);
             }
         }
     }
@@ -387,10 +394,10 @@ impl Order {
             return;
         };
         let end = self.end(now);
-        for shown in set.tickets() {
-            if let Some(lane) = self.lanes.get_mut(&shown.lock) {
-                lane.answered(shown.token);
-                let doubt = lane.doubts.entry(shown.token).or_insert(end);
+        for presented in set.tickets() {
+            if let Some(lane) = self.lanes.get_mut(&presented.lock) {
+                lane.answered(presented.token);
+                let doubt = lane.doubts.entry(presented.token).or_insert(end);
                 *doubt = end.max(*doubt);
             }
         }

@@ -4,7 +4,7 @@
 use lockd_protocol::ticket::TicketError;
 use lockd_protocol::types::{LockName, Token};
 
-use crate::set::Shown;
+use crate::set::VerifiedTicket;
 
 /// The number of presented locks that an `FN002` message names.
 const LOCKS_NAMED_MAX: usize = 4;
@@ -13,12 +13,12 @@ const LOCKS_NAMED_MAX: usize = 4;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// `FN001`: a higher token has been admitted, or the cell no longer grants this one.
-    #[error("stale ticket: lock {lock:?} was shown with token {shown}, {}", needs(*.needed))]
+    #[error("stale ticket: lock {lock:?} was shown with token {presented}, {}", needs(*.needed))]
     Stale {
         /// The lock whose ticket is stale.
         lock: LockName,
         /// The token in the presented ticket.
-        shown: Token,
+        presented: Token,
         /// The lowest token that would be accepted, if known.
         needed: Option<Token>,
     },
@@ -30,7 +30,7 @@ pub enum Refusal {
         /// A description of the lock that must be held.
         wanted: String,
         /// The writer's tickets, none of which covers the write.
-        presented: Vec<Shown>,
+        presented: Vec<VerifiedTicket>,
     },
     /// `FN003`: the presented text is not a ticket of this cell, or the ticket does not allow
     /// writes.
@@ -80,12 +80,12 @@ pub enum BadTicket {
     /// The ticket's key exists in etcd, but was created at an earlier revision than the ticket
     /// names.
     #[error(
-        "the lock's key was created at revision {created} of etcd, but the ticket names {shown}: \
-         use the key's create revision, not ETCD_LOCK_REV, which is another number"
+        "the lock's key was created at revision {created} of etcd, but the ticket names \
+         {presented}: use the key's create revision, not ETCD_LOCK_REV, which is another number"
     )]
     OtherRevision {
         /// The etcd revision that the ticket names as its token.
-        shown: Token,
+        presented: Token,
         created: Token,
     },
     /// The text does not have the format of a ZooKeeper ticket.
@@ -104,19 +104,19 @@ pub enum BadTicket {
     /// The ticket's node exists in ZooKeeper, but was created by another transaction than the
     /// ticket names.
     #[error(
-        "the czxid of the node is {created}, but the ticket names {shown}: use the czxid of the \
-         lock's node"
+        "the czxid of the node is {created}, but the ticket names {presented}: use the czxid of \
+         the lock's node"
     )]
     OtherCzxid {
         /// The ZooKeeper transaction ID (czxid) that the ticket names as its token.
-        shown: Token,
+        presented: Token,
         created: Token,
     },
     /// The client presented more tickets than a session may have.
-    #[error("{shown} tickets were presented, and at most {most} are allowed")]
+    #[error("{presented} tickets were presented, and at most {most} are allowed")]
     TooMany {
         /// Number of tickets presented.
-        shown: usize,
+        presented: usize,
         /// Number of tickets allowed.
         most: usize,
     },
@@ -142,12 +142,12 @@ impl Refusal {
         match self {
             Refusal::Stale {
                 lock,
-                shown,
+                presented,
                 needed,
             } => {
                 let needed = needed.map_or_else(|| "newer".to_owned(), |token| token.to_string());
                 Some(format!(
-                    "lock={lock} token_shown={shown} token_needed={needed}"
+                    "lock={lock} token_shown={presented} token_needed={needed}"
                 ))
             }
             _ => None,
@@ -191,7 +191,7 @@ fn needs(needed: Option<Token>) -> String {
 }
 
 /// Describes the tickets that a refused writer has, in the words of PostgreSQL's fence.
-fn others(presented: &[Shown]) -> String {
+fn others(presented: &[VerifiedTicket]) -> String {
     if presented.is_empty() {
         return "none".to_owned();
     }
@@ -211,7 +211,7 @@ mod tests {
     fn stale_refusal_names_the_lock_and_both_tokens() {
         let refusal = Refusal::Stale {
             lock: LockName::new("orders/1").unwrap(),
-            shown: Token(5),
+            presented: Token(5),
             needed: Some(Token(7)),
         };
         assert_eq!(refusal.code(), "FN001");

@@ -7,7 +7,7 @@ use crate::limits::TICKETS_PER_SESSION_MAX;
 
 /// The lock and token of a verified ticket.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Shown {
+pub struct VerifiedTicket {
     pub lock: LockName,
     /// The fencing token with which the lock was granted.
     pub token: Token,
@@ -16,7 +16,7 @@ pub struct Shown {
 /// The tickets of a session. A session carries all of them or none: it may write only while
 /// every one of them is current.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct TicketSet(Vec<Shown>);
+pub struct TicketSet(Vec<VerifiedTicket>);
 
 impl TicketSet {
     /// Makes a set of verified tickets.
@@ -24,30 +24,30 @@ impl TicketSet {
     /// # Errors
     /// [`Refusal::BadTicket`] if there are too many. [`Refusal::Stale`] if one lock is presented
     /// with two tokens, because the grant of the lower one has ended.
-    pub fn new(mut shown: Vec<Shown>) -> Result<TicketSet, Refusal> {
-        shown.sort_unstable();
-        shown.dedup();
-        if shown.len() > TICKETS_PER_SESSION_MAX {
+    pub fn new(mut presented: Vec<VerifiedTicket>) -> Result<TicketSet, Refusal> {
+        presented.sort_unstable();
+        presented.dedup();
+        if presented.len() > TICKETS_PER_SESSION_MAX {
             return Err(Refusal::BadTicket(BadTicket::TooMany {
-                shown: shown.len(),
+                presented: presented.len(),
                 most: TICKETS_PER_SESSION_MAX,
             }));
         }
-        for (lower, higher) in shown.iter().zip(shown.iter().skip(1)) {
+        for (lower, higher) in presented.iter().zip(presented.iter().skip(1)) {
             if lower.lock == higher.lock {
                 return Err(Refusal::Stale {
                     lock: lower.lock.clone(),
-                    shown: lower.token,
+                    presented: lower.token,
                     needed: Some(higher.token),
                 });
             }
         }
-        Ok(TicketSet(shown))
+        Ok(TicketSet(presented))
     }
 
     /// Returns the tickets, sorted by lock name.
     #[must_use]
-    pub fn tickets(&self) -> &[Shown] {
+    pub fn tickets(&self) -> &[VerifiedTicket] {
         &self.0
     }
 
@@ -62,8 +62,8 @@ impl TicketSet {
 mod tests {
     use super::*;
 
-    fn shown(lock: &str, token: u64) -> Shown {
-        Shown {
+    fn presented(lock: &str, token: u64) -> VerifiedTicket {
+        VerifiedTicket {
             lock: LockName::new(lock).unwrap(),
             token: Token(token),
         }
@@ -71,17 +71,22 @@ mod tests {
 
     #[test]
     fn a_set_is_in_order_of_lock_and_holds_each_ticket_once() {
-        let set = TicketSet::new(vec![shown("b", 2), shown("a", 9), shown("b", 2)]).unwrap();
-        assert_eq!(set.tickets(), [shown("a", 9), shown("b", 2)]);
+        let set = TicketSet::new(vec![
+            presented("b", 2),
+            presented("a", 9),
+            presented("b", 2),
+        ])
+        .unwrap();
+        assert_eq!(set.tickets(), [presented("a", 9), presented("b", 2)]);
     }
 
     #[test]
     fn the_lower_of_two_tokens_of_one_lock_is_stale() {
-        let refusal = TicketSet::new(vec![shown("a", 9), shown("a", 4)]).unwrap_err();
+        let refusal = TicketSet::new(vec![presented("a", 9), presented("a", 4)]).unwrap_err();
         assert!(matches!(
             refusal,
             Refusal::Stale {
-                shown: Token(4),
+                presented: Token(4),
                 needed: Some(Token(9)),
                 ..
             }
@@ -91,7 +96,7 @@ mod tests {
     #[test]
     fn more_tickets_than_a_session_may_carry_are_refused() {
         let many = (0..=TICKETS_PER_SESSION_MAX)
-            .map(|i| shown(&format!("l{i}"), 1))
+            .map(|i| presented(&format!("l{i}"), 1))
             .collect();
         assert!(matches!(TicketSet::new(many), Err(Refusal::BadTicket(_))));
     }

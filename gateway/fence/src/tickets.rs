@@ -5,7 +5,7 @@ use lockd_protocol::types::Mode;
 
 use crate::limits::TICKETS_PER_SESSION_MAX;
 use crate::refusal::{BadTicket, Refusal};
-use crate::set::{Shown, TicketSet};
+use crate::set::{TicketSet, VerifiedTicket};
 use crate::verifiers::Verifiers;
 
 /// Verifies signed tickets separated by spaces. No ticket at all is the empty set.
@@ -20,7 +20,7 @@ pub fn read(verifiers: &Verifiers, text: &str) -> Result<TicketSet, Refusal> {
             let ticket = verifiers.verify(text)?;
             match ticket.mode {
                 // Each permit of a semaphore is fenced separately.
-                Mode::Exclusive | Mode::Permit { .. } => Ok(Shown {
+                Mode::Exclusive | Mode::Permit { .. } => Ok(VerifiedTicket {
                     lock: ticket.lock,
                     token: ticket.token,
                 }),
@@ -37,10 +37,10 @@ pub fn read(verifiers: &Verifiers, text: &str) -> Result<TicketSet, Refusal> {
 /// # Errors
 /// [`Refusal::BadTicket`] if there are too many.
 pub fn words(text: &str) -> Result<Vec<&str>, Refusal> {
-    let shown = text.split_ascii_whitespace().count();
-    if shown > TICKETS_PER_SESSION_MAX {
+    let presented = text.split_ascii_whitespace().count();
+    if presented > TICKETS_PER_SESSION_MAX {
         let most = TICKETS_PER_SESSION_MAX;
-        return Err(Refusal::BadTicket(BadTicket::TooMany { shown, most }));
+        return Err(Refusal::BadTicket(BadTicket::TooMany { presented, most }));
     }
     Ok(text.split_ascii_whitespace().collect())
 }

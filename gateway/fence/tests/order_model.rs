@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use lockd_fence::admission::Era;
 use lockd_fence::order::{Order, RequestId, Rule, Verdict};
-use lockd_fence::set::{Shown, TicketSet};
+use lockd_fence::set::{TicketSet, VerifiedTicket};
 use lockd_protocol::types::{LockName, Token};
 
 /// How long an abandoned write may still take effect.
@@ -78,8 +78,8 @@ enum Event {
     TakeOver,
 }
 
-fn shown(request: Request) -> Shown {
-    Shown {
+fn presented(request: Request) -> VerifiedTicket {
+    VerifiedTicket {
         lock: LockName::new(["a", "b"][request.lock]).unwrap(),
         token: Token(request.token),
     }
@@ -148,7 +148,7 @@ impl World {
                     return Ok(());
                 };
                 if granted {
-                    self.order.seed(era, &shown(self.requests[at]), now);
+                    self.order.seed(era, &presented(self.requests[at]), now);
                 }
                 self.requests[at].phase = if granted { Phase::Waiting } else { Phase::Over };
             }
@@ -208,7 +208,7 @@ impl World {
 
     fn admit(&mut self, at: usize) {
         let request = self.requests[at];
-        let set = TicketSet::new(vec![shown(request)]).unwrap();
+        let set = TicketSet::new(vec![presented(request)]).unwrap();
         let now = Duration::from_secs(self.now);
         self.requests[at].phase = match self.order.admit(RequestId(at as u64), &set, true, now) {
             Verdict::Admitted => {

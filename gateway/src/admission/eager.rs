@@ -1,11 +1,10 @@
 //! Eager fencing: the gateway watches the lock service, and shuts out a lock's previous holder as
-//! soon as the lock is granted again, without waiting for the new holder to present its ticket. The
-//! time in which one token may write is called an epoch.
+//! soon as the lock is granted again, without waiting for the new holder to present its ticket.
 //!
-//! The guarantee does not depend on eager fencing. The new holder's admission ends the epoch
-//! anyway; this module only does so earlier, over the gateway's own connections. If the lock
-//! service cannot be watched or the gateway is down, the epoch lasts until that admission.
-//! [`Epochs`] defines an epoch for each kind of server.
+//! The guarantee does not depend on eager fencing. The new holder's admission shuts out the
+//! previous one anyway; this module only does so earlier, over the gateway's own connections. If
+//! the lock service cannot be watched or the gateway is down, the previous holder can write until
+//! that admission. Each kind of server implements [`EagerFence`].
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -17,7 +16,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use crate::fence::refusal::Refusal;
-use crate::fence::set::{Shown, TicketSet};
+use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::limits::{EAGER_CLOSES_MAX, EAGER_RETRY};
 use crate::lock_service::{CellError, LockdCell};
 use crate::rules::LockPattern;
@@ -25,13 +24,16 @@ use crate::telemetry::endpoint::Watched;
 
 /// An upstream server in which older tokens can be shut out before the new holder presents its
 /// ticket.
-pub(crate) trait Epochs: Watched + 'static {
+pub(crate) trait EagerFence: Watched + 'static {
     /// Returns the patterns of the locks that guard this upstream. They may match other locks too.
     fn locks(&self) -> Vec<LockPattern>;
 
     /// Whether a lower token of this lock has been admitted and can still write. False for a lock
     /// whose tickets were never presented here.
-    fn is_behind(&self, shown: &Shown) -> impl Future<Output = Result<bool, Refusal>> + Send;
+    fn is_behind(
+        &self,
+        presented: &VerifiedTicket,
+    ) -> impl Future<Output = Result<bool, Refusal>> + Send;
 
     /// Shuts out lower tokens and waits for their writes in flight, as an admission would, but
     /// admits no session.
@@ -47,13 +49,13 @@ enum Scope {
 
 /// Watches the grants of all locks that guard anything in this upstream, until the future is
 /// dropped.
-pub(crate) async fn follow<E: Epochs>(epochs: Arc<E>, cell: Arc<LockdCell>) {
+pub(crate) async fn follow<E: EagerFence>(upstream: Arc<E>, cell: Arc<LockdCell>) {
     let places = Arc::new(Semaphore::new(EAGER_CLOSES_MAX));
-    let locks = Arc::new(epochs.locks());
+    let locks = Arc::new(upstream.locks());
     let mut watches = JoinSet::new();
     for scope in scopes(&locks) {
         let follower = Arc::new(Follower {
-            epochs: Arc::clone(&epochs),
+            upstream: Arc::clone(&upstream),
             locks: Arc::clone(&locks),
             places: Arc::clone(&places),
         });
@@ -84,12 +86,12 @@ fn scopes(guards: &[LockPattern]) -> Vec<Scope> {
 }
 
 struct Follower<E> {
-    epochs: Arc<E>,
+    upstream: Arc<E>,
     locks: Arc<Vec<LockPattern>>,
     places: Arc<Semaphore>,
 }
 
-impl<E: Epochs> Follower<E> {
+impl<E: EagerFence> Follower<E> {
     async fn keep_following(self: Arc<Self>, cell: Arc<LockdCell>, scope: Scope) {
         loop {
             let Err(error) = self.follow(&cell, &scope).await;
@@ -180,20 +182,20 @@ impl<E: Epochs> Follower<E> {
         let Ok(place) = Arc::clone(&self.places).acquire_owned().await else {
             return;
         };
-        let epochs = Arc::clone(&self.epochs);
-        let shown = Shown {
+        let upstream = Arc::clone(&self.upstream);
+        let presented = VerifiedTicket {
             lock,
             token: holder.token,
         };
         tokio::spawn(async move {
             let _place = place;
-            match close(epochs.as_ref(), shown.clone()).await {
-                Ok(true) => epochs.telemetry().metrics.closed_early(granted.elapsed()),
+            match close(upstream.as_ref(), presented.clone()).await {
+                Ok(true) => upstream.telemetry().metrics.closed_early(granted.elapsed()),
                 // There was no lower token to shut out, or a newer holder has already done so.
                 Ok(false) | Err(Refusal::Stale { .. }) => {}
                 Err(error) => tracing::warn!(
                     %error,
-                    ?shown,
+                    ?presented,
                     "eager fencing could not shut out a lock's old holder; that will happen when \
                      the new holder presents its ticket"
                 ),
@@ -203,11 +205,11 @@ impl<E: Epochs> Follower<E> {
 }
 
 /// Shuts out the tokens below this one, and returns whether there were any.
-async fn close<E: Epochs>(epochs: &E, shown: Shown) -> Result<bool, Refusal> {
-    if !epochs.is_behind(&shown).await? {
+async fn close<E: EagerFence>(upstream: &E, presented: VerifiedTicket) -> Result<bool, Refusal> {
+    if !upstream.is_behind(&presented).await? {
         return Ok(false);
     }
-    epochs.close(&TicketSet::new(vec![shown])?).await?;
+    upstream.close(&TicketSet::new(vec![presented])?).await?;
     Ok(true)
 }
 

@@ -12,7 +12,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use lockd_protocol::types::Token;
 
 use crate::fence::refusal::Refusal;
-use crate::fence::set::{Shown, TicketSet};
+use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::limits::FAILBACK_TICKETS_MAX;
 use crate::lock_service::{Cell, CellError};
 
@@ -25,25 +25,29 @@ pub(super) struct Failback {
     horizon: tokio::sync::OnceCell<Token>,
     /// The tickets admitted since the gateway returned to a former primary. That server's marks
     /// cover these tickets again, so the lock service need not be asked.
-    admitted: Mutex<BTreeSet<Shown>>,
+    admitted: Mutex<BTreeSet<VerifiedTicket>>,
 }
 
 impl Failback {
     /// Refuses a ticket that predates the gateway's return to a former primary, unless the lock
     /// service still grants it.
-    pub(super) async fn check(&self, cell: &dyn Cell, tickets: &[Shown]) -> Result<(), Refusal> {
+    pub(super) async fn check(
+        &self,
+        cell: &dyn Cell,
+        tickets: &[VerifiedTicket],
+    ) -> Result<(), Refusal> {
         let unavailable = |error: CellError| Refusal::Unavailable(error.to_string());
         let horizon = self.horizon.get_or_try_init(|| cell.draw()).await;
         let horizon = *horizon.map_err(unavailable)?;
-        for shown in tickets {
-            if shown.token > horizon || self.admitted().contains(shown) {
+        for presented in tickets {
+            if presented.token > horizon || self.admitted().contains(presented) {
                 continue;
             }
-            let is_granted = cell.grants(&shown.lock, shown.token).await;
+            let is_granted = cell.grants(&presented.lock, presented.token).await;
             if !is_granted.map_err(unavailable)? {
                 return Err(Refusal::Stale {
-                    lock: shown.lock.clone(),
-                    shown: shown.token,
+                    lock: presented.lock.clone(),
+                    presented: presented.token,
                     needed: None,
                 });
             }
@@ -54,16 +58,18 @@ impl Failback {
     /// Remembers admitted tickets, so that a long-lived holder can present them again without a
     /// query to the lock service.
     pub(super) fn note_admitted(&self, set: &TicketSet) {
-        let is_old = |shown: &&Shown| self.horizon.get().is_some_and(|it| shown.token <= *it);
-        for shown in set.tickets().iter().filter(is_old) {
+        let is_old = |presented: &&VerifiedTicket| {
+            self.horizon.get().is_some_and(|it| presented.token <= *it)
+        };
+        for presented in set.tickets().iter().filter(is_old) {
             let mut admitted = self.admitted();
             if admitted.len() < FAILBACK_TICKETS_MAX {
-                admitted.insert(shown.clone());
+                admitted.insert(presented.clone());
             }
         }
     }
 
-    fn admitted(&self) -> MutexGuard<'_, BTreeSet<Shown>> {
+    fn admitted(&self) -> MutexGuard<'_, BTreeSet<VerifiedTicket>> {
         self.admitted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -80,7 +86,7 @@ mod tests {
         let lock = LockName::new("orders/1").unwrap();
         let set = |token| {
             let (lock, token) = (lock.clone(), Token(token));
-            TicketSet::new(vec![Shown { lock, token }]).unwrap()
+            TicketSet::new(vec![VerifiedTicket { lock, token }]).unwrap()
         };
         let mut cell = StaticCell {
             granted: [(lock.clone(), Token(8))].into(),

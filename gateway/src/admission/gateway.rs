@@ -10,14 +10,14 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
 use crate::admission::accept;
-use crate::admission::eager::Epochs;
+use crate::admission::eager::EagerFence;
 use crate::admission::failback::Failback;
 use crate::admission::steps::{self, Answer, Fence};
 use crate::admission::sweep::{self, Marks};
 use crate::config::{Config, Policy, Upstream};
 use crate::fence::continuity::Term;
 use crate::fence::refusal::Refusal;
-use crate::fence::set::{Shown, TicketSet};
+use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::limits::LOGIN_HOLD;
 use crate::lock_service::Cell;
 use crate::lock_service::tickets::Tickets;
@@ -75,7 +75,7 @@ pub trait Fenced: Sized + Send + Sync + 'static {
 
     fn is_behind(
         admin: &Self::Admin,
-        shown: &Shown,
+        presented: &VerifiedTicket,
     ) -> impl Future<Output = Result<bool, CallError>> + Send;
 
     fn close(
@@ -276,12 +276,12 @@ impl<S: Fenced> Gateway<S> {
 
     /// Ends a client's connection with this message.
     pub(crate) async fn dismiss(&self, mut client: Stream, message: &[u8]) {
-        let told = async {
+        let writing = async {
             client.write_all(message).await?;
             client.shutdown().await
         };
         // The connection ends whether or not the client reads the message.
-        let _ = timeout(self.handshake_timeout, told).await;
+        let _ = timeout(self.handshake_timeout, writing).await;
     }
 
     /// Checks the tickets against a failback, and then admits them with [`steps::run`].
@@ -297,7 +297,7 @@ impl<S: Fenced> Gateway<S> {
             return Err(Refusal::Unavailable(reason));
         }
         let mut failback = None;
-        if self.primary.vigil.is_required() || self.primary.has_returned() {
+        if self.primary.primary_probe.is_required() || self.primary.has_returned() {
             let begun = Instant::now();
             let checked = Box::pin(self.check_for_failback(set.tickets())).await;
             let (_, checked) = checked.inspect_err(|refusal| {
@@ -319,15 +319,15 @@ impl<S: Fenced> Gateway<S> {
     /// steps has the timeout of an admission.
     pub(super) async fn check_for_failback(
         &self,
-        tickets: &[Shown],
+        tickets: &[VerifiedTicket],
     ) -> Result<(Term, Arc<Failback>), Refusal> {
-        let (vigil, patience) = (&self.primary.vigil, self.admission_timeout);
+        let (primary_probe, patience) = (&self.primary.primary_probe, self.admission_timeout);
         let late = |reason: &str| Refusal::Unavailable(reason.into());
-        let term = match vigil.is_required() {
-            true => timeout(patience, vigil.wait_for_term()).await,
+        let term = match primary_probe.is_required() {
+            true => timeout(patience, primary_probe.wait_for_term()).await,
             false => Ok(Term::default()),
         };
-        let term = term.map_err(|_| late(&vigil.why_no_term()))?;
+        let term = term.map_err(|_| late(&primary_probe.why_no_term()))?;
         let failback = {
             let mut current = self.failback.lock().unwrap_or_else(PoisonError::into_inner);
             if current.0 != term {
@@ -357,13 +357,13 @@ fn in_words<S: Fenced>(section: &S::Section) -> impl Iterator<Item = (String, St
     guards.map(|guard| (guard.resource, guard.locks))
 }
 
-impl<S: Fenced> Epochs for Gateway<S> {
+impl<S: Fenced> EagerFence for Gateway<S> {
     fn locks(&self) -> Vec<LockPattern> {
         self.locks.clone()
     }
 
-    async fn is_behind(&self, shown: &Shown) -> Result<bool, Refusal> {
-        Ok(S::is_behind(&self.admin, shown).await?)
+    async fn is_behind(&self, presented: &VerifiedTicket) -> Result<bool, Refusal> {
+        Ok(S::is_behind(&self.admin, presented).await?)
     }
 
     async fn close(&self, set: &TicketSet) -> Result<(), Refusal> {
@@ -393,7 +393,7 @@ impl<S: Fenced> Watched for Gateway<S> {
     }
 
     fn hindrance(&self) -> Option<String> {
-        let for_all = self.primary.vigil.hindrance();
+        let for_all = self.primary.primary_probe.hindrance();
         for_all.or_else(|| S::hindrance(&self.admin))
     }
 

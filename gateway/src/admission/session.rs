@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::admission::gateway::{Fenced, Gateway};
 use crate::fence::continuity::Term;
 use crate::fence::refusal::Refusal;
-use crate::fence::set::{Shown, TicketSet};
+use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::limits::TRANSACTION_TICKETS_MAX;
 use crate::net::upstream::CallError;
 use crate::telemetry::Client;
@@ -51,7 +51,7 @@ pub(crate) struct Session<W: Writer> {
     /// The term in which the session's tickets were last checked against a failback.
     term: Term,
     /// The tickets that were admitted for single transactions since the session was last idle.
-    local: Vec<Shown>,
+    local: Vec<VerifiedTicket>,
 }
 
 impl<W: Writer> Session<W> {
@@ -78,7 +78,7 @@ impl<W: Writer> Session<W> {
     /// next writes are not meant for the previous ones.
     pub(crate) async fn show(&mut self, text: &str) -> Result<(), Refusal> {
         let refusal = match self.gateway.tickets.read(text).await {
-            Ok(set) if set.is_empty() => return self.give_back().await,
+            Ok(set) if set.is_empty() => return self.unregister().await,
             Ok(set) => match self.writer.register(&self.gateway, &set).await {
                 Ok(()) => {
                     self.client.carries(&set);
@@ -90,12 +90,12 @@ impl<W: Writer> Session<W> {
             },
             Err(refusal) => refusal,
         };
-        self.give_back().await?;
+        self.unregister().await?;
         Err(refusal)
     }
 
     /// Releases the session's tickets. The session must be idle.
-    pub(crate) async fn give_back(&mut self) -> Result<(), Refusal> {
+    pub(crate) async fn unregister(&mut self) -> Result<(), Refusal> {
         self.carries_nothing();
         let released = self.writer.release(&self.gateway).await;
         self.unsettled = released.is_err();
@@ -105,9 +105,9 @@ impl<W: Writer> Session<W> {
     /// Records tickets under which the session may write until it is next idle outside a
     /// transaction. The list stops growing just above its limit.
     pub(crate) fn note_local(&mut self, set: &TicketSet) {
-        for shown in set.tickets() {
-            if self.local.len() <= TRANSACTION_TICKETS_MAX && !self.local.contains(shown) {
-                self.local.push(shown.clone());
+        for presented in set.tickets() {
+            if self.local.len() <= TRANSACTION_TICKETS_MAX && !self.local.contains(presented) {
+                self.local.push(presented.clone());
             }
         }
     }
@@ -126,16 +126,16 @@ impl<W: Writer> Session<W> {
     }
 
     /// Returns the session's own tickets, and those of its transactions since it was last idle.
-    pub(crate) fn tickets(&self) -> Vec<Shown> {
+    pub(crate) fn tickets(&self) -> Vec<VerifiedTicket> {
         [self.set.tickets(), &self.local].concat()
     }
 
     /// Whether [`Session::recheck`] must succeed before more of the client's input is forwarded,
     /// because another server may have admitted a newer holder.
     pub(crate) fn needs_recheck(&self) -> bool {
-        let vigil = &self.gateway.primary.vigil;
+        let primary_probe = &self.gateway.primary.primary_probe;
         let has_tickets = !self.set.is_empty() || !self.local.is_empty();
-        has_tickets && vigil.is_required() && vigil.term() != Some(self.term)
+        has_tickets && primary_probe.is_required() && primary_probe.term() != Some(self.term)
     }
 
     /// Checks the session's tickets in the current term. After a refusal the session must end,

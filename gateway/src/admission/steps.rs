@@ -9,7 +9,7 @@ use lockd_protocol::types::Token;
 
 use crate::fence::admission::{Admission, Admitted, Era, Event, Step};
 use crate::fence::refusal::Refusal;
-use crate::fence::set::{Shown, TicketSet};
+use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::lock_service::Cell;
 use crate::telemetry::{Outcome, Telemetry, Work};
 
@@ -63,7 +63,7 @@ pub(crate) trait Fence<A: Answer = Admitted> {
         &self,
         session: Self::Session,
         era: Era,
-        shown: &Shown,
+        presented: &VerifiedTicket,
     ) -> impl Future<Output = Result<(), Self::Error>> + Send;
 }
 
@@ -185,12 +185,12 @@ async fn perform<A: Answer, F: Fence<A> + Sync>(
             set.map_err(by_server)?;
             Event::Noted
         }
-        Step::AskCell(shown) => {
-            let granted = cell.grants(&shown.lock, shown.token).await;
+        Step::AskCell(presented) => {
+            let granted = cell.grants(&presented.lock, presented.token).await;
             Event::Granted(granted.map_err(|error| error.to_string())?)
         }
-        Step::Seed(era, shown) => {
-            let seeded = fence.seed(session, era, &shown).await;
+        Step::Seed(era, presented) => {
+            let seeded = fence.seed(session, era, &presented).await;
             seeded.map_err(by_server)?;
             Event::Noted
         }

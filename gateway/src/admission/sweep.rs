@@ -22,11 +22,14 @@ use std::time::{Duration, Instant};
 use lockd_protocol::types::Token;
 use tokio::task::JoinSet;
 
-use crate::fence::set::Shown;
+use crate::fence::set::VerifiedTicket;
 use crate::limits::{SWEEP_FIRST_PAUSE_MAX, SWEEP_QUERIES_MAX};
 use crate::lock_service::{Cell, CellError};
 use crate::net::upstream::CallError;
 use crate::telemetry::Telemetry;
+
+/// Some of the marks, and the cursor for the next ones if there are more.
+type Page<Cursor> = (Vec<VerifiedTicket>, Option<Cursor>);
 
 /// The operations with which old marks are removed from one fence. Each call is short, and must not
 /// delay admissions.
@@ -39,7 +42,7 @@ pub(crate) trait Marks: Sync {
     fn page(
         &self,
         from: Self::Cursor,
-    ) -> impl Future<Output = Result<(Vec<Shown>, Option<Self::Cursor>), CallError>> + Send;
+    ) -> impl Future<Output = Result<Page<Self::Cursor>, CallError>> + Send;
 
     /// Atomically begins a new era and raises the horizon to at least `to`. Admitted sessions stay
     /// admitted. Does nothing if the fence has no valid era.
@@ -47,7 +50,10 @@ pub(crate) trait Marks: Sync {
 
     /// Removes each of these marks if it still has this token, is from an earlier era, and is not
     /// above the horizon. Returns how many were removed.
-    fn remove(&self, ended: &[Shown]) -> impl Future<Output = Result<u64, CallError>> + Send;
+    fn remove(
+        &self,
+        ended: &[VerifiedTicket],
+    ) -> impl Future<Output = Result<u64, CallError>> + Send;
 
     /// Frees unused space in the fence after old marks have been removed.
     fn compact(&self) -> impl Future<Output = Result<(), CallError>> + Send {
@@ -128,7 +134,10 @@ async fn sweep<M: Marks>(
 }
 
 /// Returns the marks whose tokens the lock service no longer grants.
-async fn ended(cell: &Arc<dyn Cell>, mut marks: Vec<Shown>) -> Result<Vec<Shown>, CellError> {
+async fn ended(
+    cell: &Arc<dyn Cell>,
+    mut marks: Vec<VerifiedTicket>,
+) -> Result<Vec<VerifiedTicket>, CellError> {
     if marks.is_empty() {
         return Ok(marks);
     }
@@ -169,17 +178,17 @@ mod tests {
     /// A fake fence that returns its marks in pages of two, and records every horizon that was set.
     #[derive(Default)]
     struct Table {
-        marks: Mutex<BTreeSet<Shown>>,
+        marks: Mutex<BTreeSet<VerifiedTicket>>,
         horizons: Mutex<Vec<Token>>,
     }
 
     impl Marks for Table {
-        type Cursor = Option<Shown>;
+        type Cursor = Option<VerifiedTicket>;
 
         async fn page(
             &self,
-            after: Option<Shown>,
-        ) -> Result<(Vec<Shown>, Option<Option<Shown>>), CallError> {
+            after: Option<VerifiedTicket>,
+        ) -> Result<(Vec<VerifiedTicket>, Option<Option<VerifiedTicket>>), CallError> {
             let marks = self.marks.lock().unwrap().clone().into_iter();
             let later = marks.filter(|mark| Some(mark) > after.as_ref());
             let page: Vec<_> = later.take(2).collect();
@@ -192,15 +201,15 @@ mod tests {
             Ok(())
         }
 
-        async fn remove(&self, ended: &[Shown]) -> Result<u64, CallError> {
+        async fn remove(&self, ended: &[VerifiedTicket]) -> Result<u64, CallError> {
             assert!(!self.horizons.lock().unwrap().is_empty());
             let mut marks = self.marks.lock().unwrap();
             Ok(ended.iter().filter(|mark| marks.remove(mark)).count() as u64)
         }
     }
 
-    fn mark(token: u64) -> Shown {
-        Shown {
+    fn mark(token: u64) -> VerifiedTicket {
+        VerifiedTicket {
             lock: LockName::new(&format!("orders/{token}")).unwrap(),
             token: Token(token),
         }

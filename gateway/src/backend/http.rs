@@ -23,10 +23,10 @@ use self::lanes::Lanes;
 use self::proxy::Proxy;
 use self::upstream::Target;
 use crate::admission::accept;
-use crate::admission::eager::Epochs;
+use crate::admission::eager::EagerFence;
 use crate::config::{Config, HttpConfig};
 use crate::fence::refusal::Refusal;
-use crate::fence::set::{Shown, TicketSet};
+use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::limits::FENCES_LISTED_MAX;
 use crate::lock_service::Cell;
 use crate::lock_service::tickets::Tickets;
@@ -194,13 +194,13 @@ impl Gateway {
     }
 }
 
-impl Epochs for Gateway {
+impl EagerFence for Gateway {
     fn locks(&self) -> Vec<LockPattern> {
         self.proxy.locks()
     }
 
-    async fn is_behind(&self, shown: &Shown) -> Result<bool, Refusal> {
-        Ok(self.proxy.lanes().is_behind(shown))
+    async fn is_behind(&self, presented: &VerifiedTicket) -> Result<bool, Refusal> {
+        Ok(self.proxy.lanes().is_behind(presented))
     }
 
     /// Shuts out lower tokens by admitting these tickets as if for a read request.

@@ -28,7 +28,7 @@ use self::session::{Session, Writer};
 use crate::admission::gateway::{self, Fenced, NoSession};
 use crate::config::{Config, MysqlConfig, Upstream, UpstreamTls};
 use crate::fence::refusal::Refusal;
-use crate::fence::set::{Shown, TicketSet};
+use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::limits::FENCES_LISTED_MAX;
 use crate::net::listen::Peer;
 use crate::net::stream::Stream;
@@ -132,8 +132,8 @@ impl Fenced for Mysql {
         Ok(marks.into_iter().map(LockFence::from).collect())
     }
 
-    async fn is_behind(admin: &Admin, shown: &Shown) -> Result<bool, CallError> {
-        admin.is_behind(shown).await
+    async fn is_behind(admin: &Admin, presented: &VerifiedTicket) -> Result<bool, CallError> {
+        admin.is_behind(presented).await
     }
 
     async fn close(gateway: &Gateway, set: &TicketSet) -> Result<(), Refusal> {

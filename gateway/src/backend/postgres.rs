@@ -49,7 +49,7 @@ use self::startup::{Opening, Startup};
 use crate::admission::gateway::{self, Fenced, NoSession};
 use crate::config::{Config, FenceMode, Policy, PostgresConfig, Unguarded, Upstream};
 use crate::fence::refusal::Refusal;
-use crate::fence::set::{Shown, TicketSet};
+use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::limits::{
     CANCEL_REQUESTS_MAX, FENCES_LISTED_MAX, LOGIN_HOLD, LOGINS_WAITING_MAX, OBSERVED_FOLD_PAUSE,
     SURVEY_PAUSE_MIN,
@@ -160,8 +160,8 @@ impl Fenced for Postgres {
         Ok(marks.into_iter().map(LockFence::from).collect())
     }
 
-    async fn is_behind(admin: &Admin, shown: &Shown) -> Result<bool, CallError> {
-        admin.is_behind(shown).await
+    async fn is_behind(admin: &Admin, presented: &VerifiedTicket) -> Result<bool, CallError> {
+        admin.is_behind(presented).await
     }
 
     async fn close(gateway: &Gateway, set: &TicketSet) -> Result<(), Refusal> {

@@ -9,10 +9,10 @@ pub(crate) fn of(refusal: &Refusal) -> Problem {
     match refusal {
         Refusal::Stale {
             lock,
-            shown,
+            presented,
             needed,
         } => Problem::fence(Kind::Stale, detail)
-            .tokens(lock, *shown, *needed)
+            .tokens(lock, *presented, *needed)
             .hint(refusal.hint()),
         Refusal::NoTicket { .. } => Problem::fence(Kind::NoTicket, detail)
             .hint("Acquire the lock and present its ticket in the header Fencing-Token."),

@@ -34,7 +34,7 @@ use self::steps::{Admitting, Registering};
 use crate::admission::gateway::{self, Fenced};
 use crate::config::{Config, Endpoint, RedisConfig, Upstream};
 use crate::fence::refusal::Refusal;
-use crate::fence::set::{Shown, TicketSet};
+use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::limits::FENCES_LISTED_MAX;
 use crate::net::listen::Peer;
 use crate::net::stream::Stream;
@@ -141,8 +141,8 @@ impl Fenced for Redis {
         Ok(fences)
     }
 
-    async fn is_behind(admin: &Arc<Admin>, shown: &Shown) -> Result<bool, CallError> {
-        admin.is_behind(shown).await
+    async fn is_behind(admin: &Arc<Admin>, presented: &VerifiedTicket) -> Result<bool, CallError> {
+        admin.is_behind(presented).await
     }
 
     async fn close(gateway: &Gateway, set: &TicketSet) -> Result<(), Refusal> {

@@ -29,7 +29,7 @@ pub(super) fn run(file: &Path, timeout: Option<Duration>) -> Result<(), Failure>
     };
     let begun = Instant::now();
     let runtime = runtime()?;
-    let mut told = None;
+    let mut printed = None;
     let mut asked = runtime.block_on(monitoring::put(address, "/drain"));
     loop {
         let Progress {
@@ -53,9 +53,9 @@ pub(super) fn run(file: &Path, timeout: Option<Duration>) -> Result<(), Failure>
                 message: format!("connections that are still open and continue: {connections}"),
             });
         }
-        if told != Some(connections) {
+        if printed != Some(connections) {
             eprintln!("gateway: open connections: {connections}");
-            told = Some(connections);
+            printed = Some(connections);
         }
         std::thread::sleep(PAUSE);
         asked = runtime.block_on(monitoring::get(address, "/drain"));

@@ -25,7 +25,7 @@ use self::ticket::Ticket;
 use super::{Answer, Cell, CellError, Hold, Witness};
 use crate::config::LockServers;
 use crate::fence::refusal::Refusal;
-use crate::fence::set::Shown;
+use crate::fence::set::VerifiedTicket;
 use crate::limits::ETCD_LOCKS_ASKED_MAX;
 use crate::net::tls::TlsError;
 
@@ -130,16 +130,16 @@ impl Witness for EtcdCell {
         "etcd"
     }
 
-    fn confirm<'a>(&'a self, ticket: &'a str) -> Answer<'a, Shown, Refusal> {
+    fn confirm<'a>(&'a self, ticket: &'a str) -> Answer<'a, VerifiedTicket, Refusal> {
         Box::pin(async move {
             let _place = self.0.places.acquire().await;
             let failed = |error: CellError| Refusal::Unavailable(error.to_string());
             let ticket = Ticket::parse(ticket).map_err(Refusal::BadTicket)?;
             let key = encoded(&ticket.key);
-            let first = self.first(&ticket.shown.lock).await.map_err(failed)?;
-            let (first, shown) = (first.kvs.first(), &ticket.shown);
-            if first.is_some_and(|at| at.key == key && at.create_revision == shown.token.0) {
-                return Ok(ticket.shown);
+            let first = self.first(&ticket.presented.lock).await.map_err(failed)?;
+            let (first, presented) = (first.kvs.first(), &ticket.presented);
+            if first.is_some_and(|at| at.key == key && at.create_revision == presented.token.0) {
+                return Ok(ticket.presented);
             }
             let found = self.find(&json!({ "key": key, "keys_only": true })).await;
             let found = found.map_err(failed)?.kvs;

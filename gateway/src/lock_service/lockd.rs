@@ -14,7 +14,7 @@ use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
 
 use super::{Answer, Cell, CellError, Hold};
-use crate::fence::set::Shown;
+use crate::fence::set::VerifiedTicket;
 use crate::limits::ACTIVE_TTL;
 
 /// The TTL of the session that takes a throwaway lock to learn the newest token. It holds that lock
@@ -98,7 +98,7 @@ impl Cell for LockdCell {
         })
     }
 
-    fn free_among<'a>(&'a self, marks: &'a [Shown]) -> Answer<'a, HashSet<LockName>> {
+    fn free_among<'a>(&'a self, marks: &'a [VerifiedTicket]) -> Answer<'a, HashSet<LockName>> {
         Box::pin(async move {
             let client = self.client().await?;
             // Skip semaphore permits: the cell lists a permit under its semaphore's name, not under

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 
 use crate::config::ConfigError;
 use crate::fence::refusal::Refusal;
-use crate::fence::set::{Shown, TicketSet};
+use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::fence::tickets;
 use crate::fence::verifiers::Verifiers;
 use crate::limits::{TICKETS_CONFIRMED_TIMEOUT, VERIFIED_SETS_MAX, VERIFIED_TEXT_BYTES_MAX};
@@ -99,7 +99,7 @@ impl Keys {
     }
 }
 
-async fn confirm(witness: &dyn Witness, tickets: &[&str]) -> Result<Vec<Shown>, Refusal> {
+async fn confirm(witness: &dyn Witness, tickets: &[&str]) -> Result<Vec<VerifiedTicket>, Refusal> {
     let confirmed = async {
         let mut all = Vec::new();
         for ticket in tickets {

@@ -25,7 +25,7 @@ use self::ticket::Ticket;
 use super::{Answer, Cell, CellError, Hold, Witness};
 use crate::config::ZookeeperConfig;
 use crate::fence::refusal::Refusal;
-use crate::fence::set::Shown;
+use crate::fence::set::VerifiedTicket;
 use crate::limits::ZOOKEEPER_SESSION_TIMEOUT;
 use crate::net::tls::TlsError;
 
@@ -67,8 +67,11 @@ impl ZookeeperCell {
     /// seconds, a server that is partitioned together with a former leader can report the previous
     /// holder. The fence refuses that holder once the next one is admitted, and calls
     /// [`Cell::grants`] if it may have lost its marks.
-    async fn judge(&self, ticket: Ticket<'_>) -> Result<Result<Shown, Refusal>, CellError> {
-        let lock = self.path(&ticket.shown.lock);
+    async fn judge(
+        &self,
+        ticket: Ticket<'_>,
+    ) -> Result<Result<VerifiedTicket, Refusal>, CellError> {
+        let lock = self.path(&ticket.presented.lock);
         let node = format!("{}{}", self.0.root, ticket.path);
         // List the lock's queue before reading the ticket's node: `Children::are_led_by` relies on
         // this order.
@@ -104,7 +107,7 @@ impl Witness for ZookeeperCell {
         "ZooKeeper"
     }
 
-    fn confirm<'a>(&'a self, ticket: &'a str) -> Answer<'a, Shown, Refusal> {
+    fn confirm<'a>(&'a self, ticket: &'a str) -> Answer<'a, VerifiedTicket, Refusal> {
         Box::pin(async move {
             let ticket = Ticket::parse(ticket).map_err(Refusal::BadTicket)?;
             let judged = self.judge(ticket).await;

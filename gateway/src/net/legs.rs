@@ -24,7 +24,7 @@ pub(crate) enum End {
     #[error("the server's connection broke: {0}")]
     ServerBroke(io::Error),
     #[error("the gateway closed the client's connection: {0}")]
-    Told(String),
+    Dismissed(String),
     #[error("the gateway is stopping")]
     Stopping,
 }
@@ -56,7 +56,7 @@ pub(crate) struct Legs {
     /// client.
     client_ended: bool,
     /// The client's EOF has been forwarded to the server.
-    server_told: bool,
+    server_sent: bool,
     /// Whether the client's connection needs a flush, because its TLS stream may still buffer
     /// written bytes.
     flush_client: bool,
@@ -71,7 +71,7 @@ impl Legs {
             client,
             server,
             client_ended: false,
-            server_told: false,
+            server_sent: false,
             flush_client: false,
             flush_server: false,
         }
@@ -115,11 +115,11 @@ impl Legs {
         if self.client_ended
             && all_sent
             && allowed.end_server
-            && !self.server_told
-            && let Poll::Ready(told) = Pin::new(&mut self.server).poll_shutdown(cx)
+            && !self.server_sent
+            && let Poll::Ready(outcome) = Pin::new(&mut self.server).poll_shutdown(cx)
         {
-            told.map_err(End::ServerBroke)?;
-            (moved, self.server_told) = (true, true);
+            outcome.map_err(End::ServerBroke)?;
+            (moved, self.server_sent) = (true, true);
         }
         if !silent.server && down.has_room() {
             let read = poll_read(&mut self.server, cx, down);
@@ -153,20 +153,20 @@ impl Legs {
 
     /// Sends the gateway's own bytes to the client.
     pub(crate) async fn tell_client(&mut self, bytes: &[u8]) -> Result<(), End> {
-        let told = async {
+        let outcome = async {
             self.client.write_all(bytes).await?;
             self.client.flush().await
         };
-        told.await.map_err(End::ClientBroke)
+        outcome.await.map_err(End::ClientBroke)
     }
 
     /// Sends the gateway's own bytes to the server.
     pub(crate) async fn tell_server(&mut self, bytes: &[u8]) -> Result<(), End> {
-        let told = async {
+        let outcome = async {
             self.server.write_all(bytes).await?;
             self.server.flush().await
         };
-        told.await.map_err(End::ServerBroke)
+        outcome.await.map_err(End::ServerBroke)
     }
 
     pub(crate) async fn close(&mut self) {
@@ -234,8 +234,8 @@ mod tests {
             });
             assert!(matches!(one.await, Poll::Ready(Ok(()))));
         }
-        let mut told = [0; 2];
-        sender.read_exact(&mut told).unwrap();
-        assert_eq!(&told, b"no");
+        let mut outcome = [0; 2];
+        sender.read_exact(&mut outcome).unwrap();
+        assert_eq!(&outcome, b"no");
     }
 }

@@ -47,7 +47,7 @@ pub(crate) struct Leave {
     phases: Phases,
     waits: Option<Waits>,
     /// When the session was told that the gateway stops.
-    told: Instant,
+    notified: Instant,
     /// The timer for the deadline by which the session must end.
     last: Option<Pin<Box<Sleep>>>,
     /// The idle timer, which runs while nothing is in flight.
@@ -68,7 +68,7 @@ impl Leave {
                 waker: Waker::noop().clone(),
             }),
             phases,
-            told: Instant::now(),
+            notified: Instant::now(),
             last: None,
             rest: None,
         }
@@ -91,7 +91,7 @@ impl Leave {
             waits.waker.clone_from(cx.waker());
             let last = ready!(waits.stopping.as_mut().poll(cx));
             self.waits = None;
-            self.told = Instant::now();
+            self.notified = Instant::now();
             self.last = Some(Box::pin(sleep_until(last)));
         }
         if let Some(last) = &mut self.last
@@ -103,7 +103,7 @@ impl Leave {
             self.rest = None;
             return Poll::Pending;
         }
-        if self.told.elapsed() > RESTLESS_MAX {
+        if self.notified.elapsed() > RESTLESS_MAX {
             return Poll::Ready(());
         }
         let rest = self

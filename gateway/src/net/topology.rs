@@ -5,7 +5,7 @@
 //! and the process builds a gateway for that one address.
 //!
 //! [`Primary`] tells sessions and monitoring whether there is a primary now, and
-//! [`Vigil`] whether it has accepted writes without interruption.
+//! [`PrimaryProbe`] whether it has accepted writes without interruption.
 //!
 //! The choice affects availability only. For safety each session asks on its own connection which
 //! server it has reached, and is admitted only over a connection to the same one.
@@ -14,8 +14,8 @@ mod candidate;
 mod choice;
 mod listing;
 mod primary;
+mod primary_probe;
 mod survey;
-mod vigil;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -23,8 +23,8 @@ use std::sync::Arc;
 pub(crate) use self::choice::{Choice, Found};
 pub(crate) use self::listing::Listed;
 pub(crate) use self::primary::Primary;
+pub(crate) use self::primary_probe::PrimaryProbe;
 pub(crate) use self::survey::{Survey, addresses};
-pub(crate) use self::vigil::Vigil;
 use crate::config::{Endpoint, Upstream};
 use crate::net::upstream::CallError;
 

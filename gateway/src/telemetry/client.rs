@@ -92,10 +92,10 @@ impl Client {
 
     pub(crate) fn refused_by_server(&self, refused: Refused<'_>) {
         let is_at_fault = |lock: &str| refused.lock.is_empty() || refused.lock == lock;
-        for shown in self.carried.tickets() {
-            let lock = shown.lock.as_str();
+        for presented in self.carried.tickets() {
+            let lock = presented.lock.as_str();
             if is_at_fault(lock) {
-                spans::refused(shown.token, lock, refused.resource, refused.code);
+                spans::refused(presented.token, lock, refused.resource, refused.code);
             }
         }
         self.telemetry.refused(&self.who, refused);
@@ -112,8 +112,10 @@ impl Telemetry {
     /// Records that the gateway has refused a client's request.
     pub(crate) fn refused_by_fence(&self, who: &Who, refusal: &Refusal, resource: &str) {
         let (resource, lock) = match refusal {
-            Refusal::Stale { lock, shown, .. } => {
-                spans::refused(*shown, lock.as_str(), resource, refusal.code());
+            Refusal::Stale {
+                lock, presented, ..
+            } => {
+                spans::refused(*presented, lock.as_str(), resource, refusal.code());
                 (resource, lock.as_str())
             }
             Refusal::NoTicket { resource, .. } => (resource.as_str(), ""),

@@ -96,20 +96,20 @@ pub(crate) async fn serve(
     draining: Arc<Draining>,
 ) {
     let seen = Arc::new(Seen::new(State::inherited(watched.telemetry())));
-    let (shown, known) = (Arc::clone(&watched), Arc::clone(&seen));
+    let (presented, known) = (Arc::clone(&watched), Arc::clone(&seen));
     let page = move |path: &'static str| {
-        let (shown, known) = (Arc::clone(&shown), Arc::clone(&known));
+        let (presented, known) = (Arc::clone(&presented), Arc::clone(&known));
         let draining = Arc::clone(&draining);
         async move {
             match path {
-                "/fences" => fences(shown.as_ref()).await,
+                "/fences" => fences(presented.as_ref()).await,
                 DRAIN => {
                     draining.begin();
-                    progress(shown.as_ref(), &draining)
+                    progress(presented.as_ref(), &draining)
                 }
-                "/drain" => progress(shown.as_ref(), &draining),
+                "/drain" => progress(presented.as_ref(), &draining),
                 "/readyz" if !draining.is_serving() => Page::state(false, "draining\n".into()),
-                path => page(path, shown.as_ref(), &known),
+                path => page(path, presented.as_ref(), &known),
             }
         }
     };
@@ -194,7 +194,9 @@ fn page(path: &str, watched: &dyn Watched, seen: &Seen) -> Page {
                 .primary_unconfirmed
                 .set(i64::from(hindrance(watched).is_some()));
             if let Some(primary) = watched.primary() {
-                metrics.probe.set(primary.vigil.latency().as_secs_f64());
+                metrics
+                    .probe
+                    .set(primary.primary_probe.latency().as_secs_f64());
             }
             Page::metrics(metrics.registry())
         }

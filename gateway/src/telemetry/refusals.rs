@@ -177,8 +177,8 @@ mod tests {
             note(&mut refusals, "app", 0);
         }
         assert_eq!(refusals.take_left_out(Duration::from_secs(1)), []);
-        let told = refusals.take_left_out(REFUSALS_LOG_WINDOW);
-        assert_eq!(told, [("FN001".to_owned(), "orders/%".to_owned(), 3)]);
+        let summary = refusals.take_left_out(REFUSALS_LOG_WINDOW);
+        assert_eq!(summary, [("FN001".to_owned(), "orders/%".to_owned(), 3)]);
         assert_eq!(refusals.take_left_out(REFUSALS_LOG_WINDOW * 2), []);
     }
 

@@ -31,8 +31,8 @@ impl Work {
 impl Drop for Work {
     fn drop(&mut self) {
         let micros = u64::try_from(self.begun.elapsed().as_micros()).unwrap_or(u64::MAX);
-        for shown in self.set.tickets() {
-            let (token, lock, what) = (shown.token.0, shown.lock.as_str(), self.what);
+        for presented in self.set.tickets() {
+            let (token, lock, what) = (presented.token.0, presented.lock.as_str(), self.what);
             trace!(target: SPANS, token, lock, micros, "{what}");
         }
     }

@@ -80,7 +80,7 @@ async fn closed(server: &mut impl Server, token: u64) {
     let work = async { while !server.is_closed(token).await {} };
     let patience = Duration::from_secs(60);
     let done = tokio::time::timeout(patience, work).await;
-    done.expect("the epoch stays open");
+    done.expect("lower tokens can still write");
 }
 
 /// Hands the lock over repeatedly, and presents each new ticket only after the old one is refused.
@@ -131,7 +131,7 @@ impl Server for Postgres {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_grant_closes_the_epoch_in_postgresql() {
+async fn a_grant_shuts_out_older_tokens_in_postgresql() {
     let cell = DevCell::start(None).unwrap();
     let client = client(&cell.client_config()).await;
     for mode in [FenceMode::Row, FenceMode::Transaction] {
@@ -194,7 +194,7 @@ impl Server for Mariadb {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_grant_closes_the_epoch_in_mariadb() {
+async fn a_grant_shuts_out_older_tokens_in_mariadb() {
     let cell = DevCell::start(None).unwrap();
     let client = client(&cell.client_config()).await;
     let bed = MysqlBed::new().await;
@@ -244,7 +244,7 @@ impl Server for Redis {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_grant_closes_the_epoch_in_redis() {
+async fn a_grant_shuts_out_older_tokens_in_redis() {
     let cell = DevCell::start(None).unwrap();
     let client = client(&cell.client_config()).await;
     let bed = RedisBed::new().await;
@@ -284,7 +284,7 @@ impl Server for Http {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_grant_closes_the_epoch_in_http_and_the_store() {
+async fn a_grant_shuts_out_older_tokens_in_http_and_the_store() {
     let cell = DevCell::start(None).unwrap();
     let client = client(&cell.client_config()).await;
     let origin = Origin::start(|_| Act::Answer(200)).await;

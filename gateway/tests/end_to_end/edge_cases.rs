@@ -79,8 +79,8 @@ impl Server for MysqlBed {
 impl App for (mysql_async::Conn, String) {
     async fn show(&mut self, lock: &str, token: u64) -> Result<(), String> {
         let ticket = crate::common::ticket(&format!("{}/{lock}", self.1), token);
-        let shown = run(&mut self.0, &format!("set @fence_ticket = '{ticket}'")).await;
-        shown.map_err(|error| mysql::refused::<()>(Err(error)).0)
+        let presented = run(&mut self.0, &format!("set @fence_ticket = '{ticket}'")).await;
+        presented.map_err(|error| mysql::refused::<()>(Err(error)).0)
     }
 
     async fn write(&mut self) -> Result<(), String> {

@@ -63,12 +63,12 @@ impl Clock {
     /// Returns the first true time at which the clock reads at least `local`, assuming no further
     /// slew. For a reading from before the last slew, returns a lower bound.
     pub(super) fn true_time(self, local: u64) -> u64 {
-        let shown = self.local(self.since);
+        let presented = self.local(self.since);
         if local > 1 << 62 {
             return u64::MAX;
         }
-        let Some(ahead) = local.checked_sub(shown) else {
-            return self.since.saturating_sub((shown - local) / 8 * 9);
+        let Some(ahead) = local.checked_sub(presented) else {
+            return self.since.saturating_sub((presented - local) / 8 * 9);
         };
         let (mut before, mut after) = (self.since, self.since + ahead / 8 * 9 + 9);
         while before < after {
@@ -110,8 +110,8 @@ mod tests {
     #[test]
     fn true_time_before_a_slew_is_a_lower_bound() {
         let mut clock = Clock::new(Side::Holder, 1_000_000, 0);
-        let shown = clock.local(7_000_000);
+        let presented = clock.local(7_000_000);
         clock.slew(20_000_000, SLEW_PPM);
-        assert!(clock.true_time(shown) <= 7_000_000);
+        assert!(clock.true_time(presented) <= 7_000_000);
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use lockd_fence::admission::{Admitted, Era};
-use lockd_fence::set::{Shown, TicketSet};
+use lockd_fence::set::{TicketSet, VerifiedTicket};
 use lockd_protocol::planted::{self, Planted};
 use lockd_protocol::{LockName, Token};
 
@@ -25,7 +25,7 @@ pub(super) enum Call {
         set: TicketSet,
         pid: Pid,
     },
-    GiveBack {
+    Unregister {
         pid: Pid,
         registration: u64,
     },
@@ -35,7 +35,7 @@ pub(super) enum Call {
     },
     BeginEra,
     SetHorizon(Era, Token),
-    Seed(Era, Shown),
+    Seed(Era, VerifiedTicket),
 }
 
 /// The simulated database's reply to a gateway's admin call.
@@ -249,7 +249,7 @@ impl Database {
                 registration,
             } => self.admit(set, *pid, *registration, patient),
             Call::Evict { set, pid } => Reply::Evicting(self.evict(set, *pid)),
-            Call::GiveBack { pid, registration } => {
+            Call::Unregister { pid, registration } => {
                 self.take_away(*pid, *registration);
                 Reply::Done
             }
@@ -266,12 +266,12 @@ impl Database {
                 }
                 Reply::Done
             }
-            Call::Seed(era, shown) => {
+            Call::Seed(era, presented) => {
                 if self.boot.as_ref().is_some_and(|boot| boot.era == era.0) {
-                    let mut mark = self.marks.get(&shown.lock).copied().unwrap_or_default();
-                    mark.token = mark.token.max(shown.token);
+                    let mut mark = self.marks.get(&presented.lock).copied().unwrap_or_default();
+                    mark.token = mark.token.max(presented.token);
                     mark.era = era.0;
-                    self.set_mark(&shown.lock, mark);
+                    self.set_mark(&presented.lock, mark);
                 }
                 Reply::Done
             }
@@ -301,20 +301,21 @@ impl Database {
             return Reply::Admit(Admitted::Unseeded);
         };
         let mut advances = false;
-        for shown in set.tickets() {
-            let mark = self.marks.get(&shown.lock).copied().unwrap_or_default();
-            if mark.token > shown.token {
+        for presented in set.tickets() {
+            let mark = self.marks.get(&presented.lock).copied().unwrap_or_default();
+            if mark.token > presented.token {
                 self.registrations.retain(|(of, _), _| *of != pid);
                 return Reply::Admit(Admitted::Stale {
-                    lock: shown.lock.clone(),
-                    shown: shown.token,
+                    lock: presented.lock.clone(),
+                    presented: presented.token,
                     needed: mark.token,
                 });
             }
-            if mark.era != era && shown.token <= horizon {
-                return Reply::Admit(Admitted::Unknown(Era(era), shown.clone()));
+            if mark.era != era && presented.token <= horizon {
+                return Reply::Admit(Admitted::Unknown(Era(era), presented.clone()));
             }
-            advances |= (mark.token, mark.drained, mark.era) != (shown.token, shown.token, era);
+            advances |=
+                (mark.token, mark.drained, mark.era) != (presented.token, presented.token, era);
         }
         if !self.is_alive(pid) {
             return Reply::Admit(Admitted::Gone);
@@ -331,24 +332,25 @@ impl Database {
             for ((of, _), row) in &mut self.registrations {
                 row.stale |= below.contains(of);
             }
-            for shown in set.tickets() {
-                let (token, drained) = (shown.token, shown.token);
+            for presented in set.tickets() {
+                let (token, drained) = (presented.token, presented.token);
                 let mark = Mark {
                     token,
                     drained,
                     era,
                 };
-                self.set_mark(&shown.lock, mark);
+                self.set_mark(&presented.lock, mark);
             }
         }
         self.registrations.retain(|(of, _), _| *of != pid);
-        for shown in set.tickets() {
+        for presented in set.tickets() {
             let row = Registration {
-                token: shown.token,
+                token: presented.token,
                 stale: false,
                 number,
             };
-            self.registrations.insert((pid, shown.lock.clone()), row);
+            self.registrations
+                .insert((pid, presented.lock.clone()), row);
         }
         Reply::Admit(Admitted::Done)
     }
@@ -356,12 +358,12 @@ impl Database {
     /// Raises the marks even though writers are still in flight, so that no lower token can be
     /// admitted any more.
     fn close(&mut self, set: &TicketSet, era: i64) {
-        for shown in set.tickets() {
-            let mut mark = self.marks.get(&shown.lock).copied().unwrap_or_default();
-            if mark.token < shown.token {
-                mark.token = shown.token;
+        for presented in set.tickets() {
+            let mut mark = self.marks.get(&presented.lock).copied().unwrap_or_default();
+            if mark.token < presented.token {
+                mark.token = presented.token;
                 mark.era = era;
-                self.set_mark(&shown.lock, mark);
+                self.set_mark(&presented.lock, mark);
             }
         }
     }
@@ -369,8 +371,8 @@ impl Database {
     /// Returns the backends that were admitted with a lower token of one of these locks.
     fn below(&self, set: &TicketSet, pid: Pid) -> BTreeSet<Pid> {
         let lower = |lock: &LockName, token: Token| {
-            let mut shown = set.tickets().iter();
-            shown.any(|shown| shown.lock == *lock && token < shown.token)
+            let mut presented = set.tickets().iter();
+            presented.any(|presented| presented.lock == *lock && token < presented.token)
         };
         let rows = self.registrations.iter();
         rows.filter(|((of, lock), row)| *of != pid && !row.stale && lower(lock, row.token))
@@ -379,9 +381,9 @@ impl Database {
     }
 
     fn evict(&mut self, set: &TicketSet, pid: Pid) -> Vec<Pid> {
-        let closed = set.tickets().iter().filter(|shown| {
-            let mark = self.marks.get(&shown.lock);
-            mark.is_some_and(|mark| mark.token == shown.token)
+        let closed = set.tickets().iter().filter(|presented| {
+            let mark = self.marks.get(&presented.lock);
+            mark.is_some_and(|mark| mark.token == presented.token)
         });
         let Ok(closed) = TicketSet::new(closed.cloned().collect()) else {
             return Vec::new();

@@ -2,7 +2,7 @@
 
 use lockd_core::node::compaction::Compact;
 use lockd_core::node::{Chunk, ChunkLoad};
-use lockd_fence::set::Shown;
+use lockd_fence::set::VerifiedTicket;
 use lockd_protocol::client::ClientFrame;
 use paxos::store::Read;
 use paxos::{LoadId, Message, PersistId};
@@ -185,7 +185,7 @@ pub(super) enum FromApp {
         task: usize,
     },
     Show {
-        set: Vec<Shown>,
+        set: Vec<VerifiedTicket>,
         tickets: Option<Vec<String>>,
     },
     Write {

@@ -13,11 +13,11 @@ fn lock(name: &str) -> LockName {
 }
 
 fn set(tickets: &[(&str, u64)]) -> TicketSet {
-    let shown = tickets.iter().map(|(name, token)| Shown {
+    let presented = tickets.iter().map(|(name, token)| VerifiedTicket {
         lock: lock(name),
         token: Token(*token),
     });
-    TicketSet::new(shown.collect()).unwrap()
+    TicketSet::new(presented.collect()).unwrap()
 }
 
 /// Returns the state of a gateway that took over at second 0 under token 100. It waits for its
@@ -38,7 +38,7 @@ fn higher_token_waits_for_writes_of_the_lower_one() {
     assert_eq!(write(&mut order, 3, &[("a", 102)], 10), Verdict::Busy);
     let stale = Verdict::Stale {
         lock: lock("a"),
-        shown: Token(101),
+        presented: Token(101),
         needed: Token(102),
     };
     assert_eq!(write(&mut order, 4, &[("a", 101)], 10), stale);
@@ -117,12 +117,12 @@ fn takeover_blocks_admissions_for_the_settle_time() {
 #[test]
 fn answer_of_the_cell_counts_only_in_its_era() {
     let mut order = order();
-    let shown = set(&[("a", 100)]).tickets()[0].clone();
-    let ask = Verdict::Ask(Era(1), shown.clone());
+    let presented = set(&[("a", 100)]).tickets()[0].clone();
+    let ask = Verdict::Ask(Era(1), presented.clone());
     assert_eq!(write(&mut order, 1, &[("a", 100)], 10), ask);
-    order.seed(Era(0), &shown, at(10));
+    order.seed(Era(0), &presented, at(10));
     assert_eq!(write(&mut order, 1, &[("a", 100)], 10), ask);
-    order.seed(Era(1), &shown, at(10));
+    order.seed(Era(1), &presented, at(10));
     assert_eq!(write(&mut order, 1, &[("a", 100)], 10), Verdict::Admitted);
     // The cell's late confirmation of an older ticket does not lower the mark.
     order.seed(Era(1), &set(&[("a", 90)]).tickets()[0], at(10));

@@ -11,12 +11,12 @@
 use std::collections::BTreeMap;
 
 use lockd_fence::admission::{Admitted, Era};
-use lockd_fence::set::Shown;
+use lockd_fence::set::VerifiedTicket;
 use lockd_protocol::{LockName, Token};
 
 use self::batch::Batch;
 use crate::rules::{Rule, Rules};
-use crate::transaction::{Epochs, Transaction};
+use crate::transaction::{EagerFence, Transaction};
 
 pub(crate) mod batch;
 mod sweep;
@@ -51,7 +51,7 @@ pub(crate) enum Call {
         backend: Backend,
         tickets: Tickets,
         number: u8,
-        told: bool,
+        by_pass: bool,
     },
     Batch(Batch),
     Evict {
@@ -68,7 +68,7 @@ pub(crate) enum Call {
         lock: u8,
         token: u8,
     },
-    GiveBack {
+    Unregister {
         backend: Backend,
         number: u8,
     },
@@ -109,7 +109,7 @@ pub(crate) struct Serving {
     /// The client has disconnected.
     pub(crate) hung_up: bool,
     /// Each write on this connection names its tickets, as it does behind a transaction pooler.
-    pub(crate) told: bool,
+    pub(crate) by_pass: bool,
     pub(crate) transaction: Transaction,
 }
 
@@ -123,7 +123,7 @@ impl Serving {
     /// Whether the open transaction has written under this lock and token, and so has locked their
     /// row in the fence.
     fn writes_under(&self, (lock, token): (u8, u8)) -> bool {
-        let open = self.open.filter(|_| self.told).unwrap_or_default();
+        let open = self.open.filter(|_| self.by_pass).unwrap_or_default();
         open[usize::from(lock)] == token
     }
 }
@@ -135,7 +135,7 @@ pub(crate) struct Database {
     pub(crate) marks: [Mark; LOCKS],
     rows: BTreeMap<(Backend, u8), Row>,
     /// Pairs of lock and token under which connections behind a transaction pooler may write.
-    pub(crate) epochs: Epochs,
+    pub(crate) epochs: EagerFence,
     pub(crate) backends: BTreeMap<Backend, Serving>,
     boot: Option<Boot>,
     /// The era that an admission read too early. Used only if the rule
@@ -154,7 +154,7 @@ impl Database {
         Database {
             marks: [Mark::default(); LOCKS],
             rows: BTreeMap::new(),
-            epochs: Epochs::new(),
+            epochs: EagerFence::new(),
             backends: BTreeMap::new(),
             boot: (!forgetful).then_some(installed),
             outdated_boots: BTreeMap::new(),
@@ -200,13 +200,13 @@ impl Database {
         let own: Vec<Row> = self.rows_of(backend).map(|(_, row)| *row).collect();
         let epochs = &self.epochs;
         let known =
-            |tickets| shown(tickets).all(|(lock, token)| epochs.contains(&(lock as u8, token)));
+            |tickets| presented(tickets).all(|(lock, token)| epochs.contains(&(lock as u8, token)));
         let Some(serving) = self.backends.get_mut(&backend) else {
             return Ok(None);
         };
         match serving.queue.remove(0) {
             Statement::Write(tickets) => {
-                let passes = match serving.told {
+                let passes = match serving.by_pass {
                     true => known(tickets) && serving.transaction.sees(tickets, rules),
                     false => own.iter().any(|row| !row.stale),
                 };
@@ -227,11 +227,11 @@ impl Database {
                 let kept = rules.on(Rule::WritesLockTheirRows)
                     && rules.on(Rule::AdmissionsCommitApart)
                     && rules.on(Rule::BatchesYieldToWriters)
-                    && (!serving.told || rules.on(Rule::AdvanceWaitsForWriters));
+                    && (!serving.by_pass || rules.on(Rule::AdvanceWaitsForWriters));
                 if let Some(tickets) = written.filter(|_| kept) {
                     // The writer's rows in the fence must still exist, because any call that
                     // removes them waits for this commit.
-                    let held = serving.told && known(tickets) || !own.is_empty();
+                    let held = serving.by_pass && known(tickets) || !own.is_empty();
                     assert!(held, "rows of an open transaction do not go");
                 }
                 Ok(written)
@@ -267,9 +267,9 @@ impl Database {
                 backend,
                 tickets,
                 number,
-                told,
+                by_pass,
             } => {
-                let registered = (!told).then_some((backend, number));
+                let registered = (!by_pass).then_some((backend, number));
                 Reply::Admitted(self.admit(registered, tickets, form, rules))
             }
             Call::Batch(batch) => Reply::Batch(self.admit_many(batch, rules)),
@@ -298,7 +298,7 @@ impl Database {
                 }
                 Reply::Done
             }
-            Call::GiveBack { backend, number } => {
+            Call::Unregister { backend, number } => {
                 if self.is_locked(backend, rules) && self.rows_of(backend).next().is_some() {
                     return None;
                 }
@@ -367,40 +367,40 @@ impl Database {
             return Admitted::Unseeded;
         };
         let mut advances = false;
-        for (lock, shown) in shown(tickets) {
+        for (lock, presented) in presented(tickets) {
             let mark = self.marks[lock];
             let needed = mark.token.max(self.floor);
-            if needed > shown && rules.on(Rule::LowerTokensAreStale) {
+            if needed > presented && rules.on(Rule::LowerTokensAreStale) {
                 self.rows.retain(|(of, _), _| *of != backend);
                 return Admitted::Stale {
                     lock: name(lock),
-                    shown: Token(shown.into()),
+                    presented: Token(presented.into()),
                     needed: Token(needed.into()),
                 };
             }
-            if mark.era != boot.era && shown <= boot.horizon {
-                let shown = Shown {
+            if mark.era != boot.era && presented <= boot.horizon {
+                let presented = VerifiedTicket {
                     lock: name(lock),
-                    token: Token(shown.into()),
+                    token: Token(presented.into()),
                 };
-                return Admitted::Unknown(Era(boot.era), shown);
+                return Admitted::Unknown(Era(boot.era), presented);
             }
-            advances |= (mark.token, mark.drained, mark.era) != (shown, shown, boot.era);
+            advances |= (mark.token, mark.drained, mark.era) != (presented, presented, boot.era);
         }
         if registered.is_some() && !self.backends.contains_key(&backend) {
             return Admitted::Gone;
         }
         let below = self.below(backend, tickets, rules);
         let waits = below.iter().any(|(of, _)| self.is_locked(*of, rules))
-            || rules.on(Rule::WritesLockTheirRows) && !self.told_below(tickets, rules).is_empty();
+            || rules.on(Rule::WritesLockTheirRows) && !self.passes_below(tickets, rules).is_empty();
         if advances && waits && form == Form::Rows && rules.on(Rule::AdvanceWaitsForWriters) {
             // Raise the marks although older writers are still busy, so that no session can be
             // admitted with a lower token.
             self.note();
-            for (lock, shown) in shown(tickets) {
+            for (lock, presented) in presented(tickets) {
                 let mark = &mut self.marks[lock];
-                if mark.token < shown {
-                    (mark.token, mark.era) = (shown, boot.era);
+                if mark.token < presented {
+                    (mark.token, mark.era) = (presented, boot.era);
                 }
             }
             return Admitted::Busy;
@@ -409,7 +409,7 @@ impl Database {
             self.advance(tickets, &below, boot.era, rules);
         }
         self.rows.retain(|(of, _), _| *of != backend);
-        for (lock, token) in shown(tickets) {
+        for (lock, token) in presented(tickets) {
             if registered.is_none() {
                 self.epochs.insert((lock as u8, token));
                 continue;
@@ -439,7 +439,7 @@ impl Database {
             self.epochs
                 .retain(|(lock, token)| *token >= tickets[usize::from(*lock)]);
         }
-        for (lock, token) in shown(tickets) {
+        for (lock, token) in presented(tickets) {
             self.marks[lock] = Mark {
                 token,
                 drained: token,
@@ -464,10 +464,10 @@ impl Database {
 
     /// Returns the backends behind a transaction pooler whose open transaction has written under a
     /// lower token.
-    fn told_below(&self, tickets: Tickets, rules: Rules) -> Vec<Backend> {
+    fn passes_below(&self, tickets: Tickets, rules: Rules) -> Vec<Backend> {
         let below = |serving: &Serving| {
-            let open = serving.open.filter(|_| serving.told).unwrap_or_default();
-            shown(open).any(|(lock, token)| token < tickets[lock])
+            let open = serving.open.filter(|_| serving.by_pass).unwrap_or_default();
+            presented(open).any(|(lock, token)| token < tickets[lock])
         };
         let backends = self.backends.iter();
         let victims = backends.filter(|(_, serving)| below(serving));
@@ -485,8 +485,8 @@ impl Database {
             }
         }
         let registered = self.below(backend, closed, rules);
-        let told = self.told_below(closed, rules);
-        for of in registered.into_iter().map(|(of, _)| of).chain(told) {
+        let by_pass = self.passes_below(closed, rules);
+        for of in registered.into_iter().map(|(of, _)| of).chain(by_pass) {
             if let Some(serving) = self.backends.get_mut(&of)
                 && serving.open.is_some()
             {
@@ -499,8 +499,10 @@ impl Database {
     pub(crate) fn can_matter(&self, call: Call) -> bool {
         match call {
             // An admission has no effect for a backend that has exited.
-            Call::Admit { backend, told, .. } => told || self.backends.contains_key(&backend),
-            Call::GiveBack { backend, .. } => {
+            Call::Admit {
+                backend, by_pass, ..
+            } => by_pass || self.backends.contains_key(&backend),
+            Call::Unregister { backend, .. } => {
                 self.backends.contains_key(&backend) || self.rows_of(backend).next().is_some()
             }
             Call::Batch(_)
@@ -512,16 +514,16 @@ impl Database {
     }
 
     /// Whether these tickets have the highest tokens that the fence knows. The floor counts only
-    /// for backends behind a transaction pooler (`told`); other backends keep their tokens until a
-    /// newer holder is admitted.
-    pub(crate) fn are_newest(&self, tickets: Tickets, told: bool) -> bool {
-        let floor = if told { self.floor } else { 0 };
-        shown(tickets).all(|(lock, token)| self.marks[lock].token.max(floor) <= token)
+    /// for backends behind a transaction pooler (`by_pass`); other backends keep their tokens until
+    /// a newer holder is admitted.
+    pub(crate) fn are_newest(&self, tickets: Tickets, by_pass: bool) -> bool {
+        let floor = if by_pass { self.floor } else { 0 };
+        presented(tickets).all(|(lock, token)| self.marks[lock].token.max(floor) <= token)
     }
 }
 
 /// Returns the presented locks with their tokens.
-pub(crate) fn shown(tickets: Tickets) -> impl Iterator<Item = (usize, u8)> {
+pub(crate) fn presented(tickets: Tickets) -> impl Iterator<Item = (usize, u8)> {
     let all = tickets.into_iter().enumerate();
     all.filter(|(_, token)| *token > 0)
 }

@@ -37,7 +37,7 @@ pub(crate) struct Instance {
     pub(crate) form: Form,
     pub(crate) gateways: u8,
     /// Gateways from this index on run in transaction mode, as in front of a pooler.
-    pub(crate) told_from: u8,
+    pub(crate) passes_from: u8,
     /// Clients of gateways in transaction mode present tickets for one transaction.
     pub(crate) per_transaction: bool,
     /// For each client, the locks that it acquires together.
@@ -97,8 +97,8 @@ impl Instance {
         let broken = properties.into_iter().find_map(|property| {
             let path = discoveries.get(property)?.clone();
             let steps = path.into_actions();
-            let told = steps.iter().map(|action| format!("{action:?}")).collect();
-            Some((property, told))
+            let by_pass = steps.iter().map(|action| format!("{action:?}")).collect();
+            Some((property, by_pass))
         });
         Outcome {
             states: checker.unique_state_count(),

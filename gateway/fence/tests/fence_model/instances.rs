@@ -48,7 +48,7 @@ fn instance(name: &'static str, wants: &'static [&'static [usize]], bounds: Boun
         name,
         form: Form::Rows,
         gateways: 2,
-        told_from: u8::MAX,
+        passes_from: u8::MAX,
         per_transaction: false,
         wants,
         alternates: false,
@@ -69,9 +69,9 @@ fn atomic(name: &'static str, wants: &'static [&'static [usize]], bounds: Bounds
 }
 
 /// Puts every gateway of a model instance, or only the second, into transaction mode.
-fn told(every: bool, instance: Instance) -> Instance {
+fn by_pass(every: bool, instance: Instance) -> Instance {
     Instance {
-        told_from: u8::from(!every),
+        passes_from: u8::from(!every),
         ..instance
     }
 }
@@ -86,7 +86,7 @@ fn per_transaction(every: bool, name: &'static str, bounds: Bounds) -> Instance 
     };
     Instance {
         per_transaction: true,
-        ..told(every, instance(name, TWO, bounds))
+        ..by_pass(every, instance(name, TWO, bounds))
     }
 }
 
@@ -128,7 +128,7 @@ pub(crate) fn sound() -> Vec<Instance> {
                 ..BOUNDS
             },
         ),
-        told(
+        by_pass(
             true,
             instance(
                 "told: the floor is raised once",
@@ -147,9 +147,9 @@ pub(crate) fn sound() -> Vec<Instance> {
                 ..BOUNDS
             },
         ),
-        told(true, instance("told: a gateway crashes", TWO, CRASH)),
-        told(true, instance("told: the server restarts", TWO, RESTART)),
-        told(
+        by_pass(true, instance("told: a gateway crashes", TWO, CRASH)),
+        by_pass(true, instance("told: the server restarts", TWO, RESTART)),
+        by_pass(
             true,
             instance(
                 "told: two locks",
@@ -160,7 +160,7 @@ pub(crate) fn sound() -> Vec<Instance> {
                 },
             ),
         ),
-        told(
+        by_pass(
             false,
             instance(
                 "both modes: two locks",
@@ -171,7 +171,7 @@ pub(crate) fn sound() -> Vec<Instance> {
                 },
             ),
         ),
-        told(false, three("both modes: three holders and gateways", 0)),
+        by_pass(false, three("both modes: three holders and gateways", 0)),
         per_transaction(true, "transaction tickets: a gateway crashes", CRASH),
         per_transaction(false, "transaction and session tickets", BOUNDS),
         atomic("atomic: two holders", TWO, CRASH),
@@ -205,8 +205,8 @@ pub(crate) fn large() -> Vec<Instance> {
             Bounds { grants: 3, ..CRASH },
         ),
         instance("the floor is raised", TWO, floor),
-        told(true, instance("told: the floor is raised", TWO, floor)),
-        told(
+        by_pass(true, instance("told: the floor is raised", TWO, floor)),
+        by_pass(
             false,
             instance(
                 "both modes: a second grant on the same connection",
@@ -223,8 +223,8 @@ pub(crate) fn large() -> Vec<Instance> {
                 ..BOUNDS
             },
         ),
-        told(true, lagging(instance(lags, TWO, RESTART))),
-        told(
+        by_pass(true, lagging(instance(lags, TWO, RESTART))),
+        by_pass(
             false,
             instance("both modes: the server restarts", TWO, RESTART),
         ),
@@ -280,7 +280,7 @@ pub(crate) fn broken() -> Vec<(Instance, &'static str)> {
         ))
     };
     let holders = |bounds| instance("two holders", TWO, bounds);
-    let told = || told(true, instance("told: two holders", TWO, BOUNDS));
+    let by_pass = || by_pass(true, instance("told: two holders", TWO, BOUNDS));
     let local = || Instance {
         lively: false,
         ..per_transaction(true, "transaction tickets", BOUNDS)
@@ -292,10 +292,10 @@ pub(crate) fn broken() -> Vec<(Instance, &'static str)> {
             local().without(&[Rule::PassesAreReadFromTheSnapshot]),
             missed,
         ),
-        (told().without(&[Rule::WritesLockTheirRows]), stale),
-        (told().without(&[Rule::AdvanceWaitsForWriters]), stale),
-        (told().without(&[Rule::AdvanceTakesRights]), stale),
-        (told().without(&[Rule::LowerTokensAreStale]), stale),
+        (by_pass().without(&[Rule::WritesLockTheirRows]), stale),
+        (by_pass().without(&[Rule::AdvanceWaitsForWriters]), stale),
+        (by_pass().without(&[Rule::AdvanceTakesRights]), stale),
+        (by_pass().without(&[Rule::LowerTokensAreStale]), stale),
         (two().without(&[Rule::WritesLockTheirRows]), stale),
         (two().without(&[Rule::AdvanceWaitsForWriters]), stale),
         (two().without(&[Rule::AdvanceTakesRights]), stale),
@@ -304,13 +304,13 @@ pub(crate) fn broken() -> Vec<(Instance, &'static str)> {
             instance("two locks", CROSSED, BOUNDS).without(&[Rule::WhatIsStaleIsStaleAsAWhole]),
             stale,
         ),
-        (again().without(&[Rule::ShownWhenIdle]), stale),
+        (again().without(&[Rule::PresentedWhenIdle]), stale),
         (two().without(&[Rule::HeldUntilAdmitted]), behind),
         (
             holders(broken_links).without(&[Rule::BrokenLinksAreEnded]),
             refused,
         ),
-        (given_back().without(SECOND_LINE_GIVING_BACK), refused),
+        (released().without(SECOND_LINE_RELEASING), refused),
         (restart().without(&[Rule::EraEndsWithTheServer]), stale),
         (
             Instance {
@@ -335,7 +335,7 @@ pub(crate) fn broken() -> Vec<(Instance, &'static str)> {
     instances
 }
 
-const SECOND_LINE_GIVING_BACK: &[Rule] = &[
+const SECOND_LINE_RELEASING: &[Rule] = &[
     Rule::BrokenLinksAreEnded,
     Rule::GivingBackNamesTheRegistration,
 ];
@@ -344,8 +344,8 @@ const SECOND_LINE_GIVING_BACK: &[Rule] = &[
 /// the same fault.
 pub(crate) fn second_lines() -> Vec<Instance> {
     vec![
-        given_back().without(&[Rule::GivingBackNamesTheRegistration]),
-        given_back().without(&[Rule::BrokenLinksAreEnded]),
+        released().without(&[Rule::GivingBackNamesTheRegistration]),
+        released().without(&[Rule::BrokenLinksAreEnded]),
         instance(
             "granted again",
             TWO,
@@ -358,7 +358,7 @@ pub(crate) fn second_lines() -> Vec<Instance> {
     ]
 }
 
-fn given_back() -> Instance {
+fn released() -> Instance {
     Instance {
         spares_admissions: true,
         ..instance(

@@ -8,7 +8,7 @@
 //! replication history with the one before the session's admission.
 
 use lockd_fence::admission::{Admission, Admitted, Era, Event, Step};
-use lockd_fence::set::Shown;
+use lockd_fence::set::VerifiedTicket;
 use lockd_protocol::types::{LockName, Token};
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
@@ -258,12 +258,12 @@ impl DataFence {
         if let Some((needed, _)) = fence.mark.filter(|mark| mark.0 > own) {
             return Admitted::Stale {
                 lock,
-                shown: token,
+                presented: token,
                 needed: Token(needed.into()),
             };
         }
         if fence.mark.is_none_or(|mark| mark.1 != fence.era) && own <= fence.horizon {
-            return Admitted::Unknown(Era(fence.era.into()), Shown { lock, token });
+            return Admitted::Unknown(Era(fence.era.into()), VerifiedTicket { lock, token });
         }
         let mark = Some((own, fence.era));
         let overwrites = fence.mark != mark && !self.has(Bug::KeepsExistingWatchKey);

@@ -14,7 +14,7 @@ pub(crate) enum Rule {
     /// If one of the tickets that a session carries goes stale, it may not write under the others.
     WhatIsStaleIsStaleAsAWhole,
     /// A gateway presents a session's tickets only when the session has nothing in flight.
-    ShownWhenIdle,
+    PresentedWhenIdle,
     /// Statements after a ticket are held back until the ticket is admitted.
     HeldUntilAdmitted,
     /// A command that releases tickets names the admission that it undoes, so it cannot undo a
@@ -66,7 +66,7 @@ impl Rule {
         Rule::AdvanceTakesRights,
         Rule::LowerTokensAreStale,
         Rule::WhatIsStaleIsStaleAsAWhole,
-        Rule::ShownWhenIdle,
+        Rule::PresentedWhenIdle,
         Rule::HeldUntilAdmitted,
         Rule::GivingBackNamesTheRegistration,
         Rule::BrokenLinksAreEnded,

@@ -2,7 +2,7 @@
 //! each step.
 
 use lockd_fence::admission::{Admission, Event, Step};
-use lockd_fence::set::Shown;
+use lockd_fence::set::VerifiedTicket;
 use lockd_protocol::Token;
 
 use crate::database::{Backend, Call, Reply, Tickets, name};
@@ -23,9 +23,9 @@ pub(crate) struct Session {
     pub(crate) backend: Backend,
     /// The session is in transaction mode, so tickets are admitted for its transactions rather than
     /// for its connection.
-    pub(crate) told: bool,
+    pub(crate) by_pass: bool,
     /// The tickets that the client presented last and writes under, whether admitted or not.
-    pub(crate) shown: Tickets,
+    pub(crate) presented: Tickets,
     /// The sequence number of the session's latest request for admission.
     pub(crate) number: u8,
     pub(crate) phase: Phase,
@@ -61,12 +61,12 @@ pub(crate) enum Due {
 }
 
 impl Session {
-    pub(crate) fn new(gateway: u8, backend: Backend, told: bool) -> Session {
+    pub(crate) fn new(gateway: u8, backend: Backend, by_pass: bool) -> Session {
         Session {
             gateway,
             backend,
-            told,
-            shown: Tickets::default(),
+            by_pass,
+            presented: Tickets::default(),
             number: 0,
             phase: Phase::Free { admitted: false },
         }
@@ -74,7 +74,7 @@ impl Session {
 
     /// Handles a client that presents tickets. An empty set releases its current ones.
     pub(crate) fn show(&mut self, tickets: Tickets, cell: Cell, rules: Rules) {
-        self.shown = tickets;
+        self.presented = tickets;
         if tickets == Tickets::default() {
             self.phase = Phase::GivingBack;
             return;
@@ -88,7 +88,7 @@ impl Session {
     /// Drops the session's tickets, because the transaction for which they were presented has
     /// ended.
     pub(crate) fn end_transaction(&mut self) {
-        self.shown = Tickets::default();
+        self.presented = Tickets::default();
         self.phase = Phase::Free { admitted: false };
     }
 
@@ -99,7 +99,7 @@ impl Session {
                 due: Due::Call(call),
                 ..
             } => Some(*call),
-            Phase::GivingBack => Some(Call::GiveBack {
+            Phase::GivingBack => Some(Call::Unregister {
                 backend: self.backend,
                 number: self.number,
             }),
@@ -157,13 +157,13 @@ impl Session {
     }
 
     fn go_on(&mut self, admission: Admission, step: Step, before: Cell) {
-        let (backend, tickets, number) = (self.backend, self.shown, self.number);
+        let (backend, tickets, number) = (self.backend, self.presented, self.number);
         let due = match step {
             Step::Admit => Due::Call(Call::Admit {
                 backend,
                 tickets,
                 number,
-                told: self.told,
+                by_pass: self.by_pass,
             }),
             Step::Evict => Due::Call(Call::Evict { backend, tickets }),
             Step::BeginEra => Due::Call(Call::BeginEra),
@@ -172,11 +172,11 @@ impl Session {
                 era: era.0,
                 horizon: small(horizon),
             }),
-            Step::AskCell(Shown { lock, token }) => Due::Ask {
+            Step::AskCell(VerifiedTicket { lock, token }) => Due::Ask {
                 lock: u8::from(lock == name(1)),
                 token: small(token),
             },
-            Step::Seed(era, Shown { lock, token }) => Due::Call(Call::Seed {
+            Step::Seed(era, VerifiedTicket { lock, token }) => Due::Call(Call::Seed {
                 era: era.0,
                 lock: u8::from(lock == name(1)),
                 token: small(token),

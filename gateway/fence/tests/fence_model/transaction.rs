@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::database::{Backend, Database, LOCKS, Mark, Tickets, shown};
+use crate::database::{Backend, Database, LOCKS, Mark, Tickets, presented};
 use crate::rules::{Rule, Rules};
 
 /// The state of a backend's open transaction that is needed only to model tickets that last one
@@ -15,16 +15,16 @@ pub(crate) struct Transaction {
     pub(crate) snapshot: Option<Snapshot>,
     /// The fence's state before this transaction's admission, saved only if a rollback would undo
     /// that admission.
-    undo: Option<([Mark; LOCKS], Epochs)>,
+    undo: Option<([Mark; LOCKS], EagerFence)>,
 }
 
 /// Pairs of a lock and a token that have a pass.
-pub(crate) type Epochs = BTreeSet<(u8, u8)>;
+pub(crate) type EagerFence = BTreeSet<(u8, u8)>;
 
 /// The snapshot that a `REPEATABLE READ` transaction sees.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Snapshot {
-    epochs: Epochs,
+    epochs: EagerFence,
     /// The tickets of the writes that were committed after the snapshot was taken.
     missed: BTreeSet<Tickets>,
 }
@@ -33,14 +33,15 @@ impl Transaction {
     /// Whether the trigger can see the passes of these tickets.
     pub(crate) fn sees(&self, tickets: Tickets, rules: Rules) -> bool {
         let has = |snapshot: &Snapshot| {
-            shown(tickets).all(|(lock, token)| snapshot.epochs.contains(&(lock as u8, token)))
+            presented(tickets).all(|(lock, token)| snapshot.epochs.contains(&(lock as u8, token)))
         };
         !rules.on(Rule::PassesAreReadFromTheSnapshot) || self.snapshot.as_ref().is_none_or(has)
     }
 
     /// Whether the snapshot lacks a committed write under a lower token than these.
     pub(crate) fn misses_older_write(&self, tickets: Tickets) -> bool {
-        let is_older = |other: &Tickets| shown(*other).any(|(lock, token)| token < tickets[lock]);
+        let is_older =
+            |other: &Tickets| presented(*other).any(|(lock, token)| token < tickets[lock]);
         let misses = |snapshot: &Snapshot| snapshot.missed.iter().any(is_older);
         self.snapshot.as_ref().is_some_and(misses)
     }

@@ -3,7 +3,7 @@
 //! and most may never happen.
 
 use self::batches::Delivery;
-use crate::database::{Backend, Call, Database, Form, Serving, Statement, Tickets, shown};
+use crate::database::{Backend, Call, Database, Form, Serving, Statement, Tickets, presented};
 use crate::faults::Fault;
 use crate::instance::{Bounds, Instance};
 use crate::rules::Rule;
@@ -84,8 +84,8 @@ impl Instance {
         if let Some(serving) = state.database.backends.get_mut(&session.backend) {
             serving.hung_up = true;
         }
-        if session.number > 0 && !session.told {
-            state.add_late(Call::GiveBack {
+        if session.number > 0 && !session.by_pass {
+            state.add_late(Call::Unregister {
                 backend: session.backend,
                 number: session.number,
             });
@@ -127,13 +127,13 @@ impl Instance {
             (call, &reply)
             && *answer == lockd_fence::admission::Admitted::Done
         {
-            for (lock, token) in shown(tickets) {
+            for (lock, token) in presented(tickets) {
                 state.admitted[lock] = state.admitted[lock].max(token);
             }
         }
         if let (Call::Batch(batch), crate::database::Reply::Batch(admitted)) = (call, &reply) {
             let entries = batch.iter().filter(|it| admitted.contains(&it.backend));
-            for (lock, token) in entries.flat_map(|entry| shown(entry.tickets)) {
+            for (lock, token) in entries.flat_map(|entry| presented(entry.tickets)) {
                 state.admitted[lock] = state.admitted[lock].max(token);
             }
         }
@@ -175,8 +175,9 @@ impl Instance {
                 if self.synchronous {
                     state.database.flush();
                 }
-                let beyond =
-                    |reached: Tickets| shown(tickets).any(|(lock, token)| reached[lock] > token);
+                let beyond = |reached: Tickets| {
+                    presented(tickets).any(|(lock, token)| reached[lock] > token)
+                };
                 state.database.record_commit(tickets);
                 if transaction.misses_older_write(tickets) {
                     state.fault = Some(Fault::MissedWrite);
@@ -189,7 +190,7 @@ impl Instance {
                 }
             }
             Err(tickets) => {
-                let same = |session: &Session| session.shown == tickets;
+                let same = |session: &Session| session.presented == tickets;
                 let is_late = !transaction.sees(tickets, self.rules);
                 if newest && !is_late && state.session_of(backend).is_some_and(same) {
                     state.fault = Some(Fault::ValidHolderRefused);
@@ -202,7 +203,7 @@ impl Instance {
     fn is_live(&self, state: &State) -> bool {
         let newest = |client: &Client| {
             client.holds != Tickets::default()
-                && shown(client.holds).all(|(lock, token)| state.cell.granted[lock] == token)
+                && presented(client.holds).all(|(lock, token)| state.cell.granted[lock] == token)
         };
         let Some(newest) = state.clients.iter().position(newest) else {
             return true;
@@ -215,7 +216,7 @@ impl Instance {
                 None => self.connect(&mut state, newest, 0),
                 Some(session) => match session.phase {
                     Phase::Free { admitted: true }
-                        if session.shown == state.clients[newest].holds =>
+                        if session.presented == state.clients[newest].holds =>
                     {
                         return true;
                     }
@@ -225,7 +226,7 @@ impl Instance {
                             serving.queue.push(Statement::Commit);
                         }
                     }
-                    Phase::Free { .. } if session.shown == state.clients[newest].holds => {
+                    Phase::Free { .. } if session.presented == state.clients[newest].holds => {
                         Instance::leave(&mut state, newest);
                         state.late.clear();
                     }
@@ -251,13 +252,13 @@ impl Instance {
 
     fn connect(&self, state: &mut State, client: usize, gateway: u8) {
         state.last_backend += 1;
-        let (backend, told) = (state.last_backend, gateway >= self.told_from);
+        let (backend, by_pass) = (state.last_backend, gateway >= self.passes_from);
         let serving = Serving {
-            told,
+            by_pass,
             ..Serving::default()
         };
         state.database.backends.insert(backend, serving);
-        state.clients[client].session = Some(Session::new(gateway, backend, told));
+        state.clients[client].session = Some(Session::new(gateway, backend, by_pass));
     }
 
     fn show(&self, state: &mut State, client: usize) {
@@ -304,7 +305,7 @@ impl Instance {
             return;
         };
         let Some(serving) = serving else { return };
-        let is_local = self.per_transaction && session.told;
+        let is_local = self.per_transaction && session.by_pass;
         let is_answered = is_local && serving.queue.is_empty();
         if is_answered && state.left.rollbacks > 0 {
             actions.push(Action::Rollback(at));
@@ -313,15 +314,16 @@ impl Instance {
         if is_answered && is_fresh && state.left.snapshots > 0 {
             actions.push(Action::Snapshot(at));
         }
-        let idle =
-            is_answered || state.is_idle(session.backend) || !self.rules.on(Rule::ShownWhenIdle);
-        if idle && session.shown != client.holds && client.holds != Tickets::default() {
+        let idle = is_answered
+            || state.is_idle(session.backend)
+            || !self.rules.on(Rule::PresentedWhenIdle);
+        if idle && session.presented != client.holds && client.holds != Tickets::default() {
             actions.push(Action::Show(at));
         }
         if idle && admitted && state.left.returns > 0 {
             actions.push(Action::Return(at));
         }
-        if session.shown != Tickets::default() {
+        if session.presented != Tickets::default() {
             self.offer_statements(state, at, serving, actions);
         }
         if state.left.hang_ups > 0 {
@@ -338,7 +340,7 @@ impl Instance {
     ) {
         let room = serving.queue.len() < 2 && !serving.hung_up;
         let commits = serving.queue.contains(&Statement::Commit);
-        let has_tickets = !(commits && self.per_transaction && serving.told);
+        let has_tickets = !(commits && self.per_transaction && serving.by_pass);
         if room && has_tickets && state.left.writes > 0 {
             actions.push(Action::Write(at));
         }
@@ -391,7 +393,7 @@ impl State {
             serving.transaction = Transaction::default();
         }
         let sessions = self.clients.iter_mut().filter_map(|it| it.session.as_mut());
-        let own = sessions.filter(|session| session.backend == backend && session.told);
+        let own = sessions.filter(|session| session.backend == backend && session.by_pass);
         own.for_each(Session::end_transaction);
     }
 
@@ -421,10 +423,10 @@ impl State {
         );
         let serving = self.database.backends.get(&backend);
         if let Some(Statement::Write(tickets)) = serving.and_then(|it| it.queue.first())
-            && *tickets == session.shown
+            && *tickets == session.presented
             && !refused
         {
-            for (lock, token) in shown(*tickets) {
+            for (lock, token) in presented(*tickets) {
                 self.done_under[lock] = self.done_under[lock].max(token);
             }
         }
@@ -434,9 +436,9 @@ impl State {
     fn is_newest_holder(&self, backend: Backend) -> bool {
         self.session_of(backend).is_some_and(|session| {
             session.phase == Phase::Free { admitted: true }
-                && self.database.are_newest(session.shown, session.told)
-                && shown(session.shown).all(|(lock, token)| self.admitted[lock] <= token)
-                && shown(session.shown).all(|(lock, token)| self.swept[lock] < token)
+                && self.database.are_newest(session.presented, session.by_pass)
+                && presented(session.presented).all(|(lock, token)| self.admitted[lock] <= token)
+                && presented(session.presented).all(|(lock, token)| self.swept[lock] < token)
         })
     }
 
@@ -450,7 +452,7 @@ impl State {
         if let Some(session) = &self.clients[client].session
             && let Some(serving) = self.database.backends.get_mut(&session.backend)
         {
-            serving.queue.push(statement(session.shown));
+            serving.queue.push(statement(session.presented));
         }
     }
 }

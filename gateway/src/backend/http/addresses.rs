@@ -148,7 +148,7 @@ mod tests {
     #[test]
     fn server_urls_become_relative_references() {
         let location = |said| back("http", "files:9000", &header::LOCATION, said);
-        for (said, told) in [
+        for (said, rewritten) in [
             ("http://files:9000/a/1?x=//y#z", "/a/1?x=//y#z"),
             ("HTTP://Files:9000/a", "/a"),
             ("https://files:9000/a", "/a"),
@@ -160,7 +160,7 @@ mod tests {
             ("http://files:9000//elsewhere/a", "/.//elsewhere/a"),
             ("http://files:9000/\\elsewhere/a", "/./\\elsewhere/a"),
         ] {
-            assert_eq!(location(said), told, "{said}");
+            assert_eq!(location(said), rewritten, "{said}");
         }
         for other in [
             "/a",

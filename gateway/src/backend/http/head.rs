@@ -155,8 +155,8 @@ fn connection_options(headers: &HeaderMap) -> impl Iterator<Item = String> {
 /// Returns the request's ticket header, if any. Refuses duplicates, because different readers could
 /// pick different ones.
 pub(super) fn tickets(headers: &HeaderMap) -> Result<Option<&HeaderValue>, Refusal> {
-    let mut shown = headers.get_all(TICKET_HEADER).iter();
-    match (shown.next(), shown.next()) {
+    let mut presented = headers.get_all(TICKET_HEADER).iter();
+    match (presented.next(), presented.next()) {
         (_, Some(_)) => Err(Refusal::Misplaced(
             "the request has more than one Fencing-Token header",
         )),

@@ -13,7 +13,7 @@ use crate::admission::steps::{self, Fence};
 use crate::fence::admission::{Admitted, Era};
 use crate::fence::order::{Order, Quarantine, RequestId, Verdict};
 use crate::fence::refusal::Refusal;
-use crate::fence::set::{Shown, TicketSet};
+use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::limits::STANDBY_RETRY_SECONDS;
 use crate::lock_service::{Cell, Hold};
 use crate::telemetry::Telemetry;
@@ -182,12 +182,12 @@ impl Lanes {
 
     /// Whether a lower token of this lock has been admitted; see [`Order::is_behind`]. False while
     /// this gateway is not active.
-    pub(super) fn is_behind(&self, shown: &Shown) -> bool {
+    pub(super) fn is_behind(&self, presented: &VerifiedTicket) -> bool {
         let state = self.state();
         state
             .active
             .as_ref()
-            .is_some_and(|active| active.order.is_behind(shown))
+            .is_some_and(|active| active.order.is_behind(presented))
     }
 
     /// Returns the `Retry-After` seconds for a client that was refused despite current tickets.
@@ -286,14 +286,14 @@ impl Fence for Admitting<'_> {
             }
             Verdict::Stale {
                 lock,
-                shown,
+                presented,
                 needed,
             } => Ok(Admitted::Stale {
                 lock,
-                shown,
+                presented,
                 needed,
             }),
-            Verdict::Ask(era, shown) => Ok(Admitted::Unknown(era, shown)),
+            Verdict::Ask(era, presented) => Ok(Admitted::Unknown(era, presented)),
             Verdict::Busy => Ok(Admitted::Busy),
             Verdict::Doubtful(quarantine) => Err(Unready::Doubtful(quarantine, now)),
             Verdict::Full => Err(Unready::Full),
@@ -318,11 +318,11 @@ impl Fence for Admitting<'_> {
         Ok(())
     }
 
-    async fn seed(&self, (): (), era: Era, shown: &Shown) -> Result<(), Unready> {
+    async fn seed(&self, (): (), era: Era, presented: &VerifiedTicket) -> Result<(), Unready> {
         let now = self.lanes.now();
         let mut state = self.lanes.state();
         let active = state.active.as_mut().ok_or(Unready::Standby)?;
-        active.order.seed(era, shown, now);
+        active.order.seed(era, presented, now);
         Ok(())
     }
 }

@@ -180,8 +180,8 @@ impl Proxy {
                 PathMatch::Free => {}
                 PathMatch::Guarded(guard, id) => {
                     is_guarded = true;
-                    let shown = set.tickets().iter();
-                    let mut locks = shown.map(|ticket| &ticket.lock);
+                    let presented = set.tickets().iter();
+                    let mut locks = presented.map(|ticket| &ticket.lock);
                     if !locks.any(|lock| guard.is_covered_by(lock, &id)) {
                         let wanted = guard.wanted(&id) + &if_it_reads(parts.method.as_str());
                         return Err(NotDone::from(Refusal::NoTicket {

@@ -24,7 +24,7 @@ use super::connection::{ask, cut, field, first, no_row, server_error};
 use crate::admission::steps::Fence;
 use crate::config::MysqlConfig;
 use crate::fence::admission::{Admitted, Era};
-use crate::fence::set::{Shown, TicketSet};
+use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::limits::{
     ADMIN_CALL_TIMEOUT, DRAIN_LOCK_TIMEOUT, EVICT_PAUSE, EVICT_PAUSE_MAX, EVICT_WAIT_SECONDS,
 };
@@ -139,7 +139,7 @@ impl Admin {
 
     /// Removes a session's tickets from the fence, if they were admitted under this sequence number
     /// or an earlier one. With `skip`, does nothing while the session is using them.
-    pub(super) async fn give_back(
+    pub(super) async fn unregister(
         &self,
         thread: Thread,
         registration: i64,
@@ -180,9 +180,9 @@ impl Admin {
     }
 
     /// Whether any session may still write under a lower token of this lock.
-    pub(super) async fn is_behind(&self, shown: &Shown) -> Result<bool, CallError> {
+    pub(super) async fn is_behind(&self, presented: &VerifiedTicket) -> Result<bool, CallError> {
         let sql = "call fence.is_behind(?, ?)";
-        let parameters = (shown.lock.as_str(), signed(shown.token));
+        let parameters = (presented.lock.as_str(), signed(presented.token));
         first(&self.call(0, sql, parameters).await?)
     }
 
@@ -402,9 +402,9 @@ impl Fence for Admin {
             .call(thread.connection, applicant.procedure(), parameters)
             .await?;
         let row = rows.first().ok_or_else(no_row)?;
-        let shown = || -> Result<Shown, CallError> {
+        let presented = || -> Result<VerifiedTicket, CallError> {
             let lock = LockName::from_bytes(&field::<Vec<u8>>(row, 1)?);
-            Ok(Shown {
+            Ok(VerifiedTicket {
                 lock: lock.map_err(|error| CallError::Server(error.to_string()))?,
                 token: token(field(row, 2)?),
             })
@@ -415,12 +415,15 @@ impl Fence for Admin {
             "busy" => Ok(Admitted::Busy),
             "unseeded" => Ok(Admitted::Unseeded),
             "gone" => Ok(Admitted::Gone),
-            "unknown" => Ok(Admitted::Unknown(Era(field(row, 4)?), shown()?)),
+            "unknown" => Ok(Admitted::Unknown(Era(field(row, 4)?), presented()?)),
             "stale" => {
-                let Shown { lock, token: shown } = shown()?;
+                let VerifiedTicket {
+                    lock,
+                    token: presented,
+                } = presented()?;
                 Ok(Admitted::Stale {
                     lock,
-                    shown,
+                    presented,
                     needed: token(field(row, 3)?),
                 })
             }
@@ -471,10 +474,10 @@ impl Fence for Admin {
         &self,
         Applicant { thread, .. }: Applicant,
         era: Era,
-        shown: &Shown,
+        presented: &VerifiedTicket,
     ) -> Result<(), CallError> {
         let sql = "call fence.seed(?, ?, ?)";
-        let parameters = (era.0, shown.lock.as_str(), signed(shown.token));
+        let parameters = (era.0, presented.lock.as_str(), signed(presented.token));
         self.call(thread.connection, sql, parameters)
             .await
             .map(drop)

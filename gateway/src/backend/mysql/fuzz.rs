@@ -62,9 +62,9 @@ pub(crate) fn greeting(input: &[u8]) {
         return;
     };
     for tls in [false, true] {
-        let told = Greeting::parse(&greeting.for_client(tls)).expect("what is told is one too");
-        assert_eq!(told.offers_tls(), tls);
-        assert_eq!(told.connection, greeting.connection);
+        let encoded = Greeting::parse(&greeting.for_client(tls)).expect("what is told is one too");
+        assert_eq!(encoded.offers_tls(), tls);
+        assert_eq!(encoded.connection, greeting.connection);
     }
 }
 
@@ -82,8 +82,8 @@ pub(crate) fn answer(input: &[u8]) {
         return;
     };
     for tls in [false, true] {
-        let told = read.for_server(tls);
-        let again = Answer::parse(&told, &greeting).expect("what is told is one too");
+        let encoded = read.for_server(tls);
+        let again = Answer::parse(&encoded, &greeting).expect("what is told is one too");
         assert_eq!(again.tickets, read.tickets);
         assert_eq!(again.dialect, read.dialect);
     }

@@ -335,8 +335,8 @@ fn wanted(rule: &TableRule, event: &str) -> Vec<(String, String)> {
                 LockPattern::Exact(name) => exactly(name.as_str()),
                 LockPattern::Prefix(prefix) => binary(&format!("\n{prefix}")),
             };
-            let told = format!("a write to {rule} needs a ticket of {pattern}, and has none");
-            return vec![(wanted, literal(&told))];
+            let message = format!("a write to {rule} needs a ticket of {pattern}, and has none");
+            return vec![(wanted, literal(&message))];
         }
     };
     let rows = match event {
@@ -350,14 +350,16 @@ fn wanted(rule: &TableRule, event: &str) -> Vec<(String, String)> {
             Piece::Column(name) => format!("convert({row}.{} using utf8mb4)", identifier(name)),
         });
         let name = format!("concat({})", pieces.collect::<Vec<_>>().join(", "));
-        let told = literal(&format!("a write to {rule} needs the ticket of lock "));
+        let message = literal(&format!("a write to {rule} needs the ticket of lock "));
         let null = literal(&format!(
             "a null in a column of {lock} names no lock of {rule}"
         ));
         (
             // No lock name contains a newline, but a row's key may. Such a key must match no lock.
             format!("if(instr({name}, x'0a') > 0, null, concat(x'0a', {name}, x'0a'))"),
-            format!("coalesce(concat({told}, cast({name} as char character set utf8mb4)), {null})"),
+            format!(
+                "coalesce(concat({message}, cast({name} as char character set utf8mb4)), {null})"
+            ),
         )
     };
     rows.iter().map(of_row).collect()

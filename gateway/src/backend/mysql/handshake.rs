@@ -277,12 +277,12 @@ mod tests {
         assert!(read.is_of_mariadb() && read.scramble == b"12345678123456789012");
         assert!(read.offers_tls());
         for tls in [false, true] {
-            let told = read.for_client(tls);
-            let again = Greeting::parse(&told).unwrap();
+            let encoded = read.for_client(tls);
+            let again = Greeting::parse(&encoded).unwrap();
             assert_eq!(again.capabilities & NOT_RELAYED, 0);
             assert_eq!(again.offers_tls(), tls);
-            let changed = payload.iter().zip(&told).filter(|(a, b)| a != b).count();
-            assert!(told.len() == payload.len() && changed <= 8, "{changed}");
+            let changed = payload.iter().zip(&encoded).filter(|(a, b)| a != b).count();
+            assert!(encoded.len() == payload.len() && changed <= 8, "{changed}");
         }
         assert!(Greeting::parse(&payload[..30]).is_err());
         assert!(Greeting::parse(b"\x09old").is_err());

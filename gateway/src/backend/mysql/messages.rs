@@ -147,8 +147,8 @@ impl Fenced {
 
     /// Reads an error of the fence's triggers.
     pub(super) fn read(payload: &[u8]) -> Option<Fenced> {
-        let told = payload.get(4..).filter(|_| Fenced::is_one(payload))?;
-        let (code, text) = told.split_at_checked(5)?;
+        let body = payload.get(4..).filter(|_| Fenced::is_one(payload))?;
+        let (code, text) = body.split_at_checked(5)?;
         let text = String::from_utf8_lossy(text).into_owned();
         let behind = |words: &str| {
             let rest = text.split_once(words).map(|(_, rest)| rest);
@@ -164,7 +164,7 @@ impl Fenced {
         })
     }
 
-    pub(super) fn as_told(&self) -> telemetry::Refused<'_> {
+    pub(super) fn as_refusal(&self) -> telemetry::Refused<'_> {
         telemetry::Refused {
             code: &self.code,
             resource: &self.resource,

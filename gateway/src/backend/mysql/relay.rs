@@ -101,7 +101,7 @@ impl Relay {
         loop {
             let scanned = self.scan();
             for refused in self.dialog.take_fenced() {
-                self.session.client.refused_by_server(refused.as_told());
+                self.session.client.refused_by_server(refused.as_refusal());
             }
             if self.dialog.take_gave_up() {
                 self.session.clear_way(true);
@@ -142,7 +142,7 @@ impl Relay {
             if self.needs_recheck()
                 && let Err(refusal) = self.session.recheck().await
             {
-                return End::Told(refusal.to_string());
+                return End::Dismissed(refusal.to_string());
             }
             if let Err(end) = poll_fn(|cx| self.poll_relay(cx)).await {
                 return end;
@@ -228,7 +228,7 @@ impl Relay {
             Special::ShowForTransaction(tickets) => self.show_for_transaction(&tickets).await?,
             Special::Reset => {
                 self.forget_session();
-                self.session.give_back().await
+                self.session.unregister().await
             }
             Special::ChangeUser => return self.changed_user(held).await,
         };
@@ -241,7 +241,7 @@ impl Relay {
             .tell_client(&messages::refusal(held.sequence, &refusal))
             .await?;
         if self.session.is_unsettled() {
-            return Err(End::Told(refusal.to_string()));
+            return Err(End::Dismissed(refusal.to_string()));
         }
         Ok(())
     }
@@ -275,7 +275,7 @@ impl Relay {
             None => Ok(false),
         };
         let own = self.session.carried.clone();
-        let shown = match is_writing {
+        let presented = match is_writing {
             Ok(false) => self.session.show(tickets).await,
             Ok(true) => self.session.add(tickets).await,
             Err(refusal) => return Ok(Err(refusal)),
@@ -285,7 +285,7 @@ impl Relay {
             true => self.dialog.transaction.tickets = Tickets::Valid,
             false => self.forget_transaction_tickets(),
         }
-        Ok(shown)
+        Ok(presented)
     }
 
     /// Answers with the number of tickets as affected rows. The server's own answer has 0 there, so
@@ -368,7 +368,7 @@ impl Relay {
     /// allowed.
     async fn changed_user(&mut self, held: Held) -> Result<(), End> {
         self.forget_session();
-        let given = self.session.give_back().await;
+        let given = self.session.unregister().await;
         // Log the user as unknown, because the gateway has not parsed the name of the new account.
         self.session.client.is_known_as(b"?", b"");
         let welcome = match given {
@@ -386,7 +386,7 @@ impl Relay {
         self.dialog.settle(false);
         let (answer, reason) = messages::unwelcome(held.sequence, &unwelcome);
         self.legs.tell_client(&answer).await?;
-        Err(End::Told(reason))
+        Err(End::Dismissed(reason))
     }
 
     /// Forwards the server's last packets, as far as they can be parsed.

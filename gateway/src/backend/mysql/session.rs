@@ -105,7 +105,7 @@ impl session::Writer for Writer {
     async fn release(&mut self, gateway: &Gateway) -> Result<(), CallError> {
         if let Some(thread) = self.registered() {
             let admin = &gateway.admin;
-            admin.give_back(thread, self.registration, false).await?;
+            admin.unregister(thread, self.registration, false).await?;
             self.carries = false;
         }
         Ok(())
@@ -116,7 +116,7 @@ impl session::Writer for Writer {
             Some(thread) => {
                 gateway
                     .admin
-                    .give_back(thread, self.registration, true)
+                    .unregister(thread, self.registration, true)
                     .await
             }
             None => Ok(()),

@@ -57,12 +57,12 @@ fn judge_one(text: &[u8]) -> Verdict<'_> {
         return Verdict::Pass;
     }
     // SET takes a list, in which a ticket variable may appear anywhere, but only once.
-    let mut shown = None;
+    let mut presented = None;
     loop {
         if let Some(variable) = rest.carrier() {
-            match (shown, rest.assigned_text()) {
+            match (presented, rest.assigned_text()) {
                 (None, Some(tickets)) if rest.is_at_comma() || rest.is_at_end() => {
-                    shown = Some((variable, tickets));
+                    presented = Some((variable, tickets));
                 }
                 _ => return Verdict::Misplaced,
             }
@@ -71,7 +71,7 @@ fn judge_one(text: &[u8]) -> Verdict<'_> {
             break;
         }
     }
-    match shown {
+    match presented {
         None => Verdict::Pass,
         Some(_) if !rest.is_at_end() => Verdict::Misplaced,
         Some((VARIABLE, tickets)) => Verdict::Ticket(tickets),

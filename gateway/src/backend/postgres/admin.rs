@@ -31,7 +31,7 @@ use super::bounded_stream::Bounded;
 use super::incarnation::Incarnation;
 use super::upstream;
 use crate::config::{PostgresConfig, current_password};
-use crate::fence::set::Shown;
+use crate::fence::set::VerifiedTicket;
 use crate::limits::ADMIN_CALL_TIMEOUT;
 use crate::net::upstream::{CallError, Target};
 pub use crate::telemetry::Mark;
@@ -58,7 +58,7 @@ pub(super) enum Call {
     Identify,
     Admit,
     Evict,
-    GiveBack,
+    Unregister,
     Forget,
     BeginEra,
     SetHorizon,
@@ -185,7 +185,7 @@ impl Admin {
 
     /// Removes a session's tickets from the fence, if they were admitted under this sequence number
     /// or an earlier one.
-    pub(super) async fn give_back(
+    pub(super) async fn unregister(
         &self,
         backend: Backend,
         registration: i64,
@@ -194,7 +194,7 @@ impl Admin {
         self.row_on(
             Some(backend.server),
             pid,
-            Call::GiveBack,
+            Call::Unregister,
             &[&pid, &started, &registration],
         )
         .await
@@ -219,9 +219,9 @@ impl Admin {
     }
 
     /// Whether any session may still write under a lower token of this lock.
-    pub(super) async fn is_behind(&self, shown: &Shown) -> Result<bool, CallError> {
-        let (lock, token) = (shown.lock.as_str(), signed(shown.token));
-        let link = i32::try_from(shown.token.0 & 0xffff).unwrap_or(0);
+    pub(super) async fn is_behind(&self, presented: &VerifiedTicket) -> Result<bool, CallError> {
+        let (lock, token) = (presented.lock.as_str(), signed(presented.token));
+        let link = i32::try_from(presented.token.0 & 0xffff).unwrap_or(0);
         get(&self.row(link, Call::IsBehind, &[&lock, &token]).await?, 0)
     }
 
@@ -231,7 +231,7 @@ impl Admin {
         &self,
         server: Option<Incarnation>,
         own: Option<Backend>,
-        tickets: &[Shown],
+        tickets: &[VerifiedTicket],
     ) -> Result<(), CallError> {
         let (locks, tokens) = columns(tickets);
         let pid = own.map(|backend| backend.pid);
@@ -243,7 +243,10 @@ impl Admin {
     /// Terminates the holders of lower tokens that have rows locked, if any transaction with row
     /// locks has announced a ticket. The condition spares a stale session whose write is just being
     /// refused.
-    pub(super) async fn evict_announced(&self, tickets: &[Shown]) -> Result<(), CallError> {
+    pub(super) async fn evict_announced(
+        &self,
+        tickets: &[VerifiedTicket],
+    ) -> Result<(), CallError> {
         let (locks, tokens) = columns(tickets);
         self.row(0, Call::EvictAnnounced, &[&locks, &tokens])
             .await

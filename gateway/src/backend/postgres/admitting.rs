@@ -19,7 +19,7 @@ use crate::admission::batch;
 use crate::admission::steps::{Answer, Fence};
 use crate::fence::admission::{Admitted, Era};
 use crate::fence::refusal::Refusal;
-use crate::fence::set::{Shown, TicketSet};
+use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::limits::{DRAIN_LOCK_TIMEOUT, EVICT_WAIT};
 use crate::net::upstream::CallError;
 use crate::telemetry::Telemetry;
@@ -112,14 +112,14 @@ impl<'a> Admitting<'a> {
     /// Tries to admit a ticket as part of a batch. Returns `None` if the admission needs a separate
     /// call to the database.
     async fn attempt_in_batch(&self, set: &TicketSet) -> Result<Option<Attempt>, CallError> {
-        let (Some(gateway), [shown]) = (self.batch, set.tickets()) else {
+        let (Some(gateway), [presented]) = (self.batch, set.tickets()) else {
             return Ok(None);
         };
         if self.is_repeated.swap(true, Ordering::Relaxed) || !self.admin.takes_batches() {
             return Ok(None);
         }
         let request = Request {
-            shown: shown.clone(),
+            presented: presented.clone(),
             server: self.server,
             session: self.session,
         };
@@ -137,10 +137,10 @@ impl<'a> Admitting<'a> {
     }
 
     fn status(row: &Row) -> Result<Admitted, CallError> {
-        let shown = || -> Result<Shown, CallError> {
+        let presented = || -> Result<VerifiedTicket, CallError> {
             let lock = get::<&str>(row, 1)?;
             let lock = LockName::new(lock).map_err(|e| CallError::Server(e.to_string()))?;
-            Ok(Shown {
+            Ok(VerifiedTicket {
                 lock,
                 token: token(get(row, 2)?),
             })
@@ -151,12 +151,15 @@ impl<'a> Admitting<'a> {
             "busy" => Ok(Admitted::Busy),
             "unseeded" => Ok(Admitted::Unseeded),
             "gone" => Ok(Admitted::Gone),
-            "unknown" => Ok(Admitted::Unknown(Era(get(row, 4)?), shown()?)),
+            "unknown" => Ok(Admitted::Unknown(Era(get(row, 4)?), presented()?)),
             "stale" => {
-                let Shown { lock, token: shown } = shown()?;
+                let VerifiedTicket {
+                    lock,
+                    token: presented,
+                } = presented()?;
                 Ok(Admitted::Stale {
                     lock,
-                    shown,
+                    presented,
                     needed: token(get(row, 3)?),
                 })
             }
@@ -231,8 +234,8 @@ impl Fence<Attempt> for Admitting<'_> {
             .map(drop)
     }
 
-    async fn seed(&self, (): (), era: Era, shown: &Shown) -> Result<(), CallError> {
-        let (lock, token) = (shown.lock.as_str(), signed(shown.token));
+    async fn seed(&self, (): (), era: Era, presented: &VerifiedTicket) -> Result<(), CallError> {
+        let (lock, token) = (presented.lock.as_str(), signed(presented.token));
         self.admin
             .row(self.link, Call::Seed, &[&era.0, &lock, &token])
             .await

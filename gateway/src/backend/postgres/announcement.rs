@@ -17,7 +17,7 @@ use ring::digest::{SHA256, digest};
 use super::idle::{Idle, Transaction};
 use super::local_tickets::Presentation;
 use super::statement::control::{self, Kind};
-use crate::fence::set::{Shown, TicketSet};
+use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::limits::ANNOUNCEMENTS_MAX;
 
 /// The only column of an announcement's empty result, by which the relay recognises and hides it.
@@ -264,7 +264,7 @@ impl Announcer {
 }
 
 /// Formats a ticket as it follows the passes: a space, the token, `:` and the lock in hexadecimal.
-pub(super) fn in_words(ticket: &Shown) -> String {
+pub(super) fn in_words(ticket: &VerifiedTicket) -> String {
     let mut words = format!(" {}:", ticket.token);
     for byte in ticket.lock.as_str().bytes() {
         // Formatting into a `String` cannot fail.
@@ -274,7 +274,7 @@ pub(super) fn in_words(ticket: &Shown) -> String {
 }
 
 /// Must agree with `fence.announced_in_the_way`.
-fn key(ticket: &Shown, generation: u32) -> u64 {
+fn key(ticket: &VerifiedTicket, generation: u32) -> u64 {
     let hash = digest(&SHA256, ticket.lock.as_str().as_bytes());
     let first = hash.as_ref().first_chunk().copied().unwrap_or_default();
     let name = u64::from_be_bytes(first) >> (u64::BITS - NAME_BITS);
@@ -290,7 +290,7 @@ mod tests {
 
     fn set(token: u64) -> TicketSet {
         let (lock, token) = (LockName::new("a").unwrap(), Token(token));
-        TicketSet::new(vec![Shown { lock, token }]).unwrap()
+        TicketSet::new(vec![VerifiedTicket { lock, token }]).unwrap()
     }
 
     fn plan(announcer: &mut Announcer, text: &str, token: u64) -> Plan {

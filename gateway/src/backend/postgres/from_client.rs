@@ -24,7 +24,7 @@ mod additions;
 /// once all earlier bytes are sent.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Stop {
-    Show(Shown),
+    Show(VerifiedTicket),
     /// A Query or Bind that may present tickets for one transaction.
     Present(Presentation),
     /// The Parse of a statement that may present tickets for one transaction, and its length.
@@ -52,7 +52,7 @@ pub(super) enum Stop {
 
 /// Session tickets presented in a message.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Shown {
+pub(super) struct VerifiedTicket {
     pub(super) tickets: String,
     pub(super) form: Form,
     /// Length in bytes of the message that presents the tickets.
@@ -477,7 +477,7 @@ fn look(
     let total = header.total;
     Look::Stop(match judge(text) {
         Verdict::Pass => return Look::Pass,
-        Verdict::Ticket(tickets) => Stop::Show(Shown {
+        Verdict::Ticket(tickets) => Stop::Show(VerifiedTicket {
             tickets: tickets.to_owned(),
             form,
             total,
@@ -535,7 +535,7 @@ fn look_at_bind(
         Some(Prepared::SessionTickets { tickets, is_fresh })
             if tickets != carried || (again && !is_fresh) =>
         {
-            Look::Stop(Stop::Show(Shown {
+            Look::Stop(Stop::Show(VerifiedTicket {
                 tickets: tickets.clone(),
                 form: Form::Bind(name.to_vec()),
                 total: header.total,

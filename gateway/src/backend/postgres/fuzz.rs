@@ -20,11 +20,11 @@ pub(crate) fn startup(input: &[u8]) {
         return;
     };
     let _ = startup.database();
-    let told = startup.encode();
-    let rest = told.get(8..).expect("a length and a version");
+    let encoded = startup.encode();
+    let rest = encoded.get(8..).expect("a length and a version");
     let again = Startup::parse(*version, rest).expect("what is told is one too");
     assert_eq!(again.tickets, None, "a ticket goes to the server");
-    assert_eq!(again.encode(), told);
+    assert_eq!(again.encode(), encoded);
 }
 
 /// Fuzzes a statement's text. A ticket may be found only in a text that contains `fence`.
@@ -229,13 +229,17 @@ impl Talk<'_> {
                 return Some(true);
             }
             Some(Stop::Refuse(refused)) => (refused.total, refused.form.clone(), None),
-            Some(Stop::Show(shown)) if self.idle.is_unit_boundary() => {
+            Some(Stop::Show(presented)) if self.idle.is_unit_boundary() => {
                 if !is_idle {
                     return Some(false);
                 }
-                (shown.total, shown.form.clone(), Some(shown.tickets.clone()))
+                (
+                    presented.total,
+                    presented.form.clone(),
+                    Some(presented.tickets.clone()),
+                )
             }
-            Some(Stop::Show(shown)) => (shown.total, shown.form.clone(), None),
+            Some(Stop::Show(presented)) => (presented.total, presented.form.clone(), None),
         };
         self.stops
             .push((self.up.gone, format!("{form:?} {tickets:?}")));

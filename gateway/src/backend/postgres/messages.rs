@@ -144,7 +144,7 @@ impl Refused {
         Some(refused).filter(|refused| !refused.code.is_empty())
     }
 
-    pub(super) fn as_told(&self) -> telemetry::Refused<'_> {
+    pub(super) fn as_refusal(&self) -> telemetry::Refused<'_> {
         telemetry::Refused {
             code: &self.code,
             resource: &self.resource,
@@ -351,7 +351,7 @@ mod tests {
     fn refusals_are_distinguished_from_other_errors() {
         let stale = Refusal::Stale {
             lock: lockd_protocol::types::LockName::new("a token_shown=b").unwrap(),
-            shown: lockd_protocol::types::Token(5),
+            presented: lockd_protocol::types::Token(5),
             needed: None,
         };
         let message = refusal(Severity::Error, &stale);

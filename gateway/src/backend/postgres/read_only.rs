@@ -117,7 +117,7 @@ impl ReadOnly {
     }
 
     /// Records that the client has presented tickets, whether or not they were admitted.
-    pub(super) fn shown(&mut self) {
+    pub(super) fn presented(&mut self) {
         self.stale = None;
     }
 
@@ -188,7 +188,7 @@ mod tests {
     fn a_stale_refusal_replaces_the_read_only_error() {
         let stale = Refusal::Stale {
             lock: lockd_protocol::types::LockName::new("a").unwrap(),
-            shown: lockd_protocol::types::Token(5),
+            presented: lockd_protocol::types::Token(5),
             needed: None,
         };
         let error = b"SERROR\0C25006\0Mcannot execute UPDATE in a read-only transaction\0\0";
@@ -200,7 +200,7 @@ mod tests {
         read_only.lost(stale.clone());
         assert_eq!(read_only.in_place_of(error), Some(&stale));
         assert_eq!(read_only.in_place_of(b"SERROR\0C42601\0M25006\0\0"), None);
-        read_only.shown();
+        read_only.presented();
         assert_eq!(read_only.in_place_of(error), None);
     }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use self::own_messages::Turn;
-use super::from_client::{self, Form, FromClient, Shown, Stop};
+use super::from_client::{self, Form, FromClient, Stop, VerifiedTicket};
 use super::from_server::FromServer;
 use super::idle::{Idle, Transaction};
 use super::messages::{self, Header, Severity};
@@ -81,14 +81,14 @@ impl Relay {
     pub(super) async fn run(mut self) -> End {
         let end = self.relay().await;
         let over = self.legs.client_ended() || self.idle.is_over();
-        let told = match &end {
+        let written = match &end {
             End::Server | End::ServerBroke(_) if !over => self.farewell().await,
             End::Server => self.last_answers().await,
             End::Stopping if self.from_server.said_fatal() => self.last_answers().await,
             End::Stopping => self.dismiss().await,
             _ => Ok(()),
         };
-        if let Err(error) = told {
+        if let Err(error) = written {
             tracing::debug!(%error, "cannot forward the last messages to the client");
         }
         self.legs.close().await;
@@ -143,7 +143,7 @@ impl Relay {
             let error = messages::refusal(Severity::Fatal, &refusal);
             self.tell_fatal(&error).await?;
         }
-        Err(End::Told(refusal.to_string()))
+        Err(End::Dismissed(refusal.to_string()))
     }
 
     /// Sends the client a fatal error from the gateway. If the server has already sent a fatal
@@ -176,7 +176,7 @@ impl Relay {
         let (idle, injection) = (&mut self.idle, &mut self.injection);
         let scanned = self.from_server.scan(idle, injection, &mut self.read_only);
         for refused in self.from_server.take_refused() {
-            self.session.client.refused_by_server(refused.as_told());
+            self.session.client.refused_by_server(refused.as_refusal());
         }
         scanned.map_err(io::Error::other)
     }
@@ -264,7 +264,7 @@ impl Relay {
                 let reason = reason.clone();
                 let error = messages::error(Severity::Fatal, "08P01", &reason, None, None);
                 self.tell_fatal(&error).await?;
-                Err(End::Told(reason))
+                Err(End::Dismissed(reason))
             }
             Some(Stop::Refuse(from_client::Refused { why, form, total })) => {
                 let (why, form, total) = (*why, form.clone(), *total);
@@ -283,7 +283,7 @@ impl Relay {
                 let (answer, total) = (answer.clone(), *total);
                 self.describe(&answer, total).await
             }
-            Some(Stop::Show(Shown { form, tickets, .. })) => {
+            Some(Stop::Show(VerifiedTicket { form, tickets, .. })) => {
                 let (form, tickets) = (form.clone(), tickets.clone());
                 self.show(&form, &tickets).await
             }
@@ -303,12 +303,12 @@ impl Relay {
             } else {
                 "the gateway lost track of this session's requests in flight"
             };
-            return self.refuse_shown(Refusal::Misplaced(reason)).await;
+            return self.refuse_presented(Refusal::Misplaced(reason)).await;
         }
         if let Form::Parse(name) = form
             && !self.from_client.can_remember(name)
         {
-            return self.refuse_shown(TOO_MANY_STATEMENTS).await;
+            return self.refuse_presented(TOO_MANY_STATEMENTS).await;
         }
         // The server's output must reach the client before our own answer does.
         if !self.idle.is_idle() || !self.from_server.is_silent() {
@@ -316,14 +316,14 @@ impl Relay {
         }
         if self.idle.transaction() != Transaction::None {
             let reason = "a transaction is open; use SET LOCAL fence.ticket within one";
-            return self.refuse_shown(Refusal::Misplaced(reason)).await;
+            return self.refuse_presented(Refusal::Misplaced(reason)).await;
         }
-        let shown = self.session.show(tickets).await;
+        let presented = self.session.show(tickets).await;
         self.carry_tickets();
-        self.read_only.shown();
-        match shown {
+        self.read_only.presented();
+        match presented {
             Ok(()) => self.admitted().await,
-            Err(refusal) => self.refuse_shown(refusal).await,
+            Err(refusal) => self.refuse_presented(refusal).await,
         }
     }
 
@@ -393,7 +393,7 @@ impl Relay {
 
     /// Completes the message whose tickets were admitted: answers it, or forwards it to the server.
     async fn admitted(&mut self) -> Result<bool, End> {
-        let Some(Stop::Show(Shown {
+        let Some(Stop::Show(VerifiedTicket {
             tickets,
             form,
             total,
@@ -410,7 +410,7 @@ impl Relay {
             Form::Parse(name) => {
                 if self.session.injects() {
                     // A pooled backend is shared with other sessions, and must not keep the ticket.
-                    self.replace(total, &Form::Parse(name.clone()), NOTHING_SHOWN)
+                    self.replace(total, &Form::Parse(name.clone()), NOTHING_PRESENTED)
                         .await?;
                 } else {
                     self.from_client.let_through(total, b'P', &mut self.idle);
@@ -422,8 +422,9 @@ impl Relay {
         Ok(true)
     }
 
-    async fn refuse_shown(&mut self, refusal: Refusal) -> Result<bool, End> {
-        let Some(Stop::Show(Shown { form, total, .. })) = self.from_client.stopped() else {
+    async fn refuse_presented(&mut self, refusal: Refusal) -> Result<bool, End> {
+        let Some(Stop::Show(VerifiedTicket { form, total, .. })) = self.from_client.stopped()
+        else {
             return Ok(false);
         };
         let (form, total) = (form.clone(), *total);
@@ -438,7 +439,7 @@ impl Relay {
             self.session.client.refused(&refusal, "");
             let error = messages::refusal(Severity::Fatal, &refusal);
             self.tell_fatal(&error).await?;
-            return Err(End::Told(refusal.to_string()));
+            return Err(End::Dismissed(refusal.to_string()));
         }
         if form == Form::Query && settled && self.from_server.is_silent() {
             self.session.client.refused(&refusal, "");
@@ -533,7 +534,7 @@ const TOO_MANY_STATEMENTS: Refusal =
 const SENT_ALONG_BYTES: usize = 8 * 1024;
 
 /// The text that the server receives in place of a prepared statement that presents a ticket.
-const NOTHING_SHOWN: &str = "set fence.ticket to default";
+const NOTHING_PRESENTED: &str = "set fence.ticket to default";
 
 /// Timeout for reading the server's last messages after its connection has broken.
 const LAST_WORDS_WAIT: Duration = Duration::from_secs(2);

@@ -113,7 +113,7 @@ impl session::Writer for Writer {
         self.passes.clear();
         self.settle(gateway).await?;
         match self.registered() {
-            Some(backend) => gateway.admin.give_back(backend, self.registration).await,
+            Some(backend) => gateway.admin.unregister(backend, self.registration).await,
             None => Ok(()),
         }
     }

@@ -181,8 +181,8 @@ impl Startup {
         }
         if name == b"options" {
             let (options, tickets) = without_tickets(&text(&value));
-            for shown in tickets {
-                self.show(&shown);
+            for presented in tickets {
+                self.show(&presented);
             }
             // A pooler rejects any `options` parameter, so omit an empty one.
             if options.is_empty() {
@@ -203,9 +203,9 @@ impl Startup {
     }
 
     fn show(&mut self, tickets: &str) {
-        let shown = self.tickets.get_or_insert_default();
-        shown.push(' ');
-        shown.push_str(tickets);
+        let presented = self.tickets.get_or_insert_default();
+        presented.push(' ');
+        presented.push_str(tickets);
     }
 
     /// Returns the requested database, which defaults to the user's name.
@@ -291,7 +291,7 @@ fn without_tickets(options: &str) -> (String, Vec<String>) {
             words.push((written, meant));
         }
     }
-    let shown_in = |setting: &str| {
+    let presented_in = |setting: &str| {
         let (name, value) = setting.split_once('=')?;
         (name == SETTING).then(|| value.to_owned())
     };
@@ -308,10 +308,10 @@ fn without_tickets(options: &str) -> (String, Vec<String>) {
         if meant == "-c"
             && let Some((argument, setting)) = words.next()
         {
-            match shown_in(&setting) {
-                Some(shown) => {
+            match presented_in(&setting) {
+                Some(presented) => {
                     behind_ticket = true;
-                    tickets.push(shown);
+                    tickets.push(presented);
                 }
                 None => kept.extend([written, argument]),
             }
@@ -320,10 +320,10 @@ fn without_tickets(options: &str) -> (String, Vec<String>) {
         let attached = meant
             .strip_prefix("-c")
             .or_else(|| meant.strip_prefix("--"));
-        match attached.and_then(shown_in) {
-            Some(shown) => {
+        match attached.and_then(presented_in) {
+            Some(presented) => {
                 behind_ticket = true;
-                tickets.push(shown);
+                tickets.push(presented);
             }
             None => kept.push(written),
         }

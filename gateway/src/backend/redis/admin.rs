@@ -23,7 +23,7 @@ use crate::admission::sweep::Marks;
 use crate::config::RedisConfig;
 use crate::fence::admission::{Admitted, Era};
 use crate::fence::refusal::Refusal;
-use crate::fence::set::{Shown, TicketSet};
+use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::fence::{TokenOrder, standing};
 use crate::limits::ADMIN_CALL_TIMEOUT;
 use crate::net::pool::Pool;
@@ -74,14 +74,14 @@ enum Request<'a> {
     },
     /// Admits a set of tickets to the fence that lives in Redis's data. The second field lists the
     /// tickets that the lock service has just confirmed.
-    AdmitToData(&'a TicketSet, &'a [Shown]),
+    AdmitToData(&'a TicketSet, &'a [VerifiedTicket]),
     /// Reads the fence's current era.
     Era,
     Release(&'a Registration),
     Forget(&'a Registration),
     BeginEra,
     SetHorizon(Era, Token),
-    Seed(Era, &'a Shown),
+    Seed(Era, &'a VerifiedTicket),
     Batch(&'a [Job]),
     Sweep(Step<'a>),
     Page(u64),
@@ -189,7 +189,7 @@ impl Admin {
     pub(super) async fn admit_to_data(
         &self,
         set: &TicketSet,
-        confirmed: &[Shown],
+        confirmed: &[VerifiedTicket],
     ) -> Result<(Admitted, Option<Era>), CallError> {
         match self.call(Request::AdmitToData(set, confirmed)).await? {
             Answer::AdmittedToData(admitted, era) => Ok((admitted, era)),
@@ -208,8 +208,8 @@ impl Admin {
         self.call(Request::SetHorizon(era, horizon)).await.map(drop)
     }
 
-    pub(super) async fn seed(&self, era: Era, shown: &Shown) -> Result<(), CallError> {
-        self.call(Request::Seed(era, shown)).await.map(drop)
+    pub(super) async fn seed(&self, era: Era, presented: &VerifiedTicket) -> Result<(), CallError> {
+        self.call(Request::Seed(era, presented)).await.map(drop)
     }
 
     /// Returns the time until which holders' bytes may be forwarded to this server process.
@@ -300,7 +300,7 @@ impl Admin {
             |(ticket, mark)| match standing(Some(mark?.token), ticket.token) {
                 TokenOrder::Stale { needed } => Some(Refusal::Stale {
                     lock: ticket.lock.clone(),
-                    shown: ticket.token,
+                    presented: ticket.token,
                     needed: Some(needed),
                 }),
                 TokenOrder::Current | TokenOrder::Newer => None,
@@ -309,13 +309,17 @@ impl Admin {
     }
 
     /// Whether any session may still write under a lower token of this lock.
-    pub(super) async fn is_behind(&self, shown: &Shown) -> Result<bool, CallError> {
-        let Answer::State(state) = self.call(Request::Look(&[&shown.lock])).await? else {
+    pub(super) async fn is_behind(&self, presented: &VerifiedTicket) -> Result<bool, CallError> {
+        let Answer::State(state) = self.call(Request::Look(&[&presented.lock])).await? else {
             return Err(mismatched());
         };
         let mark = state.marks.into_iter().flatten().next();
-        let has_lower = |mark: &Mark| mark.registered.iter().any(|one| one.token < shown.token);
-        Ok(mark.is_some_and(|mark| mark.token < shown.token || has_lower(&mark)))
+        let has_lower = |mark: &Mark| {
+            mark.registered
+                .iter()
+                .any(|one| one.token < presented.token)
+        };
+        Ok(mark.is_some_and(|mark| mark.token < presented.token || has_lower(&mark)))
     }
 
     /// Returns the marks, ordered by lock.
@@ -453,8 +457,8 @@ impl Admin {
                 c.set_horizon(era, horizon).await?;
                 Answer::Done
             }
-            Request::Seed(era, shown) => {
-                c.seed(era, shown).await?;
+            Request::Seed(era, presented) => {
+                c.seed(era, presented).await?;
                 Answer::Done
             }
             Request::Batch(jobs) => {
@@ -530,20 +534,20 @@ impl Batching for Admin {
 impl Marks for Admin {
     type Cursor = u64;
 
-    async fn page(&self, from: u64) -> Result<(Vec<Shown>, Option<u64>), CallError> {
+    async fn page(&self, from: u64) -> Result<(Vec<VerifiedTicket>, Option<u64>), CallError> {
         let (marks, next) = self.marks_from(from).await?;
-        let shown = |(lock, mark): (String, Mark)| {
+        let presented = |(lock, mark): (String, Mark)| {
             let (lock, token) = (LockName::new(&lock).ok()?, mark.token);
-            Some(Shown { lock, token })
+            Some(VerifiedTicket { lock, token })
         };
-        Ok((marks.into_iter().filter_map(shown).collect(), next))
+        Ok((marks.into_iter().filter_map(presented).collect(), next))
     }
 
     async fn raise_horizon(&self, to: Token) -> Result<(), CallError> {
         self.sweep(Step::RaiseHorizon(to)).await.map(drop)
     }
 
-    async fn remove(&self, ended: &[Shown]) -> Result<u64, CallError> {
+    async fn remove(&self, ended: &[VerifiedTicket]) -> Result<u64, CallError> {
         let mut removed = 0;
         for some in ended.chunks(STEP_MARKS) {
             removed += self.sweep(Step::Remove(some)).await?;

@@ -19,7 +19,7 @@
 use lockd_protocol::types::LockName;
 
 use crate::fence::admission::Era;
-use crate::fence::set::Shown;
+use crate::fence::set::VerifiedTicket;
 
 pub(super) mod admitting;
 pub(super) mod full;
@@ -43,6 +43,6 @@ pub(super) fn watch_key(lock: &LockName) -> String {
 
 /// Returns the value of a ticket's watch key. The era is random, so a connection that reads this
 /// value has reached the server on which the ticket was admitted.
-pub(super) fn watch_value(ticket: &Shown, era: Era) -> String {
+pub(super) fn watch_value(ticket: &VerifiedTicket, era: Era) -> String {
     format!("{} {}", ticket.token.0, era.0)
 }

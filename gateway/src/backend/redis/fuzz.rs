@@ -12,10 +12,10 @@ use crate::net::buffer::Buffer;
 
 /// Scans a client's bytes: the result must not depend on how they are split.
 pub(crate) fn client(input: &[u8]) {
-    let whole = shown(input, usize::MAX);
+    let whole = presented(input, usize::MAX);
     if input.len() <= PIECES_BYTES_MAX {
-        assert_eq!(shown(input, 1), whole, "byte by byte");
-        assert_eq!(shown(input, 1 + input.len() % 7), whole, "in pieces");
+        assert_eq!(presented(input, 1), whole, "byte by byte");
+        assert_eq!(presented(input, 1 + input.len() % 7), whole, "in pieces");
         assert_eq!(requests(input, 1), requests(input, usize::MAX));
     }
     for request in requests(input, usize::MAX).0 {
@@ -47,24 +47,24 @@ pub(super) fn requests(mut input: &[u8], step: usize) -> (Vec<Request>, Option<U
 
 /// Scans a client's bytes, and returns the commands that the gateway would intercept, with their
 /// offsets.
-fn shown(input: &[u8], step: usize) -> Vec<(usize, Intercepted)> {
+fn presented(input: &[u8], step: usize) -> Vec<(usize, Intercepted)> {
     let (mut from_client, mut flow) = (FromClient::new(Filter::new("gw")), Flow::new(input));
-    let mut shown = Vec::new();
+    let mut presented = Vec::new();
     loop {
         from_client.scan();
         if flow.write(&mut from_client.buffer) {
             continue;
         }
         if let Some(stop) = from_client.stopped() {
-            shown.push((flow.gone, stop.command.clone()));
+            presented.push((flow.gone, stop.command.clone()));
             if stop.command == Intercepted::Unreadable {
-                return shown;
+                return presented;
             }
             flow.gone += stop.total;
             from_client.take_out();
         } else if flow.is_read() {
             if from_client.is_empty() {
-                return shown;
+                return presented;
             }
             from_client.end();
         } else {

@@ -27,7 +27,7 @@ use super::resp::Value;
 use super::seal_user::{REVOKED_SEAL, SEAL_USER, installed_rules, revocation, sealed};
 use crate::config::RedisConfig;
 use crate::fence::admission::{Admitted, Era};
-use crate::fence::set::{Shown, TicketSet};
+use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::fence::{TokenOrder, standing};
 use crate::limits::{SWEEP_AFTER_ADMISSIONS, SWEEP_PAGE_MARKS};
 use crate::net::upstream::CallError;
@@ -135,7 +135,7 @@ impl State {
             if let TokenOrder::Stale { needed } = stale {
                 return Some(Admitted::Stale {
                     lock: ticket.lock.clone(),
-                    shown: ticket.token,
+                    presented: ticket.token,
                     needed,
                 });
             }
@@ -368,9 +368,13 @@ impl Connected {
         }
     }
 
-    pub(super) async fn seed(&mut self, era: Era, shown: &Shown) -> Result<(), CallError> {
+    pub(super) async fn seed(
+        &mut self,
+        era: Era,
+        presented: &VerifiedTicket,
+    ) -> Result<(), CallError> {
         loop {
-            let mut state = self.look(&[&shown.lock]).await?;
+            let mut state = self.look(&[&presented.lock]).await?;
             if state.era.is_none_or(|(now, _)| now != era) {
                 return Ok(());
             }
@@ -380,18 +384,23 @@ impl Connected {
                 // mark is already reliable.
                 Some(mark) if mark.era == era => return Ok(()),
                 Some(mark) => Mark {
-                    token: mark.token.max(shown.token),
+                    token: mark.token.max(presented.token),
                     era,
                     registered: mark.registered,
                 },
-                None => Mark::new(shown.token, era),
+                None => Mark::new(presented.token, era),
             };
             let mut batch = Batch::default();
-            batch.add(&["HSET", FENCE_KEY, &mark_field(&shown.lock), &seeded.text()]);
+            batch.add(&[
+                "HSET",
+                FENCE_KEY,
+                &mark_field(&presented.lock),
+                &seeded.text(),
+            ]);
             if self.data_rules.is_some() {
                 // Delete the lock's watch key, because an admission assumes that an existing watch
                 // key agrees with the mark.
-                batch.add(&["DEL", &data::watch_key(&shown.lock)]);
+                batch.add(&["DEL", &data::watch_key(&presented.lock)]);
             }
             if self.transact(&batch).await? {
                 return Ok(());

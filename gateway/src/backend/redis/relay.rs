@@ -119,7 +119,7 @@ impl Relay {
             None if self.from_client.stopped().is_some() => Ok(()),
             None if self.needs_confirmation() => {
                 let confirmed = Box::pin(self.session.confirm()).await;
-                confirmed.map_err(|error| End::Told(error.to_string()))
+                confirmed.map_err(|error| End::Dismissed(error.to_string()))
             }
             None => poll_fn(|cx| self.poll_relay(cx)).await,
         }
@@ -195,7 +195,7 @@ impl Relay {
         };
         let answered = tokio::time::timeout(EARLIER_REPLIES_WAIT, earlier_replies).await;
         answered.unwrap_or_else(|_| {
-            Err(End::Told(
+            Err(End::Dismissed(
                 "a SENTINEL command was sent while an earlier command was still blocked".into(),
             ))
         })?;
@@ -224,7 +224,7 @@ impl Relay {
         if self.legs.tell_server(b"*invalid\r\n").await.is_ok() {
             let _ = tokio::time::timeout(LAST_WORDS_WAIT, self.last_words()).await;
         }
-        End::Told("the client's login is too long or malformed".into())
+        End::Dismissed("the client's login is too long or malformed".into())
     }
 
     /// Handles `FENCE TICKET`. All earlier commands have been sent to the server.
@@ -232,7 +232,7 @@ impl Relay {
         let unfit = self.from_client.in_multi() || self.from_client.is_muted();
         if unfit || self.from_server.is_blind() {
             self.is_identified = false;
-            self.give_back().await?;
+            self.unregister().await?;
             self.from_client.take_out();
             // Send `FENCE` without its tickets. The server refuses it in order with the other
             // replies, which also aborts an open transaction.
@@ -245,7 +245,7 @@ impl Relay {
         let commands = self.from_client.commands();
         if !(is_identified && self.from_server.has_answered(commands)) {
             if !self.becomes_idle().await? {
-                self.give_back().await?;
+                self.unregister().await?;
                 self.from_client.take_out();
                 return Ok(());
             }
@@ -255,7 +255,7 @@ impl Relay {
         let admitted = if self.is_identified {
             self.admit(tickets).await
         } else {
-            self.give_back().await?;
+            self.unregister().await?;
             let reason = "the gateway cannot identify this connection, because its user may not \
                           run CLIENT ID and ACL WHOAMI";
             Err(Refusal::Misplaced(reason))
@@ -385,8 +385,8 @@ impl Relay {
                 let line = line.clone();
                 self.forbidden(&line);
                 let advice = self.session.hint_for(&line, self.from_client.names().0);
-                let told = [line.as_slice(), &advice, b"\r\n"].concat();
-                self.from_server.replace(&told);
+                let advised = [line.as_slice(), &advice, b"\r\n"].concat();
+                self.from_server.replace(&advised);
                 return Ok(());
             }
             _ => Refusal::Misplaced(
@@ -424,16 +424,16 @@ impl Relay {
         client
     }
 
-    async fn give_back(&mut self) -> Result<(), End> {
+    async fn unregister(&mut self) -> Result<(), End> {
         // The caller answers the client, so the result is not needed here. If releasing the tickets
         // failed, the session must end.
-        let _ = Box::pin(self.session.give_back()).await;
+        let _ = Box::pin(self.session.unregister()).await;
         self.end_if_unsettled()
     }
 
     fn end_if_unsettled(&self) -> Result<(), End> {
         if self.session.is_unsettled() {
-            return Err(End::Told(
+            return Err(End::Dismissed(
                 "the gateway could not revoke this connection's tickets".into(),
             ));
         }

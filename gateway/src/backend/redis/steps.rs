@@ -10,7 +10,7 @@ use super::batching::Job;
 use super::hash::Registration;
 use crate::admission::steps::Fence;
 use crate::fence::admission::{Admitted, Era};
-use crate::fence::set::{Shown, TicketSet};
+use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::net::upstream::CallError;
 use crate::telemetry::Telemetry;
 
@@ -56,8 +56,8 @@ impl Fence for Registering<'_> {
         self.admin.set_horizon(era, horizon).await
     }
 
-    async fn seed(&self, (): (), era: Era, shown: &Shown) -> Result<(), CallError> {
-        self.admin.seed(era, shown).await
+    async fn seed(&self, (): (), era: Era, presented: &VerifiedTicket) -> Result<(), CallError> {
+        self.admin.seed(era, presented).await
     }
 }
 
@@ -70,7 +70,7 @@ pub(super) struct Admitting<'a> {
 #[derive(Clone, Default)]
 struct Progress {
     /// Tickets that the lock service has confirmed during this admission.
-    confirmed: Vec<Shown>,
+    confirmed: Vec<VerifiedTicket>,
     era: Option<Era>,
 }
 
@@ -126,8 +126,8 @@ impl Fence for Admitting<'_> {
         self.admin.set_horizon(era, horizon).await
     }
 
-    async fn seed(&self, (): (), era: Era, shown: &Shown) -> Result<(), CallError> {
-        self.progress().confirmed.push(shown.clone());
-        self.admin.seed(era, shown).await
+    async fn seed(&self, (): (), era: Era, presented: &VerifiedTicket) -> Result<(), CallError> {
+        self.progress().confirmed.push(presented.clone());
+        self.admin.seed(era, presented).await
     }
 }

@@ -13,7 +13,7 @@ use super::hash::{Connected, mark_field, seal};
 use super::link::{Batch, EARLIER_CONNECTION_NAME, fact};
 use super::mark::Eras;
 use crate::config::RedisConfig;
-use crate::fence::set::Shown;
+use crate::fence::set::VerifiedTicket;
 use crate::net::upstream::CallError;
 use crate::rules::redis::FENCE_KEY;
 
@@ -28,7 +28,7 @@ const ATTEMPTS_MAX: u32 = 16;
 #[derive(Clone, Copy)]
 pub(super) enum Step<'a> {
     RaiseHorizon(Token),
-    Remove(&'a [Shown]),
+    Remove(&'a [VerifiedTicket]),
     RemoveUsers,
 }
 
@@ -85,7 +85,7 @@ async fn has_earlier_release(c: &mut Connected) -> Result<bool, CallError> {
     Ok(clients.any(|client| fact(client, "name") == Some(EARLIER_CONNECTION_NAME)))
 }
 
-async fn remove(c: &mut Connected, ended: &[Shown]) -> Result<u64, CallError> {
+async fn remove(c: &mut Connected, ended: &[VerifiedTicket]) -> Result<u64, CallError> {
     let locks: Vec<&LockName> = ended.iter().map(|ended| &ended.lock).collect();
     for _ in 0..ATTEMPTS_MAX {
         let state = c.look(&locks).await?;

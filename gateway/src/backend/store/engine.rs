@@ -18,7 +18,7 @@ use super::database::Reopenable;
 use super::fence::{self, Rejection};
 use crate::fence::admission::Era;
 use crate::fence::refusal::Refusal;
-use crate::fence::set::{Shown, TicketSet};
+use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::limits::{
     FENCES_LISTED_MAX, STORE_BATCH_BYTES_MAX, STORE_BATCH_MAX, STORE_QUEUE_MAX, STORE_REOPEN_PAUSE,
 };
@@ -42,7 +42,7 @@ pub enum StoreError {
     /// The operation had no effect, because a sweep may have removed its tickets' marks. The lock
     /// service must confirm the tickets first.
     #[error("the lock service has to confirm the tickets {1:?}")]
-    Unconfirmed(Era, Vec<Shown>),
+    Unconfirmed(Era, Vec<VerifiedTicket>),
     /// The disk failed, and the operation had no effect.
     #[error("the store's disk failed, and nothing was done: {0}")]
     Disk(String),
@@ -73,10 +73,10 @@ pub enum Action {
 pub(super) enum Chore {
     /// Sets the marks for tickets that the lock service confirmed as still granted during the given
     /// era.
-    Seed(Era, Vec<Shown>),
+    Seed(Era, Vec<VerifiedTicket>),
     RaiseHorizon(Token),
     /// Removes the marks of grants that have ended.
-    Remove(Vec<Shown>),
+    Remove(Vec<VerifiedTicket>),
 }
 
 enum Job {
@@ -215,10 +215,10 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Disk`].
-    pub fn is_behind(&self, shown: &Shown) -> Result<bool, StoreError> {
+    pub fn is_behind(&self, presented: &VerifiedTicket) -> Result<bool, StoreError> {
         let read = || -> Result<_, redb::Error> {
-            let mark = fence::for_reading(&self.database.begin_read()?)?.mark(shown)?;
-            Ok(mark.is_some_and(|mark| mark < shown.token))
+            let mark = fence::for_reading(&self.database.begin_read()?)?.mark(presented)?;
+            Ok(mark.is_some_and(|mark| mark < presented.token))
         };
         read().map_err(disk)
     }
@@ -371,15 +371,15 @@ mod tests {
 
     use super::*;
 
-    fn tickets(shown: &[(&str, u64)]) -> TicketSet {
-        let shown = shown
+    fn tickets(presented: &[(&str, u64)]) -> TicketSet {
+        let presented = presented
             .iter()
-            .map(|(lock, token)| Shown {
+            .map(|(lock, token)| VerifiedTicket {
                 lock: LockName::new(lock).unwrap(),
                 token: Token(*token),
             })
             .collect();
-        TicketSet::new(shown).unwrap()
+        TicketSet::new(presented).unwrap()
     }
 
     fn put(key: &str, value: &str) -> Action {

@@ -11,7 +11,7 @@ use redb::{ReadTransaction, ReadableTable, Table, TableDefinition, WriteTransact
 
 use crate::fence::admission::Era;
 use crate::fence::refusal::Refusal;
-use crate::fence::set::{Shown, TicketSet};
+use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::fence::{TokenOrder, standing};
 
 type MarksTable = TableDefinition<'static, &'static str, u64>;
@@ -41,7 +41,7 @@ pub(super) enum Rejection {
     Stale(Refusal),
     /// A sweep may have removed the marks of these tickets, so the lock service must confirm that
     /// they are still granted.
-    Unconfirmed(Era, Vec<Shown>),
+    Unconfirmed(Era, Vec<VerifiedTicket>),
 }
 
 /// A view of the embedded store's fence within one database transaction.
@@ -106,8 +106,8 @@ pub(super) fn raise_horizon(transaction: &WriteTransaction, to: Token) -> Result
 }
 
 impl<T: ReadableTable<&'static str, u64>> Fence<T> {
-    pub(super) fn mark(&self, shown: &Shown) -> Result<Option<Token>, redb::Error> {
-        let mark = self.marks.get(shown.lock.as_str())?;
+    pub(super) fn mark(&self, presented: &VerifiedTicket) -> Result<Option<Token>, redb::Error> {
+        let mark = self.marks.get(presented.lock.as_str())?;
         Ok(mark.map(|mark| Token(mark.value())))
     }
 
@@ -119,7 +119,7 @@ impl<T: ReadableTable<&'static str, u64>> Fence<T> {
             if let TokenOrder::Stale { needed } = standing(mark, ticket.token) {
                 return Ok(Err(Rejection::Stale(Refusal::Stale {
                     lock: ticket.lock.clone(),
-                    shown: ticket.token,
+                    presented: ticket.token,
                     needed: Some(needed),
                 })));
             }
@@ -144,7 +144,7 @@ impl Fence<Table<'_, &'static str, u64>> {
     pub(super) fn raise(
         &mut self,
         transaction: &WriteTransaction,
-        tickets: &[Shown],
+        tickets: &[VerifiedTicket],
     ) -> Result<(), redb::Error> {
         for ticket in tickets {
             if standing(self.mark(ticket)?, ticket.token) == TokenOrder::Newer {
@@ -163,7 +163,7 @@ impl Fence<Table<'_, &'static str, u64>> {
         &mut self,
         transaction: &WriteTransaction,
         era: Era,
-        confirmed: &[Shown],
+        confirmed: &[VerifiedTicket],
     ) -> Result<(), redb::Error> {
         match era == self.era {
             true => self.raise(transaction, confirmed),
@@ -176,7 +176,7 @@ impl Fence<Table<'_, &'static str, u64>> {
     pub(super) fn remove(
         &mut self,
         transaction: &WriteTransaction,
-        ended: &[Shown],
+        ended: &[VerifiedTicket],
     ) -> Result<u64, redb::Error> {
         let (recent, mut removed) = (transaction.open_table(RECENT)?, 0);
         for mark in ended {

@@ -18,10 +18,10 @@ use super::engine::{Action, Store, StoreError};
 use super::key;
 use super::problem::NotDone;
 use super::sweeping::Sweeping;
-use crate::admission::eager::Epochs;
+use crate::admission::eager::EagerFence;
 use crate::admission::{accept, sweep};
 use crate::fence::refusal::Refusal;
-use crate::fence::set::{Shown, TicketSet};
+use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::limits::{HTTP_BODY_TIMEOUT, VALUE_BYTES_MAX};
 use crate::lock_service::tickets::Tickets;
 use crate::net::h1;
@@ -90,13 +90,13 @@ async fn converse(
     .await;
 }
 
-impl Epochs for Service {
+impl EagerFence for Service {
     fn locks(&self) -> Vec<LockPattern> {
         self.rules.locks()
     }
 
-    async fn is_behind(&self, shown: &Shown) -> Result<bool, Refusal> {
-        self.store.is_behind(shown).map_err(refusal)
+    async fn is_behind(&self, presented: &VerifiedTicket) -> Result<bool, Refusal> {
+        self.store.is_behind(presented).map_err(refusal)
     }
 
     async fn close(&self, set: &TicketSet) -> Result<(), Refusal> {
@@ -142,18 +142,18 @@ impl Service {
     ) -> Result<Answer, NotDone> {
         let key = key::decode(encoded)
             .map_err(|error| NotDone::Request(StatusCode::BAD_REQUEST, error.to_string()))?;
-        let shown = self.shown(request.headers()).await?;
-        let _span = Work::begin("request", &shown);
+        let presented = self.presented(request.headers()).await?;
+        let _span = Work::begin("request", &presented);
         match *request.method() {
-            Method::GET => self.get(&key, shown).await,
+            Method::GET => self.get(&key, presented).await,
             Method::PUT => {
-                self.check_cover(&key, &shown)?;
+                self.check_cover(&key, &presented)?;
                 let value = body(request.into_body()).await?;
-                self.write(shown, Action::Put(key, value)).await
+                self.write(presented, Action::Put(key, value)).await
             }
             Method::DELETE => {
-                self.check_cover(&key, &shown)?;
-                self.write(shown, Action::Delete(key)).await
+                self.check_cover(&key, &presented)?;
+                self.write(presented, Action::Delete(key)).await
             }
             _ => {
                 let what = "method not allowed: use GET, PUT or DELETE on a key";
@@ -166,7 +166,7 @@ impl Service {
         }
     }
 
-    async fn shown(&self, headers: &HeaderMap) -> Result<TicketSet, Refusal> {
+    async fn presented(&self, headers: &HeaderMap) -> Result<TicketSet, Refusal> {
         let mut text = String::new();
         for value in headers.get_all(TICKET_HEADER) {
             text.push(' ');
@@ -177,8 +177,8 @@ impl Service {
         self.tickets.read(&text).await
     }
 
-    fn check_cover(&self, key: &str, shown: &TicketSet) -> Result<(), Refusal> {
-        if shown
+    fn check_cover(&self, key: &str, presented: &TicketSet) -> Result<(), Refusal> {
+        if presented
             .tickets()
             .iter()
             .any(|ticket| self.rules.covers(key, &ticket.lock))
@@ -188,12 +188,12 @@ impl Service {
         Err(Refusal::NoTicket {
             resource: format!("key {key:?}"),
             wanted: self.rules.wanted(key),
-            presented: shown.tickets().to_vec(),
+            presented: presented.tickets().to_vec(),
         })
     }
 
-    async fn get(&self, key: &str, shown: TicketSet) -> Result<Answer, NotDone> {
-        let get = || self.store.get(shown.clone(), key);
+    async fn get(&self, key: &str, presented: TicketSet) -> Result<Answer, NotDone> {
+        let get = || self.store.get(presented.clone(), key);
         match self.sweeping.confirming(&self.store, get).await? {
             Some(value) => {
                 let mut answer = Response::new(Full::new(value));
@@ -208,9 +208,9 @@ impl Service {
         }
     }
 
-    async fn write(&self, shown: TicketSet, action: Action) -> Result<Answer, NotDone> {
+    async fn write(&self, presented: TicketSet, action: Action) -> Result<Answer, NotDone> {
         let removes = matches!(action, Action::Delete(_));
-        let existed = self.perform(&shown, &action).await?;
+        let existed = self.perform(&presented, &action).await?;
         if removes && !existed {
             let what = "there was no such key";
             return Err(NotDone::Request(StatusCode::NOT_FOUND, what.into()));
@@ -220,8 +220,8 @@ impl Service {
         Ok(answer)
     }
 
-    async fn perform(&self, shown: &TicketSet, action: &Action) -> Result<bool, StoreError> {
-        let perform = || self.store.perform(shown.clone(), action.clone());
+    async fn perform(&self, presented: &TicketSet, action: &Action) -> Result<bool, StoreError> {
+        let perform = || self.store.perform(presented.clone(), action.clone());
         self.sweeping.confirming(&self.store, perform).await
     }
 

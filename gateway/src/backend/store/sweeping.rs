@@ -9,7 +9,7 @@ use lockd_protocol::types::{LockName, Token};
 use super::engine::{Chore, Store, StoreError};
 use crate::admission::sweep::Marks;
 use crate::fence::refusal::Refusal;
-use crate::fence::set::Shown;
+use crate::fence::set::VerifiedTicket;
 use crate::limits::SWEEP_PAGE_MARKS;
 use crate::lock_service::Cell;
 use crate::net::upstream::CallError;
@@ -51,13 +51,13 @@ impl Sweeping {
         Err(Refusal::Unavailable(reason.into()).into())
     }
 
-    async fn confirm(&self, tickets: &[Shown]) -> Result<(), Refusal> {
-        for Shown { lock, token } in tickets {
+    async fn confirm(&self, tickets: &[VerifiedTicket]) -> Result<(), Refusal> {
+        for VerifiedTicket { lock, token } in tickets {
             let granted = self.cell.grants(lock, *token).await;
             if !granted.map_err(|error| Refusal::Unavailable(error.to_string()))? {
                 return Err(Refusal::Stale {
                     lock: lock.clone(),
-                    shown: *token,
+                    presented: *token,
                     needed: None,
                 });
             }
@@ -70,14 +70,17 @@ impl Marks for Store {
     /// The position of a paged scan of marks: the last lock name of the previous page.
     type Cursor = String;
 
-    async fn page(&self, after: String) -> Result<(Vec<Shown>, Option<String>), CallError> {
+    async fn page(
+        &self,
+        after: String,
+    ) -> Result<(Vec<VerifiedTicket>, Option<String>), CallError> {
         let page = self.marks_after(&after, SWEEP_PAGE_MARKS).map_err(failed)?;
         let last = page.get(SWEEP_PAGE_MARKS - 1).map(|(lock, _)| lock.clone());
-        let shown = |(lock, token): (String, Token)| {
+        let presented = |(lock, token): (String, Token)| {
             let lock = LockName::new(&lock).ok()?;
-            Some(Shown { lock, token })
+            Some(VerifiedTicket { lock, token })
         };
-        Ok((page.into_iter().filter_map(shown).collect(), last))
+        Ok((page.into_iter().filter_map(presented).collect(), last))
     }
 
     async fn raise_horizon(&self, to: Token) -> Result<(), CallError> {
@@ -85,7 +88,7 @@ impl Marks for Store {
         raised.map(drop).map_err(failed)
     }
 
-    async fn remove(&self, ended: &[Shown]) -> Result<u64, CallError> {
+    async fn remove(&self, ended: &[VerifiedTicket]) -> Result<u64, CallError> {
         let removed = self.chore(Chore::Remove(ended.to_vec())).await;
         removed.map_err(failed)
     }

@@ -4,7 +4,7 @@
 use lockd_protocol::types::Token;
 
 use crate::fence::refusal::{BadTicket, Refusal};
-use crate::fence::set::Shown;
+use crate::fence::set::VerifiedTicket;
 use crate::lock_service::ticket;
 
 /// The prefix of a ticket for a lock in etcd.
@@ -16,31 +16,31 @@ pub(super) struct Ticket {
     /// The etcd key that the ticket names, which lies under the lock's name.
     pub(super) key: String,
     /// The lock and token that the ticket claims. The token is its etcd key's creation revision.
-    pub(super) shown: Shown,
+    pub(super) presented: VerifiedTicket,
 }
 
 impl Ticket {
     pub(super) fn parse(text: &str) -> Result<Ticket, BadTicket> {
-        let (key, shown) = ticket::parse(text, PREFIX, Some).ok_or(BadTicket::NotOfEtcd)?;
+        let (key, presented) = ticket::parse(text, PREFIX, Some).ok_or(BadTicket::NotOfEtcd)?;
         let key = key.to_owned();
-        Ok(Ticket { key, shown })
+        Ok(Ticket { key, presented })
     }
 
     /// Builds the refusal for a ticket whose key is not the first of its lock. `created` is the
     /// key's creation revision, if the key exists.
     pub(super) fn refusal(self, created: Option<u64>) -> Refusal {
-        let Shown { lock, token } = self.shown;
+        let VerifiedTicket { lock, token } = self.presented;
         match created {
             Some(created) if created == token.0 => Refusal::BadTicket(BadTicket::NotYetHeld(lock)),
             Some(created) if created < token.0 => Refusal::BadTicket(BadTicket::OtherRevision {
-                shown: token,
+                presented: token,
                 created: Token(created),
             }),
             // The key's lease has expired, or its session released the lock and may have acquired
             // it again.
             _ => Refusal::Stale {
                 lock,
-                shown: token,
+                presented: token,
                 needed: None,
             },
         }
@@ -65,8 +65,8 @@ mod tests {
             ("etcd:jobs//1f:1", "jobs/", 1),
         ] {
             let ticket = Ticket::parse(text).unwrap();
-            assert_eq!(ticket.shown.lock.as_str(), lock);
-            assert_eq!(ticket.shown.token, Token(token));
+            assert_eq!(ticket.presented.lock.as_str(), lock);
+            assert_eq!(ticket.presented.token, Token(token));
             assert_eq!(format!("etcd:{}:{token}", ticket.key), text);
         }
         let long = format!("etcd:{}/1f:1", "x".repeat(257));

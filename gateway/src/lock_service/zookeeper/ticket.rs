@@ -6,7 +6,7 @@ use lockd_protocol::types::Token;
 use super::message::Children;
 use super::queue;
 use crate::fence::refusal::{BadTicket, Refusal};
-use crate::fence::set::Shown;
+use crate::fence::set::VerifiedTicket;
 use crate::lock_service::ticket;
 
 /// The prefix of a ticket for a lock in ZooKeeper.
@@ -20,37 +20,47 @@ pub(super) struct Ticket<'a> {
     /// The last segment of the path of the holder's znode.
     name: &'a str,
     /// The lock and token that the ticket claims. The token is its znode's `czxid`.
-    pub(super) shown: Shown,
+    pub(super) presented: VerifiedTicket,
 }
 
 impl Ticket<'_> {
     pub(super) fn parse(text: &str) -> Result<Ticket<'_>, BadTicket> {
         let parsed = ticket::parse(text, PREFIX, |parent| parent.strip_prefix('/'));
-        let (path, shown) = parsed.ok_or(BadTicket::NotOfZookeeper)?;
+        let (path, presented) = parsed.ok_or(BadTicket::NotOfZookeeper)?;
         match path.rsplit_once('/') {
-            Some((_, name)) if queue::is_exclusive(name) => Ok(Ticket { path, name, shown }),
+            Some((_, name)) if queue::is_exclusive(name) => Ok(Ticket {
+                path,
+                name,
+                presented,
+            }),
             _ => Err(BadTicket::NotOfZookeeper),
         }
     }
 
     /// Verifies the ticket against the lock's queue, and against the node's `czxid` if the node
     /// exists.
-    pub(super) fn judge(self, queue: &Children, created: Option<Token>) -> Result<Shown, Refusal> {
-        let Shown { lock, token } = self.shown;
+    pub(super) fn judge(
+        self,
+        queue: &Children,
+        created: Option<Token>,
+    ) -> Result<VerifiedTicket, Refusal> {
+        let VerifiedTicket { lock, token } = self.presented;
         match created {
             // The node's session has ended, or its client has released the lock.
             None => Err(Refusal::Stale {
                 lock,
-                shown: token,
+                presented: token,
                 needed: None,
             }),
             // A wrong `czxid` makes the ticket invalid rather than stale: a znode's name is never
             // reused, because Curator and kazoo put a random part in it.
             Some(created) if created != token => Err(Refusal::BadTicket(BadTicket::OtherCzxid {
-                shown: token,
+                presented: token,
                 created,
             })),
-            Some(created) if queue.are_led_by(self.name, created) => Ok(Shown { lock, token }),
+            Some(created) if queue.are_led_by(self.name, created) => {
+                Ok(VerifiedTicket { lock, token })
+            }
             Some(_) => Err(Refusal::BadTicket(BadTicket::NodeWaits(lock))),
         }
     }
@@ -75,8 +85,8 @@ mod tests {
             ),
         ] {
             let ticket = Ticket::parse(text).unwrap();
-            assert_eq!(ticket.shown.lock.as_str(), lock);
-            assert_eq!(ticket.shown.token, Token(token));
+            assert_eq!(ticket.presented.lock.as_str(), lock);
+            assert_eq!(ticket.presented.token, Token(token));
             assert_eq!(format!("zookeeper:{}:{token}", ticket.path), text);
         }
         let long = format!("zookeeper:/{}/lock-0000000012:1", "x".repeat(257));

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::vigil::Vigil;
+use super::primary_probe::PrimaryProbe;
 use crate::limits::{FORMER_PRIMARIES_MAX, LOGIN_HOLD, LOGIN_HOLD_OUTAGE_MAX, SURVEY_PAUSE_MIN};
 
 /// Whether the gateway has a primary now; initially it has one. A gateway shares this state with
@@ -22,7 +22,7 @@ pub(crate) struct Primary {
     /// time with several writable servers.
     history: Mutex<VecDeque<Option<String>>>,
     has_returned: AtomicBool,
-    pub(crate) vigil: Vigil,
+    pub(crate) primary_probe: PrimaryProbe,
 }
 
 #[derive(Clone, Debug)]

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::candidate::{Candidate, Probed};
 use super::choice::{Choice, Found, choose};
 use super::listing::{Listed, Listing};
-use super::{Primary, Topology, Vigil};
+use super::{Primary, PrimaryProbe, Topology};
 use crate::config::Endpoint;
 use crate::limits::{
     ADDRESS_RETENTION, HOSTS_MAX, LOOKUP_PATIENCE, SURVEY_PATIENCE, SURVEY_PAUSE, SURVEY_PAUSE_MIN,
@@ -82,11 +82,11 @@ impl Survey {
     ) -> impl Future<Output = ()> + Send {
         // Record whether terms are required before the returned future first runs, so that no
         // client is admitted without a term.
-        self.inform(&primary.vigil);
+        self.inform(&primary.primary_probe);
         let (topology, chosen) = (Arc::clone(&self.topology), choices.subscribe());
         async move {
-            let vigil = primary.vigil.keep(&topology, chosen);
-            tokio::join!(self.repeat(choices, &primary), vigil);
+            let primary_probe = primary.primary_probe.keep(&topology, chosen);
+            tokio::join!(self.repeat(choices, &primary), primary_probe);
         }
     }
 
@@ -96,18 +96,18 @@ impl Survey {
             let pause = self.pause() - SURVEY_PAUSE_MIN;
             let is_suspected = timeout(pause, primary.suspected()).await.is_ok();
             let choice = self.round(is_suspected).await;
-            self.inform(&primary.vigil);
+            self.inform(&primary.primary_probe);
             if *choices.borrow() != choice {
                 choices.send_replace(choice);
             }
         }
     }
 
-    /// Tells the primary's [`Vigil`] what the last round found about the other servers.
-    fn inform(&self, vigil: &Vigil) {
-        vigil.require(self.failover.unwrap_or_else(|| self.has_several_servers()));
+    /// Tells the primary's [`PrimaryProbe`] what the last round found about the other servers.
+    fn inform(&self, primary_probe: &PrimaryProbe) {
+        primary_probe.require(self.failover.unwrap_or_else(|| self.has_several_servers()));
         if let Some(asked) = self.others_were_down_at() {
-            vigil.saw_no_rival(asked);
+            primary_probe.saw_no_rival(asked);
         }
     }
 

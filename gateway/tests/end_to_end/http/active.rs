@@ -27,7 +27,7 @@ async fn acquire(client: &Client, lock: &str) -> LockGuard {
     client.lock(lock).wait(Wait::Try).acquire().await.unwrap()
 }
 
-fn shown(guard: &LockGuard) -> String {
+fn presented(guard: &LockGuard) -> String {
     guard.ticket().unwrap().to_string()
 }
 
@@ -66,7 +66,7 @@ async fn a_standby_takes_over_and_refuses_stale_tokens() {
     let dir = tempfile::tempdir().unwrap();
     let client = client(&cell.client_config()).await;
     let holder = acquire(&client, "orders/1").await;
-    let before = shown(&holder);
+    let before = presented(&holder);
     let file = config(dir.path(), "first", &server, &cell.gateway_config());
     let first = start_gateway(&file);
     // The lock was granted before the gateway became active, so the cell must confirm it.
@@ -74,7 +74,7 @@ async fn a_standby_takes_over_and_refuses_stale_tokens() {
     assert!(is_done(&reply), "{reply:?}");
     holder.release().await.unwrap();
     let second = acquire(&client, "orders/1").await;
-    assert!(is_done(&put(&first, &shown(&second), "second").await));
+    assert!(is_done(&put(&first, &presented(&second), "second").await));
     assert_eq!(put(&first, &before, "late").await.status, 412);
 
     let other_file = config(dir.path(), "second", &server, &cell.gateway_config());
@@ -83,7 +83,7 @@ async fn a_standby_takes_over_and_refuses_stale_tokens() {
         other.address,
         "PUT",
         "/orders/1",
-        Some(&shown(&second)),
+        Some(&presented(&second)),
         "x",
     )
     .await;
@@ -116,14 +116,14 @@ async fn a_standby_takes_over_and_refuses_stale_tokens() {
     // The first gateway admits a newer holder, whom the second gateway has never seen.
     second.release().await.unwrap();
     let third = acquire(&client, "orders/1").await;
-    assert!(is_done(&put(&first, &shown(&third), "third").await));
+    assert!(is_done(&put(&first, &presented(&third), "third").await));
     first.signal(Signal::KILL);
     let reply = put(&other, &before, "late").await;
     assert!(
         reply.status == 412 && reply.body.contains("does not grant any more"),
         "{reply:?}"
     );
-    let reply = put(&other, &shown(&third), "third again").await;
+    let reply = put(&other, &presented(&third), "third again").await;
     assert!(is_done(&reply), "{reply:?}");
     assert_eq!(
         std::fs::read_to_string(lockd_servers::nginx::files(&server).join("orders/1")).unwrap(),
@@ -131,7 +131,7 @@ async fn a_standby_takes_over_and_refuses_stale_tokens() {
     );
     third.release().await.unwrap();
     let fourth = acquire(&client, "orders/1").await;
-    assert!(is_done(&put(&other, &shown(&fourth), "fourth").await));
+    assert!(is_done(&put(&other, &presented(&fourth), "fourth").await));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -141,7 +141,7 @@ async fn a_drained_gateway_leaves_the_writes_to_the_next_one() {
     let dir = tempfile::tempdir().unwrap();
     let client = client(&cell.client_config()).await;
     let holder = acquire(&client, "orders/1").await;
-    let ticket = shown(&holder);
+    let ticket = presented(&holder);
     let file = config(dir.path(), "first", &server, &cell.gateway_config());
     let text = std::fs::read_to_string(&file).unwrap();
     std::fs::write(&file, format!("metrics = \"unix:metrics\"\n{text}")).unwrap();
@@ -166,12 +166,12 @@ async fn a_reload_keeps_the_active_role_and_the_order() {
     let file = config(dir.path(), "first", &server, &cell.gateway_config());
     let gateway = start_gateway(&file);
     let old = acquire(&client, "orders/1").await;
-    let late = shown(&old);
+    let late = presented(&old);
     assert!(is_done(&put(&gateway, &late, "old").await));
     old.release().await.unwrap();
     let holder = acquire(&client, "orders/1").await;
-    assert!(is_done(&put(&gateway, &shown(&holder), "new").await));
-    let current = shown(&holder);
+    assert!(is_done(&put(&gateway, &presented(&holder), "new").await));
+    let current = presented(&holder);
     let write = async |ticket| call(gateway.address, "PUT", "/orders/1", Some(ticket), "x").await;
 
     let text = std::fs::read_to_string(&file).unwrap();
@@ -207,7 +207,7 @@ async fn a_paused_gateway_resumes_as_a_standby() {
         &server,
         &cell.gateway_config(),
     ));
-    assert!(is_done(&put(&first, &shown(&old), "old").await));
+    assert!(is_done(&put(&first, &presented(&old), "old").await));
     let second = start_gateway(&config(
         dir.path(),
         "second",
@@ -216,12 +216,12 @@ async fn a_paused_gateway_resumes_as_a_standby() {
     ));
     first.signal(Signal::STOP);
     // This request reaches the first gateway only when it resumes.
-    let (address, ticket) = (first.address, shown(&old));
+    let (address, ticket) = (first.address, presented(&old));
     let late =
         tokio::spawn(async move { call(address, "PUT", "/orders/1", Some(&ticket), "late").await });
     old.release().await.unwrap();
     let new = acquire(&client, "orders/1").await;
-    assert!(is_done(&put(&second, &shown(&new), "new").await));
+    assert!(is_done(&put(&second, &presented(&new), "new").await));
     first.signal(Signal::CONT);
     let reply = late.await.unwrap();
     assert_eq!(reply.status, 503, "{reply:?}");
@@ -229,7 +229,10 @@ async fn a_paused_gateway_resumes_as_a_standby() {
         std::fs::read_to_string(lockd_servers::nginx::files(&server).join("orders/1")).unwrap(),
         "new"
     );
-    assert_eq!(put(&second, &shown(&new), "new again").await.status, 204);
+    assert_eq!(
+        put(&second, &presented(&new), "new again").await.status,
+        204
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -294,7 +297,7 @@ async fn dev_guards_an_existing_http_server() {
         call(address, "PUT", "/notes/1", None, "hi").await.status,
         428
     );
-    let reply = call_until_ready(address, "PUT", "/notes/1", &shown(&guard), "hi").await;
+    let reply = call_until_ready(address, "PUT", "/notes/1", &presented(&guard), "hi").await;
     assert_eq!(reply.status, 201, "{reply:?}");
     assert_eq!(call(address, "GET", "/notes/1", None, "").await.body, "hi");
     let pid = rustix::process::Pid::from_child(&dev);

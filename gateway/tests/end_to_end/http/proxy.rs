@@ -328,8 +328,8 @@ async fn server_addresses_lead_back_through_the_gateway() {
     let gateway = bed.gateway().await;
     ready(&gateway).await;
     let good = ticket("orders/1", 100);
-    for (method, shown) in [("POST", Some(good.as_str())), ("GET", None)] {
-        let reply = call(gateway.address, method, "/orders/1", shown, "").await;
+    for (method, presented) in [("POST", Some(good.as_str())), ("GET", None)] {
+        let reply = call(gateway.address, method, "/orders/1", presented, "").await;
         for (name, value) in [
             ("location", "/orders/1/next"),
             ("content-location", "/orders/1/next"),
@@ -400,8 +400,8 @@ async fn encoded_slashes_pass_outside_guarded_paths() {
         "/free%2f..%2forders%2f1",
         "/free/%252e%252e/orders/1",
     ] {
-        for shown in [None, Some(good.as_str())] {
-            let reply = call(gateway.address, "PUT", path, shown, "x").await;
+        for presented in [None, Some(good.as_str())] {
+            let reply = call(gateway.address, "PUT", path, presented, "x").await;
             assert_eq!(reply.status, 400, "{path}: {reply:?}");
         }
     }

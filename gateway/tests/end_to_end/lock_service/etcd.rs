@@ -121,8 +121,8 @@ async fn waits_for_etcd<W: Writer>(etcd: &mut Etcd, holder: &Holder, connect: im
     etcd.stop();
     admitted.write().await.unwrap();
     let mut late = connect().await;
-    let shown = late.show(&holder.ticket()).await;
-    assert_refused(shown, "FN004", "no member of etcd answers");
+    let presented = late.show(&holder.ticket()).await;
+    assert_refused(presented, "FN004", "no member of etcd answers");
     assert!(late.write().await.is_err());
     etcd.run();
     late.show(&holder.ticket()).await.unwrap();
@@ -296,13 +296,13 @@ impl Http<'_> {
 impl Writer for Http<'_> {
     async fn show(&mut self, ticket: &str) -> Outcome {
         let before = std::mem::replace(&mut self.ticket, ticket.to_owned());
-        let shown = self.run("GET").await;
+        let presented = self.run("GET").await;
         // If the ticket is refused, this test client goes back to its previous ticket for later
         // requests.
-        if shown.is_err() {
+        if presented.is_err() {
             self.ticket = before;
         }
-        shown
+        presented
     }
 
     async fn write(&mut self) -> Outcome {
@@ -432,13 +432,13 @@ async fn a_rolled_back_etcd_is_not_trusted() {
     etcd.roll_back();
     let again = etcd.lock("orders/1");
     assert!(again.revision < holder.revision);
-    let shown = app.show(&again.ticket()).await;
-    assert_refused(shown, "FN004", "restore it with --bump-revision");
+    let presented = app.show(&again.ticket()).await;
+    assert_refused(presented, "FN004", "restore it with --bump-revision");
     // A second gateway does not know that etcd was rolled back, but the database's mark still
     // refuses the lower token.
     let other = serve(&etcd, bed.dir.path(), &bed.config_text());
-    let shown = client(&other).await.show(&again.ticket()).await;
-    assert_refused(shown, "FN001", &format!("needs {}", holder.revision));
+    let presented = client(&other).await.show(&again.ticket()).await;
+    assert_refused(presented, "FN001", &format!("needs {}", holder.revision));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -509,8 +509,8 @@ async fn etcd_works_with_tls_a_login_and_a_dead_member() {
         "orders/",
         "--prefix=true",
     ]);
-    let shown = app.show(&holder.ticket()).await;
-    assert_refused(shown, "FN004", "permission denied");
+    let presented = app.show(&holder.ticket()).await;
+    assert_refused(presented, "FN004", "permission denied");
     etcd.ask(&[
         "role",
         "grant-permission",

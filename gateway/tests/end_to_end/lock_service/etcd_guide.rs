@@ -145,16 +145,16 @@ async fn a_database_forgets_its_marks_as_the_guide_says() {
     app(&shell).await.batch_execute(&before).await.unwrap();
     shell.etcd.roll_back();
     let holder = shell.etcd.lock("orders/1");
-    let shown = show(holder.ticket());
+    let presented = show(holder.ticket());
     shell.gateway = Shell::serve(&shell.etcd, &shell.bed);
     assert_eq!(
-        refused(app(&shell).await.batch_execute(&shown).await).0,
+        refused(app(&shell).await.batch_execute(&presented).await).0,
         "FN001"
     );
     shell.run(forget).unwrap();
     shell.gateway = Shell::serve(&shell.etcd, &shell.bed);
     let app = app(&shell).await;
-    app.batch_execute(&shown).await.unwrap();
+    app.batch_execute(&presented).await.unwrap();
     let write = "update orders set state = 2 where id = 1";
     app.batch_execute(write).await.unwrap();
 }

@@ -69,8 +69,8 @@ async fn only_the_holder_of_a_lock_in_zookeeper_writes() {
     zookeeper.stop();
     successor.write().await.unwrap();
     let mut late = client().await;
-    let shown = late.show(&next.ticket).await;
-    assert_refused(shown, "FN004", "no server of ZooKeeper answers");
+    let presented = late.show(&next.ticket).await;
+    assert_refused(presented, "FN004", "no server of ZooKeeper answers");
     assert!(late.write().await.is_err());
     zookeeper.run();
     late.show(&next.ticket).await.unwrap();

@@ -51,10 +51,10 @@ async fn python_in_the_guide_builds_a_valid_ticket() {
     let said = holder.stdout.take().unwrap();
     BufReader::new(said).read_line(&mut ticket).unwrap();
     let mut app = Postgres(connect(&bed.url("app", gateway.address)).await);
-    let shown = app.show(ticket.trim()).await;
+    let presented = app.show(ticket.trim()).await;
     holder.kill().unwrap();
     holder.wait().unwrap();
-    shown.unwrap();
+    presented.unwrap();
     app.write().await.unwrap();
 }
 
@@ -72,14 +72,14 @@ async fn the_guides_remedy_repairs_a_rolled_back_ensemble() {
     zookeeper.roll_back();
     let again = zookeeper.lock("again", "orders/1");
     assert!(again.czxid() < before.czxid());
-    let shown = app.show(&again.ticket).await;
-    assert_refused(shown, "FN004", "raise its epoch above 2");
+    let presented = app.show(&again.ticket).await;
+    assert_refused(presented, "FN004", "raise its epoch above 2");
     // A second gateway does not know that ZooKeeper was rolled back, but the database's mark still
     // refuses the lower token.
     let other = serve(&zookeeper, &bed);
     let mut other = Postgres(connect(&bed.url("app", other.address)).await);
-    let shown = other.show(&again.ticket).await;
-    assert_refused(shown, "FN001", &format!("needs {}", before.czxid()));
+    let presented = other.show(&again.ticket).await;
+    assert_refused(presented, "FN001", &format!("needs {}", before.czxid()));
 
     zookeeper.stop();
     let remedy = documented("## Restoring ZooKeeper", "sh");

@@ -221,14 +221,14 @@ async fn a_share_lock_lets_a_stale_xa_commit_land() {
         run(&mut old, sql).await.unwrap();
     }
     let mut new = bed.app(&gateway).await;
-    let shown = run(&mut new, &bed.show(&[(LOCK, 6)])).await;
+    let presented = run(&mut new, &bed.show(&[(LOCK, 6)])).await;
     if is_mysql() {
         // MySQL keeps the share locks of prepared transactions.
-        assert_eq!(refused(shown).0, "FN004");
+        assert_eq!(refused(presented).0, "FN004");
         return;
     }
     // With the deliberately broken fence, the admission succeeds although it should have waited.
-    shown.unwrap();
+    presented.unwrap();
     let row = "select n from orders where id = 1";
     let seen: Option<u64> = new.query_first(row).await.unwrap();
     run(&mut old, "call xa_commit()").await.unwrap();

@@ -297,8 +297,8 @@ async fn accounts_with_rights_on_the_fence_are_refused() {
     }
     for account in ["by_pattern", "by_table", "by_role"] {
         let (code, message) = refused(try_connect(&bed.url(account, gateway.address)).await);
-        let told = message.contains("rights on the schema fence");
-        assert!(code == "28000" && told, "{account}: {message}");
+        let is_explained = message.contains("rights on the schema fence");
+        assert!(code == "28000" && is_explained, "{account}: {message}");
     }
     connect(&bed.url("reader", gateway.address)).await;
 }

@@ -289,9 +289,9 @@ impl Released {
         let who = who.unwrap();
         let (started, port): (SystemTime, i32) = (who.get("started"), who.get("port"));
         let (locks, tokens) = (vec![lock], vec![token]);
-        let shown: [&(dyn ToSql + Sync); 7] =
+        let presented: [&(dyn ToSql + Sync); 7] =
             [&locks, &tokens, &pid, &started, &port, &token, &200_i32];
-        let answer = self.client.query_one(&self.calls[1], &shown).await;
+        let answer = self.client.query_one(&self.calls[1], &presented).await;
         answer.unwrap().get("status")
     }
 }

@@ -87,9 +87,9 @@ async fn batches_handle_first_repeated_and_handed_over_tickets() {
     forbid_single_admissions(&bed).await;
     let (rows, pooled) = (bed.gateway().await, bed.transaction_gateway(None).await);
     let (one, two) = (bed.app(&rows).await, bed.app(&rows).await);
-    let (brief, told) = (bed.app(&rows).await, bed.app(&pooled).await);
+    let (brief, by_pass) = (bed.app(&rows).await, bed.app(&pooled).await);
     let mut previous: Option<&Client> = None;
-    let holders = [&one, &two, &brief, &told, &one, &told, &brief, &two];
+    let holders = [&one, &two, &brief, &by_pass, &one, &by_pass, &brief, &two];
     for (holder, token) in holders.into_iter().zip(5..) {
         let present = match std::ptr::eq(holder, &raw const brief) {
             true => format!("begin; {}", local("orders/1", token)),

@@ -186,8 +186,8 @@ async fn a_postgresql_fence_that_lost_its_marks_asks_the_cell() {
         admin.batch_execute(lose).await.unwrap();
         if lose.starts_with("drop") {
             let (code, message) = refused(holder.batch_execute(&show(&[("orders/1", 9)])).await);
-            let told = code == "FN004" && message.contains("gateway install");
-            assert!(told, "{lose}: {code} {message}");
+            let is_explained = code == "FN004" && message.contains("gateway install");
+            assert!(is_explained, "{lose}: {code} {message}");
             bed.install().await;
         }
         only_what_the_cell_grants(&bed, &gateway).await;
@@ -298,8 +298,8 @@ async fn a_mariadb_fence_brought_back_by_a_dump_asks_the_cell() {
     // installed again.
     let refusal = run(&mut new, &bed.show(&[("orders/1", 9)])).await;
     let (code, message) = mysql::refused(refusal);
-    let told = code == "FN004" && message.contains("gateway install");
-    assert!(told, "{code} {message}");
+    let is_explained = code == "FN004" && message.contains("gateway install");
+    assert!(is_explained, "{code} {message}");
     bed.install().await;
     only_what_the_cell_grants_in_mariadb(&bed, &gateway).await;
     let stale = run(&mut old, "update orders set v = 'late'").await;

@@ -69,9 +69,9 @@ async fn psql_presents_a_ticket_after_a_tls_login() {
         "user=scram_user password=pencil sslmode=verify-full sslrootcert={}",
         root.display()
     );
-    let shown = show(&[("orders/1", 5)]);
+    let presented = show(&[("orders/1", 5)]);
     let update = "update orders set v = 'by psql' where id = 1 returning v";
-    let (fine, text) = psql(&bed, gateway.address, &extra, &[&shown, update]);
+    let (fine, text) = psql(&bed, gateway.address, &extra, &[&presented, update]);
     assert!(fine && text.contains("by psql"), "{text}");
     let (fine, text) = psql(&bed, gateway.address, &extra, &[update]);
     assert!(
@@ -126,8 +126,13 @@ async fn a_renewed_certificate_is_used_without_a_signal() {
 /// Logs in by password through a gateway, and presents a ticket. `Err` has psql's output.
 fn log_in(bed: &Bed, address: SocketAddr, extra: &str) -> Result<(), String> {
     let extra = format!("user=scram_user password=pencil {extra}");
-    let shown = show(&[("orders/1", 5)]);
-    let (fine, text) = psql(bed, address, &extra, &[&shown, "update orders set v = 'x'"]);
+    let presented = show(&[("orders/1", 5)]);
+    let (fine, text) = psql(
+        bed,
+        address,
+        &extra,
+        &[&presented, "update orders set v = 'x'"],
+    );
     if fine { Ok(()) } else { Err(text) }
 }
 

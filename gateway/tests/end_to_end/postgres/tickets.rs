@@ -128,11 +128,11 @@ async fn a_set_with_a_stale_ticket_closes_nothing() {
 }
 
 #[tokio::test]
-async fn tickets_given_back_do_not_cover_writes_any_more() {
+async fn released_tickets_do_not_cover_writes_any_more() {
     let bed = Bed::new().await;
     let gateway = bed.gateway().await;
     let app = bed.app(&gateway).await;
-    for give_back in [
+    for unregister in [
         "set fence.ticket = ''",
         "reset fence.ticket",
         "set fence.ticket to default",
@@ -141,7 +141,7 @@ async fn tickets_given_back_do_not_cover_writes_any_more() {
         app.batch_execute("update orders set v = 'x'")
             .await
             .unwrap();
-        app.batch_execute(give_back).await.unwrap();
+        app.batch_execute(unregister).await.unwrap();
         assert_eq!(
             refused(app.batch_execute("update orders set v = 'y'").await).0,
             "FN002"
@@ -193,8 +193,8 @@ async fn session_ticket_bound_to_set_config_is_refused() {
         let length = u32::try_from(value.len()).unwrap().to_be_bytes();
         [&length[..], value.as_bytes()].concat()
     };
-    let (name, shown) = (value("fence.ticket"), value(&good));
-    let bound = [b"\0\0\0\0\0\x02", &name[..], &shown, b"\0\0"].concat();
+    let (name, presented) = (value("fence.ticket"), value(&good));
+    let bound = [b"\0\0\0\0\0\x02", &name[..], &presented, b"\0\0"].concat();
     let configure = parse("", "select set_config($1, $2, false)");
     let rest = [msg(b'B', &bound), execute(), sync()].concat();
     let write = query("update orders set v = 'x' where id = 1");

@@ -100,9 +100,9 @@ async fn sharing_a_holders_connection_allows_no_writes() {
             assert_eq!(code, "FN002", "{message}");
             assert!(message.contains("orders/%"), "{message}");
         }
-        let told = "select not exists (select from pg_cursors)
+        let passes = "select not exists (select from pg_cursors)
             and not exists (select from pg_prepared_statements where statement ~ 'fence')";
-        let rows = without.simple_query(told).await.unwrap();
+        let rows = without.simple_query(passes).await.unwrap();
         let clean = rows.iter().any(|row| match row {
             tokio_postgres::SimpleQueryMessage::Row(row) => row.get(0) == Some("t"),
             _ => false,
@@ -359,8 +359,8 @@ async fn a_failed_ticket_injection_returns_an_error() {
         })
         .await;
     let mut raw = bed.raw(gateway.address).await;
-    let shown = query(&show(&[("orders/1", 5)]));
-    assert_eq!(raw.outcome(&shown, 1).await, ["done SET"]);
+    let presented = query(&show(&[("orders/1", 5)]));
+    assert_eq!(raw.outcome(&presented, 1).await, ["done SET"]);
     let copy = [
         query("copy orders from stdin"),
         msg(b'd', b"x\n"),
@@ -386,27 +386,31 @@ async fn forged_or_stale_passes_are_refused() {
     let (a, b) = (bed.app(&gateway).await, bed.app(&gateway).await);
     a.batch_execute(&show(&[("orders/1", 5)])).await.unwrap();
     // Use the format of gateways before version 5 of the fence, which may still be running.
-    let told = "select format('{%s} %s',
+    let passes = "select format('{%s} %s',
         (select string_agg(substr(name, 15), ',' order by name) from pg_cursors
           where starts_with(name, 'fence.pass')),
         (select string_agg(substr(name, 16), '' order by name) from pg_cursors
           where starts_with(name, 'fence.word')))";
-    let told: String = a.query_one(told, &[]).await.unwrap().get(0);
+    let passes: String = a.query_one(passes, &[]).await.unwrap().get(0);
     let bypass = bed.bypass().await;
-    let write = format!("begin; set local fence.told = '{told}'; {WRITE}; commit");
+    let write = format!("begin; set local fence.told = '{passes}'; {WRITE}; commit");
     bypass.batch_execute(&write).await.unwrap();
     b.batch_execute(&show(&[("orders/1", 6)])).await.unwrap();
     let unknown = "{00000000-0000-4000-8000-000000000000} 6:6f72646572732f31";
-    for (told, code) in [
-        (told.as_str(), "FN001"),
+    for (passes, code) in [
+        (passes.as_str(), "FN001"),
         (unknown, "FN002"),
         ("{}", "FN002"),
         ("{null}", "FN002"),
         ("6", "22P02"),
         ("6:6f72646572732f31", "22P02"),
     ] {
-        let sql = format!("set fence.told = '{told}'; {WRITE}");
-        assert_eq!(refused(bypass.batch_execute(&sql).await).0, code, "{told}");
+        let sql = format!("set fence.told = '{passes}'; {WRITE}");
+        assert_eq!(
+            refused(bypass.batch_execute(&sql).await).0,
+            code,
+            "{passes}"
+        );
     }
     for sql in ["select * from fence.epoch", "delete from fence.epoch"] {
         assert_eq!(refused(bypass.batch_execute(sql).await).0, "42501");
@@ -459,14 +463,14 @@ async fn the_server_never_sees_a_sessions_tickets() {
 }
 
 #[tokio::test]
-async fn after_a_crash_of_the_server_tickets_are_shown_again() {
+async fn after_a_crash_of_the_server_tickets_are_presented_again() {
     let mut bed = Bed::on(Arc::new(crate::common::start_server())).await;
     bed.cell = granted(&[("orders/1", 8)], 20);
     let pooler = PrivatePooler::start(bed.server.port(), 3);
     let gateway = bed.transaction_gateway(Some(&pooler)).await;
     let mut raw = bed.raw(gateway.address).await;
-    let shown = query(&show(&[("orders/1", 8)]));
-    assert_eq!(raw.outcome(&shown, 1).await, ["done SET"]);
+    let presented = query(&show(&[("orders/1", 8)]));
+    assert_eq!(raw.outcome(&presented, 1).await, ["done SET"]);
     assert_eq!(raw.outcome(&query(WRITE), 1).await, ["done UPDATE 1"]);
     let url = bed.url("app", gateway.address);
     let Bed { server, .. } = bed;

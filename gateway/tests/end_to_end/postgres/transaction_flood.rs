@@ -42,13 +42,13 @@ async fn no_stale_write_takes_effect_behind_a_pooler() {
 async fn no_stale_write_takes_effect_with_both_modes() {
     let bed = flooded_bed().await;
     let pooler = PrivatePooler::start(bed.server.port(), POOL);
-    let told = bed.transaction_gateway(Some(&pooler)).await;
+    let by_pass = bed.transaction_gateway(Some(&pooler)).await;
     let rows = bed.gateway().await;
-    expect_none_stale("told first", &bed, [told.address, rows.address]).await;
+    expect_none_stale("told first", &bed, [by_pass.address, rows.address]).await;
     let bed = flooded_bed().await;
-    let told = bed.transaction_gateway(None).await;
+    let by_pass = bed.transaction_gateway(None).await;
     let rows = bed.gateway().await;
-    expect_none_stale("rows first", &bed, [rows.address, told.address]).await;
+    expect_none_stale("rows first", &bed, [rows.address, by_pass.address]).await;
 }
 
 /// Asserts that the stress test finds stale writes once a rule is removed from the fence.

@@ -380,8 +380,8 @@ async fn gateways_of_both_modes_are_one_fence() {
     let both = Both::of(&bed).await;
     let rows = bed.gateway().await;
     let mut token = 10;
-    for told in both.addresses() {
-        for (old, new) in [(told, rows.address), (rows.address, told)] {
+    for by_pass in both.addresses() {
+        for (old, new) in [(by_pass, rows.address), (rows.address, by_pass)] {
             token += 3;
             let (mut idle, mut open) = (
                 holder(&bed, old, token).await,

@@ -170,8 +170,8 @@ async fn no_ticket_stays_on_a_pooled_connection() {
     let pooler = PrivatePooler::start(bed.server.port(), 1);
     let gateway = bed.transaction_gateway(Some(&pooler)).await;
     let mut holder = bed.raw(gateway.address).await;
-    let shown = query(&show(&[("orders/1", 5)]));
-    assert_eq!(holder.outcome(&shown, 1).await, ["done SET"]);
+    let presented = query(&show(&[("orders/1", 5)]));
+    assert_eq!(holder.outcome(&presented, 1).await, ["done SET"]);
     let mut other = bed.raw(gateway.address).await;
     let misplaced = "set local fence.ticket = 'lk1.x'";
     for (sent, ready) in [
@@ -216,21 +216,21 @@ async fn tickets_work_after_a_prepare_without_sync() {
     for (token, gateway) in (1..).map(|number| 10 * number).zip(gateways) {
         let mut raw = bed.raw(gateway.address).await;
         prepare(&mut raw, "s1").await;
-        let shown = query(&show(&[("orders/1", token)]));
-        assert_eq!(raw.outcome(&shown, 1).await, ["done SET"]);
+        let presented = query(&show(&[("orders/1", token)]));
+        assert_eq!(raw.outcome(&presented, 1).await, ["done SET"]);
         for (name, sent) in [("s2", query(WRITE)), ("s3", unit(WRITE))] {
             prepare(&mut raw, name).await;
             assert_eq!(raw.outcome(&sent, 1).await, ["done UPDATE 1"], "{token}");
             assert_eq!(raw.outcome(&sent, 1).await, ["done UPDATE 1"], "{token}");
         }
         prepare(&mut raw, "s4").await;
-        let shown = unit(&show(&[("orders/1", token + 1)]));
-        assert_eq!(raw.outcome(&shown, 1).await, ["done SET"]);
+        let presented = unit(&show(&[("orders/1", token + 1)]));
+        assert_eq!(raw.outcome(&presented, 1).await, ["done SET"]);
         assert_eq!(raw.outcome(&query(WRITE), 1).await, ["done UPDATE 1"]);
         // Close both statements ahead of the next one, as the JDBC driver does.
         let closes = [msg(b'C', b"Ss2\0"), msg(b'C', b"Ss3\0")].concat();
-        let shown = [closes, unit(&show(&[("orders/1", token + 2)]))].concat();
-        assert_eq!(raw.outcome(&shown, 1).await, ["done SET"]);
+        let presented = [closes, unit(&show(&[("orders/1", token + 2)]))].concat();
+        assert_eq!(raw.outcome(&presented, 1).await, ["done SET"]);
         assert_eq!(raw.outcome(&unit(WRITE), 1).await, ["done UPDATE 1"]);
     }
 }

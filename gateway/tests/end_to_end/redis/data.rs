@@ -59,8 +59,8 @@ async fn only_the_newest_holder_writes_through_either_gateway() {
     check(&mut twin, "DEL orders:1", "FN001").await;
     assert_code(&old.show(&[("orders/1", 7)]).await, "FN001");
     check(&mut old, "SET item:4 a", "FN002").await;
-    let giving_back = "SET orders:1 new; FENCE TICKET; SET orders:1 late; GET orders:1";
-    check(&mut new, giving_back, "+OK +OK FN002 $new").await;
+    let releasing = "SET orders:1 new; FENCE TICKET; SET orders:1 late; GET orders:1";
+    check(&mut new, releasing, "+OK +OK FN002 $new").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -460,7 +460,7 @@ async fn both_legs_may_be_encrypted() {
             .await;
         let args =
             ["-h", "127.0.0.1", "-p", &gateway.address.port().to_string()].map(str::to_owned);
-        let shown = ticket("orders/1", 5);
+        let presented = ticket("orders/1", 5);
         let output = tokio::process::Command::new("redis-cli")
             .args(args)
             .args([
@@ -478,7 +478,7 @@ async fn both_legs_may_be_encrypted() {
             .spawn();
         let mut child = output.expect("redis-cli is needed: run `apt-get install redis-tools`");
         let mut stdin = child.stdin.take().unwrap();
-        let typed = format!("FENCE TICKET {shown}\nSET orders:1 v\nGET orders:1\n");
+        let typed = format!("FENCE TICKET {presented}\nSET orders:1 v\nGET orders:1\n");
         stdin.write_all(typed.as_bytes()).await.unwrap();
         drop(stdin);
         let output = child.wait_with_output().await.unwrap();

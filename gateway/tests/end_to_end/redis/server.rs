@@ -24,7 +24,7 @@ fn until_reply(address: SocketAddr, words: &[&str], wanted: &str) -> impl Future
 /// Returns the error that a refused client gets. Retries if the client was closed without one, as
 /// happens to clients that were connected when the problem was found.
 #[track_caller]
-fn told(address: SocketAddr, words: &[&str]) -> impl Future<Output = String> {
+fn reply_to(address: SocketAddr, words: &[&str]) -> impl Future<Output = String> {
     in_time(async move {
         loop {
             let mut client = Client::connect(address).await;
@@ -60,7 +60,7 @@ async fn clients_are_refused_if_a_restart_loses_the_users() {
             anybody.send(format!("{first}\r\n").as_bytes()).await;
             assert_eq!(anybody.reply().await, "+OK");
         }
-        let said = told(gateway.address, &["SET", "orders:1", "late"]).await;
+        let said = reply_to(gateway.address, &["SET", "orders:1", "late"]).await;
         assert_code(&said, "FN004");
         assert!(said.contains("gateway install"), "{said}");
         assert_eq!(anybody.ask(&["EXISTS", "orders:1"]).await, ":0");
@@ -88,7 +88,7 @@ async fn unsafe_acl_changes_stop_the_service() {
         gateway.look_again().await.unwrap();
         // Poll until the connection is closed, because another task ends the session.
         until(async || app.ask(&["PING"]).await == "closed").await;
-        assert_code(&told(running.address, &["PING"]).await, "FN004");
+        assert_code(&reply_to(running.address, &["PING"]).await, "FN004");
         bed.make_users_as_root().await;
         until_reply(running.address, &["PING"], "+PONG").await;
         app = bed.app(running.address).await;
@@ -332,7 +332,7 @@ async fn uninstalling_gives_everything_back() {
     assert_eq!(access(&mut root).await, before);
     assert_eq!(root.ask(&["DBSIZE"]).await, ":0");
     assert_eq!(holder.ask(&["PING"]).await, "closed");
-    assert_code(&told(gateway.address, &["PING"]).await, "FN004");
+    assert_code(&reply_to(gateway.address, &["PING"]).await, "FN004");
 
     // The first release did not record the users' earlier state.
     bed.make_users_as_root().await;

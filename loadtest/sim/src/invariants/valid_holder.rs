@@ -3,7 +3,7 @@
 
 use super::{Verdict, must};
 use crate::ledger::Ledger;
-use lockd_fence::set::Shown;
+use lockd_fence::set::VerifiedTicket;
 
 pub(crate) const NAME: &str = "16 no valid holder is refused";
 
@@ -13,12 +13,17 @@ pub(crate) struct NoValidHolderRefused {
 }
 
 impl NoValidHolderRefused {
-    /// Checks that a writer admitted under the tickets `shown`, and then refused as stale or as
+    /// Checks that a writer admitted under the tickets `presented`, and then refused as stale or as
     /// having no ticket, is not a valid holder.
-    pub(crate) fn on_refused(&mut self, shown: &[Shown], books: &Ledger, why: &str) -> Verdict {
+    pub(crate) fn on_refused(
+        &mut self,
+        presented: &[VerifiedTicket],
+        books: &Ledger,
+        why: &str,
+    ) -> Verdict {
         self.checked += 1;
-        let holds = |shown: &Shown| books.holds(&shown.lock, shown.token);
-        let valid = !shown.is_empty() && shown.iter().all(holds);
-        must(!valid, NAME, || format!("{shown:?} was refused: {why}"))
+        let holds = |presented: &VerifiedTicket| books.holds(&presented.lock, presented.token);
+        let valid = !presented.is_empty() && presented.iter().all(holds);
+        must(!valid, NAME, || format!("{presented:?} was refused: {why}"))
     }
 }

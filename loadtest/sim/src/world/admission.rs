@@ -3,7 +3,7 @@
 
 use lockd_fence::admission::{Admission, Event as Came, Step};
 use lockd_fence::refusal::Refusal;
-use lockd_fence::set::{Shown, TicketSet};
+use lockd_fence::set::{TicketSet, VerifiedTicket};
 use lockd_fence::tickets;
 use lockd_fence::{TokenOrder, standing};
 use lockd_protocol::client::{Acquire, Operation, Query, Wait};
@@ -28,7 +28,7 @@ impl World {
         &mut self,
         gateway: usize,
         key: SessionKey,
-        shown: Vec<Shown>,
+        presented: Vec<VerifiedTicket>,
         tickets: Option<Vec<String>>,
     ) -> Verdict {
         let it = &mut self.gateways[gateway];
@@ -37,7 +37,7 @@ impl World {
                 self.coverage.hit("ticket verified");
                 tickets::read(&it.verifiers, &texts.join(" "))
             }
-            None => TicketSet::new(shown),
+            None => TicketSet::new(presented),
         };
         let Some(session) = it.sessions.get_mut(&key) else {
             return Ok(());
@@ -63,15 +63,15 @@ impl World {
 
     fn admit_from_memory(&mut self, gateway: usize, key: SessionKey, set: &TicketSet) -> Verdict {
         let marks = &mut self.gateways[gateway].marks;
-        for shown in set.tickets() {
+        for presented in set.tickets() {
             if let TokenOrder::Stale { needed } =
-                standing(marks.get(&shown.lock).copied(), shown.token)
+                standing(marks.get(&presented.lock).copied(), presented.token)
             {
-                let why = format!("{shown:?}, needed {needed}");
+                let why = format!("{presented:?}, needed {needed}");
                 self.say(gateway, key, Answer::Stale(why));
                 return Ok(());
             }
-            marks.insert(shown.lock.clone(), shown.token);
+            marks.insert(presented.lock.clone(), presented.token);
         }
         self.admitted(set);
         self.say(gateway, key, Answer::Admitted);
@@ -80,10 +80,12 @@ impl World {
 
     fn admitted(&mut self, set: &TicketSet) {
         self.coverage.hit("admission");
-        for shown in set.tickets() {
-            self.judge.fence.on_admitted(&shown.lock, shown.token);
+        for presented in set.tickets() {
+            self.judge
+                .fence
+                .on_admitted(&presented.lock, presented.token);
             self.story
-                .landmark(self.now, || format!("admitted: {shown:?}"));
+                .landmark(self.now, || format!("admitted: {presented:?}"));
         }
     }
 
@@ -122,9 +124,9 @@ impl World {
                 self.call(gateway, key, Call::BeginEra);
             }
             Step::SetHorizon(era, token) => self.call(gateway, key, Call::SetHorizon(era, token)),
-            Step::Seed(era, shown) => {
+            Step::Seed(era, presented) => {
                 admitting.reseeded = true;
-                self.call(gateway, key, Call::Seed(era, shown));
+                self.call(gateway, key, Call::Seed(era, presented));
             }
             Step::DrawToken => {
                 session.round += 1;
@@ -137,17 +139,17 @@ impl World {
                 let session = key;
                 self.submit(client, operation, Want::Draw { session, round })?;
             }
-            Step::AskCell(shown) => {
+            Step::AskCell(presented) => {
                 session.round += 1;
                 let round = session.round;
                 self.limit_round(gateway, key, round);
                 let query = Query::Lock {
-                    lock: shown.lock.clone(),
+                    lock: presented.lock.clone(),
                     skip_holders: 0,
                     skip_waiters: 0,
                     limit: 1,
                 };
-                let (session, token) = (key, shown.token);
+                let (session, token) = (key, presented.token);
                 self.ask(
                     client,
                     query,
@@ -198,7 +200,7 @@ impl World {
             _ => Answer::Unavailable,
         });
         let (pid, registration) = (session.pid, session.registration);
-        self.call(gateway, key, Call::GiveBack { pid, registration });
+        self.call(gateway, key, Call::Unregister { pid, registration });
         Ok(())
     }
 

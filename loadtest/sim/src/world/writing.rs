@@ -1,7 +1,7 @@
 //! A task's connection to the database through a gateway: presenting tickets, writing, and handling
 //! the answers.
 
-use lockd_fence::set::Shown;
+use lockd_fence::set::VerifiedTicket;
 
 use super::World;
 use crate::database::{Denied, Write};
@@ -10,18 +10,18 @@ use crate::invariants::Verdict;
 use crate::task::{Connection, Stage};
 
 impl World {
-    fn shown(&self, client: usize, task: usize) -> Vec<Shown> {
+    fn presented(&self, client: usize, task: usize) -> Vec<VerifiedTicket> {
         let fenced = self.clients[client].tasks[task].fenced();
-        let mut shown: Vec<Shown> = fenced
-            .map(|locked| Shown {
+        let mut presented: Vec<VerifiedTicket> = fenced
+            .map(|locked| VerifiedTicket {
                 lock: locked.lock.clone(),
                 token: locked.token,
             })
             .collect();
         // Remove duplicate tickets: after a reentrant acquire, an owner has the same grant twice.
-        shown.sort_by_key(|shown| shown.token);
-        shown.dedup();
-        shown
+        presented.sort_by_key(|presented| presented.token);
+        presented.dedup();
+        presented
     }
 
     /// Presents a task's tickets, connecting first if necessary.
@@ -54,7 +54,7 @@ impl World {
             };
             self.say_to_gateway(client, task, hello);
         }
-        let set = self.shown(client, task);
+        let set = self.presented(client, task);
         if set.len() > 1 {
             self.coverage.hit("two tickets shown");
         }
@@ -98,7 +98,7 @@ impl World {
     }
 
     fn send_write(&mut self, client: usize, task: usize) {
-        let fenced = self.shown(client, task);
+        let fenced = self.presented(client, task);
         let Some(about) = fenced.get(self.dice.index(fenced.len())) else {
             return;
         };
@@ -157,9 +157,9 @@ impl World {
                 self.say_to_gateway(client, task, FromApp::Commit);
             }
             Answer::Stale(why) => {
-                let shown = self.shown(client, task);
+                let presented = self.presented(client, task);
                 self.refused(
-                    &shown,
+                    &presented,
                     &why,
                     "ticket of a holder that had lost its lock, refused",
                 )?;
@@ -168,13 +168,13 @@ impl World {
             Answer::Denied(denied) => {
                 let admitted = std::mem::take(&mut connection.admitted);
                 if admitted {
-                    let shown = self.shown(client, task);
+                    let presented = self.presented(client, task);
                     let why = match denied {
                         Denied::Stale => "a write, as stale",
                         Denied::NoTicket => "a write, as without a ticket",
                     };
                     let event = "write of a holder that had lost its lock, refused";
-                    self.refused(&shown, why, event)?;
+                    self.refused(&presented, why, event)?;
                 }
                 self.end_writing(client, task);
             }
@@ -194,11 +194,11 @@ impl World {
         Ok(())
     }
 
-    fn refused(&mut self, shown: &[Shown], why: &str, event: &'static str) -> Verdict {
+    fn refused(&mut self, presented: &[VerifiedTicket], why: &str, event: &'static str) -> Verdict {
         self.judge
             .valid_holder
-            .on_refused(shown, &self.judge.books, why)?;
-        if !shown.is_empty() {
+            .on_refused(presented, &self.judge.books, why)?;
+        if !presented.is_empty() {
             self.coverage.hit(event);
         }
         Ok(())

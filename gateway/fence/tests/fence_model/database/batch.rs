@@ -1,7 +1,7 @@
 //! A model of `fence.admit_many`, which admits one ticket for each of several sessions in one
 //! transaction.
 
-use super::{Backend, Database, Mark, Row, Tickets, shown};
+use super::{Backend, Database, Mark, Row, Tickets, presented};
 use crate::rules::{Rule, Rules};
 
 /// One session's request in a batch. The default has no ticket, and fills an unused place.
@@ -10,7 +10,7 @@ pub(crate) struct Entry {
     pub(crate) backend: Backend,
     pub(crate) tickets: Tickets,
     pub(crate) number: u8,
-    pub(crate) told: bool,
+    pub(crate) by_pass: bool,
 }
 
 /// The admission requests that share one call to the database.
@@ -25,7 +25,7 @@ impl Database {
         };
         let mut raised = Vec::new();
         for entry in batch {
-            for (lock, token) in shown(entry.tickets) {
+            for (lock, token) in presented(entry.tickets) {
                 let mark = self.marks[lock];
                 let is_known = token > boot.horizon
                     || mark.era == boot.era
@@ -72,7 +72,7 @@ impl Database {
                     era: boot.era,
                 };
             }
-            if entry.told {
+            if entry.by_pass {
                 after.epochs.insert((lock as u8, token));
             } else if self.backends.contains_key(&entry.backend) {
                 let row = Row {

@@ -1,7 +1,7 @@
 //! The model instances in which gateways admit tickets in batches, or remove old marks.
 
 use super::{
-    BOUNDS, CRASH, CROSSED, RESTART, TWO, atomic, instance, lagging, per_transaction, told,
+    BOUNDS, CRASH, CROSSED, RESTART, TWO, atomic, by_pass, instance, lagging, per_transaction,
 };
 use crate::faults::Fault;
 use crate::instance::{Bounds, Instance};
@@ -26,13 +26,13 @@ pub(super) fn sound() -> Vec<Instance> {
     let twice = Bounds { sweeps: 2, ..SWEEP };
     vec![
         batched("batches: two locks", TWO_AND_ONE, pairs),
-        told(true, batched("batches: told", TWO_AND_ONE, pairs)),
+        by_pass(true, batched("batches: told", TWO_AND_ONE, pairs)),
         batched(
             "batches: a gateway crashes",
             TWO,
             Bounds { writes: 1, ..CRASH },
         ),
-        told(
+        by_pass(
             false,
             instance(
                 "batches and a sweep",
@@ -81,7 +81,7 @@ pub(super) fn broken() -> Vec<(Instance, &'static str)> {
             stale,
         ),
         (
-            told(true, swept(1)).without(&[Rule::SweepsSpareHolders]),
+            by_pass(true, swept(1)).without(&[Rule::SweepsSpareHolders]),
             refused,
         ),
         (

@@ -5,7 +5,7 @@ use lockd_fence::admission::Admitted;
 
 use super::{Action, State};
 use crate::database::batch::{Batch, Entry};
-use crate::database::{Call, Reply, shown};
+use crate::database::{Call, Reply, presented};
 use crate::instance::Instance;
 use crate::rules::Rule;
 
@@ -75,7 +75,7 @@ impl Instance {
             return Some((gateway, [one, Entry::default()]));
         }
         let (_, other) = entry(state, second).filter(|(own, _)| *own == gateway)?;
-        let conflict = shown(one.tickets).any(|(lock, _)| other.tickets[lock] > 0);
+        let conflict = presented(one.tickets).any(|(lock, _)| other.tickets[lock] > 0);
         (!conflict || !self.rules.on(Rule::BatchesNameNoLockTwice))
             .then_some((gateway, [one, other]))
     }
@@ -87,9 +87,9 @@ fn entry(state: &State, client: usize) -> Option<(u8, Entry)> {
     let is_due = matches!(session.call(), Some(Call::Admit { .. }));
     let entry = Entry {
         backend: session.backend,
-        tickets: session.shown,
+        tickets: session.presented,
         number: session.number,
-        told: session.told,
+        by_pass: session.by_pass,
     };
-    (is_due && shown(entry.tickets).count() == 1).then_some((session.gateway, entry))
+    (is_due && presented(entry.tickets).count() == 1).then_some((session.gateway, entry))
 }

@@ -4,7 +4,7 @@ use stateright::{Model, Property};
 
 use super::batches::Delivery;
 use super::{Action, Client, State};
-use crate::database::{Call, Database, LOCKS, Statement, Tickets, shown};
+use crate::database::{Call, Database, LOCKS, Statement, Tickets, presented};
 use crate::faults::{Fault, LIVE};
 use crate::instance::Instance;
 use crate::rules::Rule;
@@ -87,7 +87,7 @@ impl Model for Instance {
             Action::Return(client) => {
                 next.left.returns -= 1;
                 let none = Tickets::default();
-                for (lock, token) in shown(next.clients[client].holds) {
+                for (lock, token) in presented(next.clients[client].holds) {
                     if next.cell.granted[lock] == token {
                         next.cell.granted[lock] = 0;
                     }
@@ -135,7 +135,7 @@ impl Model for Instance {
                     if let Some(session) = session.filter(|it| it.gateway == gateway) {
                         Instance::leave(&mut next, client);
                         next.late.retain(|call| {
-                            !matches!(call, Call::GiveBack { backend, .. }
+                            !matches!(call, Call::Unregister { backend, .. }
                                 if *backend == session.backend)
                         });
                         session

@@ -15,7 +15,7 @@ use super::{Admin, Link, Links, Thread, signed};
 use crate::admission::batch::{self, Batching, Queue};
 use crate::backend::mysql::connection::first;
 use crate::fence::admission::Admitted;
-use crate::fence::set::Shown;
+use crate::fence::set::VerifiedTicket;
 use crate::limits::{BATCH_REQUESTS_MAX, MYSQL_BATCH_PAUSE};
 use crate::net::upstream::CallError;
 
@@ -26,7 +26,7 @@ pub(super) struct Request {
     pub(super) registration: i64,
     /// The ticket to register for the client connection, or `None` to release the connection's
     /// tickets.
-    pub(super) ticket: Option<Shown>,
+    pub(super) ticket: Option<VerifiedTicket>,
 }
 
 /// The outcome of one admission or release in a batch.

@@ -9,7 +9,7 @@ use mysql_async::{Params, Row};
 use super::{Admin, signed, token};
 use crate::admission::sweep::Marks;
 use crate::backend::mysql::connection::{field, first};
-use crate::fence::set::Shown;
+use crate::fence::set::VerifiedTicket;
 use crate::limits::{MYSQL_REMOVALS_MAX, SWEEP_PAGE_MARKS};
 use crate::net::upstream::CallError;
 
@@ -28,14 +28,17 @@ impl Marks for Admin {
     /// Marks are listed in pages; the cursor is the last lock name of the previous page.
     type Cursor = Vec<u8>;
 
-    async fn page(&self, after: Vec<u8>) -> Result<(Vec<Shown>, Option<Vec<u8>>), CallError> {
+    async fn page(
+        &self,
+        after: Vec<u8>,
+    ) -> Result<(Vec<VerifiedTicket>, Option<Vec<u8>>), CallError> {
         let sql = "call fence.marks_after(?, ?)";
         let rows = self.sweep_step(sql, (&after, SWEEP_PAGE_MARKS)).await?;
         let (mut marks, mut last) = (Vec::with_capacity(rows.len()), Vec::new());
         for row in &rows {
             last = field(row, 0)?;
             let token = token(field(row, 1)?);
-            marks.extend(LockName::from_bytes(&last).map(|lock| Shown { lock, token }));
+            marks.extend(LockName::from_bytes(&last).map(|lock| VerifiedTicket { lock, token }));
         }
         let has_more = rows.len() >= SWEEP_PAGE_MARKS && last > after;
         Ok((marks, has_more.then_some(last)))
@@ -46,7 +49,7 @@ impl Marks for Admin {
         raised.await.map(drop)
     }
 
-    async fn remove(&self, ended: &[Shown]) -> Result<u64, CallError> {
+    async fn remove(&self, ended: &[VerifiedTicket]) -> Result<u64, CallError> {
         let mut removed = 0_u64;
         for marks in ended.chunks(MYSQL_REMOVALS_MAX) {
             let mut lines = String::new();

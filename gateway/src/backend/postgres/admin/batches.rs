@@ -13,7 +13,7 @@ use crate::admission::batch::{Batching, Queue};
 use crate::backend::postgres::Gateway;
 use crate::backend::postgres::announcement::in_words;
 use crate::backend::postgres::incarnation::Incarnation;
-use crate::fence::set::Shown;
+use crate::fence::set::VerifiedTicket;
 use crate::limits::BATCH_FAILURE_PAUSE;
 use crate::net::upstream::CallError;
 
@@ -28,7 +28,7 @@ pub(super) struct Batches {
 
 /// A request to admit one ticket as part of a batch.
 pub(crate) struct Request {
-    pub(crate) shown: Shown,
+    pub(crate) presented: VerifiedTicket,
     /// The PostgreSQL server that the client's session is connected to.
     pub(crate) server: Option<Incarnation>,
     /// The client session to register as the ticket's holder, or `None` to request a pass for the
@@ -70,7 +70,7 @@ impl Batching for Gateway {
             (one, other) => one.is_some() || other.is_some(),
         };
         kinds_differ_or_backend_repeats
-            || first.shown.lock == second.shown.lock
+            || first.presented.lock == second.presented.lock
             || first.server != second.server
     }
 
@@ -113,8 +113,14 @@ impl Admin {
     }
 
     async fn admit_many(&self, requests: &[Request]) -> Result<Vec<Option<Reply>>, CallError> {
-        let locks: Vec<_> = requests.iter().map(|it| it.shown.lock.as_str()).collect();
-        let tokens: Vec<_> = requests.iter().map(|it| signed(it.shown.token)).collect();
+        let locks: Vec<_> = requests
+            .iter()
+            .map(|it| it.presented.lock.as_str())
+            .collect();
+        let tokens: Vec<_> = requests
+            .iter()
+            .map(|it| signed(it.presented.token))
+            .collect();
         let pids = column(requests, |session| session.backend.pid);
         let starts = column(requests, |session| session.backend.started);
         let numbers = column(requests, |session| session.number);
@@ -126,13 +132,20 @@ impl Admin {
         let admitted = get::<Option<Vec<&str>>>(&row, 0)?.unwrap_or_default();
         let passes = get::<Option<Vec<&str>>>(&row, 1)?.unwrap_or_default();
         let advanced = get::<Option<Vec<i32>>>(&row, 2)?.unwrap_or_default();
-        let reply = |(Request { shown, session, .. }, position): (&Request, i32)| {
-            let at = admitted.iter().position(|it| *it == shown.lock.as_str())?;
+        let reply = |(
+            Request {
+                presented, session, ..
+            },
+            position,
+        ): (&Request, i32)| {
+            let at = admitted
+                .iter()
+                .position(|it| *it == presented.lock.as_str())?;
             Some(Reply {
                 has_advanced: advanced.contains(&position),
                 passes: match session {
                     Some(_) => None,
-                    None => Some(format!("{{{}}}{}", passes.get(at)?, in_words(shown))),
+                    None => Some(format!("{{{}}}{}", passes.get(at)?, in_words(presented))),
                 },
             })
         };

@@ -5,7 +5,7 @@ use lockd_protocol::types::{LockName, Token};
 
 use super::{Admin, Call, forsake, get, server_error, signed};
 use crate::admission::sweep::Marks;
-use crate::fence::set::Shown;
+use crate::fence::set::VerifiedTicket;
 use crate::limits::{ADMIN_CALL_TIMEOUT, COMPACTION_TIMEOUT, SWEEP_PAGE_MARKS};
 use crate::net::upstream::CallError;
 
@@ -13,7 +13,10 @@ impl Marks for Admin {
     /// Marks are listed in pages; the cursor is the last lock name of the previous page.
     type Cursor = String;
 
-    async fn page(&self, after: String) -> Result<(Vec<Shown>, Option<String>), CallError> {
+    async fn page(
+        &self,
+        after: String,
+    ) -> Result<(Vec<VerifiedTicket>, Option<String>), CallError> {
         let most = i32::try_from(SWEEP_PAGE_MARKS).unwrap_or(i32::MAX);
         let rows = self
             .rows(None, 0, Call::MarksAfter, &[&after, &most])
@@ -24,7 +27,7 @@ impl Marks for Admin {
             // Skip a row with an invalid lock name or token: no gateway wrote it, so no gateway
             // removes it.
             if let (Ok(lock), Ok(token)) = (lock, u64::try_from(token).map(Token)) {
-                marks.push(Shown { lock, token });
+                marks.push(VerifiedTicket { lock, token });
             }
         }
         let last = rows.last().filter(|_| rows.len() >= SWEEP_PAGE_MARKS);
@@ -36,7 +39,7 @@ impl Marks for Admin {
         self.row(0, Call::RaiseHorizon, &[&to]).await.map(drop)
     }
 
-    async fn remove(&self, ended: &[Shown]) -> Result<u64, CallError> {
+    async fn remove(&self, ended: &[VerifiedTicket]) -> Result<u64, CallError> {
         let locks: Vec<_> = ended.iter().map(|mark| mark.lock.as_str()).collect();
         let tokens: Vec<_> = ended.iter().map(|mark| signed(mark.token)).collect();
         let row = self.row(0, Call::RemoveMarks, &[&locks, &tokens]).await?;

@@ -4,7 +4,7 @@ use lockd_protocol::types::Token;
 use tokio_postgres::Row;
 use tokio_postgres::error::SqlState;
 
-use crate::fence::set::Shown;
+use crate::fence::set::VerifiedTicket;
 use crate::net::upstream::CallError;
 
 /// Whether the server ended the connection along with the statement, or sent a message that cannot
@@ -67,7 +67,7 @@ pub(in crate::backend::postgres) fn get<'a, T: tokio_postgres::types::FromSql<'a
 }
 
 /// Splits tickets into an array of locks and an array of tokens.
-pub(in crate::backend::postgres) fn columns(tickets: &[Shown]) -> (Vec<&str>, Vec<i64>) {
+pub(in crate::backend::postgres) fn columns(tickets: &[VerifiedTicket]) -> (Vec<&str>, Vec<i64>) {
     tickets
         .iter()
         .map(|ticket| (ticket.lock.as_str(), signed(ticket.token)))

@@ -134,10 +134,10 @@ impl Relay {
         {
             let error = messages::refusal(Severity::Fatal, &refusal);
             self.tell_fatal(&error).await?;
-            return Err(End::Told(refusal.to_string()));
+            return Err(End::Dismissed(refusal.to_string()));
         }
         self.carry_tickets();
-        self.read_only.shown();
+        self.read_only.presented();
         self.from_client.finish_reset();
         Ok(true)
     }

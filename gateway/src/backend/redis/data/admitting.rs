@@ -7,7 +7,7 @@ use crate::backend::redis::link::Batch;
 use crate::backend::redis::mark::Mark;
 use crate::config::RedisConfig;
 use crate::fence::admission::{Admitted, Era};
-use crate::fence::set::{Shown, TicketSet};
+use crate::fence::set::{TicketSet, VerifiedTicket};
 use crate::net::upstream::CallError;
 use crate::rules::redis::FENCE_KEY;
 
@@ -21,7 +21,7 @@ pub(in crate::backend::redis) async fn admit(
     c: &mut Connected,
     config: &RedisConfig,
     set: &TicketSet,
-    confirmed: &[Shown],
+    confirmed: &[VerifiedTicket],
 ) -> Result<(Admitted, Option<Era>), CallError> {
     loop {
         let state = c.look(&locks(set)).await?;
@@ -34,7 +34,7 @@ pub(in crate::backend::redis) async fn admit(
         }
         // If the server does not reveal its replication history, a failover could lose marks
         // unnoticed. The lock service must then confirm every ticket.
-        let is_open = |ticket: &&Shown| !state.has_history && !confirmed.contains(ticket);
+        let is_open = |ticket: &&VerifiedTicket| !state.has_history && !confirmed.contains(ticket);
         if let Some(ticket) = set.tickets().iter().find(is_open) {
             return Ok((Admitted::Unknown(era, ticket.clone()), None));
         }

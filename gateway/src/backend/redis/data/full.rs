@@ -11,7 +11,7 @@ use crate::backend::redis::link::{Batch, Link};
 use crate::backend::redis::request::Request;
 use crate::backend::redis::resp::{self, Value};
 use crate::fence::admission::Era;
-use crate::fence::set::Shown;
+use crate::fence::set::VerifiedTicket;
 use crate::net::upstream::CallError;
 use crate::rules::redis::FENCE_KEY;
 
@@ -81,7 +81,7 @@ pub(in crate::backend::redis) async fn change_fence(
 
 /// The conditions under which a holder's write runs.
 pub(in crate::backend::redis) struct Write<'a> {
-    pub(in crate::backend::redis) tickets: &'a [Shown],
+    pub(in crate::backend::redis) tickets: &'a [VerifiedTicket],
     pub(in crate::backend::redis) era: Era,
     pub(in crate::backend::redis) history: &'a str,
     pub(in crate::backend::redis) database: Option<&'a str>,
@@ -93,7 +93,8 @@ impl Write<'_> {
     pub(in crate::backend::redis) fn encode(&self, command: &Request) -> Vec<u8> {
         let protocol = if self.is_resp3 { "3" } else { "2" };
         let (database, count) = (self.database.unwrap_or("0"), self.tickets.len().to_string());
-        let pair = |ticket: &Shown| [watch_key(&ticket.lock), watch_value(ticket, self.era)];
+        let pair =
+            |ticket: &VerifiedTicket| [watch_key(&ticket.lock), watch_value(ticket, self.era)];
         let pairs: Vec<String> = self.tickets.iter().flat_map(pair).collect();
         let head = [
             "EVAL",

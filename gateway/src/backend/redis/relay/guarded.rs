@@ -310,7 +310,7 @@ impl Relay {
         self.send_exec();
         if is_pipelined && let Value::Error(error) = self.own_reply().await? {
             tracing::error!(error, "the server refused MULTI, so a write ran unguarded");
-            return Err(End::Told(error));
+            return Err(End::Dismissed(error));
         }
         self.read_outcome(commands.len(), form).await
     }
@@ -461,7 +461,7 @@ impl Relay {
         if let [Value::Text(_), _, _, Value::Error(error)] = replies.as_slice() {
             let reason =
                 format!("the gateway cannot select this connection's database again: {error}");
-            return Err(End::Told(reason));
+            return Err(End::Dismissed(reason));
         }
         for reply in &replies {
             if let Value::Error(error) = reply {

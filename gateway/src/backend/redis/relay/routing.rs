@@ -211,7 +211,7 @@ impl Relay {
                 has_subscribed: connection.has_subscribed,
                 ..Connection::default()
             };
-            return self.give_back().await;
+            return self.unregister().await;
         }
         if request.is(0, if in_multi { "discard" } else { "unwatch" }) {
             (connection.transaction, connection.client_watches) = (None, false);
@@ -269,14 +269,14 @@ impl Relay {
         self.connection.refusal = (!tickets.is_empty()).then_some(unfit);
         self.connection.is_behind_refusal = false;
         if self.connection.transaction.is_some() {
-            self.give_back().await?;
+            self.unregister().await?;
             let misplaced = Refusal::Misplaced("send FENCE TICKET <ticket>.. outside MULTI");
             self.note_refusal(&misplaced).await?;
             return self.refuse(&misplaced).await;
         }
         self.connection.watch = self.connection.watch.unsure();
         if !self.synchronize().await? {
-            return self.give_back().await;
+            return self.unregister().await;
         }
         self.await_replies().await?;
         if !self.connection.is_logged_in {
@@ -284,14 +284,14 @@ impl Relay {
             if let error @ Value::Error(_) = self.own_reply().await? {
                 self.connection.is_behind_refusal = self.has_sent_more().await?;
                 self.answer(&status(&error));
-                return self.give_back().await;
+                return self.unregister().await;
             }
             self.connection.is_logged_in = true;
         }
         let admitted = match self.admit(tickets).await {
             // Reading the watch keys proves that this connection has reached the right server.
             Ok(()) if !self.session.set.is_empty() => self.arm().await?,
-            shown => shown,
+            presented => presented,
         };
         match admitted {
             Ok(()) => {
@@ -302,7 +302,7 @@ impl Relay {
                 self.refused(&refusal);
                 self.note_refusal(&refusal).await?;
                 self.answer(&refused(&refusal));
-                self.give_back().await?;
+                self.unregister().await?;
             }
         }
         Ok(())
@@ -367,13 +367,13 @@ impl Relay {
     }
 
     async fn refuse_input(&mut self, error: Unreadable) -> End {
-        let told = async {
+        let writing = async {
             self.fail(&resp::line('-', &format!("ERR {error}"))).await?;
             self.await_replies().await
         };
         // The connection ends whether or not the client reads the error.
-        let _ = tokio::time::timeout(LAST_WORDS_WAIT, told).await;
-        End::Told(error.to_string())
+        let _ = tokio::time::timeout(LAST_WORDS_WAIT, writing).await;
+        End::Dismissed(error.to_string())
     }
 
     /// Whether the gateway can match the server's replies to commands by counting, without calling

@@ -12,15 +12,15 @@ use crate::lock_service::StaticCell;
 /// The definition of the table of marks that older gateways use.
 const RELEASED_MARKS: TableDefinition<'_, &str, u64> = TableDefinition::new("marks-1");
 
-fn shown(lock: &str, token: u64) -> Shown {
-    Shown {
+fn presented(lock: &str, token: u64) -> VerifiedTicket {
+    VerifiedTicket {
         lock: LockName::new(lock).unwrap(),
         token: Token(token),
     }
 }
 
 fn admit(store: &Store, lock: &str, token: u64) -> impl Future<Output = Result<bool, StoreError>> {
-    let set = TicketSet::new(vec![shown(lock, token)]).unwrap();
+    let set = TicketSet::new(vec![presented(lock, token)]).unwrap();
     store.perform(set, Action::Admit)
 }
 
@@ -29,7 +29,7 @@ fn admit(store: &Store, lock: &str, token: u64) -> impl Future<Output = Result<b
 async fn refusal(store: &Store, token: u64, granted: u64) -> Option<&'static str> {
     let sweeping = Sweeping {
         cell: Arc::new(StaticCell {
-            granted: [(shown("a", 0).lock, Token(granted))].into(),
+            granted: [(presented("a", 0).lock, Token(granted))].into(),
             ..StaticCell::default()
         }),
         interval: None,
@@ -45,7 +45,7 @@ async fn refusal(store: &Store, token: u64, granted: u64) -> Option<&'static str
     }
 }
 
-async fn sweep(store: &Store, horizon: u64, mark: Shown) -> u64 {
+async fn sweep(store: &Store, horizon: u64, mark: VerifiedTicket) -> u64 {
     store.raise_horizon(Token(horizon)).await.unwrap();
     store.remove(&[mark]).await.unwrap()
 }
@@ -79,7 +79,7 @@ async fn earlier_releases_refuse_a_swept_store() {
         let (store, writer) = Store::open(dir.path()).unwrap();
         assert_eq!(refusal(&store, 5, 5).await, Some("FN001"));
         if is_swept {
-            assert_eq!(sweep(&store, 9, shown("a", 7)).await, 1);
+            assert_eq!(sweep(&store, 9, presented("a", 7)).await, 1);
         }
         drop(store);
         writer.join().unwrap();
@@ -104,8 +104,8 @@ async fn a_confirmation_from_before_a_sweep_does_not_count() {
     // The request with token 5 pauses after the lock service has confirmed it. Meanwhile token 7 is
     // admitted, and a sweep removes its mark.
     assert_eq!(refusal(&store, 7, 7).await, None);
-    assert_eq!(store.remove(&[shown("a", 7)]).await.unwrap(), 0);
-    assert_eq!(sweep(&store, 9, shown("a", 7)).await, 1);
+    assert_eq!(store.remove(&[presented("a", 7)]).await.unwrap(), 0);
+    assert_eq!(sweep(&store, 9, presented("a", 7)).await, 1);
     store.chore(Chore::Seed(era, tickets)).await.unwrap();
     assert_eq!(refusal(&store, 5, 0).await, Some("FN001"));
 }
@@ -115,9 +115,9 @@ async fn a_mark_stays_if_it_has_changed_or_is_above_the_horizon() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = Store::open(dir.path()).unwrap();
     admit(&store, "a", 7).await.unwrap();
-    assert_eq!(store.remove(&[shown("a", 7)]).await.unwrap(), 0);
-    assert_eq!(sweep(&store, 6, shown("a", 7)).await, 0);
-    assert_eq!(sweep(&store, 9, shown("a", 5)).await, 0);
+    assert_eq!(store.remove(&[presented("a", 7)]).await.unwrap(), 0);
+    assert_eq!(sweep(&store, 6, presented("a", 7)).await, 0);
+    assert_eq!(sweep(&store, 9, presented("a", 5)).await, 0);
     // While a lock's mark exists, its tickets are admitted without asking the lock service.
     admit(&store, "a", 7).await.unwrap();
 }

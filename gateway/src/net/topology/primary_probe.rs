@@ -24,7 +24,7 @@ use crate::net::upstream::CallError;
 
 /// Tracks whether the primary has accepted writes without interruption.
 #[derive(Debug, Default)]
-pub(crate) struct Vigil {
+pub(crate) struct PrimaryProbe {
     is_required: AtomicBool,
     seen: watch::Sender<Seen>,
 }
@@ -49,7 +49,7 @@ struct Writable {
     asked: Duration,
 }
 
-impl Vigil {
+impl PrimaryProbe {
     /// Returns whether holders need a term, because another server could replace the primary.
     pub(crate) fn is_required(&self) -> bool {
         self.is_required.load(Ordering::SeqCst)
