@@ -78,6 +78,7 @@ const SHIPPED: &[&str] = &[
     "--no-fail-fast",
     "--package=lockd",
     "--package=lockd-client",
+    "--package=lockd-commit",
     "--package=lockd-otlp",
     "--package=lockd-runtime",
     "--package=lockd-server",
