@@ -349,7 +349,9 @@ mod tests {
             // The section for etcd or ZooKeeper replaces `[cell]`, which comes last.
             let (others, _) = text.split_once("[cell]").unwrap();
             for guide in &GUIDES[5..] {
-                let locks = blocks(guide, "toml").next().unwrap();
+                let example = blocks(guide, "toml").next().unwrap();
+                Config::parse(Path::new("gateway.toml"), example).unwrap();
+                let locks = &example[example.find("[locks]").unwrap()..];
                 Config::parse(Path::new("gateway.toml"), &format!("{others}{locks}")).unwrap();
             }
         }
