@@ -208,6 +208,18 @@ test('other code cannot use a single connection during a block', async (test) =>
   }
 });
 
+test('Postgres.js 3 sends nothing after a savepoint has ignored a disconnection', async (test) => {
+  const sent: string[] = [];
+  const sql = postgres3(postgresUrl(ports.postgres), { debug: (_, text) => sent.push(text) });
+  test.after(() => sql.end({ timeout: 0 }));
+  const disconnect = 'SELECT pg_terminate_backend(pg_backend_pid())';
+  const job = locked((lock) =>
+    lock.fenced(sql, (tx) => tx.savepoint((inner) => inner.unsafe(disconnect).catch(() => {}))),
+  );
+  await assert.rejects(job);
+  assert.equal(sent.at(-1), disconnect);
+});
+
 test('a stalled holder of Postgres.js 3 cannot use the next connection of its slot', async (test) => {
   const sql = postgres3(postgresUrl(ports.postgres), { max: 1 });
   test.after(() => sql.end({ timeout: 0 }));

@@ -244,10 +244,11 @@ class Views {
       try {
         const result = work(this.of(sql, false) as never);
         return await (Array.isArray(result) ? Promise.all(result) : result);
-      } catch (error) {
+      } finally {
         await this.#connection.settle();
-        // The library would send `ROLLBACK TO` on another caller's connection.
-        return await (this.#connection.isClosed ? new Promise(() => {}) : Promise.reject(error));
+        // The library would send `ROLLBACK TO` on a closed socket or another caller's connection,
+        // also if the work has caught the error.
+        await (this.#connection.isClosed ? new Promise(() => {}) : undefined);
       }
     };
     // Pass the gate first, which refuses a late savepoint or begins a transaction for it.
