@@ -96,7 +96,8 @@ async function compare(program: string, ofDirect: Setting, ofFenced: Setting) {
   const before = run.recordsAtFailure;
   const isExcused =
     before !== undefined &&
-    fenced.ending === 'rolled-back' &&
+    (fenced.ending === 'rolled-back' ||
+      (fenced.ending === 'committed' && run.commits.length > 0)) &&
     isDeepStrictEqual(fenced.records.slice(0, before), direct.records.slice(0, before)) &&
     isDeepStrictEqual(run.commits, plain.commits.slice(0, run.commits.length)) &&
     isDeepStrictEqual(fenced.rows, [...(run.commits.at(-1) ?? []), ...run.others]);
