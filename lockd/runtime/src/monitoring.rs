@@ -334,7 +334,7 @@ mod tests {
         for (request, wanted) in [
             ("GET /healthz", ["HTTP/1.1 200", "/healthz"]),
             ("GET /metrics?x=1", ["HTTP/1.1 503", "/metrics"]),
-            ("GET /", ["HTTP/1.1 404", "there is /metrics, /healthz"]),
+            ("GET /", ["HTTP/1.1 404", "serves /metrics, /healthz"]),
             ("GET /order", ["HTTP/1.1 404", "PUT /order"]),
             ("PUT /order", ["HTTP/1.1 503", "PUT /order"]),
             ("POST /metrics", ["HTTP/1.1 405", "only GET"]),

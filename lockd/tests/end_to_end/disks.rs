@@ -310,7 +310,7 @@ fn foreign_node_of_the_same_authority_is_refused() {
     );
     let log = nodes.log(1);
     assert!(
-        log.contains("refusing a node") && log.contains("node 9 is of cell 0707"),
+        log.contains("refusing a node") && log.contains("node 9 belongs to cell 0707"),
         "{log}"
     );
 }
