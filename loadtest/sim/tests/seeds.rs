@@ -48,6 +48,13 @@ fn clients_are_served_if_the_only_node_is_replaced_after_the_faults() {
     }
 }
 
+#[test]
+fn clients_are_served_if_one_of_two_nodes_is_replaced_just_before_the_faults_end() {
+    if let Err(failure) = run(Options::seed(71_008_939)) {
+        panic!("\n{failure}");
+    }
+}
+
 /// Each bug, a starting seed that finds it quickly, and the numbers of the invariants that catch
 /// it. Some bugs show in fewer than one seed in a thousand, so a change of the nodes' behaviour may
 /// need a new seed here. `loadtest sim --planted all` searches from 0 on.

@@ -108,10 +108,18 @@ impl World {
         let clocks = clocks.chain(clients.map(|client| &mut client.clock));
         clocks.for_each(|clock| clock.slew(now, 0));
         // If the cell has a single member, the node that it replaced may have the only copy of the
-        // last entries.
-        let is_alone = self.members.len() == 1;
+        // last entries. In a cell of two, only that node may know that the change is decided.
+        let knows_epoch = |node: &usize| {
+            let core = self.nodes[*node].core.as_ref();
+            core.is_some_and(|core| core.membership().epoch.0 == self.epoch)
+        };
+        let needs_removed = match self.members.len() {
+            1 => true,
+            2 => !self.members.iter().any(knows_epoch),
+            _ => false,
+        };
         for node in 0..self.nodes.len() {
-            if node < newest && !self.members.contains(&node) && !is_alone {
+            if node < newest && !self.members.contains(&node) && !needs_removed {
                 // Operators switch off a removed node, which may not know of its removal.
                 self.nodes[node].gone = true;
                 self.crash_node(node, self.now);
