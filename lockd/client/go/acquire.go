@@ -201,8 +201,10 @@ func denial(request *wire.Acquire, frame wire.Frame) error {
 		return errorf(ErrDeadlock, "%s", frame.Text)
 	case refused:
 		return errorf(ErrRefused, "cannot acquire %s: %s", quotedNames(request), frame.Text)
-	case frame.Outcome == wire.NotAvailable:
+	case frame.Outcome == wire.NotAvailable && request.Kind == wire.One:
 		return errorf(ErrLocked, "%s", quotedNames(request))
+	case frame.Outcome == wire.NotAvailable:
+		return ErrLocked
 	}
 	return ErrLost
 }

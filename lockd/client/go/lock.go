@@ -150,7 +150,7 @@ func (l *Lock) unlock(ctx context.Context) error {
 func (l *Lock) pin() (err error) {
 	l.client.step(func(session.Time) {
 		if err = l.ended; err == nil && l.unlocked {
-			err = errorf(ErrUnlocked, "acquire %q again for further work", l.Name())
+			err = ErrUnlocked
 		} else if err == nil {
 			l.pins++
 		}
@@ -212,7 +212,7 @@ func (l *Lock) handle(now session.Time, event session.Event) {
 	case session.Released:
 		l.settle(nil)
 	case session.NotHeld:
-		l.settle(l.named(ErrNotHeld))
+		l.settle(ErrNotHeld)
 	}
 }
 

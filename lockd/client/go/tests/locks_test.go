@@ -227,3 +227,12 @@ func TestLeaderCampaignsAgainAfterALossAndStepsDownOnReturn(t *testing.T) {
 	expect(t, receive(t, result), errResigned)
 	expect(t, failure(observer.Leader(t.Context(), t.Name())), lockd.ErrNoLeader)
 }
+
+// Programs written for 0.2.0 may compare these errors with ==.
+func TestErrorsThatWereNeverWrappedStayComparable(t *testing.T) {
+	client, ctx := connect(t), t.Context()
+	lock := must(client.Lock(ctx, t.Name()))
+	names := []string{t.Name(), t.Name() + "/other"}
+	equal(t, failure(client.LockAll(ctx, names, lockd.NoWait())), lockd.ErrLocked)
+	equal(t, lock.Unlock(ctx), nil)
+}
