@@ -1,11 +1,9 @@
-//! Readable dates in messages. The calendar is computed here, so that clients need no library for
-//! it.
+//! Replaces the Unix times in TLS errors by readable dates.
 
 use std::fmt::Display;
+use std::time::{Duration, UNIX_EPOCH};
 
-const SECONDS_PER_DAY: u64 = 86_400;
-
-/// The last second of the year 9999, in Unix time.
+/// The latest Unix time that RFC 3339 can express: the end of the year 9999.
 const LAST_SECOND: u64 = 253_402_300_799;
 
 /// Returns the text of a TLS error with dates in place of its Unix times. rustls writes these as in
@@ -34,25 +32,8 @@ fn rfc3339(seconds: u64) -> Option<String> {
     if seconds > LAST_SECOND {
         return None;
     }
-    let (mut year, mut month, mut day) = (1970, 1, seconds / SECONDS_PER_DAY);
-    while day >= days_in_month(year, month) {
-        day -= days_in_month(year, month);
-        (year, month) = (year + month / 12, month % 12 + 1);
-    }
-    let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
-    Some(format!(
-        "{year}-{month:02}-{:02}T{hour:02}:{minute:02}:{second:02}Z",
-        day + 1
-    ))
-}
-
-fn days_in_month(year: u64, month: u64) -> u64 {
-    let is_leap = year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
-    match month {
-        2 => 28 + u64::from(is_leap),
-        4 | 6 | 9 | 11 => 30,
-        _ => 31,
-    }
+    let time = UNIX_EPOCH + Duration::from_secs(seconds);
+    Some(humantime::format_rfc3339_seconds(time).to_string())
 }
 
 #[cfg(test)]
