@@ -1,7 +1,7 @@
-//! Gives every Rust test a timeout, which the standard test harness lacks.
+//! Gives every Rust test a timeout, which `cargo test` lacks.
 //!
-//! The harness reports a test that has run for a minute, and later its result. If the result does
-//! not come in time, the test program is killed, and cargo goes on with the next one.
+//! `cargo test` prints a warning about a test that has run for a minute. If that test's result does
+//! not follow within the timeout, the test program is killed, and cargo runs the next program.
 
 use std::collections::BTreeMap;
 use std::process::Child;
@@ -9,18 +9,18 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-/// The time that an ordinary test may take after the harness has reported it as slow.
+/// The time that an ordinary test may take after `cargo test` has warned that it is slow.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// The same for ignored tests, which include large models and the suites of other projects.
 pub(crate) const IGNORED_TEST_TIMEOUT: Duration = Duration::from_secs(2 * 3600);
 
-/// The unfinished tests that the harness has reported as slow, and the time of each report.
+/// The running tests that `cargo test` has warned about, each with the time of its warning.
 #[derive(Default)]
 pub(crate) struct SlowTests(BTreeMap<String, Instant>);
 
 impl SlowTests {
-    /// Reads one line of cargo's output.
+    /// Updates the list from a line of output: a warning adds a test, a result removes it.
     pub(crate) fn read(&mut self, line: &str, now: Instant) {
         let line = line.trim_start();
         // A program that crashes reports no results, so forget its tests when the next one starts.

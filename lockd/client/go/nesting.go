@@ -82,7 +82,8 @@ func (s *scope) enter() bool {
 func (s *scope) join(
 	ctx context.Context, lock *Lock, hasOptions bool, run func(context.Context, *scope) error,
 ) (err error) {
-	// This error remains unless a return replaces it.
+	// Set the error in advance: if run panics, the deferred function records it and so prevents
+	// the commit. A normal return overwrites it.
 	err = errorf(ErrInvalid, "a nested Fenced has panicked, so its transaction cannot commit")
 	defer func() {
 		s.mu.Lock()

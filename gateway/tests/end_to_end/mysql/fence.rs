@@ -216,7 +216,8 @@ async fn an_unregistered_blocker_of_admissions_is_ended() {
     }
 }
 
-/// The statistics of the fence's tables say that they are tiny, so a scan looks cheapest.
+/// After `ANALYZE` of a tiny `fence.session`, the optimiser prefers a table scan, which would wait
+/// for the rows of all sessions that are writing.
 #[tokio::test]
 async fn an_admission_does_not_wait_for_writers_under_other_locks() {
     let bed = MysqlBed::alone().await;

@@ -246,8 +246,8 @@ class Views {
         return await (Array.isArray(result) ? Promise.all(result) : result);
       } finally {
         await this.#connection.settle();
-        // The library would send `ROLLBACK TO` on a closed socket or another caller's connection,
-        // also if the work has caught the error.
+        // Never return once the connection has closed. Postgres.js would then send `ROLLBACK TO`,
+        // which crashes the process or reaches another caller's connection.
         await (this.#connection.isClosed ? new Promise(() => {}) : undefined);
       }
     };

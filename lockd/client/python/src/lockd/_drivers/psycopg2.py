@@ -29,8 +29,8 @@ _CLOSED_BY_PROGRAM = 1
 class _Link(Link):
     # The methods of psycopg2's connections cannot be overridden.
     sees_commits = False
-    # A named cursor that is never declared. psycopg2 invalidates it at each `commit()` and
-    # `rollback()`, and checks that before it looks at the statement or the connection.
+    # Detects the program's own `commit()` or `rollback()`, which invalidate all named cursors.
+    # Using this cursor then raises a distinct error, even if the connection is broken.
     _witness: Any = None
 
     def watch(self) -> None:
