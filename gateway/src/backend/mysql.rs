@@ -19,12 +19,16 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
 
-use self::admin::{Admin, Applicant};
-use self::handshake::Greeting;
-use self::login::{Greeted, LoggedIn, LoginError};
-use self::messages::Unwelcome;
+pub use self::fence::admin;
+use self::fence::admin::{Admin, Applicant};
+use self::fence::session::{Session, Writer};
 use self::relay::Relay;
-use self::session::{Session, Writer};
+pub use self::setup::{check, install, uninstall};
+pub use self::wire::connection;
+use self::wire::handshake::Greeting;
+use self::wire::login::{Greeted, LoggedIn, LoginError};
+use self::wire::messages::Unwelcome;
+use self::wire::{login, messages};
 use crate::admission::gateway::{self, Fenced, NoSession};
 use crate::config::{Config, MysqlConfig, Upstream, UpstreamTls};
 use crate::fence::refusal::Refusal;
@@ -38,32 +42,12 @@ use crate::net::wire::Wire;
 use crate::rules::Guard;
 use crate::telemetry::{Client, LockFence, Telemetry, Who};
 
-pub mod admin;
-mod administrator;
-mod attributes;
-pub mod check;
-mod command;
-pub mod connection;
-mod dialog;
+mod fence;
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) mod fuzz;
-mod guard;
-mod handshake;
-pub mod install;
-mod login;
-mod messages;
-mod packet;
-mod preflight;
-mod probe;
 mod relay;
-mod response;
-mod script;
-mod session;
-mod statement;
-mod tenants;
-mod topology;
-mod transaction;
-pub mod uninstall;
+mod setup;
+mod wire;
 
 /// A gateway in front of one server.
 pub type Gateway = gateway::Gateway<Mysql>;

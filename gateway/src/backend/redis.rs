@@ -12,7 +12,7 @@
 //! |---|---|
 //! | `relay`, `from_client`, `from_server`, `request` | move a client's bytes |
 //! | `intercept`, `hints` | answer some commands, and explain refusals |
-//! | `session`, `steps`, [`admin`], `batching`, `registering`, `module_writes` | admit tickets |
+//! | `session`, `steps`, [`admin`], `batches`, `registering`, `module_writes` | admit tickets |
 //! | `hash`, `mark`, `seal_user`, `history`, `rule_change`, `sweeping` | keep the fence's state |
 //! | [`keys`], `acl`, `commands`, `profile` | express guard rules as access rules |
 //! | [`install`], `preflight`, [`uninstall`], `saved_users` | create and remove the fence |
@@ -24,13 +24,18 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use self::admin::Admin;
-use self::intercept::Filter;
-use self::monitor::{Monitor, Unserved};
+pub use self::fence::admin;
+use self::fence::admin::Admin;
+use self::fence::monitor::{Monitor, Unserved};
+pub(crate) use self::fence::nodes;
+use self::fence::session::{Session, Writer};
+use self::fence::steps::{Admitting, Registering};
 use self::relay::Relay;
-use self::sentinel::emulation::Emulation;
-use self::session::{Session, Writer};
-use self::steps::{Admitting, Registering};
+use self::relay::intercept::Filter;
+pub(crate) use self::setup::support;
+pub use self::setup::{check, install, uninstall};
+pub use self::wire::link;
+use self::wire::sentinel::emulation::Emulation;
 use crate::admission::gateway::{self, Fenced};
 use crate::config::{Config, Endpoint, RedisConfig, Upstream};
 use crate::fence::refusal::Refusal;
@@ -44,43 +49,12 @@ use crate::net::wire::Wire;
 use crate::rules::Guard;
 use crate::telemetry::{Client, LockFence, Telemetry, Who};
 
-pub(crate) mod acl;
-pub mod admin;
-mod administrator;
-mod batching;
-pub mod check;
-mod commands;
-mod data;
-mod from_client;
-mod from_server;
+mod fence;
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) mod fuzz;
-mod hash;
-mod hints;
-mod history;
-pub mod install;
-mod intercept;
-pub mod link;
-mod mark;
-mod module_writes;
-mod monitor;
-pub(crate) mod nodes;
-mod preflight;
-mod profile;
-mod registering;
 mod relay;
-mod report;
-mod request;
-mod resp;
-mod rule_change;
-mod saved_users;
-mod seal_user;
-mod sentinel;
-mod session;
-mod steps;
-pub(crate) mod support;
-mod sweeping;
-pub mod uninstall;
+mod setup;
+mod wire;
 
 /// A gateway in front of one Redis server.
 pub type Gateway = gateway::Gateway<Redis>;

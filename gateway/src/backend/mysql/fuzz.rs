@@ -1,9 +1,9 @@
 //! MariaDB's parsers, fed by fuzzers: see [`crate::fuzz`].
 
-use super::dialog::Dialog;
-use super::handshake::{Answer, Greeting, is_ssl_request};
-use super::response::Dialect;
-use super::statement::{TRANSACTION_VARIABLE, VARIABLE, Verdict, effects, judge};
+use super::relay::dialog::Dialog;
+use super::wire::handshake::{Answer, Greeting, is_ssl_request};
+use super::wire::response::Dialect;
+use super::wire::statement::{TRANSACTION_VARIABLE, VARIABLE, Verdict, effects, judge};
 use crate::backend::fuzz_input::{Flow, two_sides};
 
 /// Fuzzes a session. The input is an options byte, then records: one byte (the highest bit selects

@@ -11,19 +11,23 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::time::Sleep;
 
-use super::command::{Prepared, Special};
-use super::dialog::{Dialog, Held};
-use super::login::LoggedIn;
-use super::messages::{self, Refused, Unwelcome};
-use super::response::{IN_TRANSACTION, Violation, report_transaction};
-use super::session::Session;
-use super::tenants::Tenants;
-use super::transaction::{Duty, Isolation, Tickets};
-use super::{packet, probe};
+use self::dialog::{Dialog, Held};
+use self::tenants::Tenants;
+use self::transaction::{Duty, Isolation, Tickets};
+use super::fence::session::Session;
+use super::wire::command::{Prepared, Special};
+use super::wire::login::LoggedIn;
+use super::wire::messages::{self, Refused, Unwelcome};
+use super::wire::response::{IN_TRANSACTION, Violation, report_transaction};
+use super::wire::{packet, probe};
 use crate::fence::refusal::Refusal;
 use crate::limits::{CLEAR_PAUSE_MAX, DRAIN_LOCK_TIMEOUT};
 use crate::net::legs::{Allowed, End, Legs, Silent};
 use crate::telemetry::health::Changes;
+
+pub(super) mod dialog;
+pub(super) mod tenants;
+pub(super) mod transaction;
 
 /// The client and server connections of a session, and the protocol state between them.
 pub(super) struct Relay {

@@ -1,13 +1,13 @@
 //! PostgreSQL's parsers, fed by fuzzers: see [`crate::fuzz`].
 
-use super::from_client::{Form, FromClient, Stop};
-use super::from_server::FromServer;
-use super::idle::{Idle, Transaction};
-use super::messages;
-use super::read_only::ReadOnly;
-use super::startup::Startup;
-use super::statement::{SETTING, Verdict, judge};
-use super::ticket_injection::TicketInjection;
+use super::relay::from_client::{Form, FromClient, Stop};
+use super::relay::from_server::FromServer;
+use super::relay::idle::{Idle, Transaction};
+use super::relay::read_only::ReadOnly;
+use super::relay::ticket_injection::TicketInjection;
+use super::wire::messages;
+use super::wire::startup::Startup;
+use super::wire::statement::{SETTING, Verdict, judge};
 use crate::backend::fuzz_input::{Flow, PIECES_BYTES_MAX, two_sides};
 
 /// Fuzzes a start-up packet without its length. The packet encoded for the server must parse again

@@ -12,21 +12,31 @@ use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+use self::from_client::{Form, FromClient, Stop, VerifiedTicket};
+use self::from_server::FromServer;
+use self::idle::{Idle, Transaction};
 use self::own_messages::Turn;
-use super::from_client::{self, Form, FromClient, Stop, VerifiedTicket};
-use super::from_server::FromServer;
-use super::idle::{Idle, Transaction};
-use super::messages::{self, Header, Severity};
-use super::read_only::ReadOnly;
-use super::session::Session;
-use super::ticket_injection::TicketInjection;
+use self::read_only::ReadOnly;
+use self::ticket_injection::TicketInjection;
+use super::fence::session::Session;
+use super::wire::messages::{self, Header, Severity};
 use crate::fence::refusal::Refusal;
 use crate::limits::{UNBLOCK_PAUSE_MAX, UNBLOCK_PAUSE_MIN};
 use crate::net::legs::{Allowed, End, Legs, Silent};
 use crate::net::stream::Stream;
 
+pub(super) mod announcement;
+pub(super) mod from_client;
+pub(super) mod from_server;
+pub(super) mod idle;
+pub(super) mod local_tickets;
 mod own_messages;
+pub(super) mod places;
+pub(super) mod prepared;
 mod presenting;
+pub(super) mod progress;
+pub(super) mod read_only;
+pub(super) mod ticket_injection;
 
 /// The client and server connections of a session, and the protocol state between them.
 pub(super) struct Relay {

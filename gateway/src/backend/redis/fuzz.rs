@@ -1,11 +1,11 @@
 //! Redis' parsers, fed by fuzzers: see [`crate::fuzz`].
 
-use super::data::table::{Table, blocking_timeout};
-use super::from_client::FromClient;
-use super::from_server::{Awaited, FromServer, Stop};
-use super::intercept::{Filter, Intercepted};
-use super::request::{Reader, Request, Unreadable};
-use super::resp;
+use super::fence::data::table::{Table, blocking_timeout};
+use super::relay::from_client::FromClient;
+use super::relay::from_server::{Awaited, FromServer, Stop};
+use super::relay::intercept::{Filter, Intercepted};
+use super::wire::request::{Reader, Request, Unreadable};
+use super::wire::resp;
 use crate::backend::fuzz_input::{Flow, PIECES_BYTES_MAX};
 use crate::limits::RELAY_BUFFER_BYTES;
 use crate::net::buffer::Buffer;

@@ -14,13 +14,13 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use self::backlog::Backlog;
+use self::from_client::FromClient;
+use self::from_server::{Awaited, FromServer, Stop};
+use self::intercept::{Filter, Intercepted};
 use self::routing::Connection;
-use super::from_client::FromClient;
-use super::from_server::{Awaited, FromServer, Stop};
-use super::intercept::{Filter, Intercepted};
-use super::resp::{self, Value};
-use super::sentinel::emulation::Emulation;
-use super::session::Session;
+use super::fence::session::Session;
+use super::wire::resp::{self, Value};
+use super::wire::sentinel::emulation::Emulation;
 use crate::fence::refusal::Refusal;
 use crate::limits::ECHO_PATIENCE;
 use crate::net::legs::{Allowed, End, Legs, Silent};
@@ -28,7 +28,10 @@ use crate::net::stream::Stream;
 use crate::telemetry::{Client, Refused};
 
 mod backlog;
+pub(super) mod from_client;
+pub(super) mod from_server;
 mod guarded;
+pub(super) mod intercept;
 mod routing;
 
 /// A client's connection, its connection to the server, and a scanner for each direction.

@@ -7,11 +7,11 @@ use std::io;
 
 use tokio::io::AsyncReadExt;
 
-use super::super::from_client::{Form, Why};
-use super::super::idle::Transaction;
-use super::super::messages::{self, HEADER_BYTES};
-use super::super::read_only;
 use super::Relay;
+use super::from_client::{Form, Why};
+use super::idle::Transaction;
+use super::read_only;
+use crate::backend::postgres::wire::messages::{self, HEADER_BYTES};
 use crate::fence::refusal::Refusal;
 use crate::net::legs::End;
 use crate::telemetry::Refused;

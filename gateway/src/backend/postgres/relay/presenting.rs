@@ -1,13 +1,13 @@
 //! The relay's steps for tickets that last one transaction, and for `RESET ALL`. `local_tickets`
 //! explains the design.
 
-use super::super::announcement::Plan;
-use super::super::from_client::Form;
-use super::super::idle::Transaction;
-use super::super::local_tickets::{Deferred, NO_PASSES, Presentation, Presented};
-use super::super::messages::{self, Severity};
 use super::Relay;
+use super::announcement::Plan;
+use super::from_client::Form;
+use super::idle::Transaction;
+use super::local_tickets::{Deferred, NO_PASSES, Presentation, Presented};
 use super::own_messages::Turn;
+use crate::backend::postgres::wire::messages::{self, Severity};
 use crate::fence::refusal::Refusal;
 use crate::fence::set::TicketSet;
 use crate::net::legs::End;

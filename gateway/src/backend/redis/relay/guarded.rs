@@ -8,11 +8,11 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use super::Relay;
-use crate::backend::redis::admin::OTHER_SERVER;
-use crate::backend::redis::data::{full, watch_key};
-use crate::backend::redis::from_server::{Awaited, Stop};
-use crate::backend::redis::request::Request;
-use crate::backend::redis::resp::{self, Value, status};
+use super::from_server::{Awaited, Stop};
+use crate::backend::redis::fence::admin::OTHER_SERVER;
+use crate::backend::redis::fence::data::{full, watch_key};
+use crate::backend::redis::wire::request::Request;
+use crate::backend::redis::wire::resp::{self, Value, status};
 use crate::fence::refusal::Refusal;
 use crate::limits::REQUEST_BYTES_MAX;
 use crate::net::legs::End;

@@ -1,0 +1,5 @@
+//! The fence in MariaDB while the gateway serves: admissions, the sweep, and the primary.
+
+pub mod admin;
+pub(super) mod primary;
+pub(super) mod session;

@@ -1,0 +1,519 @@
+//! The gateway's own connections to the server, which carry every call of the fence's procedures.
+//! Handles SQL and reconnection; makes no decisions.
+//!
+//! The calls for one session take effect in order: they follow each other (`links`), or share
+//! a batch with other sessions (`batches`). Each call is one statement and one transaction, so a
+//! call whose answer was lost is simply repeated. Separate connections wait for older writers, end
+//! the writers that block them, and sweep old marks (`marks`).
+
+mod batches;
+mod links;
+mod sweeping;
+
+use std::sync::Arc;
+
+use lockd_protocol::types::{LockName, Token};
+use mysql_async::prelude::Queryable;
+use mysql_async::{Params, Row};
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use self::batches::{Batches, Request};
+use self::links::{Link, Links};
+use crate::admission::steps::Fence;
+use crate::backend::mysql::wire::connection::{ask, cut, field, first, no_row, server_error};
+use crate::config::MysqlConfig;
+use crate::fence::admission::{Admitted, Era};
+use crate::fence::set::{TicketSet, VerifiedTicket};
+use crate::limits::{
+    ADMIN_CALL_TIMEOUT, DRAIN_LOCK_TIMEOUT, EVICT_PAUSE, EVICT_PAUSE_MAX, EVICT_WAIT_SECONDS,
+};
+use crate::net::upstream::CallError;
+pub use crate::telemetry::Mark;
+use crate::telemetry::Telemetry;
+
+/// A connection that serves a client, as the server knows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Thread {
+    pub(crate) connection: u64,
+    /// Identifies the run of the server, because connection numbers repeat after a restart.
+    pub(crate) boot: i64,
+}
+
+/// A client's database connection that asks for admission.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Applicant {
+    pub(crate) thread: Thread,
+    /// Whether the new tickets are added to the connection's current ones, whose row in the fence
+    /// its open transaction has locked.
+    pub(crate) adds: bool,
+}
+
+/// The server's description of a connection.
+#[derive(Clone, Debug)]
+pub(crate) struct Identity {
+    pub(crate) thread: Thread,
+    /// The connection's origin as the server sees it: `address:port`.
+    pub(crate) host: String,
+    /// Any privileges with which the connection's account could disable the fence.
+    pub(crate) excess: Option<String>,
+    /// The account's name, and the server's own name. Version 3 of the fence's schema reports
+    /// neither.
+    pub(crate) user: Option<String>,
+    pub(crate) server: Option<Vec<u8>>,
+}
+
+/// The pool of the gateway's own connections.
+pub struct Admin {
+    /// The connections for `sessions` and `drains`.
+    links: Links,
+    /// The sequences of calls on behalf of sessions, chosen by the session's connection number.
+    sessions: Vec<Mutex<Link>>,
+    batches: Arc<Batches>,
+    drains: Vec<Mutex<Link>>,
+    evictor: Arc<Mutex<Evictor>>,
+    evictions: Arc<Links>,
+    sweeper: Mutex<Link>,
+    sweeps: Links,
+    telemetry: Arc<Telemetry>,
+}
+
+/// The connection that kills blocking sessions. Its reads of InnoDB's transactions are serialised.
+#[derive(Default)]
+struct Evictor {
+    link: Link,
+    looked: Option<Instant>,
+    /// When InnoDB last refreshed its list of transactions.
+    renewed: Option<Instant>,
+}
+
+impl Admin {
+    /// Creates the pool. Connections are opened on demand.
+    #[must_use]
+    pub fn new(config: &MysqlConfig, telemetry: Arc<Telemetry>) -> Admin {
+        let places = || (0..config.admin_connections).map(|_| Mutex::default());
+        Admin {
+            batches: Arc::new(Batches::new(Links::new(config))),
+            links: Links::new(config),
+            sessions: places().collect(),
+            drains: places().collect(),
+            evictor: Arc::default(),
+            evictions: Arc::new(Links::new(config)),
+            sweeper: Mutex::default(),
+            sweeps: Links::new(config),
+            telemetry,
+        }
+    }
+
+    /// Identifies the server thread with this connection number; `None` if there is none.
+    pub(crate) async fn identify(&self, connection: u64) -> Result<Option<Identity>, CallError> {
+        let sql = "call fence.identify(?)";
+        let rows = self.call(connection, sql, (connection,)).await?;
+        let Some(row) = rows.first() else {
+            return Ok(None);
+        };
+        Ok(Some(Identity {
+            host: field(row, 0)?,
+            excess: field(row, 3)?,
+            user: field(row, 4).ok(),
+            server: field(row, 5).ok(),
+            thread: Thread {
+                connection,
+                boot: field(row, 2)?,
+            },
+        }))
+    }
+
+    /// Returns the digest that proves to a MariaDB client that the server knows its password, so
+    /// that it accepts a self-signed certificate. `None` if the account has no suitable password.
+    pub(crate) async fn vouch(
+        &self,
+        connection: u64,
+        scramble: &[u8],
+        certificate: &[u8],
+    ) -> Result<Option<String>, CallError> {
+        let sql = "call fence.vouch(?, ?, ?)";
+        let parameters = (connection, scramble, certificate);
+        first(&self.call(connection, sql, parameters).await?)
+    }
+
+    /// Removes a session's tickets from the fence, if they were admitted under this sequence number
+    /// or an earlier one. With `skip`, does nothing while the session is using them.
+    pub(crate) async fn unregister(
+        &self,
+        thread: Thread,
+        registration: i64,
+        skip: bool,
+    ) -> Result<(), CallError> {
+        let request = Request {
+            thread,
+            registration,
+            ticket: None,
+        };
+        // A release with `skip` is not batched: its session may still be writing, and that
+        // session's row locks would make the whole batch fail.
+        if !skip && self.in_batch(request).await?.is_some() {
+            return Ok(());
+        }
+        let Thread { connection, boot } = thread;
+        let sql = "call fence.give_back(?, ?, ?, ?)";
+        let parameters = (connection, boot, registration, skip);
+        self.call(connection, sql, parameters).await.map(drop)
+    }
+
+    /// Whether this connection's open transaction has written, and so has locked the connection's
+    /// row in the fence.
+    pub(crate) async fn is_writing(&self, thread: Thread) -> Result<bool, CallError> {
+        let sql = "call fence.is_writing(?)";
+        first(
+            &self
+                .call(thread.connection, sql, (thread.connection,))
+                .await?,
+        )
+    }
+
+    /// Kills older holders that block a statement of this connection, or blocked it until it
+    /// `gave_up`. Returns their number.
+    pub(crate) async fn clear_way(&self, thread: Thread, gave_up: bool) -> Result<i32, CallError> {
+        let parameters = (thread.connection, gave_up).into();
+        self.end("call fence.clear_way(?, ?)", parameters).await
+    }
+
+    /// Whether any session may still write under a lower token of this lock.
+    pub(crate) async fn is_behind(&self, presented: &VerifiedTicket) -> Result<bool, CallError> {
+        let sql = "call fence.is_behind(?, ?)";
+        let parameters = (presented.lock.as_str(), signed(presented.token));
+        first(&self.call(0, sql, parameters).await?)
+    }
+
+    /// Returns one of the gateway's own connections, for admissions that belong to no session.
+    pub(crate) async fn own_thread(&self) -> Result<Thread, CallError> {
+        let mut link = place(&self.sessions, 0)?.lock().await;
+        let live = self.links.take(&mut link).await?;
+        let thread = live.thread;
+        self.links.put(&mut link, live);
+        Ok(thread)
+    }
+
+    /// Returns the marks, ordered by lock.
+    ///
+    /// # Errors
+    /// [`CallError`] if the server cannot be asked.
+    pub async fn marks(&self, most: i32) -> Result<Vec<Mark>, CallError> {
+        let rows = self.call(0, "call fence.marks(?)", (most,)).await?;
+        let mark = |row: &Row| {
+            Ok(Mark {
+                lock: field(row, 0)?,
+                token: field(row, 1)?,
+                drained: field(row, 2)?,
+                sessions: field(row, 3)?,
+                stale_sessions: field(row, 4)?,
+            })
+        };
+        rows.iter().map(mark).collect()
+    }
+
+    /// Returns the highest token that was ever admitted.
+    ///
+    /// # Errors
+    /// [`CallError`] if the server cannot be asked.
+    pub async fn highest(&self) -> Result<Token, CallError> {
+        let highest: i64 = first(&self.call(0, "call fence.highest()", ()).await?)?;
+        Ok(Token(u64::try_from(highest).unwrap_or(0)))
+    }
+
+    /// Checks that the server is reachable and the fence is usable.
+    ///
+    /// # Errors
+    /// [`CallError`] with the reason.
+    pub async fn ping(&self) -> Result<(), CallError> {
+        self.marks(0).await?;
+        // Ending an older writer takes two connections at once, so the second is opened early.
+        if let Err(error) = self.evictions.reserve().await {
+            tracing::debug!(
+                %error,
+                "cannot open a spare connection for terminating old holders' sessions"
+            );
+        }
+        Ok(())
+    }
+
+    /// Whether any XA transaction is prepared. MySQL cannot run `XA RECOVER` as a prepared
+    /// statement.
+    async fn has_prepared(&self, connection: u64) -> Result<bool, CallError> {
+        let mut link = place(&self.sessions, connection)?.lock().await;
+        let mut live = self.links.take(&mut link).await?;
+        let asked = live.conn.query_first::<Row, _>("xa recover");
+        match tokio::time::timeout(ADMIN_CALL_TIMEOUT, asked).await {
+            Ok(Ok(first)) => {
+                self.links.put(&mut link, live);
+                Ok(first.is_some())
+            }
+            Ok(Err(error)) => {
+                cut(live.conn).await;
+                Err(server_error(&error))
+            }
+            Err(_) => {
+                cut(live.conn).await;
+                Err(CallError::Timeout)
+            }
+        }
+    }
+
+    async fn call(
+        &self,
+        connection: u64,
+        sql: &str,
+        parameters: impl Into<Params>,
+    ) -> Result<Vec<Row>, CallError> {
+        self.resolve_doubts(connection).await?;
+        let link = place(&self.sessions, connection)?;
+        self.links
+            .call(&mut *link.lock().await, sql, parameters.into())
+            .await
+    }
+
+    /// Waits for older writers on a separate connection, and after a delay kills the ones that
+    /// still block. Returns the number killed.
+    async fn drain(&self, applicant: Applicant, set: &TicketSet) -> Result<i32, CallError> {
+        let place = place(&self.drains, applicant.thread.connection)?;
+        let mut link = place.lock().await;
+        let mut live = self.links.take(&mut link).await?;
+        let waiter = live.thread.connection;
+        let parameters = admit_parameters(applicant.thread, set, 0, EVICT_WAIT_SECONDS);
+        let waiting = ask(&mut live.conn, applicant.procedure(), parameters);
+        let waiting = tokio::time::timeout(ADMIN_CALL_TIMEOUT, waiting);
+        let (drained, ended) = self.evict_for(waiter, set, waiting).await?;
+        drained
+            .map_err(|_| CallError::Timeout)?
+            .map_err(|error| server_error(&error))?;
+        self.links.put(&mut link, live);
+        Ok(ended)
+    }
+
+    /// Awaits a call on the gateway's connection `waiter`, and after a delay kills the sessions
+    /// that block it. Also returns the number killed.
+    async fn evict_for<T>(
+        &self,
+        waiter: u64,
+        set: &TicketSet,
+        call: impl Future<Output = T>,
+    ) -> Result<(T, i32), CallError> {
+        let mut call = std::pin::pin!(call);
+        let (mut pause, mut next) = (DRAIN_LOCK_TIMEOUT, EVICT_PAUSE);
+        let mut ended = 0;
+        loop {
+            tokio::select! {
+                done = &mut call => return Ok((done, ended)),
+                () = tokio::time::sleep(pause) => {}
+            }
+            let found = tokio::select! {
+                done = &mut call => return Ok((done, ended)),
+                round = self.evict_round(waiter, set) => round?,
+            };
+            ended += found;
+            if found > 0 {
+                // The waiting call is blocked by one writer at a time, so check again soon for the
+                // next writer.
+                next = EVICT_PAUSE;
+            }
+            (pause, next) = (next, EVICT_PAUSE_MAX.min(next * 2));
+        }
+    }
+
+    async fn evict_round(&self, waiter: u64, set: &TicketSet) -> Result<i32, CallError> {
+        let (locks, tokens, count) = lists(set);
+        let parameters = (locks, tokens, count, waiter).into();
+        self.end("call fence.evict(?, ?, ?, ?)", parameters).await
+    }
+
+    /// Calls a procedure that kills blocking connections, and returns their number.
+    async fn end(&self, sql: &'static str, parameters: Params) -> Result<i32, CallError> {
+        let asked = Instant::now();
+        let mut evictor = Arc::clone(&self.evictor).lock_owned().await;
+        // InnoDB refreshes its list of transactions only after a pause between reads. A list
+        // refreshed since this request began is recent enough; if every caller paused, the last of
+        // many would wait too long.
+        if evictor.renewed.is_none_or(|renewed| renewed < asked) {
+            if let Some(looked) = evictor.looked {
+                tokio::time::sleep_until(looked + EVICT_PAUSE).await;
+            }
+            evictor.renewed = Some(Instant::now());
+        }
+        // The caller stops waiting as soon as nothing blocks it, which is often before this call
+        // returns. Cancelling would close a connection that the server may refuse to replace.
+        let links = Arc::clone(&self.evictions);
+        let call = tokio::spawn(async move {
+            let ended = links.call(&mut evictor.link, sql, parameters).await;
+            evictor.looked = Some(Instant::now());
+            ended
+        });
+        let ended = call.await;
+        first(&ended.map_err(|error| CallError::Broken(error.to_string()))??)
+    }
+}
+
+impl Applicant {
+    fn procedure(self) -> &'static str {
+        match self.adds {
+            true => "call fence.admit_more(?, ?, ?, ?, ?, ?, ?)",
+            false => "call fence.admit(?, ?, ?, ?, ?, ?, ?)",
+        }
+    }
+}
+
+fn admit_parameters(thread: Thread, set: &TicketSet, registration: i64, wait_s: u32) -> Params {
+    let (locks, tokens, count) = lists(set);
+    let Thread { connection, boot } = thread;
+    (locks, tokens, count, connection, boot, registration, wait_s).into()
+}
+
+impl Fence for Admin {
+    type Session = Applicant;
+    type Error = CallError;
+
+    fn telemetry(&self) -> &Telemetry {
+        &self.telemetry
+    }
+
+    async fn attempt(
+        &self,
+        applicant: Applicant,
+        set: &TicketSet,
+        registration: i64,
+    ) -> Result<Admitted, CallError> {
+        let thread = applicant.thread;
+        if let [ticket] = set.tickets()
+            && !applicant.adds
+            && registration != 0
+        {
+            let request = Request {
+                thread,
+                registration,
+                ticket: Some(ticket.clone()),
+            };
+            if let Some(admitted) = self.in_batch(request).await? {
+                return Ok(admitted);
+            }
+        }
+        // Admit with a lock wait of zero, because `evict` does the waiting for older writers.
+        let parameters = admit_parameters(thread, set, registration, 0);
+        let rows = self
+            .call(thread.connection, applicant.procedure(), parameters)
+            .await?;
+        let row = rows.first().ok_or_else(no_row)?;
+        let presented = || -> Result<VerifiedTicket, CallError> {
+            let lock = LockName::from_bytes(&field::<Vec<u8>>(row, 1)?);
+            Ok(VerifiedTicket {
+                lock: lock.map_err(|error| CallError::Server(error.to_string()))?,
+                token: token(field(row, 2)?),
+            })
+        };
+        match field::<String>(row, 0)?.as_str() {
+            "ok" => Ok(Admitted::Done),
+            "advanced" => Ok(Admitted::Advanced),
+            "busy" => Ok(Admitted::Busy),
+            "unseeded" => Ok(Admitted::Unseeded),
+            "gone" => Ok(Admitted::Gone),
+            "unknown" => Ok(Admitted::Unknown(Era(field(row, 4)?), presented()?)),
+            "stale" => {
+                let VerifiedTicket {
+                    lock,
+                    token: presented,
+                } = presented()?;
+                Ok(Admitted::Stale {
+                    lock,
+                    presented,
+                    needed: token(field(row, 3)?),
+                })
+            }
+            other => Err(CallError::Server(format!(
+                "the procedure fence.admit returned the unknown status {other:?}; run `gateway \
+                 check`"
+            ))),
+        }
+    }
+
+    async fn evict(&self, applicant: Applicant, set: &TicketSet) -> Result<i32, CallError> {
+        let ended = self.drain(applicant, set).await?;
+        tracing::debug!(ended, "no old holder blocks the admission any more");
+        Ok(0)
+    }
+
+    async fn begin_era(&self, Applicant { thread, .. }: Applicant) -> Result<Era, CallError> {
+        // Begin no era while XA transactions are prepared: such a transaction survives a restart,
+        // but its row lock on its registration in the fence does not.
+        if self.has_prepared(thread.connection).await? {
+            let reason = "prepared XA transactions block the admission; list them with XA RECOVER, \
+                          and commit or roll them back";
+            return Err(CallError::Server(reason.into()));
+        }
+        // Pass an empty ticket set, so that every session that blocks the new era may be killed: no
+        // ticket is current before an era has begun.
+        let own = self.call(thread.connection, "select connection_id()", ());
+        let (own, none) = (first(&own.await?)?, TicketSet::default());
+        let rows = self.call(thread.connection, "call fence.begin_era()", ());
+        let (rows, _) = self.evict_for(own, &none, rows).await?;
+        Ok(Era(first(&rows?)?))
+    }
+
+    async fn set_horizon(
+        &self,
+        Applicant { thread, .. }: Applicant,
+        era: Era,
+        horizon: Token,
+    ) -> Result<(), CallError> {
+        let sql = "call fence.set_horizon(?, ?)";
+        let parameters = (era.0, signed(horizon));
+        self.call(thread.connection, sql, parameters)
+            .await
+            .map(drop)
+    }
+
+    async fn seed(
+        &self,
+        Applicant { thread, .. }: Applicant,
+        era: Era,
+        presented: &VerifiedTicket,
+    ) -> Result<(), CallError> {
+        let sql = "call fence.seed(?, ?, ?)";
+        let parameters = (era.0, presented.lock.as_str(), signed(presented.token));
+        self.call(thread.connection, sql, parameters)
+            .await
+            .map(drop)
+    }
+}
+
+fn place(places: &[Mutex<Link>], connection: u64) -> Result<&Mutex<Link>, CallError> {
+    let count = u64::try_from(places.len()).unwrap_or(1).max(1);
+    let at = usize::try_from(connection % count).unwrap_or(0);
+    places.get(at).ok_or_else(|| {
+        CallError::Server(
+            "the gateway has no connection of its own to the server; check `admin_connections`"
+                .into(),
+        )
+    })
+}
+
+/// Encodes a set as newline-separated locks, comma-separated tokens, and their count.
+fn lists(set: &TicketSet) -> (String, String, usize) {
+    let tickets = set.tickets();
+    let locks: Vec<_> = tickets.iter().map(|ticket| ticket.lock.as_str()).collect();
+    let tokens: Vec<_> = tickets
+        .iter()
+        .map(|ticket| ticket.token.to_string())
+        .collect();
+    (locks.join("\n"), tokens.join(","), tickets.len())
+}
+
+/// Tokens stay below 2^63, which is checked where tickets are verified.
+fn signed(token: Token) -> i64 {
+    i64::try_from(token.0).unwrap_or(i64::MAX)
+}
+
+fn token(number: i64) -> Token {
+    Token(u64::try_from(number).unwrap_or(0))
+}
+
+const _: () = assert!(EVICT_WAIT_SECONDS as u64 * 2 <= ADMIN_CALL_TIMEOUT.as_secs());
+const _: () = assert!(EVICT_PAUSE.as_millis() < EVICT_PAUSE_MAX.as_millis());

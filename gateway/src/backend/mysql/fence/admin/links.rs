@@ -1,0 +1,190 @@
+//! Calls the fence's procedures over a database connection that is reopened when it breaks. The
+//! broken connection's server thread is ended before a new connection is used, so no call in flight
+//! can take effect later.
+//!
+//! A [`Link`] orders calls, and takes any idle connection for each. So a server that refuses new
+//! connections is served over those that are open.
+
+use mysql_async::prelude::Queryable;
+use mysql_async::{Conn, Error, Params, Row, ServerError};
+
+use super::Thread;
+use crate::backend::mysql::wire::connection::{
+    ask, connect, cut, ends_connection, field, first, login, server_error,
+};
+use crate::config::MysqlConfig;
+use crate::limits::ADMIN_CALL_TIMEOUT;
+use crate::net::pool::{Loan, Pool};
+use crate::net::upstream::CallError;
+
+/// The maximum number of attempts for one call of a stored procedure.
+const ATTEMPTS_MAX: usize = 3;
+
+const RETIRE: &str = "call fence.retire(?, ?)";
+
+/// The gateway's own database connections for one kind of call. Kinds share no connections, because
+/// the procedures leave their lock timeouts behind.
+pub(super) struct Links {
+    config: MysqlConfig,
+    pool: Pool<(Conn, Thread)>,
+}
+
+/// A sequence of calls that take effect in order.
+#[derive(Default)]
+pub(super) struct Link {
+    /// The server thread of the last call, unless that call was answered. The thread may outlive
+    /// its connection, so it is ended before the next call.
+    unanswered: Option<Thread>,
+}
+
+/// A connection in use.
+pub(super) struct Live {
+    pub(super) conn: Conn,
+    pub(super) thread: Thread,
+    loan: Loan,
+}
+
+impl Link {
+    /// Returns the server thread of a connection that was closed during a call, because that thread
+    /// may still execute the call.
+    pub(super) fn broken(&self) -> Option<Thread> {
+        self.unanswered
+    }
+}
+
+impl Links {
+    pub(super) fn new(config: &MysqlConfig) -> Links {
+        Links {
+            config: config.clone(),
+            pool: Pool::default(),
+        }
+    }
+
+    /// Opens a connection if there is none, so that one is at hand when the server is full.
+    pub(super) async fn reserve(&self) -> Result<(), CallError> {
+        if self.pool.is_empty() {
+            let mut link = Link::default();
+            let live = self.take(&mut link).await?;
+            self.put(&mut link, live);
+        }
+        Ok(())
+    }
+
+    /// Ends the server thread of a broken connection by a call over another connection, and waits
+    /// until the thread is gone.
+    pub(super) async fn retire(&self, link: &mut Link, broken: Thread) -> Result<(), CallError> {
+        let parameters = (broken.connection, broken.boot).into();
+        match first(&self.call(link, RETIRE, parameters).await?)? {
+            true => Ok(()),
+            false => Err(does_not_end(broken.connection)),
+        }
+    }
+
+    /// Calls a procedure, and retries if the connection breaks or the call loses a deadlock.
+    pub(super) async fn call(
+        &self,
+        link: &mut Link,
+        sql: &str,
+        parameters: Params,
+    ) -> Result<Vec<Row>, CallError> {
+        let mut broken = None;
+        for _ in 0..ATTEMPTS_MAX + self.pool.idle_count() {
+            // The connection is moved out of the pool during the call, so cancelling this future
+            // closes the connection.
+            let mut live = self.take(link).await?;
+            let answer = ask(&mut live.conn, sql, parameters.clone());
+            match tokio::time::timeout(ADMIN_CALL_TIMEOUT, answer).await {
+                Ok(Ok(rows)) => {
+                    self.put(link, live);
+                    return Ok(rows);
+                }
+                // The server chose the procedure call as the victim of a deadlock and rolled it
+                // back, so the call is retried.
+                Ok(Err(error @ Error::Server(ServerError { code: 1213, .. }))) => {
+                    self.put(link, live);
+                    broken = Some(error);
+                }
+                // Close the connection: the procedure may have failed inside its transaction, and
+                // may still hold database locks.
+                Ok(Err(error)) if !ends_connection(&error) => {
+                    cut(live.conn).await;
+                    return Err(server_error(&error));
+                }
+                Ok(Err(error)) => {
+                    cut(live.conn).await;
+                    broken = Some(error);
+                }
+                Err(_) => {
+                    cut(live.conn).await;
+                    return Err(CallError::Timeout);
+                }
+            }
+        }
+        Err(self.broken(broken.map_or_else(String::new, |error| error.to_string())))
+    }
+
+    fn broken(&self, reason: String) -> CallError {
+        CallError::Unreachable {
+            address: format!("{}:{}", self.config.host, self.config.port),
+            reason,
+            is_closed: false,
+        }
+    }
+
+    /// Takes a connection for the next call of `link`, after which [`Links::put`] returns it.
+    pub(super) async fn take(&self, link: &mut Link) -> Result<Live, CallError> {
+        let taking = tokio::time::timeout(ADMIN_CALL_TIMEOUT, self.take_after(link.unanswered));
+        let live = taking.await.map_err(|_| CallError::Timeout)??;
+        link.unanswered = Some(live.thread);
+        Ok(live)
+    }
+
+    /// Returns a connection whose call was answered.
+    pub(super) fn put(&self, link: &mut Link, live: Live) {
+        link.unanswered = None;
+        self.pool.put((live.conn, live.thread), live.loan);
+    }
+
+    /// Takes a connection, and ends the thread of an unanswered call over it.
+    async fn take_after(&self, unanswered: Option<Thread>) -> Result<Live, CallError> {
+        let mut retries = self.pool.idle_count();
+        loop {
+            let ((mut conn, thread), loan) = self.pool.take(|| Box::pin(self.connect())).await?;
+            let Some(Thread { connection, boot }) = unanswered else {
+                return Ok(Live { conn, thread, loan });
+            };
+            match conn.exec_first(RETIRE, (connection, boot)).await {
+                Ok(Some(true)) => return Ok(Live { conn, thread, loan }),
+                Ok(Some(false) | None) => return Err(does_not_end(connection)),
+                Err(error) if ends_connection(&error) && retries > 0 => retries -= 1,
+                Err(error) => return Err(server_error(&error)),
+            }
+        }
+    }
+
+    async fn connect(&self) -> Result<(Conn, Thread), CallError> {
+        let mut conn = connect(login(&self.config)).await?;
+        let identify = "call fence.identify(connection_id())";
+        let row = conn.query_first::<Row, _>(identify).await;
+        let row = row.map_err(|error| server_error(&error))?;
+        let boot = match &row {
+            Some(row) => field(row, 2)?,
+            None => {
+                return Err(self.broken(
+                    "fence.identify returned no row for the gateway's own connection; run `gateway \
+                     check`"
+                        .into(),
+                ));
+            }
+        };
+        let connection = u64::from(conn.id());
+        Ok((conn, Thread { connection, boot }))
+    }
+}
+
+fn does_not_end(connection: u64) -> CallError {
+    CallError::Server(format!(
+        "the gateway's earlier connection {connection} is still running on the server, and could \
+         not be terminated"
+    ))
+}

@@ -1,0 +1,481 @@
+//! Scans the packets of client and server, and tracks which side of a session sends next. A command
+//! goes to the server only when the previous answer is complete, so a session that presents a
+//! ticket is idle by construction. Pipelined commands wait in the client's buffer. No I/O.
+
+use super::tenants::Tenants;
+use super::transaction::{Duty, Effect, Transaction};
+use crate::backend::mysql::wire::command::{
+    CHANGE_USER, LAST_PREPARED, Look, PREPARE, Prepared, Special, look,
+};
+use crate::backend::mysql::wire::messages::{Fenced, Refused};
+use crate::backend::mysql::wire::packet::{self, Fields, HEADER_BYTES, Header, PAYLOAD_MAX};
+use crate::backend::mysql::wire::response::{
+    self, Dialect, LOOK_BYTES, Response, Taken, Violation,
+};
+use crate::limits::{
+    ERROR_LOOK_BYTES, MYSQL_SHORT_ANSWER_BYTES_MAX, RELAY_BUFFER_BYTES, STATEMENT_LOOK_BYTES,
+};
+use crate::net::buffer::Buffer;
+
+/// Whose turn it is in a MySQL session: the client's, the server's or the gateway's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Turn {
+    /// The client may send a command.
+    Client,
+    /// The server is answering a command.
+    Server(Response),
+    /// The client uploads a file for `LOAD DATA LOCAL`; then the server answers.
+    File,
+    /// The client sends its next authentication packet.
+    Login,
+    /// The gateway has to act before the next command runs.
+    Gateway(Duty),
+}
+
+/// The server's complete answer to a [`Special`] command, held back at the front of the buffer
+/// while the gateway updates the session's tickets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Held {
+    pub(crate) total: usize,
+    /// The packet's sequence number.
+    pub(crate) sequence: u8,
+    /// The session's status flags after a successful command; `None` if the server returned an
+    /// error.
+    pub(crate) done: Option<u16>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Side {
+    pub(crate) buffer: Buffer,
+    /// Whether the next packet continues the payload of the previous one.
+    continued: bool,
+}
+
+impl Side {
+    fn new(ahead: &[u8]) -> Side {
+        Side {
+            buffer: Buffer::holding(ahead, RELAY_BUFFER_BYTES),
+            continued: false,
+        }
+    }
+
+    fn pass(&mut self, header: Header) {
+        self.continued = header.is_continued();
+        self.buffer.pass(header.total() as u64);
+    }
+}
+
+/// The protocol state and the buffers of a MySQL session, in both directions.
+#[derive(Debug)]
+pub(crate) struct Dialog {
+    pub(crate) from_client: Side,
+    pub(crate) from_server: Side,
+    pub(crate) dialect: Dialect,
+    pub(crate) transaction: Transaction,
+    pub(crate) prepared: Prepared,
+    pub(crate) tenants: Tenants,
+    /// The reason to refuse the command that waits for the gateway, whose task has failed.
+    pub(crate) objection: Option<Refused>,
+    /// The name of the gateway's own account, to which no client may switch by a change of user.
+    pub(crate) own_account: Option<String>,
+    turn: Turn,
+    special: Option<Special>,
+    held: Option<Held>,
+    /// The party that acts next, once the answer that the gateway is holding back is released.
+    after_held: Turn,
+    refused: Option<Refused>,
+    /// Bytes of a refused command's packet that remain to be discarded.
+    dropping: Option<usize>,
+    /// Sequence number of the last discarded packet.
+    dropped_at: u8,
+    /// Whether the gateway refused the last prepare command, so that the server regards an earlier
+    /// statement as the last one prepared.
+    last_is_refused: bool,
+    /// The fence's refusals that were found among the server's errors and have not been recorded
+    /// yet.
+    fenced: Vec<Fenced>,
+    /// Whether a statement of this session has timed out waiting for a database lock.
+    gave_up: bool,
+    /// Number of answers that the server has completed in this session.
+    answers: u64,
+}
+
+impl Dialog {
+    /// Creates the session's protocol state from the bytes that client and server have already sent
+    /// after the login.
+    pub(crate) fn new(dialect: Dialect, client_ahead: &[u8], server_ahead: &[u8]) -> Dialog {
+        Dialog {
+            from_client: Side::new(client_ahead),
+            from_server: Side::new(server_ahead),
+            dialect,
+            own_account: None,
+            turn: Turn::Client,
+            special: None,
+            held: None,
+            after_held: Turn::Client,
+            refused: None,
+            dropping: None,
+            dropped_at: 0,
+            last_is_refused: false,
+            fenced: Vec::new(),
+            gave_up: false,
+            answers: 0,
+            transaction: Transaction::default(),
+            prepared: Prepared::default(),
+            tenants: Tenants::default(),
+            objection: None,
+        }
+    }
+
+    /// Scans the buffered input of both client and server.
+    pub(crate) fn scan(&mut self) -> Result<(), Violation> {
+        // A completed answer lets the next command through, so scan again until the party that acts
+        // next stays the same.
+        loop {
+            self.scan_server()?;
+            let turn = self.turn;
+            self.scan_client();
+            if turn == self.turn {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Whether the gateway must act on this session, now or once the bytes already scanned have
+    /// been forwarded.
+    pub(crate) fn has_business(&self) -> bool {
+        let answers = self.held.is_some() || self.refused.is_some();
+        answers || !self.fenced.is_empty() || self.gave_up || matches!(self.turn, Turn::Gateway(_))
+    }
+
+    /// Returns the gateway's next task once all earlier commands and answers have been written.
+    /// The caller must perform the task before it scans again.
+    pub(crate) fn take_duty(&mut self) -> Option<Duty> {
+        let all_sent = self.from_server.buffer.all_sent() && self.from_client.buffer.all_sent();
+        match self.turn {
+            Turn::Gateway(duty) if all_sent => {
+                self.turn = Turn::Client;
+                Some(duty)
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether a statement has timed out waiting for a database lock since the last call.
+    pub(crate) fn take_gave_up(&mut self) -> bool {
+        std::mem::take(&mut self.gave_up)
+    }
+
+    /// Returns the number of completed answers, which identifies the answer in flight.
+    pub(crate) fn answers(&self) -> u64 {
+        self.answers
+    }
+
+    /// Returns the fence's refusals found among the server's errors since the last call.
+    pub(crate) fn take_fenced(&mut self) -> Vec<Fenced> {
+        std::mem::take(&mut self.fenced)
+    }
+
+    /// Returns the answer that the gateway is holding back, once all earlier bytes have been
+    /// written to the client.
+    pub(crate) fn held(&self) -> Option<(Held, &Special)> {
+        let held = self.held.filter(|_| self.from_server.buffer.all_sent())?;
+        Some((held, self.special.as_ref()?))
+    }
+
+    /// Forwards the answer that was held back, or discards it so that the caller can write another.
+    pub(crate) fn settle(&mut self, let_go: bool) {
+        let Some(held) = self.held.take() else { return };
+        self.special = None;
+        self.turn = self.after_held;
+        if let_go {
+            self.from_server.buffer.pass(held.total as u64);
+        } else {
+            self.from_server.buffer.consume(held.total);
+        }
+    }
+
+    /// Returns a refused command that the gateway must now answer, with the answer's sequence
+    /// number.
+    pub(crate) fn refused(&mut self) -> Option<(Refused, u8)> {
+        if self.dropping.is_some() || !self.from_server.buffer.filled().is_empty() {
+            return None;
+        }
+        let refused = self.refused.take()?;
+        Some((refused, self.dropped_at.wrapping_add(1)))
+    }
+
+    /// Whether the server has yet to complete its answer to a command.
+    pub(crate) fn is_answering(&self) -> bool {
+        self.turn != Turn::Client
+    }
+
+    /// Whether nothing is in flight, and no transaction is open.
+    pub(crate) fn is_at_rest(&self) -> bool {
+        self.turn == Turn::Client && !self.transaction.is_open() && !self.is_within_client_packet()
+    }
+
+    /// Whether the client is in the middle of sending a command, a file or its login.
+    pub(crate) fn is_within_client_packet(&self) -> bool {
+        let unfinished = self.from_client.buffer.is_passing() || self.from_client.continued;
+        let begun = !self.from_client.buffer.filled().is_empty() && self.turn == Turn::Client;
+        unfinished || begun || matches!(self.turn, Turn::File | Turn::Login)
+    }
+
+    fn scan_client(&mut self) {
+        loop {
+            if self.dropping.is_some() && !self.drop_on() {
+                return;
+            }
+            if self.refused.is_some() {
+                return;
+            }
+            if matches!(self.turn, Turn::Server(_) | Turn::Gateway(_))
+                && !self.from_client.continued
+            {
+                return;
+            }
+            let Some(header) = packet::header(self.from_client.buffer.rest()) else {
+                return;
+            };
+            if self.from_client.continued {
+                self.from_client.pass(header);
+                continue;
+            }
+            match self.turn {
+                Turn::Client => {
+                    if !self.command(header) {
+                        return;
+                    }
+                }
+                Turn::File => {
+                    // An empty packet ends the client's file upload, unless it continues a packet
+                    // of maximum size.
+                    self.from_client.pass(header);
+                    if header.payload == 0 {
+                        self.turn = Turn::Server(Response::Result);
+                    }
+                }
+                Turn::Login => {
+                    self.from_client.pass(header);
+                    self.turn = Turn::Server(Response::Login);
+                }
+                Turn::Server(_) | Turn::Gateway(_) => return,
+            }
+        }
+    }
+
+    /// Handles a command's first packet. Returns `false` if more bytes are needed, or the gateway
+    /// must act first.
+    fn command(&mut self, header: Header) -> bool {
+        let rest = self.from_client.buffer.rest();
+        let wanted = header.payload.min(STATEMENT_LOOK_BYTES);
+        let code = rest.get(HEADER_BYTES).copied();
+        let needed = match code {
+            Some(PREPARE | CHANGE_USER | 0x02 | 0x03) => wanted,
+            _ => wanted.min(1 + LAST_PREPARED.len()),
+        };
+        let Some(payload) = rest.get(HEADER_BYTES..HEADER_BYTES + needed) else {
+            return false;
+        };
+        let own = self.own_account.as_deref().map(str::as_bytes);
+        let looked = match payload {
+            [CHANGE_USER, login @ ..] if own.is_some() && Fields(login).text() == own => {
+                Look::Refuse(Refused::OwnAccount)
+            }
+            [code, id @ ..] if self.last_is_refused && id == LAST_PREPARED => match code {
+                // The server does not answer COM_STMT_SEND_LONG_DATA and COM_STMT_CLOSE.
+                0x18 | 0x19 => {
+                    self.drop(header);
+                    return true;
+                }
+                // These commands use a prepared statement: execute, reset, fetch, and bulk execute.
+                0x17 | 0x1a | 0x1c | 0xfa => Look::Refuse(Refused::NotPrepared),
+                _ => look(payload, self.dialect),
+            },
+            _ => look(payload, self.dialect),
+        };
+        let is_whole = header.payload == payload.len();
+        let effects = || self.prepared.effects(payload, is_whole, self.dialect);
+        let tenant = self.tenants.unguarded_in(payload, self.dialect);
+        let tenant = tenant.filter(|_| effects().any(Effect::may_write));
+        let objection = self.objection.take().or(tenant.map(Refused::Unguarded));
+        let looked = match (looked, objection) {
+            (_, Some(why)) => Look::Refuse(why),
+            (looked @ Look::Pass(Some(_), _), None) => {
+                if let Some(duty) = self.transaction.duty_before(effects()) {
+                    self.turn = Turn::Gateway(duty);
+                    return false;
+                }
+                match self.transaction.send(effects()) {
+                    true => looked,
+                    false => Look::Refuse(Refused::PastTransaction),
+                }
+            }
+            (looked, None) => looked,
+        };
+        if code == Some(PREPARE) {
+            self.last_is_refused = matches!(looked, Look::Refuse(_));
+        }
+        match looked {
+            Look::Refuse(why) => {
+                self.refused = Some(why);
+                self.drop(header);
+            }
+            Look::Pass(response, special) => {
+                self.special = special;
+                self.prepared.sent(payload, is_whole);
+                self.tenants.sent(payload, self.dialect);
+                if let Some(response) = response {
+                    self.turn = Turn::Server(response);
+                }
+                self.from_client.pass(header);
+            }
+        }
+        true
+    }
+
+    /// Begins to discard the packets of a refused command.
+    fn drop(&mut self, header: Header) {
+        self.dropping = Some(header.total());
+        self.dropped_at = header.sequence;
+        self.from_client.continued = header.is_continued();
+    }
+
+    /// Discards a refused command. Returns `true` once all of its packets are gone.
+    fn drop_on(&mut self) -> bool {
+        if !self.from_client.buffer.all_sent() {
+            // Before the refused command is discarded, any earlier command that needs no answer
+            // must be forwarded.
+            return false;
+        }
+        while let Some(left) = self.dropping {
+            let here = left.min(self.from_client.buffer.filled().len());
+            self.from_client.buffer.consume(here);
+            self.dropping = Some(left - here);
+            if here < left {
+                return false;
+            }
+            if !self.from_client.continued {
+                self.dropping = None;
+                return true;
+            }
+            let Some(header) = packet::header(self.from_client.buffer.filled()) else {
+                self.dropping = Some(0);
+                return false;
+            };
+            self.dropping = Some(header.total());
+            self.dropped_at = header.sequence;
+            self.from_client.continued = header.is_continued();
+        }
+        true
+    }
+
+    fn scan_server(&mut self) -> Result<(), Violation> {
+        while self.held.is_none() {
+            let rest = self.from_server.buffer.rest();
+            let Some(header) = packet::header(rest) else {
+                return Ok(());
+            };
+            if self.from_server.continued {
+                self.from_server.pass(header);
+                continue;
+            }
+            let look = header.payload.min(LOOK_BYTES);
+            let Some(payload) = rest.get(HEADER_BYTES..HEADER_BYTES + look) else {
+                return Ok(());
+            };
+            let mut response = match self.turn {
+                Turn::Server(response) => response,
+                Turn::Login => Response::Login,
+                // An unsolicited packet from the server can only be its reason for closing the
+                // connection.
+                Turn::Client | Turn::File | Turn::Gateway(_) => {
+                    self.from_server.pass(header);
+                    continue;
+                }
+            };
+            if response == Response::Prepared {
+                self.prepared.answered(payload);
+                self.tenants.prepared(payload);
+            }
+            let taken = response.take(header, payload, self.dialect)?;
+            if taken == Taken::Failed && Fenced::is_one(payload) {
+                let end = HEADER_BYTES + header.payload.min(ERROR_LOOK_BYTES);
+                let Some(whole) = rest.get(HEADER_BYTES..end) else {
+                    return Ok(());
+                };
+                self.fenced.extend(Fenced::read(whole));
+            }
+            let done = match taken {
+                Taken::Done(status) => Some(status),
+                _ => None,
+            };
+            let over = done.is_some() || taken == Taken::Failed;
+            self.gave_up |= taken == Taken::Failed && is_error_of(payload, &LOCK_TIMEOUTS);
+            let may_roll_back = is_error_of(payload, &ROLLBACKS);
+            self.answers += u64::from(over);
+            if over && self.special.is_some() {
+                if header.payload > MYSQL_SHORT_ANSWER_BYTES_MAX {
+                    return Err(Violation("the reply to a short command is too long"));
+                }
+                if rest.len() < header.total() {
+                    return Ok(());
+                }
+                self.held = Some(Held {
+                    total: header.total(),
+                    sequence: header.sequence,
+                    done: done.map(Option::unwrap_or_default),
+                });
+                self.after_held = self.next_turn(taken, may_roll_back);
+                return Ok(());
+            }
+            self.turn = match taken {
+                _ if over => self.next_turn(taken, may_roll_back),
+                Taken::File => Turn::File,
+                Taken::Ask => Turn::Login,
+                _ => Turn::Server(response),
+            };
+            if matches!(taken, Taken::Done(Some(_))) && self.transaction.is_unreported() {
+                response::report_transaction(self.from_server.buffer.rest_mut());
+            }
+            self.from_server.pass(header);
+        }
+        Ok(())
+    }
+
+    /// Records the last packet of an answer, and returns the party that acts next.
+    fn next_turn(&mut self, last: Taken, may_roll_back: bool) -> Turn {
+        self.tenants.answered(last != Taken::Failed);
+        let duty = match last {
+            Taken::Done(Some(status)) => {
+                self.transaction.succeeded(status).then_some(Duty::Release)
+            }
+            Taken::Failed => self
+                .transaction
+                .failed(may_roll_back)
+                .then_some(Duty::AskStatus),
+            _ => None,
+        };
+        duty.map_or(Turn::Client, Turn::Gateway)
+    }
+}
+
+/// The errors that report a lock wait timeout, or a failed NOWAIT in MySQL.
+const LOCK_TIMEOUTS: [u16; 2] = [1205, 3572];
+
+/// The errors with which InnoDB may roll back the whole transaction: a changed row, a failed
+/// commit, a lock wait timeout, a full lock table, a deadlock.
+const ROLLBACKS: [u16; 5] = [1020, 1180, 1205, 1206, 1213];
+
+fn is_error_of(payload: &[u8], codes: &[u16]) -> bool {
+    let code = payload.get(1..).and_then(|rest| rest.first_chunk());
+    code.is_some_and(|code| codes.contains(&u16::from_le_bytes(*code)))
+}
+
+const _: () = assert!(HEADER_BYTES + STATEMENT_LOOK_BYTES < RELAY_BUFFER_BYTES);
+const _: () = assert!(HEADER_BYTES + MYSQL_SHORT_ANSWER_BYTES_MAX < RELAY_BUFFER_BYTES);
+const _: () = assert!(MYSQL_SHORT_ANSWER_BYTES_MAX < PAYLOAD_MAX);
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,9 @@
+//! `gateway install`, `check` and `uninstall` for MariaDB.
+
+pub(super) mod administrator;
+pub mod check;
+pub(super) mod guard;
+pub mod install;
+pub(super) mod preflight;
+pub(super) mod script;
+pub mod uninstall;

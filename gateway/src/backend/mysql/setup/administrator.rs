@@ -1,0 +1,258 @@
+//! The administrator's connection for `install` and `uninstall`: logs in, excludes concurrent runs
+//! of those commands, and changes objects that applications are using without aborting their
+//! transactions.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use mysql_async::prelude::{FromRow, Queryable};
+use mysql_async::{Conn, Error, Params, Row, ServerError};
+
+use super::guard::is_own_schema;
+use crate::backend::mysql::fence::primary;
+use crate::backend::mysql::wire::connection::{self, server_error};
+use crate::config::{MysqlConfig, MysqlUrl};
+use crate::net::upstream::InstallError;
+
+/// The error codes that mean that another session uses the object: lock wait timeout and deadlock.
+const IN_USE: [u16; 2] = [1205, 1213];
+
+/// The error codes for a missing privilege: on a database, a table or a routine, or a global one
+/// like SUPER.
+const DENIED: [u16; 5] = [1044, 1142, 1227, 1370, 1419];
+
+/// For this long, a schema change is retried without waiting for its lock. A waiting change blocks
+/// all later statements, and deadlocks with a transaction that has read the table and then writes
+/// it. MySQL has no such mode, and always waits for a second.
+const WITHOUT_WAITING: Duration = Duration::from_secs(10);
+
+/// Timeout for one schema change, including its retries.
+const PATIENCE: Duration = Duration::from_secs(70);
+
+/// A schema change that takes longer than this is reported to the operator.
+const REPORT_AFTER: Duration = Duration::from_secs(2);
+
+/// Shortest pause between two attempts at a schema change.
+const PAUSE_MIN: Duration = Duration::from_millis(3);
+
+/// Longest wait for another `install` or `uninstall`, seconds.
+const TURN_SECONDS: u32 = 300;
+
+const OLDEST_TRANSACTIONS: &str = "select concat(t.trx_mysql_thread_id, ' of ', p.user, ' (', \
+    timestampdiff(second, t.trx_started, now()), ' s)') from information_schema.innodb_trx t \
+    join information_schema.processlist p on p.id = t.trx_mysql_thread_id \
+    order by t.trx_started limit 3";
+
+pub(crate) struct Administrator {
+    pub(crate) conn: Conn,
+    pub(crate) is_mariadb: bool,
+}
+
+impl Administrator {
+    /// Returns the configuration with its current primary as the only server. The probes log in as
+    /// the administrator, because the gateway's own account may not exist.
+    pub(crate) async fn locate(
+        config: &MysqlConfig,
+        admin_url: Option<&str>,
+    ) -> Result<MysqlConfig, InstallError> {
+        let found = primary::locate(&with_login(config, parse(admin_url)?.as_ref())?).await?;
+        Ok(primary::pinned(config, &found.endpoints()[0]))
+    }
+
+    /// Logs in at the configured server: with the account of `admin_url`, or the gateway's own.
+    pub(crate) async fn connect(
+        config: &MysqlConfig,
+        admin_url: Option<&str>,
+    ) -> Result<Administrator, InstallError> {
+        let url = parse(admin_url)?;
+        let login = connection::login(&with_login(config, url.as_ref())?);
+        let mut conn = connection::connect(login).await?;
+        let is_mariadb = connection::known_server(&mut conn).await?;
+        let mut admin = Administrator { conn, is_mariadb };
+        if let Some(socket) = url.as_ref().and_then(|url| url.login.socket()) {
+            admin.require_socket(socket, config).await?;
+        }
+        Ok(admin)
+    }
+
+    /// Waits until no other `install` or `uninstall` runs, and excludes them until this connection
+    /// ends.
+    pub(crate) async fn take_turn(&mut self) -> Result<(), InstallError> {
+        for seconds in [0, TURN_SECONDS] {
+            let take = format!("select get_lock('fence.install', {seconds})");
+            let taken = self.conn.query_first::<Option<i64>, _>(take).await;
+            match taken {
+                Ok(Some(Some(1))) => return Ok(()),
+                // Continue without the installation's named lock: Galera has no named locks, and
+                // its nodes must still be able to remove a fence.
+                Err(Error::Server(ServerError { code: 1235, .. })) => return Ok(()),
+                Err(error) => return Err(server_error(&error).into()),
+                Ok(_) if seconds == 0 => tracing::info!("waiting for another install or uninstall"),
+                Ok(_) => {}
+            }
+        }
+        Err(InstallError::Missing(format!(
+            "another install or uninstall has not ended within {TURN_SECONDS} s; \
+             SELECT IS_USED_LOCK('fence.install') names its connection"
+        )))
+    }
+
+    /// Returns the rows of a query.
+    pub(crate) async fn rows<T: FromRow>(
+        &mut self,
+        sql: &str,
+        parameters: impl Into<Params>,
+    ) -> Result<Vec<T>, InstallError> {
+        let rows = connection::ask(&mut self.conn, sql, parameters.into()).await;
+        let rows = rows.map_err(|error| refused(&error))?;
+        let read = |row: Row| {
+            T::from_row_opt(row)
+                .map_err(|_| InstallError::Missing(format!("unexpected answer to: {sql}")))
+        };
+        rows.into_iter().map(read).collect()
+    }
+
+    /// Runs a statement, and retries while `object` is in use. Returns the statement's note for the
+    /// administrator, if any.
+    pub(crate) async fn change(
+        &mut self,
+        object: &str,
+        statement: &str,
+    ) -> Result<Option<String>, InstallError> {
+        let (begun, mut reported) = (Instant::now(), false);
+        self.wait_at_most(0).await?;
+        loop {
+            let attempt = Instant::now();
+            match self.conn.query_first(statement).await {
+                Err(Error::Server(error)) if IN_USE.contains(&error.code) => {}
+                done => {
+                    self.wait_at_most(1).await?;
+                    return done.map_err(|error| refused(&error));
+                }
+            }
+            // Roll back, because a failed procedure may have left its transaction open.
+            self.simple("rollback").await?;
+            let waited = begun.elapsed();
+            if waited > PATIENCE {
+                return Err(InstallError::Missing(format!(
+                    "{} for {} s; run the command again when they have ended",
+                    self.in_use(object).await,
+                    PATIENCE.as_secs()
+                )));
+            }
+            if waited > REPORT_AFTER && !std::mem::replace(&mut reported, true) {
+                let reason = self.in_use(object).await;
+                tracing::warn!("waiting: {reason}");
+            }
+            if waited > WITHOUT_WAITING {
+                self.wait_at_most(1).await?;
+            }
+            // Pause, so that the statements that queued behind this attempt can run.
+            tokio::time::sleep(PAUSE_MIN.max(attempt.elapsed() / 2)).await;
+        }
+    }
+
+    pub(crate) async fn disconnect(self) {
+        connection::disconnect(self.conn).await;
+    }
+
+    async fn wait_at_most(&mut self, seconds: u32) -> Result<(), InstallError> {
+        let seconds = seconds.max(u32::from(!self.is_mariadb));
+        let set =
+            format!("set session lock_wait_timeout = {seconds}, innodb_lock_wait_timeout = 1");
+        self.simple(&set).await
+    }
+
+    async fn simple(&mut self, sql: &str) -> Result<(), InstallError> {
+        let done = self.conn.query_drop(sql).await;
+        Ok(done.map_err(|error| server_error(&error))?)
+    }
+
+    async fn in_use(&mut self, object: &str) -> String {
+        let oldest = self.conn.query::<String, _>(OLDEST_TRANSACTIONS).await;
+        match oldest.unwrap_or_default().join(", ") {
+            oldest if oldest.is_empty() => format!("other sessions are using {object}"),
+            oldest => format!(
+                "other sessions are using {object} (the oldest transactions: connection {oldest})"
+            ),
+        }
+    }
+
+    async fn require_socket(
+        &mut self,
+        named: &str,
+        config: &MysqlConfig,
+    ) -> Result<(), InstallError> {
+        let own: Vec<Option<String>> = self.rows("select @@socket", ()).await?;
+        let real = |path: &str| {
+            Path::new(path)
+                .canonicalize()
+                .unwrap_or_else(|_| path.into())
+        };
+        let mut known = own.iter().flatten().chain([&config.host]);
+        if known.any(|socket| real(socket) == real(named)) {
+            return Ok(());
+        }
+        Err(InstallError::Url(
+            "the URL's socket does not belong to the server of the configuration. Nothing was \
+             changed. Use the configuration of the server that you mean"
+                .into(),
+        ))
+    }
+}
+
+/// Converts a server error, and reports denied access as a missing privilege. On the gateway's own
+/// connections the same error means that the fence is missing.
+fn refused(error: &Error) -> InstallError {
+    match error {
+        Error::Server(reason) if DENIED.contains(&reason.code) => InstallError::Missing(format!(
+            "this account lacks the rights to change the fence ({}); name an administrator in \
+             --admin, as mysql://user:password@host",
+            reason.message
+        )),
+        other => server_error(other).into(),
+    }
+}
+
+fn parse(admin_url: Option<&str>) -> Result<Option<MysqlUrl>, InstallError> {
+    let url = admin_url.map(MysqlUrl::parse).transpose();
+    url.map_err(InstallError::Url)
+}
+
+/// Returns the configuration with the URL's account in place of the gateway's own.
+fn with_login(config: &MysqlConfig, url: Option<&MysqlUrl>) -> Result<MysqlConfig, InstallError> {
+    let Some(url) = url else {
+        return Ok(config.clone());
+    };
+    require_configured_database(url, config)?;
+    Ok(MysqlConfig {
+        user: url.login.user().unwrap_or_default().to_owned(),
+        password: url.login.pass().map(str::to_owned),
+        password_file: None,
+        // Use at least the TLS mode that the URL asks for, because a password may be sent.
+        tls: config.tls.max(url.tls),
+        ca: config.ca.clone().or(url.ca.clone()),
+        ..config.clone()
+    })
+}
+
+/// Refuses a URL that names another database than the configuration. The fence serves the whole
+/// server, but such a URL suggests that the operator expects the command to affect only that
+/// database.
+fn require_configured_database(url: &MysqlUrl, config: &MysqlConfig) -> Result<(), InstallError> {
+    let Some(named) = url.login.db_name().filter(|name| !name.is_empty()) else {
+        return Ok(());
+    };
+    let is_guarded = config
+        .guards
+        .iter()
+        .any(|rule| rule.matches(named, &rule.table));
+    if is_guarded || is_own_schema(named) || config.database.as_deref() == Some(named) {
+        return Ok(());
+    }
+    Err(InstallError::Url(
+        "the URL names another database than the configuration. Nothing was changed. One fence \
+         serves the whole server: leave the database out, or use the configuration that you mean"
+            .into(),
+    ))
+}

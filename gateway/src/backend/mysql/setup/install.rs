@@ -1,0 +1,181 @@
+//! `gateway install`: installs the fence's schema, and the triggers for one configuration's tables,
+//! in a server.
+//!
+//! The server may be in use. All checks come first, unchanged objects are left alone, and a guarded
+//! table is never without its triggers.
+
+use mysql_async::Row;
+
+use super::administrator::Administrator;
+use super::guard::{self, EVENTS, Trigger};
+use super::script::{self, DELIMITER, LEAVE_MEMORY, SEE_ALL_TABLES, identifier, literal};
+use super::{check, preflight};
+use crate::backend::mysql::wire::connection;
+use crate::config::MysqlConfig;
+use crate::net::upstream::InstallError;
+use crate::rules::TableRule;
+use crate::telemetry::findings::{Finding, Severity};
+
+/// Queries the digests of the installed stored routines. Unchanged routines are left alone: MySQL
+/// has to drop a routine to replace it, and calls fail in between.
+const INSTALLED: &str = "select routine_comment from information_schema.routines \
+                         where routine_schema = 'fence' and routine_comment <> ''";
+
+const FENCE: &str = "the schema fence";
+
+/// Returns the installation script for the server's command-line client. It is idempotent, and must
+/// be run again when guard rules are added.
+#[must_use]
+pub fn sql(config: &MysqlConfig) -> String {
+    let mut sql = script::fence(config);
+    for rule in config
+        .guards
+        .iter()
+        .filter(|rule| !rule.has_schema_pattern())
+    {
+        sql += &guard_sql(rule);
+    }
+    sql += LEAVE_MEMORY;
+    if config.guards.iter().any(TableRule::has_schema_pattern) {
+        sql += &(script::refuse_pattern("install") + DELIMITER);
+    }
+    sql
+}
+
+/// Returns the script that installs the fence's triggers on one table.
+fn guard_sql(rule: &TableRule) -> String {
+    let triggers = EVENTS.iter().flat_map(|event| guard::replace(rule, event));
+    let statements = guard::grants(rule).into_iter().chain(triggers);
+    statements.map(|statement| statement + DELIMITER).collect()
+}
+
+/// Installs the fence as the administrator of `admin_url`, or as the gateway's own account if that
+/// has the rights. Returns the findings that are left to the administrator.
+///
+/// # Errors
+/// [`InstallError`]. Tables that had no triggers before have none afterwards, and the call may be
+/// repeated.
+pub async fn install(
+    config: &MysqlConfig,
+    admin_url: Option<&str>,
+) -> Result<Vec<Finding>, InstallError> {
+    let config = &Administrator::locate(config, admin_url).await?;
+    let mut admin = Administrator::connect(config, admin_url).await?;
+    preflight::require_primary(&mut admin).await?;
+    admin.take_turn().await?;
+    let plan = preflight::plan(&mut admin, config).await?;
+    install_fence(&mut admin, config, plan.sets_password).await?;
+    let mut notes = guard_all(&mut admin, config, &plan.tables).await?;
+    for statement in script::statements(LEAVE_MEMORY) {
+        notes.extend(admin.change(FENCE, statement).await?);
+    }
+    notes.dedup();
+    let mut findings = Box::pin(check::check(config)).await?;
+    admin.disconnect().await;
+    findings.retain(|finding| finding.severity == Severity::Problem);
+    findings.extend(plan.notes);
+    findings.extend(notes.into_iter().map(|note| Finding::note(note, None)));
+    Ok(findings)
+}
+
+/// Installs the fence's schema and the gateway's account. This step blocks no application's writes
+/// yet.
+async fn install_fence(
+    admin: &mut Administrator,
+    config: &MysqlConfig,
+    sets_password: bool,
+) -> Result<(), InstallError> {
+    let installed: Vec<String> = admin.rows(INSTALLED, ()).await?;
+    for statement in script::statements(&script::fence(config)) {
+        if !installed.iter().any(|digest| statement.contains(digest)) {
+            admin.change(FENCE, statement).await?;
+        }
+    }
+    if config.guards.iter().any(TableRule::has_schema_pattern) {
+        admin.change(FENCE, SEE_ALL_TABLES).await?;
+    }
+    for rule in config.guards.iter().filter(|it| it.has_schema_pattern()) {
+        // An administrator with rights on single schemas cannot grant this, and need not.
+        if let Err(error) = admin.change(FENCE, &guard::grant_on_pattern(rule)).await {
+            tracing::warn!(%error, "a new tenant of {rule} will need `gateway install`");
+        }
+    }
+    if let Some(password) = config.password.as_ref().filter(|_| sets_password) {
+        let (user, password) = (identifier(&config.user), literal(password));
+        let change = format!("alter user {user}@'%' identified by {password}");
+        admin.change("the gateway's account", &change).await?;
+    }
+    // Test the gateway's login first: once the triggers are installed, applications cannot write
+    // without a working gateway.
+    let login = connection::connect(connection::login(config)).await;
+    let conn = login.map_err(|error| {
+        let user = &config.user;
+        InstallError::Missing(format!(
+            "the gateway cannot log in as {user}, so no guard was changed: {error}"
+        ))
+    })?;
+    connection::disconnect(conn).await;
+    Ok(())
+}
+
+/// Installs triggers on all tables. After a failure, removes the new ones: no gateway would start
+/// while a table of its configuration has none, so nothing could write to the others.
+async fn guard_all(
+    admin: &mut Administrator,
+    config: &MysqlConfig,
+    tables: &[TableRule],
+) -> Result<Vec<String>, InstallError> {
+    for rule in tables {
+        for statement in guard::grants(rule) {
+            admin.change(&rule.to_string(), &statement).await?;
+        }
+    }
+    let (mut notes, mut new) = (Vec::new(), Vec::new());
+    for rule in tables {
+        if let Err(error) = guard_one(admin, rule, &mut notes, &mut new).await {
+            for (table, undo) in new {
+                if let Err(error) = admin.change(&table, &undo).await {
+                    tracing::warn!(
+                        %error,
+                        "cannot undo the new guard of {table} after the failed install; to remove \
+                         it, run: {undo}"
+                    );
+                }
+            }
+            return Err(error);
+        }
+    }
+    for rule in tables {
+        let values = [&rule.schema, &rule.table, &config.user].map(|value| literal(value));
+        let record = format!(
+            "insert ignore into fence.guarded values ({})",
+            values.join(", ")
+        );
+        admin.change(FENCE, &record).await?;
+    }
+    Ok(notes)
+}
+
+/// Updates the triggers of one table. If it had none, adds the statements that drop them to `new`.
+async fn guard_one(
+    admin: &mut Administrator,
+    rule: &TableRule,
+    notes: &mut Vec<String>,
+    new: &mut Vec<(String, String)>,
+) -> Result<(), InstallError> {
+    let (table, look) = (rule.to_string(), "call fence.look_at_table(?, ?)");
+    let rows: Vec<Row> = admin.rows(look, (&rule.schema, &rule.table)).await?;
+    let present = Trigger::all(&rows)?;
+    for event in EVENTS {
+        for statement in guard::renewal(rule, event, &present, admin.is_mariadb) {
+            notes.extend(admin.change(&table, &statement).await?);
+        }
+        if present.is_empty() {
+            new.push((
+                table.clone(),
+                guard::drop_guard(&rule.schema, &rule.table, event),
+            ));
+        }
+    }
+    Ok(())
+}

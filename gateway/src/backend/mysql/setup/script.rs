@@ -1,0 +1,132 @@
+//! Assembles the fence's SQL from the files in `sql/`, and quotes names and texts. No I/O.
+
+use ring::digest;
+
+use crate::config::MysqlConfig;
+
+/// The version of the fence's schema that this gateway installs.
+pub(crate) const VERSION: u32 = 5;
+
+/// The column types whose values have only one text form and so can be part of a lock name, as a
+/// regular expression for the server.
+pub(crate) const KEY_TYPES: &str = "^((tiny|small|medium|big)?int|decimal|uuid|(var)?char|\
+    (tiny|medium|long)?text)([(][0-9,]+[)])?( unsigned)?$";
+
+/// The comment of the table `fence.floor`, up to the number of the version.
+pub(crate) const VERSION_PREFIX: &str = "lockd fence, version ";
+
+/// The delimiter that ends each statement of an SQL script.
+pub(crate) const DELIMITER: &str = "\n//\n";
+
+/// The script that moves the in-memory tables of earlier versions to InnoDB. It runs after the
+/// triggers have been updated.
+pub(crate) const LEAVE_MEMORY: &str = include_str!("../sql/leave_memory.sql");
+
+/// A grant that lets the fence's owner see tables that match a schema pattern and have no triggers
+/// yet.
+pub(crate) const SEE_ALL_TABLES: &str = "grant references on *.* to fence_owner@localhost";
+
+const FENCE: [&str; 7] = [
+    include_str!("../sql/schema.sql"),
+    include_str!("../sql/identity.sql"),
+    include_str!("../sql/admission.sql"),
+    include_str!("../sql/batch.sql"),
+    include_str!("../sql/sweep.sql"),
+    include_str!("../sql/inspection.sql"),
+    include_str!("../sql/version.sql"),
+];
+const GATEWAY_USER: &str = include_str!("../sql/gateway_user.sql");
+
+/// The text with which the definition of each of the fence's stored routines begins.
+const ROUTINE: &str = "create or replace definer = fence_owner@localhost ";
+
+/// The last clause before the body in the definition of each stored routine.
+const SECURITY: &str = "sql security definer";
+
+/// Returns the script for the schema `fence` and the gateway's account.
+pub(crate) fn fence(config: &MysqlConfig) -> String {
+    let identified = config.password.as_deref().map(literal);
+    let identified = identified.map(|password| format!(" identified by {password}"));
+    let account = GATEWAY_USER
+        .replace("{user}", &identifier(&config.user))
+        .replace("{identified}", &identified.unwrap_or_default());
+    let fence = FENCE
+        .concat()
+        .replace("{version}", &format!("{VERSION_PREFIX}{VERSION}"))
+        .replace("{key_types}", KEY_TYPES);
+    for_both_servers(&fence) + &account
+}
+
+/// Adapts a script for both MariaDB and MySQL. MySQL drops each routine first, because it cannot
+/// replace one.
+///
+/// Each routine gets the digest of its text as its comment, and the statement before it names the
+/// digest too. `install` skips both statements if a routine with that comment exists.
+fn for_both_servers(sql: &str) -> String {
+    let mut parts = sql.split(ROUTINE);
+    let mut both = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let (routine, _) = part.split_once('(').unwrap_or((part, ""));
+        let (kind, name) = routine.split_once(' ').unwrap_or((routine, ""));
+        let (text, rest) = part.split_once(DELIMITER).unwrap_or((part, ""));
+        let digest = hex(&digest::digest(&digest::SHA256, text.as_bytes()).as_ref()[..16]);
+        let drop = format!("drop {kind} if exists {name}");
+        both += &format!("/* {digest} */ /*M! do 0 */ /*!80000 {drop} */{DELIMITER}");
+        both += &ROUTINE.replace("or replace", "/*M! or replace */");
+        both += &text.replacen(SECURITY, &format!("{SECURITY} comment '{digest}'"), 1);
+        both += DELIMITER;
+        both += rest;
+    }
+    both
+}
+
+/// Splits a script for the command-line client into its statements.
+pub(crate) fn statements(sql: &str) -> impl Iterator<Item = &str> {
+    let body = sql
+        .split_once("delimiter //\n")
+        .map_or(sql, |(_, body)| body);
+    body.split(DELIMITER)
+        .filter(|statement| !statement.trim().is_empty())
+}
+
+/// Returns a statement that aborts a generated SQL script with an error, because a script cannot
+/// expand a schema pattern into tables.
+pub(crate) fn refuse_pattern(command: &str) -> String {
+    format!(
+        "signal sqlstate '45000' set message_text = \
+         'a rule names a pattern of schemas: run gateway {command} with --admin'"
+    )
+}
+
+pub(crate) fn identifier(name: &str) -> String {
+    format!("`{}`", name.replace('`', "``"))
+}
+
+pub(crate) fn literal(text: &str) -> String {
+    format!("'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
+}
+
+/// Encodes text as an SQL literal whose bytes do not depend on the connection's character set.
+pub(crate) fn binary(text: &str) -> String {
+    format!("x'{}'", hex(text.as_bytes()))
+}
+
+pub(crate) fn hex(bytes: &[u8]) -> String {
+    data_encoding::HEXLOWER.encode(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_routine_can_be_installed_again() {
+        let fence = FENCE.concat();
+        let (sql, routines) = (for_both_servers(&fence), fence.matches(ROUTINE).count());
+        let count = |part: &str| sql.matches(part).count();
+        assert_eq!(count("/*!80000 drop procedure if exists fence.admit */"), 1);
+        assert_eq!(count("create /*M! or replace */"), routines);
+        assert_eq!(count("sql security definer comment '"), routines);
+        assert_eq!(count(ROUTINE), 0);
+    }
+}

@@ -1,0 +1,247 @@
+//! One of the gateway's own connections to the server: login, one bounded query at a time, closing,
+//! and error messages. Knows nothing of the fence's procedures.
+
+use std::io::ErrorKind;
+use std::time::Duration;
+
+use mysql_async::prelude::{FromValue, Queryable};
+use mysql_async::{
+    ClientIdentity, Conn, Error, IoError, Opts, OptsBuilder, Params, Row, SslOpts, Value,
+};
+
+use crate::config::{MysqlConfig, UpstreamTls, current_password};
+use crate::limits::{
+    ADMIN_CALL_TIMEOUT, ADMIN_REPLY_BYTES_MAX, KEEPALIVE_IDLE, MARIADB_VERSION_MIN,
+    MYSQL_VERSION_MIN,
+};
+use crate::net::upstream::CallError;
+
+/// Session settings of the gateway's own connections, which override the server's defaults.
+const SETTINGS: [&str; 2] = [
+    "set session autocommit = 1, lock_wait_timeout = 5, \
+     /*M! max_statement_time = 0, sql_if_exists = 0, */ wait_timeout = 31536000, \
+     completion_type = 0, sql_safe_updates = 0, sql_big_selects = 1, \
+     group_concat_max_len = 1048576, sql_mode = \
+     'STRICT_TRANS_TABLES,ERROR_FOR_DIVISION_BY_ZERO,NO_ENGINE_SUBSTITUTION'",
+    "set session transaction read write",
+];
+
+/// A fake host name that turns name verification off. The driver ignores a wrong name only if
+/// rustls's error contains this word, which it no longer does by itself; but the error quotes the
+/// expected name.
+const ANY_NAME: &str = "NotValidForName";
+
+/// Builds the login settings of the gateway's own account.
+pub(crate) fn login(config: &MysqlConfig) -> OptsBuilder {
+    let tls = match config.tls {
+        UpstreamTls::Disable => None,
+        UpstreamTls::Require => Some(
+            SslOpts::default()
+                .with_danger_accept_invalid_certs(true)
+                .with_danger_skip_domain_validation(true),
+        ),
+        UpstreamTls::VerifyCa | UpstreamTls::VerifyFull => {
+            let any_name = config.tls == UpstreamTls::VerifyCa;
+            let authorities = config.ca.clone().map(Into::into).into_iter().collect();
+            Some(
+                SslOpts::default()
+                    .with_root_certs(authorities)
+                    .with_danger_skip_domain_validation(any_name)
+                    .with_danger_tls_hostname_override(any_name.then_some(ANY_NAME))
+                    .with_disable_built_in_roots(true),
+            )
+        }
+    };
+    let identity = config.identity.clone();
+    let identity =
+        identity.map(|files| ClientIdentity::new(files.certificate.into(), files.key.into()));
+    let tls = tls.map(|tls| tls.with_client_identity(identity));
+    let place = match config.host.starts_with('/') {
+        true => OptsBuilder::default().socket(Some(config.host.clone())),
+        false => OptsBuilder::default().ip_or_hostname(config.host.clone()),
+    };
+    let (file, at_start) = (config.password_file.as_deref(), config.password.as_deref());
+    place
+        .tcp_port(config.port)
+        .resolved_ips(config.address.map(|address| vec![address]))
+        .user(Some(config.user.clone()))
+        .pass(current_password(file, at_start))
+        .ssl_opts(tls)
+        .prefer_socket(false)
+        // Send keepalives, because a connection may be idle for days, and firewalls drop idle
+        // connections.
+        .tcp_keepalive(Some(KEEPALIVE_IDLE))
+        .secure_auth(true)
+        // Set the packet size and the idle timeout here, or the driver would query the server for
+        // them.
+        .max_allowed_packet(Some(16 * 1024 * 1024))
+        .wait_timeout(Some(28_800))
+        .setup(SETTINGS.map(str::to_owned).to_vec())
+}
+
+pub(crate) async fn connect(opts: impl Into<Opts>) -> Result<Conn, CallError> {
+    let opts = opts.into();
+    let address = format!("{}:{}", opts.ip_or_hostname(), opts.tcp_port());
+    let connecting = tokio::time::timeout(ADMIN_CALL_TIMEOUT, Conn::new(opts));
+    match connecting.await {
+        Ok(Ok(conn)) => Ok(conn),
+        Ok(Err(error @ Error::Server(_))) => Err(server_error(&error)),
+        Ok(Err(error)) => Err(CallError::Unreachable {
+            address,
+            reason: error.to_string(),
+            is_closed: matches!(&error, Error::Io(IoError::Io(error))
+                if error.kind() == ErrorKind::ConnectionRefused),
+        }),
+        Err(_) => Err(CallError::Timeout),
+    }
+}
+
+/// Closes a connection at once. A dropped connection would be read to the end of its answer, which
+/// may never come.
+pub(crate) async fn cut(conn: Conn) {
+    let _ = tokio::time::timeout(Duration::ZERO, conn.disconnect()).await;
+}
+
+/// Closes a connection gracefully.
+pub(crate) async fn disconnect(conn: Conn) {
+    if let Err(error) = conn.disconnect().await {
+        tracing::debug!(%error, "one of the gateway's own connections did not close cleanly");
+    }
+}
+
+/// Refuses servers on which the fence is untested. Returns whether the server is MariaDB.
+pub(crate) async fn known_server(conn: &mut Conn) -> Result<bool, CallError> {
+    let version: Option<String> = conn
+        .query_first("select version()")
+        .await
+        .map_err(|error| server_error(&error))?;
+    let version = version.unwrap_or_default();
+    let mut numbers = version
+        .split(['.', '-'])
+        .map(|part| part.parse::<u32>().unwrap_or(0));
+    let number = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
+    let is_mariadb = version.contains("MariaDB");
+    let lowest = match is_mariadb {
+        true => MARIADB_VERSION_MIN,
+        false => MYSQL_VERSION_MIN,
+    };
+    if number >= lowest {
+        return Ok(is_mariadb);
+    }
+    Err(CallError::Unsupported(format!(
+        "the server is {version}; the fence needs MariaDB {} or MySQL {}, or a newer one",
+        dotted(MARIADB_VERSION_MIN),
+        dotted(MYSQL_VERSION_MIN)
+    )))
+}
+
+fn dotted((major, minor): (u32, u32)) -> String {
+    format!("{major}.{minor}")
+}
+
+/// Whether this error means that the connection cannot be used any more.
+pub(crate) fn ends_connection(error: &Error) -> bool {
+    match error {
+        // These error codes mean: server shutdown, query interrupted by a kill, connection killed
+        // (MariaDB, MySQL), idle timeout.
+        Error::Server(error) => matches!(error.code, 1053 | 1317 | 1927 | 3169 | 4031),
+        _ => true,
+    }
+}
+
+pub(crate) fn server_error(error: &Error) -> CallError {
+    match error {
+        // The database, table, routine or definer is missing, or access to it is denied.
+        Error::Server(reason)
+            if matches!(reason.code, 1044 | 1049 | 1142 | 1146 | 1305 | 1370 | 1449) =>
+        {
+            CallError::NotInstalled {
+                what: "the fence is not installed in this server, or not for this account",
+                reason: reason.message.clone(),
+            }
+        }
+        Error::Server(reason) => CallError::Server(format!("{} [{}]", reason.message, reason.code)),
+        other => CallError::Server(other.to_string()),
+    }
+}
+
+/// Runs a statement and returns its rows. Fails if the answer exceeds the size limit.
+pub(crate) async fn ask(conn: &mut Conn, sql: &str, parameters: Params) -> Result<Vec<Row>, Error> {
+    let mut answer = conn.exec_iter(sql, parameters).await?;
+    let (mut rows, mut bytes) = (Vec::new(), 0);
+    while let Some(row) = answer.next().await? {
+        bytes += size_of::<Row>();
+        for at in 0..row.len() {
+            bytes += match row.as_ref(at) {
+                Some(Value::Bytes(text)) => text.len(),
+                _ => size_of::<Value>(),
+            };
+        }
+        if bytes > ADMIN_REPLY_BYTES_MAX {
+            return Err(Error::Other(
+                "the server's reply to the gateway is too long".into(),
+            ));
+        }
+        rows.push(row);
+    }
+    answer.drop_result().await?;
+    Ok(rows)
+}
+
+/// Reads one column of a row.
+pub(crate) fn field<T: FromValue>(row: &Row, at: usize) -> Result<T, CallError> {
+    match row.get_opt::<T, usize>(at) {
+        Some(Ok(value)) => Ok(value),
+        _ => {
+            let value: Option<&Value> = row.as_ref(at);
+            let reason = format!(
+                "a procedure of the fence returned the unexpected value {value:?} in column {at}; \
+                 run `gateway check`"
+            );
+            Err(CallError::Server(reason))
+        }
+    }
+}
+
+/// Reads the first column of the first row.
+pub(crate) fn first<T: FromValue>(rows: &[Row]) -> Result<T, CallError> {
+    field(rows.first().ok_or_else(no_row)?, 0)
+}
+
+/// Builds the error for a procedure that returned no row.
+pub(crate) fn no_row() -> CallError {
+    CallError::Server("a procedure of the fence returned no row; run `gateway check`".into())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+    use crate::config::{Config, Upstream};
+
+    #[test]
+    fn an_idle_connection_is_kept_alive() {
+        let text = "listen = \"127.0.0.1:0\"\n[mysql]\nurl = \"mysql://gw:secret@db/shop\"\n\
+                    [[guard]]\ntable = \"orders\"\nlock = \"orders/%\"\n\
+                    [cell]\nclient_config = \"client.toml\"\n";
+        let config = Config::parse(Path::new("gateway.toml"), text).unwrap();
+        let Upstream::Mysql(config) = config.upstream else {
+            panic!("not MariaDB")
+        };
+        let opts = Opts::from(login(&config));
+        assert_eq!(opts.tcp_keepalive(), Some(KEEPALIVE_IDLE));
+    }
+
+    #[tokio::test]
+    async fn a_refused_connection_is_reported_as_a_closed_port() {
+        // A socket that is bound but does not listen keeps other programs off the port.
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let port = socket.local_addr().unwrap().port();
+        let opts = OptsBuilder::default()
+            .ip_or_hostname("127.0.0.1")
+            .tcp_port(port);
+        assert!(connect(opts).await.unwrap_err().is_port_closed());
+    }
+}

@@ -1,0 +1,225 @@
+//! The gateway's own messages to clients: refusals in the form of server errors.
+
+use super::packet;
+use crate::fence::refusal::Refusal;
+use crate::telemetry;
+
+/// The error code of the gateway's refusals: ER_SIGNAL_EXCEPTION, which the fence's triggers raise
+/// too. The SQLSTATE identifies the refusal.
+const FENCE: u16 = 1644;
+const NOT_SUPPORTED: u16 = 1235;
+const UNKNOWN_STATEMENT: u16 = 1243;
+const DENIED: u16 = 1045;
+const HANDSHAKE: u16 = 1043;
+const INSECURE: u16 = 3159;
+
+/// Why the gateway refuses a command instead of forwarding it to the server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Refused {
+    /// The command presents a ticket in an unsupported form.
+    Misplaced,
+    /// The command contains a statement that would run after the end of the transaction for which
+    /// tickets were presented.
+    PastTransaction,
+    /// The command may write, and the session's own table locks block the release of expired
+    /// tickets.
+    UnderTableLocks,
+    /// The command may write, and expired tickets could not be released.
+    NotReleased,
+    /// The command may write to this tenant's schema, in which a table lacks its guard.
+    Unguarded(String),
+    Xa,
+    /// The command starts replication, or copies the server's data.
+    Replication,
+    /// A command refers to the last prepared statement, whose preparation was refused.
+    NotPrepared,
+    /// The command changes the session's user to the gateway's own account.
+    OwnAccount,
+}
+
+/// Why the gateway refuses to serve a session.
+pub(crate) enum Unwelcome {
+    /// The session's account could disable the fence with these privileges.
+    Superuser(String),
+    OwnAccount,
+    /// The client connected without TLS, which the configuration requires.
+    Unencrypted,
+    Refusal(Refusal),
+}
+
+/// The refusal for a ticket in an unsupported form.
+pub(crate) const MISPLACED: Refusal =
+    Refusal::Misplaced("the gateway does not accept this form of the statement");
+
+const PAST_TRANSACTION: Refusal = Refusal::Misplaced(
+    "this message continues after the end of the transaction that has the tickets; send its \
+     statements separately",
+);
+
+pub(crate) const AFTER_SNAPSHOT: Refusal = Refusal::Misplaced(
+    "the transaction may have a snapshot from before the last holder's commit; present tickets \
+     before its first read or write, or use READ COMMITTED",
+);
+
+pub(crate) const AFTER_WRITE: Refusal = Refusal::Misplaced(
+    "the transaction has written under its tickets, so it can only add to them; present the \
+     earlier ones too",
+);
+
+/// Encodes a refusal of the fence as an error packet.
+pub(crate) fn refusal(sequence: u8, refusal: &Refusal) -> Vec<u8> {
+    let hint = match refusal {
+        Refusal::Misplaced(_) => {
+            "Send SET @fence_transaction_ticket = '...' alone, as a plain statement, at the start \
+             of a transaction; or SET @fence_ticket = '...' outside a transaction."
+        }
+        other => other.hint(),
+    };
+    let text = format!("{refusal}. {hint}");
+    packet::error(sequence, FENCE, refusal.code(), &text)
+}
+
+/// Builds the error packet for a refused command.
+pub(crate) fn refused(sequence: u8, why: Refused) -> Vec<u8> {
+    match why {
+        Refused::Misplaced => refusal(sequence, &MISPLACED),
+        Refused::PastTransaction => refusal(sequence, &PAST_TRANSACTION),
+        Refused::UnderTableLocks => packet::error(
+            sequence,
+            FENCE,
+            "FN002",
+            "the transaction that had the tickets has ended, and this session still locks a \
+             guarded table. Present the tickets again, or send UNLOCK TABLES before other writes.",
+        ),
+        Refused::NotReleased => packet::error(
+            sequence,
+            FENCE,
+            "FN004",
+            "the statement was not run, because the tickets of this session's last transaction \
+             could not be released (does another session hold LOCK TABLES .. WRITE on a guarded \
+             table?). Try again.",
+        ),
+        Refused::Unguarded(schema) => {
+            let text = format!(
+                "the statement was not run, because a table of {schema} is not under guard. Wait \
+                 for the end of its restore, or ask the operator to run `gateway install`."
+            );
+            packet::error(sequence, FENCE, "FN004", &text)
+        }
+        Refused::Xa => packet::error(
+            sequence,
+            NOT_SUPPORTED,
+            "0A000",
+            "XA transactions are refused on a server under guard: a prepared one outlives the \
+             session whose ticket covers it. Commit in one phase.",
+        ),
+        Refused::Replication => packet::error(
+            sequence,
+            NOT_SUPPORTED,
+            "0A000",
+            "replication does not go through the gateway; connect to the server itself",
+        ),
+        Refused::OwnAccount => unwelcome(sequence, &Unwelcome::OwnAccount).0,
+        Refused::NotPrepared => packet::error(
+            sequence,
+            UNKNOWN_STATEMENT,
+            "HY000",
+            "the prepared statement does not exist, because the gateway refused to prepare it",
+        ),
+    }
+}
+
+/// A refusal of the fence that the server has sent to a client.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Fenced {
+    code: String,
+    text: String,
+    resource: String,
+    lock: String,
+}
+
+impl Fenced {
+    /// Whether an error packet begins like a refusal from the fence's triggers.
+    pub(crate) fn is_one(payload: &[u8]) -> bool {
+        let [low, high] = FENCE.to_le_bytes();
+        payload.starts_with(&[packet::ERR, low, high, b'#', b'F', b'N'])
+    }
+
+    /// Reads an error of the fence's triggers.
+    pub(crate) fn read(payload: &[u8]) -> Option<Fenced> {
+        let body = payload.get(4..).filter(|_| Fenced::is_one(payload))?;
+        let (code, text) = body.split_at_checked(5)?;
+        let text = String::from_utf8_lossy(text).into_owned();
+        let behind = |words: &str| {
+            let rest = text.split_once(words).map(|(_, rest)| rest);
+            rest.and_then(|rest| rest.split(' ').next())
+                .unwrap_or_default()
+                .to_owned()
+        };
+        Some(Fenced {
+            code: String::from_utf8_lossy(code).into_owned(),
+            resource: behind("a write to "),
+            lock: behind("of lock "),
+            text,
+        })
+    }
+
+    pub(crate) fn as_refusal(&self) -> telemetry::Refused<'_> {
+        telemetry::Refused {
+            code: &self.code,
+            resource: &self.resource,
+            lock: &self.lock,
+            text: &self.text,
+        }
+    }
+}
+
+/// Builds the error packet and the log message for a refused session.
+pub(crate) fn unwelcome(sequence: u8, why: &Unwelcome) -> (Vec<u8>, String) {
+    match why {
+        Unwelcome::Superuser(rights) => {
+            let text = format!(
+                "this account could switch the fence off ({rights}) and is refused here: let \
+                 backups and administrators connect to the server itself, or grant such rights \
+                 on single databases"
+            );
+            (packet::error(sequence, DENIED, "28000", &text), text)
+        }
+        Unwelcome::OwnAccount => {
+            let text = "the gateway does not relay logins as its own account; give the application \
+                        an account of its own";
+            (packet::error(sequence, DENIED, "28000", text), text.into())
+        }
+        Unwelcome::Unencrypted => {
+            let text = "this gateway takes encrypted connections only; connect with TLS";
+            (
+                packet::error(sequence, INSECURE, "HY000", text),
+                text.into(),
+            )
+        }
+        Unwelcome::Refusal(why) => (refusal(sequence, why), why.to_string()),
+    }
+}
+
+/// Builds the error packet for a login that could not be relayed to the server.
+pub(crate) fn no_login(sequence: u8, text: &str) -> Vec<u8> {
+    packet::error(sequence, HANDSHAKE, "08S01", text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn trigger_refusals_are_distinguished_from_other_errors() {
+        let read = |state: &str, text: &str| {
+            let error = packet::error(1, FENCE, state, text);
+            Fenced::read(&error[packet::HEADER_BYTES..])
+        };
+        let text = "stale ticket: token 5 was shown, 7 is needed, of lock orders/1";
+        assert_eq!(read("FN001", text).unwrap().lock, "orders/1");
+        let text = "a write to shop.orders needs a ticket of orders/%, and has none";
+        assert_eq!(read("FN002", text).unwrap().resource, "shop.orders");
+        assert_eq!(read("45000", "a write to"), None);
+    }
+}

@@ -1,0 +1,7 @@
+//! The fence in PostgreSQL while the gateway serves: admissions, the sweep, and the primary.
+
+pub mod admin;
+pub(super) mod admitting;
+pub(super) mod incarnation;
+pub(super) mod primary;
+pub(super) mod session;

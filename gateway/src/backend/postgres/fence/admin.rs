@@ -1,0 +1,459 @@
+//! The gateway's own connections to the server, which carry every call of the fence's functions.
+//! Handles SQL and reconnection; makes no decisions.
+//!
+//! All calls for one session, except its evictions and batches, go over one connection, in order.
+//! When a connection breaks, its backend is ended before a new one is used, so no call in flight
+//! can take effect later. Each call is one statement and one transaction, so a call whose answer
+//! was lost is simply repeated.
+//!
+//! A call for a session names the server that the session is on, and is never sent to another.
+
+pub(crate) mod batches;
+mod links;
+mod sweeping;
+mod values;
+
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use lockd_protocol::types::Token;
+use tokio::sync::Mutex;
+use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation};
+use tokio_postgres::types::ToSql;
+use tokio_postgres::{Client, Row};
+
+use self::batches::Batches;
+use self::links::{Lenders, Link, forsake};
+use self::values::ends_connection;
+pub(crate) use self::values::{columns, get, server_error, signed};
+use super::incarnation::Incarnation;
+use crate::backend::postgres::wire::binding::AsItIs;
+use crate::backend::postgres::wire::bounded_stream::Bounded;
+use crate::backend::postgres::wire::upstream;
+use crate::config::{PostgresConfig, current_password};
+use crate::fence::set::VerifiedTicket;
+use crate::limits::ADMIN_CALL_TIMEOUT;
+use crate::net::upstream::{CallError, Target};
+pub use crate::telemetry::Mark;
+use crate::telemetry::{Cause, Listed, Telemetry};
+
+/// Session settings of the gateway's own connections. The fence's functions lock first and read
+/// afterwards, which is correct only under READ COMMITTED. Marks need no synchronous commit: a
+/// crash empties the unlogged tables, and then the lock service is asked.
+const SETTINGS: &str = "-c default_transaction_isolation=read\\ committed \
+    -c default_transaction_read_only=off -c synchronous_commit=off -c lock_timeout=5000 \
+    -c statement_timeout=0 -c idle_in_transaction_session_timeout=0 -c jit=off \
+    -c search_path=pg_catalog,pg_temp";
+
+/// The search path of every login of the gateway's role. Unqualified names must not resolve to
+/// objects that other roles can create.
+const PATH: &str = "-c search_path=pg_catalog,pg_temp";
+
+const ELSEWHERE: &str = "this session is on another server than the one that the gateway's own \
+    connections reach; connect again";
+
+/// The SQL functions of the fence that the gateway calls.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Call {
+    Identify,
+    Admit,
+    Evict,
+    Unregister,
+    Forget,
+    BeginEra,
+    SetHorizon,
+    Seed,
+    Retire,
+    Marks,
+    Highest,
+    IsBehind,
+    IsCurrent,
+    Unblock,
+    EvictAnnounced,
+    Refusals,
+    AdmitMany,
+    MarksAfter,
+    RaiseHorizon,
+    RemoveMarks,
+}
+
+/// The SQL of each [`Call`], in the order of the variants.
+const CALLS: [&str; 20] = [
+    "select started, superuser, port, here from fence.identify($1)",
+    "select status, at_lock, at_shown, at_needed, era, told
+       from fence.admit($1, $2, $3, $4, $5, $6, $7)",
+    "select fence.evict($1, $2, $3, $4)",
+    "select fence.give_back($1, $2, $3)",
+    "select fence.forget($1, $2, $3)",
+    "select fence.begin_era()",
+    "select fence.set_horizon($1, $2)",
+    "select fence.seed($1, $2, $3)",
+    "select fence.retire($1, $2)",
+    "select lock, token, drained, sessions, stale_sessions from fence.marks($1)",
+    "select fence.highest()",
+    "select fence.is_behind($1, $2)",
+    "select fence.is_current($1, $2)",
+    "select case when exists (select from pg_locks where not granted)
+            then fence.evict($1, $2, $3, 0) end",
+    "select case when exists (
+              select from pg_locks l, pg_stat_get_activity(l.pid) a, pg_database d
+               where l.locktype = 'advisory' and a.backend_xid is not null
+                 and d.oid = l.database and d.datname = current_database())
+            then fence.evict($1, $2, null, 0) end",
+    "select code, resource, lock, role, application, client, writes,
+            extract(epoch from last)::bigint from fence.refusals($1)",
+    "select admitted, passes, advanced from fence.admit_many($1, $2, $3, $4, $5, $6)",
+    "select lock, token from fence.marks_after($1, $2)",
+    "select fence.raise_horizon($1)",
+    "select fence.remove_marks($1, $2)",
+];
+
+/// A backend that serves a client, as the server knows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Backend {
+    pub(crate) server: Incarnation,
+    pub(crate) pid: i32,
+    pub(crate) started: SystemTime,
+    pub(crate) port: i32,
+}
+
+/// The server's description of a backend.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Identity {
+    pub(crate) backend: Backend,
+    /// Whether the backend's role may become a superuser.
+    pub(crate) superuser: bool,
+    /// Whether the backend is connected to the gateway's database.
+    pub(crate) here: bool,
+}
+
+/// The pool of the gateway's own connections.
+pub struct Admin {
+    links: Vec<Mutex<Link>>,
+    lenders: Lenders,
+    batches: Batches,
+    target: Target,
+    config: PostgresConfig,
+    telemetry: Arc<Telemetry>,
+}
+
+impl Admin {
+    pub(crate) fn new(config: &PostgresConfig, target: Target, telemetry: Arc<Telemetry>) -> Admin {
+        // The gateway's own database connections are opened on demand. `Admin::link` chooses one
+        // for each call.
+        let links = (0..2 * config.admin_connections + 2)
+            .map(|_| Mutex::default())
+            .collect();
+        Admin {
+            links,
+            lenders: Lenders::default(),
+            batches: Batches::default(),
+            target,
+            config: config.clone(),
+            telemetry,
+        }
+    }
+
+    pub(crate) fn telemetry(&self) -> &Telemetry {
+        &self.telemetry
+    }
+
+    /// Identifies the backend with this process ID on this server.
+    pub(crate) async fn identify(
+        &self,
+        server: Incarnation,
+        pid: i32,
+    ) -> Result<Option<Identity>, CallError> {
+        let row = self
+            .row_on(Some(server), pid, Call::Identify, &[&pid])
+            .await?;
+        let Some(started) = get::<Option<SystemTime>>(&row, 0)? else {
+            return Ok(None);
+        };
+        let port = get::<Option<i32>>(&row, 2)?.unwrap_or(-1);
+        Ok(Some(Identity {
+            backend: Backend {
+                server,
+                pid,
+                started,
+                port,
+            },
+            superuser: get(&row, 1)?,
+            here: get::<Option<bool>>(&row, 3)?.unwrap_or(false),
+        }))
+    }
+
+    /// Removes a session's tickets from the fence, if they were admitted under this sequence number
+    /// or an earlier one.
+    pub(crate) async fn unregister(
+        &self,
+        backend: Backend,
+        registration: i64,
+    ) -> Result<(), CallError> {
+        let Backend { pid, started, .. } = backend;
+        self.row_on(
+            Some(backend.server),
+            pid,
+            Call::Unregister,
+            &[&pid, &started, &registration],
+        )
+        .await
+        .map(drop)
+    }
+
+    /// Removes a session's tickets from the fence after the client's connection has ended.
+    pub(crate) async fn forget(
+        &self,
+        backend: Backend,
+        registration: i64,
+    ) -> Result<(), CallError> {
+        let Backend { pid, started, .. } = backend;
+        self.row_on(
+            Some(backend.server),
+            pid,
+            Call::Forget,
+            &[&pid, &started, &registration],
+        )
+        .await
+        .map(drop)
+    }
+
+    /// Whether any session may still write under a lower token of this lock.
+    pub(crate) async fn is_behind(&self, presented: &VerifiedTicket) -> Result<bool, CallError> {
+        let (lock, token) = (presented.lock.as_str(), signed(presented.token));
+        let link = i32::try_from(presented.token.0 & 0xffff).unwrap_or(0);
+        get(&self.row(link, Call::IsBehind, &[&lock, &token]).await?, 0)
+    }
+
+    /// If any session waits for a lock, terminates the holders of lower tokens that have rows
+    /// locked, except for the backend `own`.
+    pub(crate) async fn unblock(
+        &self,
+        server: Option<Incarnation>,
+        own: Option<Backend>,
+        tickets: &[VerifiedTicket],
+    ) -> Result<(), CallError> {
+        let (locks, tokens) = columns(tickets);
+        let pid = own.map(|backend| backend.pid);
+        self.row_on(server, 0, Call::Unblock, &[&locks, &tokens, &pid])
+            .await
+            .map(drop)
+    }
+
+    /// Terminates the holders of lower tokens that have rows locked, if any transaction with row
+    /// locks has announced a ticket. The condition spares a stale session whose write is just being
+    /// refused.
+    pub(crate) async fn evict_announced(
+        &self,
+        tickets: &[VerifiedTicket],
+    ) -> Result<(), CallError> {
+        let (locks, tokens) = columns(tickets);
+        self.row(0, Call::EvictAnnounced, &[&locks, &tokens])
+            .await
+            .map(drop)
+    }
+
+    /// Whether a backend has admitted tickets, and none of them is stale.
+    pub(crate) async fn is_current(&self, backend: Backend) -> Result<bool, CallError> {
+        let Backend { pid, started, .. } = backend;
+        let row = self
+            .row_on(
+                Some(backend.server),
+                pid,
+                Call::IsCurrent,
+                &[&pid, &started],
+            )
+            .await?;
+        get(&row, 0)
+    }
+
+    /// Returns the marks, ordered by lock.
+    ///
+    /// # Errors
+    /// [`CallError`] if the server cannot be asked.
+    pub async fn marks(&self, most: i32) -> Result<Vec<Mark>, CallError> {
+        let rows = self.rows(None, 0, Call::Marks, &[&most]).await?;
+        rows.iter()
+            .map(|row| {
+                Ok(Mark {
+                    lock: get(row, 0)?,
+                    token: get(row, 1)?,
+                    drained: get(row, 2)?,
+                    sessions: get(row, 3)?,
+                    stale_sessions: get(row, 4)?,
+                })
+            })
+            .collect()
+    }
+
+    /// Returns the highest token that was ever admitted.
+    ///
+    /// # Errors
+    /// [`CallError`] if the server cannot be asked.
+    pub async fn highest(&self) -> Result<Token, CallError> {
+        let highest = get::<i64>(&self.row(0, Call::Highest, &[]).await?, 0)?;
+        Ok(Token(u64::try_from(highest).unwrap_or(0)))
+    }
+
+    /// Returns the refusals recorded in observe mode, most frequent first, each with the client's
+    /// address.
+    ///
+    /// # Errors
+    /// [`CallError`] if the server cannot be asked.
+    pub async fn refusals(&self, most: i32) -> Result<Vec<(Listed, String)>, CallError> {
+        let rows = self.rows(None, 0, Call::Refusals, &[&most]).await?;
+        rows.iter()
+            .map(|row| {
+                let cause = Cause {
+                    code: get(row, 0)?,
+                    resource: get(row, 1)?,
+                    lock: get(row, 2)?,
+                    user: get(row, 3)?,
+                    application: get(row, 4)?,
+                };
+                let (count, last) = (get::<i64>(row, 6)?, get::<i64>(row, 7)?);
+                let listed = Listed {
+                    cause,
+                    count: u64::try_from(count).unwrap_or(0),
+                    last: u64::try_from(last).unwrap_or(0),
+                };
+                Ok((listed, get(row, 5)?))
+            })
+            .collect()
+    }
+
+    /// Checks that the server is reachable and the fence is usable.
+    ///
+    /// # Errors
+    /// [`CallError`] with the reason.
+    pub async fn ping(&self) -> Result<(), CallError> {
+        self.rows(None, 0, Call::Marks, &[&0_i32]).await.map(drop)
+    }
+
+    /// Calls a function that returns one row, over the connection assigned to this session.
+    pub(crate) async fn row(
+        &self,
+        pid: i32,
+        call: Call,
+        parameters: &[&(dyn ToSql + Sync)],
+    ) -> Result<Row, CallError> {
+        self.row_on(None, pid, call, parameters).await
+    }
+
+    /// Calls a function as [`Admin::row`] does, and only on `server` if that is given.
+    pub(crate) async fn row_on(
+        &self,
+        server: Option<Incarnation>,
+        pid: i32,
+        call: Call,
+        parameters: &[&(dyn ToSql + Sync)],
+    ) -> Result<Row, CallError> {
+        last_row(self.rows(server, pid, call, parameters).await?)
+    }
+
+    /// Calls a function over the connection assigned to this session, reconnecting once.
+    async fn rows(
+        &self,
+        server: Option<Incarnation>,
+        pid: i32,
+        call: Call,
+        parameters: &[&(dyn ToSql + Sync)],
+    ) -> Result<Vec<Row>, CallError> {
+        let link = self.link(pid, call)?;
+        let mut failure = CallError::Broken(String::new());
+        for _ in 0..2 {
+            let connected = self.connected(link).await?;
+            if server.is_some_and(|server| server != connected.server) {
+                // This connection reached another server than the session's. Reconnect, because DNS
+                // or a load balancer may lead a new connection to the right one.
+                forsake(link, &connected).await;
+                failure = CallError::Unsupported(ELSEWHERE.into());
+                continue;
+            }
+            let answer = connected.query(call, parameters);
+            match tokio::time::timeout(ADMIN_CALL_TIMEOUT, answer).await {
+                Ok(Ok(rows)) => return Ok(rows),
+                Ok(Err(error)) if ends_connection(&error) => {
+                    failure = CallError::Broken(error.to_string());
+                    forsake(link, &connected).await;
+                }
+                Ok(Err(error)) => return Err(server_error(&error)),
+                Err(_) => {
+                    forsake(link, &connected).await;
+                    return Err(CallError::Timeout);
+                }
+            }
+        }
+        Err(failure)
+    }
+
+    /// Chooses the gateway's database connection for a call, by the kind of call and the pid of the
+    /// session's backend.
+    fn link(&self, pid: i32, call: Call) -> Result<&Mutex<Link>, CallError> {
+        let each = self.config.admin_connections;
+        let own = pid.unsigned_abs() as usize % each.max(1);
+        let place = match call {
+            // Evictions of stale writers use separate connections because they are slow. They may
+            // safely be repeated or arrive late, so they need not be ordered with a session's other
+            // calls.
+            Call::Evict | Call::Unblock | Call::EvictAnnounced => each + own,
+            Call::AdmitMany => 2 * each,
+            Call::MarksAfter | Call::RaiseHorizon | Call::RemoveMarks => 2 * each + 1,
+            _ => own,
+        };
+        let link = self.links.get(place);
+        link.ok_or_else(|| {
+            CallError::Broken(
+                "the gateway has no connection of its own to the server; check `admin_connections`"
+                    .into(),
+            )
+        })
+    }
+}
+
+/// Builds the login settings of the gateway's own role.
+pub(crate) fn login(config: &PostgresConfig) -> tokio_postgres::Config {
+    let mut login = tokio_postgres::Config::new();
+    login
+        .user(&config.user)
+        .dbname(&config.database)
+        .application_name("lockd gateway")
+        .options(PATH)
+        .channel_binding(config.channel_binding);
+    let (file, at_start) = (config.password_file.as_deref(), config.password.as_deref());
+    if let Some(password) = current_password(file, at_start) {
+        login.password(password);
+    }
+    login
+}
+
+/// Connects and logs in. TLS is negotiated while dialling, before the driver sees the stream.
+pub(crate) async fn log_in(
+    target: &Target,
+    config: &tokio_postgres::Config,
+) -> Result<Client, CallError> {
+    let stream = upstream::dial(target).await?;
+    let mut config = config.clone();
+    config
+        .ssl_mode(SslMode::Require)
+        .ssl_negotiation(SslNegotiation::Direct);
+    // Use channel binding only if required, because a proxy may terminate TLS on the way.
+    if config.get_channel_binding() == ChannelBinding::Prefer {
+        config.channel_binding(ChannelBinding::Disable);
+    }
+    let connecting = config.connect_raw(Bounded::new(stream), AsItIs);
+    let (client, connection) = connecting.await.map_err(|error| server_error(&error))?;
+    tokio::spawn(async move {
+        if let Err(error) = connection.await {
+            let error = server_error(&error);
+            tracing::warn!(%error, "a connection of the gateway to its server ended");
+        }
+    });
+    Ok(client)
+}
+
+fn last_row(mut rows: Vec<Row>) -> Result<Row, CallError> {
+    rows.pop().ok_or_else(|| {
+        CallError::Server("a function of the fence returned no row; run `gateway check`".into())
+    })
+}

@@ -1,0 +1,185 @@
+//! Opens and replaces the gateway's own connections. Before a link uses another connection, it ends
+//! the backend of its previous one, so that no call in flight can take effect later.
+//!
+//! While the server refuses new connections, because it is full or the password has changed, a link
+//! borrows the connection of another one. Calls are pipelined, so they stay in order there too.
+
+use std::sync::{Arc, MutexGuard, PoisonError, Weak};
+
+use tokio::sync::{Mutex, OnceCell};
+use tokio::time::{Instant, timeout};
+use tokio_postgres::types::ToSql;
+use tokio_postgres::{Client, Row, Statement};
+
+use super::{Admin, Backend, CALLS, Call, SETTINGS, get, last_row, log_in, login, server_error};
+use crate::backend::postgres::fence::incarnation::{self, Incarnation};
+use crate::limits::{ADMIN_CALL_TIMEOUT, HOSTS_MAX, RECONNECT_PAUSE};
+use crate::net::upstream::CallError;
+
+/// Holds one of the gateway's own connections to the server, which is opened on demand.
+#[derive(Default)]
+pub(super) struct Link {
+    connected: Option<Arc<Connected>>,
+    /// Backends of earlier connections that may still be alive, at most one for each server.
+    pub(super) previous: Vec<Backend>,
+    /// Set while the connection is borrowed: the time of the next attempt to open one.
+    reopens_at: Option<Instant>,
+}
+
+/// One link's use of a connection.
+pub(super) struct Connected {
+    pub(super) client: Arc<Client>,
+    /// The statements that call the fence's functions. Each is prepared on first use, because a
+    /// fence installed by an earlier release lacks some functions.
+    statements: [OnceCell<Statement>; CALLS.len()],
+    pub(super) server: Incarnation,
+}
+
+/// The open connections of all links, with their backends.
+#[derive(Default)]
+pub(super) struct Lenders(std::sync::Mutex<Vec<(Weak<Client>, Backend)>>);
+
+impl Lenders {
+    fn open(&self) -> MutexGuard<'_, Vec<(Weak<Client>, Backend)>> {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|(client, _)| client.upgrade().is_some_and(|it| !it.is_closed()));
+        all
+    }
+
+    fn lend(&self) -> Option<(Connected, Backend)> {
+        let (client, backend) = self.open().first().cloned()?;
+        Some((Connected::new(client.upgrade()?, backend.server), backend))
+    }
+}
+
+impl Admin {
+    /// Returns a link's connection, and opens or borrows one if it has none.
+    pub(super) async fn connected(&self, link: &Mutex<Link>) -> Result<Arc<Connected>, CallError> {
+        let mut link = link.lock().await;
+        link.connected.take_if(|it| it.client.is_closed());
+        if link.reopens_at.is_some_and(|at| at <= Instant::now()) {
+            Box::pin(self.stop_borrowing(&mut link)).await;
+        }
+        if let Some(connected) = &link.connected {
+            return Ok(Arc::clone(connected));
+        }
+        let connecting = async {
+            let (opened, is_borrowed) = match self.connect().await {
+                Ok(opened) => (opened, false),
+                Err(error) => (self.lenders.lend().ok_or(error)?, true),
+            };
+            retire(&opened, &link.previous).await?;
+            Ok::<_, CallError>((opened, is_borrowed))
+        };
+        let connected = timeout(ADMIN_CALL_TIMEOUT, connecting).await;
+        let (opened, is_borrowed) = connected.map_err(|_| CallError::Timeout)??;
+        link.reopens_at = is_borrowed.then(|| Instant::now() + RECONNECT_PAUSE);
+        Ok(link.adopt(opened))
+    }
+
+    /// Replaces a borrowed connection if the server accepts a new one, and no call of this link can
+    /// still take effect on the borrowed one.
+    async fn stop_borrowing(&self, link: &mut Link) {
+        let Some(borrowed) = &link.connected else {
+            return;
+        };
+        let replacing = async {
+            let opened = self.connect().await.ok()?;
+            // The answer to an empty query follows the answers to all earlier calls. A caller that
+            // still has the connection may send another one.
+            let is_unused = Arc::strong_count(borrowed) == 1;
+            borrowed.client.batch_execute("").await.ok()?;
+            (is_unused && opened.0.server == borrowed.server).then_some(opened)
+        };
+        let opened = timeout(ADMIN_CALL_TIMEOUT, replacing).await.ok().flatten();
+        link.reopens_at = opened.is_none().then(|| Instant::now() + RECONNECT_PAUSE);
+        if let Some(opened) = opened {
+            link.adopt(opened);
+        }
+    }
+
+    async fn connect(&self) -> Result<(Connected, Backend), CallError> {
+        let mut login = login(&self.config);
+        let client = log_in(&self.target, login.options(SETTINGS)).await?;
+        let own = format!("select pg_backend_pid(), {}", incarnation::EXPRESSION);
+        let own = client.query_one(&own, &[]).await;
+        let own = own.map_err(|error| server_error(&error))?;
+        let server = Incarnation::parse(get(&own, 1)?)
+            .ok_or_else(|| CallError::Broken("the server's start time is malformed".into()))?;
+        let connected = Connected::new(Arc::new(client), server);
+        let pid: i32 = get(&own, 0)?;
+        let identity = connected.ask(Call::Identify, &[&pid]).await?;
+        let backend = Backend {
+            server,
+            pid,
+            started: get(&identity, 0)?,
+            port: get::<Option<i32>>(&identity, 2)?.unwrap_or(-1),
+        };
+        let lender = (Arc::downgrade(&connected.client), backend);
+        self.lenders.open().push(lender);
+        Ok((connected, backend))
+    }
+}
+
+impl Link {
+    fn adopt(&mut self, (connected, backend): (Connected, Backend)) -> Arc<Connected> {
+        self.previous.retain(|it| it.server != backend.server);
+        self.previous.insert(0, backend);
+        self.previous.truncate(HOSTS_MAX);
+        Arc::clone(self.connected.insert(Arc::new(connected)))
+    }
+}
+
+impl Connected {
+    fn new(client: Arc<Client>, server: Incarnation) -> Connected {
+        Connected {
+            client,
+            statements: Default::default(),
+            server,
+        }
+    }
+
+    pub(super) async fn query(
+        &self,
+        call: Call,
+        parameters: &[&(dyn ToSql + Sync)],
+    ) -> Result<Vec<Row>, tokio_postgres::Error> {
+        let prepare = || self.client.prepare(CALLS[call as usize]);
+        let statement = self.statements[call as usize].get_or_try_init(prepare);
+        self.client.query(statement.await?, parameters).await
+    }
+
+    async fn ask(&self, call: Call, parameters: &[&(dyn ToSql + Sync)]) -> Result<Row, CallError> {
+        let rows = self.query(call, parameters).await;
+        last_row(rows.map_err(|error| server_error(&error))?)
+    }
+}
+
+/// Ensures that no call of a link's previous connection to this server can still take effect.
+async fn retire(
+    (connected, backend): &(Connected, Backend),
+    previous: &[Backend],
+) -> Result<(), CallError> {
+    let Some(earlier) = previous.iter().find(|it| it.server == backend.server) else {
+        return Ok(());
+    };
+    if earlier == backend {
+        // The link has borrowed its previous connection back, so it waits for the calls there.
+        let answered = connected.client.batch_execute("").await;
+        return answered.map_err(|error| server_error(&error));
+    }
+    let Backend { pid, started, .. } = earlier;
+    match get(&connected.ask(Call::Retire, &[pid, started]).await?, 0)? {
+        true => Ok(()),
+        false => Err(CallError::Server(format!(
+            "the gateway's earlier connection (backend {pid}) is still running on the server, and \
+             could not be terminated"
+        ))),
+    }
+}
+
+/// Takes a connection out of use, unless another task has already replaced it.
+pub(super) async fn forsake(link: &Mutex<Link>, used: &Arc<Connected>) {
+    let mut link = link.lock().await;
+    link.connected.take_if(|current| Arc::ptr_eq(current, used));
+}

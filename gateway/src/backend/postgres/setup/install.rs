@@ -1,0 +1,185 @@
+//! `gateway install`: runs the fence's SQL in one transaction, and retries while tables are busy.
+
+use std::time::{Duration, Instant};
+
+use tokio_postgres::Client;
+use tokio_postgres::error::SqlState;
+
+use super::check;
+use super::sql;
+use crate::backend::postgres::fence::admin::{self, server_error};
+use crate::backend::postgres::fence::primary;
+use crate::config::{PostgresConfig, PostgresUrl, UpstreamTls};
+use crate::net::upstream::InstallError;
+use crate::telemetry::findings::Finding;
+
+/// How long a transaction is retried while other sessions hold the locks that it needs.
+const RETRY_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// Shortest pause before a retry, in which the writers that queued behind the attempt catch up.
+const RETRY_PAUSE_MILLIS: u64 = 300;
+
+/// Installs the fence, as the administrator of `admin_url` or else as the gateway's own role.
+/// Returns notes for the administrator, such as the rights that could remove the guards.
+///
+/// # Errors
+/// [`InstallError`]; nothing was changed then.
+pub async fn install(
+    config: &PostgresConfig,
+    admin_url: Option<&str>,
+) -> Result<Vec<Finding>, InstallError> {
+    let client = administrator(config, admin_url).await?;
+    let fails = password_fails(&client, config).await?;
+    let statements = format!(
+        "set local fence.password_fails = {fails};\n{}",
+        sql::body(config)
+    );
+    let mut findings = run(&client, config, &statements).await?;
+    findings.extend(check::after_install(client, config).await?);
+    Ok(findings)
+}
+
+/// Whether the gateway's role exists and the server rejects the configured password.
+async fn password_fails(client: &Client, config: &PostgresConfig) -> Result<bool, InstallError> {
+    let exists = "select from pg_roles where rolname = $1";
+    let roles = client.query(exists, &[&config.user]).await;
+    if roles.map_err(|error| server_error(&error))?.is_empty() {
+        return Ok(false);
+    }
+    let login = primary::log_in(config, &admin::login(config)).await;
+    let state = SqlState::INVALID_PASSWORD;
+    Ok(login.is_err_and(|error| error.to_string().contains(state.code())))
+}
+
+/// Logs in as a role that may change the fence.
+pub(crate) async fn administrator(
+    config: &PostgresConfig,
+    url: Option<&str>,
+) -> Result<Client, InstallError> {
+    let client = match url {
+        Some(url) => log_in_by_url(config, url).await?,
+        None => primary::log_in(config, &admin::login(config)).await?,
+    };
+    let named = url.and_then(|url| PostgresUrl::parse(url).ok());
+    let named = named.as_ref().and_then(|url| url.login.get_dbname());
+    if named.is_some_and(|database| database != config.database) {
+        return Err(InstallError::Url(format!(
+            "the URL names another database than the configuration, which has {:?}. Nothing was \
+             changed. Use the configuration of the database that you mean, or leave the database \
+             out of the URL",
+            config.database
+        )));
+    }
+    // Restrict the search path, so that statements printed for use elsewhere name each table with
+    // its schema.
+    let path = "set search_path = pg_catalog, pg_temp";
+    match client.batch_execute(path).await {
+        Ok(()) => Ok(client),
+        Err(error) => Err(server_error(&error).into()),
+    }
+}
+
+async fn log_in_by_url(config: &PostgresConfig, url: &str) -> Result<Client, InstallError> {
+    let PostgresUrl {
+        mut login,
+        tls,
+        ca,
+        identity,
+    } = PostgresUrl::parse(url).map_err(InstallError::Url)?;
+    let mut encrypted = config.clone();
+    // Use at least the TLS mode that the URL asks for, because a password may be sent.
+    encrypted.tls = config.tls.max(tls.unwrap_or_default());
+    encrypted.ca = ca.or(encrypted.ca);
+    encrypted.identity = identity.or(encrypted.identity);
+    if encrypted.tls >= UpstreamTls::VerifyCa && encrypted.ca.is_none() {
+        let reason = "this sslmode needs the server's authorities: add sslrootcert=FILE";
+        return Err(InstallError::Url(reason.into()));
+    }
+    login.dbname(&config.database);
+    Ok(primary::log_in(&encrypted, &login).await?)
+}
+
+/// Runs statements in one transaction, and returns the notes that they leave. Retries while other
+/// sessions block the transaction, and logs the obstacle.
+pub(crate) async fn run(
+    client: &Client,
+    config: &PostgresConfig,
+    statements: &str,
+) -> Result<Vec<Finding>, InstallError> {
+    let started = Instant::now();
+    let mut logged = String::new();
+    loop {
+        let error = match attempt(client, config, statements).await {
+            Ok(report) => return Ok(report.lines().map(|it| Finding::note(it, None)).collect()),
+            Err(error) => error,
+        };
+        let Some(obstacle) = obstacle(&error) else {
+            return Err(refused(&error));
+        };
+        let rolled_back = client.batch_execute("rollback").await;
+        rolled_back.map_err(|error| server_error(&error))?;
+        if started.elapsed() > RETRY_TIME_MAX {
+            return Err(InstallError::Missing(format!(
+                "gave up after {} s, and changed nothing: {obstacle}. Try again later",
+                RETRY_TIME_MAX.as_secs()
+            )));
+        }
+        if logged != obstacle {
+            tracing::warn!("waiting: {obstacle}");
+            obstacle.clone_into(&mut logged);
+        }
+        let pause = rand::random_range(RETRY_PAUSE_MILLIS..2 * RETRY_PAUSE_MILLIS);
+        tokio::time::sleep(Duration::from_millis(pause)).await;
+    }
+}
+
+/// Makes one attempt at the transaction. The gateway's password is passed as a parameter, because
+/// the server logs the text of a failed statement.
+async fn attempt(
+    client: &Client,
+    config: &PostgresConfig,
+    statements: &str,
+) -> Result<String, tokio_postgres::Error> {
+    let settings =
+        "select set_config('fence.gateway', $1, true), set_config('fence.password', $2, true)";
+    let report = "select coalesce(current_setting('fence.report', true), '')";
+    let password = config.password.as_deref().unwrap_or_default();
+    client.batch_execute(sql::BEGIN).await?;
+    client.query(settings, &[&config.user, &password]).await?;
+    client.batch_execute(statements).await?;
+    let report = client.query_one(report, &[]).await?.try_get(0)?;
+    client.batch_execute("commit").await?;
+    Ok(report)
+}
+
+/// Returns the server's message if another session caused the error. Roles belong to the whole
+/// server, so an installation in another database can create or change them at the same moment.
+fn obstacle(error: &tokio_postgres::Error) -> Option<&str> {
+    let reason = error.as_db_error()?;
+    let conflicts = [
+        SqlState::LOCK_NOT_AVAILABLE,
+        SqlState::T_R_DEADLOCK_DETECTED,
+        SqlState::UNIQUE_VIOLATION,
+        SqlState::DUPLICATE_OBJECT,
+    ];
+    let message = reason.message();
+    (conflicts.contains(reason.code()) || message.contains("tuple concurrently")).then_some(message)
+}
+
+/// Reports a missing object or privilege, or a conflict with another gateway, with its hint.
+fn refused(error: &tokio_postgres::Error) -> InstallError {
+    let missing = [
+        SqlState::INSUFFICIENT_PRIVILEGE,
+        SqlState::INVALID_SCHEMA_NAME,
+        SqlState::OBJECT_IN_USE,
+        SqlState::UNDEFINED_FUNCTION,
+        SqlState::UNDEFINED_TABLE,
+    ];
+    match error.as_db_error() {
+        Some(reason) if missing.contains(reason.code()) => {
+            let hint = reason.hint().map(|hint| format!(". {hint}"));
+            InstallError::Missing(format!("{}{}", reason.message(), hint.unwrap_or_default()))
+        }
+        _ => server_error(error).into(),
+    }
+}

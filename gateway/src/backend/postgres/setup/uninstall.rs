@@ -1,0 +1,67 @@
+//! `gateway uninstall`: removes the fence from a database.
+
+use super::install;
+use super::sql::{self, identifier, literal};
+use crate::backend::postgres::fence::admin::{get, server_error};
+use crate::config::PostgresConfig;
+use crate::net::upstream::InstallError;
+use crate::telemetry::findings::Finding;
+
+const UNINSTALL: &str = include_str!("../sql/uninstall.sql");
+
+/// Lists the fence's remaining roles, and the databases that use them.
+const LEFT: &str = "
+    select r.rolname::text,
+           string_agg(distinct coalesce(d.datname, s.datname)::text, ', ')
+      from pg_roles r
+      left join pg_shdepend u on u.refclassid = 'pg_authid'::regclass and u.refobjid = r.oid
+      left join pg_database d on d.oid = u.dbid
+      left join pg_database s on u.classid = 'pg_database'::regclass and s.oid = u.objid
+     where r.rolname in ('fence_owner', $1) and not r.rolsuper
+     group by r.rolname order by r.rolname";
+
+/// Returns the script that removes the fence, as one transaction.
+#[must_use]
+pub fn sql(config: &PostgresConfig) -> String {
+    let gateway = literal(&config.user);
+    format!(
+        "{};\nset local fence.gateway = {gateway};\n{}commit;\n",
+        sql::BEGIN,
+        body()
+    )
+}
+
+fn body() -> String {
+    sql::for_administrator(&[sql::JOIN_OWNER, UNINSTALL])
+}
+
+/// Removes the fence, connecting as [`install::install`] does. Reports which roles remain, and why.
+///
+/// # Errors
+/// [`InstallError`]; nothing was changed then.
+pub async fn uninstall(
+    config: &PostgresConfig,
+    admin_url: Option<&str>,
+) -> Result<Vec<Finding>, InstallError> {
+    let client = install::administrator(config, admin_url).await?;
+    install::run(&client, config, &body()).await?;
+    let left = client.query(LEFT, &[&config.user]).await;
+    let left = left.map_err(|error| server_error(&error))?;
+    let mut findings = Vec::new();
+    for row in &left {
+        let (role, databases): (&str, Option<&str>) = (get(row, 0)?, get(row, 1)?);
+        findings.push(match databases {
+            Some(databases) => Finding::note(
+                format!("the role {role} stays: it is used in {databases}"),
+                None,
+            ),
+            None => Finding::note(
+                format!(
+                    "the role {role} was not dropped, because `gateway install` did not create it"
+                ),
+                Some(format!("drop role {};", identifier(role))),
+            ),
+        });
+    }
+    Ok(findings)
+}

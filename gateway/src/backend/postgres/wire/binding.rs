@@ -1,0 +1,53 @@
+//! Binds the gateway's own logins to the server's certificate, so that a man in the middle cannot
+//! relay them: `channel_binding=require`, by the hash `tls-server-end-point` of RFC 5929.
+
+use std::convert::Infallible;
+use std::future::{Ready, ready};
+
+use ring::digest::{Algorithm, SHA256, SHA384, SHA512, digest};
+use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
+use x509_parser::oid_registry::{
+    OID_PKCS1_SHA384WITHRSA, OID_PKCS1_SHA512WITHRSA, OID_SIG_ECDSA_WITH_SHA384,
+    OID_SIG_ECDSA_WITH_SHA512,
+};
+use x509_parser::prelude::{FromDer as _, X509Certificate};
+
+use super::bounded_stream::Bounded;
+
+/// A no-op TLS connector for the driver: dialling has already encrypted the stream, if configured.
+pub(crate) struct AsItIs;
+
+impl TlsConnect<Bounded> for AsItIs {
+    type Stream = Bounded;
+    type Error = Infallible;
+    type Future = Ready<Result<Bounded, Infallible>>;
+
+    fn connect(self, stream: Bounded) -> Self::Future {
+        ready(Ok(stream))
+    }
+}
+
+impl TlsStream for Bounded {
+    fn channel_binding(&self) -> ChannelBinding {
+        match self.certificate().and_then(end_point) {
+            Some(hash) => ChannelBinding::tls_server_end_point(hash),
+            None => ChannelBinding::none(),
+        }
+    }
+}
+
+/// Hashes a certificate with the hash function of its signature, but at least with SHA-256.
+fn end_point(certificate: &[u8]) -> Option<Vec<u8>> {
+    let (_, read) = X509Certificate::from_der(certificate).ok()?;
+    let signed_by = &read.signature_algorithm.algorithm;
+    let sha384 = [OID_SIG_ECDSA_WITH_SHA384, OID_PKCS1_SHA384WITHRSA];
+    let sha512 = [OID_SIG_ECDSA_WITH_SHA512, OID_PKCS1_SHA512WITHRSA];
+    let algorithm: &Algorithm = if sha384.contains(signed_by) {
+        &SHA384
+    } else if sha512.contains(signed_by) {
+        &SHA512
+    } else {
+        &SHA256
+    };
+    Some(digest(algorithm, certificate).as_ref().to_vec())
+}

@@ -1,0 +1,169 @@
+//! Relays a login, from the start-up packet to the server's first ReadyForQuery. Authentication is
+//! between the client and the server: the gateway relays its messages without interpreting them.
+
+use std::io;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use super::messages;
+use crate::limits::LOGIN_MESSAGE_BYTES_MAX;
+use crate::net::stream::Stream;
+
+/// A login that the server has accepted. Its ReadyForQuery has not been sent to the client yet.
+pub(crate) struct LoggedIn {
+    /// The process ID of the server's backend, if the server reported one.
+    pub(crate) pid: Option<i32>,
+    /// Whether the server reports the role as a superuser.
+    pub(crate) superuser: bool,
+    /// Bytes that the client has already sent after its login.
+    pub(crate) client_ahead: Vec<u8>,
+    /// Bytes that the server has already sent after its ReadyForQuery.
+    pub(crate) server_ahead: Vec<u8>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LoginError {
+    /// The server refused the login, and its error has been forwarded to the client.
+    #[error("the server refused the login")]
+    Refused,
+    #[error("the server's connection broke during the login: {0}")]
+    Server(io::Error),
+    #[error("the client's connection broke during the login: {0}")]
+    Client(io::Error),
+    #[error("{0}")]
+    Violation(String),
+}
+
+/// Relays the login messages until the server sends ReadyForQuery.
+pub(crate) async fn relay(
+    client: &mut Stream,
+    server: &mut Stream,
+) -> Result<LoggedIn, LoginError> {
+    let (mut from_client, mut from_server) = (Vec::new(), Vec::new());
+    let mut login = Login::default();
+    loop {
+        if login.take_from_server(&mut from_server, client).await? {
+            return Ok(LoggedIn {
+                pid: login.pid,
+                superuser: login.superuser,
+                client_ahead: from_client,
+                server_ahead: from_server,
+            });
+        }
+        let may_read_client = from_client.len() < LOGIN_MESSAGE_BYTES_MAX;
+        tokio::select! {
+            read = server.read_buf(&mut from_server) => match read {
+                Ok(0) if login.said_error => return Err(LoginError::Refused),
+                Ok(0) => return Err(LoginError::Server(io::ErrorKind::UnexpectedEof.into())),
+                Ok(_) => {}
+                Err(error) => return Err(LoginError::Server(error)),
+            },
+            read = client.read_buf(&mut from_client), if may_read_client => match read {
+                Ok(0) => return Err(LoginError::Client(io::ErrorKind::UnexpectedEof.into())),
+                Ok(_) => take_from_client(&mut from_client, server).await?,
+                Err(error) => return Err(LoginError::Client(error)),
+            },
+        }
+    }
+}
+
+#[derive(Default)]
+struct Login {
+    pid: Option<i32>,
+    superuser: bool,
+    said_error: bool,
+}
+
+impl Login {
+    /// Forwards the server's complete login messages to the client. Returns `true` at
+    /// ReadyForQuery, which is withheld.
+    async fn take_from_server(
+        &mut self,
+        bytes: &mut Vec<u8>,
+        client: &mut Stream,
+    ) -> Result<bool, LoginError> {
+        let mut whole = 0;
+        let mut ready = None;
+        while let Some(rest) = bytes.get(whole..) {
+            let Some(header) = header(rest)? else { break };
+            let Some(message) = rest.get(..header.total) else {
+                break;
+            };
+            if header.kind == b'Z' {
+                ready = Some(header.total);
+                break;
+            }
+            if !matches!(client, Stream::Client(_))
+                && let Some(possible) = without_channel_binding(message)
+            {
+                drop(bytes.splice(whole..whole + header.total, possible));
+                continue;
+            }
+            let body = message.get(messages::HEADER_BYTES..).unwrap_or_default();
+            match header.kind {
+                b'K' => self.pid = body.first_chunk::<4>().copied().map(i32::from_be_bytes),
+                b'S' => self.superuser |= body == b"is_superuser\0on\0",
+                _ => {}
+            }
+            self.said_error = header.kind == b'E';
+            whole += header.total;
+        }
+        if let Some(message) = bytes.get(..whole).filter(|message| !message.is_empty()) {
+            client
+                .write_all(message)
+                .await
+                .map_err(LoginError::Client)?;
+            client.flush().await.map_err(LoginError::Client)?;
+        }
+        bytes.drain(..whole + ready.unwrap_or(0));
+        Ok(ready.is_some())
+    }
+}
+
+/// Removes `SCRAM-SHA-256-PLUS` from the server's list of SASL mechanisms, if present. A client
+/// without TLS cannot use channel binding, and libpq aborts if it is offered.
+fn without_channel_binding(message: &[u8]) -> Option<Vec<u8>> {
+    const LIST: &[u8] = &[0, 0, 0, 10];
+    const BINDING: &[u8] = b"SCRAM-SHA-256-PLUS\0";
+    let body = message.strip_prefix(b"R")?.get(4..)?;
+    let names = body.strip_prefix(LIST)?;
+    let at = names
+        .windows(BINDING.len())
+        .position(|part| part == BINDING)?;
+    let (before, after) = names.split_at(at);
+    let others = [LIST, before, after.get(BINDING.len()..)?].concat();
+    Some(messages::message(b'R', &others))
+}
+
+/// Forwards complete authentication responses. Other messages wait until the session starts.
+async fn take_from_client(bytes: &mut Vec<u8>, server: &mut Stream) -> Result<(), LoginError> {
+    let mut whole = 0;
+    while let Some(rest) = bytes.get(whole..) {
+        if rest.first() != Some(&b'p') {
+            break;
+        }
+        match header(rest)? {
+            Some(header) if header.total <= rest.len() => whole += header.total,
+            _ => break,
+        }
+    }
+    if let Some(messages) = bytes.get(..whole).filter(|messages| !messages.is_empty()) {
+        server
+            .write_all(messages)
+            .await
+            .map_err(LoginError::Server)?;
+        server.flush().await.map_err(LoginError::Server)?;
+    }
+    bytes.drain(..whole);
+    Ok(())
+}
+
+fn header(bytes: &[u8]) -> Result<Option<messages::Header>, LoginError> {
+    match messages::header(bytes) {
+        Ok(Some(header)) if header.total > LOGIN_MESSAGE_BYTES_MAX => Err(LoginError::Violation(
+            "a message during the login is too long".into(),
+        )),
+        Ok(header) => Ok(header),
+        Err(error) => Err(LoginError::Violation(error.to_string())),
+    }
+}

@@ -1,0 +1,569 @@
+//! The gateway's own connections to a Redis server, and the calls to the fence over them.
+
+use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Instant;
+
+use lockd_client::{Time, now};
+use lockd_protocol::types::{LockName, Token};
+use tokio::sync::Mutex;
+
+use super::batches::{self, Job, Reply};
+use super::data::admitting;
+pub use super::hash::LockMark;
+use super::hash::{Connected, Page, Registration, State, locks};
+use super::history;
+use super::mark::Mark;
+use super::profile::Profile;
+use super::registering::{self, Admission};
+use super::sweeping::{self, STEP_MARKS, Step};
+use crate::admission::batch::{self, Batching, Queue};
+use crate::admission::sweep::Marks;
+use crate::backend::redis::setup::check;
+use crate::backend::redis::setup::report::Report;
+use crate::backend::redis::wire::link::{Link, is_temporary};
+use crate::config::RedisConfig;
+use crate::fence::admission::{Admitted, Era};
+use crate::fence::refusal::Refusal;
+use crate::fence::set::{TicketSet, VerifiedTicket};
+use crate::fence::{TokenOrder, standing};
+use crate::limits::ADMIN_CALL_TIMEOUT;
+use crate::net::pool::Pool;
+use crate::net::upstream::{CallError, Target};
+use crate::telemetry::Telemetry;
+
+/// The refusal for a session that is connected to another server process than the gateway's own
+/// connections.
+pub(crate) const OTHER_SERVER: &str = "this connection is not on the server that the gateway's own \
+    connection reaches (a failover, or an address of several servers); connect again";
+
+/// The gateway's own connections to the Redis server.
+pub struct Admin {
+    /// The idle connections. Each of the three locks below allows one request at a time, so there
+    /// are at most three.
+    pool: Pool<Connected>,
+    /// The lock for requests that change the fence.
+    changing: Mutex<()>,
+    /// Admissions and releases that wait for the gateway's own Redis connection, so that they can
+    /// share one transaction.
+    queue: Queue<Job, Reply>,
+    /// A separate lock for reading the fence, so that refused clients do not delay admissions.
+    looking: Mutex<()>,
+    /// A separate lock for checking that no failover has happened, so that holders do not
+    /// wait behind the gateway's other requests.
+    confirming: Mutex<()>,
+    /// The last confirmation that no failover has happened: the server's run ID (or the era, if the
+    /// fence lives in the data), and the time at which it expires.
+    confirmed: Mutex<Option<(String, Time)>>,
+    pub(crate) lateness: history::Lateness,
+    target: Target,
+    pub(crate) config: RedisConfig,
+    /// The server's properties that the fence depends on, such as its modules' commands, as the
+    /// last check has read them.
+    profile: RwLock<Option<Arc<Profile>>>,
+    pub(crate) telemetry: Arc<Telemetry>,
+}
+
+/// A call to the fence. Each is idempotent.
+#[derive(Clone, Copy)]
+enum Request<'a> {
+    Look(&'a [&'a LockName]),
+    Confirm(Option<&'a str>),
+    Admit {
+        new: Option<&'a Registration>,
+        earlier: Option<&'a Registration>,
+        set: &'a TicketSet,
+    },
+    /// Admits a set of tickets to the fence that lives in Redis's data. The second field lists the
+    /// tickets that the lock service has just confirmed.
+    AdmitToData(&'a TicketSet, &'a [VerifiedTicket]),
+    /// Reads the fence's current era.
+    Era,
+    Release(&'a Registration),
+    Forget(&'a Registration),
+    BeginEra,
+    SetHorizon(Era, Token),
+    Seed(Era, &'a VerifiedTicket),
+    Batch(&'a [Job]),
+    Sweep(Step<'a>),
+    Page(u64),
+    Marks(usize),
+    Highest,
+    /// Runs the periodic check of the fence.
+    Check,
+    /// Runs one command that does not touch the fence.
+    Command(&'a [&'a str]),
+}
+
+impl<'a> Request<'a> {
+    /// Returns the run ID of the server process that a request for one session must reach.
+    fn run_id(self) -> Option<&'a str> {
+        match self {
+            Request::Confirm(run_id) => run_id,
+            Request::Admit { new, .. } => new.map(|new| new.run_id.as_str()),
+            Request::Release(of) | Request::Forget(of) => Some(&of.run_id),
+            Request::Batch(jobs) => jobs.first()?.run_id(),
+            _ => None,
+        }
+    }
+}
+
+/// The result of a [`Request`].
+enum Answer {
+    State(State),
+    Admitted(Admitted),
+    AdmittedToData(Admitted, Option<Era>),
+    Done,
+    Era(Era),
+    Replies(Vec<Reply>),
+    Removed(u64),
+    Page(Page),
+    Marks(Vec<LockMark>),
+    Highest(Token),
+    Report(Box<Report>),
+}
+
+impl Admin {
+    pub(crate) fn new(config: &RedisConfig, target: Target, telemetry: Arc<Telemetry>) -> Admin {
+        Admin {
+            pool: Pool::default(),
+            changing: Mutex::default(),
+            queue: Queue::default(),
+            looking: Mutex::default(),
+            confirming: Mutex::default(),
+            confirmed: Mutex::new(None),
+            lateness: history::Lateness::default(),
+            target,
+            config: config.clone(),
+            profile: RwLock::new(None),
+            telemetry,
+        }
+    }
+
+    /// Stores the server's properties, such as its modules' commands, that a check has read.
+    pub(crate) fn learn(&self, profile: Profile) {
+        let mut known = self.profile.write().unwrap_or_else(PoisonError::into_inner);
+        *known = Some(Arc::new(profile));
+    }
+
+    /// Revokes the write rights of all lock holders if the server has changed its role or its
+    /// replication history.
+    pub(crate) async fn watch_history(&self) -> Result<(), CallError> {
+        match self.config.is_in_data() {
+            true => Ok(()),
+            false => self.call(Request::Confirm(None)).await.map(drop),
+        }
+    }
+
+    /// Returns the time until which holders of this era may write, or `None` if the era is over.
+    /// Concurrent sessions share one request.
+    pub(crate) async fn confirm_era(&self, era: Era) -> Result<Option<Time>, CallError> {
+        let mut last = self.confirmed.lock().await;
+        let (asked, name) = (now(), era.0.to_string());
+        if let Some((confirmed, expiry)) = last.as_ref()
+            && *confirmed == name
+            && asked < *expiry
+        {
+            return Ok(Some(*expiry));
+        }
+        let Answer::State(state) = self.call(Request::Era).await? else {
+            return Err(mismatched());
+        };
+        let expiry = history::expiry(asked);
+        *last = state.era.map(|(now, _)| (now.0.to_string(), expiry));
+        Ok(state.era.filter(|(now, _)| *now == era).map(|_| expiry))
+    }
+
+    /// Admits tickets to the access-list fence, outside a batch.
+    pub(crate) async fn admit(
+        &self,
+        new: Option<&Registration>,
+        earlier: Option<&Registration>,
+        set: &TicketSet,
+    ) -> Result<Admitted, CallError> {
+        match self.call(Request::Admit { new, earlier, set }).await? {
+            Answer::Admitted(admitted) => Ok(admitted),
+            _ => Err(mismatched()),
+        }
+    }
+
+    /// Admits tickets to the data fence, outside a batch: see [`admitting::admit`].
+    pub(crate) async fn admit_to_data(
+        &self,
+        set: &TicketSet,
+        confirmed: &[VerifiedTicket],
+    ) -> Result<(Admitted, Option<Era>), CallError> {
+        match self.call(Request::AdmitToData(set, confirmed)).await? {
+            Answer::AdmittedToData(admitted, era) => Ok((admitted, era)),
+            _ => Err(mismatched()),
+        }
+    }
+
+    pub(crate) async fn begin_era(&self) -> Result<Era, CallError> {
+        match self.call(Request::BeginEra).await? {
+            Answer::Era(era) => Ok(era),
+            _ => Err(mismatched()),
+        }
+    }
+
+    pub(crate) async fn set_horizon(&self, era: Era, horizon: Token) -> Result<(), CallError> {
+        self.call(Request::SetHorizon(era, horizon)).await.map(drop)
+    }
+
+    pub(crate) async fn seed(&self, era: Era, presented: &VerifiedTicket) -> Result<(), CallError> {
+        self.call(Request::Seed(era, presented)).await.map(drop)
+    }
+
+    /// Returns the time until which holders' bytes may be forwarded to this server process.
+    /// Concurrent sessions share one request.
+    pub(crate) async fn confirm(&self, run_id: &str) -> Result<Time, CallError> {
+        let mut last = self.confirmed.lock().await;
+        let asked = now();
+        if let Some((confirmed, expiry)) = last.as_ref()
+            && confirmed == run_id
+            && asked < *expiry
+        {
+            return Ok(*expiry);
+        }
+        self.call(Request::Confirm(Some(run_id))).await?;
+        let expiry = history::expiry(asked);
+        *last = Some((run_id.to_owned(), expiry));
+        Ok(expiry)
+    }
+
+    /// Revokes the write rights that tickets gave to a lock holder's Redis user. Its connection
+    /// keeps the application's rights.
+    pub(crate) async fn release(self: &Arc<Admin>, of: &Registration) -> Result<(), CallError> {
+        self.batch_or_call(Job::Release(of.clone()), Request::Release(of))
+            .await
+    }
+
+    /// Deletes a lock holder's Redis user, which closes any connection that is still logged in as
+    /// that user.
+    pub(crate) async fn forget(self: &Arc<Admin>, of: &Registration) -> Result<(), CallError> {
+        self.batch_or_call(Job::Forget(of.clone()), Request::Forget(of))
+            .await
+    }
+
+    /// Runs a request in a batch or as a single call. Either way one session's requests stay in
+    /// order: a batch follows all earlier batches, and a single call waits for the batch in flight,
+    /// which may contain a request that has timed out.
+    async fn batch_or_call(
+        self: &Arc<Admin>,
+        job: Job,
+        alone: Request<'_>,
+    ) -> Result<(), CallError> {
+        if self.in_batch(job).await?.is_none() {
+            self.queue.settled().await;
+            self.call(alone).await?;
+        }
+        Ok(())
+    }
+
+    /// Runs a change of the fence in the next batch. Returns `None` if the change must be repeated
+    /// outside a batch.
+    pub(crate) async fn in_batch(
+        self: &Arc<Admin>,
+        job: Job,
+    ) -> Result<Option<(Admitted, Era)>, CallError> {
+        batch::submit(self, job).await.flatten().transpose()
+    }
+
+    async fn run_batch(&self, jobs: &[Job]) -> Result<Vec<Reply>, CallError> {
+        match self.call(Request::Batch(jobs)).await? {
+            Answer::Replies(replies) => Ok(replies),
+            _ => Err(mismatched()),
+        }
+    }
+
+    /// Performs one step of the sweep that removes old marks from Redis, and returns the number of
+    /// removed marks.
+    async fn sweep(&self, step: Step<'_>) -> Result<u64, CallError> {
+        match self.call(Request::Sweep(step)).await? {
+            Answer::Removed(removed) => Ok(removed),
+            _ => Err(mismatched()),
+        }
+    }
+
+    async fn marks_from(&self, cursor: u64) -> Result<Page, CallError> {
+        match self.call(Request::Page(cursor)).await? {
+            Answer::Page(page) => Ok(page),
+            _ => Err(mismatched()),
+        }
+    }
+
+    /// Returns the refusal for the first stale ticket of a set, if there is one.
+    pub(crate) async fn stale(&self, set: &TicketSet) -> Result<Option<Refusal>, CallError> {
+        let Answer::State(state) = self.call(Request::Look(&locks(set))).await? else {
+            return Ok(None);
+        };
+        let mut tickets = set.tickets().iter().zip(state.marks);
+        Ok(tickets.find_map(
+            |(ticket, mark)| match standing(Some(mark?.token), ticket.token) {
+                TokenOrder::Stale { needed } => Some(Refusal::Stale {
+                    lock: ticket.lock.clone(),
+                    presented: ticket.token,
+                    needed: Some(needed),
+                }),
+                TokenOrder::Current | TokenOrder::Newer => None,
+            },
+        ))
+    }
+
+    /// Whether any session may still write under a lower token of this lock.
+    pub(crate) async fn is_behind(&self, presented: &VerifiedTicket) -> Result<bool, CallError> {
+        let Answer::State(state) = self.call(Request::Look(&[&presented.lock])).await? else {
+            return Err(mismatched());
+        };
+        let mark = state.marks.into_iter().flatten().next();
+        let has_lower = |mark: &Mark| {
+            mark.registered
+                .iter()
+                .any(|one| one.token < presented.token)
+        };
+        Ok(mark.is_some_and(|mark| mark.token < presented.token || has_lower(&mark)))
+    }
+
+    /// Returns the marks, ordered by lock.
+    ///
+    /// # Errors
+    /// [`CallError`] if the server cannot be asked.
+    pub async fn marks(&self, most: usize) -> Result<Vec<LockMark>, CallError> {
+        let mut marks = match self.call(Request::Marks(most)).await? {
+            Answer::Marks(marks) => marks,
+            _ => Vec::new(),
+        };
+        marks.sort_by(|a, b| a.lock.cmp(&b.lock));
+        Ok(marks)
+    }
+
+    /// Returns the highest token that was ever admitted.
+    ///
+    /// # Errors
+    /// [`CallError`] if the server cannot be asked.
+    pub async fn highest(&self) -> Result<Token, CallError> {
+        match self.call(Request::Highest).await? {
+            Answer::Highest(token) => Ok(token),
+            _ => Err(mismatched()),
+        }
+    }
+
+    /// Checks that the server is reachable and the fence is usable.
+    ///
+    /// # Errors
+    /// [`CallError`] with the reason.
+    pub async fn ping(&self) -> Result<(), CallError> {
+        self.call(Request::Look(&[])).await.map(drop)
+    }
+
+    /// Checks the fence over a connection that is open already.
+    pub(crate) async fn check(&self) -> Result<Report, CallError> {
+        match self.call(Request::Check).await? {
+            Answer::Report(report) => Ok(*report),
+            _ => Err(mismatched()),
+        }
+    }
+
+    /// Runs an idempotent command as the gateway's own user.
+    pub(crate) async fn command(&self, words: &[&str]) -> Result<(), CallError> {
+        self.call(Request::Command(words)).await.map(drop)
+    }
+
+    /// Performs a request, and retries if the connection broke.
+    async fn call(&self, request: Request<'_>) -> Result<Answer, CallError> {
+        let turn = match request {
+            Request::Look(_) | Request::Page(_) | Request::Marks(_) | Request::Highest => {
+                &self.looking
+            }
+            Request::Check | Request::Command(_) => &self.looking,
+            Request::Confirm(_) | Request::Era => &self.confirming,
+            _ => &self.changing,
+        };
+        let _turn = turn.lock().await;
+        let mut broken = None;
+        for _ in 0..2 + self.pool.idle_count() {
+            match tokio::time::timeout(ADMIN_CALL_TIMEOUT, self.attempt(request)).await {
+                Ok(Err(CallError::Broken(reason))) => broken = Some(reason),
+                Ok(answer) => return answer,
+                Err(_) => return Err(CallError::Timeout),
+            }
+        }
+        Err(CallError::Broken(broken.unwrap_or_default()))
+    }
+
+    /// Performs a request once. Drops the connection if the request is cancelled, or fails for a
+    /// reason that a new connection may not have.
+    async fn attempt(&self, request: Request<'_>) -> Result<Answer, CallError> {
+        let fits = |c: &Connected| request.run_id().is_none_or(|id| id == c.link.run_id);
+        self.pool.retain(fits);
+        let (mut connected, loan) = self.pool.take(|| self.connect()).await?;
+        if !fits(&connected) {
+            self.pool.put(connected, loan);
+            return Err(CallError::Unsupported(OTHER_SERVER.into()));
+        }
+        let answer = self.perform(&mut connected, request).await;
+        match &answer {
+            Ok(_) => self.pool.put(connected, loan),
+            Err(CallError::Server(text)) if is_temporary(text) => self.pool.put(connected, loan),
+            Err(_) => {}
+        }
+        answer
+    }
+
+    async fn perform(&self, c: &mut Connected, request: Request<'_>) -> Result<Answer, CallError> {
+        Ok(match request {
+            Request::Look(locks) => Answer::State(c.look(locks).await?),
+            Request::Admit { new, earlier, set } => {
+                let profile = self.profile(&mut c.link).await?;
+                let admission = Admission {
+                    config: &self.config,
+                    profile: &profile,
+                    new,
+                    earlier,
+                };
+                Answer::Admitted(admission.admit_over(c, set).await?)
+            }
+            Request::AdmitToData(set, confirmed) => {
+                let (admitted, era) = admitting::admit(c, &self.config, set, confirmed).await?;
+                Answer::AdmittedToData(admitted, era)
+            }
+            Request::Era => Answer::State(c.look(&[]).await?),
+            Request::Confirm(_) => {
+                let asked = Instant::now();
+                let has_revoked = history::confirm(c).await?;
+                self.lateness.record(asked);
+                if has_revoked {
+                    tracing::warn!(
+                        "the server was promoted, or its data or users were restored: \
+                         connections with tickets were closed"
+                    );
+                }
+                Answer::Done
+            }
+            Request::Release(registration) => {
+                let profile = self.profile(&mut c.link).await?;
+                registering::release(c, &self.config, &profile, registration).await?;
+                Answer::Done
+            }
+            Request::Forget(registration) => {
+                c.forget(registration).await?;
+                Answer::Done
+            }
+            Request::BeginEra => {
+                if c.look(&[]).await?.is_superseded {
+                    history::revoke_on_replicas(&mut c.link, &self.config).await?;
+                }
+                Answer::Era(c.begin_era().await?)
+            }
+            Request::SetHorizon(era, horizon) => {
+                c.set_horizon(era, horizon).await?;
+                Answer::Done
+            }
+            Request::Seed(era, presented) => {
+                c.seed(era, presented).await?;
+                Answer::Done
+            }
+            Request::Batch(jobs) => {
+                let profile = match self.config.is_in_data() {
+                    true => self.known_profile(),
+                    false => self.profile(&mut c.link).await?,
+                };
+                Answer::Replies(batches::run(c, &self.config, &profile, jobs).await?)
+            }
+            Request::Sweep(step) => {
+                Answer::Removed(sweeping::perform(c, &self.config, step).await?)
+            }
+            Request::Page(cursor) => Answer::Page(c.page(cursor).await?),
+            Request::Marks(most) => Answer::Marks(c.marks(most).await?),
+            Request::Highest => Answer::Highest(c.highest().await?),
+            Request::Check => {
+                let report = Box::pin(check::over(&mut c.link, &self.config)).await?;
+                Answer::Report(Box::new(report.if_conclusive()?))
+            }
+            Request::Command(words) => c.link.ask(words).await.map(|_| Answer::Done)?,
+        })
+    }
+
+    async fn connect(&self) -> Result<Connected, CallError> {
+        let link = Link::own_at(&self.target, &self.config).await?;
+        Ok(Connected::new(link, &self.config))
+    }
+
+    /// Returns the server's properties as the last check has read them, or empty ones if no check
+    /// has run.
+    pub(crate) fn known_profile(&self) -> Arc<Profile> {
+        let known = self.profile.read().unwrap_or_else(PoisonError::into_inner);
+        known.clone().unwrap_or_default()
+    }
+
+    /// Returns the server's properties, such as its modules' commands, and reads them if no check
+    /// has done so yet.
+    async fn profile(&self, link: &mut Link) -> Result<Arc<Profile>, CallError> {
+        let known = self
+            .profile
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
+        match known {
+            Some(profile) => Ok(profile),
+            None => Ok(Arc::new(Profile::read(link, &self.config).await?.0)),
+        }
+    }
+}
+
+impl Batching for Admin {
+    type Request = Job;
+    type Reply = Reply;
+
+    fn queue(&self) -> &Queue<Job, Reply> {
+        &self.queue
+    }
+
+    fn conflict(first: &Job, second: &Job) -> bool {
+        first.conflicts_with(second)
+    }
+
+    async fn call(&self, jobs: &[Job]) -> Vec<Reply> {
+        match self.run_batch(jobs).await {
+            Err(error @ CallError::Malformed(_)) if jobs.len() == 1 => vec![Some(Err(error))],
+            // Discard any other error of a batch: each of its jobs is then repeated alone, so that
+            // only the job that caused the error fails.
+            replies => replies.unwrap_or_default(),
+        }
+    }
+}
+
+impl Marks for Admin {
+    type Cursor = u64;
+
+    async fn page(&self, from: u64) -> Result<(Vec<VerifiedTicket>, Option<u64>), CallError> {
+        let (marks, next) = self.marks_from(from).await?;
+        let presented = |(lock, mark): (String, Mark)| {
+            let (lock, token) = (LockName::new(&lock).ok()?, mark.token);
+            Some(VerifiedTicket { lock, token })
+        };
+        Ok((marks.into_iter().filter_map(presented).collect(), next))
+    }
+
+    async fn raise_horizon(&self, to: Token) -> Result<(), CallError> {
+        self.sweep(Step::RaiseHorizon(to)).await.map(drop)
+    }
+
+    async fn remove(&self, ended: &[VerifiedTicket]) -> Result<u64, CallError> {
+        let mut removed = 0;
+        for some in ended.chunks(STEP_MARKS) {
+            removed += self.sweep(Step::Remove(some)).await?;
+        }
+        Ok(removed)
+    }
+
+    async fn compact(&self) -> Result<(), CallError> {
+        self.sweep(Step::RemoveUsers).await.map(drop)
+    }
+}
+
+/// Builds the error for an answer of the wrong kind. Each request has exactly one kind.
+fn mismatched() -> CallError {
+    CallError::Server(
+        "internal error: the fence returned a result of another kind than was requested".into(),
+    )
+}

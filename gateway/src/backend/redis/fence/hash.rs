@@ -1,0 +1,582 @@
+//! The fence's state in a Redis server: marks, registrations and eras.
+//!
+//! The state is one hash, [`FENCE_KEY`], with the fields `run` (the server process and replication
+//! ID under which the era began), `era`, `horizon`, and a [`Mark`] for each lock. Each change is a
+//! transaction that watches the hash and modifies it, so changes are ordered and a delayed copy of
+//! one has no effect.
+//!
+//! The hash can be rolled back without a restart, by a restored dump or by replication. So each
+//! transaction that raises a mark or registers a connection writes a new random `seal` to both the
+//! hash and the access list. The two are never restored together; if they differ, the hash is not
+//! trusted.
+//!
+//! The seal's user also records which rules are installed. `rules` in the hash records the rules
+//! from which the registrations were made.
+//!
+//! The data fence has no users. It keeps the installed rules in the hash, and a constant seal.
+
+use std::collections::BTreeSet;
+
+use lockd_protocol::types::{LockName, Token};
+
+use super::acl::{REGISTRATION, connection_of};
+use super::data;
+use super::mark::{Damaged, Eras, Mark};
+use super::seal_user::{REVOKED_SEAL, SEAL_USER, installed_rules, revocation, sealed};
+use crate::backend::redis::wire::link::{Batch, Link, field, refused, was_promoted};
+use crate::backend::redis::wire::resp::Value;
+use crate::config::RedisConfig;
+use crate::fence::admission::{Admitted, Era};
+use crate::fence::set::{TicketSet, VerifiedTicket};
+use crate::fence::{TokenOrder, standing};
+use crate::limits::{SWEEP_AFTER_ADMISSIONS, SWEEP_PAGE_MARKS};
+use crate::net::upstream::CallError;
+use crate::rules::redis::FENCE_KEY;
+use crate::telemetry::LockFence;
+
+/// The highest admitted token of one lock, as listed for operators.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LockMark {
+    pub lock: String,
+    pub token: Token,
+    /// The number of connections that were admitted under this lock's mark.
+    pub sessions: usize,
+}
+
+impl From<LockMark> for LockFence {
+    fn from(mark: LockMark) -> LockFence {
+        LockFence {
+            lock: mark.lock,
+            token: mark.token.to_string(),
+            drained: Some(true),
+            sessions: Some((i64::try_from(mark.sessions).unwrap_or(i64::MAX), 0)),
+        }
+    }
+}
+
+/// A Redis user that the gateway creates for one client connection, with the tickets of one
+/// admission.
+#[derive(Clone, Debug)]
+pub(crate) struct Registration {
+    pub(crate) name: String,
+    pub(crate) password: String,
+    /// The application's Redis user, from whose rights those of the holder's temporary user are
+    /// derived.
+    pub(crate) app: String,
+    pub(crate) set: TicketSet,
+    /// The run ID of the server process that the client's connection has reached. The holder's
+    /// temporary user must be created in that process.
+    pub(crate) run_id: String,
+}
+
+/// A connection that reads and changes the fence's state.
+pub(crate) struct Connected {
+    pub(crate) link: Link,
+    /// The number of admissions since leftover temporary users of holders were last deleted.
+    unswept: u32,
+    /// The digest of this gateway's guard rules, if the fence uses watch keys instead of the access
+    /// list.
+    data_rules: Option<String>,
+    /// With watch keys as the fence: the fields of the fence's hash, as they were last read.
+    seen: Vec<(String, Value)>,
+}
+
+/// A snapshot of the fence's state.
+pub(crate) struct State {
+    /// The server's run ID and replication ID.
+    run: String,
+    /// The era and its horizon. `None` if the hash is missing or not trusted.
+    pub(crate) era: Option<(Era, Token)>,
+    /// The eras stored in the fence's Redis hash, even if the gateway does not trust that hash.
+    pub(crate) eras: Option<Eras>,
+    /// The server was promoted, or the fence's hash was replaced, since the era began. Holders that
+    /// were admitted here may have been superseded on another server.
+    pub(crate) is_superseded: bool,
+    /// The server reports a replication ID, without which a failover may go unnoticed.
+    pub(crate) has_history: bool,
+    pub(crate) marks: Vec<Option<Mark>>,
+    seals: Both,
+    pub(crate) rules: Both,
+}
+
+/// A value that is stored twice in Redis: in the fence's hash and in the access list.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Both {
+    hash: Option<String>,
+    pub(crate) user: Option<String>,
+}
+
+impl Both {
+    pub(crate) fn differ(&self) -> bool {
+        self.hash.is_some() && self.hash != self.user
+    }
+}
+
+impl State {
+    /// Fails if the guard rules installed in the server differ from this gateway's.
+    pub(crate) fn require_rules(&self, config: &RedisConfig) -> Result<(), CallError> {
+        let installed = self.rules.user.as_ref();
+        if installed.is_some_and(|rules| *rules != config.rules) {
+            let text = format!("{OTHER_RULES}: {OTHER_RULES_REMEDY}");
+            return Err(CallError::Unsupported(text));
+        }
+        Ok(())
+    }
+
+    /// Returns the reason why a set of tickets cannot be admitted now, given the marks of its
+    /// locks, or `None` if it can.
+    pub(crate) fn obstacle(&self, set: &TicketSet, marks: &[Option<Mark>]) -> Option<Admitted> {
+        let Some((era, horizon)) = self.era else {
+            return Some(Admitted::Unseeded);
+        };
+        set.tickets().iter().zip(marks).find_map(|(ticket, mark)| {
+            let mark = mark.as_ref();
+            let stale = standing(mark.map(|mark| mark.token), ticket.token);
+            if let TokenOrder::Stale { needed } = stale {
+                return Some(Admitted::Stale {
+                    lock: ticket.lock.clone(),
+                    presented: ticket.token,
+                    needed,
+                });
+            }
+            let whole = mark.is_some_and(|mark| mark.era == era);
+            (!whole && ticket.token <= horizon).then(|| Admitted::Unknown(era, ticket.clone()))
+        })
+    }
+
+    /// Whether the seal has been invalidated, and no era has begun since.
+    pub(crate) fn is_revoked(&self) -> bool {
+        self.seals.user.as_deref() == Some(REVOKED_SEAL)
+    }
+}
+
+impl Connected {
+    pub(crate) fn new(link: Link, config: &RedisConfig) -> Connected {
+        Connected {
+            link,
+            unswept: SWEEP_AFTER_ADMISSIONS,
+            data_rules: config.is_in_data().then(|| config.rules.clone()),
+            seen: Vec::new(),
+        }
+    }
+
+    /// Counts an admission towards the next cleanup of holders' leftover temporary users.
+    pub(crate) fn admitted(&mut self) {
+        self.unswept += 1;
+    }
+
+    /// Reads the fence's hash and sets a `WATCH` on it. On a replica, deletes all holders'
+    /// temporary users and fails.
+    pub(crate) async fn look(&mut self, locks: &[&LockName]) -> Result<State, CallError> {
+        let mut state = self.look_once(locks).await?;
+        for _ in 0..LOOKS_MAX {
+            if state.seals.hash == state.seals.user {
+                break;
+            }
+            // Read the seals again: another gateway may have written new ones between the reads of
+            // the fence's hash and of the access list.
+            let before = state.seals.clone();
+            state = self.look_once(locks).await?;
+            if state.seals == before {
+                break;
+            }
+        }
+        Ok(state)
+    }
+
+    async fn look_once(&mut self, locks: &[&LockName]) -> Result<State, CallError> {
+        let mut fields = vec!["HMGET".to_owned(), FENCE_KEY.to_owned()];
+        fields.extend(["run", "era", "horizon", "seal", "rules"].map(str::to_owned));
+        fields.extend(locks.iter().map(|lock| mark_field(lock)));
+        let (mut batch, is_in_data) = (Batch::default(), self.data_rules.is_some());
+        batch.add(&["UNWATCH"]);
+        batch.add(&["WATCH", FENCE_KEY]);
+        batch.add(&["INFO", "replication"]);
+        if !is_in_data {
+            batch.add(&["ACL", "GETUSER", SEAL_USER]);
+        }
+        batch.add(&fields);
+        let replies = self.link.send(&batch).await?;
+        let info = replies.get(2).and_then(Value::text).unwrap_or_default();
+        // Check the server's role before any other error, because a replica that is loading its
+        // primary's data refuses HMGET.
+        if field(info, "role").is_some_and(|role| role != "master") {
+            if !is_in_data {
+                self.revoke_all().await?;
+            }
+            let text = "this server is a replica: let the gateway connect to the primary";
+            return Err(CallError::Server(text.into()));
+        }
+        replies.iter().try_for_each(refused)?;
+        let was_promoted = was_promoted(info);
+        let replication_id = field(info, "master_replid");
+        let has_history = replication_id.is_some();
+        let run = format!("{} {}", self.link.run_id, replication_id.unwrap_or(""));
+        let user = replies.get(3).filter(|_| !is_in_data);
+        let (seal, rules) = (user.and_then(sealed), user.and_then(installed_rules));
+        let Some(Value::Array(values)) = replies.into_iter().next_back() else {
+            return Err(CallError::Server(
+                "the server's reply to HMGET is not a list".into(),
+            ));
+        };
+        if is_in_data {
+            self.seen = fields.into_iter().skip(2).zip(values.clone()).collect();
+        }
+        let mut values = values.into_iter();
+        let written = values.next();
+        let number = |value: Option<Value>| value?.text()?.parse::<i64>().ok();
+        let eras = values.next().and_then(|value| Eras::parse(value.text()?));
+        let horizon = number(values.next());
+        let mut both = |user| {
+            let hash = values
+                .next()
+                .and_then(|value| Some(value.text()?.to_owned()));
+            let hash = hash.filter(|text| !text.is_empty());
+            Both { hash, user }
+        };
+        let (mut seals, mut rules) = (both(seal), both(rules));
+        if is_in_data {
+            if seals.hash.take().is_some_and(|seal| seal != data::SEAL) {
+                return Err(CallError::Unsupported(data::OTHER_FENCE.into()));
+            }
+            rules.user.clone_from(&rules.hash);
+        }
+        let written = written.as_ref().and_then(Value::text);
+        let is_same_process = |written: &str| written.split(' ').next() == run.split(' ').next();
+        // A backup through replication changes Redis's replication ID without changing the data, so
+        // a new ID alone does not end the era. A fence of the first release has no seals to prove
+        // that the data is unchanged.
+        let is_continuous = written.is_some_and(|written| {
+            written == run || is_same_process(written) && !was_promoted && seals.hash.is_some()
+        });
+        let is_superseded = match written {
+            Some(_) => !is_continuous || seals.differ(),
+            None => was_promoted,
+        };
+        let era = match (eras, horizon) {
+            (Some(eras), Some(horizon)) if is_continuous && seals.hash == seals.user => {
+                let horizon = u64::try_from(horizon).unwrap_or(u64::MAX);
+                Some((eras.current(), Token(horizon)))
+            }
+            _ => None,
+        };
+        Ok(State {
+            run,
+            era,
+            eras,
+            is_superseded: is_superseded && !is_in_data,
+            has_history,
+            marks: parse_marks(values, eras)?,
+            seals,
+            rules,
+        })
+    }
+
+    /// Runs the commands atomically. Returns `false` if the fence's hash has changed since it was
+    /// last read.
+    pub(crate) async fn transact(&mut self, commands: &Batch) -> Result<bool, CallError> {
+        let replies = self.link.send(&commands.as_transaction()).await?;
+        match replies.last() {
+            Some(Value::Nil) => Ok(false),
+            Some(Value::Array(done)) => {
+                for reply in done {
+                    refused(reply)?;
+                }
+                Ok(true)
+            }
+            _ if self.data_rules.is_some() && replies.iter().any(data::full::is_full) => {
+                data::full::change_fence(&mut self.link, &self.seen, commands).await
+            }
+            // The first error names the cause; the last one is only EXECABORT.
+            _ => {
+                for reply in &replies {
+                    refused(reply)?;
+                }
+                Err(CallError::Server(
+                    "the server's reply to EXEC is not a list".into(),
+                ))
+            }
+        }
+    }
+
+    /// Deletes a holder's temporary Redis user, which closes any connection still logged in as that
+    /// user.
+    pub(crate) async fn forget(&mut self, registration: &Registration) -> Result<(), CallError> {
+        loop {
+            let state = self.look(&locks(&registration.set)).await?;
+            let mut batch = Batch::default();
+            batch.add(&["ACL", "DELUSER", &registration.name]);
+            unlist(&mut batch, registration, state.marks);
+            if self.transact(&batch).await? {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Deletes the temporary users of all holders on a replica, which closes their connections.
+    pub(crate) async fn revoke_all(&mut self) -> Result<(), CallError> {
+        let names = self.registrations().await?;
+        let replies = self.link.send(&revocation(&names)).await?;
+        replies.iter().try_for_each(refused)
+    }
+
+    /// Begins an era, and deletes the temporary Redis users of all holders, whether the fence's
+    /// hash lists them or not.
+    pub(crate) async fn begin_era(&mut self) -> Result<Era, CallError> {
+        loop {
+            let state = self.look(&[]).await?;
+            if let Some((era, _)) = state.era {
+                return Ok(era);
+            }
+            let fresh = Era(rand::random::<i64>() >> 2);
+            let mut batch = Batch::default();
+            if let Some(own) = &self.data_rules {
+                // If a flush has erased the installed guard rules, the first gateway to begin an
+                // era installs its own.
+                let rules = state.rules.user.as_ref().unwrap_or(own);
+                batch.add(&["HSET", FENCE_KEY, "seal", data::SEAL, "rules", rules]);
+            } else {
+                for name in self.registrations().await? {
+                    batch.add(&["ACL", "DELUSER", &name]);
+                }
+                seal(&mut batch, &state.rules);
+            }
+            let era = fresh.0.to_string();
+            let unknown = i64::MAX.to_string();
+            let hset = [
+                "HSET", FENCE_KEY, "run", &state.run, "era", &era, "horizon", &unknown,
+            ];
+            batch.add(&hset);
+            if self.transact(&batch).await? {
+                return Ok(fresh);
+            }
+        }
+    }
+
+    pub(crate) async fn set_horizon(&mut self, era: Era, horizon: Token) -> Result<(), CallError> {
+        loop {
+            let state = self.look(&[]).await?;
+            let Some((_, before)) = state.era.filter(|(now, _)| *now == era) else {
+                return Ok(());
+            };
+            let mut batch = Batch::default();
+            let lower = horizon.0.min(before.0).to_string();
+            batch.add(&["HSET", FENCE_KEY, "horizon", &lower]);
+            if self.transact(&batch).await? {
+                return Ok(());
+            }
+        }
+    }
+
+    pub(crate) async fn seed(
+        &mut self,
+        era: Era,
+        presented: &VerifiedTicket,
+    ) -> Result<(), CallError> {
+        loop {
+            let mut state = self.look(&[&presented.lock]).await?;
+            if state.era.is_none_or(|(now, _)| now != era) {
+                return Ok(());
+            }
+            let before = state.marks.pop().flatten();
+            let seeded = match before {
+                // Leave the lock's mark unchanged: a holder has been admitted in this era, so the
+                // mark is already reliable.
+                Some(mark) if mark.era == era => return Ok(()),
+                Some(mark) => Mark {
+                    token: mark.token.max(presented.token),
+                    era,
+                    registered: mark.registered,
+                },
+                None => Mark::new(presented.token, era),
+            };
+            let mut batch = Batch::default();
+            batch.add(&[
+                "HSET",
+                FENCE_KEY,
+                &mark_field(&presented.lock),
+                &seeded.text(),
+            ]);
+            if self.data_rules.is_some() {
+                // Delete the lock's watch key, because an admission assumes that an existing watch
+                // key agrees with the mark.
+                batch.add(&["DEL", &data::watch_key(&presented.lock)]);
+            }
+            if self.transact(&batch).await? {
+                return Ok(());
+            }
+        }
+    }
+
+    pub(crate) async fn sweep_if_due(&mut self) -> Result<(), CallError> {
+        match self.unswept < SWEEP_AFTER_ADMISSIONS {
+            true => Ok(()),
+            false => self.remove_leftover_users().await,
+        }
+    }
+
+    /// Deletes holders' temporary users whose connections are gone, which a crashed gateway leaves
+    /// behind. This is safe because the server never reuses a connection ID.
+    pub(crate) async fn remove_leftover_users(&mut self) -> Result<(), CallError> {
+        self.unswept = 0;
+        let names = self.registrations().await?;
+        if names.is_empty() {
+            return Ok(());
+        }
+        let numbers: BTreeSet<u64> = names
+            .iter()
+            .filter_map(|name| connection_of(name))
+            .collect();
+        let numbers: Vec<String> = numbers.iter().map(u64::to_string).collect();
+        let mut list = vec!["CLIENT", "LIST", "ID"];
+        list.extend(numbers.iter().map(String::as_str));
+        let list = self.link.ask(&list).await?;
+        let alive = |line: &str| line.strip_prefix("id=")?.split(' ').next()?.parse().ok();
+        let alive: BTreeSet<u64> = list
+            .text()
+            .unwrap_or("")
+            .lines()
+            .filter_map(alive)
+            .collect();
+        let mut batch = Batch::default();
+        for name in &names {
+            if connection_of(name).is_none_or(|number| !alive.contains(&number)) {
+                batch.add(&["ACL", "DELUSER", name]);
+            }
+        }
+        self.link.send(&batch).await?.iter().try_for_each(refused)
+    }
+
+    /// Lists the temporary users that gateways have created for holders in the server's access
+    /// list.
+    pub(crate) async fn registrations(&mut self) -> Result<Vec<String>, CallError> {
+        let Value::Array(users) = self.link.ask(&["ACL", "USERS"]).await? else {
+            return Err(CallError::Server(
+                "the server's reply to ACL USERS is not a list".into(),
+            ));
+        };
+        let names = users.iter().filter_map(Value::text);
+        Ok(names
+            .filter(|name| name.starts_with(REGISTRATION))
+            .map(str::to_owned)
+            .collect())
+    }
+
+    /// Returns about `most` marks, in no particular order.
+    pub(crate) async fn marks(&mut self, most: usize) -> Result<Vec<LockMark>, CallError> {
+        let mut marks = Vec::new();
+        let note = |lock: &str, mark: Mark| {
+            marks.push(LockMark {
+                lock: lock.to_owned(),
+                token: mark.token,
+                sessions: mark.registered.len(),
+            });
+        };
+        self.scan(most, note).await?;
+        Ok(marks)
+    }
+
+    /// Returns the highest token of all marks.
+    pub(crate) async fn highest(&mut self) -> Result<Token, CallError> {
+        let mut highest = Token(0);
+        let note = |_: &str, mark: Mark| highest = highest.max(mark.token);
+        self.scan(usize::MAX, note).await?;
+        Ok(highest)
+    }
+
+    /// Visits the marks page by page, until at least `most` were seen. A mark may be visited twice.
+    pub(crate) async fn scan(
+        &mut self,
+        most: usize,
+        mut visit: impl FnMut(&str, Mark),
+    ) -> Result<(), CallError> {
+        let (mut next, mut seen) = (Some(0), 0);
+        while let Some(cursor) = next.filter(|_| seen < most) {
+            let marks;
+            (marks, next) = self.page(cursor).await?;
+            seen += marks.len();
+            for (lock, mark) in marks {
+                visit(&lock, mark);
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads one page of marks from the fence's Redis hash. Pass cursor 0 for the first page.
+    pub(crate) async fn page(&mut self, cursor: u64) -> Result<Page, CallError> {
+        let malformed = || CallError::Server("HSCAN's answer cannot be understood".into());
+        let (cursor, count) = (cursor.to_string(), SWEEP_PAGE_MARKS.to_string());
+        let scan = ["HSCAN", FENCE_KEY, &cursor, "MATCH", "m:*", "COUNT", &count];
+        let page = self.link.ask(&scan).await?;
+        let [next, Value::Array(fields)] = page.items() else {
+            return Err(malformed());
+        };
+        let next = next.text().and_then(|next| next.parse().ok());
+        let next = Some(next.ok_or_else(malformed)?).filter(|&next| next != 0);
+        let mark = |pair: &[Value]| {
+            let lock = pair.first()?.text()?.strip_prefix("m:")?;
+            Some((lock.to_owned(), Mark::parse(pair.get(1)?.text()?).ok()?))
+        };
+        Ok((fields.chunks_exact(2).filter_map(mark).collect(), next))
+    }
+}
+
+/// One page of a scan of the fence: lock names with their marks, and the cursor of the next page
+/// unless this is the last.
+pub(crate) type Page = (Vec<(String, Mark)>, Option<u64>);
+
+fn parse_marks(
+    values: impl Iterator<Item = Value>,
+    eras: Option<Eras>,
+) -> Result<Vec<Option<Mark>>, CallError> {
+    let mark = |value: Value| match value {
+        Value::Nil => Ok(None),
+        value => Ok(Some(
+            Mark::parse(value.text().unwrap_or_default())?.within(eras),
+        )),
+    };
+    let marks: Result<_, Damaged> = values.map(mark).collect();
+    marks.map_err(|error| CallError::Server(error.to_string()))
+}
+
+/// Adds commands that remove a holder's temporary user from the marks of its locks.
+pub(crate) fn unlist(batch: &mut Batch, registration: &Registration, marks: Vec<Option<Mark>>) {
+    for (lock, mark) in locks(&registration.set).into_iter().zip(marks) {
+        if let Some(mark) = mark {
+            let text = mark.without(&registration.name).text();
+            batch.add(&["HSET", FENCE_KEY, &mark_field(lock), &text]);
+        }
+    }
+}
+
+/// The error when a gateway's guard rules differ from the installed ones. Such a gateway admits no
+/// holder, who could otherwise write keys that only the installed rules guard.
+pub(crate) const OTHER_RULES: &str =
+    "the server has other rules (`free`, `[[guard]]`) installed than this gateway's configuration";
+
+/// The advice for an operator whose gateway has other guard rules than the server: see
+/// [`OTHER_RULES`].
+pub(crate) const OTHER_RULES_REMEDY: &str =
+    "reload the gateway with the installed rules, or run `gateway install`";
+
+/// Maximum number of attempts to read the fence's state while other gateways keep changing the
+/// seals.
+const LOOKS_MAX: u32 = 8;
+
+/// Adds a new seal to a transaction, and records the guard rules from which the rights of holders'
+/// users are derived.
+pub(crate) fn seal(batch: &mut Batch, rules: &Both) {
+    let seal = format!("{:032x}", rand::random::<u128>());
+    let rules = rules.user.as_deref().unwrap_or_default();
+    batch.add(&["HSET", FENCE_KEY, "seal", &seal, "rules", rules]);
+    let key = format!("~{seal}");
+    batch.add(&["ACL", "SETUSER", SEAL_USER, "resetkeys", &key]);
+}
+
+pub(crate) fn locks(set: &TicketSet) -> Vec<&LockName> {
+    set.tickets().iter().map(|ticket| &ticket.lock).collect()
+}
+
+pub(crate) fn mark_field(lock: &LockName) -> String {
+    format!("m:{lock}")
+}

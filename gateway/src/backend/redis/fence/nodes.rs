@@ -1,0 +1,196 @@
+//! The nodes of a deployment: which of them is the primary, and connections to all of them for
+//! `install`, `uninstall` and `check`. Redis does not replicate users, so each node needs the
+//! fence.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use super::history;
+use crate::backend::redis::setup::administrator::log_in;
+use crate::backend::redis::wire::link::Link;
+use crate::backend::redis::wire::sentinel;
+use crate::config::{Endpoint, RedisConfig, Upstream};
+use crate::limits::ADMIN_CALL_TIMEOUT;
+use crate::net::topology::{self, Call, Epoch, Hosts, Probe, Prober, Role, Topology};
+use crate::net::upstream::{CallError, InstallError};
+
+/// A Redis node to which the gateway has logged in.
+pub(crate) struct Node {
+    pub(crate) endpoint: Endpoint,
+    /// The configuration with this node as its only server.
+    pub(crate) config: RedisConfig,
+    pub(crate) link: Link,
+    pub(crate) is_primary: bool,
+}
+
+/// The result of logging in to all nodes.
+#[derive(Default)]
+pub(crate) struct Nodes {
+    /// The nodes that accepted the login, replicas first. Each server process is listed once.
+    pub(crate) reached: Vec<Node>,
+    pub(crate) failed: Vec<(Endpoint, InstallError)>,
+}
+
+impl Nodes {
+    /// Logs in as the administrator of `admin`, or else as the gateway's own user.
+    pub(crate) async fn reach(
+        config: &RedisConfig,
+        admin: Option<&str>,
+    ) -> Result<Nodes, CallError> {
+        let mut hosts = VecDeque::from(listed(config).await?);
+        let (mut nodes, mut tried) = (Nodes::default(), Vec::new());
+        while let Some(host) = hosts.pop_front() {
+            if tried.contains(&host) {
+                continue;
+            }
+            tried.push(host.clone());
+            let addresses = topology::addresses(&host).await;
+            let (mut failure, mut is_reached) = (None, false);
+            for endpoint in addresses.unwrap_or_else(|| vec![host.clone()]) {
+                match Node::reach(config, endpoint, admin).await {
+                    Ok(node) => {
+                        is_reached = true;
+                        hosts.extend(nodes.add(node, config).await?);
+                    }
+                    // A name may have an address that nothing listens on, as `localhost` often
+                    // does.
+                    Err(error @ InstallError::Call(CallError::Dial(_))) => failure = Some(error),
+                    Err(error) => {
+                        is_reached = true;
+                        nodes.failed.push((host.clone(), error));
+                    }
+                }
+            }
+            let failure = failure.filter(|_| !is_reached);
+            nodes.failed.extend(failure.map(|error| (host, error)));
+        }
+        nodes.reached.sort_by_key(|node| node.is_primary);
+        Ok(nodes)
+    }
+
+    /// Adds a node to the list, unless it is already there. With Sentinel, returns the replicas of
+    /// the first primary, since Sentinel takes some seconds to discover a new replica.
+    async fn add(
+        &mut self,
+        mut node: Node,
+        config: &RedisConfig,
+    ) -> Result<Vec<Endpoint>, CallError> {
+        if self
+            .reached
+            .iter()
+            .any(|it| it.link.run_id == node.link.run_id)
+        {
+            return Ok(Vec::new());
+        }
+        let mut replicas = Vec::new();
+        if config.uses_sentinel() && self.reached.is_empty() {
+            let info = node.link.ask(&["INFO", "replication"]).await?;
+            replicas = history::replicas(info.text().unwrap_or_default());
+        }
+        self.reached.push(node);
+        Ok(replicas)
+    }
+
+    /// Returns all nodes, or fails if one of them was not reached.
+    pub(crate) fn all(mut self, config: &RedisConfig) -> Result<Vec<Node>, InstallError> {
+        match self.failed.pop() {
+            None => Ok(self.reached),
+            Some((_, error @ InstallError::Url(_))) => Err(error),
+            Some((_, error)) if !config.has_several_nodes() => Err(error),
+            Some((endpoint, error)) => Err(InstallError::Missing(format!(
+                "cannot log in to the node {endpoint} ({error}): every node needs the same \
+                 administrator; remove a node that is gone from `host`, or with `SENTINEL RESET`; \
+                 nothing was changed"
+            ))),
+        }
+    }
+}
+
+impl Node {
+    async fn reach(
+        config: &RedisConfig,
+        endpoint: Endpoint,
+        admin: Option<&str>,
+    ) -> Result<Node, InstallError> {
+        let config = config.of_node(&endpoint);
+        let connecting = async {
+            let mut link = log_in(&config, admin).await?;
+            let is_primary = link.is_primary().await?;
+            Ok::<_, InstallError>((link, is_primary))
+        };
+        let connected = tokio::time::timeout(2 * ADMIN_CALL_TIMEOUT, connecting).await;
+        let (link, is_primary) = connected.map_err(|_| CallError::Timeout)??;
+        Ok(Node {
+            endpoint,
+            config,
+            link,
+            is_primary,
+        })
+    }
+}
+
+/// Returns the configured hosts, or the primary and the replicas that Sentinel names.
+pub(crate) async fn listed(config: &RedisConfig) -> Result<Vec<Endpoint>, CallError> {
+    match config.sentinel.as_ref().filter(|_| config.uses_sentinel()) {
+        Some(sentinel) => {
+            let view = sentinel::newest_view(config, sentinel).await?;
+            Ok([vec![view.primary], view.replicas].concat())
+        }
+        None => Ok(config.endpoints()),
+    }
+}
+
+/// Returns the configuration with the current primary as its only server.
+pub(crate) async fn primary(config: &RedisConfig) -> Result<RedisConfig, CallError> {
+    let topology: Arc<dyn Topology> = Arc::new(config.clone());
+    Ok(config.of_node(&topology::find(&topology).await?))
+}
+
+impl Topology for RedisConfig {
+    /// With Sentinel, only the primary that Sentinel names is a candidate. A former primary accepts
+    /// writes until Sentinel demotes it, and then discards them.
+    fn hosts(&self) -> Call<'_, Hosts> {
+        Box::pin(async {
+            let Some(sentinel) = self.sentinel.as_ref().filter(|_| self.uses_sentinel()) else {
+                return Ok(self.endpoints().into());
+            };
+            let view = sentinel::newest_view(self, sentinel).await?;
+            Ok(Hosts {
+                epoch: Some(Epoch {
+                    number: view.epoch,
+                    is_of_majority: view.is_of_majority(sentinel),
+                }),
+                all: vec![view.primary],
+                is_failing_over: view.is_failing_over,
+            })
+        })
+    }
+
+    fn at(&self, endpoint: &Endpoint) -> Upstream {
+        Upstream::Redis(self.of_node(endpoint))
+    }
+
+    fn connect<'a>(&'a self, endpoint: &'a Endpoint) -> Call<'a, Box<dyn Prober>> {
+        Box::pin(async move {
+            let prober: Box<dyn Prober> = Box::new(Link::own(&self.of_node(endpoint)).await?);
+            Ok(prober)
+        })
+    }
+}
+
+impl Prober for Link {
+    fn probe(&mut self) -> Call<'_, Probe> {
+        Box::pin(async move {
+            let role = match self.is_primary().await? {
+                true => Role::Primary,
+                false => Role::Standby,
+            };
+            let incarnation = self.run_id.clone();
+            Ok(Probe {
+                incarnation,
+                role,
+                is_in_recovery: false,
+            })
+        })
+    }
+}

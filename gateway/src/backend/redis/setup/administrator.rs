@@ -1,0 +1,78 @@
+//! Logs in to a Redis server as the administrator that `--admin` names.
+
+use crate::backend::redis::wire::link::{self, Link};
+use crate::config::{RedisConfig, UpstreamTls};
+use crate::net::upstream::{CallError, InstallError};
+
+/// Connects as an administrator, whose password may be percent-encoded, as in any URL.
+pub(crate) async fn log_in(
+    config: &RedisConfig,
+    admin: Option<&str>,
+) -> Result<Link, InstallError> {
+    let Some(url) = admin else {
+        return Ok(Link::own(config).await?);
+    };
+    let mut encrypted = config.clone();
+    if url.starts_with("rediss://") {
+        // Never send a password in the clear if the URL asks for TLS.
+        encrypted.tls = config.tls.max(UpstreamTls::Require);
+    }
+    let target = &link::target(&encrypted)?;
+    let (user, password) = login(url).ok_or_else(|| {
+        let form = "write redis://user:password@host (user and password may be left out)";
+        InstallError::Url(form.into())
+    })?;
+    let Some(password) = password else {
+        return Ok(Link::connect(target, &user, None).await?);
+    };
+    let decoded = decoded(&password);
+    match Link::connect(target, &user, Some(&decoded)).await {
+        // The password may be unencoded, and merely contain something like `%41`.
+        Err(CallError::NotInstalled { .. }) if decoded != password => {
+            Ok(Link::connect(target, &user, Some(&password)).await?)
+        }
+        linked => Ok(linked?),
+    }
+}
+
+/// Returns the user and the still encoded password of a URL.
+fn login(url: &str) -> Option<(String, Option<String>)> {
+    let rest = url
+        .strip_prefix("redis://")
+        .or_else(|| url.strip_prefix("rediss://"))?;
+    let Some((login, _)) = rest.rsplit_once('@') else {
+        return Some(("default".to_owned(), None));
+    };
+    let (user, password) = login.split_once(':')?;
+    let user = if user.is_empty() { "default" } else { user };
+    Some((decoded(user), Some(password.to_owned())))
+}
+
+/// Percent-decodes a text. Returns it unchanged if the result is not UTF-8.
+fn decoded(text: &str) -> String {
+    let decoded = percent_encoding::percent_decode_str(text).decode_utf8();
+    decoded.map_or_else(|_| text.to_owned(), |decoded| decoded.into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_admin_url_has_an_optional_login() {
+        let some = |user: &str, password: &str| Some((user.into(), Some(password.into())));
+        assert_eq!(
+            login("redis://root:a@b@127.0.0.1:6379"),
+            some("root", "a@b")
+        );
+        assert_eq!(login("rediss://:secret@h"), some("default", "secret"));
+        assert_eq!(login("redis://127.0.0.1"), Some(("default".into(), None)));
+        assert_eq!(login("http://x"), None);
+        assert_eq!(login("redis://root@h"), None);
+        assert_eq!(login("redis://a%40b:x%y@h"), some("a@b", "x%y"));
+        assert_eq!(decoded("a%20b%25c"), "a b%c");
+        for plain in ["50%off", "a%", "%ff"] {
+            assert_eq!(decoded(plain), plain);
+        }
+    }
+}

@@ -1,0 +1,298 @@
+//! `gateway install`: creates the fence's users. It changes nothing until all checks have passed.
+
+use super::{preflight, saved_users, support};
+use crate::backend::redis::fence::acl::{restricted, serves_everybody};
+use crate::backend::redis::fence::hash::Connected;
+use crate::backend::redis::fence::nodes::{Node, Nodes};
+use crate::backend::redis::fence::profile::Profile;
+use crate::backend::redis::fence::seal_user::note_rules;
+use crate::backend::redis::fence::{data, history, rule_change};
+use crate::backend::redis::wire::link::{Batch, Link, fact, field, refused};
+use crate::backend::redis::wire::resp::Value;
+use crate::config::RedisConfig;
+use crate::net::upstream::{CallError, InstallError};
+use crate::rules::redis::FENCE_KEY;
+use crate::telemetry::findings::Finding;
+
+/// Rights of the gateway's own user. Its passwords are not reset, because other gateways may log
+/// in with them.
+const GATEWAY_RIGHTS: &[&str] = &[
+    "resetkeys",
+    "resetchannels",
+    "clearselectors",
+    "on",
+    "-@all",
+    "+multi",
+    "+exec",
+    "+discard",
+    "+watch",
+    "+unwatch",
+    "+hmget",
+    "+hset",
+    "+hscan",
+    "+hdel",
+    "+acl|setuser",
+    "+acl|deluser",
+    "+acl|users",
+    "+acl|getuser",
+    "+acl|dryrun",
+    "+acl|whoami",
+    "+client|list",
+    "+client|unblock",
+    "+client|setname",
+    "+client|id",
+    "+info",
+    "+ping",
+    "+config|get",
+    "+command",
+    "+module|list",
+];
+
+/// Builds the idempotent commands of an installation. Those for the user `runner` come last,
+/// because they may take away its right to run the others.
+fn commands_for(config: &RedisConfig, profile: &Profile, runner: &str) -> Vec<Vec<String>> {
+    let mut gateway = set_user(&config.user);
+    gateway.extend(GATEWAY_RIGHTS.iter().map(|&word| word.to_owned()));
+    gateway.push(format!("~{}", FENCE_KEY));
+    gateway.push(format!(">{}", config.password));
+    let mut commands = vec![gateway, note_rules(&config.rules)];
+    commands.extend(config.users.iter().map(|user| {
+        let mut command = set_user(&user.name);
+        command.push("on".to_owned());
+        if let Some(password) = &user.password {
+            command.extend(["resetpass".to_owned(), format!(">{password}")]);
+        }
+        command.extend(profile.rights(config, user, []));
+        command
+    }));
+    if !serves_everybody(&config.users) {
+        // Also revoke the rights of `default`: with `off` alone, its open connections would keep
+        // them.
+        let mut off = set_user("default");
+        off.extend(["off", "clearselectors", "-@all"].map(str::to_owned));
+        commands.push(off);
+    }
+    commands.sort_by_key(|command| command.get(2).is_some_and(|user| user == runner));
+    commands
+}
+
+fn set_user(name: &str) -> Vec<String> {
+    ["ACL", "SETUSER", name].map(str::to_owned).to_vec()
+}
+
+/// Returns the commands as lines for `redis-cli`, for a server without modules or database limits.
+#[must_use]
+pub fn text(config: &RedisConfig) -> String {
+    if config.is_in_data() {
+        return data::setup::installation(config).join(" ") + "\n";
+    }
+    let mut text = String::new();
+    for command in commands_for(config, &Profile::default(), "default") {
+        let words: Vec<_> = command.iter().map(|word| quoted(word)).collect();
+        text += &words.join(" ");
+        text.push('\n');
+    }
+    text
+}
+
+/// Installs the fence on every node, as the administrator of `admin` or else as the gateway's own
+/// user. Returns notes for the operator.
+///
+/// # Errors
+/// [`InstallError`].
+pub async fn install(
+    config: &RedisConfig,
+    admin: Option<&str>,
+) -> Result<Vec<Finding>, InstallError> {
+    if config.is_in_data() {
+        return data::setup::install(config, admin).await;
+    }
+    let mut plans = Vec::new();
+    for node in Nodes::reach(config, admin).await?.all(config)? {
+        let endpoint = node.endpoint.clone();
+        plans.push(match Plan::new(node, config.has_several_nodes()).await {
+            Err(error) if config.has_several_nodes() => {
+                return Err(InstallError::Missing(format!("{endpoint}: {error}")));
+            }
+            plan => plan?,
+        });
+    }
+    // Replicas come first, so the last node is a primary if there is one.
+    if let Some(last) = plans.last_mut() {
+        preflight::require(support::role(&mut last.node.link).await?)?;
+    }
+    let mut all_notes = Vec::new();
+    for mut plan in plans {
+        let mut link = plan.apply().await?;
+        for note in notes(&mut link, config).await? {
+            if !all_notes.contains(&note) {
+                all_notes.push(note);
+            }
+        }
+        if plan.node.is_primary {
+            all_notes.extend(uncovered_replicas(&mut link, config).await?);
+            // Update the rights of current holders to the new guard rules. If that fails, the next
+            // admission does it.
+            let _ =
+                rule_change::apply(&mut Connected::new(link, config), config, &plan.profile).await;
+        }
+    }
+    Ok(all_notes)
+}
+
+/// Returns a note for the operator if a primary has replicas that the configuration does not name.
+async fn uncovered_replicas(
+    primary: &mut Link,
+    config: &RedisConfig,
+) -> Result<Option<Finding>, CallError> {
+    let info = primary.ask(&["INFO", "replication"]).await?;
+    let replicas = history::replicas(info.text().unwrap_or_default()).len();
+    let what = "the server has replicas that the configuration does not name, and Redis does not \
+                replicate users";
+    let remedy = "list all nodes in `host`, or set `sentinels`, and run `gateway install`";
+    let is_uncovered = !config.uses_sentinel() && replicas > config.other_hosts.len();
+    Ok(is_uncovered.then(|| Finding::note(what, Some(remedy.into()))))
+}
+
+/// The commands that install the fence on one Redis node, after all checks have passed.
+struct Plan {
+    node: Node,
+    profile: Profile,
+    commands: Vec<Vec<String>>,
+}
+
+impl Plan {
+    async fn new(mut node: Node, can_fail_over: bool) -> Result<Plan, InstallError> {
+        let (link, config) = (&mut node.link, &node.config);
+        preflight::require(support::kind_of_server(link, config).await?)?;
+        preflight::require(support::access_list(link).await?)?;
+        preflight::administrator_remains(link, config).await?;
+        preflight::replication_continues(link, config, can_fail_over).await?;
+        let (profile, _) = Profile::read(link, config).await?;
+        preflight::rules_are_valid(link, config, &profile).await?;
+        let runner = link.ask(&["ACL", "WHOAMI"]).await?;
+        let commands = commands_for(config, &profile, runner.text().unwrap_or_default());
+        Ok(Plan {
+            node,
+            profile,
+            commands,
+        })
+    }
+
+    /// Runs the installation's commands, which change the server's users. Returns a connection of
+    /// the gateway's own user, since the administrator may have lost its rights.
+    async fn apply(&mut self) -> Result<Link, CallError> {
+        let (admin, config) = (&mut self.node.link, &self.node.config);
+        let names = restricted(config);
+        let before = users(admin, &names).await?;
+        let mut batch = Batch::default();
+        saved_users::keep(admin, config, &mut batch).await?;
+        for command in &self.commands {
+            batch.add(command);
+        }
+        admin.send(&batch).await?.iter().try_for_each(refused)?;
+        let mut link = Link::own(config).await?;
+        let after = users(&mut link, &names).await?;
+        let changed = names.iter().zip(before.iter().zip(&after));
+        let changed = changed.filter(|(_, (before, after))| before != after);
+        let changed: Vec<&str> = changed.map(|(name, _)| *name).collect();
+        unblock(&mut link, &changed).await?;
+        Ok(link)
+    }
+}
+
+async fn users(link: &mut Link, names: &[&str]) -> Result<Vec<Value>, CallError> {
+    let mut batch = Batch::default();
+    for name in names {
+        batch.add(&["ACL", "GETUSER", name]);
+    }
+    let users = link.send(&batch).await?;
+    users.iter().try_for_each(refused)?;
+    Ok(users)
+}
+
+/// Ends the blocked commands of these users, which the server checked against their previous
+/// rights.
+async fn unblock(link: &mut Link, users: &[&str]) -> Result<(), CallError> {
+    if users.is_empty() {
+        return Ok(());
+    }
+    let clients = link.ask(&["CLIENT", "LIST"]).await?;
+    let mut batch = Batch::default();
+    for line in clients.text().unwrap_or_default().lines() {
+        let waits = fact(line, "flags").is_some_and(|flags| flags.contains('b'));
+        if let (true, Some(user), Some(id)) = (waits, fact(line, "user"), fact(line, "id"))
+            && users.contains(&user)
+        {
+            batch.add(&["CLIENT", "UNBLOCK", id, "ERROR"]);
+        }
+    }
+    link.send(&batch).await?.iter().try_for_each(refused)
+}
+
+/// Returns the notes that both `install` and `check` print.
+pub(crate) async fn notes(
+    link: &mut Link,
+    config: &RedisConfig,
+) -> Result<Vec<Finding>, CallError> {
+    let what = "the server forgets its users when it restarts, unless they were saved";
+    let mut notes = vec![Finding::note(what, Some(how_to_save_users(link).await?))];
+    let name = &config.user;
+    let user = link.ask(&["ACL", "GETUSER", name]).await?;
+    if user.member("passwords").map_or(0, |all| all.items().len()) > 1 {
+        let what = format!("the user {name:?} has other passwords than the configured one");
+        let remedy = format!(
+            "once no gateway uses them, run `ACL SETUSER {name} resetpass >PASSWORD` with the \
+             current one"
+        );
+        notes.push(Finding::note(what, Some(remedy)));
+    }
+    Ok(notes)
+}
+
+async fn how_to_save_users(link: &mut Link) -> Result<String, CallError> {
+    match link.setting("aclfile").await?.as_deref() {
+        None => return Ok("set `aclfile`, and run `ACL SAVE` as an administrator".into()),
+        Some("") => {}
+        Some(_) => return Ok("run `ACL SAVE` as an administrator".into()),
+    }
+    let info = link.ask(&["INFO", "server"]).await?;
+    let file = field(info.text().unwrap_or_default(), "config_file");
+    Ok(match file {
+        Some("") | None => "start the server with a configuration file, then run `CONFIG REWRITE` \
+                            as an administrator; or run `gateway install` after each start"
+            .into(),
+        Some(_) => "run `CONFIG REWRITE` as an administrator".into(),
+    })
+}
+
+/// Quotes a word for `redis-cli`.
+fn quoted(word: &str) -> String {
+    let plain = |c: char| c.is_ascii_alphanumeric() || "-+@|_.:%~&*/=,".contains(c);
+    if !word.is_empty() && word.chars().all(plain) {
+        return word.to_owned();
+    }
+    let mut text = String::from("\"");
+    for c in word.chars() {
+        match c {
+            '"' | '\\' => text.extend(['\\', c]),
+            '\n' => text += "\\n",
+            '\r' => text += "\\r",
+            c => text.push(c),
+        }
+    }
+    text + "\""
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn words_are_quoted_as_redis_cli_wants_them() {
+        assert_eq!(quoted("+client|id"), "+client|id");
+        assert_eq!(quoted("(+@all ~a)"), "\"(+@all ~a)\"");
+        assert_eq!(quoted(">a\"b\\c\n"), "\">a\\\"b\\\\c\\n\"");
+        assert_eq!(quoted(""), "\"\"");
+    }
+}

@@ -1,0 +1,104 @@
+//! `gateway uninstall`: removes the fence, and restores the saved users.
+
+use super::saved_users::{Before, KEPT, Users};
+use crate::backend::redis::fence::acl::{REGISTRATION, restricted};
+use crate::backend::redis::fence::data;
+use crate::backend::redis::fence::nodes::Nodes;
+use crate::backend::redis::fence::seal_user::SEAL_USER;
+use crate::backend::redis::wire::link::{Batch, Link, refused};
+use crate::config::RedisConfig;
+use crate::net::upstream::InstallError;
+use crate::rules::redis::FENCE_KEY;
+use crate::telemetry::findings::Finding;
+
+/// ACL rules that allow everything, as the user `default` has them in a new server.
+const EVERYTHING: &[&str] = &["~*", "&*", "+@all"];
+
+/// Undoes [`super::install`] on every node. Returns notes on users that could not be restored.
+///
+/// # Errors
+/// [`InstallError`].
+pub async fn uninstall(
+    config: &RedisConfig,
+    admin: Option<&str>,
+) -> Result<Vec<Finding>, InstallError> {
+    if config.is_in_data() {
+        return data::setup::uninstall(config, admin).await;
+    }
+    let admin = admin.ok_or(InstallError::NoAdministrator)?;
+    let mut left = Vec::new();
+    for mut node in Nodes::reach(config, Some(admin)).await?.all(config)? {
+        for note in remove(&mut node.link, config, node.is_primary).await? {
+            if !left.contains(&note) {
+                left.push(note);
+            }
+        }
+    }
+    Ok(left)
+}
+
+async fn remove(
+    link: &mut Link,
+    config: &RedisConfig,
+    is_primary: bool,
+) -> Result<Vec<Finding>, InstallError> {
+    let lines = link.ask(&["ACL", "LIST"]).await?;
+    let users = Users::read(&lines);
+    let (mut batch, mut left) = (Batch::default(), Vec::new());
+    for name in restricted(config) {
+        match users.kept(name) {
+            Some((Before::Absent, _)) => batch.add(&["ACL", "DELUSER", name]),
+            Some((before, rules)) => {
+                let mut words = vec!["ACL", "SETUSER", name, "reset"];
+                words.extend(rules.into_iter().filter(|rule| *rule != "off"));
+                words.push(before.word());
+                batch.add(&words);
+            }
+            None => left.push(Finding::note(
+                format!(
+                    "the user {name:?} keeps the rights that the fence gave it, because its \
+                     earlier rights are not known"
+                ),
+                Some(give_everything(name)),
+            )),
+        }
+    }
+    let made = |name: &&str| {
+        *name == config.user
+            || *name == SEAL_USER
+            || name.starts_with(REGISTRATION)
+            || name.starts_with(KEPT)
+    };
+    for name in users.names().filter(made) {
+        batch.add(&["ACL", "DELUSER", name]);
+    }
+    if is_primary {
+        batch.add(&["DEL", FENCE_KEY]);
+    }
+    for reply in link.send(&batch).await? {
+        refused(&reply)?;
+    }
+    Ok(left)
+}
+
+/// Returns commands for `redis-cli`. They cannot read the saved users, so they give applications
+/// all rights.
+#[must_use]
+pub fn text(config: &RedisConfig) -> String {
+    if config.is_in_data() {
+        // Delete only the fence's own Redis key: its watch keys expire by themselves.
+        return format!("DEL {FENCE_KEY}\n");
+    }
+    let mut text = String::new();
+    for name in restricted(config) {
+        text += &format!("{}\n", give_everything(name));
+    }
+    text + &format!("ACL DELUSER {} {SEAL_USER}\nDEL {FENCE_KEY}\n", config.user)
+}
+
+fn give_everything(name: &str) -> String {
+    format!(
+        "ACL SETUSER {name} on clearselectors {}",
+        EVERYTHING.join(" ")
+    )
+}

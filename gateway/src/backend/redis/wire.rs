@@ -1,0 +1,7 @@
+//! The Redis protocol: its messages, logins and connections.
+
+pub(super) mod commands;
+pub mod link;
+pub(super) mod request;
+pub(super) mod resp;
+pub(super) mod sentinel;
