@@ -104,6 +104,18 @@ func (l *Lock) Unlock(ctx context.Context) error {
 	return err
 }
 
+// UnlockNoWait is [Lock.Unlock] without the wait for the cell's confirmation, so it reports only a
+// loss that the client already knows. The release precedes this client's later acquisitions and its
+// Close, but other clients may find the lock held for a moment.
+func (l *Lock) UnlockNoWait() (err error) {
+	l.client.step(func(now session.Time) {
+		if pinned := l.requestRelease(now); !pinned && errors.Is(l.ended, ErrLost) {
+			err = l.annotate(l.ended)
+		}
+	})
+	return err
+}
+
 // SimulateLoss is for tests of an application. It ends the lock as `lockd break --now` would: the
 // lock's context ends, an open fenced transaction cannot commit, and the next waiter gets the lock.
 func (l *Lock) SimulateLoss() {
@@ -115,12 +127,7 @@ func (l *Lock) SimulateLoss() {
 
 func (l *Lock) unlock(ctx context.Context) error {
 	pinned := false
-	l.client.step(func(now session.Time) {
-		if pinned = l.pins > 0; !pinned {
-			l.release(now)
-		}
-		l.unlocked = true
-	})
+	l.client.step(func(now session.Time) { pinned = l.requestRelease(now) })
 	if pinned {
 		return nil
 	}
@@ -275,6 +282,14 @@ func (l *Lock) annotate(err error) error {
 		return err
 	}
 	return afterWork(err, l.outcome)
+}
+
+// requestRelease releases the lock, or leaves that to the last of its open transactions.
+func (l *Lock) requestRelease(now session.Time) (pinned bool) {
+	if l.unlocked = true; l.pins == 0 {
+		l.release(now)
+	}
+	return l.pins > 0
 }
 
 func (l *Lock) release(now session.Time) {

@@ -82,6 +82,20 @@ impl Hold {
         self.loss.get().cloned()
     }
 
+    /// Queues the release ahead of the session's later requests. Returns `false` and does nothing
+    /// if the lock is lost or its guard is in use, because only an awaited release handles those.
+    fn try_release_without_waiting(&self) -> bool {
+        if self.loss().is_some() {
+            return false;
+        }
+        let Ok(mut guard) = self.guard.try_write() else {
+            return false;
+        };
+        self.released.send_replace(true);
+        drop(guard.take());
+        true
+    }
+
     async fn release(&self) -> Result<Option<bool>, Exception> {
         self.loss();
         let Some(guard) = self.guard.write().await.take() else {
@@ -155,6 +169,12 @@ impl Held {
                 None => Err(Exception::lost("it was released")),
             }
         }))
+    }
+
+    /// Begins the release, or returns `false` if the caller must await `release` instead.
+    fn try_release_without_waiting(&self, py: Python<'_>) -> bool {
+        let hold = self.hold.get();
+        hold.is_ok_and(|hold| py.detach(|| hold.try_release_without_waiting()))
     }
 
     /// Releases the lock, and waits for the cell to confirm. A child process that was forked within

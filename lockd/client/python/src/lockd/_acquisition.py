@@ -62,12 +62,12 @@ class Acquisition(Fencing):
     def __await__(self) -> Generator[object, None, Lock]:
         return self._keep_async().__await__()
 
-    def release(self) -> None:
+    def release(self, *, wait: bool = True) -> None:
         """Release the lock that `acquire()` took. Raises `LockLost` as `Lock.release` does."""
-        self._take_kept().release()
+        self._take_kept().release(waits=wait)
 
-    async def arelease(self) -> None:
-        await self._take_kept().arelease()
+    async def arelease(self, *, wait: bool = True) -> None:
+        await self._take_kept().arelease(waits=wait)
 
     def _own_hold(self) -> Hold:
         """Return the lock that this thread or task has acquired."""
@@ -145,17 +145,23 @@ class Acquisition(Fencing):
 
     def _acquire(self) -> Hold:
         session = self._sessions.get()
-        return Hold(wait(self._request(session)), session, self._sessions)
+        return self._granted(wait(self._request(session)), session)
 
     async def _acquire_async(self) -> Hold:
         session = await self._sessions.get_async()
-        return Hold(await wait_async(self._request(session)), session, self._sessions)
+        return self._granted(await wait_async(self._request(session)), session)
+
+    def _granted(self, held: _lockd.Held, session: _lockd.Session) -> Hold:
+        hold = Hold(held, session, self._sessions)
+        hold.waits_for_release = self._options.get("wait_for_release", True)
+        return hold
 
     def _request(self, session: _lockd.Session) -> _lockd.Operation[_lockd.Held]:
         begin, names, shared, is_any = self._wanted
         if not is_any and self._options.get("owner") is None:
             check_not_deferred(session, [*names, *shared])
-        return begin(session, names, shared).acquire(**self._options)
+        options = {name: it for name, it in self._options.items() if name != "wait_for_release"}
+        return begin(session, names, shared).acquire(**options)
 
     def _keep(self, hold: Hold) -> Lock:
         actor = current_actor()

@@ -36,6 +36,7 @@ class Hold:
         # No gateway knows the keys of a test cell, so its tickets are never presented.
         self.is_test = sessions.test is not None
         self.is_released = False
+        self.waits_for_release = True
         # Whether `show` has presented the ticket on some connection.
         self.is_shown = False
         # The state of the work under this lock. It is unknown once the program has the ticket.
@@ -77,18 +78,20 @@ class Hold:
             error.outcome = self.outcome
             raise
 
-    def release(self) -> None:
+    def release(self, *, waits: bool = True) -> None:
+        self.waits_for_release &= bool(waits)
         if self._begin_release():
             with self.reporting_outcome():
                 wait(self.held.release())
 
-    async def arelease(self) -> None:
+    async def arelease(self, *, waits: bool = True) -> None:
+        self.waits_for_release &= bool(waits)
         if self._begin_release():
             with self.reporting_outcome():
                 await wait_async(self.held.release())
 
     def _begin_release(self) -> bool:
-        """Return whether the lock can be released now."""
+        """Return whether the caller must now release the lock and await the confirmation."""
         self.is_released = True
         if self._pins and self not in _DEFERRED:
             _DEFERRED[self] = Scope(self)
@@ -98,7 +101,7 @@ class Hold:
             return False
         if scope := _DEFERRED.pop(self, None):
             scope.close()
-        return True
+        return self.waits_for_release or not self.held.try_release_without_waiting()
 
     def pin(self, block: Block) -> None:
         """Defer a release until `unpin`."""

@@ -89,15 +89,17 @@ class Lock(Fencing):
         with self._hold.reporting_outcome():
             return await wait_async(self._held.set_metadata(metadata))
 
-    def release(self) -> None:
+    def release(self, *, wait: bool = True) -> None:
         """Release the lock. Raises `LockLost` if another client may have had it meanwhile.
 
-        If a fenced transaction under this lock is still open, the release follows its end.
+        If a fenced transaction under this lock is still open, the release follows its end. With
+        `wait=False`, or the option `wait_for_release=False`, the cell's confirmation is awaited
+        only for a lock that is known to be lost.
         """
-        self._hold.release()
+        self._hold.release(waits=wait)
 
-    async def arelease(self) -> None:
-        await self._hold.arelease()
+    async def arelease(self, *, wait: bool = True) -> None:
+        await self._hold.arelease(waits=wait)
 
     def _own_hold(self) -> Hold:
         return self._hold

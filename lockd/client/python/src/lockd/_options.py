@@ -27,6 +27,8 @@ class Options(TypedDict, total=False):
     barging: bool
     # Keeps the lock unavailable for this long if its holder dies.
     delay_after_expiry: float | timedelta
+    # Whether the release waits for the cell's confirmation: true unless set.
+    wait_for_release: bool
 
 
 class Settings(TypedDict, total=False):
@@ -54,6 +56,8 @@ def check_options(options: Options) -> dict[str, Any]:
         # Accept `wait=False` as no wait: unlike `True`, it has only one possible meaning.
         given["wait"] = 0
     checked = _check(given, list(Options.__annotations__))
+    if not isinstance(waits := checked.get("wait_for_release", True), bool):
+        raise TypeError(f"`wait_for_release` takes True or False, not {waits!r}")
     reentries = count("reentries", checked.get("reentries", 1))
     if reentries != 1 and checked.get("owner") is None:
         raise InvalidArgument("`reentries` has no effect without `owner`: name the owner too")
