@@ -45,6 +45,8 @@ class Proxy(socketserver.ThreadingTCPServer):
         self.upstream = server
         self.port = self.server_address[1]
         self.ending: tuple[bytes, Callable[[], None]] | None = None
+        # The clients' requests, of which those without an answer between them are one element.
+        self.flights: list[bytes] = []
 
     def end_at(self, word: str, first: Callable[[], None] = lambda: None) -> None:
         """At the next request that contains `word`, call `first` and end the session."""
@@ -56,12 +58,16 @@ class Relay(socketserver.BaseRequestHandler):
 
     def handle(self) -> None:
         client, address = self.request, ("127.0.0.1", self.server.upstream.port)
+        previous = None
         with suppress(ConnectionError), socket.create_connection(address) as gateway:
             while True:
                 source = select.select([client, gateway], [], [])[0][0]
                 if not (data := source.recv(65536)):
                     return
-                ending = self.server.ending
+                if source is client:
+                    flights = self.server.flights
+                    flights.append(flights.pop() + data if previous is client else data)
+                previous, ending = source, self.server.ending
                 if source is client and ending and ending[0] in data.upper():
                     self.server.ending = None
                     ending[1]()

@@ -22,6 +22,7 @@ from test_fenced_postgres import insert, order  # noqa: F401
 
 import lockd
 from lockd import Outcome
+from lockd._drivers.pymysql_status import StatusWatch
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -105,6 +106,71 @@ def test_a_commit_statement_is_not_reported_as_rolled_back(
         assert caught.value.outcome is not Outcome.ROLLED_BACK
 
     library.run(scenario())
+    assert written(server, order) == [1]
+
+
+@pytest.mark.parametrize("then", ["disconnection", "failed transaction"])
+@pytest.mark.parametrize("kind", ALL)
+def test_a_commit_statement_counts_although_the_server_cannot_confirm_it(
+    cell: Cell, client: lockd.Client, servers: Servers, kind: Any, then: str
+) -> None:
+    server, order = servers(kind.kind), next(ORDERS)
+    library, last = kind(server.port), ["begin", "select nothing"]
+    if then == "disconnection":
+        terminate = "select pg_terminate_backend(pg_backend_pid())"
+        last = [terminate if kind.kind == "postgres" else "kill connection_id()"]
+
+    async def scenario() -> None:
+        with pytest.raises(lockd.LockLost) as caught:
+            async with library.lock(client, order) as lock, library.fenced(lock) as handle:
+                with suppress(Exception):
+                    for statement in (insert(order), "/* mine */ COMMIT", *last):
+                        await library.execute(handle, statement)
+                breaking(cell, lock)()
+        assert caught.value.outcome is not Outcome.ROLLED_BACK
+
+    library.run(scenario())
+    assert written(server, order) == [1]
+
+
+@pytest.mark.parametrize("has_flags", [True, False], ids=["status flags", "marker"])
+@pytest.mark.parametrize("is_last", [True, False])
+def test_a_rollback_by_an_error_on_a_raw_cursor_prevents_the_commit(
+    client: lockd.Client,
+    servers: Servers,
+    monkeypatch: pytest.MonkeyPatch,
+    has_flags: bool,
+    is_last: bool,
+) -> None:
+    monkeypatch.setattr(StatusWatch, "supports", lambda _: has_flags)
+    library, order = SqlAlchemyMariaDb(servers("mariadb").port), next(ORDERS)
+    fails = "begin not atomic rollback; signal sqlstate '45000'; end"
+
+    async def scenario() -> None:
+        with pytest.raises(lockd.UnknownError, match="ended before its block"):
+            async with library.lock(client, order) as lock, library.fenced(lock) as session:
+                with session.connection().connection.cursor() as raw:
+                    raw.execute(insert(order))
+                    with pytest.raises(pymysql.Error, match="user-defined"):
+                        raw.execute("execute immediate %s", [fails])
+                    if not is_last:
+                        raw.execute(f"insert into unguarded_entries values (-{order})")
+
+    library.run(scenario())
+
+
+@pytest.mark.parametrize(
+    "first", ["nonsense", "select 1", "insert into nowhere values (1)", "do 0"]
+)
+def test_a_statement_that_opens_no_table_does_not_end_the_transaction(
+    client: lockd.Client, servers: Servers, order: int, first: str
+) -> None:
+    server = servers("mariadb")
+    with connect_mariadb(server.port) as connection:
+        with client.lock(f"orders/{order}") as lock, lock.fenced(connection):
+            with suppress(pymysql.Error):
+                connection.cursor().execute(first)
+            connection.cursor().execute(insert(order))
     assert written(server, order) == [1]
 
 

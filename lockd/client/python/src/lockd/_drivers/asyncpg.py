@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
@@ -21,8 +20,6 @@ if TYPE_CHECKING:
     from lockd._hold import Hold
 
 _PRESENT = sql.postgres_for_transaction("$1")
-# Also matches in a quoted text, which only makes an outcome unknown.
-_COMMIT = re.compile(r"(?:^|;)(?:\s|--[^\n]*\n|/\*[^*]*\*/)*(?:commit\b|end[\s;]*$)", re.IGNORECASE)
 
 
 class _Link(Link):
@@ -50,7 +47,7 @@ class _Link(Link):
         return self._has_seen_commit
 
     def _observe(self, record: Any) -> None:
-        self._has_seen_commit |= _COMMIT.search(record.query) is not None
+        self._has_seen_commit |= sql.may_commit_in_postgres(record.query)
 
     def status(self) -> Status:
         if self.connection.is_closed():

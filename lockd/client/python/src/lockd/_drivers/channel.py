@@ -66,7 +66,7 @@ class Channel:
             await self._verify()
             if self.is_fenced or self.link.status() is not Status.CLOSED:
                 transaction.is_committing = True
-                await self.link.commit()
+                await self._commit()
         except BaseException as error:  # noqa: BLE001
             outcome, holds = transaction.outcome_after(error), transaction.holds
             try:
@@ -105,6 +105,9 @@ class Channel:
 
     async def _present(self, tickets: str) -> None:
         pass
+
+    async def _commit(self) -> None:
+        await self.link.commit()
 
     async def _notice_commit(self) -> None:
         """Look for a commit of the block, which the coming rollback will not undo."""

@@ -2,6 +2,7 @@
 
 These servers roll back on a deadlock and commit before DDL, and the next statement then begins a
 new transaction without any sign. A savepoint ends with its transaction, so it serves as a marker.
+With PyMySQL, a `StatusWatch` takes the place of the marker for the whole transaction.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from lockd._drivers import sql
 from lockd._drivers.channel import Channel
 from lockd._drivers.link import run
+from lockd._drivers.pymysql_status import StatusWatch
 from lockd._errors import Outcome, UnknownError
 
 if TYPE_CHECKING:
@@ -52,6 +54,7 @@ class MysqlChannel(Channel):
         # own savepoint does the marker's job.
         self._needs_marker = not is_enclosed
         self._has_marker = False
+        self._watch: StatusWatch | None = None
         # The program may have written before the block began.
         self.has_work = True
         self._has_failed = False
@@ -121,6 +124,7 @@ class MysqlChannel(Channel):
 
     async def finish(self, outcome: Outcome) -> None:
         self._has_marker = self._has_failed = self.has_work = False
+        self._stop_watching()
         self._needs_marker = not self.transaction.is_joined
         await super().finish(outcome)
 
@@ -133,7 +137,7 @@ class MysqlChannel(Channel):
 
     async def _verify(self) -> None:
         await super()._verify()
-        if not self._has_marker or await self._release(_TRANSACTION_MARKER):
+        if await self._is_same():
             return
         if self._has_failed:
             self.is_doomed = True
@@ -146,9 +150,29 @@ class MysqlChannel(Channel):
         )
 
     async def _mark(self) -> None:
-        if self._needs_marker:
+        if not self._needs_marker:
+            return
+        self._stop_watching()
+        if StatusWatch.supports(connection := self.link.driver_connection()):
+            self._watch = StatusWatch(connection)
+        else:
             await self._execute(_TRANSACTION_MARKER)
             self._has_marker = True
+
+    async def _is_same(self) -> bool:
+        """Return whether the transaction of the last `_mark` is still open."""
+        if self._watch is None:
+            return not self._has_marker or await self._release(_TRANSACTION_MARKER)
+        if self._watch.is_outdated:
+            # Use a statement in place of the ping, so that the library handles a broken connection.
+            self._watch.is_outdated = False
+            await self._execute("DO 0")
+        return not self._watch.has_ended()
+
+    def _stop_watching(self) -> None:
+        watch, self._watch = self._watch, None
+        if watch is not None:
+            watch.close()
 
     async def _release(self, marker: str) -> bool:
         """Return whether the marker still existed."""

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
 
-from lockd._drivers import sql
+from lockd._drivers import asyncpg_commit, sql
 from lockd._drivers.channel import Channel
 from lockd._drivers.link import Status
 from lockd._errors import Outcome
@@ -35,6 +36,18 @@ class PostgresChannel(Channel):
         self._receipt: str | None = None
         # Whether the block may have committed, although the server has not confirmed an end.
         self._is_in_doubt = False
+
+    def observe(self, statement: Any) -> None:
+        """Note a COMMIT in the program's statement. A broken connection could not confirm it."""
+        if hasattr(statement, "as_string"):
+            # The driver reports an invalid composed statement itself.
+            with suppress(Exception):
+                statement = statement.as_string(self.link.driver_connection())
+        if isinstance(statement, bytes):
+            statement = statement.decode("latin-1")
+        if isinstance(statement, str) and sql.may_commit_in_postgres(statement):
+            for block in self.transaction.blocks:
+                block.record(Outcome.UNKNOWN)
 
     async def notice_end(self) -> None:
         await self._ask_link()
@@ -108,7 +121,7 @@ class PostgresChannel(Channel):
 
     async def _notice_commit(self) -> None:
         await self.notice_end()
-        # An adapter that intercepts the library's calls still misses a COMMIT statement.
+        # An adapter that intercepts the library's calls may still miss a COMMIT statement.
         is_usable = self.link.status() in (Status.OPEN, Status.UNREPORTED)
         if self._has_begun and self.link.sees_commits and is_usable:
             self._is_in_doubt |= not await self._is_same()
@@ -150,7 +163,19 @@ class PostgresChannel(Channel):
     async def _verify(self) -> None:
         # An earlier end of the transaction matters only if this commit fails.
         await self._ask_link()
-        await self.check_not_failed()
+        if asyncpg_commit.can_record(self.link.driver_connection()):
+            await super().check_not_failed()
+        else:
+            await self.check_not_failed()
+
+    async def _commit(self) -> None:
+        if not asyncpg_commit.can_record(connection := self.link.driver_connection()):
+            await self.link.commit()
+            return
+        with asyncpg_commit.recording(connection) as tags:
+            await self.link.commit()
+        if "ROLLBACK" in tags:
+            raise sql.aborted(self.transaction)
 
 
 def _is_in_failed_transaction(error: Exception) -> bool:

@@ -80,7 +80,9 @@ def transaction(connection: Any, block: Block) -> Iterator[Any]:
 def _channel(connection: Any, followed: Transaction, *, is_enclosed: bool) -> Channel:
     link = _Link(connection)
     if connection.vendor == "postgresql":
-        return PostgresChannel(link, followed)
+        postgres = PostgresChannel(link, followed)
+        _observe_statements(connection, postgres)
+        return postgres
     if connection.vendor == "mysql":
         channel = MysqlChannel(link, followed, is_enclosed=is_enclosed)
         if hasattr(link.connection, "query"):
@@ -90,6 +92,16 @@ def _channel(connection: Any, followed: Transaction, *, is_enclosed: bool) -> Ch
     if followed.tickets():
         raise sql.no_gateway(connection.vendor)
     return Channel(link, followed)
+
+
+def _observe_statements(connection: Any, channel: PostgresChannel) -> None:
+    def observe(execute: Callable[..., object], statement: object, *rest: object) -> object:
+        channel.observe(statement)
+        return execute(statement, *rest)
+
+    # The program's own `execute_wrapper` blocks remove the last element, and may end first.
+    connection.execute_wrappers.insert(0, observe)
+    channel.transaction.hooks.callback(connection.execute_wrappers.remove, observe)
 
 
 def _follow_transaction(connection: Any, channel: Channel) -> None:

@@ -59,6 +59,10 @@ class Link:
     def status(self) -> Status:
         return status_of(self.connection)
 
+    def driver_connection(self) -> Any:
+        """Return the driver's own connection, or `None` if the library has discarded it."""
+        return self.connection
+
     def isolation(self) -> object:
         """Return the driver's setting of the isolation level."""
         return getattr(self.connection, "isolation_level", None)

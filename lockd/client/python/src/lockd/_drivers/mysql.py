@@ -9,6 +9,7 @@ from lockd._drivers import Target, sql
 from lockd._drivers.channel import fencing
 from lockd._drivers.channel_mysql import MysqlChannel
 from lockd._drivers.link import Link, run
+from lockd._drivers.pymysql_status import STATUS_IN_TRANSACTION
 from lockd._shown import claim
 
 if TYPE_CHECKING:
@@ -16,8 +17,6 @@ if TYPE_CHECKING:
 
     from lockd._block import Block, Transaction
     from lockd._hold import Hold
-
-_STATUS_IN_TRANSACTION = 1
 
 
 class _Link(Link):
@@ -57,8 +56,8 @@ def _without_autocommit(connection: Any) -> Iterator[None]:
 def _following(connection: Any, followed: Transaction) -> Iterator[None]:
     channel = followed.adapter = MysqlChannel(_Link(connection), followed, is_enclosed=False)
     # Only PyMySQL reports whether a transaction is open.
-    status = getattr(connection, "server_status", _STATUS_IN_TRANSACTION)
-    channel.has_work = bool(status & _STATUS_IN_TRANSACTION)
+    status = getattr(connection, "server_status", STATUS_IN_TRANSACTION)
+    channel.has_work = bool(status & STATUS_IN_TRANSACTION)
     connect: Any = getattr(connection, "connect", None)
 
     def reconnect(*arguments: object) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
@@ -160,11 +161,20 @@ def _following(connection: Any, block: Block) -> ExitStack:
         channel.is_fenced &= block.outcome is not Outcome.COMMITTED or connection.closed
         return original()
 
+    original_wait = connection.wait
+
+    def wait(operation: object, *arguments: object, **options: object) -> object:
+        # psycopg has no hook for statements, but every cursor passes a generator to this method.
+        if inspect.isgenerator(operation):
+            channel.observe(inspect.getgeneratorlocals(operation).get("query"))
+        return original_wait(operation, *arguments, **options)
+
     hooks = sql.replacing(
         connection,
         commit=intercept(connection.commit, commit),
         rollback=intercept(connection.rollback, rollback),
         close=close,
+        wait=wait,
     )
     followed.hooks.enter_context(hooks)
     return followed.hooks

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from contextlib import contextmanager
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
@@ -24,6 +25,9 @@ _extensions = import_module("psycopg2.extensions")
 
 # The value of `connection.closed` after `close()`. A broken connection has the value 2.
 _CLOSED_BY_PROGRAM = 1
+
+# The channel of each connection that is in a block, by the connection's `id`.
+_CHANNELS: dict[int, PostgresChannel] = {}
 
 
 class _Link(Link):
@@ -87,10 +91,38 @@ def transaction(target: Any, block: Block) -> Iterator[Any]:
             block.transaction.hooks.close()
             target.putconn(connection)
         return
+    followed = block.transaction
     if not block.is_nested:
-        block.transaction.adapter = PostgresChannel(_Link(target), block.transaction)
-    with fencing(block.transaction.adapter, block):
+        followed.adapter = PostgresChannel(_Link(target), followed)
+        followed.hooks.enter_context(_observing(target, followed.adapter))
+    with fencing(followed.adapter, block):
         yield target
+
+
+@contextmanager
+def _observing(connection: Any, channel: PostgresChannel) -> Iterator[None]:
+    """Report the statements of the cursors that the connection's own factory makes meanwhile."""
+    before = connection.cursor_factory
+    # A subclass such as `DictConnection` has a default cursor of its own, which must stay.
+    factory = before or (_extensions.cursor if type(connection) is _extensions.connection else None)
+    observed = _observed(factory) if isinstance(factory, type) else factory
+    connection.cursor_factory, _CHANNELS[id(connection)] = observed, channel
+    try:
+        yield
+    finally:
+        _CHANNELS.pop(id(connection), None)
+        if connection.cursor_factory is observed:
+            connection.cursor_factory = before
+
+
+@functools.lru_cache
+def _observed(cursor: Any) -> type:
+    def execute(self: Any, query: object, *arguments: object, **options: object) -> object:
+        if channel := _CHANNELS.get(id(self.connection)):
+            channel.observe(query)
+        return cursor.execute(self, query, *arguments, **options)
+
+    return type(cursor.__name__, (cursor,), {"execute": execute})
 
 
 def show(connection: Any, hold: Hold) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
@@ -19,6 +20,10 @@ POSTGRES_RESET = "RESET fence.ticket"
 POSTGRES_ECHO = "SELECT current_setting('fence.ticket', true)"
 MYSQL_RESET = "SET @fence_ticket = ''"
 _MYSQL_DOES_NOT_EXIST = 1305
+_POSTGRES_COMMIT = re.compile(
+    r";(?:\s|--[^\n]*\n|/\*[^*]*\*/)*(?:commit\b|end\s+(?:work|transaction|and)\b|end[\s;]*$)",
+    re.IGNORECASE,
+)
 
 
 def postgres_for_transaction(placeholder: str) -> str:
@@ -31,6 +36,11 @@ def postgres_for_session(tickets: str) -> str:
 
 def mysql_for_transaction(tickets: str) -> str:
     return f"SET @fence_transaction_ticket = '{tickets}'"
+
+
+def may_commit_in_postgres(text: str) -> bool:
+    """Find a COMMIT among statements. A match in quoted text only makes an outcome unknown."""
+    return _POSTGRES_COMMIT.search(f";{text}") is not None
 
 
 def postgres_accepted(result: str) -> bool:

@@ -44,9 +44,12 @@ class _Link(Link):
         self._commit, self._rollback = connection._commit_impl, connection._rollback_impl
 
     def status(self) -> Status:
-        if self.connection.closed or self.connection.invalidated:
-            return Status.CLOSED
-        return status_of(self.connection.connection.driver_connection)
+        inner = self.driver_connection()
+        return Status.CLOSED if inner is None else status_of(inner)
+
+    def driver_connection(self) -> Any:
+        is_gone = self.connection.closed or self.connection.invalidated
+        return None if is_gone else self.connection.connection.driver_connection
 
     def isolation(self) -> object:
         driver = getattr(self.connection.connection.dbapi_connection, "isolation_level", None)
@@ -155,7 +158,7 @@ class Follower:
         self._hooks.callback(_CHANNELS.pop, connection, None)
         if not event.contains(connection.dialect, "handle_error", _handle_error):
             event.listen(connection.dialect, "handle_error", _handle_error, retval=True)
-        if isinstance(channel, MysqlChannel):
+        if isinstance(channel, (MysqlChannel, PostgresChannel)):
             event.listen(connection, "before_cursor_execute", _before_statement)
             self._hooks.callback(
                 event.remove, connection, "before_cursor_execute", _before_statement
@@ -236,6 +239,8 @@ def _before_statement(connection: Connection, _: object, statement: str, *__: ob
     channel = _CHANNELS.get(connection)
     if isinstance(channel, MysqlChannel):
         run(channel.before(statement))
+    elif isinstance(channel, PostgresChannel):
+        channel.observe(statement)
 
 
 def _handle_error(context: ExceptionContext) -> BaseException | None:
