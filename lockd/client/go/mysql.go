@@ -2,7 +2,8 @@
 //
 // These servers end a transaction on their own: a deadlock rolls it back, and DDL commits it. A
 // later COMMIT then succeeds. A savepoint shows whether the transaction is still the fenced one,
-// and the session's counters of statements show how it ended.
+// and the session's counters of statements show how it ended. A mysqlWatch spares most
+// transactions these precautions.
 
 package lockd
 
@@ -45,11 +46,19 @@ var (
 type endings struct{ commits, rollbacks uint64 }
 
 type mysqlDialect struct {
-	tx *sql.Tx
-	// before is nil unless Fenced began the transaction and can check it.
-	before  *endings
-	marked  atomic.Bool // whether the savepoint was set
-	tickets string      // the last ones that were presented
+	tx      *sql.Tx
+	tickets string // the last ones that were presented
+	// checked reports that Fenced began the transaction and sees its end.
+	checked bool
+	// watch, unless nil, takes the precautions when the work needs them. Otherwise a checked
+	// transaction has them from its start.
+	watch *mysqlWatch
+
+	// The precautions: the counters, the savepoint, and autocommit being off.
+	before            *endings
+	marked, suspended atomic.Bool
+	// rolledBack reports that the server rolled back before the precautions were taken.
+	rolledBack bool
 }
 
 func beginInMySQL(
@@ -75,27 +84,35 @@ func beginOnConn(
 ) (transaction, error) {
 	d := new(mysqlDialect)
 	err := conn.Raw(func(raw any) (err error) {
-		if conn, ok := raw.(driverConn); ok {
+		d.watch = watchMySQL(connectionSlot(conn), d)
+		if conn, ok := raw.(driverConn); ok && d.watch == nil {
 			d.before, err = readEndings(ctx, conn)
 		}
 		return err
 	})
+	stopWatch := func() {
+		if d.watch != nil {
+			conn.Raw(func(any) error { d.watch.stop(); return nil })
+		}
+	}
 	if err == nil {
 		d.tx, err = conn.BeginTx(ctx, options)
 	}
 	if err != nil {
+		stopWatch()
 		conn.Close()
 		return nil, err
 	}
 	t := newSQLTransaction(ctx, s, d.tx)
-	t.dialect, t.returned = d, make(chan struct{})
+	t.dialect, t.returned, d.checked = d, make(chan struct{}), true
+	if _, err := intercept(t); err != nil {
+		stopWatch()
+		d.checked = false // t works through the public interface
+	}
 	go func() {
 		defer close(t.returned)
 		conn.Close() // waits for the end of the transaction
 	}()
-	if _, err := intercept(t); err != nil {
-		d.before = nil // t works through the public interface
-	}
 	return t, nil
 }
 
@@ -105,8 +122,9 @@ func (d *mysqlDialect) present(ctx context.Context, tickets string) error {
 	if tickets == d.tickets {
 		return nil
 	}
-	isFirst := d.before != nil && d.tickets == ""
+	isFirst := d.checked && d.watch == nil && d.tickets == ""
 	if isFirst {
+		d.suspended.Store(true)
 		if _, err := d.tx.ExecContext(ctx, suspendAutocommit); err != nil {
 			return err
 		}
@@ -127,6 +145,29 @@ func (d *mysqlDialect) present(ctx context.Context, tickets string) error {
 	return err
 }
 
+// takePrecautions prepares a running transaction for statements that a watch cannot follow.
+func (d *mysqlDialect) takePrecautions(ctx context.Context, conn driverConn) (err error) {
+	if !d.suspended.Load() {
+		_, err = conn.ExecContext(ctx, suspendAutocommit, nil)
+		d.suspended.Store(err == nil)
+	}
+	if err == nil {
+		err = d.mark(ctx, conn)
+	}
+	if err == nil && d.before == nil {
+		d.before, err = readEndings(ctx, conn)
+	}
+	return err
+}
+
+func (d *mysqlDialect) mark(ctx context.Context, conn driverConn) (err error) {
+	if !d.marked.Load() {
+		_, err = conn.ExecContext(ctx, setSavepoint, nil)
+		d.marked.Store(err == nil)
+	}
+	return err
+}
+
 func (d *mysqlDialect) finish(
 	ctx context.Context, conn driverConn, tx driver.Tx, commit bool,
 ) ending {
@@ -136,20 +177,46 @@ func (d *mysqlDialect) finish(
 		defer cancel()
 	}
 	var early ending
-	if d.marked.Load() {
+	if d.watch != nil {
+		early = d.checkWatched(ctx, commit)
+	} else if d.marked.Load() {
 		early = checkSavepoint(ctx, conn, *d.before)
-	} else if d.before == nil && commit {
+	} else if !d.checked && commit {
 		early = checkCallersTransaction(ctx, conn)
 	}
 	commit = commit && (early.err == nil || early.outcome == Committed)
 	ended := finishPlainly(tx, commit)
-	if d.before != nil {
+	if d.suspended.Load() {
 		restore(ctx, conn, ended)
 	}
 	if early.err == nil || (commit && ended.outcome != RolledBack) {
 		return ended
 	}
 	early.disconnected = early.disconnected || ended.disconnected
+	return early
+}
+
+// checkWatched stops the watch, and returns an ending with an error if the transaction ended early.
+func (d *mysqlDialect) checkWatched(ctx context.Context, commit bool) ending {
+	d.watch.stop()
+	if commit {
+		if err := d.watch.noticeRollback(ctx); err != nil {
+			return endingOfCheck(err)
+		}
+	}
+	switch mayCommit := d.watch.mayCommit && d.before != nil; {
+	case d.rolledBack && mayCommit:
+		return ending{outcome: Unknown, err: errEndedEarly}
+	case d.rolledBack:
+		return ending{err: errServerRollback}
+	case !mayCommit:
+		return ending{}
+	}
+	early := checkSavepoint(ctx, d.watch, *d.before)
+	if early.outcome == RolledBack && early.err != nil && early.err != errServerRollback {
+		const text = "the connection failed after a statement that may have committed"
+		return ending{outcome: Unknown, err: errorf(ErrCommitUnknown, text)}
+	}
 	return early
 }
 

@@ -102,20 +102,46 @@ const serverStart = "extract(epoch from pg_postmaster_start_time())::text"
 func (t *pgxTransaction[Tx, Row]) handle() any { return t.tx }
 
 func (t *pgxTransaction[Tx, Row]) present(ctx context.Context, tickets string) error {
-	err := t.tickets.present(ctx, tickets)
-	if err != nil || t.id != "" || t.tickets.keepsSnapshot {
+	const identify = "SELECT pg_current_xact_id()::text, " + serverStart
+	if t.id != "" || t.tickets.keepsSnapshot {
+		return t.tickets.present(ctx, tickets)
+	}
+	batch := newPgxBatch(pgConnOf(t.conn))
+	if batch == nil {
+		if err := t.tickets.present(ctx, tickets); err != nil {
+			return err
+		}
+		return t.tx.QueryRow(ctx, identify).Scan(&t.id, &t.server)
+	}
+	batch.queue(setTickets, []byte(tickets))
+	batch.queue(identify)
+	var passes string
+	if err := batch.scan(ctx, &passes, &t.id, &t.server); err != nil {
 		return err
 	}
-	return t.tx.QueryRow(ctx, "SELECT pg_current_xact_id()::text, "+serverStart).Scan(&t.id, &t.server)
+	return t.tickets.accept(tickets, passes)
 }
 
 func (t *pgxTransaction[Tx, Row]) end(ctx context.Context, commit bool) ending {
 	defer pgxScopes.CompareAndDelete(t.conn, t.scope)
+	var status postgresStatus
+	if conn := pgConnOf(t.conn); conn != nil && ownsConnection(t.tx) {
+		status = statusOfPgx(conn)
+	}
+	ended := t.finish(ctx, commit, status.ready)
+	if status.idle {
+		return afterEndByStatement(ended)
+	}
+	return ended
+}
+
+func (t *pgxTransaction[Tx, Row]) finish(ctx context.Context, commit, ready bool) ending {
 	var failed error
-	if commit {
-		if failed = pgxExec(ctx, t.tx, postgresCheck); failed == nil {
-			return endingOfCommit(t.tx.Commit(ctx))
-		}
+	if commit && !ready {
+		failed = pgxExec(ctx, t.tx, postgresCheck)
+	}
+	if commit && failed == nil {
+		return endingOfCommit(t.tx.Commit(ctx))
 	}
 	ctx, cancel := forCleanup(ctx)
 	defer cancel()
@@ -174,8 +200,8 @@ func pgxExec[Tx PgxTx[Row], Row PgxRow](ctx context.Context, tx Tx, statement st
 
 // pgxConn returns the *pgx.Conn that a transaction shares with its savepoints.
 func pgxConn(tx any) any {
-	if conn := reflect.ValueOf(tx).MethodByName("Conn"); conn.IsValid() {
-		return conn.Call(nil)[0].Interface()
+	if conn := get(tx, "Conn"); conn != nil {
+		return conn
 	}
 	return new(int) // equal to no other key
 }

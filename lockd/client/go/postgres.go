@@ -9,9 +9,21 @@ import (
 	"strings"
 )
 
-// postgresCheck runs before the commit. A commit on a broken connection has an unknown outcome,
-// whereas a failure of this statement proves a rollback.
+// postgresCheck runs before the commit, unless the driver reports a usable connection. A commit on
+// a broken connection has an unknown outcome, whereas a failure of this query proves a rollback.
 const postgresCheck = "SELECT 1"
+
+// setTickets has a parameter to keep the tickets out of the statement's text, which tracers record.
+const setTickets = "SELECT set_config('fence.ticket', $1, true)"
+
+// afterEndByStatement corrects the ending of a transaction that the work had ended in SQL text.
+func afterEndByStatement(ended ending) ending {
+	if ended.outcome == Committed {
+		return ended
+	}
+	return ending{outcome: Unknown, err: errorf(ErrCommitUnknown,
+		"the work sent COMMIT or ROLLBACK as a statement: call the transaction's methods instead")}
+}
 
 // postgresTickets presents the tickets of one transaction, through database/sql or pgx.
 type postgresTickets struct {
@@ -41,14 +53,17 @@ func (p *postgresTickets) present(ctx context.Context, tickets string) error {
 	}
 	var err error
 	if !p.keepsSnapshot {
-		// A parameter keeps the tickets out of the statement's text, which tracers record.
-		err = p.row(ctx, "SELECT set_config('fence.ticket', $1, true)", tickets).Scan(&passes)
+		err = p.row(ctx, setTickets, tickets).Scan(&passes)
 	} else if err = p.exec(ctx, "SET LOCAL fence.ticket = '"+tickets+"'"); err == nil {
 		err = p.row(ctx, show).Scan(&passes)
 	}
 	if err != nil {
 		return err
 	}
+	return p.accept(tickets, passes)
+}
+
+func (p *postgresTickets) accept(tickets, passes string) error {
 	// A gateway replaces the tickets by an array of passes, and a bare server returns them.
 	if !strings.HasPrefix(passes, "{") {
 		return ErrNoGateway
@@ -96,7 +111,11 @@ func newPostgresDialect(tx *sql.Tx, isolation string) *postgresDialect {
 func (*postgresDialect) finish(
 	ctx context.Context, conn driverConn, tx driver.Tx, commit bool,
 ) ending {
-	if commit {
+	status := statusOfDriver(conn)
+	if status.idle {
+		return afterEndByStatement(finishPlainly(tx, commit))
+	}
+	if commit && !status.ready {
 		if _, err := conn.ExecContext(ctx, postgresCheck, nil); err != nil {
 			tx.Rollback()
 			return endingOfCheck(err)

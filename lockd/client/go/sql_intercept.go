@@ -70,6 +70,22 @@ func intercept(t *sqlTransaction) (*sqlTransaction, error) {
 	return t, nil
 }
 
+// connectionSlot returns the field in which a *sql.Conn has the driver's connection. It returns nil
+// if statements could bypass a replacement, because the pool has prepared them earlier. The caller
+// must be inside Conn.Raw.
+func connectionSlot(conn *sql.Conn) *driver.Conn {
+	dc := field(reflect.ValueOf(conn), "dc")
+	if dc == nil {
+		return nil
+	}
+	inner := reflect.ValueOf(dc).Elem()
+	if prepared := peek(inner, "openStmt"); prepared.Kind() != reflect.Map || prepared.Len() > 0 {
+		return nil
+	}
+	slot, _ := field(inner, "ci").(*driver.Conn)
+	return slot
+}
+
 // poolOf returns the pool of a transaction, or nil.
 func poolOf(tx *sql.Tx) *sql.DB {
 	if db, ok := field(reflect.ValueOf(tx), "db").(**sql.DB); ok {

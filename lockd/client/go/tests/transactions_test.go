@@ -8,6 +8,7 @@ import (
 	"database/sql/driver"
 	"errors"
 	"fmt"
+	"strings"
 	"testing"
 
 	"github.com/go-sql-driver/mysql"
@@ -106,11 +107,70 @@ func TestStatementsOfThePoolAndOpenRowsWorkAsWithoutLockd(t *testing.T) {
 	})
 }
 
-func TestUnguardedWriteAfterACaughtDeadlockIsRolledBackToo(t *testing.T) {
-	d := mariadb()
-	order, lock := lockOrder(t, connect(t))
-	db, admin := d.openGateway(t), d.open(t, d.admin)
+// withAndWithoutWatch runs a test on one connection to MariaDB. A statement that the pool has
+// prepared keeps the client from following the work's statements.
+func withAndWithoutWatch(t *testing.T, test func(*testing.T, *database, *sql.DB)) {
+	db := mariadb().openGateway(t)
 	db.SetMaxOpenConns(1)
+	t.Run("watched", func(t *testing.T) { test(t, mariadb(), db) })
+	defer must(db.Prepare("SELECT 1")).Close()
+	t.Run("unwatched", func(t *testing.T) { test(t, mariadb(), db) })
+}
+
+func TestDeadlockIsNoticedInEachFormOfStatement(t *testing.T) {
+	d := mariadb()
+	_, lock := lockOrder(t, connect(t))
+	const locking = "SELECT id FROM counters WHERE id BETWEEN 99 AND 100 FOR UPDATE"
+	read := func(rows *sql.Rows, err error) error {
+		for err == nil && rows.Next() {
+		}
+		check(err) // the deadlock follows the first row
+		return rows.Err()
+	}
+	db, other := d.openGateway(t), d.openGateway(t)
+	pooled := must(other.Prepare(locking))
+	for _, form := range []struct {
+		db  *sql.DB
+		run func(*sql.Tx) error
+	}{
+		{db, func(tx *sql.Tx) error { return read(tx.Query(locking)) }},
+		{db, func(tx *sql.Tx) error { return must(tx.Query(locking)).Close() }},
+		{db, func(tx *sql.Tx) error { return read(must(tx.Prepare(locking)).Query()) }},
+		{db, func(tx *sql.Tx) error { return failure(must(tx.Prepare(locking)).Exec()) }},
+		{other, func(tx *sql.Tx) error { return failure(tx.Stmt(pooled).Exec()) }},
+	} {
+		expect(t, lock.Fenced(t.Context(), form.db, func(_ context.Context, tx *sql.Tx) error {
+			equal(t, true, d.loseDeadlock(t, d.open(t, d.admin), func(statement string) error {
+				if strings.HasSuffix(statement, "= 100") {
+					return form.run(tx)
+				}
+				return failure(tx.Exec(statement))
+			}))
+			return nil
+		}), lockd.ErrRolledBack)
+	}
+}
+
+func TestUnusualStatementInsideASavepointIsNoEndOfTheTransaction(t *testing.T) {
+	order, lock := lockOrder(t, connect(t))
+	db := mariadb().openGateway(t)
+	expect(t, lock.Fenced(t.Context(), db, func(_ context.Context, tx *sql.Tx) error {
+		must(tx.Exec(entry(order, lock.Token())))
+		must(tx.Exec("SAVEPOINT own"))
+		must(tx.Exec("BEGIN NOT ATOMIC DO 0; END"))
+		contains(t, failure(tx.Exec("INSERT INTO counters VALUES (1, 0)")), "Duplicate")
+		return failure(tx.Exec("ROLLBACK TO own"))
+	}))
+	expectLedger(t, mariadb(), order, lock)
+}
+
+func TestUnguardedWriteAfterACaughtDeadlockIsRolledBackToo(t *testing.T) {
+	withAndWithoutWatch(t, writeAfterACaughtDeadlock)
+}
+
+func writeAfterACaughtDeadlock(t *testing.T, d *database, db *sql.DB) {
+	order, lock := lockOrder(t, connect(t))
+	admin := d.open(t, d.admin)
 	insert := fmt.Sprintf("INSERT INTO plain_items VALUES (%d)", -order)
 	err := lock.Fenced(t.Context(), db, func(_ context.Context, tx *sql.Tx) error {
 		execute := func(statement string) error { return failure(tx.Exec(statement)) }
@@ -127,10 +187,12 @@ func TestUnguardedWriteAfterACaughtDeadlockIsRolledBackToo(t *testing.T) {
 }
 
 func TestImplicitCommitIsNotTakenForARollback(t *testing.T) {
-	d := mariadb()
+	withAndWithoutWatch(t, commitImplicitly)
+}
+
+func commitImplicitly(t *testing.T, d *database, db *sql.DB) {
 	order, lock := lockOrder(t, connect(t))
-	db, write := d.openGateway(t), entry(order, lock.Token())
-	db.SetMaxOpenConns(1)
+	write := entry(order, lock.Token())
 	equal(t, lockd.RefusalOf(failure(db.Exec(write))), lockd.ErrNoTicket) // counts as a rollback
 	fenced := func(statements ...string) error {
 		return lock.Fenced(t.Context(), db, func(_ context.Context, tx *sql.Tx) error {
@@ -154,6 +216,24 @@ func TestImplicitCommitIsNotTakenForARollback(t *testing.T) {
 	equal(t, lockd.RefusalOf(err), lockd.ErrNoTicket)
 	equal(t, lockd.OutcomeOf(err) != lockd.RolledBack, true)
 	expectLedger(t, d, order, lock, lock, lock)
+}
+
+func TestCommitStatementIsNotTakenForARollback(t *testing.T) {
+	forEachLibrary(t, func(t *testing.T, p pool) {
+		disconnect := "SELECT pg_terminate_backend(pg_backend_pid())"
+		if p.driver == "mysql" {
+			disconnect = "KILL connection_id()"
+		}
+		for _, last := range []string{"SELECT nothing", disconnect} {
+			order, lock := lockOrder(t, connect(t))
+			err := p.fenced(t.Context(), lock, func(_ context.Context, execute executor) error {
+				check(errors.Join(execute(entry(order, lock.Token())), execute("COMMIT")))
+				return execute(last)
+			})
+			equal(t, err != nil && lockd.OutcomeOf(err) != lockd.RolledBack, true)
+			expectLedger(t, p.database, order, lock)
+		}
+	})
 }
 
 func TestIsolationLevelInSQLTextIsRefusedWithTheRemedy(t *testing.T) {
