@@ -13,14 +13,14 @@ enum Dialect {
   POSTGRESQL {
     @Override
     boolean present(Connection connection, String tickets) throws SQLException {
-      try (PreparedStatement statement =
-          connection.prepareStatement("SELECT set_config('fence.ticket', ?, true)")) {
+      try (PreparedStatement statement = connection.prepareStatement(SET_CONFIG)) {
         statement.setString(1, tickets);
-        // A gateway replaces the tickets by an array of passes. A bare server returns them as is.
-        try (ResultSet result = statement.executeQuery()) {
-          return result.next() && result.getString(1).startsWith("{");
+        if (!hasPasses(statement.executeQuery())) {
+          return false;
         }
       }
+      Pgjdbc.noteGateway(connection);
+      return true;
     }
 
     /** An aborted transaction refuses every query, but pgjdbc's commit would report nothing. */
@@ -93,6 +93,8 @@ enum Dialect {
     }
   };
 
+  static final String SET_CONFIG = "SELECT set_config('fence.ticket', ?, true)";
+
   private static final int LOCK_WAIT_TIMEOUT = 1205;
 
   /** InnoDB's errors for a changed row under snapshot isolation, a full lock table, a deadlock. */
@@ -104,6 +106,13 @@ enum Dialect {
       case "MariaDB", "MySQL" -> MYSQL;
       default -> UNSUPPORTED;
     };
+  }
+
+  /** Reads the result of {@link #SET_CONFIG}: a gateway's array of passes, or else the tickets. */
+  static boolean hasPasses(ResultSet result) throws SQLException {
+    try (result) {
+      return result.next() && result.getString(1).startsWith("{");
+    }
   }
 
   static void send(Connection connection, String sql) throws SQLException {

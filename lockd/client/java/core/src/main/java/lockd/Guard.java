@@ -132,7 +132,8 @@ public final class Guard implements AutoCloseable {
   /**
    * Releases the lock, and waits until the cell confirms it or the lease ends. If an open
    * transaction has run under the lock, or the thread is in a JPA transaction, this returns at
-   * once, and the end of that transaction releases it. Further calls do nothing.
+   * once, and the end of that transaction releases it. {@link LockRequest#releasedWithoutWaiting}
+   * omits the wait too. Further calls do nothing.
    *
    * @throws LockLostException if the lock was lost before its release was confirmed
    */

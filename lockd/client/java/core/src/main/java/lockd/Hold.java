@@ -21,6 +21,7 @@ final class Hold {
   private final Session session;
   private final Session.Call call;
   private final boolean isKeptAtClose;
+  private final boolean waitsForRelease;
   private final List<Pin> pins = new ArrayList<>();
 
   private final Chore release =
@@ -43,6 +44,7 @@ final class Hold {
     this.call = call;
     this.wants = request.wants;
     this.isKeptAtClose = request.isKeptAtClose;
+    this.waitsForRelease = request.waitsForRelease;
     this.grants = grants;
   }
 
@@ -114,7 +116,7 @@ final class Hold {
         });
   }
 
-  /** Ends the guard's share, and waits for the release if there is one. Throws after a loss. */
+  /** Ends the guard's share, and by default waits for a release. Throws after a loss. */
   void closeGuard() {
     hasGuard = false;
     CompletableFuture<Frame.Outcome> released;
@@ -136,7 +138,8 @@ final class Hold {
       throw e;
     }
     // The wait for the release's confirmation ends with the session's lease at the latest.
-    Frame.Outcome answer = released == null ? Frame.Plain.DONE : Signal.join(released);
+    Frame.Outcome answer =
+        released == null || !waitsForRelease ? Frame.Plain.DONE : Signal.join(released);
     if (answer == Frame.Plain.SESSION_ENDED) {
       throw lost(engine.apply(now -> session.end()));
     } else if (answer instanceof Frame.Refusal refusal) {
@@ -211,6 +214,11 @@ final class Hold {
             check();
             isCommitting = true;
           });
+    }
+
+    /** Notes a possible commit. Until {@link #record}, a loss has an unknown outcome. */
+    void doubt() {
+      engine.run(now -> isCommitting = true);
     }
 
     void record(Outcome ended) {

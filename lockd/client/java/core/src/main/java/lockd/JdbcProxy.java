@@ -41,14 +41,23 @@ final class JdbcProxy implements InvocationHandler {
   /** The texts in a plain statement's batch. */
   private final List<String> batch = new ArrayList<>();
 
+  /** Receives the calls of a statement; null for other objects. */
+  private final Piggyback piggyback;
+
   private final Object proxy;
 
+  /** {@code prepared} has the arguments with which the target was prepared, or is null. */
   private JdbcProxy(
-      Transactions transactions, Class<?> type, Object target, JdbcProxy parent, SqlText sql) {
+      Transactions transactions,
+      Class<?> type,
+      Object target,
+      JdbcProxy parent,
+      Object[] prepared) {
     this.transactions = transactions;
     this.target = target;
     this.parent = parent;
-    this.sql = sql;
+    this.sql = prepared == null ? null : new SqlText((String) prepared[0]);
+    this.piggyback = target instanceof Statement it ? new Piggyback(it, prepared) : null;
     this.proxy = Proxy.newProxyInstance(getClass().getClassLoader(), new Class<?>[] {type}, this);
   }
 
@@ -66,17 +75,19 @@ final class JdbcProxy implements InvocationHandler {
   @Override
   public Object invoke(Object self, Method method, Object[] arguments) throws SQLException {
     Object first = arguments == null ? null : arguments[0];
-    Transactions.Action call = () -> call(method, arguments);
+    Transactions.Action call =
+        () ->
+            piggyback == null ? call(target, method, arguments) : piggyback.call(method, arguments);
     Object result =
         switch (method.getName()) {
           case "equals" -> self == first;
           case "hashCode" -> System.identityHashCode(self);
           case "unwrap" -> ((Class<?>) first).isInstance(self) ? self : transactions.unwrap(call);
-          case "execute", "executeQuery", "executeUpdate", "executeLargeUpdate" ->
-              transactions.execute(
-                  (Statement) target,
-                  first instanceof String text ? new SqlText(text) : textOrUnseen(),
-                  call);
+          case "execute", "executeQuery", "executeUpdate", "executeLargeUpdate" -> {
+            SqlText text = first instanceof String it ? new SqlText(it) : textOrUnseen();
+            yield transactions.execute(
+                (Statement) target, text, piggyback.execution(text, method, arguments));
+          }
           case "addBatch", "clearBatch", "executeBatch", "executeLargeBatch" ->
               onBatch(method.getName(), first, call);
           case "insertRow", "updateRow", "deleteRow" ->
@@ -90,7 +101,7 @@ final class JdbcProxy implements InvocationHandler {
             yield queriesCatalog(method) ? transactions.lookUp(call) : transactions.watch(call);
           }
         };
-    return result == null ? null : wrapResult(method, first, result);
+    return result == null ? null : wrapResult(method, arguments, result);
   }
 
   private SqlText textOrUnseen() {
@@ -138,21 +149,26 @@ final class JdbcProxy implements InvocationHandler {
     };
   }
 
-  private Object wrapResult(Method method, Object first, Object result) {
+  private Object wrapResult(Method method, Object[] arguments, Object result) {
     Class<?> type = method.getReturnType();
     if (type != Connection.class && !WRAPPED.contains(type)) {
       return result;
     }
     for (JdbcProxy above = parent; above != null; above = above.parent) {
-      if (type == Connection.class ? above.parent == null : above.target == result) {
+      if (type == Connection.class ? above.parent == null : above.standsFor(result)) {
         return above.proxy;
       }
     }
-    SqlText text = parent == null && first instanceof String it ? new SqlText(it) : null;
-    return new JdbcProxy(transactions, type, result, this, text).proxy;
+    boolean isPrepared = parent == null && arguments != null && arguments[0] instanceof String;
+    return new JdbcProxy(transactions, type, result, this, isPrepared ? arguments : null).proxy;
   }
 
-  private Object call(Method method, Object[] arguments) throws SQLException {
+  private boolean standsFor(Object other) {
+    return target == other || piggyback != null && piggyback.isSubstitute(other);
+  }
+
+  /** Calls a method of the driver, whose exceptions pass unchanged. */
+  static Object call(Object target, Method method, Object[] arguments) throws SQLException {
     try {
       return method.invoke(target, arguments);
     } catch (InvocationTargetException e) {

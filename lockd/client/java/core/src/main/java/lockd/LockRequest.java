@@ -23,18 +23,25 @@ public final class LockRequest {
   final byte[] metadata;
   final long delay;
   final boolean isKeptAtClose;
+  final boolean waitsForRelease;
 
   LockRequest(Lockd client, Wants wants) {
-    this(client, wants, new byte[0], 0, false);
+    this(client, wants, new byte[0], 0, false, true);
   }
 
   private LockRequest(
-      Lockd client, Wants wants, byte[] metadata, long delay, boolean isKeptAtClose) {
+      Lockd client,
+      Wants wants,
+      byte[] metadata,
+      long delay,
+      boolean isKeptAtClose,
+      boolean waitsForRelease) {
     this.client = client;
     this.wants = wants;
     this.metadata = metadata;
     this.delay = delay;
     this.isKeptAtClose = isKeptAtClose;
+    this.waitsForRelease = waitsForRelease;
   }
 
   /** Returns a request that shows this text, of at most 4,096 bytes, in {@code lockd who}. */
@@ -44,7 +51,7 @@ public final class LockRequest {
       throw new IllegalArgumentException(
           "metadata may have at most " + METADATA_BYTES_MAX + " bytes");
     }
-    return new LockRequest(client, wants, bytes, delay, isKeptAtClose);
+    return new LockRequest(client, wants, bytes, delay, isKeptAtClose, waitsForRelease);
   }
 
   /**
@@ -55,7 +62,8 @@ public final class LockRequest {
     if (delay.isNegative() || delay.compareTo(DELAY_MAX) > 0) {
       throw new IllegalArgumentException("the delay after expiry must be between 0 and 60 s");
     }
-    return new LockRequest(client, wants, metadata, delay.toMillis(), isKeptAtClose);
+    return new LockRequest(
+        client, wants, metadata, delay.toMillis(), isKeptAtClose, waitsForRelease);
   }
 
   /**
@@ -63,7 +71,15 @@ public final class LockRequest {
    * during a shutdown. The lock is renewed until its guard is closed or the process exits.
    */
   public LockRequest keptAtClose() {
-    return new LockRequest(client, wants, metadata, delay, true);
+    return new LockRequest(client, wants, metadata, delay, true, waitsForRelease);
+  }
+
+  /**
+   * Returns a request whose release does not wait for the cell's confirmation, and so reports only
+   * a loss that the client already knows. Other clients may find the lock held for a moment.
+   */
+  public LockRequest releasedWithoutWaiting() {
+    return new LockRequest(client, wants, metadata, delay, isKeptAtClose, false);
   }
 
   /** Waits for the lock without a limit. An interrupt gives up the place in the queue. */

@@ -145,7 +145,8 @@ public final class Lockd implements AutoCloseable {
   private LockRequest several(Kind kind, List<LockRequest> locks) {
     List<Wants.Want> each = new ArrayList<>();
     for (LockRequest lock : locks) {
-      boolean hasOptions = lock.metadata.length > 0 || lock.delay > 0 || lock.isKeptAtClose;
+      boolean hasOptions =
+          lock.metadata.length > 0 || lock.delay > 0 || lock.isKeptAtClose || !lock.waitsForRelease;
       if (lock.client != this || lock.wants.kind() != Kind.ONE || hasOptions) {
         throw new IllegalArgumentException(
             "combine single locks of this client, and set options on the result");

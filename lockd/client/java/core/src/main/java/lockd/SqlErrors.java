@@ -62,6 +62,13 @@ final class SqlErrors {
         .orElse(error);
   }
 
+  static SQLException noGateway() {
+    return new SQLNonTransientException(
+        "no gateway accepted the tickets, so writes would not be fenced: connect the pool to"
+            + " lockd's gateway, not to the database",
+        "55000");
+  }
+
   static SQLException lost(LockLostException loss) {
     return new SQLNonTransientException(loss.getMessage(), FenceRefusal.STALE.sqlState(), loss);
   }

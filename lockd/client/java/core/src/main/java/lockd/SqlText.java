@@ -47,6 +47,15 @@ final class SqlText {
 
   private static final Pattern CALL = Pattern.compile("\\b(\\w++)[\"`]?\\s*+\\(");
 
+  private static final Pattern PLAIN_WRITE =
+      Pattern.compile("(?is)(?:insert|update|delete)\\s(?!.*(?:;|\\$\\d|\\breturning\\b))");
+
+  /** Also matches in a quoted text, which only makes an outcome unknown. */
+  private static final Pattern LATER_COMMIT =
+      Pattern.compile(
+          "(?i);(?:\\s++|--.*+|/\\*[^*]*+\\*/)*+"
+              + "(?:commit\\b|end\\s++(?:work|transaction)\\b|end[\\s;]*+\\z)");
+
   /** The keywords and functions before a parenthesis that show a query to be free of writes. */
   private static final Set<String> PURE =
       Set.of(
@@ -60,7 +69,7 @@ final class SqlText {
   /** The name of the savepoint that the statement sets or returns to, or null. */
   final String savepoint;
 
-  private final String text;
+  final String text;
 
   SqlText(String text) {
     Matcher matcher = Kind.OTHER.pattern.matcher(text).region(start(text), text.length());
@@ -81,6 +90,16 @@ final class SqlText {
 
   boolean beginsOrEnds() {
     return kind == Kind.BEGIN || kind == Kind.END;
+  }
+
+  /** Returns whether this is certainly one INSERT, UPDATE or DELETE without a RETURNING clause. */
+  boolean isPlainWrite() {
+    return PLAIN_WRITE.matcher(text).region(start(text), text.length()).lookingAt();
+  }
+
+  /** Returns whether a COMMIT may follow the first statement of the text. */
+  boolean mayHideCommit() {
+    return text.indexOf(';') >= 0 && LATER_COMMIT.matcher(text).find();
   }
 
   /** Returns whether MariaDB or MySQL may end the transaction's tickets at this statement. */

@@ -17,6 +17,11 @@ final class Transaction {
   /** The gateway's limit. */
   private static final int TICKETS_MAX = 16;
 
+  /** A statement that presents tickets in its own round trip. */
+  interface Carrier {
+    Object run(String tickets) throws SQLException;
+  }
+
   private final Connection connection;
 
   /** The acquisitions that stay held until this transaction ends. */
@@ -39,6 +44,9 @@ final class Transaction {
   private boolean hasPresented;
   private boolean hasRun;
   private boolean hasWritten;
+
+  /** Whether a text with several statements may have committed, which no rollback undoes. */
+  private boolean mayHaveCommitted;
 
   /** Whether the isolation level allows tickets after a read. Null until that matters. */
   private Boolean takesLateTickets;
@@ -128,7 +136,7 @@ final class Transaction {
       return;
     }
     addKeptTickets();
-    String tickets = Grant.tickets(ticketed.stream().flatMap(hold -> hold.grants.stream()));
+    String tickets = tickets();
     if (tickets.equals(presented)) {
       return;
     }
@@ -140,18 +148,33 @@ final class Transaction {
       throw SqlErrors.withoutTickets(e);
     }
     if (!isAccepted) {
-      throw new SQLNonTransientException(
-          "no gateway accepted the tickets, so writes would not be fenced: connect the pool to"
-              + " lockd's gateway, not to the database",
-          "55000");
+      throw SqlErrors.noGateway();
     }
     presented = tickets;
+  }
+
+  /** Runs the transaction's only statement together with the presentation of its tickets. */
+  Object presentWith(Carrier carrier) throws SQLException {
+    hasPresented = true;
+    try {
+      return carrier.run(tickets());
+    } catch (SQLException e) {
+      throw SqlErrors.withoutTickets(e);
+    }
+  }
+
+  String tickets() {
+    return Grant.tickets(ticketed.stream().flatMap(hold -> hold.grants.stream()));
   }
 
   /** Notes a statement that was sent, whether or not it has succeeded. */
   void ran(SqlText sql, boolean hasSucceeded) {
     hasRun |= hasSucceeded;
-    hasWritten = hasWritten || sql.mayWrite();
+    if (isFenced() && sql.mayHideCommit()) {
+      mayHaveCommitted = true;
+      pins.values().forEach(Hold.Pin::doubt);
+    }
+    hasWritten = hasWritten || mayHaveCommitted || sql.mayWrite();
     if (hasSucceeded && sql.kind == SqlText.Kind.SAVEPOINT) {
       setSavepoint(sql.savepoint);
     } else if (hasSucceeded && sql.kind == SqlText.Kind.ROLLBACK_TO) {
@@ -267,7 +290,8 @@ final class Transaction {
   /** Tells the locks the outcome of a commit, for the errors that report their loss. */
   void record(Outcome outcome) {
     if (hasWritten) {
-      pins.values().forEach(pin -> pin.record(outcome));
+      boolean isInDoubt = mayHaveCommitted && outcome == Outcome.ROLLED_BACK;
+      pins.values().forEach(pin -> pin.record(isInDoubt ? Outcome.UNKNOWN : outcome));
     }
   }
 

@@ -27,6 +27,11 @@ final class Transactions {
   /** A call of the driver. */
   interface Action {
     Object run() throws SQLException;
+
+    /** Returns a form of this call that also presents tickets, or null if there is none. */
+    default Transaction.Carrier carrier(Connection connection) throws SQLException {
+      return null;
+    }
   }
 
   private final Lockd client;
@@ -284,7 +289,7 @@ final class Transactions {
   private Object executeInTransaction(SqlText sql, Action action) throws SQLException {
     ThreadLocks caller = client.threadLocks();
     caller.unflushed.forEach(hold -> open.keep(hold, caller));
-    return fenced(sql, action);
+    return fenced(sql, action, null);
   }
 
   private Object executeInAutoCommit(Statement statement, SqlText sql, Action action)
@@ -329,7 +334,7 @@ final class Transactions {
       }
       Object result;
       try {
-        result = fenced(sql, action);
+        result = fenced(sql, action, action.carrier(connection));
       } catch (SQLException e) {
         throw e instanceof BatchUpdateException batch && keepsPartOf(batch)
             ? commitPartOf(batch)
@@ -420,15 +425,22 @@ final class Transactions {
     }
   }
 
-  /** Checks the locks, presents the tickets that the transaction lacks, and runs the action. */
-  private Object fenced(SqlText sql, Action action) throws SQLException {
+  /**
+   * Checks the locks, presents the tickets that the transaction lacks, and runs the action. A
+   * carrier, if not null, does the last two in one round trip.
+   */
+  private Object fenced(SqlText sql, Action action, Transaction.Carrier carrier)
+      throws SQLException {
     ThreadLocks caller = client.threadLocks();
     open.join(caller, caller.active());
     boolean isSent = false;
     try {
-      open.prepare(sql);
+      boolean isCarried = carrier != null && !open.tickets().isEmpty();
+      if (!isCarried) {
+        open.prepare(sql);
+      }
       isSent = true;
-      Object result = action.run();
+      Object result = isCarried ? open.presentWith(carrier) : action.run();
       open.ran(sql, true);
       return result;
     } catch (SQLException e) {

@@ -6,6 +6,8 @@ import java.net.ServerSocket;
 import java.net.Socket;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.IntSupplier;
 
 /** Forwards one TCP port on loopback to another, as {@code kubectl port-forward} does. */
@@ -13,6 +15,10 @@ final class Forwarder implements AutoCloseable {
   private final InetAddress loopback = InetAddress.getByName("127.0.0.1");
   private final ServerSocket server = new ServerSocket(0, 50, loopback);
   private final Set<Socket> sockets = ConcurrentHashMap.newKeySet();
+  private final AtomicBoolean isAnswered = new AtomicBoolean(true);
+
+  /** Counts the requests that follow an answer, which are the round trips of a single client. */
+  final AtomicInteger flights = new AtomicInteger();
 
   Forwarder(int target) throws IOException {
     this(() -> target);
@@ -46,19 +52,26 @@ final class Forwarder implements AutoCloseable {
     }
   }
 
-  private long forward(Socket client, int target) throws IOException {
+  private Void forward(Socket client, int target) throws IOException {
     sockets.add(client);
     try (client;
         Socket node = new Socket(loopback, target)) {
-      Programs.spawn(() -> copy(node, client));
-      return copy(client, node);
+      Programs.spawn(() -> copy(node, client, true));
+      return copy(client, node, false);
     }
   }
 
-  private static long copy(Socket from, Socket to) throws IOException {
+  private Void copy(Socket from, Socket to, boolean isAnswer) throws IOException {
     try (to) {
       to.setTcpNoDelay(true);
-      return from.getInputStream().transferTo(to.getOutputStream());
+      byte[] buffer = new byte[16384];
+      for (int length; (length = from.getInputStream().read(buffer)) >= 0; ) {
+        if (isAnswered.getAndSet(isAnswer) && !isAnswer) {
+          flights.incrementAndGet();
+        }
+        to.getOutputStream().write(buffer, 0, length);
+      }
+      return null;
     }
   }
 }
