@@ -6,6 +6,9 @@
 //!
 //! On a full server the write is a script instead, which compares the watch key's value, and the
 //! replication history with the one before the session's admission.
+//!
+//! A session that clears its ticket keeps its admission and its `WATCH`. When it presents the ticket
+//! again, one read of the hash replaces both the admission and the confirmation of the era.
 
 use lockd_fence::admission::{Admission, Admitted, Era, Event, Step};
 use lockd_fence::set::VerifiedTicket;
@@ -14,6 +17,7 @@ use stateright::{Checker, HasDiscoveries, Model, Property};
 
 const NO_STALE_WRITE: &str = "no write takes effect after a higher token was admitted";
 const HOLDER_IS_SERVED: &str = "the current holder is never refused";
+const NO_STALE_REUSE: &str = "no admission is reused after a higher token was admitted";
 const WRITE_IS_RETRIED: &str = "a holder writes after its transaction was aborted";
 
 /// The horizon of an era that no gateway has set yet.
@@ -35,6 +39,9 @@ enum Bug {
     SweepKeepsHorizon,
     RefusesAfterAbort,
     ScriptIgnoresHistory,
+    ReuseIgnoresMark,
+    ReuseIgnoresEra,
+    OverlooksBorrowersUnwatch,
 }
 
 /// A token and the era in which it was admitted.
@@ -70,6 +77,10 @@ enum Next {
     ConfirmEra,
     /// The session's Redis transaction is in flight, and may arrive arbitrarily late.
     Exec,
+    /// The client has cleared its ticket, and presents it again.
+    Reuse {
+        is_armed: bool,
+    },
     Ended,
 }
 
@@ -115,6 +126,7 @@ struct World {
     /// The highest token whose holder was told that it is admitted.
     admitted: u8,
     stale_write: bool,
+    stale_reuse: bool,
     holder_refused: bool,
     write_retried: bool,
 }
@@ -124,6 +136,8 @@ enum Action {
     Step(usize),
     /// The client sends `UNWATCH`, `DISCARD` or a transaction of its own.
     Unwatch(usize),
+    /// The client clears its ticket.
+    Clear(usize),
     /// The client presents its ticket on a new connection.
     Reconnect(usize),
     /// The watch key expires or is evicted. `FLUSHALL` is modelled as this event together with
@@ -333,8 +347,25 @@ impl DataFence {
                     session.next = self.first_of_arming();
                 }
             }
+            Next::Reuse { is_armed } => self.reuse(world, at, is_armed),
             _ => self.admission_step(world, at),
         }
+    }
+
+    fn reuse(&self, world: &mut World, at: usize, is_armed: bool) {
+        let Session { token, era, .. } = world.sessions[at];
+        let has_mark = world.data.fence.and_then(|it| it.mark) == Some((token, era))
+            || self.has(Bug::ReuseIgnoresMark);
+        let has_era =
+            world.fence().is_some_and(|it| it.era == era) || self.has(Bug::ReuseIgnoresEra);
+        if !(has_mark && has_era) {
+            return world.admit_again(at);
+        }
+        world.stale_reuse |= token < world.admitted;
+        world.sessions[at].next = match is_armed {
+            true => Next::Exec,
+            false => self.first_of_arming(),
+        };
     }
 
     fn raise_horizon(&self, world: &mut World) -> Option<()> {
@@ -384,6 +415,7 @@ impl Model for DataFence {
             left: self.bounds,
             admitted: 0,
             stale_write: false,
+            stale_reuse: false,
             holder_refused: false,
             write_retried: false,
         }]
@@ -399,6 +431,8 @@ impl Model for DataFence {
                 Next::Exec => {
                     actions.extend([Action::Step(at), Action::Unwatch(at), Action::Reconnect(at)]);
                 }
+                Next::ConfirmEra => actions.extend([Action::Step(at), Action::Clear(at)]),
+                Next::Reuse { .. } => actions.extend([Action::Step(at), Action::Unwatch(at)]),
                 _ => actions.push(Action::Step(at)),
             }
         }
@@ -419,11 +453,15 @@ impl Model for DataFence {
         match action {
             Action::Step(at) => self.step(&mut world, at),
             Action::Unwatch(at) => {
-                world.sessions[at].watch = Watch::None;
-                if !self.has(Bug::OverlooksClientsUnwatch) {
-                    world.sessions[at].next = self.first_of_arming();
+                let session = &mut world.sessions[at];
+                session.watch = Watch::None;
+                if let Next::Reuse { is_armed } = &mut session.next {
+                    *is_armed &= self.has(Bug::OverlooksBorrowersUnwatch);
+                } else if !self.has(Bug::OverlooksClientsUnwatch) {
+                    session.next = self.first_of_arming();
                 }
             }
+            Action::Clear(at) => world.sessions[at].next = Next::Reuse { is_armed: true },
             Action::Reconnect(at) => world.admit_again(at),
             Action::LoseKey => {
                 world.left.key_losses -= 1;
@@ -456,6 +494,7 @@ impl Model for DataFence {
     fn properties(&self) -> Vec<Property<DataFence>> {
         vec![
             Property::always(NO_STALE_WRITE, |_, world: &World| !world.stale_write),
+            Property::always(NO_STALE_REUSE, |_, world: &World| !world.stale_reuse),
             Property::always(HOLDER_IS_SERVED, |_, world: &World| !world.holder_refused),
             Property::sometimes(WRITE_IS_RETRIED, |_, world: &World| world.write_retried),
         ]
@@ -477,8 +516,8 @@ fn instance(sessions: usize, [key_losses, hash_losses, failovers, sweeps]: [u8; 
     }
 }
 
-fn explore(model: DataFence) -> impl Checker<DataFence> {
-    let checker = model.checker().finish_when(HasDiscoveries::AnyFailures);
+fn explore(model: DataFence, until: HasDiscoveries) -> impl Checker<DataFence> {
+    let checker = model.checker().finish_when(until);
     checker.spawn_bfs().join()
 }
 
@@ -498,7 +537,7 @@ fn data_fence_passes_no_stale_write_in_any_order() {
             ..instance(2, [1, 0, 1, 1])
         },
     ] {
-        let checker = explore(model);
+        let checker = explore(model, HasDiscoveries::AnyFailures);
         let states = checker.unique_state_count();
         println!("{:?}: {states} distinct states", model.bounds);
         checker.assert_properties();
@@ -521,12 +560,16 @@ fn each_planted_bug_breaks_the_data_fence() {
         (Bug::SweepKeepsHorizon, [0, 0, 0, 1], NO_STALE_WRITE),
         (Bug::RefusesAfterAbort, [1, 0, 0, 0], HOLDER_IS_SERVED),
         (Bug::ScriptIgnoresHistory, [0, 0, 1, 0], NO_STALE_WRITE),
+        (Bug::ReuseIgnoresMark, [0; 4], NO_STALE_REUSE),
+        (Bug::ReuseIgnoresEra, [0, 0, 1, 0], NO_STALE_REUSE),
+        (Bug::OverlooksBorrowersUnwatch, [0; 4], NO_STALE_WRITE),
     ] {
-        let checker = explore(DataFence {
+        let model = DataFence {
             bug: Some(bug),
             is_full: bug == Bug::ScriptIgnoresHistory,
             ..instance(3, bounds)
-        });
+        };
+        let checker = explore(model, HasDiscoveries::AnyOf([property].into()));
         let path = checker.discovery(property);
         let path = path.unwrap_or_else(|| panic!("{bug:?}: nothing breaks"));
         println!("{bug:?}: {:?}", path.into_actions());
