@@ -294,8 +294,9 @@ impl Relay {
 
     /// Asks Redis for the connection's client ID and user. Returns `false` if Redis refuses.
     async fn identify(&mut self) -> Result<bool, End> {
-        let connection = self.ask(&resp::command(&["CLIENT", "ID"])).await?;
-        let user = self.ask(&resp::command(&["ACL", "WHOAMI"])).await?;
+        let commands = [["CLIENT", "ID"], ["ACL", "WHOAMI"]].map(|it| resp::command(&it));
+        let connection = self.ask(&commands.concat()).await?;
+        let user = self.next_reply().await?;
         let (Value::Number(connection), Some(user)) = (connection, user.text()) else {
             return Ok(false);
         };
@@ -344,8 +345,12 @@ impl Relay {
 
     /// Sends a command of the gateway's own on this connection, which is idle.
     async fn ask(&mut self, command: &[u8]) -> Result<Value, End> {
-        self.from_server.wait_for(Awaited::Next);
         self.legs.tell_server(command).await?;
+        self.next_reply().await
+    }
+
+    async fn next_reply(&mut self) -> Result<Value, End> {
+        self.from_server.wait_for(Awaited::Next);
         match self.awaited().await? {
             Stop::Reply(value) => Ok(value),
             _ => Err(End::ServerBroke(io::Error::other(

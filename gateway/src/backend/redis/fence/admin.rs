@@ -519,7 +519,7 @@ impl Batching for Admin {
     }
 
     fn conflict(first: &Job, second: &Job) -> bool {
-        first.conflicts_with(second)
+        first.run_id() != second.run_id()
     }
 
     async fn call(&self, jobs: &[Job]) -> Vec<Reply> {

@@ -1,9 +1,11 @@
 //! Combines the admissions and releases of many sessions into one read and one transaction.
 //!
-//! A batch makes the same changes as its jobs would make one after the other, because no two of
-//! them name the same lock. It handles the usual cases only. A job that gets no answer is repeated
-//! alone, which is safe even if the batch's transaction is still on its way: that transaction
-//! watches the fence's hash, so any later change aborts it.
+//! A batch makes the same changes as its jobs would make one after the other, because each job sees
+//! the marks as the earlier ones have left them. It handles the usual cases only. A job that gets no
+//! answer is repeated alone, which is safe even if the batch's transaction is still on its way: that
+//! transaction watches the fence's hash, so any later change aborts it.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use lockd_protocol::types::LockName;
 
@@ -51,23 +53,6 @@ impl Job {
             Job::AdmitToData(_) => None,
         }
     }
-
-    /// Whether two jobs name the same lock or different servers, and so cannot share a batch.
-    pub(crate) fn conflicts_with(&self, other: &Job) -> bool {
-        let mut tickets = self.sets().flat_map(TicketSet::tickets);
-        let others = || other.sets().flat_map(TicketSet::tickets);
-        self.run_id() != other.run_id()
-            || tickets.any(|ticket| others().any(|it| it.lock == ticket.lock))
-    }
-
-    fn sets(&self) -> impl Iterator<Item = &TicketSet> {
-        let (first, second) = match self {
-            Job::Admit { new, earlier } => (&new.set, earlier.as_ref().map(|it| &it.set)),
-            Job::Release(of) | Job::Forget(of) => (&of.set, None),
-            Job::AdmitToData(set) => (set, None),
-        };
-        [first].into_iter().chain(second)
-    }
 }
 
 pub(crate) async fn run(
@@ -81,13 +66,15 @@ pub(crate) async fn run(
         c.sweep_if_due().await?;
     }
     let locks: Vec<_> = jobs.iter().map(Job::locks).collect();
+    let distinct = Vec::from_iter(BTreeSet::from_iter(locks.concat()));
     loop {
-        let mut state = c.look(&locks.concat()).await?;
+        let mut state = c.look(&distinct).await?;
         let has_own_rules = state.require_rules(config).is_ok() && !state.rules.differ();
         let Some((era, _)) = state.era.filter(|_| has_own_rules && state.has_history) else {
             return Ok(Vec::new());
         };
-        let mut marks = std::mem::take(&mut state.marks).into_iter();
+        let read = std::mem::take(&mut state.marks);
+        let mut latest: BTreeMap<_, _> = distinct.iter().zip(read).collect();
         let plan = Plan {
             config,
             profile,
@@ -96,8 +83,9 @@ pub(crate) async fn run(
         };
         let (mut transaction, mut replies) = (Batch::default(), Vec::new());
         for (job, locks) in jobs.iter().zip(&locks) {
-            let marks = marks.by_ref().take(locks.len()).collect();
-            let answer = plan.add(&mut transaction, job, locks, marks);
+            let mut marks: Vec<_> = locks.iter().map(|it| latest.remove(it).flatten()).collect();
+            let answer = plan.add(&mut transaction, job, locks, &mut marks);
+            latest.extend(locks.iter().zip(marks));
             replies.push(answer.map(|answer| Ok((answer, era))));
         }
         if transaction.is_empty() {
@@ -124,14 +112,14 @@ struct Plan<'a> {
 }
 
 impl Plan<'_> {
-    /// Adds the commands of one admission or release to the batch's transaction, and returns its
-    /// result. Adds nothing if the job cannot be batched.
+    /// Adds the commands of one admission or release to the batch's transaction, updates `marks`,
+    /// and returns the result. Changes nothing if the job cannot be batched.
     fn add(
         &self,
         transaction: &mut Batch,
         job: &Job,
         locks: &[&LockName],
-        marks: Vec<Option<Mark>>,
+        marks: &mut [Option<Mark>],
     ) -> Option<Admitted> {
         let config = self.config;
         match job {
@@ -142,12 +130,12 @@ impl Plan<'_> {
                     new: Some(new),
                     earlier: earlier.as_ref(),
                 };
-                let obstacle = self.state.obstacle(&new.set, &marks);
+                let obstacle = self.state.obstacle(&new.set, marks);
                 obstacle.or_else(|| admission.add_to(transaction, &new.set, locks, marks, self.era))
             }
             Job::AdmitToData(set) => {
-                let obstacle = self.state.obstacle(set, &marks);
-                obstacle.or_else(|| Some(admitting::raise(transaction, set, &marks, self.era)))
+                let obstacle = self.state.obstacle(set, marks);
+                obstacle.or_else(|| Some(admitting::raise(transaction, set, marks, self.era)))
             }
             Job::Release(of) => {
                 registering::strip_in(transaction, &of.name, self.profile.reader(config, &of.app)?);

@@ -303,10 +303,10 @@ impl Connected {
     /// user.
     pub(crate) async fn forget(&mut self, registration: &Registration) -> Result<(), CallError> {
         loop {
-            let state = self.look(&locks(&registration.set)).await?;
+            let mut state = self.look(&locks(&registration.set)).await?;
             let mut batch = Batch::default();
             batch.add(&["ACL", "DELUSER", &registration.name]);
-            unlist(&mut batch, registration, state.marks);
+            unlist(&mut batch, registration, &mut state.marks);
             if self.transact(&batch).await? {
                 return Ok(());
             }
@@ -539,12 +539,12 @@ fn parse_marks(
     marks.map_err(|error| CallError::Server(error.to_string()))
 }
 
-/// Adds commands that remove a holder's temporary user from the marks of its locks.
-pub(crate) fn unlist(batch: &mut Batch, registration: &Registration, marks: Vec<Option<Mark>>) {
+/// Removes a holder's temporary user from the marks of its locks, and adds commands that write them.
+pub(crate) fn unlist(batch: &mut Batch, registration: &Registration, marks: &mut [Option<Mark>]) {
     for (lock, mark) in locks(&registration.set).into_iter().zip(marks) {
+        *mark = mark.take().map(|it| it.without(&registration.name));
         if let Some(mark) = mark {
-            let text = mark.without(&registration.name).text();
-            batch.add(&["HSET", FENCE_KEY, &mark_field(lock), &text]);
+            batch.add(&["HSET", FENCE_KEY, &mark_field(lock), &mark.text()]);
         }
     }
 }

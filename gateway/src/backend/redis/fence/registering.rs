@@ -105,17 +105,17 @@ impl Admission<'_> {
     }
 
     /// Adds all commands of this admission to a Redis transaction. `marks` are those of the locks
-    /// in `all`, and must permit the admission. Adds nothing and returns `None` if the admission
-    /// needs more than one transaction.
+    /// in `all`, and must permit the admission; they are updated. Changes nothing and returns `None`
+    /// if the admission needs more than one transaction.
     pub(crate) fn add_to(
         &self,
         batch: &mut Batch,
         set: &TicketSet,
         all: &[&LockName],
-        marks: Vec<Option<Mark>>,
+        marks: &mut [Option<Mark>],
         era: Era,
     ) -> Option<Admitted> {
-        let change = self.change(set, all, marks, era).ok()?;
+        let change = self.change(set, all, marks.to_vec(), era).ok()?;
         let rights = |name: &str| self.profile.reader(self.config, app_of(name)?);
         let is_usual = |one: &Registered| rights(&one.name).is_some();
         let drains_modules = self.profile.unusual.writes_late && !change.below.is_empty();
@@ -123,6 +123,11 @@ impl Admission<'_> {
             return None;
         }
         close_in(batch, &change.below, rights);
+        for (lock, mark) in all.iter().zip(marks) {
+            if let Some((_, changed)) = change.marks.iter().find(|(of, _)| of == lock) {
+                *mark = Some(changed.clone());
+            }
+        }
         self.register_in(batch, change.marks);
         Some(admitted(change.raises))
     }
@@ -205,7 +210,7 @@ pub(crate) async fn release(
     registration: &Registration,
 ) -> Result<(), CallError> {
     loop {
-        let state = c.look(&locks(&registration.set)).await?;
+        let mut state = c.look(&locks(&registration.set)).await?;
         let installed = state.rules.user.as_ref();
         let app = &registration.app;
         let rights = match installed.is_some_and(|rules| *rules != config.rules) {
@@ -216,7 +221,7 @@ pub(crate) async fn release(
         };
         let mut batch = Batch::default();
         strip_in(&mut batch, &registration.name, &rights);
-        unlist(&mut batch, registration, state.marks);
+        unlist(&mut batch, registration, &mut state.marks);
         // Modify the fence's hash even if no mark changes: this aborts a delayed admission that
         // `WATCH`es the hash.
         batch.add(&["HSET", FENCE_KEY, "released", ""]);

@@ -24,7 +24,7 @@ pub(crate) async fn admit(
     confirmed: &[VerifiedTicket],
 ) -> Result<(Admitted, Option<Era>), CallError> {
     loop {
-        let state = c.look(&locks(set)).await?;
+        let mut state = c.look(&locks(set)).await?;
         state.require_rules(config)?;
         let Some((era, _)) = state.era else {
             return Ok((Admitted::Unseeded, None));
@@ -39,18 +39,18 @@ pub(crate) async fn admit(
             return Ok((Admitted::Unknown(era, ticket.clone()), None));
         }
         let mut batch = Batch::default();
-        let admitted = raise(&mut batch, set, &state.marks, era);
+        let admitted = raise(&mut batch, set, &mut state.marks, era);
         if c.transact(&batch).await? {
             return Ok((admitted, Some(era)));
         }
     }
 }
 
-/// Adds the commands that admit a set of tickets, whose current marks are `marks`.
+/// Adds the commands that admit a set of tickets, and updates their `marks`.
 pub(crate) fn raise(
     batch: &mut Batch,
     set: &TicketSet,
-    marks: &[Option<Mark>],
+    marks: &mut [Option<Mark>],
     era: Era,
 ) -> Admitted {
     let mut admitted = Admitted::Done;
@@ -65,7 +65,10 @@ pub(crate) fn raise(
         }
         batch.add(&["SET", &key, &value, "EX", WATCH_KEY_SECONDS]);
         batch.add(&["HSET", FENCE_KEY, &mark_field(&ticket.lock), &mark.text()]);
-        if before.as_ref().is_some_and(|it| it.token < ticket.token) {
+        if before
+            .replace(mark)
+            .is_some_and(|it| it.token < ticket.token)
+        {
             admitted = Admitted::Advanced;
         }
     }
