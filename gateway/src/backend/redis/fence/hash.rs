@@ -275,17 +275,25 @@ impl Connected {
     /// Runs the commands atomically. Returns `false` if the fence's hash has changed since it was
     /// last read.
     pub(crate) async fn transact(&mut self, commands: &Batch) -> Result<bool, CallError> {
+        Ok(self.execute(commands).await?.is_some())
+    }
+
+    /// Runs the commands as [`Connected::transact`] does, and returns their replies unless the hash
+    /// has changed. With the data fence, a full server returns an empty list.
+    pub(crate) async fn execute(
+        &mut self,
+        commands: &Batch,
+    ) -> Result<Option<Vec<Value>>, CallError> {
         let replies = self.link.send(&commands.as_transaction()).await?;
         match replies.last() {
-            Some(Value::Nil) => Ok(false),
+            Some(Value::Nil) => Ok(None),
             Some(Value::Array(done)) => {
-                for reply in done {
-                    refused(reply)?;
-                }
-                Ok(true)
+                done.iter().try_for_each(refused)?;
+                Ok(Some(done.clone()))
             }
             _ if self.data_rules.is_some() && replies.iter().any(data::full::is_full) => {
-                data::full::change_fence(&mut self.link, &self.seen, commands).await
+                let changed = data::full::change_fence(&mut self.link, &self.seen, commands);
+                Ok(changed.await?.then(Vec::new))
             }
             // The first error names the cause; the last one is only EXECABORT.
             _ => {

@@ -5,35 +5,42 @@
 use std::collections::BTreeSet;
 
 use super::acl::connection_of;
-use crate::backend::redis::wire::link::{Batch, Link, fact, refused};
+use super::hash::Connected;
+use crate::backend::redis::wire::link::{Batch, fact, refused};
 use crate::backend::redis::wire::resp::Value;
 use crate::net::upstream::CallError;
 
-/// Closes the connections of these holders' users that are blocked in a module's command.
+/// Runs a transaction that revokes rights of these holders' users and unblocks their connections,
+/// and then closes the connections that it has left blocked. Returns `false` if it was aborted.
+///
+/// The connections are listed within the transaction. A command that blocks later was checked
+/// against the new rights, and may come from the connection's next borrower.
 ///
 /// An admission keeps the users in the marks until this function has returned, so the next
 /// admission repeats the call after a failure.
-pub(crate) async fn end(link: &mut Link, registrations: &[&str]) -> Result<(), CallError> {
+pub(crate) async fn revoke_and_end(
+    server: &mut Connected,
+    mut revocation: Batch,
+    registrations: &[&str],
+) -> Result<bool, CallError> {
     let numbers = registrations.iter().filter_map(|name| connection_of(name));
     let numbers: Vec<String> = numbers.map(|number| number.to_string()).collect();
     if numbers.is_empty() {
-        return Ok(());
+        return server.transact(&revocation).await;
     }
     let list = ["CLIENT", "LIST", "ID"].into_iter();
     let list: Vec<&str> = list.chain(numbers.iter().map(String::as_str)).collect();
-    let mut asking = Batch::default();
-    for number in &numbers {
-        asking.add(&["CLIENT", "UNBLOCK", number, "ERROR"]);
-    }
-    asking.add(&list);
-    let clients = link.send(&asking).await?.pop().unwrap_or(Value::Nil);
-    refused(&clients)?;
-    let writing = blocked(clients.text().unwrap_or_default());
+    revocation.add(&list);
+    let Some(replies) = server.execute(&revocation).await? else {
+        return Ok(false);
+    };
+    let writing = blocked(replies.last().and_then(Value::text).unwrap_or_default());
     let mut batch = Batch::default();
     for name in registrations.iter().filter(|name| writing.contains(*name)) {
         batch.add(&["ACL", "DELUSER", name]);
     }
-    link.send(&batch).await?.iter().try_for_each(refused)
+    let replies = server.link.send(&batch).await?;
+    replies.iter().try_for_each(refused).map(|()| true)
 }
 
 /// Returns the users of the blocked connections in a `CLIENT LIST` reply.

@@ -87,9 +87,8 @@ impl Admission<'_> {
                 // tell a refused client that it is stale.
                 raise_in(&mut batch, set, state.marks);
                 seal(&mut batch, &state.rules);
-                if c.transact(&batch).await? {
-                    let names: Vec<_> = change.below.iter().map(|one| one.name.as_str()).collect();
-                    module_writes::end(&mut c.link, &names).await?;
+                let names: Vec<_> = change.below.iter().map(|one| one.name.as_str()).collect();
+                if module_writes::revoke_and_end(c, batch, &names).await? {
                     drained.extend(change.below);
                     advances |= change.raises;
                 }

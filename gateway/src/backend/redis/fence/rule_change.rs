@@ -57,8 +57,8 @@ pub(crate) async fn apply(
             batch.add(&["CLIENT", "UNBLOCK", &connection.to_string(), "ERROR"]);
         }
         batch.add(&["HSET", FENCE_KEY, "rules", &installed]);
-        if server.transact(&batch).await? {
-            return module_writes::end(&mut server.link, &kept).await;
+        if module_writes::revoke_and_end(server, batch, &kept).await? {
+            return Ok(());
         }
     }
 }
