@@ -16,5 +16,6 @@ pub(super) mod registering;
 pub(super) mod rule_change;
 pub(super) mod seal_user;
 pub(super) mod session;
+pub(super) mod state;
 pub(super) mod steps;
 pub(super) mod sweeping;

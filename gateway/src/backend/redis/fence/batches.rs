@@ -10,10 +10,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use lockd_protocol::types::LockName;
 
 use super::data::admitting;
-use super::hash::{Connected, Registration, State, locks, seal, unlist};
+use super::hash::{Connected, Registration, locks, seal, unlist};
 use super::mark::Mark;
 use super::profile::Profile;
 use super::registering::{self, Admission};
+use super::state::State;
 use crate::backend::redis::wire::link::Batch;
 use crate::config::RedisConfig;
 use crate::fence::admission::{Admitted, Era};

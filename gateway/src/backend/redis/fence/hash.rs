@@ -21,14 +21,14 @@ use lockd_protocol::types::{LockName, Token};
 
 use super::acl::{REGISTRATION, connection_of};
 use super::data;
-use super::mark::{Damaged, Eras, Mark};
-use super::seal_user::{REVOKED_SEAL, SEAL_USER, installed_rules, revocation, sealed};
-use crate::backend::redis::wire::link::{Batch, Link, field, refused, was_promoted};
+use super::mark::Mark;
+use super::seal_user::{SEAL_USER, revocation};
+use super::state::{Both, Reading, State};
+use crate::backend::redis::wire::link::{Batch, Link, refused};
 use crate::backend::redis::wire::resp::Value;
 use crate::config::RedisConfig;
-use crate::fence::admission::{Admitted, Era};
+use crate::fence::admission::Era;
 use crate::fence::set::{TicketSet, VerifiedTicket};
-use crate::fence::{TokenOrder, standing};
 use crate::limits::{SWEEP_AFTER_ADMISSIONS, SWEEP_PAGE_MARKS};
 use crate::net::upstream::CallError;
 use crate::rules::redis::FENCE_KEY;
@@ -81,75 +81,6 @@ pub(crate) struct Connected {
     seen: Vec<(String, Value)>,
 }
 
-/// A snapshot of the fence's state.
-pub(crate) struct State {
-    /// The server's run ID and replication ID.
-    run: String,
-    /// The era and its horizon. `None` if the hash is missing or not trusted.
-    pub(crate) era: Option<(Era, Token)>,
-    /// The eras stored in the fence's Redis hash, even if the gateway does not trust that hash.
-    pub(crate) eras: Option<Eras>,
-    /// The server was promoted, or the fence's hash was replaced, since the era began. Holders that
-    /// were admitted here may have been superseded on another server.
-    pub(crate) is_superseded: bool,
-    /// The server reports a replication ID, without which a failover may go unnoticed.
-    pub(crate) has_history: bool,
-    pub(crate) marks: Vec<Option<Mark>>,
-    seals: Both,
-    pub(crate) rules: Both,
-}
-
-/// A value that is stored twice in Redis: in the fence's hash and in the access list.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Both {
-    hash: Option<String>,
-    pub(crate) user: Option<String>,
-}
-
-impl Both {
-    pub(crate) fn differ(&self) -> bool {
-        self.hash.is_some() && self.hash != self.user
-    }
-}
-
-impl State {
-    /// Fails if the guard rules installed in the server differ from this gateway's.
-    pub(crate) fn require_rules(&self, config: &RedisConfig) -> Result<(), CallError> {
-        let installed = self.rules.user.as_ref();
-        if installed.is_some_and(|rules| *rules != config.rules) {
-            let text = format!("{OTHER_RULES}: {OTHER_RULES_REMEDY}");
-            return Err(CallError::Unsupported(text));
-        }
-        Ok(())
-    }
-
-    /// Returns the reason why a set of tickets cannot be admitted now, given the marks of its
-    /// locks, or `None` if it can.
-    pub(crate) fn obstacle(&self, set: &TicketSet, marks: &[Option<Mark>]) -> Option<Admitted> {
-        let Some((era, horizon)) = self.era else {
-            return Some(Admitted::Unseeded);
-        };
-        set.tickets().iter().zip(marks).find_map(|(ticket, mark)| {
-            let mark = mark.as_ref();
-            let stale = standing(mark.map(|mark| mark.token), ticket.token);
-            if let TokenOrder::Stale { needed } = stale {
-                return Some(Admitted::Stale {
-                    lock: ticket.lock.clone(),
-                    presented: ticket.token,
-                    needed,
-                });
-            }
-            let whole = mark.is_some_and(|mark| mark.era == era);
-            (!whole && ticket.token <= horizon).then(|| Admitted::Unknown(era, ticket.clone()))
-        })
-    }
-
-    /// Whether the seal has been invalidated, and no era has begun since.
-    pub(crate) fn is_revoked(&self) -> bool {
-        self.seals.user.as_deref() == Some(REVOKED_SEAL)
-    }
-}
-
 impl Connected {
     pub(crate) fn new(link: Link, config: &RedisConfig) -> Connected {
         Connected {
@@ -185,91 +116,24 @@ impl Connected {
     }
 
     async fn look_once(&mut self, locks: &[&LockName]) -> Result<State, CallError> {
-        let mut fields = vec!["HMGET".to_owned(), FENCE_KEY.to_owned()];
-        fields.extend(["run", "era", "horizon", "seal", "rules"].map(str::to_owned));
-        fields.extend(locks.iter().map(|lock| mark_field(lock)));
-        let (mut batch, is_in_data) = (Batch::default(), self.data_rules.is_some());
+        let is_in_data = self.data_rules.is_some();
+        let (mut batch, reading) = (Batch::default(), Reading::of(locks, is_in_data));
         batch.add(&["UNWATCH"]);
         batch.add(&["WATCH", FENCE_KEY]);
-        batch.add(&["INFO", "replication"]);
-        if !is_in_data {
-            batch.add(&["ACL", "GETUSER", SEAL_USER]);
-        }
-        batch.add(&fields);
+        reading.add_to(&mut batch);
         let replies = self.link.send(&batch).await?;
-        let info = replies.get(2).and_then(Value::text).unwrap_or_default();
-        // Check the server's role before any other error, because a replica that is loading its
-        // primary's data refuses HMGET.
-        if field(info, "role").is_some_and(|role| role != "master") {
-            if !is_in_data {
-                self.revoke_all().await?;
-            }
-            let text = "this server is a replica: let the gateway connect to the primary";
-            return Err(CallError::Server(text.into()));
-        }
-        replies.iter().try_for_each(refused)?;
-        let was_promoted = was_promoted(info);
-        let replication_id = field(info, "master_replid");
-        let has_history = replication_id.is_some();
-        let run = format!("{} {}", self.link.run_id, replication_id.unwrap_or(""));
-        let user = replies.get(3).filter(|_| !is_in_data);
-        let (seal, rules) = (user.and_then(sealed), user.and_then(installed_rules));
-        let Some(Value::Array(values)) = replies.into_iter().next_back() else {
-            return Err(CallError::Server(
-                "the server's reply to HMGET is not a list".into(),
-            ));
-        };
         if is_in_data {
-            self.seen = fields.into_iter().skip(2).zip(values.clone()).collect();
+            let values = replies.last().map_or(&[][..], Value::items).to_vec();
+            self.seen = reading.fields.iter().cloned().zip(values).collect();
         }
-        let mut values = values.into_iter();
-        let written = values.next();
-        let number = |value: Option<Value>| value?.text()?.parse::<i64>().ok();
-        let eras = values.next().and_then(|value| Eras::parse(value.text()?));
-        let horizon = number(values.next());
-        let mut both = |user| {
-            let hash = values
-                .next()
-                .and_then(|value| Some(value.text()?.to_owned()));
-            let hash = hash.filter(|text| !text.is_empty());
-            Both { hash, user }
-        };
-        let (mut seals, mut rules) = (both(seal), both(rules));
-        if is_in_data {
-            if seals.hash.take().is_some_and(|seal| seal != data::SEAL) {
-                return Err(CallError::Unsupported(data::OTHER_FENCE.into()));
-            }
-            rules.user.clone_from(&rules.hash);
+        if let Some(state) = reading.parse(&self.link.run_id, replies)? {
+            return Ok(state);
         }
-        let written = written.as_ref().and_then(Value::text);
-        let is_same_process = |written: &str| written.split(' ').next() == run.split(' ').next();
-        // A backup through replication changes Redis's replication ID without changing the data, so
-        // a new ID alone does not end the era. A fence of the first release has no seals to prove
-        // that the data is unchanged.
-        let is_continuous = written.is_some_and(|written| {
-            written == run || is_same_process(written) && !was_promoted && seals.hash.is_some()
-        });
-        let is_superseded = match written {
-            Some(_) => !is_continuous || seals.differ(),
-            None => was_promoted,
-        };
-        let era = match (eras, horizon) {
-            (Some(eras), Some(horizon)) if is_continuous && seals.hash == seals.user => {
-                let horizon = u64::try_from(horizon).unwrap_or(u64::MAX);
-                Some((eras.current(), Token(horizon)))
-            }
-            _ => None,
-        };
-        Ok(State {
-            run,
-            era,
-            eras,
-            is_superseded: is_superseded && !is_in_data,
-            has_history,
-            marks: parse_marks(values, eras)?,
-            seals,
-            rules,
-        })
+        if !is_in_data {
+            self.revoke_all().await?;
+        }
+        let text = "this server is a replica: let the gateway connect to the primary";
+        Err(CallError::Server(text.into()))
     }
 
     /// Runs the commands atomically. Returns `false` if the fence's hash has changed since it was
@@ -532,20 +396,6 @@ impl Connected {
 /// One page of a scan of the fence: lock names with their marks, and the cursor of the next page
 /// unless this is the last.
 pub(crate) type Page = (Vec<(String, Mark)>, Option<u64>);
-
-fn parse_marks(
-    values: impl Iterator<Item = Value>,
-    eras: Option<Eras>,
-) -> Result<Vec<Option<Mark>>, CallError> {
-    let mark = |value: Value| match value {
-        Value::Nil => Ok(None),
-        value => Ok(Some(
-            Mark::parse(value.text().unwrap_or_default())?.within(eras),
-        )),
-    };
-    let marks: Result<_, Damaged> = values.map(mark).collect();
-    marks.map_err(|error| CallError::Server(error.to_string()))
-}
 
 /// Removes a holder's temporary user from the marks of its locks, and adds commands that write them.
 pub(crate) fn unlist(batch: &mut Batch, registration: &Registration, marks: &mut [Option<Mark>]) {
