@@ -8,17 +8,21 @@
 //! the mark. The server checks rights before each command, each queued command and each call of a
 //! script.
 //!
+//! A connection that clears its tickets keeps its registration for the same tickets. The relay
+//! releases it before it forwards any other command.
+//!
 //! | modules | job |
 //! |---|---|
 //! | `relay`, `from_client`, `from_server`, `request` | move a client's bytes |
 //! | `intercept`, `hints` | answer some commands, and explain refusals |
 //! | `session`, `steps`, [`admin`], `batches`, `registering`, `module_writes` | admit tickets |
+//! | `reuse`, `state` | read the fence, and find admissions that need not be repeated |
 //! | `hash`, `mark`, `seal_user`, `history`, `rule_change`, `sweeping` | keep the fence's state |
 //! | [`keys`], `acl`, `commands`, `profile` | express guard rules as access rules |
 //! | [`install`], `preflight`, [`uninstall`], `saved_users` | create and remove the fence |
 //! | [`check`], `report`, `support`, `monitor` | find ways around the fence |
 //! | `nodes`, `sentinel` | find the primary and its replicas |
-//! | [`link`], `administrator`, `resp` | the gateway's own connections |
+//! | [`link`], `pipeline`, `administrator`, `resp` | the gateway's own connections |
 
 use std::sync::Arc;
 
@@ -121,13 +125,14 @@ impl Fenced for Redis {
 
     async fn close(gateway: &Gateway, set: &TicketSet) -> Result<(), Refusal> {
         if gateway.admin.config.is_in_data() {
-            let closing = Admitting::new(&gateway.admin);
+            let closing = Admitting::new(&gateway.admin, None);
             return gateway.admit(&closing, (), set, 0).await;
         }
         let closing = Registering {
             admin: &gateway.admin,
             new: None,
             earlier: None,
+            reuse: None,
         };
         gateway.admit(&closing, (), set, 0).await
     }

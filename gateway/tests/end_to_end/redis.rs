@@ -6,6 +6,7 @@ mod fence;
 mod flood;
 mod libraries;
 mod relay;
+mod reuse;
 mod server;
 mod sweeps;
 mod topology;

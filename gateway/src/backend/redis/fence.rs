@@ -13,6 +13,7 @@ pub(super) mod monitor;
 pub(crate) mod nodes;
 pub(super) mod profile;
 pub(super) mod registering;
+pub(super) mod reuse;
 pub(super) mod rule_change;
 pub(super) mod seal_user;
 pub(super) mod session;

@@ -18,6 +18,7 @@ use self::from_client::FromClient;
 use self::from_server::{Awaited, FromServer, Stop};
 use self::intercept::{Filter, Intercepted};
 use self::routing::Connection;
+use super::fence::reuse::KEPT_IDLE_MAX;
 use super::fence::session::Session;
 use super::wire::resp::{self, Value};
 use super::wire::sentinel::emulation::Emulation;
@@ -120,7 +121,8 @@ impl Relay {
                 Ok(())
             }
             None if self.from_client.stopped().is_some() => Ok(()),
-            None if self.needs_confirmation() => {
+            None if self.session.keeps_registration() => Box::pin(self.await_reuse()).await,
+            None if self.holds_back() => {
                 let confirmed = Box::pin(self.session.confirm()).await;
                 confirmed.map_err(|error| End::Dismissed(error.to_string()))
             }
@@ -128,18 +130,38 @@ impl Relay {
         }
     }
 
-    /// Whether a holder's bytes are waiting to be forwarded, and the gateway must first check that
-    /// the server's replication history is unchanged.
-    fn needs_confirmation(&self) -> bool {
-        !self.from_client.buffer.all_sent() && self.session.needs_confirmation()
+    /// Waits for the client's next command while the connection keeps a registration. Releases the
+    /// registration if that command is for the server, or if none arrives in time.
+    async fn await_reuse(&mut self) -> Result<(), End> {
+        if !self.holds_back() {
+            let moved = poll_fn(|cx| self.poll_relay(cx));
+            if let Ok(moved) = tokio::time::timeout(KEPT_IDLE_MAX, moved).await {
+                return moved;
+            }
+        }
+        if let Err(error) = self.session.unregister().await {
+            tracing::warn!(%error, "cannot revoke cleared tickets, so their connection is closed");
+            // Deliver the reply to the clearing. The next command gets no error, because drivers
+            // repeat a command only after a closed connection.
+            let telling = self.legs.tell_client(self.from_server.buffer.cleared());
+            let _ = tokio::time::timeout(LAST_WORDS_WAIT, telling).await;
+        }
+        self.end_if_unsettled()
     }
 
-    /// Relays bytes until a scanner finds a command or reply for the gateway, or the server's
-    /// replication history must be checked again.
+    /// Whether the client's bytes must wait until the gateway has released a kept registration, or
+    /// has checked that the server's replication history is unchanged.
+    fn holds_back(&self) -> bool {
+        !self.from_client.buffer.all_sent()
+            && (self.session.keeps_registration() || self.session.needs_confirmation())
+    }
+
+    /// Relays bytes until a scanner finds a command or reply for the gateway, or the client's bytes
+    /// must be held back.
     fn poll_relay(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), End>> {
         let mut silent = Silent::default();
         loop {
-            if self.needs_confirmation() {
+            if self.holds_back() {
                 return Poll::Ready(Ok(()));
             }
             ready!(self.poll_move(cx, &mut silent))?;
@@ -241,6 +263,10 @@ impl Relay {
             // replies, which also aborts an open transaction.
             return self.legs.tell_server(&resp::command(&["FENCE"])).await;
         }
+        if !self.from_server.buffer.all_sent() {
+            // Deliver the reply to a clearing in the same pipeline, so that no `ECHO` is needed.
+            poll_fn(|cx| self.poll_relay(cx)).await?;
+        }
         // Asking Redis for the connection's ID and user costs a round trip, so skip it if a reused
         // connection is already identified.
         let was_identified = std::mem::take(&mut self.is_identified);
@@ -286,9 +312,13 @@ impl Relay {
         Ok(())
     }
 
-    /// Admits the tickets, and lists them for operators under the client's current names.
+    /// Admits or clears the tickets, and lists them for operators under the client's current names.
     async fn admit(&mut self, tickets: &str) -> Result<(), Refusal> {
         self.client();
+        if tickets.is_empty() {
+            self.session.clear();
+            return Ok(());
+        }
         Box::pin(self.session.show(tickets)).await
     }
 

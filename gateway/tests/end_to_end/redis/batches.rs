@@ -9,11 +9,11 @@ use crate::common::{SHORT_TIMEOUT, outlast_short_timeout, start_gateway, until};
 
 const CLIENTS: u64 = 12;
 
-async fn beds() -> [RedisBed; 2] {
+pub(super) async fn beds() -> [RedisBed; 2] {
     [RedisBed::new().await, RedisBed::in_data(&[]).await]
 }
 
-async fn calls(root: &mut Client, command: &str) -> u64 {
+pub(super) async fn calls(root: &mut Client, command: &str) -> u64 {
     let statistics = root.ask(&["INFO", "commandstats"]).await;
     let count = statistics.split_once(&format!("cmdstat_{command}:calls="));
     count.map_or(0, |it| it.1.split(',').next().unwrap().parse().unwrap())
@@ -72,6 +72,45 @@ async fn batched_admissions_get_their_own_answers() {
         assert_code(&write(&mut clients[5], 4, "other").await, "FN002");
         assert_eq!(write(&mut clients[4], 4, "new").await, "+OK");
         assert_eq!(write(&mut newer, 3, "new").await, "+OK");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tickets_of_one_lock_share_a_batch_and_are_all_revoked() {
+    for bed in beds().await {
+        let stall = Stall::start(bed.direct()).await;
+        let text = stall.in_front(&bed.config_text(), bed.direct());
+        let (gateway, mut root) = (bed.gateway_of(&text, |_| {}).await, bed.root().await);
+        let mut clients = holders(&bed, gateway.address).await;
+        // In the second round, the batch has rising and falling tokens.
+        for (at, tokens) in [(100, [5, 5, 5]), (101, [3, 5, 4])] {
+            let mut other = bed.app(gateway.address).await;
+            let (lock, before) = (format!("items/{at}"), calls(&mut root, "exec").await);
+            stall.hold("HMGET");
+            for (client, token) in clients.iter_mut().zip(tokens.into_iter().cycle()) {
+                client.send(&show(&[(&lock, token)])).await;
+            }
+            stall.holds_one().await;
+            for _ in 0..10 * CLIENTS {
+                other.ask(&["PING"]).await;
+            }
+            stall.release().await;
+            for client in &mut clients {
+                client.reply().await;
+            }
+            let transactions = calls(&mut root, "exec").await - before;
+            assert!(
+                tokens != [5; 3] || transactions < CLIENTS - 1,
+                "{transactions}"
+            );
+            for (client, token) in clients.iter_mut().zip(tokens.into_iter().cycle()) {
+                assert_eq!(write(client, at, "new").await == "+OK", token == 5);
+            }
+            assert_eq!(other.show(&[(&lock, 6)]).await, "+OK");
+            for client in &mut clients {
+                assert!(write(client, at, "late").await.starts_with("-FENCED"));
+            }
+        }
     }
 }
 

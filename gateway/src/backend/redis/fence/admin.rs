@@ -15,6 +15,7 @@ use super::history;
 use super::mark::Mark;
 use super::profile::Profile;
 use super::registering::{self, Admission};
+use super::reuse::Reader;
 use super::state::State;
 use super::sweeping::{self, STEP_MARKS, Step};
 use crate::admission::batch::{self, Batching, Queue};
@@ -42,6 +43,7 @@ pub struct Admin {
     /// The idle connections. Each of the three locks below allows one request at a time, so there
     /// are at most three.
     pool: Pool<Connected>,
+    pub(super) reader: Reader,
     /// The lock for requests that change the fence.
     changing: Mutex<()>,
     /// Admissions and releases that wait for the gateway's own Redis connection, so that they can
@@ -127,6 +129,7 @@ impl Admin {
     pub(crate) fn new(config: &RedisConfig, target: Target, telemetry: Arc<Telemetry>) -> Admin {
         Admin {
             pool: Pool::default(),
+            reader: Reader::default(),
             changing: Mutex::default(),
             queue: Queue::default(),
             looking: Mutex::default(),
@@ -485,8 +488,13 @@ impl Admin {
     }
 
     async fn connect(&self) -> Result<Connected, CallError> {
-        let link = Link::own_at(&self.target, &self.config).await?;
+        let link = self.link().await?;
+        self.reader.follow(&link);
         Ok(Connected::new(link, &self.config))
+    }
+
+    pub(super) async fn link(&self) -> Result<Link, CallError> {
+        Link::own_at(&self.target, &self.config).await
     }
 
     /// Returns the server's properties as the last check has read them, or empty ones if no check

@@ -70,7 +70,7 @@ pub(crate) async fn run(
     let distinct = Vec::from_iter(BTreeSet::from_iter(locks.concat()));
     loop {
         let mut state = c.look(&distinct).await?;
-        let has_own_rules = state.require_rules(config).is_ok() && !state.rules.differ();
+        let has_own_rules = state.has_rules(config);
         let Some((era, _)) = state.era.filter(|_| has_own_rules && state.has_history) else {
             return Ok(Vec::new());
         };

@@ -63,6 +63,11 @@ impl Profile {
         Ok((profile, commands))
     }
 
+    /// Whether both profiles lead to the same ACL rules.
+    pub(crate) fn has_same_rights(&self, other: &Profile) -> bool {
+        self.unusual == other.unusual && self.databases == other.databases
+    }
+
     /// Returns the ACL rules that a configured application has without a ticket. The rules are
     /// cached, so `config` must be the same in every call.
     pub(crate) fn reader(&self, config: &RedisConfig, app: &str) -> Option<&[String]> {

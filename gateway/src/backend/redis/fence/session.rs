@@ -11,6 +11,8 @@ use super::admin::OTHER_SERVER;
 use super::data::watch_value;
 use super::hash::Registration;
 use super::hints;
+use super::profile::Profile;
+use super::reuse::{KEPT_IDLE_MAX, Kept, Reuse};
 use super::steps::{Admitting, Registering};
 use crate::admission::session;
 use crate::backend::redis::wire::resp;
@@ -37,8 +39,11 @@ pub(crate) struct Writer {
     user: String,
     /// The temporary user of the connection's latest admission, as which it has logged in.
     current: Option<Registration>,
-    /// Whether the connection's temporary user, `current`, still has its tickets.
+    /// Whether the connection's temporary user, `current`, still has the rights of its tickets. It
+    /// keeps them after [`Session::clear`].
     carries: bool,
+    /// The server's properties before the last admission, which determine the rights of `current`.
+    profile: Option<Arc<Profile>>,
     /// A failed admission for the connection's current Redis user, which may nevertheless have
     /// taken effect.
     doubtful: Option<Registration>,
@@ -52,6 +57,10 @@ pub(crate) struct Writer {
     /// With watch keys as the fence: the era of the last admission, or `None` if the admission must
     /// be repeated.
     era: Option<Era>,
+    /// With watch keys as the fence: the tickets of the last admission, even if they were cleared.
+    admitted: TicketSet,
+    /// With watch keys as the fence: the number of admissions, without the reused ones.
+    admissions: u64,
     /// With watch keys as the fence: the glob patterns of the keys that the tickets cover.
     covered: Vec<String>,
 }
@@ -68,10 +77,20 @@ impl Writer {
     }
 
     async fn admit_to_data(&mut self, gateway: &Gateway, set: &TicketSet) -> Result<(), Refusal> {
-        let fence = Admitting::new(&gateway.admin);
+        let is_recent = self
+            .confirmed
+            .is_some_and(|it| now() < it.after(KEPT_IDLE_MAX));
+        let kept = self.era.filter(|_| is_recent && self.admitted == *set);
+        let reuse = kept.map(|era| Reuse::new(Kept::Era(era)));
+        let fence = Admitting::new(&gateway.admin, reuse.as_ref());
         (self.era, self.confirmed, self.stale) = (None, None, None);
         gateway.admit(&fence, (), set, 0).await?;
-        self.era = fence.era();
+        self.era = fence.era().or(kept);
+        self.confirmed = reuse.and_then(Reuse::confirmed);
+        if self.confirmed.is_none() {
+            self.admitted.clone_from(set);
+            self.admissions += 1;
+        }
         self.covered.clear();
         for guard in &gateway.admin.config.guards {
             let locks = set.tickets().iter().map(|ticket| &ticket.lock);
@@ -80,18 +99,27 @@ impl Writer {
         Ok(())
     }
 
-    /// Admits new tickets for the Redis user that the connection is already logged in as.
+    /// Admits tickets for the Redis user that the connection is already logged in as.
     async fn register_again(
         &mut self,
         gateway: &Gateway,
         new: Registration,
     ) -> Result<(), Refusal> {
+        let profile = gateway.admin.known_profile();
+        let before = self.profile.replace(Arc::clone(&profile));
+        let has_same_rights = before.is_some_and(|it| it.has_same_rights(&profile));
+        let kept = self
+            .carried()
+            .filter(|it| has_same_rights && it.set == new.set);
+        let reuse = kept.map(|it| Reuse::new(Kept::Registration(it)));
         let fence = Registering {
             admin: &gateway.admin,
             new: Some(&new),
             earlier: self.carried(),
+            reuse: reuse.as_ref(),
         };
         let admitted = gateway.admit(&fence, (), &new.set, 0).await;
+        self.confirmed = reuse.and_then(Reuse::confirmed).or(self.confirmed);
         match admitted {
             Ok(()) => (self.current, self.carries, self.stale) = (Some(new), true, None),
             Err(_) => (self.doubtful, self.is_reusable) = (Some(new), false),
@@ -130,6 +158,7 @@ impl session::Writer for Writer {
             }
             _ => user.clone(),
         };
+        self.profile = Some(gateway.admin.known_profile());
         let random = || format!("{:032x}", rand::random::<u128>());
         let new = Registration {
             name: acl::registration_name(&app, self.connection),
@@ -142,6 +171,7 @@ impl session::Writer for Writer {
             admin: &gateway.admin,
             new: Some(&new),
             earlier: self.current.as_ref(),
+            reuse: None,
         };
         let admitted = gateway.admit(&fence, (), set, 0).await;
         match &admitted {
@@ -155,6 +185,7 @@ impl session::Writer for Writer {
 
     async fn release(&mut self, gateway: &Gateway) -> Result<(), CallError> {
         self.covered.clear();
+        self.admitted = TicketSet::default();
         if let Some(doubtful) = &self.doubtful {
             gateway.admin.release(doubtful).await?;
             self.doubtful = None;
@@ -193,6 +224,18 @@ fn forget(gateway: &Arc<Gateway>, registration: Registration) {
 }
 
 impl Session {
+    /// Clears the session's tickets, but keeps their admission for reuse. The session must be idle.
+    pub(crate) fn clear(&mut self) {
+        self.carries_nothing();
+        self.writer.covered.clear();
+    }
+
+    /// Whether the connection's user still has the rights of cleared tickets. None of the client's
+    /// bytes may then be forwarded.
+    pub(crate) fn keeps_registration(&self) -> bool {
+        self.writer.carries && self.set.is_empty()
+    }
+
     /// Whether [`Session::confirm`] must be called before more of the client's bytes are forwarded.
     pub(crate) fn needs_confirmation(&self) -> bool {
         self.writer.carries && self.writer.confirmed.is_none_or(|expiry| expiry <= now())
@@ -318,6 +361,11 @@ impl Session {
     /// Returns the era of the session's last admission, unless that must be repeated.
     pub(crate) fn era(&self) -> Option<Era> {
         self.writer.era
+    }
+
+    /// Returns a number that changes with each admission, unless the previous one was reused.
+    pub(crate) fn admissions(&self) -> u64 {
+        self.writer.admissions
     }
 
     /// Requires a new admission before the next guarded write.

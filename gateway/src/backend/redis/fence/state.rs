@@ -58,6 +58,11 @@ impl State {
         Ok(())
     }
 
+    /// Whether this gateway's guard rules are installed, and all registrations follow them.
+    pub(crate) fn has_rules(&self, config: &RedisConfig) -> bool {
+        self.require_rules(config).is_ok() && !self.rules.differ()
+    }
+
     /// Returns the reason why a set of tickets cannot be admitted now, given the marks of its
     /// locks, or `None` if it can.
     pub(crate) fn obstacle(&self, set: &TicketSet, marks: &[Option<Mark>]) -> Option<Admitted> {

@@ -1,5 +1,6 @@
 //! Maps each step of an admission to a call of the gateway's own connections, for the access-list
-//! fence and for the data fence. Each tries a batch before a call of its own.
+//! fence and for the data fence. Each tries the connection's kept admission, then a batch, and then
+//! a call of its own.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -8,6 +9,7 @@ use lockd_protocol::types::Token;
 use super::admin::Admin;
 use super::batches::Job;
 use super::hash::Registration;
+use super::reuse::Reuse;
 use crate::admission::steps::Fence;
 use crate::fence::admission::{Admitted, Era};
 use crate::fence::set::{TicketSet, VerifiedTicket};
@@ -21,6 +23,7 @@ pub(crate) struct Registering<'a> {
     /// The Redis user and tickets from this connection's previous admission, which the new
     /// admission replaces. Both admissions may use the same user.
     pub(crate) earlier: Option<&'a Registration>,
+    pub(crate) reuse: Option<&'a Reuse<'a>>,
 }
 
 impl Fence for Registering<'_> {
@@ -32,6 +35,11 @@ impl Fence for Registering<'_> {
     }
 
     async fn attempt(&self, (): (), set: &TicketSet, _: i64) -> Result<Admitted, CallError> {
+        if let Some(reuse) = self.reuse
+            && reuse.succeeds(self.admin, set).await
+        {
+            return Ok(Admitted::Done);
+        }
         if let Some(new) = self.new {
             let (new, earlier) = (new.clone(), self.earlier.cloned());
             let job = Job::Admit { new, earlier };
@@ -64,6 +72,7 @@ impl Fence for Registering<'_> {
 /// One admission to the fence that lives in Redis's data.
 pub(crate) struct Admitting<'a> {
     admin: &'a Arc<Admin>,
+    reuse: Option<&'a Reuse<'a>>,
     progress: Mutex<Progress>,
 }
 
@@ -75,14 +84,15 @@ struct Progress {
 }
 
 impl<'a> Admitting<'a> {
-    pub(crate) fn new(admin: &'a Arc<Admin>) -> Admitting<'a> {
+    pub(crate) fn new(admin: &'a Arc<Admin>, reuse: Option<&'a Reuse<'a>>) -> Admitting<'a> {
         Admitting {
             admin,
+            reuse,
             progress: Mutex::default(),
         }
     }
 
-    /// Returns the era in which the tickets were admitted.
+    /// Returns the era in which the tickets were admitted, unless an admission was reused.
     pub(crate) fn era(&self) -> Option<Era> {
         self.progress().era
     }
@@ -101,6 +111,11 @@ impl Fence for Admitting<'_> {
     }
 
     async fn attempt(&self, (): (), set: &TicketSet, _: i64) -> Result<Admitted, CallError> {
+        if let Some(reuse) = self.reuse
+            && reuse.succeeds(self.admin, set).await
+        {
+            return Ok(Admitted::Done);
+        }
         let job = Job::AdmitToData(set.clone());
         if let Some((admitted, era)) = self.admin.in_batch(job).await? {
             self.progress().era = Some(era);

@@ -35,7 +35,7 @@ pub(super) enum Watch {
     /// A `WATCH` may be in effect on the connection, but no write may rely on it.
     Unsure,
     /// The connection has a `WATCH` on the watch keys, and their values, read afterwards, matched
-    /// the session's tickets.
+    /// the session's last admission.
     Armed,
 }
 

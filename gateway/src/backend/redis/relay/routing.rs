@@ -135,6 +135,8 @@ impl Relay {
             self.connection.has_subscribed = true;
         } else if is(&"auth") || is(&"hello") {
             self.connection.may_begin = false;
+            // The next user may not be allowed to watch the fence's keys.
+            self.connection.watch = self.connection.watch.unsure();
         } else if is(&"watch") && !in_multi && !self.connection.client_watches {
             if !self.synchronize().await? {
                 return Ok(());
@@ -274,7 +276,8 @@ impl Relay {
             self.note_refusal(&misplaced).await?;
             return self.refuse(&misplaced).await;
         }
-        self.connection.watch = self.connection.watch.unsure();
+        let (watch, admissions) = (self.connection.watch, self.session.admissions());
+        self.connection.watch = watch.unsure();
         if !self.synchronize().await? {
             return self.unregister().await;
         }
@@ -288,7 +291,12 @@ impl Relay {
             }
             self.connection.is_logged_in = true;
         }
-        let admitted = match self.admit(tickets).await {
+        let presented = self.admit(tickets).await;
+        if presented.is_ok() && self.session.admissions() == admissions {
+            // The admission was kept or reused, so the `WATCH` still guards its tickets.
+            self.connection.watch = watch;
+        }
+        let admitted = match presented {
             // Reading the watch keys proves that this connection has reached the right server.
             Ok(()) if !self.session.set.is_empty() => self.arm().await?,
             presented => presented,

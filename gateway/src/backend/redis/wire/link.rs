@@ -50,6 +50,8 @@ pub(crate) const EARLIER_CONNECTION_NAME: &str = "lockd-gateway";
 pub(crate) struct Link {
     stream: Stream,
     received: Vec<u8>,
+    /// The progress of the search for the end of the first reply in `received`.
+    end: End,
     /// The server's run ID, which identifies its process and changes at each restart.
     pub(crate) run_id: String,
     /// The version that the server reports.
@@ -73,6 +75,10 @@ impl Batch {
 
     pub(crate) fn is_empty(&self) -> bool {
         self.count == 0
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.count
     }
 
     /// Returns the commands in RESP.
@@ -162,6 +168,7 @@ impl Link {
         Link {
             stream,
             received: Vec::new(),
+            end: End::default(),
             run_id: String::new(),
             version: String::new(),
             mode: String::new(),
@@ -194,23 +201,33 @@ impl Link {
 
     /// Sends commands and reads one reply for each. The caller must check the replies for errors.
     pub(crate) async fn send(&mut self, batch: &Batch) -> Result<Vec<Value>, CallError> {
-        self.stream.write_all(&batch.bytes).await?;
-        self.stream.flush().await?;
+        self.write(&batch.bytes).await?;
         let mut replies = Vec::with_capacity(batch.count.min(1024));
-        let mut end = End::default();
         while replies.len() < batch.count {
-            let Some(length) = end.find(&self.received)? else {
-                let received = self.receive().await;
-                received.map_err(|error| why_closed(&replies).unwrap_or(error))?;
+            let reply = self.reply().await;
+            replies.push(reply.map_err(|error| why_closed(&replies).unwrap_or(error))?);
+        }
+        Ok(replies)
+    }
+
+    pub(super) async fn write(&mut self, commands: &[u8]) -> Result<(), CallError> {
+        self.stream.write_all(commands).await?;
+        Ok(self.stream.flush().await?)
+    }
+
+    /// Reads the next reply. Cancel safe.
+    pub(super) async fn reply(&mut self) -> Result<Value, CallError> {
+        loop {
+            let Some(length) = self.end.find(&self.received)? else {
+                self.receive().await?;
                 continue;
             };
             let whole = self.received.get(..length).unwrap_or_default();
             let (value, _) = resp::parse(whole)?.ok_or(Malformed)?;
             self.received.drain(..length);
-            replies.push(value);
-            end = End::default();
+            self.end = End::default();
+            return Ok(value);
         }
-        Ok(replies)
     }
 
     async fn receive(&mut self) -> Result<(), CallError> {
