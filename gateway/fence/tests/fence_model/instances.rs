@@ -7,6 +7,7 @@ use crate::instance::{Bounds, Instance};
 use crate::rules::{Rule, Rules};
 
 mod batches_and_sweeps;
+mod remembered;
 
 const BOUNDS: Bounds = Bounds {
     grants: 2,
@@ -20,6 +21,7 @@ const BOUNDS: Bounds = Bounds {
     floors: 0,
     rollbacks: 0,
     snapshots: 0,
+    guesses: 0,
     batches: 0,
     sweeps: 0,
 };
@@ -184,6 +186,7 @@ pub(crate) fn sound() -> Vec<Instance> {
         atomic("atomic: two locks", CROSSED, Bounds { grants: 3, ..CRASH }),
     ];
     instances.extend(batches_and_sweeps::sound());
+    instances.extend(remembered::sound());
     instances
 }
 
@@ -332,6 +335,7 @@ pub(crate) fn broken() -> Vec<(Instance, &'static str)> {
         ),
     ];
     instances.extend(batches_and_sweeps::broken());
+    instances.extend(remembered::broken());
     instances
 }
 
