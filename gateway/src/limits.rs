@@ -317,6 +317,13 @@ pub const ADMIN_CONNECTIONS_DEFAULT: usize = 4;
 /// Most admissions in one call to the server.
 pub const BATCH_REQUESTS_MAX: usize = 64;
 
+/// Most batches in flight that look up the passes of tickets that PostgreSQL has admitted before.
+pub const KEPT_BATCHES_MAX: usize = 16;
+
+/// Longest `BEGIN` that the gateway answers itself, and longest unit that it forwards with remembered
+/// passes, bytes. It must be inspected whole, and fit into a socket's buffer.
+pub const OPENING_BYTES_MAX: usize = 2048;
+
 /// The maximum number of admissions that wait for a batch. Further ones make separate calls.
 pub const BATCH_QUEUE_MAX: usize = 1024;
 
@@ -471,4 +478,5 @@ const _: () = assert!(
     TICKETS_PER_SESSION_MAX * (lockd_protocol::limits::TICKET_TEXT_BYTES_MAX + 1)
         < HTTP_BUFFER_BYTES
 );
+const _: () = assert!(OPENING_BYTES_MAX <= STATEMENT_LOOK_BYTES);
 const _: () = assert!(VALUE_BYTES_MAX < STORE_BATCH_BYTES_MAX);

@@ -1,6 +1,6 @@
 //! Combines concurrent admissions into one call to the server. Knows nothing of any fence.
 //!
-//! One call is in flight at a time, and the requests that arrive meanwhile share the next one.
+//! By default one call is in flight, and the requests that arrive meanwhile share the next one.
 //! There is no timer, so a lone request does not wait.
 //!
 //! A spawned task makes the calls. Dropping a [`submit`] future therefore never interrupts a call
@@ -19,6 +19,9 @@ pub(crate) trait Batching: Sized + Send + Sync + 'static {
     type Request: Send + Sync;
     type Reply: Send;
 
+    /// How many calls may be in flight at once.
+    const CALLS_MAX: usize = 1;
+
     fn queue(&self) -> &Queue<Self::Request, Self::Reply>;
 
     /// Whether two requests must not share a call, for example because they name the same lock.
@@ -31,30 +34,31 @@ pub(crate) trait Batching: Sized + Send + Sync + 'static {
 /// The queue of requests that wait for the next batched call to the server.
 pub(crate) struct Queue<Request, Reply> {
     state: Mutex<State<Request, Reply>>,
-    /// This mutex is held from the choice of a batch until its call to the server has ended.
-    in_flight: tokio::sync::Mutex<()>,
+    /// A read lock is held from the choice of a batch until its call to the server has ended.
+    in_flight: tokio::sync::RwLock<()>,
 }
 
 struct State<Request, Reply> {
     waiting: VecDeque<(Request, oneshot::Sender<Reply>)>,
-    /// Whether a task is sending batches to the server. That task continues until the queue is
-    /// empty.
-    has_caller: bool,
+    /// The number of tasks that send batches. Each continues until the queue is empty.
+    callers: usize,
 }
 
 /// Sends a request in the next batched call to the server, and returns its reply. Returns `None` if
 /// the queue is full or the call had no reply for the request.
 pub(crate) async fn submit<B: Batching>(server: &Arc<B>, request: B::Request) -> Option<B::Reply> {
     let (sender, reply) = oneshot::channel();
-    let has_caller = {
+    let needs_caller = {
         let mut state = server.queue().state();
         if state.waiting.len() >= BATCH_QUEUE_MAX {
             return None;
         }
         state.waiting.push_back((request, sender));
-        std::mem::replace(&mut state.has_caller, true)
+        let needs_caller = state.callers < B::CALLS_MAX;
+        state.callers += usize::from(needs_caller);
+        needs_caller
     };
-    if !has_caller {
+    if needs_caller {
         tokio::spawn(call_until_empty(Arc::clone(server)));
     }
     reply.await.ok()
@@ -65,17 +69,17 @@ impl<Request, Reply> Default for Queue<Request, Reply> {
         Queue {
             state: Mutex::new(State {
                 waiting: VecDeque::new(),
-                has_caller: false,
+                callers: 0,
             }),
-            in_flight: tokio::sync::Mutex::default(),
+            in_flight: tokio::sync::RwLock::default(),
         }
     }
 }
 
 impl<Request, Reply> Queue<Request, Reply> {
-    /// Waits for the end of the call in flight, if there is one.
+    /// Waits for the end of the calls in flight.
     pub(crate) async fn settled(&self) {
-        drop(self.in_flight.lock().await);
+        drop(self.in_flight.write().await);
     }
 
     /// Takes the oldest queued requests that do not conflict with each other. If there are none,
@@ -102,7 +106,7 @@ impl<Request, Reply> Queue<Request, Reply> {
         for waiting in deferred.into_iter().rev() {
             state.waiting.push_front(waiting);
         }
-        state.has_caller = !requests.is_empty();
+        state.callers -= usize::from(requests.is_empty());
         (requests, senders)
     }
 
@@ -116,7 +120,7 @@ async fn call_until_empty<B: Batching>(server: Arc<B>) {
     loop {
         // Yield first, so that sessions whose input has already arrived can join the batch.
         tokio::task::yield_now().await;
-        let _in_flight = queue.in_flight.lock().await;
+        let _in_flight = queue.in_flight.read().await;
         let (requests, senders) = queue.next_batch(B::conflict);
         if requests.is_empty() {
             return;

@@ -43,6 +43,7 @@ pub use self::fence::admin;
 use self::fence::admin::{Admin, Backend};
 use self::fence::incarnation;
 use self::fence::incarnation::Reached;
+use self::fence::remembered::RememberedPasses;
 use self::fence::session::{Session, Writer, WriterIdentity};
 use self::relay::Relay;
 use self::relay::places::Places;
@@ -92,6 +93,7 @@ pub struct Postgres {
     /// backend.
     pooled: bool,
     places: Places,
+    passes: RememberedPasses,
 }
 
 impl Fenced for Postgres {
@@ -124,6 +126,7 @@ impl Fenced for Postgres {
             unguarded: postgres.unguarded,
             pooled: postgres.pooler.is_some(),
             places: Places::new(config.connections),
+            passes: RememberedPasses::default(),
         })
     }
 

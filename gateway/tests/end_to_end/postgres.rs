@@ -8,6 +8,7 @@ mod failover;
 mod fatal_errors;
 mod flood;
 mod installing;
+mod kept_locks;
 mod live_install;
 mod logins;
 mod overlapping_writers;

@@ -4,4 +4,5 @@ pub mod admin;
 pub(super) mod admitting;
 pub(super) mod incarnation;
 pub(super) mod primary;
+pub(super) mod remembered;
 pub(super) mod session;

@@ -179,7 +179,8 @@ impl Talk<'_> {
         let is_idle = self.idle.is_idle() && self.from_server.buffer.filled().is_empty();
         let (total, form, tickets) = match self.from_client.stopped() {
             None => return Some(false),
-            Some(Stop::Violation(_)) => return None,
+            // Only the relay makes the scan stop at a `BEGIN`.
+            Some(Stop::Violation(_) | Stop::Begin(_) | Stop::BehindBegin) => return None,
             Some(&Stop::Inject { kind, total, .. }) => {
                 if !self.idle.is_idle() {
                     return Some(false);

@@ -3,7 +3,7 @@
 //! ticket admitted before it continues. In transaction mode it also stops where a transaction may
 //! begin, until it knows whether one does, and injects the session's tickets there. `own_messages`
 //! contains the messages sent on the client's behalf, and `presenting` the steps for tickets that
-//! last one transaction.
+//! last one transaction. `opening` saves their round trips.
 
 use std::future::poll_fn;
 use std::io;
@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use self::from_client::{Form, FromClient, Stop, VerifiedTicket};
-use self::from_server::FromServer;
+use self::from_client::{Form, FromClient, SessionTickets, Stop};
+use self::from_server::{FromServer, Unexpected};
 use self::idle::{Idle, Transaction};
 use self::own_messages::Turn;
 use self::read_only::ReadOnly;
@@ -30,6 +30,7 @@ pub(super) mod from_client;
 pub(super) mod from_server;
 pub(super) mod idle;
 pub(super) mod local_tickets;
+mod opening;
 mod own_messages;
 pub(super) mod places;
 pub(super) mod prepared;
@@ -92,6 +93,9 @@ impl Relay {
         let end = self.relay().await;
         let over = self.legs.client_ended() || self.idle.is_over();
         let written = match &end {
+            End::ServerBroke(error) if Unexpected::NoTransaction.caused(error) => {
+                self.retract_begin().await
+            }
             End::Server | End::ServerBroke(_) if !over => self.farewell().await,
             End::Server => self.last_answers().await,
             End::Stopping if self.from_server.said_fatal() => self.last_answers().await,
@@ -258,7 +262,9 @@ impl Relay {
             hear_client: self.idle.has_room(),
             // Messages that the client sent before closing its side must still be handled.
             end_server: !self.from_client.will_stop() && self.idle.has_room() && !owed,
-            at_rest: self.idle.is_idle() && self.idle.transaction() == Transaction::None,
+            at_rest: self.idle.is_idle()
+                && !self.idle.has_hidden_units()
+                && self.idle.transaction() == Transaction::None,
         };
         self.session.note_rest(allowed.at_rest);
         let (up, down) = (&mut self.from_client.buffer, &mut self.from_server.buffer);
@@ -285,6 +291,12 @@ impl Relay {
                 total,
                 may_begin,
             }) => self.inject(Header { kind, total }, may_begin).await,
+            Some(Stop::Begin(begin)) => self.begin(begin.clone()).await,
+            Some(Stop::BehindBegin) => {
+                self.hear_hidden_units().await?;
+                self.from_client.look_again();
+                Ok(true)
+            }
             Some(Stop::Settle) => self.settle().await,
             Some(Stop::Reset) => self.reset().await,
             Some(Stop::Present(message)) => self.present(message.clone()).await,
@@ -293,7 +305,7 @@ impl Relay {
                 let (answer, total) = (answer.clone(), *total);
                 self.describe(&answer, total).await
             }
-            Some(Stop::Show(VerifiedTicket { form, tickets, .. })) => {
+            Some(Stop::Show(SessionTickets { form, tickets, .. })) => {
                 let (form, tickets) = (form.clone(), tickets.clone());
                 self.show(&form, &tickets).await
             }
@@ -403,7 +415,7 @@ impl Relay {
 
     /// Completes the message whose tickets were admitted: answers it, or forwards it to the server.
     async fn admitted(&mut self) -> Result<bool, End> {
-        let Some(Stop::Show(VerifiedTicket {
+        let Some(Stop::Show(SessionTickets {
             tickets,
             form,
             total,
@@ -433,7 +445,7 @@ impl Relay {
     }
 
     async fn refuse_presented(&mut self, refusal: Refusal) -> Result<bool, End> {
-        let Some(Stop::Show(VerifiedTicket { form, total, .. })) = self.from_client.stopped()
+        let Some(Stop::Show(SessionTickets { form, total, .. })) = self.from_client.stopped()
         else {
             return Ok(false);
         };

@@ -14,7 +14,7 @@ pub(crate) const WRITE: &str = "update orders set n = n + 1 where id = 1";
 
 /// Places in the SQL of `fence.admit_many` at which tests pause it: before it locks anything, and
 /// just before it commits.
-const START: &str = "with wanted as (";
+pub(crate) const START: &str = "with wanted as (";
 pub(crate) const END: &str = "-- A ticket that is presented again";
 
 pub(crate) fn local(lock: &str, token: u64) -> String {
@@ -68,7 +68,7 @@ impl Gate {
         !self.0.query(sql, &[]).await.unwrap().is_empty()
     }
 
-    async fn calls(&self) -> Vec<Vec<i64>> {
+    pub(crate) async fn calls(&self) -> Vec<Vec<i64>> {
         let sql = "select array(select unnest(tokens) order by 1) from calls order by 1";
         let rows = self.0.query(sql, &[]).await.unwrap();
         rows.iter().map(|row| row.get(0)).collect()
@@ -76,7 +76,7 @@ impl Gate {
 }
 
 /// Makes every admission fail that is not part of a batch.
-async fn forbid_single_admissions(bed: &Bed) {
+pub(crate) async fn forbid_single_admissions(bed: &Bed) {
     let first = "perform from fence.whole();";
     mutate(bed, "admit", first, "raise 'not in a batch';").await;
 }

@@ -13,7 +13,7 @@ use crate::common::{Bed, Running, connect, refused, show, ticket};
 use crate::postgres::transaction_fence::{holder, ways};
 
 const WRITE: &str = "update orders set v = 'x' where id = 1";
-const PRESENT: &str = "select set_config('fence.ticket', $1, true)";
+pub(super) const PRESENT: &str = "select set_config('fence.ticket', $1, true)";
 
 /// The routes from a client to the server.
 pub(super) struct Routes {
@@ -41,7 +41,7 @@ pub(super) fn local(lock: &str, token: u64) -> String {
     format!("set local fence.ticket = '{}'", ticket(lock, token))
 }
 
-fn bind_values(name: &str, values: &[&str]) -> Vec<u8> {
+pub(super) fn bind_values(name: &str, values: &[&str]) -> Vec<u8> {
     let mut body = format!("\0{name}\0\0\0").into_bytes();
     body.extend(u16::try_from(values.len()).unwrap().to_be_bytes());
     for value in values {

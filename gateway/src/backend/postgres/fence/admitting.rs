@@ -11,7 +11,7 @@ use std::time::Duration;
 use lockd_protocol::types::{LockName, Token};
 use tokio_postgres::Row;
 
-use super::admin::batches::{Registration, Request};
+use super::admin::batches::{KeptTickets, Registration, Request};
 use super::admin::{Admin, Call, columns, get, signed};
 use super::incarnation::Incarnation;
 use crate::admission::batch;
@@ -26,13 +26,15 @@ use crate::telemetry::Telemetry;
 
 impl Gateway {
     /// Admits tickets on `server`, and returns their passes: `{pass,..}`, and then ` token:lock`
-    /// for each ticket, with the lock in hexadecimal.
+    /// for each ticket, with the lock in hexadecimal. `is_kept` says that they were admitted before.
     pub(crate) async fn obtain_passes(
         self: &Arc<Gateway>,
         server: Option<Incarnation>,
         set: &TicketSet,
+        is_kept: bool,
     ) -> Result<String, Refusal> {
         let admitting = Admitting {
+            is_kept,
             server,
             batch: Some(self),
             ..Admitting::new(&self.admin, set)
@@ -80,6 +82,8 @@ struct Admitting<'a> {
     server: Option<Incarnation>,
     /// The gateway that collects batches, if the first attempt may join one.
     batch: Option<&'a Arc<Gateway>>,
+    /// Whether the tickets probably have their passes already.
+    is_kept: bool,
     is_repeated: AtomicBool,
 }
 
@@ -105,6 +109,7 @@ impl<'a> Admitting<'a> {
             session: None,
             server: None,
             batch: None,
+            is_kept: false,
             is_repeated: AtomicBool::new(false),
         }
     }
@@ -123,7 +128,11 @@ impl<'a> Admitting<'a> {
             server: self.server,
             session: self.session,
         };
-        let Some(reply) = batch::submit(gateway, request).await.flatten() else {
+        let reply = match self.is_kept {
+            true => batch::submit(&Arc::new(KeptTickets(Arc::clone(gateway))), request).await,
+            false => batch::submit(gateway, request).await,
+        };
+        let Some(reply) = reply.flatten() else {
             if let Some(session) = self.session {
                 self.admin.end_broken_batch(session.backend.server).await?;
             }

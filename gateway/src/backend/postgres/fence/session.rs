@@ -83,7 +83,7 @@ impl session::Writer for Writer {
         let backend = match self.identity {
             WriterIdentity::Backend(Some(backend)) => backend,
             WriterIdentity::Injected => {
-                self.passes = gateway.obtain_passes(self.server, set).await?;
+                self.passes = gateway.obtain_passes(self.server, set, false).await?;
                 return Ok(());
             }
             WriterIdentity::Backend(None) => {
@@ -150,13 +150,24 @@ impl Session {
         &mut self,
         text: &str,
     ) -> Result<(String, TicketSet), Refusal> {
-        let set = self.gateway.tickets.read(text).await?;
+        let (gateway, earlier) = (&self.gateway, self.remembered(text));
+        let forget = |_: &Refusal| gateway.server.passes.remove(text);
+        let set = gateway.tickets.read(text).await.inspect_err(forget)?;
         if set.is_empty() {
             return Ok((String::new(), set));
         }
-        let passes = self.gateway.obtain_passes(self.writer.server, &set).await?;
-        self.note_local(&set);
-        Ok((passes, set))
+        let passes = gateway.obtain_passes(self.writer.server, &set, earlier.is_some());
+        let admitted = (passes.await.inspect_err(forget)?, set);
+        if earlier.as_deref() != Some(&admitted) {
+            gateway.server.passes.insert(text, admitted.clone());
+        }
+        self.note_local(&admitted.1);
+        Ok(admitted)
+    }
+
+    /// Returns the last result of [`Session::admit_for_transaction`] for this text, in any session.
+    pub(crate) fn remembered(&self, text: &str) -> Option<Arc<(String, TicketSet)>> {
+        self.gateway.server.passes.get(text)
     }
 
     /// Whether the session is read-only while it carries no tickets.

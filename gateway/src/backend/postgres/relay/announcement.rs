@@ -34,7 +34,7 @@ const TOKEN_BITS: u32 = 20;
 const TOKEN_MASK: u64 = (1 << TOKEN_BITS) - 1;
 
 /// Follows the statements that a client sends, to know which tickets its transaction has announced.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Announcer {
     session: TicketSet,
     /// Whether the fence knows the session's tickets only by their passes.
@@ -52,7 +52,7 @@ pub(crate) struct Announcer {
 }
 
 /// The tickets under which the transaction's next statement runs.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 enum Current {
     #[default]
     OfSession,

@@ -15,18 +15,23 @@ use super::ticket_injection::{self, TicketInjection};
 use crate::backend::postgres::wire::messages::{
     self, HEADER_BYTES, Header, bound_values, c_string,
 };
-use crate::backend::postgres::wire::statement::control::Control;
+use crate::backend::postgres::wire::statement::control::{Control, Kind};
 use crate::backend::postgres::wire::statement::{Verdict, judge, local};
 use crate::limits::{RELAY_BUFFER_BYTES, STATEMENT_LOOK_BYTES};
 use crate::net::buffer::Buffer;
 
 mod additions;
+pub(super) mod opening;
 
 /// The reason why the scan of a client's input stopped at a message. The relay handles that message
 /// once all earlier bytes are sent.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Stop {
-    Show(VerifiedTicket),
+    Show(SessionTickets),
+    /// A `BEGIN` that the gateway answers without waiting for the server.
+    Begin(opening::Begin),
+    /// A message that has to wait until the server has answered such a `BEGIN`.
+    BehindBegin,
     /// A Query or Bind that may present tickets for one transaction.
     Present(Presentation),
     /// The Parse of a statement that may present tickets for one transaction, and its length.
@@ -54,7 +59,7 @@ pub(crate) enum Stop {
 
 /// Session tickets presented in a message.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct VerifiedTicket {
+pub(crate) struct SessionTickets {
     pub(crate) tickets: String,
     pub(crate) form: Form,
     /// Length in bytes of the message that presents the tickets.
@@ -101,6 +106,10 @@ pub(crate) struct FromClient {
     /// The effects on transaction and session of the messages forwarded since the last call of
     /// [`FromClient::take_control`].
     control: Control,
+    /// Whether the session has presented tickets for a transaction before.
+    expects_tickets: bool,
+    /// The text of the `BEGIN` that the gateway has answered, while no statement has followed it.
+    only_begin: Option<String>,
 }
 
 /// The gateway's progress in dropping a session's tickets after `RESET ALL` or `DISCARD ALL`.
@@ -141,6 +150,8 @@ impl FromClient {
             reset: Reset::None,
             end: PipelinedEnd::None,
             control: Control::default(),
+            expects_tickets: false,
+            only_begin: None,
         }
     }
 
@@ -286,6 +297,10 @@ impl FromClient {
             if matches!(found, Look::More) {
                 return;
             }
+            if idle.has_hidden_units() && !found.may_present() {
+                self.stop = Some(Stop::BehindBegin);
+                return;
+            }
             let runs = ticket_injection::begins_unit(header.kind);
             let begins = runs && at_boundary;
             let control = self.control_of(header);
@@ -317,6 +332,11 @@ impl FromClient {
                     total,
                     may_begin,
                 });
+            } else if control.kind == Kind::Begin
+                && !read_only.is_on()
+                && let Some(begin) = self.find_begin(idle)
+            {
+                self.stop = Some(Stop::Begin(begin));
             } else {
                 self.pass(header, control, idle);
             }
@@ -388,6 +408,7 @@ impl FromClient {
     /// Records that the next message goes to the server.
     fn record(&mut self, Header { kind, total }: Header, control: Control, idle: &mut Idle) {
         idle.sent(kind);
+        self.only_begin.take_if(|_| !b"CHS".contains(&kind));
         let message = self.buffer.rest();
         let body = looked_at(total, message).unwrap_or_default();
         if let Some(text) = statement_text(kind, total, message) {
@@ -479,7 +500,7 @@ fn look(
     let total = header.total;
     Look::Stop(match judge(text) {
         Verdict::Pass => return Look::Pass,
-        Verdict::Ticket(tickets) => Stop::Show(VerifiedTicket {
+        Verdict::Ticket(tickets) => Stop::Show(SessionTickets {
             tickets: tickets.to_owned(),
             form,
             total,
@@ -537,7 +558,7 @@ fn look_at_bind(
         Some(Prepared::SessionTickets { tickets, is_fresh })
             if tickets != carried || (again && !is_fresh) =>
         {
-            Look::Stop(Stop::Show(VerifiedTicket {
+            Look::Stop(Stop::Show(SessionTickets {
                 tickets: tickets.clone(),
                 form: Form::Bind(name.to_vec()),
                 total: header.total,

@@ -16,6 +16,21 @@ const TAG_LOOK_BYTES: usize = 16;
 /// Length of an announcement's RowDescription: the number of columns, a name, and its type.
 const ANNOUNCEMENT_BYTES: usize = HEADER_BYTES + 2 + announcement::COLUMN.len() + 1 + 18;
 
+/// Output of the server after which the session cannot continue.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Unexpected {
+    #[error(transparent)]
+    Length(#[from] messages::BadLength),
+    #[error("the server refused a BEGIN that the gateway had already answered")]
+    NoTransaction,
+}
+
+impl Unexpected {
+    pub(super) fn caused(&self, error: &std::io::Error) -> bool {
+        error.get_ref().and_then(|it| it.downcast_ref()) == Some(self)
+    }
+}
+
 /// Bytes received from the server and not yet sent to the client.
 #[derive(Debug)]
 pub(crate) struct FromServer {
@@ -77,12 +92,30 @@ impl FromServer {
         idle: &mut Idle,
         injection: &mut TicketInjection,
         read_only: &mut ReadOnly,
-    ) -> Result<(), messages::BadLength> {
+    ) -> Result<(), Unexpected> {
         loop {
             let rest = self.buffer.rest();
             let Some(header) = messages::header(rest)? else {
                 return Ok(());
             };
+            // Notices, notifications, changed settings and fatal errors always reach the client.
+            if idle.has_hidden_units() && !b"NAS".contains(&header.kind) {
+                if header.total > RELAY_BUFFER_BYTES {
+                    return Err(messages::BadLength(header.kind).into());
+                }
+                let body = rest.get(HEADER_BYTES..header.total);
+                let Some(body) = body.filter(|_| self.buffer.all_sent()) else {
+                    return Ok(());
+                };
+                let state = body.first().copied().unwrap_or_default();
+                if header.kind == b'Z' && !idle.end_hidden_unit(state) {
+                    return Err(Unexpected::NoTransaction);
+                }
+                if header.kind != b'E' || !messages::is_fatal(body) {
+                    self.buffer.consume(header.total);
+                    continue;
+                }
+            }
             if header.kind == b'T' && injection.awaits_announcement() {
                 let Some(description) = rest.get(..header.total.min(ANNOUNCEMENT_BYTES)) else {
                     return Ok(());
@@ -104,7 +137,7 @@ impl FromServer {
                     0
                 };
                 if header.total > HEADER_BYTES + body_max {
-                    return Err(messages::BadLength(header.kind));
+                    return Err(messages::BadLength(header.kind).into());
                 }
                 // A server message can be removed only at the front of the buffer, once all earlier
                 // bytes are sent.
@@ -132,7 +165,9 @@ impl FromServer {
                 }
             }
             match header.kind {
-                b'Z' if header.total == HEADER_BYTES => return Err(messages::BadLength(b'Z')),
+                b'Z' if header.total == HEADER_BYTES => {
+                    return Err(messages::BadLength(b'Z').into());
+                }
                 b'E' => {
                     let end = header.total.min(HEADER_BYTES + ERROR_LOOK_BYTES);
                     let Some(fields) = rest.get(HEADER_BYTES..end) else {

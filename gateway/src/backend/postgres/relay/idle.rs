@@ -28,6 +28,16 @@ pub(crate) enum Transaction {
     Failed,
 }
 
+impl Transaction {
+    fn of(state: u8) -> Transaction {
+        match state {
+            b'I' => Transaction::None,
+            b'T' => Transaction::Open,
+            _ => Transaction::Failed,
+        }
+    }
+}
+
 /// A message sent to the server that matters for counting the outstanding answers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Sent {
@@ -58,7 +68,7 @@ enum Unit {
 }
 
 /// Tracks the unanswered messages of one session.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Idle {
     unanswered: VecDeque<Sent>,
     /// The number of unanswered Query and Sync messages.
@@ -76,6 +86,9 @@ pub(crate) struct Idle {
     /// The client has ended the session.
     over: bool,
     transaction: Transaction,
+    /// The number of unanswered units whose answers the client does not get. They precede all other
+    /// messages, and the other fields describe the session as it will be after them.
+    hidden_units: usize,
 }
 
 impl Idle {
@@ -174,6 +187,24 @@ impl Idle {
         matches!(self.unanswered.front(), Some(Sent::Own(_))) && b"123C".contains(&kind)
     }
 
+    /// Records units that were sent to an idle server, and have to leave it in the state `after`.
+    pub(crate) fn hide_units(&mut self, units: usize, after: Transaction) {
+        self.hidden_units += units;
+        self.transaction = after;
+    }
+
+    pub(crate) fn has_hidden_units(&self) -> bool {
+        self.hidden_units > 0
+    }
+
+    /// Records the ReadyForQuery of a hidden unit. Returns `false`, and changes nothing, if the last
+    /// one has left the server in another state than expected.
+    pub(crate) fn end_hidden_unit(&mut self, state: u8) -> bool {
+        let is_expected = self.hidden_units > 1 || Transaction::of(state) == self.transaction;
+        self.hidden_units -= usize::from(is_expected);
+        is_expected
+    }
+
     fn extended(&mut self, does: Unit) {
         self.uncountable |= self.copying;
         self.unit = self.unit.max(does);
@@ -231,11 +262,7 @@ impl Idle {
 
     /// Records a ReadyForQuery from the server.
     pub(crate) fn ready(&mut self, state: u8) {
-        self.transaction = match state {
-            b'I' => Transaction::None,
-            b'T' => Transaction::Open,
-            _ => Transaction::Failed,
-        };
+        self.transaction = Transaction::of(state);
         // A failed COPY ends at ReadyForQuery, even if the client sends more data.
         self.copying = false;
         loop {

@@ -6,6 +6,7 @@ use super::announcement::Plan;
 use super::from_client::Form;
 use super::idle::Transaction;
 use super::local_tickets::{Deferred, NO_PASSES, Presentation, Presented};
+use super::opening::Guessing;
 use super::own_messages::Turn;
 use crate::backend::postgres::wire::messages::{self, Severity};
 use crate::fence::refusal::Refusal;
@@ -76,12 +77,18 @@ impl Relay {
             }
             Turn::Ready => {}
         }
+        let guess = match self.guess(&message).await? {
+            Guessing::Wait => return Ok(false),
+            Guessing::Sent(guess) => Some(guess),
+            Guessing::Impossible => None,
+        };
         let (mut passes, mut sets, mut raising) = (Vec::new(), Vec::new(), None);
         for presented in &message.tickets {
             match self.exchange_for_passes(presented).await {
                 Ok((its_passes, set)) => {
                     passes.push(its_passes);
                     sets.push(set);
+                    self.from_client.expect_tickets();
                 }
                 Err(refusal) => {
                     // Do not count the refusal here: it is counted when the server's error passes
@@ -91,20 +98,16 @@ impl Relay {
                 }
             }
         }
+        match guess {
+            Some(guess) if guess.is_right(&passes) => return Ok(true),
+            Some(guess) => self.undo(&message, *guess).await?,
+            None => {}
+        }
+        self.hear_hidden_units().await?;
         if let Some(raising) = raising.as_ref().filter(|_| form != Form::Query) {
             return self.raise(message.total, &form, raising).await;
         }
-        let is_first = message.tickets.first().is_some_and(|it| it.is_first);
-        let has_tickets = sets.last().is_some_and(|set| !set.is_empty());
-        let preliminaries = match is_first && has_tickets {
-            true => self.preliminaries(),
-            false => Vec::new(),
-        };
-        let plan = self.plan_announcements(&message, &sets);
-        self.forward(&message, &passes, &preliminaries, &plan, raising.as_deref());
-        if let Some(tickets) = sets.pop() {
-            self.injection.progress.tickets = tickets;
-        }
+        self.forward(&message, &passes, &sets, raising.as_deref());
         Ok(true)
     }
 
@@ -193,14 +196,20 @@ impl Relay {
 
     /// Sends the client's rewritten message, preceded by the session's own tickets and the
     /// gateway's preparatory statements, whose answers are hidden from the client.
-    fn forward(
+    pub(super) fn forward(
         &mut self,
         message: &Presentation,
         passes: &[String],
-        preliminaries: &[String],
-        plan: &Plan,
+        sets: &[TicketSet],
         raising: Option<&str>,
     ) {
+        let is_first = message.tickets.first().is_some_and(|it| it.is_first);
+        let has_tickets = sets.last().is_some_and(|set| !set.is_empty());
+        let preliminaries = match is_first && has_tickets {
+            true => self.preliminaries(),
+            false => Vec::new(),
+        };
+        let plan = self.plan_announcements(message, sets);
         let (transaction, kind) = (self.injection.progress.transaction, message.kind());
         let front = self.injection.put_in_front(transaction, kind);
         let mut bytes = front.unwrap_or_default();
@@ -232,5 +241,8 @@ impl Relay {
         self.injection
             .progress
             .sent(self.from_client.take_control());
+        if let Some(tickets) = sets.last() {
+            self.injection.progress.tickets = tickets.clone();
+        }
     }
 }

@@ -75,9 +75,14 @@ pub(crate) fn ends_transaction(text: &[u8]) -> bool {
 /// Whether a text is only `SHOW transaction_read_only`, which drivers send to find a primary server
 /// (`targetServerType`, `target_session_attrs`).
 pub(crate) fn asks_for_read_only(text: &[u8]) -> bool {
+    shows(text, "transaction_read_only")
+}
+
+/// Whether a text is only the `SHOW` of this setting.
+pub(crate) fn shows(text: &[u8], setting: &str) -> bool {
     let mut rest = Scanner(text);
     rest.word().eq_ignore_ascii_case(b"show")
-        && rest.word().eq_ignore_ascii_case(b"transaction_read_only")
+        && rest.word().eq_ignore_ascii_case(setting.as_bytes())
         && rest.is_at_end()
 }
 

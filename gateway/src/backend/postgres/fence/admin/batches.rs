@@ -3,7 +3,7 @@
 //! A session's other calls use another connection, and must not overtake a batch that may still
 //! register the session. So the batch has to be answered, or its backend terminated, before them.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use tokio_postgres::types::ToSql;
@@ -14,13 +14,14 @@ use crate::backend::postgres::Gateway;
 use crate::backend::postgres::fence::incarnation::Incarnation;
 use crate::backend::postgres::relay::announcement::in_words;
 use crate::fence::set::VerifiedTicket;
-use crate::limits::BATCH_FAILURE_PAUSE;
+use crate::limits::{BATCH_FAILURE_PAUSE, KEPT_BATCHES_MAX};
 use crate::net::upstream::CallError;
 
 /// The admission requests that wait for the next batch, and the time at which a batch last failed.
 #[derive(Default)]
 pub(super) struct Batches {
     queue: Queue<Request, Option<Reply>>,
+    kept: Queue<Request, Option<Reply>>,
     /// The time at which a batch of admissions last failed, for example because an earlier release
     /// installed the fence.
     failed_at: Mutex<Option<Instant>>,
@@ -69,8 +70,9 @@ impl Batching for Gateway {
             (Some(one), Some(other)) => one.backend.pid == other.backend.pid,
             (one, other) => one.is_some() || other.is_some(),
         };
+        let share_a_pass = first.session.is_none() && first.presented == second.presented;
         kinds_differ_or_backend_repeats
-            || first.presented.lock == second.presented.lock
+            || (first.presented.lock == second.presented.lock && !share_a_pass)
             || first.server != second.server
     }
 
@@ -80,6 +82,29 @@ impl Batching for Gateway {
             *self.admin.batch_failed_at() = Some(Instant::now());
             Vec::new()
         })
+    }
+}
+
+/// Batches the requests for passes that probably exist. Such a batch registers no session, so it need
+/// not wait for earlier ones, and is pipelined behind them.
+pub(crate) struct KeptTickets(pub(crate) Arc<Gateway>);
+
+impl Batching for KeptTickets {
+    type Request = Request;
+    type Reply = Option<Reply>;
+
+    const CALLS_MAX: usize = KEPT_BATCHES_MAX;
+
+    fn queue(&self) -> &Queue<Request, Option<Reply>> {
+        &self.0.admin.batches.kept
+    }
+
+    fn conflict(first: &Request, second: &Request) -> bool {
+        Gateway::conflict(first, second)
+    }
+
+    async fn call(&self, requests: &[Request]) -> Vec<Option<Reply>> {
+        self.0.call(requests).await
     }
 }
 
@@ -113,14 +138,17 @@ impl Admin {
     }
 
     async fn admit_many(&self, requests: &[Request]) -> Result<Vec<Option<Reply>>, CallError> {
-        let locks: Vec<_> = requests
-            .iter()
-            .map(|it| it.presented.lock.as_str())
-            .collect();
-        let tokens: Vec<_> = requests
-            .iter()
-            .map(|it| signed(it.presented.token))
-            .collect();
+        // Equal tickets share one element of the call. Only the first of them gets its position, so
+        // that one raised mark is counted once.
+        let (mut locks, mut tokens, mut positions) = (Vec::new(), Vec::new(), Vec::new());
+        for Request { presented, .. } in requests {
+            let is_first = !locks.contains(&presented.lock.as_str());
+            if is_first {
+                locks.push(presented.lock.as_str());
+                tokens.push(signed(presented.token));
+            }
+            positions.push(i32::try_from(locks.len()).ok().filter(|_| is_first));
+        }
         let pids = column(requests, |session| session.backend.pid);
         let starts = column(requests, |session| session.backend.started);
         let numbers = column(requests, |session| session.number);
@@ -137,19 +165,19 @@ impl Admin {
                 presented, session, ..
             },
             position,
-        ): (&Request, i32)| {
+        ): (&Request, Option<i32>)| {
             let at = admitted
                 .iter()
                 .position(|it| *it == presented.lock.as_str())?;
             Some(Reply {
-                has_advanced: advanced.contains(&position),
+                has_advanced: position.is_some_and(|it| advanced.contains(&it)),
                 passes: match session {
                     Some(_) => None,
                     None => Some(format!("{{{}}}{}", passes.get(at)?, in_words(presented))),
                 },
             })
         };
-        Ok(requests.iter().zip(1..).map(reply).collect())
+        Ok(requests.iter().zip(positions).map(reply).collect())
     }
 
     fn batch_failed_at(&self) -> MutexGuard<'_, Option<Instant>> {

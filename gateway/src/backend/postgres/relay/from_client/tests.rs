@@ -52,7 +52,7 @@ fn a_ticket_holds_back_later_messages() {
     bytes.extend(query("update t set a = 1"));
     let out = feed(&mut from_client, &mut idle, &bytes, 5);
     assert_eq!(out, before);
-    let Some(Stop::Show(VerifiedTicket {
+    let Some(Stop::Show(SessionTickets {
         tickets,
         form: Form::Query,
         total,
@@ -102,7 +102,7 @@ fn executing_a_prepared_ticket_presents_it() {
     execute_s1(&mut from_client, &mut idle);
     assert!(matches!(
         from_client.stopped(),
-        Some(Stop::Show(VerifiedTicket {
+        Some(Stop::Show(SessionTickets {
             form: Form::Bind(_),
             ..
         }))

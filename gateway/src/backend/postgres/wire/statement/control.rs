@@ -1,7 +1,7 @@
 //! Recognises the statements that end a transaction, take its snapshot, reset the session or drop
 //! prepared statements.
 
-use super::{Scanner, local, statements};
+use super::{Scanner, local, statements, without_ends};
 
 /// The effects of a message on its transaction and session, judged by its text.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -135,6 +135,39 @@ const WITHOUT_SNAPSHOT: [&str; 12] = [
 pub(crate) fn kinds(text: &[u8]) -> impl Iterator<Item = (usize, Kind)> {
     statements(text).map(|statement| (text.len() - statement.len(), Kind::of(statement)))
 }
+
+/// Returns the command tag if a text is only a valid `BEGIN` or `START TRANSACTION`, without comments.
+pub(crate) fn plain_begin(text: &[u8]) -> Option<&'static str> {
+    let text = str::from_utf8(without_ends(text)).ok()?;
+    let text = text.to_ascii_lowercase().replace(',', " , ");
+    let words: Vec<_> = text.split_ascii_whitespace().collect();
+    let (tag, mut modes) = match words.as_slice() {
+        ["begin", "work" | "transaction", modes @ ..] | ["begin", modes @ ..] => ("BEGIN", modes),
+        ["start", "transaction", modes @ ..] => ("START TRANSACTION", modes),
+        _ => return None,
+    };
+    while !modes.is_empty() {
+        modes = match TRANSACTION_MODES
+            .iter()
+            .find_map(|it| modes.strip_prefix(*it))?
+        {
+            [",", rest @ ..] if !rest.is_empty() => rest,
+            rest => rest,
+        };
+    }
+    Some(tag)
+}
+
+/// The options of `BEGIN`, except for `DEFERRABLE`, with which a presentation could wait for long.
+const TRANSACTION_MODES: [&[&str]; 7] = [
+    &["isolation", "level", "read", "uncommitted"],
+    &["isolation", "level", "read", "committed"],
+    &["isolation", "level", "repeatable", "read"],
+    &["isolation", "level", "serializable"],
+    &["read", "write"],
+    &["read", "only"],
+    &["not", "deferrable"],
+];
 
 /// Whether a text looks like a `COPY` or has a locking clause. Other statements outside a
 /// transaction block cannot wait for their client with rows locked, unless they fire a guard first.
