@@ -13,7 +13,7 @@ const MANUAL: &str = "set autocommit = 0";
 const REPEATABLE: &str = "set transaction isolation level repeatable read";
 const READ_COMMITTED: &str = "set session transaction isolation level read committed";
 
-fn present(bed: &MysqlBed, tickets: &[(&str, u64)]) -> String {
+pub(super) fn present(bed: &MysqlBed, tickets: &[(&str, u64)]) -> String {
     format!("set @fence_transaction_ticket = '{}'", bed.tickets(tickets))
 }
 
@@ -381,4 +381,25 @@ async fn a_blocked_release_ends_no_session_and_lets_no_write_pass() {
     assert_eq!(code(&mut app, WRITE).await, "FN004");
     run_all(&mut admin, &["rollback", "unlock tables"]).await;
     assert_eq!(code(&mut app, WRITE).await, "FN002");
+}
+
+#[tokio::test]
+async fn a_refusal_tells_no_ticket_from_tickets_of_other_locks() {
+    let mut bed = MysqlBed::new().await;
+    bed.add_rule("free", "f/{id}");
+    bed.install().await;
+    let gateway = bed.gateway().await;
+    let mut app = bed.app(&gateway).await;
+    let others = format!(
+        "and has only tickets of other locks: {}, bed",
+        bed.lock("ж")
+    );
+    let set = present(&bed, &[("ж", 5), ("🔒", 6)]);
+    for write in [WRITE, "update free set n = 1"] {
+        let (state, text) = refused(run(&mut app, write).await);
+        assert!(state == "FN002" && text.ends_with("and has none"), "{text}");
+        run(&mut app, &set).await.unwrap();
+        let (state, text) = refused(run(&mut app, write).await);
+        assert!(state == "FN002" && text.contains(&others), "{text}");
+    }
 }

@@ -13,6 +13,10 @@ const BODY: &str = include_str!("../sql/guard_body.sql");
 const COVER: &str = include_str!("../sql/guard_cover.sql");
 const ROW_FAILS: &str = include_str!("../sql/guard_row_fails.sql");
 
+/// An SQL expression that describes the writer's tickets at the end of an `FN002` message.
+const PRESENTED: &str = "coalesce(concat('only tickets of other locks: ', \
+    cast(replace(trim(x'0a' from carried), x'0a', x'2c20') as char character set utf8mb4)), 'none')";
+
 /// The events that fire a row trigger.
 pub(crate) const EVENTS: [&str; 3] = ["insert", "update", "delete"];
 
@@ -335,8 +339,9 @@ fn wanted(rule: &TableRule, event: &str) -> Vec<(String, String)> {
                 LockPattern::Exact(name) => exactly(name.as_str()),
                 LockPattern::Prefix(prefix) => binary(&format!("\n{prefix}")),
             };
-            let message = format!("a write to {rule} needs a ticket of {pattern}, and has none");
-            return vec![(wanted, literal(&message))];
+            let message = format!("a write to {rule} needs a ticket of {pattern}, and has ");
+            let message = format!("concat({}, {PRESENTED})", literal(&message));
+            return vec![(wanted, message)];
         }
     };
     let rows = match event {
@@ -358,7 +363,8 @@ fn wanted(rule: &TableRule, event: &str) -> Vec<(String, String)> {
             // No lock name contains a newline, but a row's key may. Such a key must match no lock.
             format!("if(instr({name}, x'0a') > 0, null, concat(x'0a', {name}, x'0a'))"),
             format!(
-                "coalesce(concat({message}, cast({name} as char character set utf8mb4)), {null})"
+                "coalesce(concat({message}, cast({name} as char character set utf8mb4), \
+                 ' and has ', {PRESENTED}), {null})"
             ),
         )
     };

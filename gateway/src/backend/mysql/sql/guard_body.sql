@@ -2,7 +2,7 @@ begin
   declare is_stale, is_of_this_start, is_added boolean default null;
   declare carried varbinary(8192) default null;
   declare its_boot, its_number, its_start bigint;
-  declare told varchar(500);
+  declare told varchar(500) character set utf8mb4;
 {when_it_fails}  begin
     declare continue handler for 1442
       select s.stale, s.carried, s.boot, s.number, s.started,
