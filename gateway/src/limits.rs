@@ -187,6 +187,9 @@ pub const MYSQL_VERSION_MIN: (u32, u32) = (8, 0);
 /// failed.
 pub const MYSQL_BATCH_PAUSE: Duration = Duration::from_secs(5);
 
+/// How long a MariaDB connection keeps the registration of its last transaction for the next one.
+pub const MYSQL_KEEP_TIME: Duration = Duration::from_secs(1);
+
 /// Maximum number of old marks that a sweep removes in one MariaDB transaction.
 pub const MYSQL_REMOVALS_MAX: usize = 200;
 

@@ -11,8 +11,9 @@
 //! the parsers in `handshake`, and `relay` moves the bytes that `dialog` lets through. `dialog`
 //! scans the packets of both sides with `command` and `response`. `session` presents tickets to the
 //! fence through [`admin`], which also kills older holders that block a holder's statement.
-//! `transaction` detects when a transaction's tickets expire. The files in `sql/` are the fence
-//! itself, which `script` and `guard` assemble for [`install`].
+//! `transaction` detects when a transaction's tickets expire, and `keeping` whether their
+//! registration stays for the next transaction. The files in `sql/` are the fence itself,
+//! which `script` and `guard` assemble for [`install`].
 
 use std::sync::Arc;
 
@@ -20,7 +21,7 @@ use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
 
 pub use self::fence::admin;
-use self::fence::admin::{Admin, Applicant};
+use self::fence::admin::{Admin, Applicant, Purpose};
 use self::fence::session::{Session, Writer};
 use self::relay::Relay;
 pub use self::setup::{check, install, uninstall};
@@ -126,7 +127,7 @@ impl Fenced for Mysql {
         let thread = gateway.admin.own_thread().await?;
         let own = Applicant {
             thread,
-            adds: false,
+            purpose: Purpose::Replace,
         };
         gateway.admit(&gateway.admin, own, set, 0).await
     }

@@ -7,6 +7,7 @@ mod fence;
 mod flood;
 mod handlers;
 mod holders;
+mod kept;
 mod relay;
 mod schema;
 mod sweep;

@@ -13,7 +13,7 @@ use tokio::time::Sleep;
 
 use self::dialog::{Dialog, Held};
 use self::tenants::Tenants;
-use self::transaction::{Duty, Isolation, Tickets};
+use self::transaction::{Duty, Tickets};
 use super::fence::session::Session;
 use super::wire::command::{Prepared, Special};
 use super::wire::login::LoggedIn;
@@ -26,7 +26,9 @@ use crate::net::legs::{Allowed, End, Legs, Silent};
 use crate::telemetry::health::Changes;
 
 pub(super) mod dialog;
+mod keeping;
 pub(super) mod tenants;
+mod tickets;
 pub(super) mod transaction;
 
 /// The client and server connections of a session, and the protocol state between them.
@@ -38,6 +40,10 @@ pub(super) struct Relay {
     findings: Changes,
     /// The session's own tickets, saved while tickets for one transaction replace them.
     suspended: Option<String>,
+    /// The outcome of an admission that ran while the server answered its command.
+    admitted_early: Option<Result<(), Refusal>>,
+    /// The timer after which a kept registration is released.
+    kept_until: Option<Pin<Box<Sleep>>>,
 }
 
 /// A backoff timer that runs while a holder's statement awaits its answer.
@@ -85,6 +91,8 @@ impl Relay {
             session,
             patience: Patience::default(),
             suspended: None,
+            admitted_early: None,
+            kept_until: None,
         }
     }
 
@@ -116,6 +124,7 @@ impl Relay {
             if let Some((refused, sequence)) = self.dialog.refused() {
                 match &refused {
                     Refused::Misplaced => self.session.client.refused(&messages::MISPLACED, ""),
+                    Refused::Tickets(refusal) => self.session.client.refused(refusal, ""),
                     Refused::Unguarded(schema) => {
                         let reason = format!("a table of {schema} is not under guard");
                         self.session
@@ -129,6 +138,11 @@ impl Relay {
                     return end;
                 }
                 continue;
+            }
+            if let Some(tickets) = self.dialog.take_early()
+                && let Err(end) = self.admit_early(&tickets).await
+            {
+                return end;
             }
             if let Some((held, special)) = self.dialog.held() {
                 let special = special.clone();
@@ -177,8 +191,12 @@ impl Relay {
             }
             match self.poll_move(cx, &mut silent) {
                 Poll::Ready(moved) => moved?,
+                Poll::Pending if !self.dialog.is_answering() => {
+                    ready!(self.poll_keep_time(cx));
+                    self.dialog.interpose(Duty::Release);
+                }
                 Poll::Pending => {
-                    if !self.session.carries() || !self.dialog.is_answering() {
+                    if !self.session.carries() {
                         return Poll::Pending;
                     }
                     ready!(self.patience.poll(cx, self.dialog.answers()));
@@ -217,8 +235,20 @@ impl Relay {
     /// Updates the session's tickets for a command that the server has executed, and then answers
     /// the client.
     async fn settle(&mut self, held: Held, special: Special) -> Result<(), End> {
+        let admitted_early = self.admitted_early.take();
+        let was_begin = std::mem::take(&mut self.dialog.keeping.is_begin_deferred);
         let Some(status) = held.done else {
             self.dialog.settle(true);
+            self.dialog.keeping.failed();
+            if was_begin {
+                // The client would take its next statements for a transaction.
+                let refused = io::Error::other("the server refused START TRANSACTION");
+                return Err(End::ServerBroke(refused));
+            }
+            if admitted_early.is_some() {
+                self.dialog.transaction.tickets = Tickets::Expired;
+                self.release().await;
+            }
             return Ok(());
         };
         let outcome = match special {
@@ -229,8 +259,16 @@ impl Relay {
                 self.forget_transaction_tickets();
                 self.session.show(&tickets).await
             }
-            Special::ShowForTransaction(tickets) => self.show_for_transaction(&tickets).await?,
+            Special::ShowForTransaction(tickets) => match admitted_early {
+                Some(outcome) => outcome,
+                None => self.show_for_transaction(&tickets).await?,
+            },
+            Special::Reset if self.dialog.transaction.tickets == Tickets::Kept => {
+                self.forget_session();
+                Ok(())
+            }
             Special::Reset => {
+                self.forget_transaction_tickets();
                 self.forget_session();
                 self.session.unregister().await
             }
@@ -248,48 +286,6 @@ impl Relay {
             return Err(End::Dismissed(refusal.to_string()));
         }
         Ok(())
-    }
-
-    /// Replaces the session's own tickets by these, until the current or next transaction ends.
-    async fn show_for_transaction(&mut self, tickets: &str) -> Result<Result<(), Refusal>, End> {
-        let used_at = self.dialog.transaction.used_at();
-        let is_carried = self.session.carried == tickets;
-        if is_carried && !tickets.is_empty() && self.dialog.transaction.tickets == Tickets::Expired
-        {
-            // The fence still has these tickets, and table locks may block a new admission.
-            self.dialog.transaction.tickets = Tickets::Valid;
-            return Ok(Ok(()));
-        }
-        if is_carried && used_at.is_some() {
-            return Ok(Ok(()));
-        }
-        let sees_latest_commits = match used_at {
-            None | Some(Isolation::ReadCommitted) => true,
-            Some(Isolation::MayKeepSnapshot) => false,
-            Some(Isolation::OfSession) => {
-                let asked = probe::reads_committed(&mut self.legs.server, self.dialog.dialect);
-                asked.await.map_err(End::ServerBroke)?
-            }
-        };
-        if !sees_latest_commits {
-            return Ok(Err(messages::AFTER_SNAPSHOT));
-        }
-        let is_writing = match used_at {
-            Some(_) => self.session.is_writing().await,
-            None => Ok(false),
-        };
-        let own = self.session.carried.clone();
-        let presented = match is_writing {
-            Ok(false) => self.session.show(tickets).await,
-            Ok(true) => self.session.add(tickets).await,
-            Err(refusal) => return Ok(Err(refusal)),
-        };
-        let has_own = !self.suspended.get_or_insert(own).is_empty();
-        match has_own || self.session.carries() {
-            true => self.dialog.transaction.tickets = Tickets::Valid,
-            false => self.forget_transaction_tickets(),
-        }
-        Ok(presented)
     }
 
     /// Answers with the number of tickets as affected rows. The server's own answer has 0 there, so
@@ -315,54 +311,29 @@ impl Relay {
                 let begun = probe::begin(server, dialect).await;
                 begun.map_err(End::ServerBroke)?;
                 self.dialog.transaction.begun();
+                self.dialog.keeping.is_begin_deferred = false;
             }
             Duty::AskStatus => {
                 let status = probe::status(server, dialect).await;
                 let status = status.map_err(End::ServerBroke)?;
+                self.dialog.keeping.succeeded(status);
                 if self.dialog.transaction.status_after_error(status) {
-                    self.release().await;
+                    self.keep_or_release().await;
                 }
             }
-            Duty::Release => self.release().await,
-            Duty::ReleaseOrRefuse => {
-                self.release().await;
-                let transaction = &self.dialog.transaction;
-                if transaction.tickets == Tickets::Expired {
-                    self.dialog.objection = Some(match transaction.locks_tables() {
-                        true => Refused::UnderTableLocks,
-                        false => Refused::NotReleased,
-                    });
-                }
+            Duty::DeferBegin => {
+                let answer = self.dialog.defer_begin();
+                self.legs.tell_client(&answer).await?;
             }
+            Duty::Release => self.keep_or_release().await,
+            Duty::ReleaseOrRefuse => self.dialog.objection = self.release_for_command().await.err(),
+            Duty::StopKeeping => self.dialog.objection = self.stop_keeping().await.err(),
         }
         Ok(())
     }
 
-    /// Replaces expired tickets by the session's own. If the fence cannot be changed, they stay
-    /// [`Tickets::Expired`], and the next command that may write tries again.
-    async fn release(&mut self) {
-        if self.dialog.transaction.tickets != Tickets::Expired {
-            return;
-        }
-        let own = self.suspended.as_deref().unwrap_or_default();
-        let is_carried = self.session.carried == own && !self.session.is_unsettled();
-        if !is_carried && let Err(refusal) = self.session.show(own).await {
-            self.session.client.refused(&refusal, "");
-            if self.session.is_unsettled() {
-                return;
-            }
-        }
-        self.forget_transaction_tickets();
-    }
-
-    fn forget_transaction_tickets(&mut self) {
-        self.suspended = None;
-        self.dialog.transaction.tickets = Tickets::None;
-    }
-
     /// Forgets the state that the server drops when it resets a session.
     fn forget_session(&mut self) {
-        self.suspended = None;
         self.dialog.transaction.reset();
         self.dialog.prepared = Prepared::default();
         self.dialog.tenants.reset();
@@ -372,6 +343,7 @@ impl Relay {
     /// allowed.
     async fn changed_user(&mut self, held: Held) -> Result<(), End> {
         self.forget_session();
+        self.forget_transaction_tickets();
         let given = self.session.unregister().await;
         // Log the user as unknown, because the gateway has not parsed the name of the new account.
         self.session.client.is_known_as(b"?", b"");

@@ -4,9 +4,11 @@
 //! The calls for one session take effect in order: they follow each other (`links`), or share
 //! a batch with other sessions (`batches`). Each call is one statement and one transaction, so a
 //! call whose answer was lost is simply repeated. Separate connections wait for older writers, end
-//! the writers that block them, and sweep old marks (`marks`).
+//! the writers that block them, check kept registrations (`kept`), and sweep old marks
+//! (`sweeping`).
 
 mod batches;
+mod kept;
 mod links;
 mod sweeping;
 
@@ -19,6 +21,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use self::batches::{Batches, Request};
+use self::kept::Checks;
 use self::links::{Link, Links};
 use crate::admission::steps::Fence;
 use crate::backend::mysql::wire::connection::{ask, cut, field, first, no_row, server_error};
@@ -44,9 +47,17 @@ pub(crate) struct Thread {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Applicant {
     pub(crate) thread: Thread,
-    /// Whether the new tickets are added to the connection's current ones, whose row in the fence
-    /// its open transaction has locked.
-    pub(crate) adds: bool,
+    pub(crate) purpose: Purpose,
+}
+
+/// The relation of an admission's tickets to the connection's registration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    Replace,
+    /// The tickets extend the registration, whose row the open transaction has locked.
+    Add,
+    /// The connection has kept a registration of the same tickets, which serves if it is current.
+    Reuse,
 }
 
 /// The server's description of a connection.
@@ -61,12 +72,15 @@ pub(crate) struct Identity {
     /// neither.
     pub(crate) user: Option<String>,
     pub(crate) server: Option<Vec<u8>>,
+    /// Whether the installed fence spares connections that only keep a registration.
+    pub(crate) allows_keeping: bool,
 }
 
 /// The pool of the gateway's own connections.
 pub struct Admin {
-    /// The connections for `sessions` and `drains`.
-    links: Links,
+    /// The connections for `sessions`, `drains` and `checks`.
+    links: Arc<Links>,
+    checks: Arc<Checks>,
     /// The sequences of calls on behalf of sessions, chosen by the session's connection number.
     sessions: Vec<Mutex<Link>>,
     batches: Arc<Batches>,
@@ -92,9 +106,11 @@ impl Admin {
     #[must_use]
     pub fn new(config: &MysqlConfig, telemetry: Arc<Telemetry>) -> Admin {
         let places = || (0..config.admin_connections).map(|_| Mutex::default());
+        let links = Arc::new(Links::new(config));
         Admin {
             batches: Arc::new(Batches::new(Links::new(config))),
-            links: Links::new(config),
+            checks: Arc::new(Checks::new(Arc::clone(&links), config.admin_connections)),
+            links,
             sessions: places().collect(),
             drains: places().collect(),
             evictor: Arc::default(),
@@ -117,6 +133,7 @@ impl Admin {
             excess: field(row, 3)?,
             user: field(row, 4).ok(),
             server: field(row, 5).ok(),
+            allows_keeping: field(row, 6).unwrap_or(false),
             thread: Thread {
                 connection,
                 boot: field(row, 2)?,
@@ -355,9 +372,9 @@ impl Admin {
 
 impl Applicant {
     fn procedure(self) -> &'static str {
-        match self.adds {
-            true => "call fence.admit_more(?, ?, ?, ?, ?, ?, ?)",
-            false => "call fence.admit(?, ?, ?, ?, ?, ?, ?)",
+        match self.purpose {
+            Purpose::Add => "call fence.admit_more(?, ?, ?, ?, ?, ?, ?)",
+            Purpose::Replace | Purpose::Reuse => "call fence.admit(?, ?, ?, ?, ?, ?, ?)",
         }
     }
 }
@@ -382,9 +399,12 @@ impl Fence for Admin {
         set: &TicketSet,
         registration: i64,
     ) -> Result<Admitted, CallError> {
-        let thread = applicant.thread;
+        let Applicant { thread, purpose } = applicant;
+        if purpose == Purpose::Reuse && self.checks.is_current(thread, set.tickets().len()).await {
+            return Ok(Admitted::Done);
+        }
         if let [ticket] = set.tickets()
-            && !applicant.adds
+            && purpose != Purpose::Add
             && registration != 0
         {
             let request = Request {

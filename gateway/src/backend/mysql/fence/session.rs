@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use tokio::task::JoinHandle;
 
-use super::admin::{Applicant, Identity, Thread};
+use super::admin::{Applicant, Identity, Purpose, Thread};
 use crate::admission::session;
 use crate::backend::mysql::wire::messages::{self, Unwelcome};
 use crate::backend::mysql::wire::probe;
@@ -15,6 +15,10 @@ use crate::fence::refusal::Refusal;
 use crate::fence::set::TicketSet;
 use crate::net::stream::Stream;
 use crate::net::upstream::CallError;
+
+/// The sequence numbers of a session's admissions begin above this value. An odd number tells the
+/// fence that the registration may be kept after its transaction: see `fence.is_keepable`.
+const REGISTRATION_BASE: i64 = 1 << 62;
 
 /// The fencing state of a client's session in front of MariaDB or MySQL.
 pub(crate) type Session = session::Session<Writer>;
@@ -31,6 +35,12 @@ pub(crate) struct Writer {
     registration: i64,
     /// Whether the fence may hold tickets for this session.
     carries: bool,
+    /// Whether the installed fence supports kept registrations.
+    allows_keeping: bool,
+    /// Whether the admission in progress asks for a registration that may be kept.
+    wants_to_keep: bool,
+    /// The tickets of an ended transaction that are still registered.
+    kept: Option<TicketSet>,
     /// The task that kills older holders that block this session.
     clearing: Option<JoinHandle<()>>,
 }
@@ -41,8 +51,11 @@ impl Writer {
             connection,
             port,
             thread: None,
-            registration: 0,
+            registration: REGISTRATION_BASE,
             carries: false,
+            allows_keeping: false,
+            wants_to_keep: false,
+            kept: None,
             clearing: None,
         }
     }
@@ -80,16 +93,17 @@ impl Writer {
         &mut self,
         gateway: &Gateway,
         set: &TicketSet,
-        adds: bool,
+        purpose: Purpose,
     ) -> Result<(), Refusal> {
         let Some(thread) = self.thread else {
             return Err(Refusal::Unavailable(
                 "the gateway could not identify this session on the server; connect again".into(),
             ));
         };
-        self.registration += 1;
+        let next_even = (self.registration | 1) + 1;
+        self.registration = next_even + i64::from(self.wants_to_keep);
         self.carries = true;
-        let applicant = Applicant { thread, adds };
+        let applicant = Applicant { thread, purpose };
         gateway
             .admit(&gateway.admin, applicant, set, self.registration)
             .await
@@ -100,10 +114,15 @@ impl session::Writer for Writer {
     type Server = Mysql;
 
     async fn register(&mut self, gateway: &Arc<Gateway>, set: &TicketSet) -> Result<(), Refusal> {
-        self.admit(gateway, set, false).await
+        let purpose = match self.kept.take() {
+            Some(kept) if kept == *set && self.wants_to_keep => Purpose::Reuse,
+            _ => Purpose::Replace,
+        };
+        self.admit(gateway, set, purpose).await
     }
 
     async fn release(&mut self, gateway: &Gateway) -> Result<(), CallError> {
+        self.kept = None;
         if let Some(thread) = self.registered() {
             let admin = &gateway.admin;
             admin.unregister(thread, self.registration, false).await?;
@@ -131,6 +150,27 @@ impl Session {
         self.writer.carries
     }
 
+    /// Like [`Session::show`], but reuses a kept registration of the same tickets, and allows
+    /// [`Session::keep`] afterwards.
+    pub(crate) async fn show_to_keep(&mut self, text: &str) -> Result<(), Refusal> {
+        self.writer.wants_to_keep = self.writer.allows_keeping;
+        let presented = self.show(text).await;
+        self.writer.wants_to_keep = false;
+        presented
+    }
+
+    /// Whether the registration of the current tickets may stay after their transaction.
+    pub(crate) fn is_keepable(&self) -> bool {
+        self.writer.registration % 2 == 1 && !self.set.is_empty()
+    }
+
+    /// Ends the session's tickets, and leaves their registration in the fence. The caller must
+    /// forward no statement that uses a table until it has presented tickets or unregistered.
+    pub(crate) fn keep(&mut self) {
+        self.writer.kept = Some(std::mem::take(&mut self.set));
+        self.carries_nothing();
+    }
+
     /// Whether the open transaction has written, which locks the session's row in the fence so that
     /// its tickets cannot be replaced.
     pub(crate) async fn is_writing(&mut self) -> Result<bool, Refusal> {
@@ -148,7 +188,7 @@ impl Session {
         if !self.set.tickets().iter().all(is_kept) {
             return Err(messages::AFTER_WRITE);
         }
-        self.writer.admit(&self.gateway, &set, true).await?;
+        self.writer.admit(&self.gateway, &set, Purpose::Add).await?;
         self.client.carries(&set);
         text.clone_into(&mut self.carried);
         self.set = set;
@@ -217,6 +257,7 @@ impl Session {
             return Err(Unwelcome::Superuser(rights));
         }
         writer.thread = Some(identity.thread);
+        writer.allows_keeping = identity.allows_keeping;
         Ok(())
     }
 }

@@ -2,10 +2,11 @@
 //! goes to the server only when the previous answer is complete, so a session that presents a
 //! ticket is idle by construction. Pipelined commands wait in the client's buffer. No I/O.
 
+use super::keeping::{Command, Keeping};
 use super::tenants::Tenants;
 use super::transaction::{Duty, Effect, Transaction};
 use crate::backend::mysql::wire::command::{
-    CHANGE_USER, LAST_PREPARED, Look, PREPARE, Prepared, Special, look,
+    CHANGE_USER, LAST_PREPARED, Look, PREPARE, Prepared, Special, look, query,
 };
 use crate::backend::mysql::wire::messages::{Fenced, Refused};
 use crate::backend::mysql::wire::packet::{self, Fields, HEADER_BYTES, Header, PAYLOAD_MAX};
@@ -72,6 +73,7 @@ pub(crate) struct Dialog {
     pub(crate) from_server: Side,
     pub(crate) dialect: Dialect,
     pub(crate) transaction: Transaction,
+    pub(crate) keeping: Keeping,
     pub(crate) prepared: Prepared,
     pub(crate) tenants: Tenants,
     /// The reason to refuse the command that waits for the gateway, whose task has failed.
@@ -80,6 +82,8 @@ pub(crate) struct Dialog {
     pub(crate) own_account: Option<String>,
     turn: Turn,
     special: Option<Special>,
+    /// The tickets of the command in flight, if their admission need not wait for its answer.
+    early: Option<String>,
     held: Option<Held>,
     /// The party that acts next, once the answer that the gateway is holding back is released.
     after_held: Turn,
@@ -111,6 +115,7 @@ impl Dialog {
             own_account: None,
             turn: Turn::Client,
             special: None,
+            early: None,
             held: None,
             after_held: Turn::Client,
             refused: None,
@@ -121,6 +126,7 @@ impl Dialog {
             gave_up: false,
             answers: 0,
             transaction: Transaction::default(),
+            keeping: Keeping::default(),
             prepared: Prepared::default(),
             tenants: Tenants::default(),
             objection: None,
@@ -144,7 +150,7 @@ impl Dialog {
     /// Whether the gateway must act on this session, now or once the bytes already scanned have
     /// been forwarded.
     pub(crate) fn has_business(&self) -> bool {
-        let answers = self.held.is_some() || self.refused.is_some();
+        let answers = self.held.is_some() || self.refused.is_some() || self.early.is_some();
         answers || !self.fenced.is_empty() || self.gave_up || matches!(self.turn, Turn::Gateway(_))
     }
 
@@ -159,6 +165,25 @@ impl Dialog {
             }
             _ => None,
         }
+    }
+
+    /// Gives the gateway a task. The server must not be answering a command.
+    pub(crate) fn interpose(&mut self, duty: Duty) {
+        self.turn = Turn::Gateway(duty);
+    }
+
+    /// Returns tickets that can be admitted while the server answers their command, once that
+    /// command has been written.
+    pub(crate) fn take_early(&mut self) -> Option<String> {
+        self.early.take_if(|_| self.from_client.buffer.all_sent())
+    }
+
+    /// Performs [`Duty::DeferBegin`]: removes the waiting `BEGIN`, and returns its answer.
+    pub(crate) fn defer_begin(&mut self) -> Vec<u8> {
+        let buffer = &mut self.from_client.buffer;
+        buffer.consume(packet::header(buffer.filled()).map_or(0, Header::total));
+        self.transaction.begun();
+        packet::ok(1, self.keeping.defer_begin())
     }
 
     /// Whether a statement has timed out waiting for a database lock since the last call.
@@ -296,6 +321,11 @@ impl Dialog {
             _ => look(payload, self.dialect),
         };
         let is_whole = header.payload == payload.len();
+        let command = Command {
+            payload,
+            is_whole,
+            dialect: self.dialect,
+        };
         let effects = || self.prepared.effects(payload, is_whole, self.dialect);
         let tenant = self.tenants.unguarded_in(payload, self.dialect);
         let tenant = tenant.filter(|_| effects().any(Effect::may_write));
@@ -303,7 +333,10 @@ impl Dialog {
         let looked = match (looked, objection) {
             (_, Some(why)) => Look::Refuse(why),
             (looked @ Look::Pass(Some(_), _), None) => {
-                if let Some(duty) = self.transaction.duty_before(effects()) {
+                let duty = self
+                    .keeping
+                    .duty_before(command, effects(), &self.transaction);
+                if let Some(duty) = duty.or_else(|| self.transaction.duty_before(effects())) {
                     self.turn = Turn::Gateway(duty);
                     return false;
                 }
@@ -323,16 +356,38 @@ impl Dialog {
                 self.drop(header);
             }
             Look::Pass(response, special) => {
+                if response.is_some()
+                    && self
+                        .keeping
+                        .sent(command, special.as_ref(), &self.transaction)
+                    && let Some(Special::ShowForTransaction(tickets)) = &special
+                {
+                    self.early = Some(tickets.clone());
+                }
                 self.special = special;
                 self.prepared.sent(payload, is_whole);
                 self.tenants.sent(payload, self.dialect);
                 if let Some(response) = response {
                     self.turn = Turn::Server(response);
+                    if self.keeping.is_begin_deferred {
+                        self.overwrite_with_begin(header);
+                    }
                 }
                 self.from_client.pass(header);
             }
         }
         true
+    }
+
+    /// Turns a repeated presentation into the deferred `BEGIN`, padded with spaces. The name of the
+    /// ticket variable alone is longer than that statement.
+    fn overwrite_with_begin(&mut self, header: Header) {
+        let begin = query("start transaction", self.dialect).into_iter();
+        let packet = self.from_client.buffer.rest_mut();
+        let payload = packet.iter_mut().skip(HEADER_BYTES).take(header.payload);
+        for (byte, new) in payload.zip(begin.chain(std::iter::repeat(b' '))) {
+            *byte = new;
+        }
     }
 
     /// Begins to discard the packets of a refused command.
@@ -449,6 +504,7 @@ impl Dialog {
         self.tenants.answered(last != Taken::Failed);
         let duty = match last {
             Taken::Done(Some(status)) => {
+                self.keeping.succeeded(status);
                 self.transaction.succeeded(status).then_some(Duty::Release)
             }
             Taken::Failed => self

@@ -75,6 +75,9 @@ pub(crate) enum Tickets {
     /// The transaction has ended, but the fence may still have its tickets. No statement that may
     /// write is forwarded until they are released.
     Expired,
+    /// The transaction has ended, and its registration stays for the next one: see
+    /// [`keeping`](super::keeping).
+    Kept,
 }
 
 /// A task that the gateway performs between the server's answer and the client's next command.
@@ -82,12 +85,17 @@ pub(crate) enum Tickets {
 pub(crate) enum Duty {
     /// Asks the server whether the transaction has survived an error.
     AskStatus,
-    /// Removes the tickets of a transaction that has ended.
+    /// Keeps or removes the registration of a transaction that has ended.
     Release,
-    /// Removes expired tickets for a command that waits, and must be refused if that fails.
+    /// Removes expired or kept tickets for a command that waits, and must be refused if that fails.
     ReleaseOrRefuse,
-    /// Opens the tickets' transaction in the server, so that its status shows the end.
+    /// Opens the transaction in the server: for a deferred `BEGIN`, or so that the server's status
+    /// shows the end of the tickets' transaction.
     Begin,
+    /// Answers the client's `BEGIN`, which reaches the server with the next command.
+    DeferBegin,
+    /// Registers the transaction's tickets again, as ones that will not be kept.
+    StopKeeping,
 }
 
 /// The state of a session's transaction between two commands, or as predicted for the end of a
@@ -152,6 +160,11 @@ impl Transaction {
         self.tickets == Tickets::Valid && !self.state.open && !self.state.autocommit
     }
 
+    /// Whether the server has an open transaction, or will have one after a deferred `BEGIN`.
+    pub(crate) fn has_begun(&self) -> bool {
+        self.state.open
+    }
+
     pub(crate) fn locks_tables(&self) -> bool {
         self.state.locks_tables
     }
@@ -196,13 +209,12 @@ impl Transaction {
         self.state.open = true;
     }
 
-    /// Forgets the transaction and its tickets, after the server has reset the session.
+    /// Forgets the transaction, after the server has reset the session.
     pub(crate) fn reset(&mut self) {
         self.state = State {
             autocommit: self.state.autocommit,
             ..State::default()
         };
-        self.tickets = Tickets::None;
     }
 
     /// Notes the statements of a command. Returns `false` if the command must be refused, because

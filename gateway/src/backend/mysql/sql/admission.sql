@@ -279,7 +279,8 @@ end
 -- out. Kills the connections that have a lower token of one of its locks and hold database locks.
 -- Reads need no ticket, so a holder that was paused after SELECT .. FOR UPDATE has locked nothing
 -- in the fence. No server reports which connection holds LOCK TABLES, so if the wait is for a
--- table, any connection with a lower token may be the blocker.
+-- table, any connection with a lower token may be the blocker. The exception is a registration
+-- that may be only kept: a gateway replaces it before LOCK TABLES, so it needs an open transaction.
 create or replace definer = fence_owner@localhost procedure fence.clear_way(
     waiter bigint unsigned, gave_up boolean)
   modifies sql data sql security definer
@@ -287,16 +288,18 @@ begin
   declare ended, found int default 0;
   declare for_table, for_row, no_more boolean default false;
   declare v bigint unsigned;
+  declare v_number bigint;
   declare older cursor for
-    select distinct o.connection
+    select distinct o.connection, s.number
       from fence.held mine
       join fence.held o on o.lck = mine.lck and o.token < mine.token
       join fence.session s on s.connection = o.connection
       join fence.boot b on b.one = fence.latest() and b.nonce = s.boot
       join information_schema.processlist pr on pr.id = o.connection
      where mine.connection = waiter
-       and (for_table or exists (select 1 from information_schema.innodb_trx t
-         where t.trx_mysql_thread_id = o.connection and t.trx_lock_structs > 0));
+       and (for_table and not fence.is_keepable(s.number)
+         or exists (select 1 from information_schema.innodb_trx t
+           where t.trx_mysql_thread_id = o.connection and (for_table or t.trx_lock_structs > 0)));
   declare continue handler for not found set no_more = true;
   declare continue handler for 1094 begin end;
   set transaction isolation level read committed;
@@ -314,8 +317,12 @@ begin
   if found > 0 and (for_table or for_row or gave_up) then
     open older;
     each_one: loop
-      fetch older into v;
+      fetch older into v, v_number;
       if no_more then leave each_one; end if;
+      -- If the registration was released meanwhile, the transaction may be the next borrower's.
+      select count(*) into found from fence.session s
+       where s.connection = v and s.number = v_number;
+      if found = 0 then iterate each_one; end if;
       kill connection v;
       set ended = ended + 1;
     end loop;

@@ -62,3 +62,5 @@ grant execute on procedure fence.remove_marks to {user}@'%'
 //
 grant execute on procedure fence.remove_orphans to {user}@'%'
 //
+grant execute on procedure fence.check_kept to {user}@'%'
+//

@@ -165,7 +165,7 @@ begin
   select fence.excess(pr.user) into excess from information_schema.processlist pr where pr.id = p;
   select pr.host, excess is not null as superuser,
          (select b.nonce from fence.boot b where b.one = fence.latest()) as boot, excess,
-         pr.user, fence.here()
+         pr.user, fence.here(), true as allows_keeping
     from information_schema.processlist pr where pr.id = p;
 end
 //

@@ -7,7 +7,7 @@ use super::attributes::text_behind;
 use super::messages::Refused;
 use super::packet::OK;
 use super::response::{Dialect, Response};
-use super::statement::{Verdict, effects, judge};
+use super::statement::{self, Verdict, effects, judge};
 use crate::backend::mysql::relay::transaction::Effect;
 use crate::limits::MYSQL_PREPARED_MAX;
 
@@ -85,6 +85,37 @@ fn look_at_text(text: &[u8], prepare: bool) -> Look {
         Verdict::Misplaced => Look::Refuse(Refused::Misplaced),
         Verdict::Xa => Look::Refuse(Refused::Xa),
     }
+}
+
+/// Whether a command certainly neither reads, locks nor writes a table. `is_whole` is false if only
+/// the beginning of the payload was inspected.
+pub(crate) fn uses_no_table(payload: &[u8], is_whole: bool, dialect: Dialect) -> bool {
+    match payload {
+        [0x03, body @ ..] => {
+            is_whole && query_text(body, dialect).is_some_and(statement::uses_no_table)
+        }
+        // The other codes are COM_INIT_DB, COM_PING, COM_STMT_RESET and COM_RESET_CONNECTION.
+        [PREPARE | 0x02 | 0x0e | 0x1a | 0x1f, ..] => true,
+        _ => false,
+    }
+}
+
+/// Whether a command is only `BEGIN` or `START TRANSACTION`.
+pub(crate) fn is_plain_begin(payload: &[u8], dialect: Dialect) -> bool {
+    let text = payload
+        .strip_prefix(&[0x03])
+        .and_then(|body| query_text(body, dialect));
+    text.is_some_and(statement::is_plain_begin)
+}
+
+/// Builds the payload of a query.
+pub(crate) fn query(sql: &str, dialect: Dialect) -> Vec<u8> {
+    // If the protocol has query attributes, announce zero attributes in one parameter set.
+    let head: &[u8] = match dialect.query_attributes {
+        true => &[0x03, 0, 1],
+        false => &[0x03],
+    };
+    [head, sql.as_bytes()].concat()
 }
 
 /// The effects of a session's prepared statements, by their IDs.

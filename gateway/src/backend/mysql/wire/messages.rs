@@ -26,6 +26,8 @@ pub(crate) enum Refused {
     UnderTableLocks,
     /// The command may write, and expired tickets could not be released.
     NotReleased,
+    /// The transaction's tickets had to be admitted again for the command, and were refused.
+    Tickets(Refusal),
     /// The command may write to this tenant's schema, in which a table lacks its guard.
     Unguarded(String),
     Xa,
@@ -84,6 +86,7 @@ pub(crate) fn refused(sequence: u8, why: Refused) -> Vec<u8> {
     match why {
         Refused::Misplaced => refusal(sequence, &MISPLACED),
         Refused::PastTransaction => refusal(sequence, &PAST_TRANSACTION),
+        Refused::Tickets(why) => refusal(sequence, &why),
         Refused::UnderTableLocks => packet::error(
             sequence,
             FENCE,

@@ -49,6 +49,12 @@ pub(crate) fn packet(sequence: u8, payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
+/// Builds an OK packet with these status flags, no affected rows and no warnings.
+pub(crate) fn ok(sequence: u8, status: u16) -> Vec<u8> {
+    let [low, high] = status.to_le_bytes();
+    packet(sequence, &[OK, 0, 0, low, high, 0, 0])
+}
+
 /// Builds an error packet in the server's format.
 pub(crate) fn error(sequence: u8, code: u16, state: &str, text: &str) -> Vec<u8> {
     let mut payload = vec![ERR];

@@ -5,13 +5,13 @@ use std::io;
 
 use tokio::io::AsyncWriteExt;
 
+use super::command;
 use super::login::read_packet;
 use super::packet::{self, Fields};
 use super::response::{Dialect, Response, Taken};
 use crate::limits::ADMIN_CALL_TIMEOUT;
 use crate::net::stream::Stream;
 
-const QUERY: u8 = 0x03;
 const PING: u8 = 0x0e;
 
 /// Queries the session's isolation level. The limit overrides `sql_select_limit`, and the cast
@@ -66,14 +66,7 @@ async fn value(server: &mut Stream, sql: &str, dialect: Dialect) -> io::Result<O
 }
 
 async fn query(server: &mut Stream, sql: &str, dialect: Dialect) -> io::Result<Answer> {
-    // If the protocol has query attributes, announce zero attributes in one parameter set.
-    let attributes: &[u8] = if dialect.query_attributes {
-        &[0, 1]
-    } else {
-        &[]
-    };
-    let command = [&[QUERY], attributes, sql.as_bytes()].concat();
-    ask(server, &command, dialect).await
+    ask(server, &command::query(sql, dialect), dialect).await
 }
 
 #[derive(Default)]

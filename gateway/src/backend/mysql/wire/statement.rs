@@ -84,6 +84,67 @@ pub(crate) fn effects(text: &[u8]) -> impl Iterator<Item = Effect> {
     statements(text).map(effect)
 }
 
+/// Whether the text is one statement that certainly uses no table and calls no routine, like those
+/// that pools and drivers send between transactions.
+pub(crate) fn uses_no_table(text: &[u8]) -> bool {
+    const FIRST: [&str; 8] = [
+        "set",
+        "select",
+        "begin",
+        "commit",
+        "rollback",
+        "savepoint",
+        "release",
+        "use",
+    ];
+    const FORBIDDEN: [&str; 6] = ["select", "from", "table", "for", "snapshot", "atomic"];
+    let mut rest = Scanner(text);
+    let mut last = rest.word();
+    let is_known = if is_one_of(last, &["show"]) {
+        let kinds = [
+            "session",
+            "global",
+            "status",
+            "variables",
+            "warnings",
+            "errors",
+        ];
+        is_one_of(rest.word(), &kinds)
+    } else {
+        is_one_of(last, &FIRST)
+            || is_one_of(last, &["start"]) && is_one_of(rest.word(), &["transaction"])
+    };
+    // Where a string with a backslash ends depends on the session's `sql_mode`.
+    if !is_known || text.contains(&b'\\') || has_code_in_comment(text) {
+        return false;
+    }
+    while !rest.0.is_empty() {
+        let word = rest.word();
+        match word {
+            [] => match rest.skip_one() {
+                Some(b'(') if !is_one_of(last, &["in"]) => return false,
+                // After a dot, even a keyword is a name.
+                Some(b'.') if text.contains(&b'(') => return false,
+                Some(b';') => return rest.is_at_end(),
+                _ => {}
+            },
+            _ if is_one_of(word, &FORBIDDEN) => return false,
+            _ => {}
+        }
+        last = word;
+    }
+    true
+}
+
+/// Whether the text is only `BEGIN` or `START TRANSACTION`.
+pub(crate) fn is_plain_begin(text: &[u8]) -> bool {
+    let text = text.trim_ascii();
+    is_one_of(
+        text.strip_suffix(b";").unwrap_or(text),
+        &["begin", "start transaction"],
+    )
+}
+
 /// Returns the schemas that the `USE` statements of a text name.
 pub(crate) fn used_schemas(text: &[u8]) -> impl Iterator<Item = &[u8]> {
     statements(text).filter_map(|statement| {

@@ -1,0 +1,117 @@
+//! Decides what a session may do while it keeps the registration of its last transaction. No I/O.
+//!
+//! An admission and a release are a synced commit each, so the registration stays for the next
+//! transaction. The fence would accept any write under it. So until tickets are presented again,
+//! only commands that certainly use no table are forwarded; all others wait for a release.
+//!
+//! Presenting the same tickets takes one round trip, in which the fence confirms that they are
+//! current. `BEGIN` shares that trip: the gateway answers it, and later sends it in place of the
+//! `SET`, whose variable has that value already. The server never has two commands in flight.
+
+use super::transaction::{Duty, Effect, Tickets, Transaction};
+use crate::backend::mysql::wire::command::{Special, is_plain_begin, uses_no_table};
+use crate::backend::mysql::wire::response::{Dialect, IN_TRANSACTION, SETTINGS};
+
+/// The inspected part of a client's command.
+#[derive(Clone, Copy)]
+pub(crate) struct Command<'a> {
+    pub(crate) payload: &'a [u8],
+    pub(crate) is_whole: bool,
+    pub(crate) dialect: Dialect,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Keeping {
+    /// Whether the fence knows the current tickets' registration as one that may be kept.
+    pub(crate) is_keepable: bool,
+    /// Whether the session has used tables since its last tickets expired; `None` before that.
+    did_other_work: Option<bool>,
+    /// Whether the client has an answer to a `BEGIN` that the server has not executed yet.
+    pub(crate) is_begin_deferred: bool,
+    /// The command that last set the ticket variable, if it did nothing else.
+    presentation: Option<Vec<u8>>,
+    /// The server's latest status flags.
+    status: u16,
+}
+
+impl Keeping {
+    /// Whether the next registration should be kept. If a session alternates fenced and other work,
+    /// keeping would only make that work wait for the release.
+    pub(crate) fn is_worthwhile(&self) -> bool {
+        self.did_other_work != Some(true)
+    }
+
+    /// Records the end of a transaction with tickets.
+    pub(crate) fn tickets_expired(&mut self) {
+        self.did_other_work = Some(false);
+    }
+
+    /// Returns the task that must precede a command with these statements.
+    pub(crate) fn duty_before(
+        &self,
+        command: Command<'_>,
+        mut effects: impl Iterator<Item = Effect>,
+        transaction: &Transaction,
+    ) -> Option<Duty> {
+        match transaction.tickets {
+            Tickets::Kept if command.may_use_table() => Some(Duty::ReleaseOrRefuse),
+            _ if self.is_begin_deferred => {
+                let is_repeated = self.presentation.as_deref() == Some(command.payload);
+                (!is_repeated || !command.is_whole).then_some(Duty::Begin)
+            }
+            _ if transaction.has_begun() => None,
+            Tickets::Kept => {
+                is_plain_begin(command.payload, command.dialect).then_some(Duty::DeferBegin)
+            }
+            // The server does not report who holds table locks, so a successor would take a paused
+            // holder for a connection that only keeps its registration.
+            Tickets::Valid if self.is_keepable => effects
+                .any(|effect| effect == Effect::LockTables)
+                .then_some(Duty::StopKeeping),
+            _ => None,
+        }
+    }
+
+    /// Notes a forwarded command. Returns whether it presents tickets that can be admitted while
+    /// the server answers it.
+    pub(crate) fn sent(
+        &mut self,
+        command: Command<'_>,
+        special: Option<&Special>,
+        transaction: &Transaction,
+    ) -> bool {
+        if self.did_other_work == Some(false) && transaction.tickets != Tickets::Valid {
+            self.did_other_work = Some(command.may_use_table());
+        }
+        let Some(special) = special else {
+            return false;
+        };
+        let is_alone = matches!(special, Special::ShowForTransaction(_))
+            && !command.payload.contains(&b',')
+            && !command.may_use_table();
+        self.presentation = is_alone.then(|| command.payload.to_vec());
+        is_alone && transaction.tickets == Tickets::Kept && transaction.used_at().is_none()
+    }
+
+    /// Notes the status after a successful command.
+    pub(crate) fn succeeded(&mut self, status: u16) {
+        self.status = status;
+    }
+
+    /// Notes that the server has refused a command that may have been a presentation.
+    pub(crate) fn failed(&mut self) {
+        self.presentation = None;
+    }
+
+    /// Notes a `BEGIN` that the gateway answers, and returns the status for that answer.
+    pub(crate) fn defer_begin(&mut self) -> u16 {
+        self.is_begin_deferred = true;
+        self.status & SETTINGS | IN_TRANSACTION
+    }
+}
+
+impl Command<'_> {
+    fn may_use_table(self) -> bool {
+        !uses_no_table(self.payload, self.is_whole, self.dialect)
+    }
+}
