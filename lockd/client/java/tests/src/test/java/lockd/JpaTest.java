@@ -217,6 +217,8 @@ class JpaTest {
   }
 
   private boolean isFree() {
+    // A commit does not await its releases, but they precede the same client's next request.
+    client.shared("barrier").tryAcquire().orElseThrow().discard();
     Optional<Guard> guard = other.exclusive("orders/" + order).tryAcquire();
     guard.ifPresent(Guard::close);
     return guard.isPresent();
