@@ -14,6 +14,7 @@ import java.util.WeakHashMap;
  */
 final class Pgjdbc {
   private static final Method GET_THRESHOLD = find("PGConnection", "getPrepareThreshold");
+  private static final Method GET_AUTOSAVE = find("PGConnection", "getAutosave");
   private static final Method SET_THRESHOLD = find("PGStatement", "setPrepareThreshold", int.class);
 
   private static final Set<Object> AT_GATEWAY =
@@ -24,15 +25,22 @@ final class Pgjdbc {
   /** Notes that a gateway has accepted tickets on this connection. */
   static void noteGateway(Connection connection) throws SQLException {
     Object physical = physical(connection);
-    // With a negative threshold the driver describes all parts of a text before it runs the first.
-    // That would take the transaction's snapshot before the admission.
-    if (physical != null && (Integer) JdbcProxy.call(physical, GET_THRESHOLD, null) >= 0) {
+    if (physical != null) {
       AT_GATEWAY.add(physical);
     }
   }
 
-  static boolean reachesGateway(Connection connection) {
-    return AT_GATEWAY.contains(physical(connection));
+  /**
+   * Returns whether the connection has reached a gateway, and its settings allow one text for the
+   * tickets and a write. With a negative threshold the driver describes the write first, which
+   * takes the snapshot before the admission. With autosave, a failed write would take the tickets
+   * with it.
+   */
+  static boolean canCombine(Connection connection) throws SQLException {
+    Object physical = physical(connection);
+    return AT_GATEWAY.contains(physical)
+        && (Integer) JdbcProxy.call(physical, GET_THRESHOLD, null) >= 0
+        && JdbcProxy.call(physical, GET_AUTOSAVE, null).toString().equals("NEVER");
   }
 
   /** Makes a prepared statement act as a plain one, which has no plan that DDL could invalidate. */
@@ -43,7 +51,7 @@ final class Pgjdbc {
 
   /** Returns null for another driver, or for a pool that hides its connections. */
   private static Object physical(Connection connection) {
-    if (GET_THRESHOLD == null || SET_THRESHOLD == null) {
+    if (GET_THRESHOLD == null || GET_AUTOSAVE == null || SET_THRESHOLD == null) {
       return null;
     }
     try {

@@ -104,7 +104,7 @@ final class Piggyback {
           return null;
         }
         String returning = returning(prepared == null ? arguments : prepared);
-        return returning != null && canReproduce(sql) && Pgjdbc.reachesGateway(connection)
+        return returning != null && Pgjdbc.canCombine(connection) && canReproduce(sql)
             ? tickets -> execute(connection, name, sql, returning, tickets)
             : null;
       }

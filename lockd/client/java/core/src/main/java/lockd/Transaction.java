@@ -126,20 +126,21 @@ final class Transaction {
     }
   }
 
-  /** Presents the tickets that the transaction lacks for this statement. */
-  void prepare(SqlText sql) throws SQLException {
+  /** Returns whether this statement needs tickets that the transaction has not presented. */
+  boolean lacksTickets(SqlText sql) throws SQLException {
     if (rollback != null && (sql.kind == SqlText.Kind.DDL || sql.kind == SqlText.Kind.OTHER)) {
       // The statement could commit the work that has followed the rollback.
       throw SqlErrors.aborted(rollback);
     } else if (sql.kind == SqlText.Kind.ROLLBACK_TO) {
       // An aborted transaction accepts no other statement.
-      return;
+      return false;
     }
     addKeptTickets();
+    return !tickets().equals(presented);
+  }
+
+  void present() throws SQLException {
     String tickets = tickets();
-    if (tickets.equals(presented)) {
-      return;
-    }
     hasPresented = true;
     boolean isAccepted;
     try {
@@ -153,18 +154,17 @@ final class Transaction {
     presented = tickets;
   }
 
-  /** Runs the transaction's only statement together with the presentation of its tickets. */
+  /** Runs a statement together with the presentation of the tickets. */
   Object presentWith(Carrier carrier) throws SQLException {
     hasPresented = true;
     try {
-      return carrier.run(tickets());
+      String tickets = tickets();
+      Object result = carrier.run(tickets);
+      presented = tickets;
+      return result;
     } catch (SQLException e) {
       throw SqlErrors.withoutTickets(e);
     }
-  }
-
-  String tickets() {
-    return Grant.tickets(ticketed.stream().flatMap(hold -> hold.grants.stream()));
   }
 
   /** Notes a statement that was sent, whether or not it has succeeded. */
@@ -297,6 +297,10 @@ final class Transaction {
 
   void releaseLocks() {
     pins.values().forEach(Hold.Pin::end);
+  }
+
+  private String tickets() {
+    return Grant.tickets(ticketed.stream().flatMap(hold -> hold.grants.stream()));
   }
 
   /**

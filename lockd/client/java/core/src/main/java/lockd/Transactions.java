@@ -289,7 +289,7 @@ final class Transactions {
   private Object executeInTransaction(SqlText sql, Action action) throws SQLException {
     ThreadLocks caller = client.threadLocks();
     caller.unflushed.forEach(hold -> open.keep(hold, caller));
-    return fenced(sql, action, null);
+    return fenced(sql, action);
   }
 
   private Object executeInAutoCommit(Statement statement, SqlText sql, Action action)
@@ -334,7 +334,7 @@ final class Transactions {
       }
       Object result;
       try {
-        result = fenced(sql, action, action.carrier(connection));
+        result = fenced(sql, action);
       } catch (SQLException e) {
         throw e instanceof BatchUpdateException batch && keepsPartOf(batch)
             ? commitPartOf(batch)
@@ -425,22 +425,19 @@ final class Transactions {
     }
   }
 
-  /**
-   * Checks the locks, presents the tickets that the transaction lacks, and runs the action. A
-   * carrier, if not null, does the last two in one round trip.
-   */
-  private Object fenced(SqlText sql, Action action, Transaction.Carrier carrier)
-      throws SQLException {
+  /** Checks the locks, presents the tickets that the transaction lacks, and runs the action. */
+  private Object fenced(SqlText sql, Action action) throws SQLException {
     ThreadLocks caller = client.threadLocks();
     open.join(caller, caller.active());
     boolean isSent = false;
     try {
-      boolean isCarried = carrier != null && !open.tickets().isEmpty();
-      if (!isCarried) {
-        open.prepare(sql);
+      boolean lacksTickets = open.lacksTickets(sql);
+      Transaction.Carrier carrier = lacksTickets ? action.carrier(connection) : null;
+      if (lacksTickets && carrier == null) {
+        open.present();
       }
       isSent = true;
-      Object result = isCarried ? open.presentWith(carrier) : action.run();
+      Object result = carrier == null ? action.run() : open.presentWith(carrier);
       open.ran(sql, true);
       return result;
     } catch (SQLException e) {

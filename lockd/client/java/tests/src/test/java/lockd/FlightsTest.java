@@ -54,7 +54,7 @@ class FlightsTest {
   @ParameterizedTest
   @CsvSource({
     "POSTGRESQL, true, 2",
-    "POSTGRESQL, false, 3",
+    "POSTGRESQL, false, 2",
     "MARIADB, true, 5",
     "MARIADB, false, 3"
   })
@@ -161,6 +161,21 @@ class FlightsTest {
             assertEquals(Outcome.ROLLED_BACK, Outcome.of(error.get()));
           }
           assertEquals(List.of(), POSTGRESQL.ledger(order));
+        });
+  }
+
+  @Test
+  void ticketsSurviveAFailedFirstWriteUnderAutosave() throws Exception {
+    underLock(
+        POSTGRESQL,
+        "&autosave=always",
+        db -> {
+          db.setTransactionIsolation(Connection.TRANSACTION_REPEATABLE_READ);
+          db.setAutoCommit(false);
+          assertThrows(SQLException.class, () -> send(db, "update writes set token = 1 / 0"));
+          append(db, order, 1);
+          db.commit();
+          assertEquals(List.of(1L), POSTGRESQL.ledger(order));
         });
   }
 
