@@ -6,18 +6,30 @@ import { checked, InvalidArgument } from './errors.js';
 import { Grant, type Origin } from './grant.js';
 import { unlessKept, type Wants } from './kept.js';
 import { Lock } from './lock.js';
-import { checkCount, checkOptions } from './options.js';
+import { checkCount, checkFlag, checkOptions } from './options.js';
 
 export interface AcquireOptions extends Options {
   /** Gives the wait up, and with it the place in the queue. */
   signal?: AbortSignal;
+  /** Whether the release waits for the cell's confirmation: true unless set. */
+  waitForRelease?: boolean;
 }
 
-const OPTIONS = ['wait', 'metadata', 'owner', 'reentries', 'barging', 'delayAfterExpiry', 'signal'];
+const OPTIONS = [
+  'wait',
+  'metadata',
+  'owner',
+  'reentries',
+  'barging',
+  'delayAfterExpiry',
+  'signal',
+  'waitForRelease',
+];
 
 /** Checks the options of `call`, which takes `more` beside the common ones. */
 export function checkAcquire(call: string, options: AcquireOptions, ...more: string[]): void {
   checkOptions(call, options, [...OPTIONS, ...more]);
+  checkFlag('waitForRelease', options.waitForRelease);
   if (options.reentries !== undefined) {
     checkCount('reentries', options.reentries);
     if (options.owner === undefined) {
@@ -45,5 +57,7 @@ export async function acquire(
     }
     throw signal.reason;
   }
-  return new Lock(new Grant(checked(outcome), origin, wants));
+  const grant = new Grant(checked(outcome), origin, wants);
+  grant.waitsForRelease = options.waitForRelease ?? true;
+  return new Lock(grant);
 }

@@ -123,6 +123,7 @@ export interface Held {
   loss(): string | null;
   onLoss(tell: (reason: string) => void): void;
   setMetadata(metadata: string | Uint8Array): Promise<bigint | Failure>;
+  tryReleaseWithoutWaiting(): boolean;
   release(): Promise<undefined | Failure>;
 }
 

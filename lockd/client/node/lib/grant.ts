@@ -29,6 +29,7 @@ export class Grant {
   /** The tickets that permit writes. No gateway could verify those of a test cell. */
   readonly tickets: string[];
   isReleased = false;
+  waitsForRelease = true;
   /** The last error that told the program of the lock's loss. */
   told: LockLost | undefined;
   /** The combined outcome of all transactions under this lock. */
@@ -88,7 +89,7 @@ export class Grant {
       this.origin.kept.add(this);
       return;
     }
-    const result = await this.held.release();
+    const result = await this.#sendRelease();
     if (result instanceof Failure && result.code === 'LOCK_LOST') {
       throw Object.assign(new LockLost(this.#lossText(result.message)), { outcome: this.outcome });
     }
@@ -108,8 +109,13 @@ export class Grant {
       this.origin.kept.delete(this);
       // A failed release does not change the transaction's outcome. A lock that is not released
       // ends with its lease.
-      await this.held.release();
+      await this.#sendRelease();
     }
+  }
+
+  async #sendRelease(): Promise<Failure | undefined> {
+    const isSent = !this.waitsForRelease && this.held.tryReleaseWithoutWaiting();
+    return isSent ? undefined : await this.held.release();
   }
 
   #lossText(reason: string): string {

@@ -149,7 +149,12 @@ export class Lock {
    * Releases the lock. Throws `LockLost` if another client may have had it meanwhile. If a fenced
    * transaction with its ticket is open, the lock is released when that transaction ends.
    */
-  async release(): Promise<void> {
+  release(): Promise<void>;
+  /** With `wait: false`, the confirmation is awaited only if the lock is known to be lost. */
+  release(options: { wait?: boolean }): Promise<void>;
+  async release(options?: { wait?: boolean }): Promise<void> {
+    // Other arguments are no error, because a bound `release` may serve as a listener.
+    this.#grant.waitsForRelease &&= options?.wait !== false;
     held.delete(this);
     await this.#grant.release();
   }

@@ -21,3 +21,9 @@ export function checkCount(name: string, value: unknown): void {
     throw new InvalidArgument(`\`${name}\` must be a positive integer, not ${String(value)}`);
   }
 }
+
+export function checkFlag(name: string, value: unknown): void {
+  if (value !== undefined && typeof value !== 'boolean') {
+    throw new InvalidArgument(`\`${name}\` must be true or false, not ${String(value)}`);
+  }
+}

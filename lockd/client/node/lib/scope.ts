@@ -166,6 +166,10 @@ export class Scope<T = unknown> implements Block {
     this.checkLocks();
   }
 
+  doubt(): void {
+    this.#record('unknown');
+  }
+
   async ended(outcome: Outcome): Promise<void> {
     this.#record(outcome);
     if (!(this.#doom?.error instanceof LockLost)) {

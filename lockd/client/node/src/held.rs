@@ -68,6 +68,20 @@ impl Hold {
         self.loss.get().cloned()
     }
 
+    /// Queues the release ahead of the session's later requests. Returns `false` and does nothing
+    /// if the lock is lost or its guard is in use, because only an awaited release handles those.
+    fn try_release_without_waiting(&self) -> bool {
+        if self.loss().is_some() {
+            return false;
+        }
+        let Ok(mut guard) = self.guard.try_write() else {
+            return false;
+        };
+        self.released.send_replace(true);
+        drop(guard.take());
+        true
+    }
+
     async fn release(&self) -> Result<(), Failure> {
         self.loss();
         self.released.send_replace(true);
@@ -127,6 +141,12 @@ impl Held {
             None => return Either::B(Failure::lost("it was released")),
         };
         outcome(set.map(|version| version.0).map_err(Failure::from))
+    }
+
+    /// Begins the release, or returns `false` if the caller must await `release` instead.
+    #[napi]
+    pub fn try_release_without_waiting(&self) -> bool {
+        self.hold.try_release_without_waiting()
     }
 
     /// Releases the lock, and waits for the cell to confirm.

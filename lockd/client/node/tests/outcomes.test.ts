@@ -15,6 +15,7 @@ import Cursor from 'pg-cursor';
 import postgres3 from 'postgres3';
 import { breakLock, client } from './cell.js';
 import { servers } from './databases.js';
+import { countFlights } from './flights.js';
 import { LIBRARIES, mysqlOptions, pgPool, postgresUrl } from './libraries.js';
 import { atEnd } from './programs.js';
 
@@ -260,5 +261,59 @@ for (const [name, [server, connect]] of Object.entries(LIBRARIES)) {
     const refused = library.fenced(shared, () => assert.fail('it ran'));
     await assert.rejects(refused, (error) => /not held exclusively/.test(inspect(error)));
     await assert.rejects(refused, (error) => assertHidden(shared, error));
+  });
+}
+
+test('an unawaited release follows the open transaction', async () => {
+  const lock = await own.lock(`items/${++lastItem}`);
+  await lock.fenced(pool, async () => {
+    await lock.release({ wait: false });
+    await assert.rejects(own.lock(lock.name, { wait: 0 }), /items/);
+  });
+  await own.withLock(lock.name, { wait: 0 }, () => {});
+});
+
+const DISCONNECT = 'SELECT pg_terminate_backend(pg_backend_pid())';
+for (const [outcome, texts] of Object.entries({
+  committed: ['COMMIT', DISCONNECT],
+  unknown: [`COMMIT; ${DISCONNECT}`],
+})) {
+  test(`a COMMIT statement before a broken connection is ${outcome}`, async () => {
+    const job = locked((lock, item) =>
+      lock.fenced(pool, async (db) => {
+        for (const text of [insert(item), ...texts]) {
+          await db.query(text).catch(() => lose(lock));
+        }
+      }),
+    );
+    await assert.rejects(job, { outcome });
+    assert(await inPostgres(lastItem));
+  });
+}
+
+const FLIGHTS = {
+  pg: 3,
+  mysql2: 4,
+  'knex on PostgreSQL': 4,
+  'knex on MariaDB': 4,
+  'Drizzle on PostgreSQL': 4,
+  'Drizzle on MariaDB': 4,
+  'Postgres.js 3': 4,
+  'Postgres.js 4': 4,
+  Prisma: 5,
+};
+for (const [name, expected] of Object.entries(FLIGHTS)) {
+  test(`${name}: a fenced write takes ${expected} round trips`, async (test) => {
+    const [server, connect] = LIBRARIES[name] ?? assert.fail(name);
+    const counter = await countFlights(ports[server]);
+    const library = await connect(counter.port);
+    test.after(() => library.close());
+    const order = ++lastItem;
+    await using lock = await own.lock(`orders/${order}`);
+    for (let round = 0; round < 3; round++) {
+      counter.flights = 0;
+      await library.fenced(lock, (append) => append(order, lock.token));
+    }
+    assert.equal(counter.flights, expected);
   });
 }

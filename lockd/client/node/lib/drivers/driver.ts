@@ -32,6 +32,8 @@ export interface Block {
   perform(unit: Unit): Promise<void>;
   /** Throws if the transaction must not be committed. */
   check(): void;
+  /** Records that the work may have committed. */
+  doubt(): void;
   /** Records the end of a transaction, and gives up the locks that only it has kept. */
   ended(outcome: Outcome): Promise<void>;
   /** Whether the running code was started by the work. */

@@ -11,7 +11,7 @@ import { DefiniteError, InvalidArgument, type Outcome, UnknownError } from '../e
 import { isDisconnection, isRefusal, isUnanswered, withoutTickets } from '../refusals.js';
 import { type Block, blockEnded, requireGateway } from './driver.js';
 import { limitLockWaits } from './sql.js';
-import { type Kind, kindOf } from './statements.js';
+import { type Kind, kindOf, mayCommit } from './statements.js';
 
 /** A connection's own calls, which bypass the gate. */
 export interface Link {
@@ -112,7 +112,7 @@ export class Gate {
     const isBarrier =
       this.#link.isMysql || kind !== 'other' || this.#state !== 'open' || stop !== undefined;
     const sent = stop === undefined ? send : () => this.#stream(send, stop);
-    return this.#enqueue(isBarrier, () => this.#execute(kind, sent));
+    return this.#enqueue(isBarrier, () => this.#execute(kind, text, sent));
   };
 
   /** Records that the work has got an object whose statements bypass the gate. */
@@ -147,7 +147,7 @@ export class Gate {
     return started.then();
   }
 
-  async #execute<T>(kind: Kind, send: () => Promise<T>): Promise<T> {
+  async #execute<T>(kind: Kind, text: string, send: () => Promise<T>): Promise<T> {
     if (kind === 'rollback') {
       const result = await send();
       this.#failure = this.#failure?.isFinal ? this.#failure : undefined;
@@ -169,15 +169,19 @@ export class Gate {
       await this.#start();
     }
     const commits = kind === 'commit' || (kind === 'begin' && this.#link.isMysql);
-    return await (commits ? this.#commit(send) : this.#statement(kind, send));
+    return await (commits ? this.#commit(send) : this.#statement(kind, text, send));
   }
 
-  async #statement<T>(kind: Kind, send: () => Promise<T>): Promise<T> {
+  async #statement<T>(kind: Kind, text: string, send: () => Promise<T>): Promise<T> {
     if (kind === 'definition') {
       this.#block.check();
     }
     this.#isUsed = true;
     const result = await send().catch(async (cause) => {
+      // An error hides the results of the earlier statements in the same text.
+      if (mayCommit(text)) {
+        this.#block.doubt();
+      }
       await this.#examine(kind, cause);
       throw cause;
     });

@@ -22,7 +22,7 @@ import { suspend, transactInLibrary } from './transact.js';
 
 export interface Sql {
   (...values: unknown[]): unknown;
-  unsafe(text: string, values?: string[]): Promise<unknown>;
+  unsafe(text: string, values?: string[], options?: { prepare: boolean }): Promise<unknown>;
   begin(mode: string, body: (sql: Sql) => Promise<void>): Promise<unknown>;
   /** Missing in a transaction and on a reserved connection. */
   end?: unknown;
@@ -65,8 +65,11 @@ export async function transactInPostgresJs(
   const mode = modeOf(options).replace(',', '');
   const library = await suspend<Sql>((body) => sql.begin(mode, body));
   const connection = new Connection(library.finished, library.transaction.rollback === undefined);
+  // Without `prepare`, parameters cost a round trip. The pool's `prepare: false` takes precedence.
   const send = (text: string, values?: string[]) =>
-    connection.whileOpen(() => library.transaction.unsafe(text, values));
+    connection.whileOpen(() =>
+      library.transaction.unsafe(text, values, values && { prepare: true }),
+    );
   const gate = new Gate(
     {
       isMysql: false,

@@ -36,3 +36,10 @@ export function kindOf(text: string, isMysql: boolean): Kind {
   const words = head.replace(/; ?$/, '').trim().toLowerCase();
   return (isMysql ? OF_MYSQL : COMMON).find(([pattern]) => pattern.test(words))?.[1] ?? 'other';
 }
+
+/** Finds a `COMMIT` among statements. A match in quoted text only makes an outcome unknown. */
+export function mayCommit(text: string): boolean {
+  return /;\s*(commit\b|end\s+(work|transaction)\b|end[\s;]*$)/i.test(
+    `;${text.replace(COMMENT, ' ')}`,
+  );
+}
