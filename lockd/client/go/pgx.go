@@ -102,6 +102,7 @@ const serverStart = "extract(epoch from pg_postmaster_start_time())::text"
 func (t *pgxTransaction[Tx, Row]) handle() any { return t.tx }
 
 func (t *pgxTransaction[Tx, Row]) present(ctx context.Context, tickets string) error {
+	// The gateway knows this exact text as one that need not wait for the admission.
 	const identify = "SELECT pg_current_xact_id()::text, " + serverStart
 	if t.id != "" || t.tickets.keepsSnapshot {
 		return t.tickets.present(ctx, tickets)

@@ -188,7 +188,7 @@ async fn long_term_holders_survive_sweeps_and_compaction() {
 async fn an_admission_notices_a_sweep_that_overtakes_it() {
     let (single, batch) = (
         "for i in 1 .. n loop\n    loop",
-        "from wanted\n        on conflict",
+        "from wanted\n          on conflict",
     );
     let gated_single = format!("perform public.gate(tokens); {single}");
     let gated_batch = "from wanted where public.gate(tokens) on conflict";

@@ -127,6 +127,7 @@ impl<'a> Admitting<'a> {
             presented: presented.clone(),
             server: self.server,
             session: self.session,
+            is_kept: self.is_kept,
         };
         let reply = match self.is_kept {
             true => batch::submit(&Arc::new(KeptTickets(Arc::clone(gateway))), request).await,

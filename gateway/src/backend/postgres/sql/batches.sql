@@ -30,6 +30,7 @@ $$;
 
 -- Admits the single tickets of many sessions in one transaction. The arrays have one element for
 -- each request, and name no lock and no backend twice. Without pids, all requests are for passes.
+-- If numbers is then empty rather than null, only existing passes are returned, at half the cost.
 -- firsts: for each backend, a lower bound on the sequence numbers of its rows in fence.session.
 --
 -- The steps are those of fence.admit: lock and raise the marks, then revoke lower tokens in a later
@@ -56,20 +57,24 @@ declare
   has_older boolean;
 begin
   if current_setting('transaction_isolation') <> 'read committed' then return; end if;
-  with wanted as (
-    select i, b.era, f.floor, coalesce(o.token, 0) as was, coalesce(o.drained, 0) as low
-      from fence.whole() b, fence.floor f, generate_subscripts(locks, 1) i
-      left join lateral (select * from fence.hw h where h.lock = locks[i] limit 1) o on true
-     where tokens[i] >= greatest(f.floor, o.token) and (tokens[i] > b.horizon or o.seen_era = b.era)
-       and (pids is null and o.drained = tokens[i]) is not true
-  ), marks as (
-    insert into fence.hw as h select locks[i], tokens[i], tokens[i], era from wanted
-        on conflict (lock) do update
-       set token = excluded.token, drained = excluded.token, seen_era = excluded.seen_era
-     where h.token <= excluded.token returning 1)
-  select array_agg(i), array_agg(low), array_agg(i) filter (where was between 1 and tokens[i] - 1),
-         min(era), min(floor), count(*) = (select count(*) from marks)
-    into raised, lows, advanced, in_era, lowest, is_valid from wanted;
+  if numbers is distinct from '{}' then
+    with wanted as (
+      select i, b.era, f.floor, coalesce(o.token, 0) as was, coalesce(o.drained, 0) as low
+        from fence.whole() b, fence.floor f, generate_subscripts(locks, 1) i
+        left join lateral (select * from fence.hw h where h.lock = locks[i] limit 1) o on true
+       where tokens[i] >= greatest(f.floor, o.token)
+         and (tokens[i] > b.horizon or o.seen_era = b.era)
+         and (pids is null and o.drained = tokens[i]) is not true
+    ), marks as (
+      insert into fence.hw as h select locks[i], tokens[i], tokens[i], era from wanted
+          on conflict (lock) do update
+         set token = excluded.token, drained = excluded.token, seen_era = excluded.seen_era
+       where h.token <= excluded.token returning 1)
+    select array_agg(i), array_agg(low),
+           array_agg(i) filter (where was between 1 and tokens[i] - 1),
+           min(era), min(floor), count(*) = (select count(*) from marks)
+      into raised, lows, advanced, in_era, lowest, is_valid from wanted;
+  end if;
 
   if not is_valid or raised is null then
     null;

@@ -35,6 +35,8 @@ pub(crate) struct Request {
     /// The client session to register as the ticket's holder, or `None` to request a pass for the
     /// ticket instead.
     pub(crate) session: Option<Registration>,
+    /// Whether the ticket probably has its pass already, so that a lookup suffices.
+    pub(crate) is_kept: bool,
 }
 
 /// The backend and the sequence number under which the fence will record a client session's new
@@ -151,7 +153,11 @@ impl Admin {
         }
         let pids = column(requests, |session| session.backend.pid);
         let starts = column(requests, |session| session.backend.started);
-        let numbers = column(requests, |session| session.number);
+        let numbers = match requests.iter().all(|it| it.is_kept) {
+            // Fences before revision 5 ignore this request for a lookup, and admit the tickets.
+            true => Some(Vec::new()),
+            false => column(requests, |session| session.number),
+        };
         let firsts = column(requests, |session| session.first);
         let server = requests.first().and_then(|request| request.server);
         let parameters: [&(dyn ToSql + Sync); 6] =

@@ -9,6 +9,10 @@ use crate::backend::postgres::wire::messages::{self, HEADER_BYTES, Header, messa
 use crate::backend::postgres::wire::statement::{self, control};
 use crate::limits::OPENING_BYTES_MAX;
 
+/// The query that the Go client sends with its tickets, to look up the outcome of a broken commit.
+const IDENTIFY: &[u8] =
+    b"SELECT pg_current_xact_id()::text, extract(epoch from pg_postmaster_start_time())::text";
+
 /// A client's messages that do nothing but begin a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Begin {
@@ -99,7 +103,7 @@ impl FromClient {
                 (None, b'B', _) | (Some(b'P'), b'B', [0, 0, ..]) => {}
                 (Some(b'B'), b'D', [b'P', ..]) | (Some(b'B' | b'D'), b'E', _) => {}
                 (Some(b'E'), b'P', [0, text @ .., 0, 0, 0])
-                    if statement::shows(text, statement::SETTING) => {}
+                    if statement::shows(text, statement::SETTING) || text == IDENTIFY => {}
                 _ => return Unit::Other,
             }
         }
