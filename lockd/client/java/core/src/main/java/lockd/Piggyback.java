@@ -18,8 +18,8 @@ import java.util.stream.Collectors;
  * and then provides its results. A statement that the substitute might not reproduce runs by
  * itself.
  *
- * <p>The commit stays a round trip of its own. So the locks and the gateway's answer are checked
- * before it, and a connection that breaks during the write is a certain rollback.
+ * <p>In auto-commit mode, COMMIT is a third part. An implicit transaction would not do, because the
+ * driver may put a Sync between the parts.
  */
 final class Piggyback {
   /** The methods that report the result of the last execution. */
@@ -57,8 +57,10 @@ final class Piggyback {
   /** The generated keys, which the substitute returns as ordinary rows, or null. */
   private ResultSet keys;
 
-  /** The update count that goes with the keys. */
-  private int count;
+  /** The rows that a rule of the table has made the write return, or null. */
+  private ResultSet rows;
+
+  private long count;
 
   Piggyback(Statement statement, Object[] prepared) {
     this.statement = statement;
@@ -104,9 +106,13 @@ final class Piggyback {
           return null;
         }
         String returning = returning(prepared == null ? arguments : prepared);
-        return returning != null && Pgjdbc.canCombine(connection) && canReproduce(sql)
-            ? tickets -> execute(connection, name, sql, returning, tickets)
-            : null;
+        if (returning == null || !Pgjdbc.canCombine(connection) || !canReproduce(sql)) {
+          return null;
+        }
+        return (tickets, commits) -> {
+          send(connection, tickets, sql.text + returning + (commits ? "\n;COMMIT" : ""));
+          return () -> read(name, !returning.isEmpty());
+        };
       }
     };
   }
@@ -135,31 +141,36 @@ final class Piggyback {
     return null;
   }
 
-  private Object execute(
-      Connection connection, String method, SqlText sql, String returning, String tickets)
-      throws SQLException {
-    prepareSubstitute(connection, Dialect.SET_CONFIG + ";" + sql.text + returning);
+  private void send(Connection connection, String tickets, String text) throws SQLException {
+    prepareSubstitute(connection, Dialect.SET_CONFIG + ";" + text);
     substitute.setString(1, tickets);
     parameters.copyTo(substitute, 1);
     substitute.execute();
+  }
+
+  /** Returns the value of the caller's execute method. */
+  private Object read(String method, boolean hasKeys) throws SQLException {
     if (!Dialect.hasPasses(substitute.getResultSet())) {
       throw SqlErrors.noGateway();
     }
-    boolean hasRows = substitute.getMoreResults();
-    if (hasRows && !returning.isEmpty()) {
+    if (substitute.getMoreResults() && hasKeys) {
       keys = substitute.getResultSet();
       count = keys.last() ? keys.getRow() : 0;
       keys.beforeFirst();
-      hasRows = false;
+    } else {
+      rows = substitute.getResultSet();
+      count = substitute.getLargeUpdateCount();
     }
     if (method.equals("execute")) {
-      return hasRows;
-    } else if (hasRows) {
+      return rows != null;
+    } else if (rows != null) {
       throw new SQLException("the update has returned rows: use execute()", TOO_MANY_RESULTS);
-    } else if (method.equals("executeUpdate")) {
-      return keys == null ? substitute.getUpdateCount() : count;
     }
-    return keys == null ? substitute.getLargeUpdateCount() : count;
+    return method.equals("executeUpdate") ? smallCount() : count;
+  }
+
+  private Object smallCount() {
+    return count > Integer.MAX_VALUE ? Statement.SUCCESS_NO_INFO : (int) count;
   }
 
   private void prepareSubstitute(Connection connection, String text) throws SQLException {
@@ -179,15 +190,13 @@ final class Piggyback {
   }
 
   private Object result(Method method, Object[] arguments) throws SQLException {
-    if (keys == null) {
-      return JdbcProxy.call(substitute, method, arguments);
-    }
     return switch (method.getName()) {
-      case "getGeneratedKeys" -> keys;
-      case "getResultSet" -> null;
-      case "getUpdateCount" -> Integer.valueOf(count);
-      case "getLargeUpdateCount" -> Long.valueOf(count);
+      case "getGeneratedKeys" -> keys == null ? substitute.getGeneratedKeys() : keys;
+      case "getResultSet" -> rows;
+      case "getUpdateCount" -> smallCount();
+      case "getLargeUpdateCount" -> count;
       case "getMoreResults" -> {
+        rows = null;
         count = -1;
         yield false;
       }
@@ -198,7 +207,8 @@ final class Piggyback {
   private void closeSubstitute() throws SQLException {
     PreparedStatement last = substitute;
     substitute = null;
-    keys = null;
+    keys = rows = null;
+    count = -1;
     if (last != null) {
       last.close();
     }

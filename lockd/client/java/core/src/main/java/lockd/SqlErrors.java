@@ -50,6 +50,11 @@ final class SqlErrors {
     return BROKEN.matcher(state(error)).matches() || error.getErrorCode() == CONNECTION_KILLED;
   }
 
+  /** Returns whether the driver may have failed to read the answer to a successful commit. */
+  static boolean mayFollowCommit(SQLException error) {
+    return isBrokenConnection(error) || error.getCause() instanceof OutOfMemoryError;
+  }
+
   /** MariaDB's driver reports refusals as transient errors, which frameworks would retry. */
   static SQLException nonTransient(SQLException error) {
     return FenceRefusal.of(error)

@@ -19,7 +19,8 @@ final class Transaction {
 
   /** A statement that presents tickets in its own round trip. */
   interface Carrier {
-    Object run(String tickets) throws SQLException;
+    /** Runs the statement, and returns an action that reads its result without any I/O. */
+    Transactions.Action send(String tickets, boolean commits) throws SQLException;
   }
 
   private final Connection connection;
@@ -155,11 +156,11 @@ final class Transaction {
   }
 
   /** Runs a statement together with the presentation of the tickets. */
-  Object presentWith(Carrier carrier) throws SQLException {
+  Transactions.Action presentWith(Carrier carrier, boolean commits) throws SQLException {
     hasPresented = true;
     try {
       String tickets = tickets();
-      Object result = carrier.run(tickets);
+      Transactions.Action result = carrier.send(tickets, commits);
       presented = tickets;
       return result;
     } catch (SQLException e) {

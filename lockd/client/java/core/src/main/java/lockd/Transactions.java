@@ -332,6 +332,10 @@ final class Transactions {
       if (fetchSize != 0) {
         statement.setFetchSize(0);
       }
+      Transaction.Carrier carrier = action.carrier(connection);
+      if (carrier != null && joinWithTickets(sql)) {
+        return executeWithCommit(sql, carrier);
+      }
       Object result;
       try {
         result = fenced(sql, action);
@@ -344,9 +348,38 @@ final class Transactions {
       return result;
     } finally {
       if (open.isFenced()) {
-        rolledBack(new SQLException("the driver threw an unchecked exception"));
+        rolledBack(new SQLException("an exception has left the transaction open"));
       }
       restore(statement, fetchSize);
+    }
+  }
+
+  /** Checks the locks, and returns whether one of them has a ticket. */
+  private boolean joinWithTickets(SqlText sql) throws SQLException {
+    ThreadLocks caller = client.threadLocks();
+    open.join(caller, caller.active());
+    return open.lacksTickets(sql);
+  }
+
+  /** Sends a whole transaction at once. A broken connection leaves its outcome unknown. */
+  private Object executeWithCommit(SqlText sql, Transaction.Carrier carrier) throws SQLException {
+    open.ran(sql, false);
+    open.beginCommit(client.threadLocks().active());
+    Action result;
+    try {
+      result = open.presentWith(carrier, true);
+    } catch (SQLException e) {
+      open.failed(e);
+      throw failedCommit(e);
+    }
+    open.record(Outcome.COMMITTED);
+    forget();
+    try {
+      // The driver sends nothing here, but a pool learns that the transaction has ended.
+      connection.commit();
+      return result.run();
+    } catch (SQLException e) {
+      throw Outcome.COMMITTED.attachTo(e);
     }
   }
 
@@ -437,7 +470,7 @@ final class Transactions {
         open.present();
       }
       isSent = true;
-      Object result = carrier == null ? action.run() : open.presentWith(carrier);
+      Object result = carrier == null ? action.run() : open.presentWith(carrier, false).run();
       open.ran(sql, true);
       return result;
     } catch (SQLException e) {
@@ -453,7 +486,8 @@ final class Transactions {
   private SQLException failedCommit(SQLException cause) throws SQLException {
     // Even if the lock is lost by now, the transaction may have committed before.
     SQLException error = SqlErrors.nonTransient(cause);
-    if (!SqlErrors.isBrokenConnection(cause) && connection.isValid(VALIDATION_TIMEOUT_S)) {
+    if (SqlErrors.is(FenceRefusal.STALE, cause)
+        || !SqlErrors.mayFollowCommit(cause) && connection.isValid(VALIDATION_TIMEOUT_S)) {
       open.record(Outcome.ROLLED_BACK);
       return rolledBack(open.explain(cause));
     }

@@ -53,7 +53,7 @@ class FlightsTest {
 
   @ParameterizedTest
   @CsvSource({
-    "POSTGRESQL, true, 2",
+    "POSTGRESQL, true, 1",
     "POSTGRESQL, false, 2",
     "MARIADB, true, 5",
     "MARIADB, false, 3"
@@ -127,14 +127,20 @@ class FlightsTest {
   }
 
   @ParameterizedTest
-  @CsvSource({"cancel, 57014", "lose, FN001", "disconnect, 08006"})
-  void writeThatIsInterruptedIsRolledBack(String event, String state) throws Exception {
+  @CsvSource({
+    "true, cancel, 57014, ROLLED_BACK",
+    "true, disconnect, 08006, UNKNOWN",
+    "false, disconnect, 08006, ROLLED_BACK"
+  })
+  void interruptedWriteReportsItsOutcome(
+      boolean autoCommit, String event, String state, Outcome outcome) throws Exception {
     underLock(
         POSTGRESQL,
         "",
         db -> {
           try (Connection admin = POSTGRESQL.administrator()) {
             send(admin, "select pg_advisory_lock(" + order + ")");
+            db.setAutoCommit(autoCommit);
             Statement statement = db.createStatement();
             String waits =
                 "insert into writes (id, token) select %1$d, 1 from pg_advisory_xact_lock(%1$d)"
@@ -149,18 +155,17 @@ class FlightsTest {
                 () ->
                     !numbers(admin, "select 1 from pg_locks where not granted and objid = " + order)
                         .isEmpty());
-            switch (event) {
-              case "cancel" -> statement.cancel();
-              case "disconnect" -> port.dropConnections();
-              default -> {
-                client.simulateLoss(guard.name());
-                send(admin, "select pg_advisory_unlock_all()");
-              }
+            if (event.equals("cancel")) {
+              statement.cancel();
+            } else {
+              port.dropConnections();
             }
             assertEquals(state, error.get().getSQLState());
-            assertEquals(Outcome.ROLLED_BACK, Outcome.of(error.get()));
+            assertEquals(outcome, Outcome.of(error.get()));
+            client.simulateLoss(guard.name());
+            assertEquals(outcome, assertThrows(LockLostException.class, guard::check).outcome());
           }
-          assertEquals(List.of(), POSTGRESQL.ledger(order));
+          assertTrue(outcome == Outcome.UNKNOWN || POSTGRESQL.ledger(order).isEmpty());
         });
   }
 
@@ -176,6 +181,29 @@ class FlightsTest {
           append(db, order, 1);
           db.commit();
           assertEquals(List.of(1L), POSTGRESQL.ledger(order));
+        });
+  }
+
+  @Test
+  void staleWriteIsRefusedAfterAnEarlierOneHasCommitted() throws Exception {
+    underLock(
+        POSTGRESQL,
+        "",
+        db -> {
+          append(db, order, 1);
+          // While this thread has the client's monitor, the client cannot learn of its loss.
+          synchronized (client.engine) {
+            Cell.shared().breakNow(guard.name());
+            try (Lockd other = Cell.shared().connect();
+                FencedDataSource successor = other.fence(POSTGRESQL.pool(1));
+                Guard next = other.exclusive(guard.name()).acquire()) {
+              append(successor, order, 2);
+            }
+            var error = assertThrows(SQLException.class, () -> append(db, order, 3));
+            assertEquals("FN001", error.getSQLState());
+            assertEquals(Outcome.COMMITTED, Outcome.of(error));
+          }
+          assertEquals(List.of(1L, 2L), POSTGRESQL.ledger(order));
         });
   }
 
@@ -272,7 +300,7 @@ class FlightsTest {
             "update t set d = 1",
             "update t set d = 2 returning d",
             "delete from t where a = '?'",
-            "update t set",
+            "update t set set set",
             "delete from t " + "x".repeat(70) + " where false",
             "select n, a, b::text, c from t order by n")) {
       observe(seen, plain, () -> plain.execute(text));
