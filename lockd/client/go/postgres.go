@@ -32,6 +32,9 @@ type postgresTickets struct {
 	// keepsSnapshot reports that the first query fixes the transaction's snapshot, after which the
 	// gateway accepts no further ticket.
 	keepsSnapshot bool
+	// inlines is set for lib/pq without a wrapper. It has no tracer, and a parameter would cost it
+	// a round trip.
+	inlines bool
 
 	tickets, passes string // the last ones that were presented, and the gateway's answer
 }
@@ -52,7 +55,9 @@ func (p *postgresTickets) present(ctx context.Context, tickets string) error {
 		}
 	}
 	var err error
-	if !p.keepsSnapshot {
+	if !p.keepsSnapshot && p.inlines {
+		err = p.row(ctx, strings.Replace(setTickets, "$1", "'"+tickets+"'", 1)).Scan(&passes)
+	} else if !p.keepsSnapshot {
 		err = p.row(ctx, setTickets, tickets).Scan(&passes)
 	} else if err = p.exec(ctx, "SET LOCAL fence.ticket = '"+tickets+"'"); err == nil {
 		err = p.row(ctx, show).Scan(&passes)
@@ -90,8 +95,10 @@ func beginInPostgres(
 		level = sql.LevelRepeatableRead // as pgx translates it
 	}
 	t := newSQLTransaction(ctx, s, tx)
-	t.dialect = newPostgresDialect(tx, level.String())
+	d := newPostgresDialect(tx, level.String())
+	t.dialect = d
 	intercept(t) // after a failure, t works through the public interface
+	d.inlines = pqStatus(t.conn).CanUint()
 	return t, nil
 }
 

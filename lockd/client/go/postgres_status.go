@@ -43,11 +43,14 @@ func statusOfDriver(conn driverConn) postgresStatus {
 		return statusOfPgx(inner)
 	}
 	validator, ok := conn.(driver.Validator)
-	if status := peek(reflect.ValueOf(conn), "txnStatus"); ok && status.CanUint() {
+	if status := pqStatus(conn); ok && status.CanUint() {
 		return postgresStatus{validator.IsValid(), status.Uint() == idleStatus}
 	}
 	return postgresStatus{}
 }
+
+// pqStatus returns the field with lib/pq's transaction status, or the zero Value.
+func pqStatus(conn driverConn) reflect.Value { return peek(reflect.ValueOf(conn), "txnStatus") }
 
 // ownsConnection reports whether a pgx.Tx is known to be open. After a Commit or Rollback by the
 // work, another goroutine may have the connection.

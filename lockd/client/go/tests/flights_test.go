@@ -43,8 +43,6 @@ func (c countedConn) Write(data []byte) (int, error) {
 }
 
 func TestFencedWriteTakesTheDocumentedRoundTrips(t *testing.T) {
-	// lib/pq takes two round trips for any statement with a parameter.
-	flights := map[string]int32{"pgxpool": 4, "pgx stdlib": 4, "gorm": 4, "pq": 5, "mysql": 4}
 	for _, l := range libraries {
 		t.Run(l.name, func(t *testing.T) {
 			counter := &flightCounter{Listener: must(net.Listen("tcp", "127.0.0.1:0"))}
@@ -56,7 +54,7 @@ func TestFencedWriteTakesTheDocumentedRoundTrips(t *testing.T) {
 				counter.flights.Store(0)
 				expect(t, p.fenced(t.Context(), lock, writing(order, lock)))
 			}
-			equal(t, counter.flights.Load(), flights[l.name])
+			equal(t, counter.flights.Load(), 4)
 		})
 	}
 }
