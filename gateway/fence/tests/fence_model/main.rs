@@ -8,6 +8,7 @@ mod failback;
 mod faults;
 mod instance;
 mod instances;
+mod kept;
 mod redis_data;
 mod rules;
 mod session;
