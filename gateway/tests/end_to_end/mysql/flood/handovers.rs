@@ -35,7 +35,13 @@ async fn client(bed: Arc<MysqlBed>, mut conn: Conn, variable: &str, tokens: Arc<
             "insert into orders (id, hi, n) values ({row}, {token}, 1) on duplicate key update \
              n = n + 1, bad = bad + ({token} < hi), hi = greatest(hi, {token})"
         );
-        for sql in [&format!("set @{variable} = '{ticket}'"), &write, &write] {
+        let set = format!("set @{variable} = '{ticket}'");
+        let mut statements = vec![&set, &write, &write];
+        if variable == "fence_transaction_ticket" && !newest.is_multiple_of(3) {
+            // Reuse the kept registration, while successors overtake it.
+            statements.insert(2, &set);
+        }
+        for sql in statements {
             // The fence is expected to refuse some statements; the test checks only the table's
             // contents.
             let _ = run(&mut conn, sql).await;
