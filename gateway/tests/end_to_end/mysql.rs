@@ -3,6 +3,7 @@
 mod administration;
 mod batches;
 mod check;
+mod conditions;
 mod fence;
 mod flood;
 mod handlers;

@@ -78,7 +78,7 @@ begin
         if @@innodb_rollback_on_timeout then set removed = 0, at = length(marks); end if;
       /*!80000 select count(*) into found from fence.hw where lck = v_lock for update nowait; */
       delete from fence.hw
-       where lck = v_lock and lck <> '' and token = v_token
+       where lck = v_lock and token = v_token
          and seen_era <> v_era and token <= v_horizon
          and not exists (select 1 from fence.held d where d.lck = v_lock);
       set removed = removed + row_count();
