@@ -65,7 +65,7 @@ async fn a_kept_lock_costs_one_commit_and_a_new_lock_two() {
     ];
     let forms: [&[&str]; 5] = [
         &["begin", set, WRITE, "commit"],
-        &["begin", both, WRITE, "commit"],
+        &["DO 0", "begin", both, WRITE, "commit"],
         &[
             "/* ping */ SELECT 1",
             "select @@session.sql_mode",
@@ -187,6 +187,7 @@ async fn a_kept_registration_serves_no_work_without_a_ticket() {
         ("begin", WRITE),
         ("set @fence_transaction_ticket = ''", WRITE),
         ("begin", "select f()"),
+        ("begin", "do f()"),
         (MANUAL, "select 1 in (f())"),
         (MANUAL, "select one from calls"),
         (MANUAL, "set @a = 1 /*!50000 + f() */"),

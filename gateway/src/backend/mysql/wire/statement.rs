@@ -87,7 +87,8 @@ pub(crate) fn effects(text: &[u8]) -> impl Iterator<Item = Effect> {
 /// Whether the text is one statement that certainly uses no table and calls no routine, like those
 /// that pools and drivers send between transactions.
 pub(crate) fn uses_no_table(text: &[u8]) -> bool {
-    const FIRST: [&str; 8] = [
+    const FIRST: [&str; 9] = [
+        "do",
         "set",
         "select",
         "begin",
