@@ -187,6 +187,9 @@ pub const MYSQL_VERSION_MIN: (u32, u32) = (8, 0);
 /// failed.
 pub const MYSQL_BATCH_PAUSE: Duration = Duration::from_secs(5);
 
+/// Most calls in flight that check kept registrations in MariaDB. Each needs a connection.
+pub const MYSQL_CHECK_CALLS_MAX: usize = 8;
+
 /// How long a MariaDB connection keeps the registration of its last transaction for the next one.
 pub const MYSQL_KEEP_TIME: Duration = Duration::from_secs(1);
 

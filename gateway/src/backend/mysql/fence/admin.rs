@@ -109,7 +109,7 @@ impl Admin {
         let links = Arc::new(Links::new(config));
         Admin {
             batches: Arc::new(Batches::new(Links::new(config))),
-            checks: Arc::new(Checks::new(Arc::clone(&links), config.admin_connections)),
+            checks: Arc::new(Checks::new(Arc::clone(&links))),
             links,
             sessions: places().collect(),
             drains: places().collect(),

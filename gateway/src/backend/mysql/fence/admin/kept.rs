@@ -4,86 +4,77 @@
 //! commit of a batch. Several calls are in flight at once, and the checks that arrive meanwhile
 //! share the next one. No check joins a call that was already sent, which could miss a successor.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::{Link, Links, Thread};
+use crate::admission::batch::{self, Batching, Queue};
 use crate::backend::mysql::wire::connection::field;
-use crate::limits::{BATCH_REQUESTS_MAX, MYSQL_BATCH_PAUSE};
+use crate::limits::{MYSQL_BATCH_PAUSE, MYSQL_CHECK_CALLS_MAX};
 
 pub(super) struct Checks {
     links: Arc<Links>,
-    calls: Semaphore,
-    state: Mutex<State>,
-}
-
-#[derive(Default)]
-struct State {
-    waiting: Vec<Check>,
+    queue: Queue<Check, bool>,
     /// No check is sent before this time, because each failed call costs a connection.
-    paused_until: Option<Instant>,
+    paused_until: Mutex<Option<Instant>>,
 }
 
-struct Check {
+pub(super) struct Check {
     thread: Thread,
     tickets: usize,
-    is_current: oneshot::Sender<bool>,
 }
 
 impl Checks {
-    pub(super) fn new(links: Arc<Links>, calls_max: usize) -> Checks {
+    pub(super) fn new(links: Arc<Links>) -> Checks {
         Checks {
             links,
-            calls: Semaphore::new(calls_max),
-            state: Mutex::default(),
+            queue: Queue::default(),
+            paused_until: Mutex::default(),
         }
     }
 
     /// Whether the connection is registered with this many tickets, all of them current. Returns
     /// `false` if the call fails, so that an admission decides.
     pub(super) async fn is_current(self: &Arc<Checks>, thread: Thread, tickets: usize) -> bool {
-        let (is_current, answer) = oneshot::channel();
-        self.state().waiting.push(Check {
-            thread,
-            tickets,
-            is_current,
-        });
-        // A task makes the call, so that one session's timeout interrupts no other session's check.
-        tokio::spawn(Arc::clone(self).call());
-        answer.await.unwrap_or(false)
+        batch::submit(self, Check { thread, tickets }).await == Some(true)
+    }
+}
+
+impl Batching for Checks {
+    type Request = Check;
+    type Reply = bool;
+
+    const CALLS_MAX: usize = MYSQL_CHECK_CALLS_MAX;
+
+    fn queue(&self) -> &Queue<Check, bool> {
+        &self.queue
     }
 
-    async fn call(self: Arc<Checks>) {
-        let _permit = self.calls.acquire().await;
-        let (checks, paused_until) = {
-            let mut state = self.state();
-            let count = state.waiting.len().min(BATCH_REQUESTS_MAX);
-            let checks: Vec<_> = state.waiting.drain(..count).collect();
-            (checks, state.paused_until)
-        };
-        if checks.is_empty() || paused_until.is_some_and(|end| Instant::now() < end) {
-            return;
+    fn conflict(_: &Check, _: &Check) -> bool {
+        false
+    }
+
+    async fn call(&self, checks: &[Check]) -> Vec<bool> {
+        let paused_until = *self.paused_until.lock().await;
+        if paused_until.is_some_and(|end| Instant::now() < end) {
+            return vec![false; checks.len()];
         }
-        let (sql, parameters) = ("call fence.check_kept(?)", (json(&checks),).into());
+        let (sql, parameters) = ("call fence.check_kept(?)", (json(checks),).into());
         match self.links.call(&mut Link::default(), sql, parameters).await {
             Ok(rows) => {
                 let current: Vec<usize> = rows.iter().flat_map(|row| field(row, 0)).collect();
-                for (check, place) in checks.into_iter().zip(1..) {
-                    // The session may have timed out.
-                    let _ = check.is_current.send(current.contains(&place));
-                }
+                (1..=checks.len())
+                    .map(|place| current.contains(&place))
+                    .collect()
             }
             Err(error) => {
                 tracing::debug!(%error, "cannot check kept registrations: admitting them again");
-                self.state().paused_until = Some(Instant::now() + MYSQL_BATCH_PAUSE);
+                *self.paused_until.lock().await = Some(Instant::now() + MYSQL_BATCH_PAUSE);
+                vec![false; checks.len()]
             }
         }
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
