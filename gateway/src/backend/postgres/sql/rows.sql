@@ -1,18 +1,20 @@
 -- The triggers for tables in which each row has its own lock. Each lock pattern gets one trigger
--- function.
+-- function. The helpers that run for each partition are in PL/pgSQL, which keeps their plans:
+-- writers wait while the triggers are installed.
 
 -- Builds the expression for the lock of the row r: 'orders/{id}' becomes
 -- concat('orders/', r.id). concat writes each value as the server itself does; a cast could be
 -- defined by the owner of the column's type, and would run with the rights of the fence's owner.
 create or replace function fence.lock_expression(lock text) returns text
-language sql immutable set search_path = pg_catalog, fence, pg_temp as $$
-  select format('case when num_nulls(%s) = 0 then concat(%s) end collate "C"',
+language plpgsql immutable set search_path = pg_catalog, fence, pg_temp as $$
+begin
+  return (select format('case when num_nulls(%s) = 0 then concat(%s) end collate "C"',
            string_agg('r.' || quote_ident(part[2]), ', '),
            string_agg(concat_ws(', ', quote_literal(nullif(part[1], '')),
              'r.' || quote_ident(part[2])), ', '))
     from regexp_matches(lock, '([^{]*)(?:\{([^{}]+)\})?', 'g') part
-   where part[1] <> '' or part[2] is not null
-$$;
+   where part[1] <> '' or part[2] is not null);
+end $$;
 
 -- Returns why these columns cannot name the lock of a row, or null if they can. Each value
 -- has to have one text form, whatever the session's settings are, or the lock name would be
@@ -46,8 +48,9 @@ $$;
 --
 -- The usual case comes first, with one query: the writer has one ticket, and no row needs another.
 create or replace function fence.rows_body(lock text) returns text
-language sql immutable set search_path = pg_catalog, fence, pg_temp as $$
-  select replace(replace(replace(replace($body$
+language plpgsql immutable set search_path = pg_catalog, fence, pg_temp as $$
+begin
+  return replace(replace(replace(replace($body$
 declare
   carried text[];
   needed text;
@@ -107,8 +110,8 @@ end $body$, '{usual}', (select string_agg(format($usual$
     ) t (op, source))),
     '{lock}', fence.lock_expression(lock)),
     '{row_query}', quote_literal('select ' || fence.lock_expression(lock) || ' from (select ($1).*) r')),
-    '{pattern}', quote_literal(lock))
-$$;
+    '{pattern}', quote_literal(lock));
+end $$;
 
 -- Lists the row-level triggers that a partitioned table needs, each with its condition. For a MERGE
 -- on partitions, PostgreSQL hides some rows from statement triggers. Rows that its UPDATE moves to
@@ -124,8 +127,9 @@ $$;
 -- the conditions are evaluated, and no function is called.
 create or replace function fence.row_triggers(
   lock text, out name text, out event text, out condition text) returns setof record
-language sql stable set search_path = pg_catalog, fence, pg_temp as $$
-  select 'fence_guard_row_' || t.name, t.event,
+language plpgsql stable set search_path = pg_catalog, fence, pg_temp as $$
+begin
+  return query select 'fence_guard_row_' || t.name, t.event,
          replace(replace(t.condition, '{moves}', 'concat(''fence.moves'', pg_trigger_depth())'),
            '{changed}', (
              select string_agg(format('old.%1$I is distinct from new.%1$I', part[1]), ' or ')
@@ -138,8 +142,8 @@ language sql stable set search_path = pg_catalog, fence, pg_temp as $$
       ('update', 'after update', $c$case set_config({moves}, '', true)
         when '' then {changed} end$c$)
     ) t (name, event, condition)
-   where current_setting('server_version_num')::int >= 150000
-$$;
+   where current_setting('server_version_num')::int >= 150000;
+end $$;
 
 -- Returns the name of the trigger function for a lock pattern. It avoids md5, which servers in FIPS
 -- mode refuse.
@@ -172,11 +176,12 @@ create or replace function fence.function_for_rows(pattern text) returns regproc
 language plpgsql as $$
 declare
   body text := fence.rows_body(pattern);
-  name text := format('fence.%s', fence.rows_name(pattern));
+  name text;
   known regproc := (select min(p.oid) from pg_proc p
-    where p.pronamespace = 'fence'::regnamespace and p.prosrc = body);
+    where p.pronamespace = 'fence'::regnamespace and p.proname like 'rows%' and p.prosrc = body);
 begin
   if known is not null then return known; end if;
+  name := format('fence.%s', fence.rows_name(pattern));
   execute format('create or replace function %s() returns trigger language plpgsql '
     'security definer set search_path = pg_catalog, fence, pg_temp set enable_seqscan = off '
     'set enable_sort = off set jit = off as %L', name, body);

@@ -195,6 +195,8 @@ create or replace function fence.put_triggers(
 language plpgsql as $$
 declare
   t record;
+  called regproc := case when kind <> 'rows' then 'fence.guard'::regproc end;
+  enabling text[];
 begin
   -- Keeps the event trigger from reacting to the ALTER TABLE below.
   perform set_config('fence.guarding', 'on', true);
@@ -202,7 +204,7 @@ begin
     select * from fence.triggers(guarded, kind, pattern, migration) g
      where g.state = 'missing' or g.state <> 'right' and not only_missing
   loop
-    perform fence.require_owner(guarded);
+    if enabling is null then perform fence.require_owner(guarded); end if;
     if t.state = 'extra' then
       continue when t.inherited;
       execute format('drop trigger %I on %s', t.name, guarded);
@@ -211,14 +213,17 @@ begin
       continue when t.inherited;
     end if;
     if not t.inherited then
+      called := coalesce(called, fence.function_for_rows(pattern));
       execute format('create or replace trigger %I %s on %s %s execute function %s(%s)',
-        t.name, t.event, guarded, t.clauses,
-        case kind when 'rows' then fence.function_for_rows(pattern) else 'fence.guard'::regproc end,
+        t.name, t.event, guarded, t.clauses, called,
         (select string_agg(quote_literal(a), ', ' order by n)
            from unnest(t.arguments) with ordinality u (a, n)));
     end if;
-    execute format('alter table %s enable always trigger %I', guarded, t.name);
+    enabling := enabling || format('enable always trigger %I', t.name);
   end loop;
+  if enabling is not null then
+    execute format('alter table %s %s', guarded, array_to_string(enabling, ', '));
+  end if;
   perform set_config('fence.guarding', '', true);
 end $$;
 
