@@ -65,18 +65,41 @@ begin
 end $$;
 
 -- Returns the writes that the fence would have refused in observe mode, the most frequent first.
+-- Under a row rule each row is a cause of its own, so only the latest causes keep their lock. The
+-- others are merged into one row for each writer and table, and those rows have the same limit.
 create or replace function fence.refusals(
   most int, out code text, out resource text, out lock text, out role text, out application text,
   out client text, out writes bigint, out last timestamptz) returns setof record
-language plpgsql security definer set search_path = pg_catalog, fence, pg_temp as $$
+language plpgsql security definer set search_path = pg_catalog, fence, pg_temp
+-- A sequential scan would compare each row with a whole array of ctids.
+set enable_seqscan = off set jit = off as $$
+declare
+  causes_max constant int := 10000;
+  lock_length_max constant int := 256;
+  other_locks constant text := '(others)';
 begin
+  -- Gateways take turns, or they could deadlock. The key is "lockd.ob" in ASCII.
+  perform pg_advisory_xact_lock(x'6c6f636b642e6f62'::bigint);
   with folded as (delete from fence.noted n returning n.*)
   insert into fence.observed as o
-    select n.code, n.resource, n.lock, n.role, n.application, n.client, count(*), max(n.at)
-      from folded n group by n.code, n.resource, n.lock, n.role, n.application, n.client
-     order by 1, 2, 3, 4, 5, 6
+    select n.code, n.resource, left(n.lock, lock_length_max), n.role, n.application, n.client,
+           count(*), max(n.at)
+      from folded n group by 1, 2, 3, 4, 5, 6
         on conflict on constraint observed_pkey do update
        set writes = o.writes + excluded.writes, last = greatest(o.last, excluded.last);
+  with merged as (
+    delete from fence.observed d where d.ctid = any (array(
+      select k.ctid from fence.observed k where k.lock <> other_locks
+       order by k.last desc offset causes_max)) returning d.*)
+  insert into fence.observed as o
+    select m.code, m.resource, other_locks, m.role, m.application, m.client, sum(m.writes),
+           max(m.last)
+      from merged m group by 1, 2, 4, 5, 6
+        on conflict on constraint observed_pkey do update
+       set writes = o.writes + excluded.writes, last = greatest(o.last, excluded.last);
+  delete from fence.observed d where d.ctid = any (array(
+    select k.ctid from fence.observed k where k.lock = other_locks
+     order by k.last desc offset causes_max));
   return query select o.* from fence.observed o order by o.writes desc, o.last desc limit most;
 end $$;
 
