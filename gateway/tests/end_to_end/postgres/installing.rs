@@ -3,6 +3,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 use std::sync::Arc;
 
 use gateway::backend::postgres::check::check;
@@ -110,6 +111,33 @@ async fn a_non_superuser_is_told_each_missing_privilege() {
     let roles = "select count(*) from pg_roles where rolname like 'fence%'";
     let roles: i64 = superuser.query_one(roles, &[]).await.unwrap().get(0);
     assert_eq!(roles, 0);
+}
+
+#[tokio::test]
+async fn install_and_check_name_the_roles_whose_dumps_change() {
+    let bed = bare_bed().await;
+    let roles = "revoke all on free from public; grant select on free to app;
+        create role reader login in role pg_read_all_data";
+    bed.admin().await.batch_execute(roles).await.unwrap();
+    let dumps = |role, flags: &[&str]| {
+        let programs = lockd_servers::postgres::programs().unwrap();
+        let mut dump = Command::new(programs.join("pg_dump"));
+        dump.args(flags).arg(bed.server.url(role, &bed.database));
+        dump.output().unwrap().status.success()
+    };
+    assert!(dumps("app", &[]) && !dumps("md5_user:pencil", &[]));
+
+    let (config, url) = (bed.postgres(), bed.server.url("postgres", &bed.database));
+    for found in [
+        install(&config, Some(&url)).await.unwrap(),
+        check(&config).await.unwrap(),
+    ] {
+        for end in ["except the fence's: app", "current holder: reader"] {
+            assert!(found.iter().any(|it| it.what.ends_with(end)), "{found:?}");
+        }
+    }
+    assert!(!dumps("app", &[]) && dumps("app", &["--exclude-schema=fence"]));
+    assert!(dumps("reader", &[]));
 }
 
 /// MD5 is unavailable where the server's OpenSSL runs in FIPS mode.

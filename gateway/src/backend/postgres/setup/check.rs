@@ -4,6 +4,7 @@
 //! gateway repeats it, so the number of queries does not grow with the number of rules.
 
 mod access;
+mod dumps;
 mod tables;
 
 use tokio_postgres::Client;
@@ -71,6 +72,7 @@ pub async fn check(config: &PostgresConfig) -> Result<Vec<Finding>, CallError> {
     let mut checked = Checked::connect(config).await?;
     checked.all(config).await?;
     checked.probe_logins(config).await?;
+    checked.dumps(&config.user).await?;
     if let Some(differs) = checked.later_revision.take() {
         checked.note(differs, Some("upgrade this gateway".to_owned()));
     }
@@ -117,6 +119,7 @@ pub(crate) async fn after_install(
     checked.spellings(&named).await?;
     checked.new_tables(&config.guards, &named).await?;
     checked.rights_over_guards().await?;
+    checked.dumps(&config.user).await?;
     Ok(checked.findings)
 }
 

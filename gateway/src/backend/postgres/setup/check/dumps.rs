@@ -1,0 +1,49 @@
+//! Finds the roles whose backups the fence affects: `pg_dump` either fails on the fence's tables,
+//! or can read the passes in them.
+
+use super::{Checked, Outcome};
+use crate::backend::postgres::fence::admin::get;
+
+/// Lists the ordinary logins that can read the passes, and those that can read all tables except
+/// the fence's. Like `pg_dump`, the query ignores temporary tables and those of extensions.
+const READERS: &str = "
+    with dumped as materialized (
+      select c.oid, c.relnamespace from pg_class c join pg_namespace n on n.oid = c.relnamespace
+       where c.relkind in ('r', 'p') and n.nspname not in ('fence', 'information_schema')
+         and not starts_with(n.nspname, 'pg_') and not exists (
+           select from pg_depend d
+            where d.classid = 'pg_class'::regclass and d.objid = c.oid and d.deptype = 'e')
+    ), login as (
+      select r.oid, quote_ident(r.rolname) as name,
+             has_table_privilege(r.oid, c.oid, 'select') as reads_passes
+        from pg_roles r, pg_class c join pg_namespace n on n.oid = c.relnamespace
+       where n.nspname = 'fence' and c.relname = 'epoch' and r.rolcanlogin and not r.rolsuper
+         and r.rolname <> $1 and has_database_privilege(r.oid, current_database(), 'connect'))
+    select l.reads_passes, string_agg(l.name, ', ' order by l.name) from login l
+     where l.reads_passes or not exists (
+       select from dumped t where not has_table_privilege(l.oid, t.oid, 'select')
+           or not has_schema_privilege(l.oid, t.relnamespace, 'usage'))
+     group by 1 order by 1";
+
+impl Checked {
+    pub(super) async fn dumps(&mut self, gateway_role: &str) -> Outcome<()> {
+        for row in &self.rows(READERS, &[&gateway_role]).await? {
+            let (what, remedy) = match get(row, 0)? {
+                true => (
+                    "these roles can read the fence's passes, and a pass lets a writer use the \
+                     ticket of a current holder",
+                    "let no application log in as one of them, and add --exclude-schema=fence to \
+                     their pg_dump",
+                ),
+                false => (
+                    "pg_dump of the whole database fails for these roles, which can read every \
+                     table except the fence's",
+                    "if one of them makes backups, add --exclude-schema=fence to its pg_dump",
+                ),
+            };
+            let roles: &str = get(row, 1)?;
+            self.note(format!("{what}: {roles}"), Some(remedy.to_owned()));
+        }
+        Ok(())
+    }
+}
