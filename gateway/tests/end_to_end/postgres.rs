@@ -15,6 +15,7 @@ mod overlapping_writers;
 mod relay;
 mod row_fence;
 mod row_rules;
+mod scenarios;
 pub(crate) mod schema;
 mod security;
 mod sweep;

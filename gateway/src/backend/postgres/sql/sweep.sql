@@ -65,7 +65,7 @@ declare
   spare bigint := pg_total_relation_size('fence.' || name) - 2 * 1024 * 1024;
   live bigint;
 begin
-  if key is null or spare < 0 then
+  if key is null then
     return;
   elsif not rewrites then
     execute format('select count(*) from (select from fence.%I order by lock limit 20000) t', name)
