@@ -4,7 +4,7 @@
 RetryExecutedTwice in State::request { session.replay(sequence) } => { Replay::New }
 
 DedupEvicted in Session::answer { sequence > self.floor } => {
-    self.answers.clear();
+    self.answers = SmallMap::new();
     sequence > self.floor
 }
 

@@ -9,6 +9,7 @@
 //! * [`command`]: the commands in the log.
 //! * [`opening`]: opens a session and binds it to an identity.
 //! * [`session`]: a session, its window of answers and its acquisitions.
+//! * [`small_map`]: the map in which a session keeps its answers and acquisitions.
 //! * [`lock`]: a lock, its holders and its queue.
 //! * [`acquire`]: from a request to a grant, or to a place in the queues.
 //! * [`settle`]: ends holds and waits, and grants to the next waiters.
@@ -33,6 +34,7 @@ mod opening;
 mod session;
 mod settle;
 mod silence;
+mod small_map;
 pub mod snapshot;
 #[cfg(test)]
 mod tests;

@@ -71,7 +71,8 @@ pub(super) fn entry_bytes(entry: &Entry) -> u64 {
 /// Applies a decided entry to the state.
 ///
 /// # Errors
-/// [`Fatal::UnreadableEntry`]: the entry was written by another version.
+/// [`Fatal::UnreadableEntry`]: the entry was written by another version. The commands before the
+/// unreadable one have been applied.
 pub fn apply_entry(
     state: &mut State,
     entry: &Entry,
@@ -80,12 +81,11 @@ pub fn apply_entry(
     match entry.kind {
         EntryKind::NewLeader => state.begin_leadership(entry.origin),
         EntryKind::Command => {
-            let commands =
-                command::decode(&entry.payload).map_err(|error| Fatal::UnreadableEntry {
+            for command in command::decode_each(&entry.payload) {
+                let command = command.map_err(|error| Fatal::UnreadableEntry {
                     slot: entry.slot.0,
                     reason: error.to_string(),
                 })?;
-            for command in commands {
                 state.apply(command, effects);
             }
         }

@@ -208,7 +208,6 @@ impl State {
             Chosen::One(want) => (want, std::slice::from_ref(&acquire.wants.each()[want])),
         };
         let first = self.take_tokens(wants.len())?;
-        let mut held = Vec::with_capacity(wants.len());
         let (mut grants, mut tickets) = (Vec::with_capacity(wants.len()), Vec::new());
         for (n, want) in wants.iter().enumerate() {
             let version = self.next_event();
@@ -227,7 +226,6 @@ impl State {
                 ticket: acquire.ticket,
                 more: more(acquire, version),
             };
-            held.push((want.lock.clone(), hold.token));
             grants.push(hold.grant());
             if acquire.ticket {
                 tickets.push(claim(&want.lock, &hold));
@@ -237,9 +235,16 @@ impl State {
             self.hold_count += 1;
             self.tell_change(Change::Granted, told, effects);
         }
+        let acquisition = match wants {
+            [want] => Acquisition::Held(want.lock.clone(), first),
+            _ => {
+                let locks = wants.iter().map(|want| want.lock.clone());
+                Acquisition::HeldAll(locks.zip(grants.iter().map(|grant| grant.token)).collect())
+            }
+        };
         // A session leaves every queue before it ends, so the session of a grant is alive.
         if let Some(session) = self.sessions.get_mut(id) {
-            session.add(*sequence, acquisition(held));
+            session.add(*sequence, acquisition);
             session.note_owner(waiter.owner(), |owned| {
                 owned.held.insert(*sequence);
             });
@@ -308,10 +313,10 @@ impl State {
         let wants = waiter.acquire.wants.each().iter();
         let ahead = wants.filter_map(|want| {
             let lock = self.locks.get(&want.lock)?;
-            let behind = lock.queue.range(place..).take(COUNTED_MAX).count();
+            let behind = lock.queue().range(place..).take(COUNTED_MAX).count();
             Some(match behind {
-                COUNTED_MAX => lock.queue.range(..place).take(COUNTED_MAX).count(),
-                behind => lock.queue.len() - behind,
+                COUNTED_MAX => lock.queue().range(..place).take(COUNTED_MAX).count(),
+                behind => lock.queue().len() - behind,
             })
         });
         Outcome::Queued {

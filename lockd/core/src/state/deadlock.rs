@@ -155,7 +155,7 @@ impl State {
                 need.every.extend(waits.iter());
             }
         }
-        for (&ahead, &mode) in lock.queue.range(..place).rev() {
+        for (&ahead, &mode) in lock.queue().range(..place).rev() {
             if mode == Mode::Shared && want.mode == Mode::Shared {
                 continue;
             }

@@ -171,7 +171,7 @@ impl State {
         let holders = lock.holds.iter().skip(skip_holders as usize);
         let holders = holders.map(|hold| self.describe_hold(hold, observed));
         let (holders, more_holders) = page(holders, limit);
-        let waiters = lock.queue.iter().skip(skip_waiters as usize);
+        let waiters = lock.queue().iter().skip(skip_waiters as usize);
         let describe = |(place, mode): (&u64, &Mode)| {
             let age = observed.waited(*place);
             self.describe_waiter(*place, *mode, age)
@@ -275,7 +275,7 @@ impl State {
             identity: identity.map(str::to_owned),
             held: first.and_then(|hold| observed.held(hold.token)),
             token: last.map(|hold| hold.token),
-            waiters: lock.queue.len() as u32,
+            waiters: lock.queue().len() as u32,
         }
     }
 }

@@ -17,9 +17,17 @@ use super::Effect;
 pub(super) struct Lock {
     /// The lock's current grants, in order of tokens.
     pub(super) holds: Vec<Hold>,
+    /// `None` without waiters. Most locks have none, and small locks are cheaper to move within the
+    /// nodes of a B-tree.
+    queue: Option<Box<Queue>>,
+}
+
+/// The waiters of a lock; at least one.
+#[derive(Clone, Debug, Default, PartialEq)]
+struct Queue {
     /// The mode that each of the lock's waiters wants, by queue position. Positions rise in log
     /// order, over all locks.
-    pub(super) queue: BTreeMap<u64, Mode>,
+    modes: BTreeMap<u64, Mode>,
     /// The queue positions of the waiters that do not want to share the lock. No later waiter
     /// overtakes them.
     others: BTreeSet<u64>,
@@ -195,24 +203,37 @@ impl Lock {
         }
     }
 
+    /// Returns the mode that each of the lock's waiters wants, by queue position.
+    pub(super) fn queue(&self) -> &BTreeMap<u64, Mode> {
+        static EMPTY: BTreeMap<u64, Mode> = BTreeMap::new();
+        self.queue.as_ref().map_or(&EMPTY, |queue| &queue.modes)
+    }
+
     /// Adds a waiter to the lock's queue at the queue position `place`.
     pub(super) fn stand(&mut self, place: u64, mode: Mode) {
-        self.queue.insert(place, mode);
+        let queue = self.queue.get_or_insert_default();
+        queue.modes.insert(place, mode);
         if mode != Mode::Shared {
-            self.others.insert(place);
+            queue.others.insert(place);
         }
     }
 
     /// Removes the waiter at the queue position `place` from the lock's queue.
     pub(super) fn leave(&mut self, place: u64) {
-        self.queue.remove(&place);
-        self.others.remove(&place);
+        let Some(queue) = &mut self.queue else {
+            return;
+        };
+        queue.modes.remove(&place);
+        queue.others.remove(&place);
+        if queue.modes.is_empty() {
+            self.queue = None;
+        }
     }
 
     /// Summarises the modes of the waiters ahead of the queue position `place`.
     pub(super) fn ahead_of(&self, place: u64) -> Ahead {
-        let first_other = self.others.first();
-        let first = self.queue.first_key_value().map(|(first, _)| first);
+        let first_other = self.queue.as_ref().and_then(|queue| queue.others.first());
+        let first = self.queue().first_key_value().map(|(first, _)| first);
         Ahead {
             other: first_other.is_some_and(|first| *first < place),
             shared: first.is_some_and(|first| *first < place),
@@ -241,7 +262,7 @@ impl Lock {
     pub(super) fn permits(&self) -> Option<u32> {
         let held = self.holds.first().map(|hold| hold.mode);
         held.into_iter()
-            .chain(self.queue.values().copied())
+            .chain(self.queue().values().copied())
             .find_map(|mode| match mode {
                 Mode::Permit { of } => Some(of),
                 _ => None,
@@ -256,6 +277,6 @@ impl Lock {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.holds.is_empty() && self.queue.is_empty()
+        self.holds.is_empty() && self.queue.is_none()
     }
 }

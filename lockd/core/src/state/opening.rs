@@ -110,6 +110,6 @@ impl State {
     /// Returns the number of waiters for a lock.
     #[must_use]
     pub fn waiters_of(&self, lock: &LockName) -> usize {
-        self.locks.get(lock).map_or(0, |lock| lock.queue.len())
+        self.locks.get(lock).map_or(0, |lock| lock.queue().len())
     }
 }

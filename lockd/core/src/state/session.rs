@@ -8,6 +8,8 @@ use lockd_protocol::limits::SESSION_WINDOW;
 use lockd_protocol::{LockName, Millis, Nonce, Sequence, Token};
 use serde::{Deserialize, Serialize};
 
+use super::small_map::SmallMap;
+
 /// The replicated state of one client session.
 ///
 /// Every request is in exactly one of these states: acknowledged (the client has its answer),
@@ -19,8 +21,8 @@ pub(super) struct Session {
     identity: Arc<str>,
     about: About,
     floor: Sequence,
-    answers: BTreeMap<Sequence, Outcome>,
-    acquisitions: BTreeMap<Sequence, Acquisition>,
+    answers: SmallMap<Sequence, Outcome>,
+    acquisitions: SmallMap<Sequence, Acquisition>,
     /// The number of the session's acquisitions that wait in a queue.
     waits: usize,
     /// The session's named owners, such as threads, that hold or wait for a lock.
@@ -105,8 +107,8 @@ impl Session {
             identity,
             about,
             floor: Sequence(0),
-            answers: BTreeMap::new(),
-            acquisitions: BTreeMap::new(),
+            answers: SmallMap::new(),
+            acquisitions: SmallMap::new(),
             waits: 0,
             owners: BTreeMap::new(),
             breaking: 0,
@@ -141,7 +143,7 @@ impl Session {
         self.floor
     }
 
-    pub(super) fn answers(&self) -> &BTreeMap<Sequence, Outcome> {
+    pub(super) fn answers(&self) -> &SmallMap<Sequence, Outcome> {
         &self.answers
     }
 
@@ -155,7 +157,7 @@ impl Session {
         self.waits
     }
 
-    pub(super) fn acquisitions(&self) -> &BTreeMap<Sequence, Acquisition> {
+    pub(super) fn acquisitions(&self) -> &SmallMap<Sequence, Acquisition> {
         &self.acquisitions
     }
 

@@ -232,16 +232,21 @@ impl State {
             let Some(at) = lock.find(token) else {
                 continue;
             };
-            let Some(session) = self.sessions.get_mut(&id) else {
-                return;
-            };
-            session.note_owner(lock.holds[at].owner(), |owned| {
-                owned.held.remove(&acquire);
-            });
+            if let Some(owner) = lock.holds[at].owner()
+                && let Some(session) = self.sessions.get_mut(&id)
+            {
+                session.note_owner(Some(owner), |owned| {
+                    owned.held.remove(&acquire);
+                });
+            }
             if !lock.holds[at].leave(acquire) {
                 let hold = lock.holds.remove(at);
                 self.hold_count -= 1;
-                session.breaking -= u32::from(hold.breaking().is_some());
+                if hold.breaking().is_some()
+                    && let Some(session) = self.sessions.get_mut(&id)
+                {
+                    session.breaking -= 1;
+                }
                 if lock.is_empty() {
                     entry.remove();
                 } else {
@@ -298,7 +303,7 @@ impl State {
             let Some(lock) = self.locks.get(name) else {
                 return;
             };
-            let mut queue = lock.queue.range(from..);
+            let mut queue = lock.queue().range(from..);
             let Some((&place, &mode)) = queue.next() else {
                 return;
             };

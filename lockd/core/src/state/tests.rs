@@ -152,7 +152,7 @@ pub(super) fn check(state: &State) {
             }
         }
         let mut others = false;
-        for (place, mode) in &lock.queue {
+        for (place, mode) in lock.queue() {
             assert_eq!(lock.ahead_of(*place).blocks_all(), others);
             others |= *mode != Mode::Shared;
             let wants = state.waiters[place].acquire.wants.each();
@@ -167,7 +167,7 @@ pub(super) fn check(state: &State) {
         let acquisition = &state.sessions[&waiter.session].acquisitions()[&waiter.sequence];
         assert_eq!(acquisition, &Acquisition::Queued(*place));
         for want in waiter.acquire.wants.each() {
-            assert_eq!(state.locks[&want.lock].queue[place], want.mode);
+            assert_eq!(state.locks[&want.lock].queue()[place], want.mode);
         }
         let free = state.choose(&waiter.acquire.wants, *place, false);
         assert!(free.is_err(), "somebody waits for what is free: {waiter:?}");

@@ -279,7 +279,7 @@ fn decoded_state_behaves_like_the_original() {
         }
         assert_eq!(decoded, state, "seed {seed}");
         let sessions = state.sessions.values();
-        let queue = |lock: &Lock| lock.queue.len();
+        let queue = |lock: &Lock| lock.queue().len();
         seen[0] += state.sessions.len();
         seen[1] += state.locks.len();
         seen[2] += state.locks.values().map(queue).sum::<usize>();

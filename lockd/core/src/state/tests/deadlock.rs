@@ -372,7 +372,7 @@ fn something_that_can_end(
     for (id, session) in &state.sessions {
         let owned = session.owned("main");
         let waits = *id == looked_at.0 || owned.is_some_and(|owned| !owned.places.is_empty());
-        for (acquire, acquisition) in session.acquisitions() {
+        for (acquire, acquisition) in session.acquisitions().iter() {
             let of_owner = owned.is_some_and(|owned| owned.held.contains(acquire));
             if acquisition.place().is_none() && !(of_owner && waits) {
                 return Some((*id, *acquire));
