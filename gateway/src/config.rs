@@ -357,7 +357,10 @@ impl Raw {
             n => wrong(field, format!("{n} is not between 1 and {most}")),
         };
         if self.guard.len() > GUARD_RULES_MAX {
-            return wrong("guard", format!("more than {GUARD_RULES_MAX} rules"));
+            return wrong(
+                "guard",
+                format!("there are more than {GUARD_RULES_MAX} rules, which is the limit"),
+            );
         }
         let guards = &self.guard;
         let is_misplaced = |rule: &RawGuard| rule.migration_lock.is_some() && rule.table.is_none();

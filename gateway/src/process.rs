@@ -387,7 +387,10 @@ impl Server {
             }
         };
         if let Some(setting) = self.config.blocking_change(&config) {
-            tracing::warn!("{setting} has changed: restart the gateway to use the configuration");
+            tracing::warn!(
+                "{setting} has changed, so the configuration was not reloaded: restart the gateway \
+                 to use it"
+            );
             return false;
         }
         for setting in self.config.lasting_changes(&config) {

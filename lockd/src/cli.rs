@@ -157,7 +157,7 @@ fn run_async<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Fai
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
-        .map_err(|error| Failure::other(format!("cannot start: {error}")))?;
+        .map_err(|error| Failure::other(format!("cannot start the async runtime: {error}")))?;
     let result = runtime.block_on(work);
     // Shut the runtime down without waiting, because a DNS lookup may still be running, and can
     // take long.

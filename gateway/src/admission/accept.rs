@@ -57,7 +57,7 @@ pub(crate) async fn serve<F, Served>(
                 Err(error) => {
                     // The process has most likely run out of file descriptors, so retry after a
                     // moment.
-                    tracing::warn!(%error, "cannot accept a connection");
+                    tracing::warn!(%error, "cannot accept a connection from a client; retrying");
                     tokio::time::sleep(Duration::from_millis(50)).await;
                     continue;
                 }

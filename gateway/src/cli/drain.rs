@@ -40,7 +40,8 @@ pub(super) fn run(file: &Path, timeout: Option<Duration>) -> Result<(), Failure>
         if !draining {
             return Err(Failure {
                 code: CHECK_FAILED,
-                message: "the gateway was started again during the drain, and is accepting clients"
+                message: "the gateway was started again during the drain, and is accepting \
+                          clients; run `gateway drain` again"
                     .to_owned(),
             });
         }

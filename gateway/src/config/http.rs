@@ -113,7 +113,10 @@ impl Raw {
             !method.is_empty() && method.bytes().all(|byte| byte.is_ascii_uppercase())
         };
         if !reads.iter().all(is_method) {
-            return SECTION.wrong("reads", "methods are capital letters, as in [\"GET\"]");
+            return SECTION.wrong(
+                "reads",
+                "write HTTP methods in capital letters, as in [\"GET\"]",
+            );
         }
         if let Some(bad) = self
             .final_statuses
@@ -182,7 +185,10 @@ fn path_rules(guards: &[RawGuard], free: &[String]) -> Result<PathRules, Wrong> 
         (Some(path), None, None, None) => {
             PathGuard::parse(path, &guard.lock).map_err(in_field("guard.path"))
         }
-        _ => wrong("guard", "with [http], each rule has `path` and `lock`"),
+        _ => wrong(
+            "guard",
+            "with [http], each rule must have `path` and `lock`",
+        ),
     };
     let guards = guards.iter().map(guard).collect::<Result<Vec<_>, _>>()?;
     let free = free

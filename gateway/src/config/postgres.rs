@@ -258,7 +258,7 @@ impl UrlParts {
         if login.get_target_session_attrs() == TargetSessionAttrs::ReadOnly {
             return wrong(
                 field,
-                "target_session_attrs: the gateway serves only the primary",
+                "target_session_attrs: the gateway serves only the primary; remove this parameter",
             );
         }
         let hosts = login.get_hosts().iter().map(|host| match host {

@@ -64,12 +64,21 @@ impl PostgresUrl {
             (Some("system"), Some(UpstreamTls::VerifyFull)) => Some(server::system_authorities()?),
             // Anybody can get a certificate from a public authority, so the server's host name must
             // be verified too.
-            (Some("system"), _) => return Err("sslrootcert: add sslmode=verify-full".into()),
+            (Some("system"), _) => {
+                return Err(
+                    "sslrootcert=system needs certificate verification: add sslmode=verify-full"
+                        .into(),
+                );
+            }
             (Some(file), Some(UpstreamTls::VerifyCa | UpstreamTls::VerifyFull)) => {
                 Some(file.into())
             }
             (Some(_), _) => {
-                return Err("sslrootcert: add sslmode=verify-ca or sslmode=verify-full".into());
+                return Err(
+                    "sslrootcert needs certificate verification: add sslmode=verify-ca or \
+                     sslmode=verify-full"
+                        .into(),
+                );
             }
         };
         parsed.identity = match (certificate, key) {
@@ -120,7 +129,7 @@ fn split_query(url: &str) -> Option<(&str, &str)> {
 fn decoded(value: &str) -> Result<String, String> {
     match percent_decode_str(value).decode_utf8() {
         Ok(text) => Ok(text.into_owned()),
-        Err(_) => Err("a parameter is not UTF-8".into()),
+        Err(_) => Err("a parameter of the URL is not UTF-8 after percent-decoding".into()),
     }
 }
 

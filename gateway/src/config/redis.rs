@@ -406,7 +406,7 @@ fn free_pattern(text: &str) -> Result<KeyPattern, Wrong> {
         Ok(pattern) if !pattern.has_id() => Ok(pattern),
         Ok(_) => SECTION.wrong(
             "free",
-            format!("{text:?}: {{id}} has a meaning in rules only"),
+            format!("{text:?}: {{id}} may be used in guard rules only"),
         ),
         Err(reason) => SECTION.wrong("free", reason),
     }
@@ -424,7 +424,10 @@ fn key_guards(guards: &[RawGuard]) -> Result<Vec<KeyGuard>, Wrong> {
                 reason,
             })
         }
-        _ => wrong("guard", "with [redis], each rule has `keys` and `lock`"),
+        _ => wrong(
+            "guard",
+            "with [redis], each rule must have `keys` and `lock`",
+        ),
     };
     guards.iter().map(guard).collect()
 }
@@ -492,7 +495,10 @@ fn keep_apart(free: &[KeyPattern], guards: &[KeyGuard]) -> Result<(), Wrong> {
                 let is_left_out = *kind == "redis.free" && b.is_part_of(a)
                     || *other_kind == "redis.free" && a.is_part_of(b);
                 if a.meets(b) && !is_left_out {
-                    let reason = format!("{a} ({kind}) and {b} ({other_kind}) may name one key");
+                    let reason = format!(
+                        "{a} ({kind}) and {b} ({other_kind}) may name one key; make the patterns \
+                         disjoint"
+                    );
                     return wrong("guard.keys", reason);
                 }
             }

@@ -175,7 +175,7 @@ impl Section {
         let mut rules: Vec<TableRule> = Vec::with_capacity(guards.len());
         for guard in guards {
             let (Some(table), None) = (&guard.table, &guard.key) else {
-                let reason = format!("with [{}], each rule has `table` and `lock`", self.0);
+                let reason = format!("with [{}], each rule must have `table` and `lock`", self.0);
                 return wrong("guard", reason);
             };
             let rule = read(table, guard)?;

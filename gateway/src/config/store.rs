@@ -45,7 +45,7 @@ fn key_rules(guards: &[RawGuard]) -> Result<KeyRules, Wrong> {
             (Some(key), None) => Ok((key.clone(), guard.lock_pattern()?)),
             _ => wrong(
                 "guard",
-                "with [store], each rule has `key` (a prefix) and `lock`",
+                "with [store], each rule must have `key` (a prefix) and `lock`",
             ),
         })
         .collect::<Result<_, Wrong>>()?;

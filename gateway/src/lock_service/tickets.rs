@@ -215,7 +215,7 @@ fn verifier(client_config: &Path) -> Result<(Verifier, Vec<PrefixTable>), Config
         .map_err(|()| {
             invalid(
                 "ticket_keys",
-                "each key is 64 hexadecimal digits, as `lockd init` wrote".into(),
+                "each key must be 64 hexadecimal digits, as `lockd init` wrote it".into(),
             )
         })?;
     if public_keys.is_empty() {

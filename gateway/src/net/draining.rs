@@ -39,7 +39,7 @@ impl Draining {
             if is_news {
                 tracing::info!(
                     target: lockd_runtime::logging::AUDIT,
-                    "draining: an operator asks to take no more clients"
+                    "draining: an operator has asked the gateway to accept no new clients"
                 );
                 *stage = Stage::Announced(Instant::now());
             }

@@ -26,7 +26,7 @@ pub enum ServeError {
         source: std::io::Error,
     },
     /// An operating system error, such as a failure to start threads or handle signals.
-    #[error("cannot start: {0}")]
+    #[error("cannot start the gateway: {0}")]
     Machine(#[from] std::io::Error),
     /// The server cannot be reached or used.
     #[error(transparent)]

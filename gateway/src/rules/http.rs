@@ -203,7 +203,9 @@ impl fmt::Display for PathGuard {
 fn segment(text: &str) -> Result<Segment, String> {
     match text.split_once(ID) {
         None => Ok(Segment::Is(text.to_owned())),
-        Some((_, after)) if after.contains(ID) => Err(format!("{text:?}: {{id}} appears twice")),
+        Some((_, after)) if after.contains(ID) => {
+            Err(format!("{text:?}: {{id}} appears twice; use it only once"))
+        }
         Some((before, after)) => Ok(Segment::Id {
             before: before.to_owned(),
             after: after.to_owned(),

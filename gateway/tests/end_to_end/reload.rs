@@ -138,7 +138,7 @@ async fn a_store_reload_names_settings_needing_a_restart() {
     let mut drain = Command::new(env!("CARGO_BIN_EXE_gateway"));
     drain.args(["drain", "--timeout", "0s", "--config"]);
     drain.arg(&file).output().unwrap();
-    is_logged("an operator asks to take no more clients").await;
+    is_logged("asked the gateway to accept no new clients").await;
 }
 
 #[tokio::test]

@@ -87,7 +87,11 @@ fn count(program: &Path, work: &str, times: u64) -> Result<u64, Failure> {
         .lines()
         .find_map(|line| line.split_once("Collected : "));
     let count = collected.and_then(|(_, count)| count.trim().parse().ok());
-    count.ok_or_else(|| Failure(format!("valgrind counted nothing for {work}: {report}")))
+    count.ok_or_else(|| {
+        Failure(format!(
+            "valgrind reported no instruction count for the benchmark {work}: {report}"
+        ))
+    })
 }
 
 /// Runs a program, and returns its standard output and standard error.

@@ -80,8 +80,11 @@ impl Workshop {
         language: &str,
         variables: &[(&'static str, OsString)],
     ) -> Result<Workshop, Failure> {
-        let own = std::env::current_exe()
-            .map_err(|error| Failure(format!("cannot tell where this program is: {error}")))?;
+        let own = std::env::current_exe().map_err(|error| {
+            Failure(format!(
+                "cannot find the path of the xtask executable: {error}"
+            ))
+        })?;
         // Cargo puts the programs of the workspace beside each other, below its target directory.
         let programs = own.parent().unwrap_or(&own);
         let target = programs.parent().unwrap_or(programs);

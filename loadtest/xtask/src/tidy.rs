@@ -46,7 +46,10 @@ pub(crate) fn run(root: &Path) -> Result<(), Failure> {
             println!("xtask: {files} files are tidy");
             Ok(())
         }
-        count => Err(Failure(format!("{count} findings in {files} files"))),
+        count => Err(Failure(format!(
+            "the tidy check found {count} problems in the {files} files that it read; correct \
+             those listed above"
+        ))),
     }
 }
 

@@ -81,7 +81,7 @@ func Shared(names ...string) Option {
 func Permits(n int) Option {
 	return Option{func(a *wire.Acquire) error {
 		if n < 1 || n > maxPermits {
-			return errorf(ErrInvalid, "a semaphore has 1 to %d permits, not %d", maxPermits, n)
+			return errorf(ErrInvalid, "a semaphore must have 1 to %d permits, not %d", maxPermits, n)
 		}
 		for i := range a.Wants {
 			a.Wants[i].Permits = uint32(n)
@@ -94,7 +94,7 @@ func Permits(n int) Option {
 func Metadata(value []byte) Option {
 	return Option{func(a *wire.Acquire) error {
 		if a.Metadata = string(value); len(value) > maxMetadataBytes {
-			return errorf(ErrInvalid, "metadata has at most %d bytes", maxMetadataBytes)
+			return errorf(ErrInvalid, "metadata may have at most %d bytes", maxMetadataBytes)
 		}
 		return nil
 	}}

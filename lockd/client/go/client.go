@@ -140,7 +140,7 @@ func (config *Config) complete() error {
 	case config.Timeout < time.Millisecond || config.Timeout > maxTTL:
 		return errorf(ErrInvalid, "Timeout is %v: it must be from 1ms to 24h", config.Timeout)
 	case len(config.Labels) > maxLabels:
-		return errorf(ErrInvalid, "a session has at most %d labels", maxLabels)
+		return errorf(ErrInvalid, "a session may have at most %d labels", maxLabels)
 	}
 	err := checkText("the description", config.Description)
 	for key, value := range config.Labels {

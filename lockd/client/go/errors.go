@@ -43,9 +43,9 @@ var (
 	// ErrInvalidTicket is the gateway's FN003: the ticket is of a shared lock or of another cell.
 	ErrInvalidTicket = errors.New("lockd: the ticket is not valid for this gateway")
 	// ErrFenceUnavailable is the gateway's FN004, the only refusal that is worth a retry.
-	ErrFenceUnavailable = errors.New("lockd: the fence cannot decide now, so try again")
+	ErrFenceUnavailable = errors.New("lockd: the gateway cannot check the ticket now, so try again")
 	// ErrMisplacedTicket is the gateway's FN005: the transaction already has a snapshot.
-	ErrMisplacedTicket = errors.New("lockd: a ticket cannot be presented here")
+	ErrMisplacedTicket = errors.New("lockd: a ticket cannot be presented here: present it first")
 	// ErrNoGateway reports a connection that leads to the database itself. The work has not run.
 	ErrNoGateway = errors.New("lockd: no gateway accepted the ticket: connect through a gateway")
 	// ErrCommitUnknown reports a commit that was not confirmed, and may have taken effect.

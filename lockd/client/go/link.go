@@ -142,7 +142,7 @@ func (c *Client) read(l *link) (frame wire.Frame, err error) {
 	case frame.Tag == wire.Dismissed && frame.Code <= wire.LastFinalKind:
 		err = errorf(ErrRefused, "%s", frame.Text)
 	case frame.Tag == wire.Dismissed || frame.Tag == wire.Bye:
-		err = fmt.Errorf("the node closes the connection: %s", frame.Text)
+		err = fmt.Errorf("the node closed the connection: %s", frame.Text)
 	case frame.Tag == wire.Members:
 		err = c.learnMembers(frame)
 	}

@@ -215,7 +215,7 @@ func (l *Lock) handle(now session.Time, event session.Event) {
 	case session.Denied:
 		l.deny(denial(l.request, event.Frame))
 	case session.Broken:
-		l.lose(errorf(ErrLost, "an operator has broken it: %s", event.Frame.Text))
+		l.lose(errorf(ErrLost, "an operator has broken it (`lockd break`): %s", event.Frame.Text))
 	case session.Released:
 		l.settle(nil)
 	case session.NotHeld:
@@ -231,7 +231,7 @@ func (l *Lock) grant(now session.Time, grants []wire.Grant) {
 		}
 		if grant.Want >= uint64(len(l.request.Wants)) {
 			l.client.session.Release(now, l.id)
-			l.deny(errorf(ErrRefused, "the cell has granted a lock that was not requested"))
+			l.deny(errorf(ErrRefused, "internal error: the cell granted an unrequested lock"))
 			return
 		}
 		want := l.request.Wants[grant.Want]

@@ -177,7 +177,7 @@ func (t *pgxTransaction[Tx, Row]) endingByWork(ctx context.Context) ending {
 		return ending{err: errorf(ErrRolledBack, "the work called Rollback, or its own Commit "+
 			"failed; Fenced needs no `defer tx.Rollback()`")}
 	case err == nil:
-		err = fmt.Errorf("it is %s", status)
+		err = fmt.Errorf("the transaction's status is: %s", status)
 	}
 	const text = "the work ended the transaction itself, and asking for the result failed: %v"
 	return ending{outcome: Unknown, err: errorf(ErrCommitUnknown, text, err)}

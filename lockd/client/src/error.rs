@@ -145,7 +145,10 @@ pub enum AcquireError {
     CertificateRefused(String),
     /// The cell did not answer in time. The acquisition is cancelled as soon as the cell can be
     /// reached, or ends with its session.
-    #[error("the cell gave no answer within {within:?}")]
+    #[error(
+        "the cell gave no answer within {within:?}: check that a majority of its nodes is running \
+         and reachable"
+    )]
     Unavailable {
         /// How long the client waited for the cell's answer.
         within: Duration,
@@ -160,7 +163,7 @@ pub enum AcquireError {
         left: Duration,
     },
     /// The client was closed, or the runtime it ran on is gone.
-    #[error("the client is closed")]
+    #[error("the client is closed: connect a new one")]
     Closed,
     /// A method of the blocking client was called where it cannot block.
     #[error(transparent)]
@@ -209,7 +212,7 @@ pub enum DowngradeProblem {
     #[error("the cell refused: {0}")]
     Refused(Refusal),
     /// The client was closed, or the runtime it ran on is gone.
-    #[error("the client is closed")]
+    #[error("the client is closed: connect a new one")]
     Closed,
     /// A method of the blocking client was called where it cannot block.
     #[error(transparent)]
@@ -251,7 +254,7 @@ pub enum MetadataError {
     #[error("the cell refused: {0}")]
     Refused(Refusal),
     /// The client was closed, or the runtime it ran on is gone.
-    #[error("the client is closed")]
+    #[error("the client is closed: connect a new one")]
     Closed,
 }
 
@@ -289,7 +292,7 @@ pub enum WatchError {
     #[error("the cell refused: {0}")]
     Refused(Refusal),
     /// The client's background task has ended, because the runtime that it ran on is gone.
-    #[error("the client is closed")]
+    #[error("the client is closed: connect a new one")]
     Closed,
 }
 
@@ -351,7 +354,10 @@ pub enum QueryError {
     #[error("{0}")]
     CertificateRefused(String),
     /// The cell gave no answer in time.
-    #[error("the cell gave no answer within {within:?}")]
+    #[error(
+        "the cell gave no answer within {within:?}: check that a majority of its nodes is running \
+         and reachable"
+    )]
     Unavailable {
         /// How long the client waited for the cell's answer.
         within: Duration,
@@ -363,7 +369,7 @@ pub enum QueryError {
     )]
     Unexpected,
     /// The client was closed, or the runtime it ran on is gone.
-    #[error("the client is closed")]
+    #[error("the client is closed: connect a new one")]
     Closed,
     /// A method of the blocking client was called where it cannot block.
     #[error(transparent)]
@@ -429,7 +435,7 @@ pub enum BreakError {
     #[error(transparent)]
     Name(#[from] InvalidName),
     /// The lock has no holder.
-    #[error("nobody holds the lock")]
+    #[error("nobody holds the lock, so there is nothing to break")]
     NothingToBreak,
     /// The cell refused the request.
     #[error("the cell refused: {0}")]

@@ -14,19 +14,31 @@ use crate::error::ErrorKind;
 #[non_exhaustive]
 pub enum FenceRefusal {
     /// `FN001`: the lock is lost. Stop, and acquire it again before you repeat the work.
-    #[error("FN001: a newer holder of the lock has been admitted")]
+    #[error(
+        "FN001: a newer holder of the lock has been admitted; stop the work, and acquire the lock \
+         again"
+    )]
     Stale,
     /// `FN002`: no presented ticket covers the write.
-    #[error("FN002: the write needs the ticket of a lock that covers it")]
+    #[error(
+        "FN002: the write needs the ticket of a lock that covers it; acquire that lock, and \
+         present its ticket first"
+    )]
     NoTicket,
     /// `FN003`: the ticket is forged, of another cell, or of a shared lock.
-    #[error("FN003: the ticket is not valid for this gateway")]
+    #[error(
+        "FN003: the ticket is not valid for this gateway; present the unaltered ticket of an \
+         exclusive lock from the gateway's cell"
+    )]
     InvalidTicket,
     /// `FN004`: the fence cannot decide now. This is the only refusal that is worth a retry.
-    #[error("FN004: the fence cannot decide now")]
+    #[error("FN004: the gateway cannot check the ticket now; try again")]
     Unavailable,
     /// `FN005`: the ticket was presented at a point where the gateway cannot accept one.
-    #[error("FN005: a ticket cannot be presented here")]
+    #[error(
+        "FN005: a ticket cannot be presented here; present it before the transaction's first \
+         statement"
+    )]
     Misplaced,
 }
 

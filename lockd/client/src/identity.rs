@@ -163,7 +163,9 @@ impl Loaded {
         let mut tcp_with_relay = tcp.clone();
         tcp_with_relay.alpn_protocols.push(RELAY_ALPN.to_vec());
         let crypto = QuicClientConfig::try_from(tls).map_err(|error| {
-            ConnectError::Socket(std::io::Error::other(format!("TLS for QUIC: {error}")))
+            ConnectError::Socket(std::io::Error::other(format!(
+                "cannot set up TLS for QUIC: {error}"
+            )))
         })?;
         let mut quic = quinn::ClientConfig::new(Arc::new(crypto));
         quic.transport_config(Arc::clone(transport));

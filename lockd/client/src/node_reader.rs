@@ -59,7 +59,9 @@ impl NodeReader {
         match asked.map_err(|_| self.dialer.no_answer())?? {
             (Answer::Status(status), _) => Ok(status),
             _ => Err(DialError::Rejected(
-                "the node does not report its status".to_owned(),
+                "the node's answer to a status query is not a status; check the versions of client \
+                 and node"
+                    .to_owned(),
             )),
         }
     }

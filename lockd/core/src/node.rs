@@ -294,7 +294,9 @@ impl Core {
     fn snapshot_replaced(&mut self, damaged: bool) {
         if damaged {
             self.damage.repaired += 1;
-            tracing::info!("the damaged snapshot was replaced");
+            tracing::info!(
+                "the damaged snapshot was replaced with an intact one on this node's disk"
+            );
         }
     }
 
@@ -337,7 +339,11 @@ impl Core {
 
     /// Reports that the driver failed to make the snapshot that the core asked for.
     pub fn compact_failed(&mut self, now: Time, failure: &CompactFailure) {
-        tracing::warn!(?failure, "could not take a snapshot; retrying later");
+        tracing::warn!(
+            ?failure,
+            "could not take a snapshot of the lock state, so the log is not shortened yet; \
+             retrying later"
+        );
         if self.compaction.failed(now, failure) {
             self.damage_found(1);
         }
@@ -478,7 +484,11 @@ impl Core {
                 }
                 Output::Repaired(slot) => {
                     self.damage.repaired += 1;
-                    tracing::info!(slot = slot.0, "a damaged entry was repaired by the others");
+                    tracing::info!(
+                        slot = slot.0,
+                        "a damaged entry of this node's log was repaired with a copy from another \
+                         node"
+                    );
                 }
                 Output::Removed(epoch) => {
                     self.removed = Some(epoch);
@@ -512,7 +522,7 @@ impl Core {
         tracing::info!(
             slot = meta.slot.0,
             bytes = meta.bytes,
-            "installed a peer's snapshot"
+            "installed a peer's snapshot of the lock state on this node"
         );
         self.applied = meta.slot;
         self.origin = meta.origin;

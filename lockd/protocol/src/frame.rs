@@ -13,13 +13,17 @@ use crate::limits::{FRAME_BYTES_MAX, FRAME_PREFIX_BYTES};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The length prefix exceeds the maximum frame size.
-    #[error("a frame of {0} bytes is announced: at most {FRAME_BYTES_MAX} are allowed")]
+    #[error(
+        "a frame of lockd's protocol announces {0} bytes: at most {FRAME_BYTES_MAX} are allowed"
+    )]
     TooLarge(usize),
     /// The frame's payload is truncated, damaged or of another protocol version.
-    #[error("a frame cannot be read: {0}")]
+    #[error(
+        "a frame of lockd's protocol cannot be read (it is damaged, or of another version): {0}"
+    )]
     Malformed(String),
     /// The frame's payload has extra bytes after its message.
-    #[error("a frame has {0} extra bytes after its message")]
+    #[error("a frame of lockd's protocol is malformed: it has {0} extra bytes after its message")]
     Trailing(usize),
 }
 

@@ -106,13 +106,19 @@ pub enum TicketError {
     #[error("this is not a ticket: it must be {PREFIX:?} and canonical base64url, unaltered")]
     NotATicket,
     /// The ticket has a format version that this program does not know.
-    #[error("the ticket has version {0}, this program knows version {VERSION}")]
+    #[error(
+        "the ticket has version {0}, this program knows version {VERSION}: upgrade the older of \
+         this program and the nodes"
+    )]
     Version(u8),
     /// The ticket's length does not match its fields.
     #[error("the ticket is truncated or has extra bytes: present it unaltered")]
     Length,
     /// The ticket was signed by a key that this verifier does not trust.
-    #[error("the ticket was signed by key {0:08x}, which is not one of this cell's keys")]
+    #[error(
+        "the ticket was signed by key {0:08x}, which is not one of this cell's keys: check \
+         `ticket_keys` in client.toml"
+    )]
     UnknownKey(u32),
     /// The ticket's signature is wrong, so the ticket was altered or forged.
     #[error("the ticket's signature is wrong: it was altered or not issued by this cell")]
@@ -121,10 +127,10 @@ pub enum TicketError {
     #[error("the ticket was issued by cell {0}, not by this one")]
     OtherCell(CellId),
     /// The ticket names a lock mode that this program does not know.
-    #[error("the ticket's mode {0} is unknown to this program")]
+    #[error("the ticket's lock mode {0} is unknown to this program: upgrade it")]
     Mode(u8),
     /// The ticket's token is outside the valid range.
-    #[error("the ticket's token {0} is out of range")]
+    #[error("the ticket's token {0} is out of range: present the ticket as it was issued")]
     Token(u64),
     /// The ticket's lock name is invalid.
     #[error("the ticket's lock name is not allowed: {0}")]
@@ -135,7 +141,7 @@ pub enum TicketError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
     /// The ticket key is not 32 bytes long.
-    #[error("a ticket key has 32 bytes")]
+    #[error("a ticket key must have exactly 32 bytes")]
     Length,
     /// The signature library rejected the ticket key as not a valid Ed25519 key.
     #[error("the ticket key is not a valid Ed25519 key")]

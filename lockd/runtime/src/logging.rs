@@ -56,7 +56,10 @@ pub fn start(format: LogFormat, usual: &str, traced: Option<Traced>) {
     let layers: Vec<Layer> = log.into_iter().chain(traces).collect();
     let _ = tracing_subscriber::registry().with(layers).try_init();
     if let Some(problem) = problem {
-        tracing::error!(problem, "no traces are sent");
+        tracing::error!(
+            problem,
+            "cannot set up OpenTelemetry, so no traces are sent"
+        );
     }
 }
 
@@ -64,7 +67,9 @@ pub fn start(format: LogFormat, usual: &str, traced: Option<Traced>) {
 pub fn start_traces(traced: Traced) {
     let (traces, problem) = traces::of(Some(traced));
     if let Some(problem) = problem {
-        say(format_args!("no traces are sent: {problem}"));
+        say(format_args!(
+            "cannot set up OpenTelemetry, so no traces are sent: {problem}"
+        ));
     }
     if traces.is_some() {
         let _ = tracing_subscriber::registry().with(traces).try_init();

@@ -57,7 +57,9 @@ impl Reloads {
 
     fn with_hangups(self) -> Reloads {
         let hangups = signal(SignalKind::hangup());
-        let hangups = hangups.inspect_err(|error| tracing::error!(%error, "cannot handle SIGHUP"));
+        let hangups = hangups.inspect_err(|error| {
+            tracing::error!(%error, "cannot handle SIGHUP, so that signal will reload nothing");
+        });
         Reloads {
             hangups: hangups.ok(),
             ..self

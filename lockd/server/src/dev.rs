@@ -211,7 +211,7 @@ impl DevNode {
                 source,
             }),
             _ => Err(DevError::System(std::io::Error::other(
-                "a node's thread ended early",
+                "internal error: a node's thread ended before the node was ready",
             ))),
         }
     }

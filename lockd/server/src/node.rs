@@ -146,7 +146,7 @@ pub enum ServeError {
         source: std::io::Error,
     },
     /// A system call failed while the node was starting.
-    #[error("cannot start: {0}")]
+    #[error("cannot start the node: {0}")]
     System(#[from] std::io::Error),
     /// A write, sync or read of the node's files failed. Nothing was acknowledged after it.
     #[error("{}", disk_failure(.0))]
@@ -485,7 +485,7 @@ fn ticket_seed(config: &NodeConfig) -> Result<Vec<u8>, String> {
         .decode(text.trim().as_bytes())
         .ok()
         .filter(|seed| seed.len() == TICKET_SEED_LEN);
-    seed.ok_or_else(|| "a ticket key is 64 hexadecimal digits".to_owned())
+    seed.ok_or_else(|| "a ticket key must be 64 hexadecimal digits".to_owned())
 }
 
 #[cfg(test)]

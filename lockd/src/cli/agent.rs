@@ -126,7 +126,11 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     logging::start(args.log_format, "info", Some(traced));
     open_files::raise_limit();
     run_async(async {
-        let failed = |error| Failure::other(format!("cannot wait for signals: {error}"));
+        let failed = |error| {
+            Failure::other(format!(
+                "cannot install the agent's signal handlers: {error}"
+            ))
+        };
         let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
         let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
         let reloads = args.config.reloads()?;
@@ -143,8 +147,11 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         let builder = builder.description(description());
         let add = |client: ClientBuilder, (key, value): &Label| client.label(key, value);
         let client = args.labels.iter().fold(builder, add).connect().await?;
-        let closed = Hangups::new()
-            .map_err(|error| Failure::other(format!("cannot watch connections: {error}")))?;
+        let closed = Hangups::new().map_err(|error| {
+            Failure::other(format!(
+                "cannot set up the detection of closed client connections: {error}"
+            ))
+        })?;
         let agent = Agent {
             client,
             hangups: Arc::new(closed),

@@ -262,7 +262,10 @@ impl Console {
                 match broken {
                     Ok(_) => Ok(json!({ "moved": now })),
                     Err(failure) if failure.code == exit::NOT_HELD && token.is_none() => {
-                        Err(Failure::new(exit::NOT_HELD, "nobody holds it any more"))
+                        Err(Failure::new(
+                            exit::NOT_HELD,
+                            "nobody holds it any more, so the lock was not broken",
+                        ))
                     }
                     Err(failure) => Err(failure),
                 }

@@ -57,7 +57,7 @@ pub(super) fn ttl(text: &str) -> Result<Millis, String> {
     let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     match (TTL_MIN_MS..=TTL_MAX_MS).contains(&millis) {
         true => Ok(Millis(millis)),
-        false => Err("a TTL is between 500ms and 24h".to_owned()),
+        false => Err("a TTL must be between 500ms and 24h".to_owned()),
     }
 }
 
@@ -106,8 +106,8 @@ pub(super) fn describe(layout: &CellLayout, pause: Option<Millis>) -> String {
     if let Some(pause) = pause {
         let pause = humantime::format_duration(pause.into());
         text.push_str(&format!(
-            "the cell grants nothing for {pause} after its start: clients of the lost one may \
-             still believe in their locks\n"
+            "the cell grants nothing for {pause} after its start: clients of the lost cell may \
+             still be using their locks\n"
         ));
     }
     text

@@ -167,7 +167,8 @@ pub(super) async fn ask_leader(access: &NodeAccess, patience: Duration) -> Resul
     }
     let known = best.filter(|best| !best.members.is_empty());
     known.ok_or_else(|| {
-        let nobody = "no node knows the members of the cell";
+        let nobody = "no node knows the members of the cell: check that `nodes` in client.toml \
+                      names a running member";
         most_telling(failures).unwrap_or_else(|| Failure::new(exit::UNREACHABLE, nobody))
     })
 }
@@ -201,11 +202,14 @@ fn verdict(nodes: Vec<Node>) -> Result<ExitCode, Failure> {
         // The leader may refuse a certificate that a follower does not know to be revoked yet.
         Some(failure) if has_leader && failure.code == exit::REFUSED => failure,
         _ if has_answer => {
-            let message = "no node leads: most nodes must be up and connected to each other";
+            let message =
+                "no node leads: a majority of the nodes must be up and connected to each other";
             Failure::new(exit::UNREACHABLE, message)
         }
         Some(failure) => failure,
-        None => Failure::usage("the configuration names no nodes"),
+        None => {
+            Failure::usage("the configuration names no nodes: list their addresses under `nodes`")
+        }
     })
 }
 

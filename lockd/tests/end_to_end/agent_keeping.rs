@@ -146,7 +146,7 @@ fn loss_is_logged_and_reported_until_its_key_is_reused() {
     let broken = cell.operate(&["break", "terraform/prod", "--reason", "maintenance"]);
     assert_eq!(broken.code, 0, "{}", broken.err);
     let mut log = std::iter::repeat_with(|| agent.process.error_line());
-    let line = log.find(|line| line.contains("a kept lock is lost"));
+    let line = log.find(|line| line.contains("(with `hold`) was lost"));
     assert!(line.is_some_and(|line| line.contains("maintenance")));
 
     let error_after_unlock = || {

@@ -82,7 +82,10 @@ fn the_console_shows_a_cell_and_breaks_a_lock() {
     let (status, again) = console.ask(&take);
     assert_eq!(
         (status, &again["error"]),
-        (502, &json!("nobody holds it any more"))
+        (
+            502,
+            &json!("nobody holds it any more, so the lock was not broken")
+        )
     );
     assert_eq!(console.told(&name), Value::Null);
     drop(holder);

@@ -344,7 +344,7 @@ fn one_refusal_as_foreign_does_not_stop_a_node() {
     assert_eq!(nodes.has_ended(9), None, "one alone may be wrong itself");
     let log = nodes.log(1);
     assert!(
-        log.contains("the other side is not of this cell's authority"),
+        log.contains("certificate is not of this cell's authority"),
         "{log}"
     );
 }

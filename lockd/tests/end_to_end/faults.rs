@@ -241,13 +241,13 @@ fn running_node_finds_and_repairs_a_flipped_byte() {
     let entry = files::newest_entry(&segment).expect("there are entries");
     files::flip(&segment, entry, 1);
     wait_until("the entry is repaired", || damage(&nodes).1 >= 1);
-    assert!(says(&nodes, "a scrub found a damaged entry of the log"));
+    assert!(says(&nodes, "(scrub) found a damaged entry of the log"));
     let snapshot = snapshots(&nodes).pop().expect("one");
     files::flip(&snapshot, files::used(&snapshot) - 100, 1);
     wait_until("the snapshot is replaced", || {
         says(&nodes, "the damaged snapshot was replaced")
     });
-    assert!(says(&nodes, "a scrub found the last snapshot damaged"));
+    assert!(says(&nodes, "(scrub) found the last snapshot damaged"));
     let (found, repaired) = damage(&nodes);
     assert!(
         found >= 2 && repaired >= 2,
@@ -257,7 +257,7 @@ fn running_node_finds_and_repairs_a_flipped_byte() {
     wait_until("a later scrub finds nothing more", || {
         let log = nodes.log(3).split_off(before);
         log.lines()
-            .any(|line| line.contains("a scrub has read") && line.contains("damaged=0"))
+            .any(|line| line.contains("(scrub) has read") && line.contains("damaged=0"))
     });
     assert_eq!(nodes.has_ended(3), None, "all of this without a restart");
     holdings.all_are_held();

@@ -17,7 +17,7 @@ fn restarted_leaders_hand_over_without_lock_loss() {
         nodes.ask_to_end(old);
         assert_eq!(nodes.wait_for_end(old), 0);
         let said = nodes.log(old);
-        let (_, end) = said.rsplit_once("another node is to lead").expect(&said);
+        let (_, end) = said.rsplit_once("to take over as leader").expect(&said);
         assert!(end.contains("not leading any more"), "{said}");
         nodes.start(old);
         crowd.go_on(20);

@@ -127,7 +127,7 @@ fn strike(
     );
     wait_until("all is right again", || {
         let log = log(nodes);
-        let mut passes = log.lines().filter(|line| line.contains("a scrub has read"));
+        let mut passes = log.lines().filter(|line| line.contains("(scrub) has read"));
         passes
             .next_back()
             .is_some_and(|line| line.contains("damaged=0"))
@@ -165,7 +165,7 @@ const REPAIRS: [(&str, &str); 5] = [
         "of no consequence (there is a second copy, or it is needed no more)",
     ),
     (
-        "a damaged entry was repaired by the others",
+        "was repaired with a copy from another node",
         "entries had from the others",
     ),
     (

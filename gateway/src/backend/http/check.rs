@@ -22,7 +22,7 @@ pub async fn check(config: &HttpConfig) -> Result<Vec<Finding>, CallError> {
     let mut findings = Vec::new();
     if let Err(error) = options(&target).await? {
         findings.push(Finding::problem(
-            format!("the server does not answer as HTTP/1.1 does: {error}"),
+            format!("the server at http.url does not answer with valid HTTP/1.1: {error}"),
             "point http.url at an HTTP server; write https:// if it speaks TLS",
         ));
     }

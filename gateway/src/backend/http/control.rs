@@ -18,7 +18,7 @@ use crate::telemetry::LockFence;
 
 /// An error on the control socket.
 #[derive(Debug, thiserror::Error)]
-#[error("the control socket {}: {reason}", .path.display())]
+#[error("cannot use the control socket {}: {reason}", .path.display())]
 pub struct ControlError {
     path: PathBuf,
     reason: String,
@@ -186,7 +186,9 @@ pub async fn ask(path: &Path, question: &Question) -> Result<Reply, ControlError
     };
     match tokio::time::timeout(CONTROL_TIMEOUT, asked).await {
         Ok(Ok(reply)) => Ok(reply),
-        Ok(Err(error)) => Err(failed(format!("{error} (does the gateway run?)"))),
+        Ok(Err(error)) => Err(failed(format!(
+            "{error} (check that the gateway is running)"
+        ))),
         Err(_) => Err(failed("the gateway does not answer".into())),
     }
 }

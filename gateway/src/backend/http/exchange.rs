@@ -139,7 +139,9 @@ impl Exchange {
                 let was_kept = error.take_message().is_some();
                 let error = error.into_error();
                 if !was_kept {
-                    return Err(NotDone::unknown(&format!("the connection broke: {error}")));
+                    return Err(NotDone::unknown(&format!(
+                        "the connection to the HTTP server broke: {error}"
+                    )));
                 }
                 // No byte of the request was sent.
                 if let Some(lease) = self.lease.take() {

@@ -385,7 +385,10 @@ impl Drop for Lease {
         drop(state);
         if self.is_sent {
             self.lanes.telemetry.metrics.doubts.inc();
-            tracing::warn!("a write's outcome is unknown: newer tokens of its locks have to wait");
+            tracing::warn!(
+                "a write's outcome is unknown: newer tokens of its locks have to wait until the \
+                 time `settle` in [http] has passed, or an operator runs `gateway settle`"
+            );
         }
         self.lanes.changed();
     }

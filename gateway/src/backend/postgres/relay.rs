@@ -323,7 +323,7 @@ impl Relay {
             let reason = if self.idle.is_countable() {
                 "send SET fence.ticket first after a Sync, or use SET LOCAL fence.ticket"
             } else {
-                "the gateway lost track of this session's requests in flight"
+                "the gateway lost track of this session's requests in flight; connect again"
             };
             return self.refuse_presented(Refusal::Misplaced(reason)).await;
         }
@@ -549,8 +549,10 @@ impl Relay {
     }
 }
 
-const TOO_MANY_STATEMENTS: Refusal =
-    Refusal::Misplaced("too many prepared statements of this session hold tickets");
+const TOO_MANY_STATEMENTS: Refusal = Refusal::Misplaced(
+    "too many prepared statements of this session hold tickets; close some, or pass the ticket as \
+     a parameter",
+);
 
 /// Maximum number of the client's bytes that are sent in the same write as the injected tickets.
 const SENT_ALONG_BYTES: usize = 8 * 1024;

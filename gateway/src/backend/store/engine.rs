@@ -149,7 +149,7 @@ impl Store {
     }
 
     async fn submit(&self, job: Job) -> Result<u64, StoreError> {
-        let closed = || "the store is closed".to_owned();
+        let closed = || "the embedded store is closed, and accepts no more requests".to_owned();
         let (done, outcome) = oneshot::channel();
         let request = Request { job, done };
         let sent = self.queue.send(request).await;
@@ -322,7 +322,11 @@ fn recover(database: &Reopenable, requests: &mut mpsc::Receiver<Request>) {
         let Err(error) = reopened else {
             return tracing::info!("the store was opened again after its disk had failed");
         };
-        tracing::error!(%error, "the store cannot be opened again");
+        tracing::error!(
+            %error,
+            "the embedded store cannot be opened again after a disk error; requests fail until a \
+             retry succeeds, so check the disk"
+        );
         while let Ok(request) = requests.try_recv() {
             let _ = request.done.send(Err(StoreError::Disk(error.to_string())));
         }

@@ -9,7 +9,9 @@ pub(super) enum InvalidKey {
     Empty,
     #[error("the key has more than {KEY_BYTES_MAX} bytes")]
     TooLong,
-    #[error("the key has a '%' that is not followed by two hexadecimal digits")]
+    #[error(
+        "the key has a '%' that is not followed by two hexadecimal digits; write '%' itself as %25"
+    )]
     Escape,
     #[error("the key is not UTF-8")]
     NotUtf8,

@@ -50,11 +50,11 @@ pub(super) enum Fault {
     Garbled(#[from] message::Garbled),
     #[error("the connection was lost")]
     Lost,
-    #[error("its answer of {0} bytes is too long")]
+    #[error("the server's answer of {0} bytes is too long for the gateway")]
     TooLong(usize),
-    #[error("it answers out of order")]
+    #[error("the server's replies are out of order, and do not match the gateway's requests")]
     OutOfOrder,
-    #[error("it has sent nothing for {} s", .0.as_secs())]
+    #[error("the server has sent nothing for {} s", .0.as_secs())]
     Silent(Duration),
 }
 

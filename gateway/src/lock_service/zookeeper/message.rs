@@ -63,14 +63,14 @@ pub(super) struct Reply {
 pub(super) enum Refused {
     #[error("there is no such node")]
     NoNode,
-    #[error("there is such a node already")]
+    #[error("the node to be created already exists")]
     NodeExists,
     #[error("the node's ACL does not permit it: check user and password")]
     NoPermission,
     #[error("the login failed: check `user` and `password` in [locks]")]
     LoginFailed,
     /// The ZooKeeper session has expired, or has moved to another connection.
-    #[error("the session has ended")]
+    #[error("the gateway's session has ended")]
     SessionEnded,
     #[error("error {0}")]
     Other(i32),
@@ -78,7 +78,7 @@ pub(super) enum Refused {
 
 /// A response that cannot be parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("its answer cannot be understood")]
+#[error("the server's answer cannot be understood; check the addresses in [locks]")]
 pub(super) struct Garbled;
 
 /// The server's reply to a connection request.

@@ -252,7 +252,7 @@ async fn commands_report_assumptions_and_errors() {
     }
     let (code, text) = run_gateway(&["fences"], &file);
     assert!(
-        code == Some(3) && text.contains("does the gateway run?"),
+        code == Some(3) && text.contains("check that the gateway is running"),
         "{text}"
     );
     assert_eq!(run_gateway(&["install"], &file).0, Some(2));

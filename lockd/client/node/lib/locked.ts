@@ -33,7 +33,7 @@ export function currentLock(): Lock {
 export function locked<A extends unknown[]>(around: Around): Locked<A> {
   const wrap = (work: Method): Method => {
     if (typeof work !== 'function') {
-      throw new InvalidArgument('`locked` wraps a function or a method');
+      throw new InvalidArgument('`locked` can wrap only a function or a method');
     }
     async function wrapper(this: unknown, ...values: unknown[]) {
       return await around(values, (lock) => current.run(lock, () => work.apply(this, values)));

@@ -60,7 +60,7 @@ impl Failure {
     /// Builds a placeholder error for a cancelled operation; the caller receives the reason of its
     /// `AbortSignal` instead.
     pub(crate) fn cancelled() -> Failure {
-        Failure::new(Code::Definite, "it was given up")
+        Failure::new(Code::Definite, "the operation was cancelled")
     }
 
     fn of_kind(kind: ErrorKind, error: &impl Display) -> Failure {

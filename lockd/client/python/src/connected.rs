@@ -49,7 +49,12 @@ impl Connected {
         T: for<'py> IntoPyObject<'py> + Send + 'static,
     {
         let work = self.runtime.spawn(work);
-        let ended = || Exception::from(UnknownError::new_err("the client's thread has ended"));
+        let ended = || {
+            Exception::from(UnknownError::new_err(
+                "the lockd client's background thread has ended, so this call's outcome is \
+                 unknown: connect a new client",
+            ))
+        };
         self.operation(async move { work.await.unwrap_or_else(|_| Err(ended())) })
     }
 }

@@ -56,7 +56,10 @@ impl Operation {
     ) -> Poll<Result<Outcome, Exception>> {
         let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(work) = slot.as_mut() else {
-            let error = PyRuntimeError::new_err("the operation is over");
+            let error = PyRuntimeError::new_err(
+                "this lockd operation has already finished or was cancelled, and cannot be awaited \
+                 again",
+            );
             return Poll::Ready(Err(error.into()));
         };
         let _timers = self.runtime.as_ref().map(Handle::enter);

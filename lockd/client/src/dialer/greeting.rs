@@ -46,7 +46,7 @@ pub(super) async fn greet(link: &mut Link, cell: CellId) -> Result<(), DialError
             Some(NodeFrame::Redirect { .. }) => continue,
             Some(_) => {
                 return Err(DialError::Version(
-                    "the node's first message was not a Welcome".to_owned(),
+                    "the node did not begin with the greeting of lockd's protocol".to_owned(),
                 ));
             }
             None => {}

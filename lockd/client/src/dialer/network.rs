@@ -195,7 +195,11 @@ impl Network {
     }
 
     async fn over_quic(&self, address: &str, remote: SocketAddr) -> Result<Link, DialError> {
-        let no_socket = || DialError::Unreachable("the client has no UDP socket".to_owned());
+        let no_socket = || {
+            DialError::Unreachable(
+                "the client has no UDP socket, so it cannot connect over QUIC".to_owned(),
+            )
+        };
         let endpoint = self.endpoint.as_ref().ok_or_else(no_socket)?;
         let begun = Instant::now();
         let attempt = async {

@@ -109,7 +109,10 @@ pub enum ConnectError {
         theirs: CellId,
     },
     /// A node speaks another version of the protocol.
-    #[error("{address} speaks another version of the client protocol ({detail})")]
+    #[error(
+        "{address} speaks another version of the client protocol ({detail}): upgrade the older of \
+         client and node"
+    )]
     Version {
         /// Address at which the node was dialled.
         address: String,
@@ -126,7 +129,10 @@ pub enum ConnectError {
         reason: String,
     },
     /// Nodes answer, but none of them leads.
-    #[error("the cell had no leader within {within:?}: most of its nodes must be up and connected")]
+    #[error(
+        "the cell had no leader within {within:?}: a majority of its nodes must be up and \
+         connected"
+    )]
     NoLeader {
         /// How long the client tried to reach the cell.
         within: Duration,

@@ -414,7 +414,10 @@ impl Sessions {
 fn encode(frame: &ClientFrame, out: &mut Vec<u8>) {
     if let Err(error) = frame::encode(frame, out) {
         // Encoding should not fail: names and texts were validated, so no frame is too large.
-        tracing::error!(%error, "a frame could not be encoded");
+        tracing::error!(
+            %error,
+            "internal error: cannot encode a request to the cell, so it is not sent"
+        );
     }
 }
 

@@ -401,7 +401,8 @@ impl Clients {
         if connection.outbox.len() > CLIENT_OUTBOX_BYTES_MAX {
             tracing::warn!(
                 client = connection.identity,
-                "the client does not read its answers"
+                "the client does not read its answers, and too many are queued; closing its \
+                 connection"
             );
             connection.outbox.clear();
             connection.closing = true;

@@ -129,7 +129,11 @@ impl Core {
         } = role
         else {
             if self.leading.take().is_some() {
-                tracing::info!(node = %self.settings.node, "not leading any more");
+                tracing::info!(
+                    node = %self.settings.node,
+                    "this node is not leading any more; its clients will reconnect to the cell's \
+                     next leader"
+                );
                 self.proposals.clear();
                 self.watching.end_all();
             }

@@ -111,7 +111,10 @@ impl State {
     fn paused(mut self, pause: Millis) -> Result<State, &'static str> {
         let about = About::described("no lock is granted until this session has ended");
         let opened = self.open(PAUSE_NONCE, pause, PAUSE, about);
-        opened.map_err(|_| "there is no room for another session")?;
+        opened.map_err(|_| {
+            "the backup has the maximum number of sessions, and the restore needs one more for its \
+             pause"
+        })?;
         Ok(self)
     }
 

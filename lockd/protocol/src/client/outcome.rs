@@ -240,7 +240,10 @@ pub enum Refusal {
         window: u64,
     },
     /// Too many acquisitions in one session.
-    #[error("the session has {0} acquisitions, the most it may have")]
+    #[error(
+        "the session has {0} acquisitions, the most it may have: release some, or open another \
+         session"
+    )]
     TooManyAcquisitions(u64),
     /// The cell has used up its tokens: it has made 2^48 grants since it was created or restored.
     #[error(

@@ -163,7 +163,7 @@ pub enum ReconfigureRefusal {
         decided: u64,
     },
     /// The node to remove is not a member.
-    #[error("node {node} is no member of the cell")]
+    #[error("node {node} is no member of the cell: `lockd member ls` lists the members")]
     Unknown {
         /// The number of the node that was to be removed from the cell.
         node: NodeId,

@@ -75,7 +75,10 @@ async fn serve_connection(shell: Rc<Shell>, incoming: Incoming, turn: OwnedSemap
         Err(_) => handshake.await,
     };
     let Ok(handshake) = done else {
-        tracing::info!(%address, "a handshake took too long");
+        tracing::info!(
+            %address,
+            "closing an incoming QUIC connection: its handshake took too long"
+        );
         return;
     };
     let connection = match handshake {
@@ -122,13 +125,13 @@ async fn serve_verified(shell: &Rc<Shell>, connection: &Connection) -> Result<()
 /// Logs a failed handshake: TLS errors as warnings, network errors at the info level.
 fn tell_failure(address: SocketAddr, error: &ConnectionError) {
     if let Some(reason) = expired(error) {
-        tracing::warn!(%address, reason, "a handshake failed");
+        tracing::warn!(%address, reason, "a handshake failed on an incoming QUIC connection");
     } else if is_of_tls(error) {
-        let message =
-            "a handshake failed: the other side is not of this cell's authority, or is revoked";
+        let message = "a handshake failed: the other side's certificate is not of this cell's \
+                       authority, or is revoked";
         tracing::warn!(%address, %error, message);
     } else {
-        tracing::info!(%address, %error, "a handshake failed");
+        tracing::info!(%address, %error, "a handshake failed on an incoming QUIC connection");
     }
 }
 
@@ -171,7 +174,10 @@ async fn hear_stream(
                 Ok(true) => greeted = true,
                 Err(Refusal { code, reason }) => {
                     let address = connection.remote_address();
-                    tracing::warn!(%peer, %address, reason, "refusing a node");
+                    tracing::warn!(
+                        %peer, %address, reason,
+                        "refusing a node that connected to this one as a peer"
+                    );
                     return connection.close(code, reason.as_bytes());
                 }
             }

@@ -33,7 +33,11 @@ impl Rejection {
 
     /// Logs and rejects a certificate whose role does not fit the connection's protocol.
     pub(super) fn of_role(address: SocketAddr, role: Option<&Role>) -> Rejection {
-        tracing::warn!(%address, ?role, "a certificate of the wrong role");
+        tracing::warn!(
+            %address, ?role,
+            "refusing a connection with a certificate of the wrong role: nodes need a node's \
+             certificate, and clients a client's"
+        );
         let reason = match role {
             Some(Role::Node(_)) => "a node's certificate cannot be used by a client",
             Some(Role::Client(_) | Role::Operator(_)) => {
@@ -60,7 +64,12 @@ pub(super) fn verify(
     address: SocketAddr,
     certificate: Option<&CertificateDer<'_>>,
 ) -> Result<Verified, Rejection> {
-    let missing = || Rejection::new(Dismissal::CERTIFICATE, "no certificate was shown");
+    let missing = || {
+        Rejection::new(
+            Dismissal::CERTIFICATE,
+            "the client presented no certificate",
+        )
+    };
     let certificate = certificate.ok_or_else(missing)?;
     let Subject {
         role,

@@ -76,19 +76,28 @@ fn work(store: &FileStore, inbox: &Receiver<Compact>, wanted: &Weak<()>, reports
             }
             Err(Stop::Asked) => return,
             Err(Stop::Damaged(slot)) => {
-                tracing::warn!(slot = slot.0, "an entry of the log is damaged");
+                tracing::warn!(
+                    slot = slot.0,
+                    "an entry of the log is damaged on this node's disk; the node will try to \
+                     repair it from the other nodes"
+                );
                 reports.put(Done::Damaged(slot));
                 Done::NotTaken(CompactFailure::DamagedLog)
             }
             Err(Stop::Overtaken) => Done::NotTaken(CompactFailure::Overtaken),
             Err(Stop::NoThread(error)) => {
-                tracing::warn!(%error, "no thread for a snapshot could be started");
+                tracing::warn!(
+                    %error,
+                    "cannot start the thread that takes a snapshot; check the limits on threads \
+                     and memory"
+                );
                 Done::NotTaken(CompactFailure::NoThread)
             }
             Err(Stop::DamagedSnapshot(reason)) => {
                 tracing::warn!(
                     reason,
-                    "the last snapshot is damaged, or not there any more"
+                    "the last snapshot is damaged or missing on this node's disk; the node will \
+                     try to rebuild it"
                 );
                 Done::NotTaken(CompactFailure::DamagedSnapshot)
             }

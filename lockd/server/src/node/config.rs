@@ -270,11 +270,14 @@ impl NodeConfig {
         ids.sort_unstable();
         ids.dedup();
         if ids.len() != self.member.len() {
-            return Err(("member", "two members have the same id".to_owned()));
+            return Err((
+                "member",
+                "two members have the same id: give each its own".to_owned(),
+            ));
         }
         if ids.len() > CONFIGURED_MEMBERS_MAX {
             let message = format!(
-                "{} are named, at most {CONFIGURED_MEMBERS_MAX} may be",
+                "{} members are listed, but at most {CONFIGURED_MEMBERS_MAX} are allowed",
                 ids.len()
             );
             return Err(("member", message));
@@ -293,7 +296,13 @@ impl NodeConfig {
         self.scrub.check().map_err(|message| ("scrub", message))?;
         self.quota.check().map_err(|message| ("quota", message))?;
         if !ids.contains(&self.node) {
-            return Err(("node", format!("there is no member with id {}", self.node)));
+            return Err((
+                "node",
+                format!(
+                    "there is no member with id {}: use the `id` of a [[member]] in this file",
+                    self.node
+                ),
+            ));
         }
         Ok(())
     }
@@ -388,7 +397,7 @@ mod tests {
             (text(4, &[1, 2, 3]), "`node`: there is no member with id 4"),
             (
                 text(1, &(1..=17).collect::<Vec<_>>()),
-                "17 are named, at most 16",
+                "17 members are listed, but at most 16",
             ),
             (
                 text(1, &[1]) + "[snapshot]\nbytes = 0\n",

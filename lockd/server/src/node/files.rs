@@ -74,7 +74,11 @@ impl FileWork {
         let read = self.store.read(load.first, load.last, load.bytes_max)?;
         // Report the damaged log entry, so that it is fetched again from a peer.
         if let Some(slot) = read.damaged {
-            tracing::warn!(slot = slot.0, "an entry of the log is damaged");
+            tracing::warn!(
+                slot = slot.0,
+                "an entry of the log is damaged on this node's disk; the node will try to repair \
+                 it from the other nodes"
+            );
             self.reports.put(Done::Damaged(slot));
         }
         self.reports.put(Done::Loaded(load.id, read.entries));
@@ -90,7 +94,11 @@ impl FileWork {
             Err(error) => {
                 let newest = self.store.snapshot();
                 if newest.is_none_or(|newest| newest.slot <= load.slot) {
-                    tracing::warn!(%error, "a part of a snapshot cannot be read");
+                    tracing::warn!(
+                        %error,
+                        "cannot read this node's snapshot to send it to a peer; the node will try \
+                         to rebuild it"
+                    );
                     self.reports.put(Done::SnapshotDamaged);
                 }
                 Bytes::new()

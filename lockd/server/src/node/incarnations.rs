@@ -88,7 +88,10 @@ impl PeerIncarnations {
         let met = self.met.get(&certified);
         let known = known.or(met.map(|met| met.incarnation));
         if known.is_some_and(|known| known != hello.incarnation) {
-            let reason = format!("the cell knows node {certified} with another disk");
+            let reason = format!(
+                "the cell knows node {certified} with another disk: its data directory is not the \
+                 original one"
+            );
             return Err(refusal(transport::CLOSE_OTHER_DISK, reason));
         }
         let mark = DiskMark {

@@ -32,11 +32,18 @@ fn work(store: &FileStore, reports: &Reports, mut pacer: Pacer, inbox: &Receiver
             Err(error) => return reports.put(Done::Failed(error)),
         };
         for slot in &found.damaged {
-            tracing::warn!(slot = slot.0, "a scrub found a damaged entry of the log");
+            tracing::warn!(
+                slot = slot.0,
+                "the periodic disk check (scrub) found a damaged entry of the log; the node will \
+                 try to repair it from the other nodes"
+            );
             reports.put(Done::Damaged(*slot));
         }
         if found.snapshot_damaged {
-            tracing::warn!("a scrub found the last snapshot damaged");
+            tracing::warn!(
+                "the periodic disk check (scrub) found the last snapshot damaged; the node will \
+                 try to rebuild it"
+            );
             reports.put(Done::SnapshotDamaged);
         }
         let pass;
@@ -47,7 +54,11 @@ fn work(store: &FileStore, reports: &Reports, mut pacer: Pacer, inbox: &Receiver
         });
         if let Some(pass) = pass {
             let (bytes, damaged) = (pass.bytes, pass.damaged);
-            tracing::info!(bytes, damaged, "a scrub has read the whole store");
+            tracing::info!(
+                bytes,
+                damaged,
+                "the periodic disk check (scrub) has read all of this node's data"
+            );
         }
     }
 }

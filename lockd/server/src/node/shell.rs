@@ -272,7 +272,10 @@ impl Shell {
                 return Ok(());
             };
             if asked.replace(successor) != Some(successor) {
-                tracing::info!(%successor, "stopping: another node is to lead");
+                tracing::info!(
+                    %successor,
+                    "this node is stopping, and asks another node to take over as leader"
+                );
             }
             let shell = self.clone();
             spawn_local(async move { shell.links.hand_over(successor).await });
@@ -385,7 +388,10 @@ async fn ask_after(shell: Rc<Shell>, peer: NodeId) {
         return;
     };
     if timeout(LEADER_DOUBT, reach::closed(remote)).await.is_ok() {
-        tracing::info!(%peer, "the leader's process has ended");
+        tracing::info!(
+            %peer,
+            "the leader's process has ended; the remaining nodes will try to elect a new leader"
+        );
         shell.core().peer_ended(clock::now(), peer);
         shell.wake();
     }

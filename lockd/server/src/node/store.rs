@@ -105,7 +105,7 @@ pub(super) fn open(data: &Path, cell: CellId, node: NodeId) -> Result<Arc<FileSt
         tracing::warn!(
             harmless,
             untold,
-            "the node's disk has further damaged places, which are only counted here"
+            "the node's disk has further damaged places, which are not logged one by one"
         );
     }
     Ok(Arc::new(store))

@@ -119,7 +119,7 @@ pub(super) async fn accept_connections(
         let (stream, address) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::info!(%error, "a TCP connection was not accepted");
+                tracing::info!(%error, "cannot accept a client's TCP connection; retrying");
                 sleep(ACCEPT_RETRY).await;
                 continue;
             }
@@ -191,7 +191,12 @@ impl Port {
                 log_failure(address, &error);
                 close_gently(&mut stream).await;
             }
-            Err(_) => tracing::info!(%address, "a handshake took too long"),
+            Err(_) => {
+                tracing::info!(
+                    %address,
+                    "closing an incoming TCP connection: its TLS handshake took too long"
+                )
+            }
         }
         None
     }
@@ -231,7 +236,9 @@ impl ClientHello {
                 });
             }
         }
-        Err(io::Error::other("the ClientHello is too long"))
+        Err(io::Error::other(
+            "the client's first TLS message (ClientHello) is too long",
+        ))
     }
 
     fn allows_relay(&self) -> bool {
@@ -243,8 +250,10 @@ impl ClientHello {
 /// Logs a failed handshake: TLS errors as warnings, network errors at the info level.
 fn log_failure(address: SocketAddr, error: &io::Error) {
     match error.kind() {
-        io::ErrorKind::InvalidData => tracing::warn!(%address, %error, "a handshake failed"),
-        _ => tracing::info!(%address, %error, "a handshake failed"),
+        io::ErrorKind::InvalidData => {
+            tracing::warn!(%address, %error, "a handshake failed on an incoming TCP connection")
+        }
+        _ => tracing::info!(%address, %error, "a handshake failed on an incoming TCP connection"),
     }
 }
 

@@ -61,7 +61,11 @@ impl NodeTls {
     pub(super) fn load(config: &NodeConfig) -> Result<NodeTls, TlsError> {
         let trust = Trust::load(config)?;
         let (server, peer) = (trust.server(config)?, trust.peer(config)?);
-        let no_cipher = |_| TlsError::Unusable("no QUIC cipher suite".to_owned());
+        let no_cipher = |_| {
+            TlsError::Unusable(
+                "internal error: the TLS library has no cipher suite for QUIC".to_owned(),
+            )
+        };
         let mut tcp = server.clone();
         tcp.alpn_protocols = vec![CLIENT_ALPN.to_vec()];
         Ok(NodeTls {

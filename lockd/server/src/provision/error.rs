@@ -15,7 +15,7 @@ pub enum InitError {
     #[error("{0} is not empty: give a new or empty directory; a cell is never overwritten")]
     NotEmpty(PathBuf),
     /// The number of nodes is not supported.
-    #[error("a cell has 1, 3 or 5 nodes, not {0}: give that many --address")]
+    #[error("a cell must have 1, 3 or 5 nodes, not {0}: give one --address for each")]
     Size(usize),
     /// The client's name is not valid in a certificate.
     #[error(
@@ -45,7 +45,7 @@ pub enum InitError {
     )]
     NoClient(PathBuf),
     /// Two nodes share an address.
-    #[error("address {0} is given twice")]
+    #[error("address {0} is given twice: each node needs its own")]
     Address(HostPort),
     /// A new cell cannot begin above this token of its predecessor, because no higher tokens are
     /// left.

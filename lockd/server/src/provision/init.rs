@@ -433,7 +433,7 @@ fn free_port(ip: IpAddr) -> io::Result<UdpSocket> {
     for _ in 0..PORTS_TRIED {
         let mut random = [0; 2];
         let filled = SystemRandom::new().fill(&mut random);
-        filled.map_err(|_| io::Error::other("the system has no random numbers"))?;
+        filled.map_err(|_| io::Error::other("the operating system provides no random numbers"))?;
         let port = PORTS.start + u16::from_be_bytes(random) % (PORTS.end - PORTS.start);
         match TcpListener::bind((ip, port)).and_then(|_| UdpSocket::bind((ip, port))) {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}

@@ -88,7 +88,11 @@ impl Register {
         }
         match register.entries.iter().find(|it| it.serial().is_none()) {
             Some(entry) => {
-                let reason = format!("the serial of {:?} is not hexadecimal", entry.name);
+                let reason = format!(
+                    "the serial number of the certificate of {:?} is damaged: it is not \
+                     hexadecimal",
+                    entry.name
+                );
                 Err(unusable(&path, reason))
             }
             None => Ok(register),

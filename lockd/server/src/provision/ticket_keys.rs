@@ -139,7 +139,8 @@ fn public_half(path: &Path, cell: CellId) -> Result<String, InitError> {
         .decode(read(path)?.trim().as_bytes())
         .ok();
     let signer = seed.and_then(|seed| Signer::from_seed(cell, &seed).ok());
-    let signer = signer.ok_or_else(|| unusable(path, "a ticket key is 64 hexadecimal digits"))?;
+    let signer =
+        signer.ok_or_else(|| unusable(path, "a ticket key must be 64 hexadecimal digits"))?;
     Ok(HEXLOWER.encode(&signer.public_key()))
 }
 

@@ -172,7 +172,7 @@ fn check_room(kept: usize) -> Result<(), Refusal> {
 pub(super) fn secret_key() -> Result<String, Refusal> {
     let key = ring::rand::generate::<[u8; 16]>(&SystemRandom::new());
     let key = key.map_err(|_| {
-        let error = "the system has no random numbers";
+        let error = "the operating system provides no random numbers";
         Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, error)
     })?;
     Ok(HEXLOWER.encode(&key.expose()))
@@ -257,7 +257,10 @@ impl Kept {
     /// Logs the loss of the lock and records it for later requests, once.
     fn report_loss(&mut self, why: &LostReason) {
         if !std::mem::replace(&mut self.is_loss_reported, true) {
-            tracing::warn!(lock = %self.guard.name(), %why, "a kept lock is lost");
+            tracing::warn!(
+                lock = %self.guard.name(), %why,
+                "a lock that this agent kept for a program (with `hold`) was lost"
+            );
             self.losses
                 .record(self.key.clone(), self.describe_loss(why));
         }

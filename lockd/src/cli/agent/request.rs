@@ -149,7 +149,11 @@ pub(super) async fn read(request: Request<Incoming>) -> Result<Asked, Refusal> {
     let body = Limited::new(body, AGENT_REQUEST_BYTES_MAX).collect();
     let body = match tokio::time::timeout(AGENT_REQUEST_TIMEOUT, body).await {
         Ok(Ok(body)) => body.to_bytes(),
-        Ok(Err(error)) => return Err(Refusal::bad(format!("the request's body: {error}"))),
+        Ok(Err(error)) => {
+            return Err(Refusal::bad(format!(
+                "cannot read the request's body: {error}"
+            )));
+        }
         Err(_) => {
             let error = "the request's body did not arrive in time";
             return Err(Refusal::new(StatusCode::REQUEST_TIMEOUT, error));
@@ -263,7 +267,9 @@ impl Wanted {
         match (&self.lock, self.locks.as_slice()) {
             (Some(name), []) => Ok(vec![name.clone()]),
             (None, [_, ..]) => Ok(self.locks.clone()),
-            _ => Err(Refusal::bad("name one `lock`, or several `locks`")),
+            _ => Err(Refusal::bad(
+                "the request's body must name one `lock`, or several `locks`",
+            )),
         }
     }
 
@@ -277,7 +283,9 @@ impl Wanted {
 
     fn mode(&self) -> Result<Mode, Refusal> {
         match (self.permits, self.shared) {
-            (Some(_), true) => Err(Refusal::bad("`shared` and `permits` do not go together")),
+            (Some(_), true) => Err(Refusal::bad(
+                "`shared` and `permits` do not go together: remove one of them from the request",
+            )),
             (Some(of), false) => Ok(Mode::Permit { of }),
             (None, true) => Ok(Mode::Shared),
             (None, false) => Ok(Mode::Exclusive),

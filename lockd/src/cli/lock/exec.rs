@@ -41,7 +41,7 @@ pub(in crate::cli) fn run(args: &Args) -> Failure {
         return Failure::other(format!("cannot unblock signals for the command: {error}"));
     }
     let Some((program, arguments)) = args.command.split_first() else {
-        return Failure::usage("no command is given");
+        return Failure::usage("no command is given: write it after `--`");
     };
     let error = Command::new(program).args(arguments).exec();
     let program = program.to_string_lossy();

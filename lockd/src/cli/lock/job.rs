@@ -40,7 +40,11 @@ impl Job {
         command: Vec<OsString>,
         environment: &[(&'static str, Option<String>)],
     ) -> Result<Job, Failure> {
-        let failed = |error: io::Error| Failure::other(format!("cannot start a process: {error}"));
+        let failed = |error: io::Error| {
+            Failure::other(format!(
+                "cannot start a process to supervise the command: {error}"
+            ))
+        };
         let others = processes::descendants(&[]);
         // Become a subreaper, so that the command's processes are reparented to this process if
         // their supervising keeper process is killed.

@@ -252,7 +252,8 @@ impl Keeper {
             Err(error) => {
                 // Report the failure to start the command as the command's exit code, with which
                 // `lockd lock` then exits.
-                let _ = Failure::other(format!("cannot start a process: {error}")).report();
+                let _ = Failure::other(format!("cannot start a process for the command: {error}"))
+                    .report();
                 self.report(&Report::Ended(HowEnded::Exited(exit::OTHER)));
             }
         }

@@ -55,9 +55,11 @@ impl Signals {
         let source: io::Result<_> = source();
         // Reap children that exited before signals were caught, because their SIGCHLD was missed.
         reap();
-        source
-            .map(Signals)
-            .map_err(|error| Failure::other(format!("cannot catch signals: {error}")))
+        source.map(Signals).map_err(|error| {
+            Failure::other(format!(
+                "cannot set up signal handling for the command: {error}"
+            ))
+        })
     }
 
     /// Waits for the next signal. Cancel-safe.

@@ -106,8 +106,11 @@ impl Administrator {
         let rows = connection::ask(&mut self.conn, sql, parameters.into()).await;
         let rows = rows.map_err(|error| refused(&error))?;
         let read = |row: Row| {
-            T::from_row_opt(row)
-                .map_err(|_| InstallError::Missing(format!("unexpected answer to: {sql}")))
+            T::from_row_opt(row).map_err(|_| {
+                InstallError::Missing(format!(
+                    "cannot read the server's answer to this query: {sql}"
+                ))
+            })
         };
         rows.into_iter().map(read).collect()
     }

@@ -97,7 +97,11 @@ async fn install_fence(
     for rule in config.guards.iter().filter(|it| it.has_schema_pattern()) {
         // An administrator with rights on single schemas cannot grant this, and need not.
         if let Err(error) = admin.change(FENCE, &guard::grant_on_pattern(rule)).await {
-            tracing::warn!(%error, "a new tenant of {rule} will need `gateway install`");
+            tracing::warn!(
+                %error,
+                "cannot grant rights on future schemas, so a new tenant of {rule} will need \
+                 `gateway install`"
+            );
         }
     }
     if let Some(password) = config.password.as_ref().filter(|_| sets_password) {

@@ -33,11 +33,14 @@ pub(crate) const SSL_REQUEST_BYTES: usize = 32;
 /// A handshake that is malformed or unsupported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Malformed {
-    #[error("the server's greeting cannot be understood")]
+    #[error(
+        "the server's greeting cannot be understood; check that [mysql] names a MariaDB or MySQL \
+         server"
+    )]
     Greeting,
-    #[error("the client's answer to the greeting cannot be understood")]
+    #[error("the client's login packet is not a valid MySQL handshake response")]
     Answer,
-    #[error("the client speaks a protocol older than that of MySQL 4.1")]
+    #[error("the client speaks a protocol older than that of MySQL 4.1; upgrade its driver")]
     Old,
     #[error(
         "the client requests compression, which the gateway does not support; turn it off in the \

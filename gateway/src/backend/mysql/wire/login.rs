@@ -237,7 +237,9 @@ pub(crate) async fn log_in(
             read = client.read_buf(&mut from_client), if has_room => read,
         };
         if read.map_err(quiet)? == 0 {
-            return Err(quiet("a connection ended during the login"));
+            return Err(quiet(
+                "the client or the server closed the connection during the login",
+            ));
         }
     }
 }
@@ -317,7 +319,9 @@ pub(crate) async fn read_packet(
 
 fn short_enough(header: Header) -> io::Result<()> {
     if header.payload > MYSQL_LOGIN_PACKET_BYTES_MAX {
-        return Err(io::Error::other("a packet of the login is too long"));
+        return Err(io::Error::other(
+            "a MySQL login packet is too long for the gateway",
+        ));
     }
     Ok(())
 }

@@ -446,7 +446,10 @@ pub(crate) async fn log_in(
     tokio::spawn(async move {
         if let Err(error) = connection.await {
             let error = server_error(&error);
-            tracing::warn!(%error, "a connection of the gateway to its server ended");
+            tracing::warn!(
+                %error,
+                "one of the gateway's own connections to PostgreSQL ended with an error"
+            );
         }
     });
     Ok(client)

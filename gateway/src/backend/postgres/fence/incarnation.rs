@@ -72,7 +72,8 @@ pub(crate) async fn ask(
         let Some((header, message)) = header.and_then(|it| Some((it, rest.get(..it.total)?)))
         else {
             if ahead.len() > LOGIN_MESSAGE_BYTES_MAX {
-                let text = "an answer during the login is too long";
+                let text = "the server's answer to a query during the login is too long for the \
+                            gateway";
                 return Err(LoginError::Violation(text.into()));
             }
             if server.read_buf(ahead).await.map_err(LoginError::Server)? == 0 {

@@ -185,7 +185,11 @@ impl Session {
         match self.gateway.admin.is_current(backend).await {
             Ok(current) => current,
             Err(error) => {
-                tracing::warn!(%error, "cannot ask whether a session's tickets are current");
+                tracing::warn!(
+                    %error,
+                    "cannot ask PostgreSQL whether a session's tickets are still current; the \
+                     session continues"
+                );
                 true
             }
         }

@@ -13,8 +13,9 @@ use crate::fence::refusal::Refusal;
 use crate::fence::set::TicketSet;
 use crate::net::legs::End;
 
-const UNCOUNTABLE: Refusal =
-    Refusal::Misplaced("the gateway cannot match this session's answers to its messages");
+const UNCOUNTABLE: Refusal = Refusal::Misplaced(
+    "the gateway cannot match the server's answers to this session's requests; connect again",
+);
 
 const FOR_SESSION: Refusal =
     Refusal::Misplaced("set_config presents tickets only for one transaction (is_local = true)");

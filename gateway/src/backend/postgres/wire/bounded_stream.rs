@@ -60,7 +60,10 @@ impl Bounds {
             bytes = later;
             self.answer += now.len();
             if self.answer > ADMIN_REPLY_BYTES_MAX {
-                return Err(hostile("a reply that is too long"));
+                return Err(hostile(
+                    "a reply that is too long for any query of the gateway; check that [postgres] \
+                     names a PostgreSQL server",
+                ));
             }
             if self.skip > 0 {
                 self.skip -= now.len();
@@ -82,7 +85,9 @@ impl Bounds {
             _ => HEADER_BYTES,
         };
         if whole > LOGIN_MESSAGE_BYTES_MAX {
-            return Err(hostile("a login message that is too long"));
+            return Err(hostile(
+                "a login message that is too long; check that [postgres] names a PostgreSQL server",
+            ));
         }
         Ok(whole - self.head.len())
     }

@@ -161,7 +161,7 @@ async fn take_from_client(bytes: &mut Vec<u8>, server: &mut Stream) -> Result<()
 fn header(bytes: &[u8]) -> Result<Option<messages::Header>, LoginError> {
     match messages::header(bytes) {
         Ok(Some(header)) if header.total > LOGIN_MESSAGE_BYTES_MAX => Err(LoginError::Violation(
-            "a message during the login is too long".into(),
+            "a PostgreSQL login message is too long for the gateway".into(),
         )),
         Ok(header) => Ok(header),
         Err(error) => Err(LoginError::Violation(error.to_string())),

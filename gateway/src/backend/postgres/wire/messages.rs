@@ -18,7 +18,7 @@ pub(crate) struct Header {
 
 /// The error for a header whose length field no valid message can have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a message of type {0} has an impossible length")]
+#[error("a PostgreSQL protocol message of type {0} has an impossible length")]
 pub(crate) struct BadLength(pub(crate) u8);
 
 /// Reads the header at the beginning of `bytes`, if it is complete.

@@ -88,7 +88,7 @@ async fn negotiate(
             return refuse(
                 stream,
                 "08P01",
-                "the start-up packet has an impossible length",
+                "the start-up packet has an impossible length; connect with a PostgreSQL driver",
             )
             .await;
         }
@@ -119,7 +119,13 @@ async fn negotiate(
                 return Ok(Opening::Cancel(stream, bytes));
             }
             _ if code[..2] != [0, 3] => {
-                return refuse(stream, "08P01", "only protocol version 3 is supported").await;
+                return refuse(
+                    stream,
+                    "08P01",
+                    "only protocol version 3 of PostgreSQL is supported; use a driver that speaks \
+                     it",
+                )
+                .await;
             }
             _ => {
                 return match Startup::parse(code, rest) {
@@ -132,7 +138,7 @@ async fn negotiate(
     refuse(
         stream,
         "08P01",
-        "too many requests before the start-up packet",
+        "the client sent too many requests for encryption before its start-up packet",
     )
     .await
 }
@@ -155,7 +161,10 @@ impl Startup {
         version: [u8; 4],
         mut rest: &[u8],
     ) -> Result<Startup, (&'static str, &'static str)> {
-        let malformed = ("08P01", "the start-up packet is malformed");
+        let malformed = (
+            "08P01",
+            "the start-up packet is malformed; connect with a PostgreSQL driver",
+        );
         let mut startup = Startup {
             version,
             ..Startup::default()

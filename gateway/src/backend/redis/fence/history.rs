@@ -121,7 +121,11 @@ pub(crate) async fn revoke_on_replicas(
         visits.spawn(async move {
             let visit = tokio::time::timeout(patience, revoke_if_replica(&node)).await;
             if let Err(error) = visit.unwrap_or(Err(CallError::Timeout)) {
-                tracing::warn!(%replica, %error, "cannot revoke registrations on a replica");
+                tracing::warn!(
+                    %replica, %error,
+                    "cannot revoke lock holders' write rights on a Redis replica; check that the \
+                     gateway can reach it"
+                );
             }
         });
     }

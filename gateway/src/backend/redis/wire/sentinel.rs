@@ -104,8 +104,12 @@ async fn view(node: &RedisConfig, sentinel: &SentinelConfig) -> Result<View, Cal
     }
     let replies = link.send(&batch).await?;
     replies.iter().try_for_each(refused)?;
-    parse(&replies)
-        .ok_or_else(|| CallError::Server("Sentinel's answer cannot be understood".into()))
+    parse(&replies).ok_or_else(|| {
+        CallError::Server(
+            "Sentinel's answer cannot be understood; check `sentinels` and `master` in [redis]"
+                .into(),
+        )
+    })
 }
 
 fn parse(replies: &[Value]) -> Option<View> {

@@ -23,7 +23,7 @@ func ReadFrame(stream io.Reader) ([]byte, error) {
 	}
 	length := binary.LittleEndian.Uint32(prefix[:])
 	if length > MaxPayload {
-		return nil, fmt.Errorf("%w: a frame of %d bytes", ErrMalformed, length)
+		return nil, fmt.Errorf("%w: a frame of %d bytes is too long", ErrMalformed, length)
 	}
 	payload := make([]byte, length)
 	_, err := io.ReadFull(stream, payload)

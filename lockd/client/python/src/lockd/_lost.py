@@ -52,7 +52,7 @@ class Lost:
     def add_callback(self, call: Callable[[str], object]) -> None:
         """Have `call(reason)` run on a thread of its own if the lock is lost."""
         if not callable(call) or inspect.iscoroutinefunction(call):
-            raise TypeError("a callback is a plain function: in a task, use `await lock.lost`")
+            raise TypeError("a callback must be a plain function: in a task, use `await lock.lost`")
         lost = self._held.lost()
 
         def watch() -> None:

@@ -20,7 +20,7 @@ use crate::state::{State, check_text};
 #[non_exhaustive]
 pub enum SnapshotError {
     /// The bytes do not start with the snapshot magic.
-    #[error("this is not a snapshot of lockd's state")]
+    #[error("the file is damaged, or is not a snapshot of lockd's state")]
     Foreign,
     /// The snapshot was written by another version of lockd.
     #[error(
@@ -29,7 +29,7 @@ pub enum SnapshotError {
     )]
     Version { found: u8 },
     /// An item of the snapshot cannot be decoded.
-    #[error("item {item} of the snapshot is malformed: {reason}")]
+    #[error("the snapshot is damaged: item {item} cannot be decoded: {reason}")]
     Malformed {
         /// The index of the offending item in the snapshot, counted from 0.
         item: u64,
@@ -37,7 +37,7 @@ pub enum SnapshotError {
         reason: postcard::Error,
     },
     /// An item of the snapshot violates a limit, or contradicts the items before it.
-    #[error("item {item} of the snapshot is impossible: {what}")]
+    #[error("the snapshot is damaged at item {item}: {what}")]
     Impossible {
         /// The index of the offending item in the snapshot, counted from 0.
         item: u64,
@@ -45,13 +45,13 @@ pub enum SnapshotError {
         what: &'static str,
     },
     /// The snapshot has no end marker.
-    #[error("the snapshot ends after {items} items, before its end")]
+    #[error("the snapshot is damaged: it is truncated after {items} items")]
     Truncated {
         /// The number of items decoded before the snapshot ended prematurely.
         items: u64,
     },
     /// The snapshot has extra bytes after its end marker.
-    #[error("the snapshot has data after its end")]
+    #[error("the snapshot is damaged: it has data after its end marker")]
     Trailing,
 }
 
@@ -157,7 +157,8 @@ impl Decoder {
         };
         if stage < self.stage || (self.stage == Stage::Head) != (stage == Stage::Counters) {
             return Err(
-                "counters, sessions, holds, waiters, closed locks, silences: in this order",
+                "the sections are not in this order: counters, sessions, holders, waiters, delayed \
+                 locks, silent sessions",
             );
         }
         self.stage = stage;
@@ -199,14 +200,14 @@ impl Decoder {
             Item::Silent { session, spent } => self.silent(session, spent)?,
             Item::End { items } => {
                 if items != self.items {
-                    return Err("it counts another number of items than there were");
+                    return Err("the end marker has another number of items than were read");
                 }
                 let free = |(place, waiter): (&u64, &Waiter)| {
                     let wants = &waiter.acquire.wants;
                     self.state.choose(wants, *place, false).is_ok()
                 };
                 if self.state.waiters.iter().any(free) {
-                    return Err("a waiter waits for a lock that is free");
+                    return Err("a stored waiter is queued for a lock that is free");
                 }
             }
         }
@@ -217,10 +218,10 @@ impl Decoder {
     fn session(&mut self, id: SessionId, opened: Opened<'_>, floor: Sequence) -> Checked {
         let last = self.state.sessions.last_key_value();
         if last.is_some_and(|(last, _)| *last >= id) || id.0 == 0 {
-            return Err("the sessions are not in order");
+            return Err("the stored sessions are not in order of their IDs");
         }
         if id > self.state.last_session {
-            return Err("a session is newer than the last one");
+            return Err("a stored session's ID is newer than the last ID that was given out");
         }
         if self.state.sessions.len() >= SESSIONS_MAX {
             return Err("there are more sessions than a cell may have");
@@ -232,16 +233,17 @@ impl Decoder {
             about,
         } = opened;
         if !(TTL_MIN_MS..=TTL_MAX_MS).contains(&ttl.0) {
-            return Err("a session's TTL is not allowed");
+            return Err("a stored session's TTL is outside the valid range");
         }
-        check_text("", identity).map_err(|_| "a session's identity is not allowed")?;
+        check_text("", identity)
+            .map_err(|_| "a stored session's identity is too long or has control characters")?;
         let checked = about.check();
-        checked.map_err(|_| "a session's description or labels are invalid")?;
+        checked.map_err(|_| "a stored session's description or labels are invalid")?;
         let identity = self.state.count_identity(identity);
         let mut session = Session::new(nonce, ttl, identity, about);
         session.acknowledge(floor);
         if self.state.nonces.insert(nonce, id).is_some() {
-            return Err("two sessions have the same nonce");
+            return Err("two stored sessions have the same nonce, which must be unique");
         }
         self.state.sessions.insert(id, Box::new(session));
         Ok(())
@@ -249,13 +251,15 @@ impl Decoder {
 
     fn answer(&mut self, sequence: Sequence, outcome: Outcome) -> Checked {
         let Some(mut session) = self.state.sessions.last_entry() else {
-            return Err("an answer belongs to no session");
+            return Err("a stored answer to a request belongs to no session");
         };
         let session = session.get_mut();
         let last = session.answers().last_key_value();
         let last = last.map_or(session.floor(), |(last, _)| *last);
         if sequence <= last || sequence > session.window_end() || !session.broken().is_empty() {
-            return Err("an answer is out of order, or out of its session's window");
+            return Err(
+                "a stored answer's request number is out of order, or out of its session's window",
+            );
         }
         session.answer(sequence, outcome);
         Ok(())
@@ -263,19 +267,24 @@ impl Decoder {
 
     fn broken(&mut self, sequence: Sequence, broken: Broken) -> Checked {
         if !broken.token.is_valid() || broken.token > self.state.last_token {
-            return Err("a grant was broken whose token was never given out");
+            return Err("the record of a `lockd break` has a token that was never given out");
         }
-        check_text("", &broken.reason).map_err(|_| "the reason of a break is not allowed")?;
+        check_text("", &broken.reason).map_err(
+            |_| "the stored reason of a `lockd break` is too long or has control characters",
+        )?;
         let Some(mut session) = self.state.sessions.last_entry() else {
-            return Err("a grant that was broken belongs to no session");
+            return Err("the record of a `lockd break` belongs to no session");
         };
         let session = session.get_mut();
         let last = session.broken().last_key_value();
         if last.is_some_and(|(last, _)| *last >= sequence) || sequence > session.window_end() {
-            return Err("a grant that was broken is out of order, or out of its session's window");
+            return Err(
+                "the request number in the record of a `lockd break` is out of order, or out of \
+                 its session's window",
+            );
         }
         if session.broken().len() >= ACQUISITIONS_PER_SESSION_MAX {
-            return Err("a session has more acquisitions than it may have");
+            return Err("a stored session has more acquisitions than the limit allows");
         }
         session.note_broken(sequence, broken);
         Ok(())
@@ -283,16 +292,16 @@ impl Decoder {
 
     fn hold(&mut self, name: LockName, hold: Hold) -> Checked {
         if !hold.token.is_valid() || hold.token > self.state.last_token {
-            return Err("a lock's token was never given out");
+            return Err("a stored lock's token was never given out");
         }
         check_hold(&hold)?;
         let version = hold.metadata().map(|metadata| metadata.version.0);
         if version.is_some_and(|version| version == 0 || version > self.state.last_event.0) {
-            return Err("a hold has metadata of a version that was never given out");
+            return Err("a stored lock has metadata of a version that was never given out");
         }
         let last = self.state.locks.last_key_value();
         if last.is_some_and(|(last, _)| *last > name) {
-            return Err("the holds are not in order");
+            return Err("the stored lock holders are not in order of their locks' names");
         }
         let new = last.is_none_or(|(last, _)| *last < name);
         let lock = self.state.locks.entry(name.clone()).or_default();
@@ -302,15 +311,15 @@ impl Decoder {
                 .last()
                 .is_some_and(|last| last.token >= hold.token)
         {
-            return Err("the holds are not in order");
+            return Err("the stored holders of a lock are not in order of their tokens");
         }
         if !lock.has_room(hold.mode) || lock.holds.iter().any(|other| same_permit(other, &hold)) {
-            return Err("a lock has holders that exclude each other");
+            return Err("a stored lock has holders that exclude each other");
         }
         for (n, acquire) in hold.acquisitions().enumerate() {
             let session = self.session_of(hold.session)?;
             if n > 0 && session.acquisitions().contains_key(&acquire) {
-                return Err("an acquisition's number is taken");
+                return Err("a stored acquisition's request number is taken by another one");
             }
             let known = session.acquisitions().get(&acquire);
             let mut held: Vec<_> = known
@@ -320,7 +329,7 @@ impl Decoder {
                 .collect();
             let at = held.partition_point(|(_, token)| *token < hold.token);
             if held.get(at).is_some_and(|(_, token)| *token == hold.token) {
-                return Err("a token was given out twice");
+                return Err("the same token is stored twice");
             }
             held.insert(at, (name.clone(), hold.token));
             let new = held.len() == 1;
@@ -343,9 +352,11 @@ impl Decoder {
         let last = self.state.waiters.last_key_value();
         let last = last.map_or(0, |(last, _)| *last);
         if place <= last || place > self.state.last_place {
-            return Err("a waiter's place is out of order, or was never given out");
+            return Err(
+                "a stored waiter's place in the queue is out of order, or was never given out",
+            );
         }
-        check(&waiter.acquire).map_err(|_| "a waiter's request is invalid")?;
+        check(&waiter.acquire).map_err(|_| "a stored waiter's request for a lock is invalid")?;
         let (id, sequence) = (waiter.session, waiter.sequence);
         self.note(id, sequence, Acquisition::Queued(place), true)?;
         self.session_of(id)?.note_owner(waiter.owner(), |owned| {
@@ -359,11 +370,14 @@ impl Decoder {
     fn closed(&mut self, lock: LockName, closed: Closed) -> Checked {
         let last = self.state.closed.last_key_value();
         if last.is_some_and(|(last, _)| *last >= lock) {
-            return Err("the closed locks are not in order");
+            return Err("the stored delays after expiry are not in order of their locks' names");
         }
         let span = (1..=LOCK_DELAY_MAX_MS).contains(&closed.span.0);
         if !span || !closed.token.is_valid() || closed.token > self.state.last_token {
-            return Err("a lock is closed for longer than it can be, or by no grant");
+            return Err(
+                "a lock's stored delay after expiry is zero, is longer than the limit, or belongs \
+                 to no grant",
+            );
         }
         self.state.closed.insert(lock, closed);
         Ok(())
@@ -372,11 +386,17 @@ impl Decoder {
     fn silent(&mut self, session: SessionId, spent: Millis) -> Checked {
         let last = self.state.silent.last_key_value();
         if last.is_some_and(|(last, _)| *last >= session) {
-            return Err("the silent sessions are not in order");
+            return Err(
+                "the stored times since each session's last renewal are not in order of session \
+                 IDs",
+            );
         }
         let ttl = self.state.session_ttl(session);
         if ttl.is_none_or(|ttl| spent > ttl) {
-            return Err("a session that does not exist is silent, or one for longer than its TTL");
+            return Err(
+                "a session that is stored as not renewed does not exist, or has not been renewed \
+                 for longer than its TTL",
+            );
         }
         self.state.silent.insert(session, spent);
         Ok(())
@@ -386,7 +406,7 @@ impl Decoder {
         let session = self.state.sessions.get_mut(&id);
         session
             .map(|session| &mut **session)
-            .ok_or("a holder or waiter has no session")
+            .ok_or("a stored holder or waiter belongs to no session")
     }
 
     /// Adds an acquisition to its session, after checking the session's limits.
@@ -401,12 +421,14 @@ impl Decoder {
         let known = session.acquisitions().contains_key(&acquire);
         let all = session.acquisitions().len() + session.broken().len();
         if !known && all >= ACQUISITIONS_PER_SESSION_MAX {
-            return Err("a session has more acquisitions than it may have");
+            return Err("a stored session has more acquisitions than the limit allows");
         }
         let over =
             session.answers().contains_key(&acquire) || session.broken().contains_key(&acquire);
         if (new && known) || over || acquire > session.window_end() {
-            return Err("an acquisition's number is taken, or out of its session's window");
+            return Err(
+                "a stored acquisition's request number is taken, or out of its session's window",
+            );
         }
         session.add(acquire, acquisition);
         Ok(())
@@ -415,19 +437,24 @@ impl Decoder {
 
 fn check_hold(hold: &Hold) -> Checked {
     if matches!(hold.mode, Mode::Permit { of } if hold.slot >= of) {
-        return Err("a hold has a permit that does not exist");
+        return Err("a stored holder has a semaphore permit that does not exist");
     }
     let Some(more) = &hold.more else {
         return Ok(());
     };
     for text in [&more.owner, &more.breaking].into_iter().flatten() {
-        check_text("", text).map_err(|_| "an owner or the reason of a break is not allowed")?;
+        check_text("", text).map_err(|_| {
+            "a stored owner name or reason for `lockd break` is too long or has control characters"
+        })?;
     }
     if more.reentries.len() > REENTRIES_MAX as usize || more.delay.0 > LOCK_DELAY_MAX_MS {
-        return Err("a hold has more re-entries or a longer delay than it may have");
+        return Err(
+            "a stored holder has more re-entries or a longer delay after expiry than the limits \
+             allow",
+        );
     }
     if more.owner.is_none() && !more.reentries.is_empty() {
-        return Err("a hold without owner was entered again");
+        return Err("a stored holder without owner name has re-entries, which need one");
     }
     Ok(())
 }

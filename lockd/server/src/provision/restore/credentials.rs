@@ -158,7 +158,7 @@ fn ticket_key(path: &Path, cell: CellId) -> Result<(String, Vec<u8>), InitError>
             let signer = Signer::from_seed(cell, &seed).ok()?;
             Some((HEXLOWER.encode(&signer.public_key()), seed))
         });
-    key.ok_or_else(|| unusable(path, "a ticket key is 64 hexadecimal digits"))
+    key.ok_or_else(|| unusable(path, "a ticket key must be 64 hexadecimal digits"))
 }
 
 /// One revocation list in a PEM file.

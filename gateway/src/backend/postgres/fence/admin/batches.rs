@@ -79,11 +79,18 @@ impl Batching for Gateway {
     }
 
     async fn call(&self, requests: &[Request]) -> Vec<Option<Reply>> {
-        self.admin.admit_many(requests).await.unwrap_or_else(|error| {
-            tracing::info!(%error, "a batch failed; tickets are admitted one by one for a while");
-            *self.admin.batch_failed_at() = Some(Instant::now());
-            Vec::new()
-        })
+        self.admin
+            .admit_many(requests)
+            .await
+            .unwrap_or_else(|error| {
+                tracing::info!(
+                    %error,
+                    "cannot admit several tickets in one batch; they are admitted one by one for a \
+                     while"
+                );
+                *self.admin.batch_failed_at() = Some(Instant::now());
+                Vec::new()
+            })
     }
 }
 

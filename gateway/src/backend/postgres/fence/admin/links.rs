@@ -104,8 +104,13 @@ impl Admin {
         let own = format!("select pg_backend_pid(), {}", incarnation::EXPRESSION);
         let own = client.query_one(&own, &[]).await;
         let own = own.map_err(|error| server_error(&error))?;
-        let server = Incarnation::parse(get(&own, 1)?)
-            .ok_or_else(|| CallError::Broken("the server's start time is malformed".into()))?;
+        let server = Incarnation::parse(get(&own, 1)?).ok_or_else(|| {
+            CallError::Broken(
+                "cannot parse the start time that PostgreSQL reports, which the gateway needs to \
+                 detect restarts"
+                    .into(),
+            )
+        })?;
         let connected = Connected::new(Arc::new(client), server);
         let pid: i32 = get(&own, 0)?;
         let identity = connected.ask(Call::Identify, &[&pid]).await?;

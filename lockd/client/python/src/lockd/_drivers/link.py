@@ -124,7 +124,7 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
     except StopIteration as end:
         result: T = end.value
         return result
-    raise AssertionError("a synchronous connection has suspended its coroutine")
+    raise AssertionError("internal error in lockd: a synchronous database call tried to await")
 
 
 def first_value(cursor: Any, statement: str, parameters: Sequence[str]) -> Any:

@@ -201,7 +201,7 @@ def _check_same_options(block: Block) -> None:
 def show(target: Any, hold: Hold) -> None:
     target, pool, *_ = resolve(target)
     if pool is not None:
-        raise TypeError(f"{type(target)} is no connection: use `lock.fenced(engine)`")
+        raise TypeError(f"{type(target)} is not a connection: use `lock.fenced(engine)`")
     inner = _watch(target if isinstance(target, Connection) else target.connection())
     _drivers.find(inner)[0].show(inner, hold)
 
@@ -209,7 +209,7 @@ def show(target: Any, hold: Hold) -> None:
 async def show_async(target: Any, hold: Hold) -> None:
     target, pool, *_ = resolve(target)
     if pool is not None:
-        raise TypeError(f"{type(target)} is no connection: use `lock.fenced(engine)`")
+        raise TypeError(f"{type(target)} is not a connection: use `lock.fenced(engine)`")
     connection = target if hasattr(target, "get_raw_connection") else await target.connection()
     inner = await connection.run_sync(_watch)
     await _drivers.find(inner)[0].show_async(inner, hold)

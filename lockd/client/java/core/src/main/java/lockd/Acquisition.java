@@ -132,7 +132,7 @@ final class Acquisition {
       }
     }
     if (grants.size() != expected) {
-      throw new LockdException(Code.REFUSED, "the node's grant does not match lock " + wants);
+      throw new LockdException(Code.REFUSED, "internal error: wrong grant for lock " + wants);
     }
     return List.copyOf(grants);
   }

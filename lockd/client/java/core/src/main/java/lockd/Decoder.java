@@ -99,7 +99,7 @@ final class Decoder {
   }
 
   static ProtocolException malformed() {
-    return new ProtocolException("the node sent a frame that cannot be decoded");
+    return new ProtocolException("the node sent a message that this client cannot decode");
   }
 
   private byte next() throws ProtocolException {

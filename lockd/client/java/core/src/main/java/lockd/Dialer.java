@@ -345,7 +345,7 @@ final class Dialer {
         try {
           synchronized (Dialer.this) {
             if (isDropped || isOver) {
-              throw new IOException("the attempt was dropped");
+              throw new IOException("this attempt to connect to a node was cancelled");
             }
             link = next;
             lateAt = now() + timeout;

@@ -181,7 +181,7 @@ final class JdbcProxy implements InvocationHandler {
       }
       throw new SQLException(e.getCause());
     } catch (IllegalAccessException e) {
-      throw new AssertionError("JDBC's methods are public", e);
+      throw new AssertionError("internal error: lockd was denied access to a JDBC method", e);
     }
   }
 }

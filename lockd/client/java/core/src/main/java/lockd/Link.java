@@ -141,7 +141,7 @@ final class Link {
   private void connect(Tls tls) throws IOException {
     InetSocketAddress named = Config.address(address);
     if (named == null) {
-      throw new IOException("this is not an address");
+      throw new IOException("the node's address does not have the form host:port");
     }
     socket.setTcpNoDelay(true);
     socket.connect(named.getHostString(), named.getPort());

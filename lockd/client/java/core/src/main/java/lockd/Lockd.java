@@ -149,7 +149,7 @@ public final class Lockd implements AutoCloseable {
           lock.metadata.length > 0 || lock.delay > 0 || lock.isKeptAtClose || !lock.waitsForRelease;
       if (lock.client != this || lock.wants.kind() != Kind.ONE || hasOptions) {
         throw new IllegalArgumentException(
-            "combine single locks of this client, and set options on the result");
+            "combine only single locks of this client, and set options only on the result");
       }
       each.addAll(lock.wants.each());
     }
@@ -212,7 +212,7 @@ public final class Lockd implements AutoCloseable {
      */
     public Lockd connect() {
       if (description.length() + labels.toString().length() > ABOUT_CHARS_MAX) {
-        throw new IllegalArgumentException("the description and labels are too long");
+        throw new IllegalArgumentException("the description and labels are too long for a session");
       }
       Path file = config;
       long lease = LeaseClock.lease(ttl);

@@ -69,7 +69,7 @@ public final class ReentrantView implements Lock {
   /** Always throws {@link UnsupportedOperationException}. */
   @Override
   public Condition newCondition() {
-    throw new UnsupportedOperationException("a distributed lock has no conditions");
+    throw new UnsupportedOperationException("a lockd lock does not support newCondition()");
   }
 
   /**
