@@ -326,8 +326,8 @@ pub const BATCH_REQUESTS_MAX: usize = 64;
 /// Most batches in flight that look up the passes of tickets that PostgreSQL has admitted before.
 pub const KEPT_BATCHES_MAX: usize = 16;
 
-/// Longest `BEGIN` that the gateway answers itself, and longest unit that it forwards with remembered
-/// passes, bytes. It must be inspected whole, and fit into a socket's buffer.
+/// Longest `BEGIN` that the gateway answers itself, and longest unit that it forwards with
+/// remembered passes, bytes. It must be inspected whole, and fit into a socket's buffer.
 pub const OPENING_BYTES_MAX: usize = 2048;
 
 /// The maximum number of admissions that wait for a batch. Further ones make separate calls.

@@ -26,7 +26,8 @@ use crate::telemetry::Telemetry;
 
 impl Gateway {
     /// Admits tickets on `server`, and returns their passes: `{pass,..}`, and then ` token:lock`
-    /// for each ticket, with the lock in hexadecimal. `is_kept` says that they were admitted before.
+    /// for each ticket, with the lock in hexadecimal. `is_kept` says that they were admitted
+    /// before.
     pub(crate) async fn obtain_passes(
         self: &Arc<Gateway>,
         server: Option<Incarnation>,

@@ -197,8 +197,8 @@ impl Idle {
         self.hidden_units > 0
     }
 
-    /// Records the ReadyForQuery of a hidden unit. Returns `false`, and changes nothing, if the last
-    /// one has left the server in another state than expected.
+    /// Records the ReadyForQuery of a hidden unit. Returns `false`, and changes nothing, if the
+    /// last one has left the server in another state than expected.
     pub(crate) fn end_hidden_unit(&mut self, state: u8) -> bool {
         let is_expected = self.hidden_units > 1 || Transaction::of(state) == self.transaction;
         self.hidden_units -= usize::from(is_expected);

@@ -1,13 +1,13 @@
 //! Opens a holder's transaction in one round trip to the server, although it takes three steps:
 //! `BEGIN`, the admission, and the presentation.
 //!
-//! - In a session that has presented tickets before, the gateway forwards a plain `BEGIN` and answers
-//!   it at once. The client's work waits for the server's own answer, so it never runs outside the
-//!   transaction. If the server refuses the `BEGIN` after all, the session ends.
+//! - In a session that has presented tickets before, the gateway forwards a plain `BEGIN` and
+//!   answers it at once. The client's work waits for the server's own answer, so it never runs
+//!   outside the transaction. If the server refuses the `BEGIN` after all, the session ends.
 //! - If the gateway remembers the tickets' passes, it *guesses* that they still hold, and forwards
-//!   the presentation while it admits the tickets again. The client gets the server's answer only if
-//!   the admission returns the same passes. Otherwise the gateway rolls back the transaction, which
-//!   contains nothing else, and presents or refuses the tickets as usual.
+//!   the presentation while it admits the tickets again. The client gets the server's answer only
+//!   if the admission returns the same passes. Otherwise the gateway rolls back the transaction,
+//!   which contains nothing else, and presents or refuses the tickets as usual.
 //!
 //! So every presentation has a complete admission, and a stale ticket is refused when it is
 //! presented.
@@ -52,8 +52,8 @@ impl Guess {
 }
 
 impl Relay {
-    /// Forwards a `BEGIN`, and answers it. Returns `false` if the server's earlier output must reach
-    /// the client first.
+    /// Forwards a `BEGIN`, and answers it. Returns `false` if the server's earlier output must
+    /// reach the client first.
     pub(super) async fn begin(&mut self, begin: Begin) -> Result<bool, End> {
         if !self.from_server.is_silent() || self.from_server.said_fatal() {
             return Ok(false);

@@ -94,8 +94,8 @@ impl Batching for Gateway {
     }
 }
 
-/// Batches the requests for passes that probably exist. Such a batch registers no session, so it need
-/// not wait for earlier ones, and is pipelined behind them.
+/// Batches the requests for passes that probably exist. Such a batch registers no session, so it
+/// need not wait for earlier ones, and is pipelined behind them.
 pub(crate) struct KeptTickets(pub(crate) Arc<Gateway>);
 
 impl Batching for KeptTickets {

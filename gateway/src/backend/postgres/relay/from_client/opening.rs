@@ -1,5 +1,5 @@
-//! Recognises the messages with which a holder opens a transaction: a plain `BEGIN`, and a unit that
-//! only presents tickets. `relay::opening` explains their use. No I/O.
+//! Recognises the messages with which a holder opens a transaction: a plain `BEGIN`, and a unit
+//! that only presents tickets. `relay::opening` explains their use. No I/O.
 
 use super::{FromClient, Look, Reset, Stop, look};
 use crate::backend::postgres::relay::idle::{Idle, Transaction};
@@ -41,8 +41,8 @@ impl FromClient {
         self.expects_tickets = true;
     }
 
-    /// Returns the `BEGIN` that is next in the buffer, unless other work is already pipelined behind
-    /// it, which would have to wait for the server's answer.
+    /// Returns the `BEGIN` that is next in the buffer, unless other work is already pipelined
+    /// behind it, which would have to wait for the server's answer.
     pub(super) fn find_begin(&self, idle: &Idle) -> Option<Begin> {
         let is_at_rest = idle.is_idle() && idle.transaction() == Transaction::None;
         if !self.expects_tickets || !is_at_rest || self.reset != Reset::None {

@@ -136,7 +136,8 @@ pub(crate) fn kinds(text: &[u8]) -> impl Iterator<Item = (usize, Kind)> {
     statements(text).map(|statement| (text.len() - statement.len(), Kind::of(statement)))
 }
 
-/// Returns the command tag if a text is only a valid `BEGIN` or `START TRANSACTION`, without comments.
+/// Returns the command tag if a text is only a valid `BEGIN` or `START TRANSACTION`, without
+/// comments.
 pub(crate) fn plain_begin(text: &[u8]) -> Option<&'static str> {
     let text = str::from_utf8(without_ends(text)).ok()?;
     let text = text.to_ascii_lowercase().replace(',', " , ");
